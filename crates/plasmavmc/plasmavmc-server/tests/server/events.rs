@@ -3,30 +3,25 @@
 use std::time::Duration;
 
 use iam_client::{Node, Role};
-use plasmavmc_client::events::Event;
+use plasmavmc_client::ClientError;
+use plasmavmc_client::events::{Event, Events};
 use plasmavmc_client::types::{OperationState, VmCreate, VmState, VmStop};
-use plasmavmc_client::{ClientError, PlasmaClient};
 
 use crate::agent::{SMALL, SimAgent};
 use crate::harness::{Cluster, PATIENCE, name, until};
 use crate::lifecycle::{gone, settled};
 
-/// Follows the project after a position until the VM `web` is gone; what was seen, and the position then.
-async fn story(client: &PlasmaClient, after: Option<String>) -> (Vec<String>, Option<String>) {
-    let mut events = client.events(&name("default"), after);
-    let (mut story, mut web) = (Vec::new(), None);
+/// Follows the project, and adds what it sees to a story until that has these parts in their order.
+async fn follow(events: &mut Events, story: &mut Vec<String>, parts: &[&str]) {
     let told = async {
-        loop {
+        while !tells(story, parts) {
             match events.next().await {
-                Ok(Event::Vm(vm)) => {
-                    web = web.or((vm.name.as_str() == "web").then_some(vm.id));
-                    story.push(format!("{} {}", vm.name, vm.state));
-                }
+                Ok(Event::Vm(vm)) => story.push(format!("{} {}", vm.name, vm.state)),
                 Ok(Event::Operation(one)) if one.state == OperationState::Done => {
                     story.push(format!("{} done", one.kind));
                 }
                 Ok(Event::Operation(_)) => {}
-                Ok(Event::Gone(vm)) if web == Some(vm) => return,
+                Ok(Event::Gone(vm)) => story.push(format!("{vm} gone")),
                 Ok(other) => panic!("{other:?}"),
                 // The server is just not there.
                 Err(ClientError::Transport { .. }) => {}
@@ -34,11 +29,8 @@ async fn story(client: &PlasmaClient, after: Option<String>) -> (Vec<String>, Op
             }
         }
     };
-    tokio::time::timeout(PATIENCE, told)
-        .await
-        .expect("the story has an end");
-    story.dedup();
-    (story, events.position().map(str::to_owned))
+    let ended = tokio::time::timeout(PATIENCE, told).await;
+    assert!(ended.is_ok(), "no {parts:?} in {story:?}");
 }
 
 /// Parts of a story in their order.
@@ -60,30 +52,42 @@ async fn who_follows_a_project_misses_nothing_when_its_server_dies() {
         .create_vm(&project, &VmCreate::new("first", "tiny"), None)
         .await
         .unwrap();
-    let acting = async {
-        client
-            .create_vm(&project, &VmCreate::new("web", "tiny"), None)
+    // From the first revision on: the VM that was there before is in it, too.
+    let (mut events, mut seen) = (client.events(&project, Some("1".to_owned())), Vec::new());
+    follow(&mut events, &mut seen, &["first running"]).await;
+    client
+        .create_vm(&project, &VmCreate::new("web", "tiny"), None)
+        .await
+        .unwrap();
+    follow(&mut events, &mut seen, &["web running"]).await;
+    let web = settled(&client, &project, "web").await;
+    assert_eq!(web.state, VmState::Running);
+
+    // All this happens before the follower is back.
+    let server = cluster.replace(server, "vmc-2", Cluster::config()).await;
+    client
+        .stop_vm(&project, &name("web"), &VmStop::default())
+        .await
+        .unwrap();
+    settled(&client, &project, "web").await;
+    client.delete_vm(&project, &name("web")).await.unwrap();
+    gone(&client, &project, "web").await;
+    let end = format!("{} gone", web.id);
+    follow(
+        &mut events,
+        &mut seen,
+        &["create done", "stop done", "delete done", &end],
+    )
+    .await;
+    // Things are told as they are now, so the end may be told before the last change is reached.
+    let last = cluster.store.list("/plasmavmc/v1/changes/").await.unwrap().kvs[0].mod_revision;
+    while events.position().unwrap().parse::<i64>().unwrap() < last {
+        tokio::time::timeout(PATIENCE, events.next())
             .await
+            .unwrap()
             .unwrap();
-        assert_eq!(settled(&client, &project, "web").await.state, VmState::Running);
-        let server = cluster.replace(server, "vmc-2", Cluster::config()).await;
-        client
-            .stop_vm(&project, &name("web"), &VmStop::default())
-            .await
-            .unwrap();
-        settled(&client, &project, "web").await;
-        client.delete_vm(&project, &name("web")).await.unwrap();
-        gone(&client, &project, "web").await;
-        server
-    };
-    let following = story(&client, Some("1".to_owned()));
-    let ((seen, position), server) = tokio::join!(following, acting);
-    // From the first revision on: the VM that was there before is in it, too. States that lasted for a moment may be missing.
-    assert!(seen.contains(&"first running".to_owned()), "{seen:?}");
-    assert!(
-        tells(&seen, &["create done", "stop done", "delete done"]),
-        "{seen:?}"
-    );
+    }
+    let position = events.position().map(str::to_owned);
 
     // Nothing is left to tell after the last event, also when the store has forgotten that time; a position that never was begins
     // anew.
