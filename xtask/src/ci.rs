@@ -190,6 +190,8 @@ fn run_step(step: &Step, logs: &Path) -> Result<Counts> {
     command
         .args(&step.args)
         .current_dir(root())
+        // An error says what was being done; its frames would push that out of the lines that are shown.
+        .env("RUST_LIB_BACKTRACE", "0")
         .env_remove("RUST_LOG");
     // `cargo run -p xtask` sets these for us; inner cargo runs start clean.
     for name in ["CARGO_MANIFEST_DIR", "CARGO_PKG_NAME", "CARGO_PKG_VERSION"] {

@@ -84,10 +84,12 @@ fn shown(command: &Command) -> String {
     text
 }
 
-/// What a reader needs first: the failed tests and what they printed, then the end of the log.
+/// What a reader needs: the failed tests and what they printed; where there are none, the end of the log.
 fn show_tail(output: &str, log: &Path) {
-    for line in failures(output) {
-        println!("   | {line}");
+    let failures = failures(output);
+    if !failures.is_empty() {
+        failures.iter().for_each(|line| println!("   | {line}"));
+        return println!("   --- all of it is in {} ---", log.display());
     }
     println!("   --- last lines of {} ---", log.display());
     let lines: Vec<&str> = output.lines().collect();
