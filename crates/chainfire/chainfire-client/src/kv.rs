@@ -1,6 +1,9 @@
 //! Keys and values: get, list, put, delete.
 
+use std::time::Duration;
+
 use bytes::Bytes;
+use tokio::time::timeout;
 
 use crate::{
     Client, Error, Result,
@@ -17,6 +20,9 @@ use crate::{
 pub const PAGE_KEYS: i64 = 500;
 /// How often [`Client::list`] starts again when its revision is compacted under it.
 pub const MAX_LIST_RESTARTS: usize = 5;
+
+/// Longest wait for the next piece of a list that is streamed.
+const PIECE_PATIENCE: Duration = Duration::from_secs(10);
 
 /// A stored pair with its history counters.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -148,42 +154,61 @@ impl Client {
     pub async fn list(&self, prefix: impl AsRef<[u8]>) -> Result<Listing> {
         let mut restarts = 0;
         loop {
-            match self.list_once(prefix.as_ref()).await {
+            let mut kvs = Vec::new();
+            match self.list_pages(prefix.as_ref(), |page| kvs.extend(page)).await {
                 // Somebody compacted between two pages: the list starts again at a newer revision.
                 Err(Error::Compacted) if restarts < MAX_LIST_RESTARTS => restarts += 1,
-                done => return done,
+                done => return done.map(|revision| Listing { revision, kvs }),
             }
         }
     }
 
-    async fn list_once(&self, prefix: &[u8]) -> Result<Listing> {
-        let (mut key, range_end) = prefix_range(prefix);
-        let mut listing = Listing {
-            revision: 0,
-            kvs: Vec::new(),
+    /// Hands all pairs under `prefix` to `take`, page by page in key order; returns the revision of them all.
+    /// [`Error::Compacted`] when the store forgets that revision meanwhile.
+    ///
+    /// What follows the first page comes as one stream (etcd 3.7's RangeStream): for a page the store counts all keys behind it,
+    /// so that pages alone take the square of the time. Where there is no such stream, or it breaks, the next page is asked for.
+    pub async fn list_pages(
+        &self,
+        prefix: impl AsRef<[u8]>,
+        mut take: impl FnMut(Vec<KeyValue>),
+    ) -> Result<i64> {
+        let (key, range_end) = prefix_range(prefix.as_ref());
+        let mut rest = RangeRequest {
+            key,
+            range_end,
+            ..Default::default()
+        };
+        let mut take = |rest: &mut RangeRequest, page: RangeResponse| {
+            if let Some(last) = page.kvs.last() {
+                // The smallest key after it.
+                rest.key = [&last.key[..], &[0]].concat().into();
+            }
+            take(page.kvs.into_iter().map(KeyValue::from).collect());
         };
         loop {
             let page = self
                 .range(RangeRequest {
-                    key: key.clone(),
-                    range_end: range_end.clone(),
                     limit: PAGE_KEYS,
-                    revision: listing.revision,
-                    ..Default::default()
+                    ..rest.clone()
                 })
                 .await?;
-            if listing.revision == 0 {
-                listing.revision = revision_of(page.header.as_ref());
+            if rest.revision == 0 {
+                rest.revision = revision_of(page.header.as_ref());
             }
-            listing.kvs.extend(page.kvs.into_iter().map(KeyValue::from));
-            match listing.kvs.last() {
-                Some(last) if page.more => {
-                    // The smallest key after `last`.
-                    let mut next = last.key.to_vec();
-                    next.push(0);
-                    key = next.into();
-                }
-                _ => return Ok(listing),
+            let more = page.more && !page.kvs.is_empty();
+            take(&mut rest, page);
+            if !more {
+                return Ok(rest.revision);
+            }
+            let opened = self.call(CallKind::Idempotent, |channel| {
+                let message = request(rest.clone());
+                async move { Ok(kv_stub(channel).range_stream(message).await?.into_inner()) }
+            });
+            let Ok(mut pieces) = opened.await else { continue };
+            // However it ends: the page after it tells whether that was all, or what is wrong.
+            while let Ok(Ok(Some(piece))) = timeout(PIECE_PATIENCE, pieces.message()).await {
+                take(&mut rest, piece.range_response.unwrap_or_default());
             }
         }
     }

@@ -625,3 +625,26 @@ async fn probes_are_etcds() {
     assert_eq!(get("/health?serializable=true"), healthy);
     assert_eq!(get("/livez").0, 200);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_long_list_is_streamed_and_of_one_revision() {
+    use chainfire_client::{Op, Txn};
+
+    let cluster = Cluster::start(1).await;
+    let client = cluster.plain();
+    let keys: Vec<String> = (0..3000).map(|n| format!("list/{n:04}")).collect();
+    for some in keys.chunks(100) {
+        let puts = some.iter().map(|key| Op::put(key, "x"));
+        client.txn(Txn::new().then(puts)).await.unwrap();
+    }
+    let (mut listed, mut longest) = (Vec::new(), 0);
+    let listing = client.list_pages("list/", |page| {
+        let deleting = client.delete("list/2999");
+        tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(deleting)).unwrap();
+        longest = longest.max(page.len());
+        listed.extend(page.iter().map(|kv| kv.key_text().into_owned()));
+    });
+    listing.await.unwrap();
+    assert_eq!(listed, keys);
+    assert!(longest > 500, "only a stream has pieces of more than a page");
+}

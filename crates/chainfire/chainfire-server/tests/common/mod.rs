@@ -211,7 +211,7 @@ impl Cluster {
             dir,
             bug: None,
             environment: Vec::new(),
-            release: None,
+            release: std::env::var_os("HEARTH_TEST_HEARTHD").map(PathBuf::from),
             child: None,
         });
         n
