@@ -1,6 +1,6 @@
 //! The core: all groups of one node, driven in rounds.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -139,11 +139,21 @@ pub struct Output {
     pub unknown: Vec<(GroupId, NodeId)>,
 }
 
-/// The groups in which something can happen.
-fn awake<F: FileSystem>(groups: &mut BTreeMap<GroupId, Group<F>>) -> impl Iterator<Item = &mut Group<F>> {
-    groups
-        .values_mut()
-        .filter(|group| !group.is_asleep() && !group.has_ended())
+/// Does something to those of these groups in which something can happen.
+fn each_awake<F: FileSystem>(
+    groups: &mut BTreeMap<GroupId, Box<Group<F>>>,
+    ids: &BTreeSet<GroupId>,
+    mut act: impl FnMut(&mut Group<F>) -> Result<(), Fatal>,
+) -> Result<(), Fatal> {
+    for id in ids {
+        if let Some(group) = groups
+            .get_mut(id)
+            .filter(|group| !group.is_asleep() && !group.has_ended())
+        {
+            act(group)?;
+        }
+    }
+    Ok(())
 }
 
 /// All groups of one node. See the crate's documentation.
@@ -153,7 +163,11 @@ fn awake<F: FileSystem>(groups: &mut BTreeMap<GroupId, Group<F>>) -> impl Iterat
 pub struct Host<F: FileSystem> {
     config: HostConfig,
     log: Log<F>,
-    groups: BTreeMap<GroupId, Group<F>>,
+    groups: BTreeMap<GroupId, Box<Group<F>>>,
+    /// Those that get ticks.
+    awake: BTreeSet<GroupId>,
+    /// Those that the round looks at: its cost does not grow with groups to which nothing has happened.
+    touched: BTreeSet<GroupId>,
     nodes: Nodes,
     /// Ticks since the start.
     now: u64,
@@ -191,7 +205,10 @@ impl<F: FileSystem> Host<F> {
                     "group id {id} is reserved or used twice"
                 )));
             }
-            open.insert(id, Group::open(&config, &mut log, group, Trust::Committed)?);
+            open.insert(
+                id,
+                Box::new(Group::open(&config, &mut log, group, Trust::Committed)?),
+            );
         }
         log.confirm().map_err(|e| OpenError::Io {
             dir: config.log_dir.clone(),
@@ -201,6 +218,8 @@ impl<F: FileSystem> Host<F> {
             nodes: Nodes::new(&config),
             config,
             log,
+            awake: open.keys().copied().collect(),
+            touched: open.keys().copied().collect(),
             groups: open,
             now: 0,
             clock: None,
@@ -221,7 +240,9 @@ impl<F: FileSystem> Host<F> {
             )));
         }
         let group = Group::open(&self.config, &mut self.log, group, Trust::Committed)?;
-        self.groups.insert(id, group);
+        self.groups.insert(id, Box::new(group));
+        self.awake.insert(id);
+        self.touched.insert(id);
         Ok(())
     }
 
@@ -235,7 +256,11 @@ impl<F: FileSystem> Host<F> {
         if self.groups.get(&id).is_some_and(|group| !group.is_leftover()) {
             return Ok(None);
         }
-        let replies = self.groups.remove(&id).map_or(Ok(Vec::new()), Group::remove);
+        self.awake.remove(&id);
+        let replies = self
+            .groups
+            .remove(&id)
+            .map_or(Ok(Vec::new()), |group| group.remove());
         let done = replies.and_then(|replies| match self.log.forget(id) {
             Ok(()) => Ok(Some(replies)),
             Err(e) => Err(Fatal {
@@ -249,45 +274,62 @@ impl<F: FileSystem> Host<F> {
     }
 
     /// Takes everything that happened since the last round. After an error every further round fails alike.
-    pub fn round(&mut self, inputs: Vec<Input>) -> Result<Output, Fatal> {
+    ///
+    /// `early` is called before the log is synced, with what need not wait for that: a leader's appends, so that its followers
+    /// write beside it (Ongaro's thesis, 10.2.1), and the answers for what was committed before. What it takes out holds even
+    /// if the round fails; what it leaves comes with the rest.
+    pub fn round(&mut self, inputs: Vec<Input>, early: &mut dyn FnMut(&mut Output)) -> Result<Output, Fatal> {
         if let Some(fatal) = &self.stopped {
             return Err(fatal.clone());
         }
-        let result = self.run_round(inputs);
+        let result = self.run_round(inputs, early);
         if let Err(fatal) = &result {
             self.stopped = Some(fatal.clone());
         }
         result
     }
 
-    fn run_round(&mut self, inputs: Vec<Input>) -> Result<Output, Fatal> {
+    fn run_round(&mut self, inputs: Vec<Input>, early: &mut dyn FnMut(&mut Output)) -> Result<Output, Fatal> {
         let mut out = Output::default();
         self.clock = None;
         let ticked = inputs.iter().any(|input| matches!(input, Input::Tick));
         for input in inputs {
             self.take(input, &mut out)?;
         }
-        for group in awake(&mut self.groups) {
+        each_awake(&mut self.groups, &self.touched, |group| {
             group.issue_reads(self.now, self.clock);
-        }
+            Ok(())
+        })?;
         for _ in 0..MAX_PASSES {
             let mut batch = self.log.batch();
             let mut busy = false;
-            for group in awake(&mut self.groups) {
+            each_awake(&mut self.groups, &self.touched, |group| {
                 busy |= group.begin_ready(&mut self.log, &mut batch, self.now, &mut out)?;
-            }
+                Ok(())
+            })?;
             if !busy {
                 break;
             }
-            self.log.commit(batch)?;
-            for group in awake(&mut self.groups) {
-                group.finish_ready(&mut self.log, self.now, &mut out)?;
+            if batch.has_only_entries() {
+                early(&mut out);
             }
+            self.log.commit(batch)?;
+            each_awake(&mut self.groups, &self.touched, |group| {
+                group.finish_ready(&mut self.log, self.now, &mut out)
+            })?;
         }
         let mut compacted = false;
-        for group in awake(&mut self.groups) {
+        each_awake(&mut self.groups, &self.touched, |group| {
             compacted |= group.end_round(&mut self.log, self.now, &mut out)?;
             group.rest(&self.nodes, self.now, ticked, &mut out);
+            Ok(())
+        })?;
+        for id in std::mem::take(&mut self.touched) {
+            if self.groups.get(&id).is_some_and(|group| !group.is_asleep()) {
+                self.awake.insert(id);
+            } else {
+                self.awake.remove(&id);
+            }
         }
         if compacted {
             self.log.purge()?;
@@ -297,6 +339,7 @@ impl<F: FileSystem> Host<F> {
 
     /// A group that is asked for something.
     fn roused(&mut self, group: GroupId) -> Option<&mut Group<F>> {
+        self.touched.insert(group);
         let group = self.groups.get_mut(&group).filter(|group| !group.has_ended())?;
         group.wake(self.now);
         Some(group)
@@ -308,18 +351,25 @@ impl<F: FileSystem> Host<F> {
             Input::Tick => {
                 self.now += 1;
                 let changed = self.nodes.tick(self.now, &self.groups, out);
-                for group in self.groups.values_mut().filter(|group| !group.has_ended()) {
-                    if group.concerns(&changed) {
+                if !changed.is_empty() {
+                    for (id, group) in self
+                        .groups
+                        .iter_mut()
+                        .filter(|(_, group)| group.concerns(&changed))
+                    {
                         group.wake(self.now);
-                    }
-                    if !group.is_asleep() {
-                        group.tick(self.now, out)?;
+                        self.touched.insert(*id);
                     }
                 }
+                self.touched.extend(&self.awake);
+                each_awake(&mut self.groups, &self.touched, |group| group.tick(self.now, out))?;
             }
             Input::Clock(clock) => self.clock = Some(clock),
             Input::Unreachable { node } => {
-                awake(&mut self.groups).for_each(|g| g.unreachable(node));
+                each_awake(&mut self.groups, &self.awake, |group| {
+                    group.unreachable(node);
+                    Ok(())
+                })?;
             }
             Input::Peer(message) => {
                 if message.to != self.config.node || message.from == self.config.node {
@@ -332,6 +382,7 @@ impl<F: FileSystem> Host<F> {
                     self.nodes.heard(&message, self.now);
                 } else if let Some(group) = self.groups.get_mut(&message.group) {
                     if !group.has_ended() {
+                        self.touched.insert(message.group);
                         group.peer(*message, self.now, out)?;
                     }
                 } else if out.unknown.len() < MAX_UNKNOWN {
@@ -369,6 +420,11 @@ impl<F: FileSystem> Host<F> {
         Ok(())
     }
 
+    /// How many groups sleep.
+    pub fn sleeping(&self) -> usize {
+        self.groups.len() - self.awake.len()
+    }
+
     /// A group's state.
     pub fn status(&self, group: GroupId) -> Option<Status> {
         let status = self.groups.get(&group)?.status(self.now);
@@ -385,12 +441,12 @@ impl<F: FileSystem> Host<F> {
 
     /// Who leads a group, as known here.
     pub fn leader(&self, group: GroupId) -> Option<LeaderInfo> {
-        self.groups.get(&group).map(Group::leader)
+        self.groups.get(&group).map(|group| group.leader())
     }
 
     /// The members of a group, as applied here.
     pub fn membership(&self, group: GroupId) -> Option<&Membership> {
-        self.groups.get(&group).map(Group::membership)
+        self.groups.get(&group).map(|group| group.membership())
     }
 
     /// Addresses of all members of all groups, for the transport's start.
@@ -401,6 +457,6 @@ impl<F: FileSystem> Host<F> {
 
     /// The state machine of a group, for tests that look inside it.
     pub fn machine(&self, group: GroupId) -> Option<&dyn crate::StateMachine> {
-        self.groups.get(&group).map(Group::machine)
+        self.groups.get(&group).map(|group| group.machine())
     }
 }

@@ -49,7 +49,7 @@ impl Nodes {
     pub(crate) fn tick<F: FileSystem>(
         &mut self,
         now: u64,
-        groups: &BTreeMap<GroupId, Group<F>>,
+        groups: &BTreeMap<GroupId, Box<Group<F>>>,
         out: &mut Output,
     ) -> BTreeSet<NodeId> {
         let Some(period) = self.period else {

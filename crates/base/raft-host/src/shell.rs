@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
@@ -13,7 +13,8 @@ use tokio::sync::{oneshot, watch};
 use crate::host::{Host, Input, Output, Reply, RequestId};
 use crate::{
     Applied, ConfChange, ConfChangeError, Fatal, FileSystem, GroupConfig, GroupId, HostConfig, LeaderInfo,
-    Membership, NodeId, OpenError, PeerMessage, ProposeError, ReadError, Status, TransferError, Transport,
+    Membership, NodeId, OpenError, PeerMessage, ProposeError, ReadError, Role, Status, TransferError,
+    Transport,
 };
 
 /// Inputs taken into one round at most: bounds the size of one append.
@@ -39,14 +40,18 @@ where
     let (sender, receiver) = sync_channel(queue);
     let (failed, failed_watch) = watch::channel(None);
     let watches = Arc::new(RwLock::new(HashMap::new()));
+    let overview = Arc::new(Overview::default());
     let mut owner = Owner {
         host,
-        transport,
         receiver,
-        leaders: BTreeMap::new(),
-        memberships: BTreeMap::new(),
+        outside: Outside {
+            transport,
+            leaders: BTreeMap::new(),
+            memberships: BTreeMap::new(),
+            waiting: HashMap::new(),
+            overview: overview.clone(),
+        },
         watches: watches.clone(),
-        waiting: HashMap::new(),
         failed,
         clock: leases.then(Instant::now),
     };
@@ -61,6 +66,7 @@ where
         sender,
         next: AtomicU64::new(1),
         watches,
+        overview,
         failed: failed_watch,
     };
     Ok(HostHandle {
@@ -87,7 +93,27 @@ struct Inner {
     sender: SyncSender<Request>,
     next: AtomicU64,
     watches: Watches,
+    overview: Arc<Overview>,
     failed: watch::Receiver<Option<Fatal>>,
+}
+
+/// What callers see of all groups together.
+#[derive(Default)]
+struct Overview {
+    /// Groups that are led here, with their terms.
+    led: RwLock<BTreeMap<GroupId, u64>>,
+    sleeping: AtomicUsize,
+}
+
+impl Overview {
+    fn note(&self, group: GroupId, info: LeaderInfo) {
+        let mut led = self.led.write().unwrap_or_else(PoisonError::into_inner);
+        if info.role == Role::Leader {
+            led.insert(group, info.term);
+        } else {
+            led.remove(&group);
+        }
+    }
 }
 
 /// What callers see of each group. The owner adds groups; nobody holds the lock for longer than a look.
@@ -186,6 +212,22 @@ impl HostHandle {
         self.watched(group).map(|watch| watch.leader)
     }
 
+    /// The groups that this node leads, as far as it knows, in their order and each with its term.
+    pub fn led(&self) -> Vec<(GroupId, u64)> {
+        let led = self
+            .inner
+            .overview
+            .led
+            .read()
+            .unwrap_or_else(PoisonError::into_inner);
+        led.iter().map(|(group, term)| (*group, *term)).collect()
+    }
+
+    /// How many groups slept after the last round.
+    pub fn sleeping(&self) -> usize {
+        self.inner.overview.sleeping.load(Ordering::Relaxed)
+    }
+
     /// The members, as applied here, and their changes. `None` when the group does not run here.
     pub fn membership(&self, group: GroupId) -> Option<watch::Receiver<Membership>> {
         self.watched(group).map(|watch| watch.membership)
@@ -265,12 +307,9 @@ impl HostHandle {
 
 struct Owner<F: FileSystem, T> {
     host: Host<F>,
-    transport: T,
     receiver: Receiver<Request>,
-    leaders: BTreeMap<GroupId, watch::Sender<LeaderInfo>>,
-    memberships: BTreeMap<GroupId, watch::Sender<Membership>>,
+    outside: Outside<T>,
     watches: Watches,
-    waiting: HashMap<RequestId, Waiter>,
     failed: watch::Sender<Option<Fatal>>,
     /// Where the clock of leases begins, if there are any.
     clock: Option<Instant>,
@@ -279,27 +318,32 @@ struct Owner<F: FileSystem, T> {
 impl<F: FileSystem, T: Transport> Owner<F, T> {
     fn run(mut self, tick: Duration) {
         for (node, address) in self.host.addresses() {
-            self.transport.peer_changed(node, Some(&address));
+            self.outside.transport.peer_changed(node, Some(&address));
         }
         let mut next_tick = Instant::now() + tick;
         loop {
             let (inputs, stop) = self.collect(&mut next_tick, tick);
+            let mut early = |output: &mut Output| self.outside.deliver(std::mem::take(output));
             // The libraries below assert (a failed fsync panics in raft-engine); a panic must stop this host as
             // any fatal error does, not leave its callers waiting.
-            let result = catch_unwind(AssertUnwindSafe(|| self.host.round(inputs)));
+            let result = catch_unwind(AssertUnwindSafe(|| self.host.round(inputs, &mut early)));
             let result = result.unwrap_or_else(|panic| {
                 Err(Fatal {
                     what: panic_text(&*panic),
                 })
             });
             match result {
-                Ok(output) => self.deliver(output),
+                Ok(output) => self.outside.deliver(output),
                 Err(fatal) => {
                     tracing::error!(what = %fatal.what, "the raft host stops");
                     self.failed.send_replace(Some(fatal));
                     return;
                 }
             }
+            self.outside
+                .overview
+                .sleeping
+                .store(self.host.sleeping(), Ordering::Relaxed);
             if stop {
                 return;
             }
@@ -309,10 +353,10 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
     /// Makes a group's state visible to callers.
     fn watch(&mut self, id: GroupId) {
         let (tx, leader) = watch::channel(self.host.leader(id).unwrap_or_default());
-        self.leaders.insert(id, tx);
+        self.outside.leaders.insert(id, tx);
         let members = self.host.membership(id).cloned().unwrap_or_default();
         let (tx, membership) = watch::channel(members);
-        self.memberships.insert(id, tx);
+        self.outside.memberships.insert(id, tx);
         let mut watches = self.watches.write().unwrap_or_else(PoisonError::into_inner);
         watches.insert(id, GroupWatch { leader, membership });
     }
@@ -323,7 +367,9 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
         self.watch(id);
         let members = self.host.membership(id).cloned().unwrap_or_default();
         for member in members.members {
-            self.transport.peer_changed(member.id, Some(&member.address));
+            self.outside
+                .transport
+                .peer_changed(member.id, Some(&member.address));
         }
         Ok(())
     }
@@ -333,13 +379,14 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
         let Ok(Some(replies)) = self.host.remove_group(id) else {
             return false;
         };
-        self.leaders.remove(&id);
-        self.memberships.remove(&id);
+        self.outside.leaders.remove(&id);
+        self.outside.overview.note(id, LeaderInfo::default());
+        self.outside.memberships.remove(&id);
         self.watches
             .write()
             .unwrap_or_else(PoisonError::into_inner)
             .remove(&id);
-        self.deliver(Output {
+        self.outside.deliver(Output {
             replies,
             ..Output::default()
         });
@@ -362,7 +409,7 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
             match taken {
                 Request::Do(input, waiter) => {
                     if let (Some(id), Some(waiter)) = (input.request(), waiter) {
-                        self.waiting.insert(id, waiter);
+                        self.outside.waiting.insert(id, waiter);
                     }
                     inputs.push(input);
                 }
@@ -390,7 +437,18 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
         }
         (inputs, stop)
     }
+}
 
+/// Who hears of what a round brings about.
+struct Outside<T> {
+    transport: T,
+    leaders: BTreeMap<GroupId, watch::Sender<LeaderInfo>>,
+    memberships: BTreeMap<GroupId, watch::Sender<Membership>>,
+    waiting: HashMap<RequestId, Waiter>,
+    overview: Arc<Overview>,
+}
+
+impl<T: Transport> Outside<T> {
     fn deliver(&mut self, output: Output) {
         for (node, address) in &output.addresses {
             self.transport.peer_changed(*node, address.as_deref());
@@ -407,6 +465,7 @@ impl<F: FileSystem, T: Transport> Owner<F, T> {
             }
         }
         for (group, info) in output.leaders {
+            self.overview.note(group, info);
             if let Some(watch) = self.leaders.get(&group) {
                 watch.send_replace(info);
             }

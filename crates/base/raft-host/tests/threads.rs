@@ -634,3 +634,66 @@ async fn the_log_is_held_for_a_member_that_gets_a_snapshot() {
     })
     .await;
 }
+
+#[test]
+fn appends_leave_before_the_sync_unless_their_term_is_not_on_disk_yet() {
+    use raft_host::{Host, Input};
+
+    let dir = tempfile::tempdir().unwrap();
+    let open = || {
+        let group = GroupConfig {
+            id: 1,
+            initial: vec![peer(1)],
+            machine: Box::<Lines>::default(),
+        };
+        Host::open(config(1, dir.path()), Arc::new(DefaultFileSystem), vec![group]).unwrap()
+    };
+    // Whether messages left before a sync, and after.
+    let round = |host: &mut Host<_>, inputs| {
+        let mut early = Vec::new();
+        let late = host
+            .round(inputs, &mut |output| early.append(&mut output.messages))
+            .unwrap();
+        (!early.is_empty(), !late.messages.is_empty())
+    };
+    let mut host = open();
+    round(&mut host, vec![Input::Campaign { group: 1 }]);
+    let change = ConfChange::AddLearner(peer(2));
+    round(
+        &mut host,
+        vec![Input::ConfChange {
+            group: 1,
+            id: 1,
+            change,
+        }],
+    );
+    drop(host);
+
+    let mut host = open();
+    round(&mut host, Vec::new());
+    let propose = |id| Input::Propose {
+        group: 1,
+        id,
+        data: "x".into(),
+    };
+    assert_eq!(
+        round(&mut host, vec![Input::Campaign { group: 1 }, propose(2)]),
+        (false, true)
+    );
+    let status = host.status(1).unwrap();
+    // The learner acknowledges everything.
+    let body = RaftMessage {
+        kind: 4,
+        term: status.leader.term,
+        index: status.last_index,
+        ..RaftMessage::default()
+    };
+    let message = PeerMessage {
+        group: 1,
+        from: 2,
+        to: 1,
+        body: Some(Body::Raft(body)),
+    };
+    round(&mut host, vec![Input::Peer(Box::new(message))]);
+    assert!(round(&mut host, vec![propose(3)]).0);
+}

@@ -1,7 +1,7 @@
 //! Messages of peers: in, out, and snapshots in both directions.
 
 use raft::eraftpb::{Message, MessageType};
-use raft::{SnapshotStatus, Storage as _};
+use raft::{ProgressState, SnapshotStatus, Storage as _};
 use raft_engine::env::FileSystem;
 
 use super::{Group, sleep};
@@ -45,7 +45,30 @@ impl<F: FileSystem> Group<F> {
         Ok(())
     }
 
-    fn step(&mut self, message: Message) {
+    /// A node that was removed from a group and is added again begins with an empty log, while messages of and for its earlier replica
+    /// may still be on their way. They speak of entries that were committed before it was added, so nothing rests on them; but the
+    /// library would stop at such a commit index, and believe such an acknowledgement for the rest of its term.
+    fn forget_earlier_replica(&mut self, message: &mut Message) {
+        let raft = &mut self.node.raft;
+        match message.get_msg_type() {
+            MessageType::MsgHeartbeat if raft.raft_log.last_index() == 0 => message.commit = 0,
+            MessageType::MsgAppendResponse
+                if message.reject && message.reject_hint == 0 && message.term == raft.term =>
+            {
+                let progress = raft.mut_prs().get_mut(message.from);
+                if let Some(progress) =
+                    progress.filter(|p| p.matched > 0 && p.state != ProgressState::Snapshot)
+                {
+                    progress.become_probe();
+                    progress.matched = 0;
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn step(&mut self, mut message: Message) {
+        self.forget_earlier_replica(&mut message);
         // The library refuses messages of unknown members and of old terms; that is its normal work.
         if let Err(e) = self.node.step(message) {
             tracing::debug!(group = self.id, error = %e, "a peer's message was not taken");

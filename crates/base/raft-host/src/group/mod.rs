@@ -241,11 +241,18 @@ impl<F: FileSystem> Group<F> {
         });
     }
 
-    pub(crate) fn end_round(&mut self, log: &mut Log<F>, now: u64, out: &mut Output) -> Result<bool, Fatal> {
-        self.note_leader(out);
+    fn answer_reads(&mut self, out: &mut Output) {
         for (id, index) in self.reads.done(self.applied) {
             out.replies.push(Reply::Read(id, Ok(index)));
         }
+    }
+
+    pub(crate) fn end_round(&mut self, log: &mut Log<F>, now: u64, out: &mut Output) -> Result<bool, Fatal> {
+        self.note_leader(out);
+        self.answer_reads(out);
+        let led = self.node.raft.prs().iter().filter(|_| self.leads());
+        let needed = led.fold(self.applied, |least, (_, progress)| least.min(progress.matched));
+        self.node.mut_store().release(needed);
         let truncated = self.node.store().truncated();
         let unneeded = self.applied.saturating_sub(self.config.keep_entries);
         if unneeded.saturating_sub(truncated) < self.config.compact_entries {
@@ -329,9 +336,9 @@ impl<F: FileSystem> Group<F> {
         }
     }
 
-    /// Whether it can be removed: nobody leads it here, or its state has gone to another group.
+    /// Whether it can be removed: nobody leads it here, it follows asleep and so cannot tell, or its state has gone to another group.
     pub(crate) fn is_leftover(&self) -> bool {
-        self.has_ended() || self.known_leader().is_none()
+        self.has_ended() || self.known_leader().is_none() || (self.asleep && !self.leads())
     }
 
     pub(crate) fn has_ended(&self) -> bool {

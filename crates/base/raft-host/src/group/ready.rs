@@ -70,6 +70,7 @@ impl<F: FileSystem> Group<F> {
             self.install(log, ready.snapshot().get_metadata().index, out)?;
         }
         self.apply(log, ready.take_committed_entries(), out)?;
+        self.answer_reads(out);
         let forget = self.forgets_hard_state();
         let entries = ready.take_entries();
         let hard = ready.hs().cloned();

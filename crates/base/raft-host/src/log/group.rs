@@ -22,6 +22,8 @@ pub(super) const KEY_HARD_STATE: &[u8] = b"h";
 pub(super) const KEY_GROUP: &[u8] = b"g";
 /// Newest entries kept in memory: as many as these bytes hold.
 const CACHE_BYTES: usize = 16 << 20;
+/// The same when all members have them, for one that turns out to lag after an election.
+const IDLE_CACHE_BYTES: usize = 256 << 10;
 /// Index and term where a new group's log begins. Not 0: a member that joins with an empty log must get a
 /// snapshot (with the members in it), never the bare entries.
 const FIRST: u64 = 1;
@@ -241,7 +243,9 @@ impl<F: FileSystem> GroupLog<F> {
     ) -> Result<(), String> {
         let mut write_hard = !entries.is_empty();
         if let Some(hard) = hard {
-            write_hard |= hard.term != self.hard.term || hard.vote != self.hard.vote;
+            let is_election = hard.term != self.hard.term || hard.vote != self.hard.vote;
+            batch.has_election |= is_election;
+            write_hard |= is_election;
             self.hard = hard.clone();
         }
         if write_hard && !forget_hard_state {
@@ -267,6 +271,13 @@ impl<F: FileSystem> GroupLog<F> {
             self.cache_bytes -= self.cache.pop_front().map_or(0, |e| size(&e));
         }
         Ok(())
+    }
+
+    /// Entries before `index` are needed by nobody that keeps up: only the newest of them stay in memory.
+    pub(crate) fn release(&mut self, index: u64) {
+        while self.cache_bytes > IDLE_CACHE_BYTES && self.cache.front().is_some_and(|e| e.index < index) {
+            self.cache_bytes -= self.cache.pop_front().map_or(0, |e| size(&e));
+        }
     }
 
     /// Notes the members that hold from entry `index` on.

@@ -71,6 +71,16 @@ pub(crate) struct Batch {
     records: LogBatch,
     /// How the batch changes the digest of all groups' records.
     digest: u32,
+    /// It has a new term or vote.
+    has_election: bool,
+}
+
+impl Batch {
+    /// Whether there is something to sync that nothing said so far depends on. A lone voter leads a new term at once: if it sent
+    /// a learner entries of that term and then lost the power, it could lead the same term again with other entries.
+    pub(crate) fn has_only_entries(&self) -> bool {
+        !self.records.is_empty() && !self.has_election
+    }
 }
 
 /// A record's share in the digest of all.
@@ -184,6 +194,7 @@ impl<F: FileSystem> Log<F> {
         Batch {
             records: LogBatch::default(),
             digest: 0,
+            has_election: false,
         }
     }
 

@@ -197,8 +197,13 @@ impl<S: Service> Node<S> {
         std::mem::take(&mut self.waiting).into_values().collect()
     }
 
-    /// One round over everything that waits, at so many microseconds. `Err` says why the host stopped.
-    pub(crate) fn round(&mut self, now: u64) -> Result<(Output, Duration), String> {
+    /// One round over everything that waits, at so many microseconds. `Err` says why the host stopped. `early` gets the
+    /// messages that leave before a sync, each with how long the round had taken by then.
+    pub(crate) fn round(
+        &mut self,
+        now: u64,
+        early: &mut Vec<(raft_host::PeerMessage, Duration)>,
+    ) -> Result<(Output, Duration), String> {
         super::block_cache::evict()?;
         let mut inputs = std::mem::take(&mut self.inbox);
         // Its own clock is as fast as its ticks.
@@ -206,8 +211,13 @@ impl<S: Service> Node<S> {
         let Some(host) = &mut self.host else {
             return Err("not running".to_owned());
         };
-        let output = quietly(|| host.round(inputs)).and_then(|r| r.map_err(|fatal| fatal.what));
-        output.map(|output| (output, self.disk.take_waited()))
+        let mut waited = Duration::ZERO;
+        let mut send = |output: &mut Output| {
+            waited += self.disk.take_waited();
+            early.extend(output.messages.drain(..).map(|message| (message, waited)));
+        };
+        let output = quietly(|| host.round(inputs, &mut send)).and_then(|r| r.map_err(|fatal| fatal.what));
+        output.map(|output| (output, waited + self.disk.take_waited()))
     }
 
     /// Something that is done between two rounds. `Err` says why the host stopped.

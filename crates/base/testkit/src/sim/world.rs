@@ -299,11 +299,17 @@ impl<'a, S: Service> World<'a, S> {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
         };
-        match node.round(self.now) {
+        let (mut early, now) = (Vec::new(), self.now);
+        let after = |waited: std::time::Duration| now + 30 + u64::try_from(waited.as_micros()).unwrap_or(0);
+        let outcome = node.round(now, &mut early);
+        // They are on their way even if the sync after them failed.
+        for (message, waited) in early {
+            self.send(message, after(waited));
+        }
+        match outcome {
             Ok((output, waited)) => {
-                let took = 30 + u64::try_from(waited.as_micros()).unwrap_or(0);
-                node.busy_until = self.now + took;
-                self.handle(id, output, self.now + took);
+                self.with_node(id, |node| node.busy_until = after(waited));
+                self.handle(id, output, after(waited));
             }
             Err(why) => self.stopped(id, &why),
         }
