@@ -14,7 +14,7 @@ use std::{
 };
 
 use crate::{
-    copy::CopyRows,
+    copy::{CopyRows, NameRows},
     dnssec,
     incoming::ZoneCopy,
     journal::Step,
@@ -193,7 +193,7 @@ impl Catalog {
             self.take_pointers(apex);
         }
         let done = self.add_zone_records(apex, &copy.soa, Vec::new());
-        for (name, sets) in copy.names {
+        for (name, sets) in copy.names.iter() {
             self.set_records(&name, sets);
         }
         self.before = noted;
@@ -231,7 +231,7 @@ impl Catalog {
         top.retain(|set| set.rtype() != Rtype::SOA);
         let top = ZoneCopy {
             soa: copy.soa().clone(),
-            names: vec![(apex.clone(), top)],
+            names: NameRows::from_iter([(apex.clone(), top)]),
             is_whole: true,
         };
         self.set_copy(apex, top)?;

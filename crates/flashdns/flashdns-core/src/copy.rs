@@ -12,6 +12,37 @@ use crate::{
     tree::Snapshot,
 };
 
+/// Names with their records, packed: a million take about 50 MiB.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct NameRows(Vec<u8>);
+
+impl NameRows {
+    /// Adds a name, with one set of each type at most.
+    pub(crate) fn push(&mut self, name: &DnsName, sets: &[RrSet]) {
+        let fits = node::write(&mut self.0, name.wire(), 0, sets);
+        assert!(fits, "a row counts as many sets as there are types");
+    }
+
+    /// The names in the order in which they were added.
+    pub fn iter(&self) -> impl Iterator<Item = (DnsName, Vec<RrSet>)> {
+        node::rows(&self.0).filter_map(|row| Some((DnsName::from_wire(row.name()).ok()?, row.to_sets())))
+    }
+}
+
+impl FromIterator<(DnsName, Vec<RrSet>)> for NameRows {
+    fn from_iter<I: IntoIterator<Item = (DnsName, Vec<RrSet>)>>(names: I) -> Self {
+        let mut rows = Self::default();
+        names.into_iter().for_each(|(name, sets)| rows.push(&name, &sets));
+        rows
+    }
+}
+
+impl fmt::Debug for NameRows {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_map().entries(self.iter()).finish()
+    }
+}
+
 /// All names of a copy with their records.
 #[derive(Clone, PartialEq, Eq)]
 pub struct CopyRows {

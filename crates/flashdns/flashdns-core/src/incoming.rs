@@ -11,6 +11,7 @@ use std::{
 };
 
 use crate::{
+    copy::NameRows,
     dnssec::denial,
     journal::Rr,
     limits::{MAX_COPY_BYTES, MAX_COPY_RECORDS},
@@ -193,7 +194,7 @@ pub struct ZoneCopy {
     /// Its SOA.
     pub soa: RrSet,
     /// Names with all their records but the SOA; none: the name goes.
-    pub names: Vec<(DnsName, Vec<RrSet>)>,
+    pub names: NameRows,
     /// It came whole.
     pub is_whole: bool,
 }
@@ -216,6 +217,27 @@ enum Edit {
     Remove,
 }
 
+/// A record that is added or removed. Its owner and its data stand one behind the other in [`Incoming::bytes`].
+#[derive(Clone, Copy, Debug)]
+struct Edited {
+    edit: Edit,
+    rtype: Rtype,
+    ttl_s: u32,
+    start: u32,
+    owner_bytes: u8,
+    rdata_bytes: u32,
+}
+
+impl Edited {
+    fn owner<'a>(&self, bytes: &'a [u8]) -> &'a [u8] {
+        &bytes[self.start as usize..][..self.owner_bytes.into()]
+    }
+
+    fn rdata<'a>(&self, bytes: &'a [u8]) -> &'a [u8] {
+        &bytes[self.start as usize + usize::from(self.owner_bytes)..][..self.rdata_bytes as usize]
+    }
+}
+
 /// A transfer that comes in, message by message.
 #[derive(Debug)]
 pub struct Incoming {
@@ -226,9 +248,9 @@ pub struct Incoming {
     soa: Option<Rr>,
     stage: Stage,
     is_whole: bool,
-    edits: Vec<(Edit, Rr)>,
-    /// Bytes that they take, roughly.
-    bytes: usize,
+    edits: Vec<Edited>,
+    /// Their owners and their data.
+    bytes: Vec<u8>,
 }
 
 impl Incoming {
@@ -246,7 +268,7 @@ impl Incoming {
             stage: Stage::Start,
             is_whole: false,
             edits: Vec::new(),
-            bytes: 0,
+            bytes: Vec::new(),
         }
     }
 
@@ -315,13 +337,22 @@ impl Incoming {
         if denial::is_made(rr.rtype) {
             return Err(IncomingError::Signed);
         }
-        if self.edits.len() >= MAX_COPY_RECORDS || self.bytes >= MAX_COPY_BYTES {
+        if self.edits.len() >= MAX_COPY_RECORDS || self.bytes.len() >= MAX_COPY_BYTES {
             return Err(IncomingError::Large);
         }
         // What does not belong to the zone is nobody's to say here.
         if rr.owner.is_within(&self.zone) {
-            self.bytes += size_of::<(Edit, Rr)>() + rr.owner.wire().len() + rr.rdata.len();
-            self.edits.push((edit, rr));
+            let large = |_| IncomingError::Large;
+            self.edits.push(Edited {
+                edit,
+                rtype: rr.rtype,
+                ttl_s: rr.ttl_s,
+                start: self.bytes.len().try_into().map_err(large)?,
+                owner_bytes: rr.owner.wire().len().try_into().map_err(large)?,
+                rdata_bytes: rr.rdata.len().try_into().map_err(large)?,
+            });
+            self.bytes.extend_from_slice(rr.owner.wire());
+            self.bytes.extend_from_slice(&rr.rdata);
         }
         Ok(())
     }
@@ -338,52 +369,25 @@ impl Incoming {
             return Ok(None);
         }
         let soa = self.soa.ok_or(IncomingError::Order)?;
-        let mut names: BTreeMap<DnsName, Sets> = BTreeMap::new();
-        for (edit, rr) in self.edits {
-            let sets = names.entry(rr.owner).or_insert_with_key(|name| {
-                if self.is_whole {
-                    Sets::new()
-                } else {
-                    held(snapshot, name)
-                }
-            });
-            match edit {
-                Edit::Add => {
-                    let set = sets.entry(rr.rtype).or_default();
-                    set.0 = rr.ttl_s;
-                    set.1.insert(rr.rdata);
-                }
-                Edit::Remove => {
-                    let set = sets.get_mut(&rr.rtype).ok_or(IncomingError::Diverged)?;
-                    if !set.1.remove(&rr.rdata) {
-                        return Err(IncomingError::Diverged);
-                    }
-                }
+        let (mut edits, bytes) = (self.edits, self.bytes);
+        // Stable: the edits of one name stay in their order.
+        edits.sort_by_key(|edited| edited.owner(&bytes));
+        let mut changed = NameRows::default();
+        for of_name in edits.chunk_by(|a, b| a.owner(&bytes) == b.owner(&bytes)) {
+            let name = DnsName::from_wire(of_name[0].owner(&bytes)).map_err(|_| IncomingError::Malformed)?;
+            let before = held(snapshot, &name);
+            let kept = if self.is_whole { &[] } else { before.as_slice() };
+            let sets = edited(&name, kept, of_name, &bytes)?;
+            if before != sets {
+                changed.push(&name, &sets);
             }
         }
         if self.is_whole {
             for name in snapshot.names_within(&self.zone) {
-                names.entry(name).or_default();
-            }
-        }
-        let mut changed = Vec::new();
-        for (name, sets) in names {
-            let sets = sets.into_iter().filter(|(_, (_, rdatas))| !rdatas.is_empty());
-            let sets = sets.map(|(rtype, (ttl_s, rdatas))| {
-                RrSet::new(rtype, ttl_s, rdatas.into_iter().collect()).map_err(|source| {
-                    IncomingError::Records {
-                        name: name.clone(),
-                        rtype,
-                        source,
-                    }
-                })
-            });
-            let sets = sets.collect::<Result<Vec<RrSet>, IncomingError>>()?;
-            let mut before = snapshot.sets(&name);
-            before.retain(|set| set.rtype() != Rtype::SOA);
-            before.sort_by_key(RrSet::rtype);
-            if before != sets {
-                changed.push((name, sets));
+                let sent = edits.binary_search_by_key(&name.wire(), |edited| edited.owner(&bytes));
+                if sent.is_err() && !held(snapshot, &name).is_empty() {
+                    changed.push(&name, &[]);
+                }
             }
         }
         let set = RrSet::new(Rtype::SOA, soa.ttl_s, vec![soa.rdata]);
@@ -398,11 +402,41 @@ impl Incoming {
 /// Time to live and data by type.
 type Sets = BTreeMap<Rtype, (u32, BTreeSet<Box<[u8]>>)>;
 
-fn held(snapshot: &Snapshot, name: &DnsName) -> Sets {
-    let sets = snapshot.sets(name).into_iter();
-    let sets = sets.filter(|set| set.rtype() != Rtype::SOA);
-    sets.map(|set| (set.rtype(), (set.ttl_s(), set.rdatas().iter().cloned().collect())))
-        .collect()
+/// A name's records but the SOA, by type.
+fn held(snapshot: &Snapshot, name: &DnsName) -> Vec<RrSet> {
+    let mut sets = snapshot.sets(name);
+    sets.retain(|set| set.rtype() != Rtype::SOA);
+    sets.sort_by_key(RrSet::rtype);
+    sets
+}
+
+/// A name's records after edits, by type.
+fn edited(
+    name: &DnsName,
+    before: &[RrSet],
+    edits: &[Edited],
+    bytes: &[u8],
+) -> Result<Vec<RrSet>, IncomingError> {
+    let open = |set: &RrSet| (set.rtype(), (set.ttl_s(), set.rdatas().iter().cloned().collect()));
+    let mut sets: Sets = before.iter().map(open).collect();
+    for edited in edits {
+        let (ttl_s, rdatas) = sets.entry(edited.rtype).or_default();
+        if edited.edit == Edit::Add {
+            *ttl_s = edited.ttl_s;
+            rdatas.insert(edited.rdata(bytes).into());
+        } else if !rdatas.remove(edited.rdata(bytes)) {
+            return Err(IncomingError::Diverged);
+        }
+    }
+    let sets = sets.into_iter().filter(|(_, (_, rdatas))| !rdatas.is_empty());
+    sets.map(|(rtype, (ttl_s, rdatas))| {
+        RrSet::new(rtype, ttl_s, rdatas.into_iter().collect()).map_err(|source| IncomingError::Records {
+            name: name.clone(),
+            rtype,
+            source,
+        })
+    })
+    .collect()
 }
 
 /// The zone that a NOTIFY is about (RFC 1996); `None`: the message is none.
@@ -447,12 +481,12 @@ pub fn members(apex: &DnsName, catalog: &ZoneCopy) -> Result<BTreeMap<DnsName, D
     };
     let mut versions = catalog.names.iter().filter(|(name, _)| *name == version);
     let is_two = |texts: Vec<Box<[u8]>>| matches!(texts.as_slice(), [only] if **only == *VERSION);
-    if !versions.any(|(_, sets)| data(sets, Rtype::TXT).is_some_and(is_two)) {
+    if !versions.any(|(_, sets)| data(&sets, Rtype::TXT).is_some_and(is_two)) {
         return Err(CatalogError::Version);
     }
     let mut members = BTreeMap::new();
-    for (node, sets) in &catalog.names {
-        let Some(named) = data(sets, Rtype::PTR).filter(|_| node.parent().as_ref() == Some(&zones)) else {
+    for (node, sets) in catalog.names.iter() {
+        let Some(named) = data(&sets, Rtype::PTR).filter(|_| node.parent().as_ref() == Some(&zones)) else {
             continue;
         };
         let [zone] = named.as_slice() else {

@@ -53,7 +53,7 @@ pub mod zonefile;
 pub use alias::{Addresses, Elsewhere};
 pub use answer::{Ask, Outcome, Transport, answer, answer_to, truncated};
 pub use catalog::{Catalog, Host, ZoneSettings};
-pub use copy::CopyRows;
+pub use copy::{CopyRows, NameRows};
 pub use guest::Guest;
 pub use name::DnsName;
 pub use rr::{RrSet, Rtype};

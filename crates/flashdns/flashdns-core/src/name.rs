@@ -169,34 +169,32 @@ pub(crate) fn read(text: &str, origin: &[u8]) -> Result<Vec<u8>, NameError> {
     if text == "." {
         return Ok(vec![0]);
     }
-    let (mut wire, mut label) = (Vec::new(), Vec::new());
+    let mut wire = Vec::with_capacity(text.len().min(MAX_NAME) + origin.len());
     let mut bytes = text.bytes();
-    let mut finish = |label: &mut Vec<u8>| {
-        match u8::try_from(label.len()) {
+    loop {
+        let start = wire.len();
+        wire.push(0);
+        let is_open = loop {
+            match bytes.next() {
+                None => break true,
+                Some(b'.') => break false,
+                Some(b'\\') => wire.push(unescape(&mut bytes)?),
+                Some(other) => wire.push(other),
+            }
+        };
+        wire[start] = match u8::try_from(wire.len() - start - 1) {
             Ok(0) => return Err(NameError::EmptyLabel),
-            Ok(length) if label.len() <= MAX_LABEL => wire.push(length),
+            Ok(length) if usize::from(length) <= MAX_LABEL => length,
             _ => return Err(NameError::LongLabel),
-        }
-        wire.append(label);
+        };
         if wire.len() >= MAX_NAME {
-            Err(NameError::LongName)
-        } else {
-            Ok(())
+            return Err(NameError::LongName);
         }
-    };
-    let mut open = true;
-    while let Some(byte) = bytes.next() {
-        open = byte != b'.';
-        match byte {
-            b'.' => finish(&mut label)?,
-            b'\\' => label.push(unescape(&mut bytes)?),
-            other => label.push(other),
+        if bytes.len() == 0 {
+            wire.extend_from_slice(if is_open { origin } else { &[0] });
+            break;
         }
     }
-    if open {
-        finish(&mut label)?;
-    }
-    wire.extend_from_slice(if open { origin } else { &[0] });
     if wire.len() > MAX_NAME {
         return Err(NameError::LongName);
     }

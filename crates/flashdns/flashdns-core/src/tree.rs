@@ -178,17 +178,16 @@ impl Snapshot {
     /// existed for it.
     pub(crate) fn put(&mut self, name: &DnsName, sets: &[RrSet]) {
         let wire = name.wire();
-        match (self.node(wire).map(Node::children), sets.is_empty()) {
-            (None, true) => {}
-            (Some(0), true) => self.remove(wire),
-            (Some(children), _) => {
-                self.store(wire, children, sets);
-            }
-            (None, false) => {
-                self.store(wire, 0, sets);
-                self.count_child_of(wire);
+        if sets.is_empty() {
+            match self.node(wire).map(Node::children) {
+                None => return,
+                Some(0) => return self.remove(wire),
+                Some(_) => {}
             }
         }
+        self.store(wire, |shard, tag, children| {
+            shard.store(tag, wire, children, sets)
+        });
     }
 
     /// Changes the shard of a name.
@@ -200,29 +199,30 @@ impl Snapshot {
         Some(result)
     }
 
-    fn store(&mut self, wire: &[u8], children: u32, sets: &[RrSet]) {
-        let stored = self.edit(wire, |shard, tag| shard.store(tag, wire, children, sets));
-        self.count(stored.flatten());
-    }
-
-    /// Puts a name of another tree in place as it is; it has records.
-    pub(crate) fn put_row(&mut self, row: Node<'_>) {
-        let wire = row.name();
-        let children = self.node(wire).map(Node::children);
-        let stored = self.edit(wire, |shard, tag| {
-            shard.store_row(tag, row, children.unwrap_or(0))
+    /// Writes the row of a name, which keeps its children.
+    fn store(&mut self, wire: &[u8], write: impl FnOnce(&mut Shard, u32, u32) -> Option<bool>) {
+        let is_new = self.edit(wire, |shard, tag| {
+            let children = shard.find(tag, wire).map_or(0, Node::children);
+            write(shard, tag, children)
         });
-        self.count(stored.flatten());
-        if children.is_none() {
+        if self.count(is_new.flatten()) {
             self.count_child_of(wire);
         }
     }
 
-    /// Counts a name that was stored, if it is new.
-    fn count(&mut self, is_new: Option<bool>) {
+    /// Puts a name of another tree in place as it is; it has records.
+    pub(crate) fn put_row(&mut self, row: Node<'_>) {
+        self.store(row.name(), |shard, tag, children| {
+            shard.store_row(tag, row, children)
+        });
+    }
+
+    /// Counts a name that was stored, if it is new; whether it is.
+    fn count(&mut self, is_new: Option<bool>) -> bool {
         // A shard ends at 4 GiB: four thousand times a million names.
         assert!(is_new.is_some(), "the tree of names is full");
         self.names += usize::from(is_new == Some(true));
+        is_new == Some(true)
     }
 
     fn set_children(&mut self, wire: &[u8], children: u32) {
@@ -233,12 +233,17 @@ impl Snapshot {
     fn count_child_of(&mut self, wire: &[u8]) {
         let mut above = parent(wire);
         while let Some(wire) = above {
-            match self.node(wire).map(Node::children) {
-                Some(children) => {
-                    self.set_children(wire, children.saturating_add(1));
-                    return;
+            let is_new = self.edit(wire, |shard, tag| {
+                match shard.find(tag, wire).map(Node::children) {
+                    Some(children) => {
+                        shard.set_children(tag, wire, children.saturating_add(1));
+                        Some(false)
+                    }
+                    None => shard.store(tag, wire, 1, &[]),
                 }
-                None => self.store(wire, 1, &[]),
+            });
+            if !self.count(is_new.flatten()) {
+                return;
             }
             above = parent(wire);
         }

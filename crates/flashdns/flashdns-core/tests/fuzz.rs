@@ -290,7 +290,7 @@ fn check_reply(zone: &DnsName, asked: &Asked, snapshot: &Snapshot, message: &[u8
         let copy = incoming.changes(snapshot);
         let names = copy
             .as_ref()
-            .map(|copy| copy.as_ref().map(|copy| copy.names.len()));
+            .map(|copy| copy.as_ref().map(|copy| copy.names.iter().count()));
         seen.push(outcome((taken.is_ok(), names.ok())));
     }
     let answer = Answer::read(asked, [1, 2], message);

@@ -726,7 +726,7 @@ fn a_copy_is_answered_from_with_its_own_serial_and_without_vms() {
     });
     let copy = ZoneCopy {
         soa,
-        names: names.to_vec(),
+        names: names.into_iter().collect(),
         is_whole: true,
     };
     catalog.set_copy(&name(zone), copy).unwrap();

@@ -22,10 +22,11 @@ use tokio::{
 };
 
 use crate::{
+    entries::{Entries, Entry},
     keeper::Event,
     past::{Order, is_listed, rewind},
     record::{SERIAL_KEY, SERVED_KEY, SETTLE_KEY},
-    state::{Entry, Source},
+    state::Source,
 };
 
 /// Pause after the store could not be reached; doubles up to [`MAX_PAUSE`].
@@ -154,13 +155,13 @@ async fn hear(lines: &mut [Line; 2], quiet: Duration, deadline: Option<Instant>)
 /// Reads the past and follows the present until something breaks. `Ok`: begin again, or nobody listens any more.
 async fn once(client: &Client, events: &mpsc::Sender<Event>, pause: &mut Duration) -> Result<(), Error> {
     let (cluster, base) = oldest(client).await?;
-    let lists = [
-        client.list(Source::Zones.prefix()).await?,
-        client.list(Source::Names.prefix()).await?,
-    ];
+    let (mut now, mut listed) = (Entries::default(), [0; 2]);
+    for source in Source::ALL {
+        let take = |page: Vec<_>| now.extend(page.into_iter().map(Entry::from));
+        listed[source as usize] = client.list_pages(source.prefix(), take).await?;
+    }
     *pause = FIRST_PAUSE;
     let mut lines = Source::ALL.map(|source| Line::new(client, source, base));
-    let listed = lists.each_ref().map(|list| list.revision);
     let Some(changes) = catch_up(&mut lines, listed).await? else {
         return Ok(());
     };
@@ -169,7 +170,7 @@ async fn once(client: &Client, events: &mpsc::Sender<Event>, pause: &mut Duratio
     let then = if is_behind(&lines, listed) {
         None
     } else {
-        rewind(&lists, base, &changes)
+        rewind(now.clone(), listed, base, &changes)
     };
     let (revision, entries) = match then {
         Some(entries) => {
@@ -179,14 +180,14 @@ async fn once(client: &Client, events: &mpsc::Sender<Event>, pause: &mut Duratio
         None => {
             tracing::info!("the store does not tell the last changes: other servers get whole zones");
             // What came after the lists is told again, without what came before.
+            drop(changes);
             lines = Source::ALL.map(|source| Line::new(client, source, listed[source as usize]));
-            let all = lists.iter().flat_map(|list| list.kvs.iter().cloned());
             let [zones, names] = listed;
-            (zones.min(names), all.map(Entry::from).collect())
+            (zones.min(names), now.clone())
         }
     };
-    drop(lists);
-    tracing::info!(base, revision, entries = entries.len(), "listed");
+    drop(now);
+    tracing::info!(base, revision, "listed");
     let past = Event::Listed {
         cluster,
         revision,

@@ -17,11 +17,12 @@ use tokio::{
 
 use crate::{
     cookies,
+    entries::Entries,
     keys::Keyring,
     metrics::Metrics,
     persist,
     secondary::Wanted,
-    state::{Change, Entry, Source, State},
+    state::{Change, Source, State},
 };
 
 pub(crate) use crate::state::{Listed, NamePage};
@@ -52,7 +53,7 @@ pub(crate) enum Event {
     Listed {
         cluster: u64,
         revision: i64,
-        entries: Vec<Entry>,
+        entries: Entries,
     },
     /// The next changes; without any: there are none up to this revision.
     Changed { revision: i64, changes: Vec<Change> },

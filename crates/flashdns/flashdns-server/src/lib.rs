@@ -26,6 +26,7 @@ mod cookies;
 mod dnssec;
 mod dnstap;
 mod doh;
+mod entries;
 mod feed;
 mod forward;
 mod history;

@@ -8,10 +8,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
-use chainfire_client::{KeyValue, Listing, WatchEvent};
+use chainfire_client::{KeyValue, WatchEvent};
 
-use crate::state::{Change, Entry, Source};
+use crate::{
+    entries::{Entries, Entry},
+    state::{Change, Source},
+};
 
 /// How long a change waits for the other source to be known as far. Then it goes without: the other may be silent for long.
 const HOLD: Duration = Duration::from_millis(50);
@@ -53,36 +55,29 @@ pub(crate) fn is_listed(listed: [i64; 2], event: &WatchEvent) -> bool {
 
 /// What the store held at `base`: what it held when it was listed, with the changes since `base` undone. `None`: they do
 /// not tell it all. Changes of one source are in order.
-pub(crate) fn rewind(lists: &[Listing; 2], base: i64, changes: &[WatchEvent]) -> Option<Vec<Entry>> {
-    let all = lists.iter().flat_map(|list| &list.kvs);
-    let mut held: BTreeMap<&Bytes, &KeyValue> = all.map(|kv| (&kv.key, kv)).collect();
-    let listed = lists.each_ref().map(|list| list.revision);
+pub(crate) fn rewind(
+    mut held: Entries,
+    listed: [i64; 2],
+    base: i64,
+    changes: &[WatchEvent],
+) -> Option<Entries> {
     for event in changes.iter().rev().filter(|event| is_listed(listed, event)) {
-        let before = match event {
+        let (after, before) = match event {
             WatchEvent::Put { kv, prev } => {
-                if held.remove(&kv.key)?.mod_revision != kv.mod_revision {
-                    return None;
-                }
                 if prev.is_none() && kv.create_revision != kv.mod_revision {
                     return None;
                 }
-                prev.as_ref()
+                (Some(kv.mod_revision), prev.as_ref())
             }
-            WatchEvent::Delete { key, prev, .. } => {
-                if held.contains_key(key) {
-                    return None;
-                }
-                Some(prev.as_ref()?)
-            }
+            WatchEvent::Delete { prev, .. } => (None, Some(prev.as_ref()?)),
         };
-        if let Some(before) = before {
-            held.insert(event.key(), before);
+        let found = held.replace(event.key(), before.cloned().map(Entry::from));
+        if found.map(|entry| entry.mod_revision) != after {
+            return None;
         }
     }
-    if held.values().any(|kv| kv.mod_revision > base) {
-        return None;
-    }
-    Some(held.into_values().cloned().map(Entry::from).collect())
+    let is_all = held.iter().all(|entry| entry.mod_revision <= base);
+    is_all.then_some(held)
 }
 
 /// Changes of both sources on their way into the order of their revisions.
@@ -138,8 +133,8 @@ mod tests {
         }
     }
 
-    fn lists(revision: i64, kvs: Vec<KeyValue>) -> [Listing; 2] {
-        [vec![], kvs].map(|kvs| Listing { revision, kvs })
+    fn entries(kvs: [KeyValue; 3]) -> Entries {
+        kvs.into_iter().map(Entry::from).collect()
     }
 
     fn put(kv: KeyValue, prev: Option<KeyValue>) -> WatchEvent {
@@ -169,15 +164,14 @@ mod tests {
             // Behind the list: it is not undone, for it is not in there.
             delete(stays.clone(), 17),
         ];
-        let now = lists(16, vec![stays.clone(), new, made]);
-        let mut wanted: Vec<Entry> = [stays, old, gone].into_iter().map(Entry::from).collect();
-        wanted.sort_by(|a, b| a.key.cmp(&b.key));
-        assert_eq!(rewind(&now, 10, &events), Some(wanted));
+        let now = entries([stays.clone(), new, made]);
+        let wanted = entries([stays, old, gone]);
+        assert_eq!(rewind(now.clone(), [16; 2], 10, &events), Some(wanted));
         // With any of them missing there is no telling, but for the two that leave nothing.
         for missing in [0, 1, 4] {
             let mut some = events.to_vec();
             some.remove(missing);
-            let told = rewind(&now, 10, &some);
+            let told = rewind(now.clone(), [16; 2], 10, &some);
             assert!(missing == 1 || told.is_none(), "{missing}");
         }
     }

@@ -1,8 +1,8 @@
 //! The last known state on disk, so that a restart without Chainfire answers from it.
 //!
 //! ```text
-//! flashdns-state 1 CRC32 LENGTH\n      eight hexadecimal digits; decimal
-//! JSON of Saved                        LENGTH bytes that have this CRC32
+//! flashdns-state 2 CRC32 LENGTH\n      eight hexadecimal digits; decimal
+//! SavedRecord (protobuf)               LENGTH bytes that have this CRC32
 //! ```
 //! Copies of zones lie in files of the same form (see `secondary`).
 //! Written to a second file, synced and renamed: a crash leaves the old or the new state, never a mix.
@@ -13,22 +13,75 @@ use std::{
     path::Path,
 };
 
-use serde::{Deserialize, Serialize};
+use bytes::Bytes;
+use prost::Message;
+use serde::Deserialize;
+
+use crate::entries::{Entries, Entry};
 
 /// Name of the file in the data folder.
 pub(crate) const FILE: &str = "state";
-const MAGIC: &str = "flashdns-state 1";
+const MAGIC: &str = "flashdns-state 2";
+/// Of a file that holds [`SavedAsJson`].
+const JSON_MAGIC: &str = "flashdns-state 1";
 
 /// What is kept.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Saved {
     /// Chainfire's cluster id: revisions of another cluster mean nothing here.
     pub(crate) cluster: u64,
     /// Revision that the serial has reached.
     pub(crate) serial_revision: i64,
-    /// Key, value and revision of each entry.
-    pub(crate) entries: Vec<(String, String, i64)>,
+    pub(crate) entries: Entries,
+}
+
+#[derive(Message)]
+struct SavedRecord {
+    #[prost(uint64, tag = "1")]
+    cluster: u64,
+    #[prost(int64, tag = "2")]
+    serial_revision: i64,
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pages: Vec<Bytes>,
+}
+
+impl SavedRecord {
+    fn read(body: Vec<u8>) -> Option<Saved> {
+        let record = Self::decode(Bytes::from(body)).ok()?;
+        Some(Saved {
+            cluster: record.cluster,
+            serial_revision: record.serial_revision,
+            entries: Entries::of_pages(record.pages)?,
+        })
+    }
+}
+
+/// What earlier releases kept.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct SavedAsJson {
+    cluster: u64,
+    serial_revision: i64,
+    entries: Vec<(String, String, i64)>,
+}
+
+impl SavedAsJson {
+    fn read(body: Vec<u8>) -> Option<Saved> {
+        let record: Self = serde_json::from_slice(&body).ok()?;
+        let entries = record
+            .entries
+            .into_iter()
+            .map(|(key, value, mod_revision)| Entry {
+                key: key.into(),
+                value: value.into(),
+                mod_revision,
+            });
+        Some(Saved {
+            cluster: record.cluster,
+            serial_revision: record.serial_revision,
+            entries: entries.collect(),
+        })
+    }
 }
 
 /// Why there is no saved state.
@@ -39,14 +92,17 @@ pub(crate) enum LoadError {
     #[error("the file of the last state is damaged ({0})")]
     Damaged(&'static str),
     #[error("the file of the last state was written by another version")]
-    Foreign(#[source] serde_json::Error),
+    Foreign,
 }
 
 /// Reads the saved state; `None` when there never was one.
 pub(crate) fn load(folder: &Path) -> Result<Option<Saved>, LoadError> {
-    let body = read(&folder.join(FILE), MAGIC)?;
-    let saved = body.map(|body| serde_json::from_slice(&body)).transpose();
-    saved.map_err(LoadError::Foreign)
+    let path = folder.join(FILE);
+    let saved = match read(&path, MAGIC) {
+        Err(LoadError::Damaged(_)) => read(&path, JSON_MAGIC)?.map(SavedAsJson::read),
+        body => body?.map(SavedRecord::read),
+    };
+    saved.map(|saved| saved.ok_or(LoadError::Foreign)).transpose()
 }
 
 /// The body of a file that [`write`] made; `None`: there is none.
@@ -75,7 +131,12 @@ fn header_of(magic: &str, body: &[u8]) -> String {
 
 /// Replaces the saved state.
 pub(crate) fn store(folder: &Path, saved: &Saved) -> io::Result<()> {
-    write(&folder.join(FILE), MAGIC, &serde_json::to_vec(saved)?)
+    let record = SavedRecord {
+        cluster: saved.cluster,
+        serial_revision: saved.serial_revision,
+        pages: saved.entries.pages(),
+    };
+    write(&folder.join(FILE), MAGIC, &record.encode_to_vec())
 }
 
 /// Replaces a file, whose name has no extension.
@@ -101,7 +162,11 @@ mod tests {
     fn what_was_stored_is_loaded_and_damage_is_noticed() {
         let folder = tempfile::tempdir().unwrap();
         assert!(load(folder.path()).unwrap().is_none());
-        let entries = vec![("/k".to_owned(), "v".to_owned(), 7)];
+        let entries = Entries::from_iter([Entry {
+            key: "/k".into(),
+            value: "v".into(),
+            mod_revision: 7,
+        }]);
         let saved = Saved {
             cluster: u64::MAX,
             serial_revision: 9,
@@ -123,6 +188,9 @@ mod tests {
             assert!(load(folder.path()).is_err(), "a cut at {at} went unnoticed");
         }
         store(folder.path(), &saved).unwrap();
+        assert_eq!(load(folder.path()).unwrap(), Some(saved.clone()));
+        let earlier = br#"{"cluster":18446744073709551615,"serial_revision":9,"entries":[["/k","v",7]]}"#;
+        write(&path, "flashdns-state 1", earlier).unwrap();
         assert_eq!(load(folder.path()).unwrap(), Some(saved));
     }
 }

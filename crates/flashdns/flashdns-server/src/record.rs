@@ -25,7 +25,8 @@ pub(crate) const SERIAL_KEY: &str = "/flashdns/v1/serial";
 pub(crate) const SETTLE_KEY: &str = "/flashdns/v1/settle";
 /// Written when the configuration has other zones than before.
 pub(crate) const SERVED_KEY: &str = "/flashdns/v1/served";
-const ZONES: &str = "/flashdns/v1/zones/";
+/// Keys of names begin with this.
+pub(crate) const ZONES: &str = "/flashdns/v1/zones/";
 /// Version of [`StoredName`] that is written. A reader refuses a newer one.
 const VERSION: u32 = 1;
 
@@ -79,13 +80,20 @@ struct StoredSet {
 pub(crate) fn parse_key(key: &[u8]) -> Result<(DnsName, DnsName), RecordError> {
     let text = std::str::from_utf8(key).map_err(|_| RecordError::Key)?;
     let rest = text.strip_prefix(ZONES).ok_or(RecordError::Key)?;
-    let (zone, name) = rest.split_once("/names/").ok_or(RecordError::Key)?;
+    let (zone, rest) = rest.split_once('/').ok_or(RecordError::Key)?;
+    let name = rest.strip_prefix("names/").ok_or(RecordError::Key)?;
     let parsed: (DnsName, DnsName) = (zone.parse()?, name.parse()?);
     // One spelling per name, or two keys could claim it.
-    if self::key(&parsed.0, &parsed.1) != text {
+    if !is_spelling(zone, &parsed.0) || !is_spelling(name, &parsed.1) {
         return Err(RecordError::Key);
     }
     Ok(parsed)
+}
+
+/// Whether the text that a name was read from is the one that is written for it.
+fn is_spelling(text: &str, name: &DnsName) -> bool {
+    let is_plain = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.');
+    (text.ends_with('.') && text.bytes().all(is_plain)) || name.to_string() == text
 }
 
 /// The sets in a value.

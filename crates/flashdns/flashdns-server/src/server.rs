@@ -179,7 +179,7 @@ impl Server {
         let policy = AuthorizerConfig::new(&config.flashdns.aegis_url, &config.flashdns.domain);
         match persist::load(&folder) {
             Ok(Some(saved)) => {
-                tracing::info!(entries = saved.entries.len(), "answering from the last state");
+                tracing::info!(revision = saved.serial_revision, "answering from the last state");
                 state.restore(saved);
             }
             Ok(None) => {}

@@ -26,6 +26,7 @@ use crate::{
     config::Zones,
     cookies::{self, Secrets, SecretsError},
     dnssec::{self, DnssecError, StoredZone},
+    entries::{Entries, Entry},
     keeper::NewCopy,
     keys::{self, KeyError, Keyring},
     metrics::Metrics,
@@ -62,14 +63,6 @@ impl Source {
     }
 }
 
-/// A pair as it stands in the store.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Entry {
-    pub(crate) key: Bytes,
-    pub(crate) value: Bytes,
-    pub(crate) mod_revision: i64,
-}
-
 /// One change of the store.
 #[derive(Clone, Debug)]
 pub(crate) enum Change {
@@ -90,9 +83,9 @@ impl Change {
 pub(crate) struct State {
     zones: Arc<Zones>,
     catalog: Catalog,
-    /// The catalog of a store that holds nothing.
-    blank: Catalog,
-    entries: BTreeMap<Bytes, (Bytes, i64)>,
+    /// Rises whenever a copy of a zone comes, changes or goes.
+    copies_version: u64,
+    entries: Entries,
     cluster: u64,
     /// The serial as a revision: never falls while the cluster stays the same.
     serial_revision: i64,
@@ -176,14 +169,25 @@ impl State {
     ) -> Result<Self, ZoneError> {
         let mut catalog = Catalog::new();
         zones.add_to(&mut catalog)?;
-        Ok(Self {
-            signatures: dnssec::Cache::new(metrics.clone()),
+        let signatures = dnssec::Cache::new(metrics.clone());
+        Ok(Self::around(catalog, zones, metrics, sealer, signatures))
+    }
+
+    fn around(
+        catalog: Catalog,
+        zones: Arc<Zones>,
+        metrics: Metrics,
+        sealer: Option<Arc<Sealer>>,
+        signatures: dnssec::Cache,
+    ) -> Self {
+        Self {
+            signatures,
             unsignable: BTreeSet::new(),
             unread: None,
             zones,
-            blank: catalog.clone(),
             catalog,
-            entries: BTreeMap::new(),
+            copies_version: 0,
+            entries: Entries::default(),
             cluster: 0,
             serial_revision: 0,
             shown: 0,
@@ -201,7 +205,7 @@ impl State {
             journal: Arc::default(),
             jumped: false,
             unsettled: false,
-        })
+        }
     }
 
     /// What changed lately; shared with whoever serves transfers.
@@ -270,6 +274,7 @@ impl State {
             self.remove_copy(zone);
             return true;
         };
+        self.copies_version += 1;
         let done = match copy {
             NewCopy::Sent(copy) => self.catalog.set_copy(zone, copy),
             NewCopy::Kept(copy) => self.catalog.put_copy(zone, &copy),
@@ -308,17 +313,14 @@ impl State {
 
     /// Takes a copy away. Reverse names of VMs that it hid come back.
     fn remove_copy(&mut self, zone: &DnsName) {
+        self.copies_version += 1;
         self.catalog.remove_copy(zone);
         if !zone.is_reverse() {
             return;
         }
-        let of_vms = |(key, _): &(&Bytes, &(Bytes, i64))| Source::of(key) == Some(Source::Names);
-        let vms = self.entries.iter().filter(of_vms);
-        let vms: Vec<(Bytes, Bytes)> = vms
-            .map(|(key, (value, _))| (key.clone(), value.clone()))
-            .collect();
+        let vms: Vec<Entry> = self.entries.within(names::PREFIX.as_bytes()).collect();
         self.catalog.note_changes(false);
-        for (key, value) in vms {
+        for Entry { key, value, .. } in vms {
             self.withdraw(&key);
             // What cannot be read was reported when it came.
             let _ = self.take(&key, &value);
@@ -334,27 +336,18 @@ impl State {
     /// Takes over what was saved before the restart.
     pub(crate) fn restore(&mut self, saved: Saved) {
         self.cluster = saved.cluster;
-        for (key, value, mod_revision) in saved.entries {
-            self.put(Entry {
-                key: key.into(),
-                value: value.into(),
-                mod_revision,
-            });
-        }
+        saved.entries.iter().for_each(|entry| self.put(&entry));
+        self.entries = saved.entries;
         self.serial_revision = self.serial_revision.max(saved.serial_revision);
         self.restored = true;
     }
 
     /// What to save.
     pub(crate) fn saved(&self) -> Saved {
-        let text = |bytes: &Bytes| std::str::from_utf8(bytes).ok().map(str::to_owned);
-        // What is not text cannot be read either way and has been reported.
-        let entry =
-            |(key, (value, revision)): (&Bytes, &(Bytes, i64))| Some((text(key)?, text(value)?, *revision));
         Saved {
             cluster: self.cluster,
             serial_revision: self.serial_revision,
-            entries: self.entries.iter().filter_map(entry).collect(),
+            entries: self.entries.clone(),
         }
     }
 
@@ -389,14 +382,11 @@ impl State {
     /// those of its running VMs.
     pub(crate) fn list(&self, zone: &DnsName, after: Option<&str>, limit: usize) -> NamePage {
         let prefix = record::zone_prefix(zone);
-        let within = |prefix: &str| {
-            let prefix = prefix.to_owned();
-            let keys = self.entries.range(Bytes::from(prefix.clone())..);
-            keys.take_while(move |(key, _)| key.starts_with(prefix.as_bytes()))
-        };
         let is_behind = |name: &DnsName| after.is_none_or(|after| *name.to_string() > *after);
-        let mut names: Vec<Listed> = within(&prefix)
-            .filter_map(|(key, _)| self.record_name(key).ok())
+        let mut names: Vec<Listed> = self
+            .entries
+            .within(prefix.as_bytes())
+            .filter_map(|entry| self.record_name(&entry.key).ok())
             .filter(is_behind)
             .take(limit.saturating_add(1))
             .map(|name| Listed {
@@ -406,8 +396,9 @@ impl State {
             })
             .collect();
         if let Some(project) = self.zones.project_of_zone(zone) {
-            let running = within(&format!("{}{project}/", names::PREFIX));
-            let running = running.filter_map(|(key, (value, _))| self.read(key, value).ok());
+            let prefix = format!("{}{project}/", names::PREFIX);
+            let running = self.entries.within(prefix.as_bytes());
+            let running = running.filter_map(|entry| self.read(&entry.key, &entry.value).ok());
             names.extend(running.filter_map(|content| match content {
                 Content::Host(name, host) => Some(Listed {
                     sets: host.records(),
@@ -433,13 +424,13 @@ impl State {
         NamePage {
             names,
             more,
-            stored: within(&prefix).count(),
+            stored: self.entries.within(prefix.as_bytes()).count(),
         }
     }
 
     /// What the store held at a revision, as a state of its own. The changes since then are for it; then it
-    /// [replaces](Self::replace) this one.
-    pub(crate) fn anew(&self, cluster: u64, revision: i64, entries: Vec<Entry>) -> Self {
+    /// [replaces](Self::replace) this one. Both share the names that they have in common, and the copies of zones.
+    pub(crate) fn anew(&self, cluster: u64, revision: i64, entries: Entries) -> Self {
         let is_same_cluster = self.cluster == cluster;
         if self.cluster != 0 && !is_same_cluster {
             tracing::warn!(
@@ -447,39 +438,27 @@ impl State {
             );
         }
         let mut next = Self {
-            zones: self.zones.clone(),
-            catalog: self.blank.clone(),
-            blank: self.blank.clone(),
-            entries: BTreeMap::new(),
             cluster,
-            serial_revision: 0,
-            shown: 0,
             revision,
-            restored: false,
-            metrics: self.metrics.clone(),
-            sealer: self.sealer.clone(),
-            keys: Keyring::new(),
             keys_changed: true,
-            secrets: None,
-            secondaries: Definitions::new(),
-            members: BTreeMap::new(),
-            wanted: Definitions::new(),
-            secondaries_changed: true,
-            journal: Arc::default(),
-            jumped: false,
-            unsettled: false,
-            signatures: self.signatures.clone(),
-            unsignable: BTreeSet::new(),
             unread: Some(BTreeMap::new()),
+            copies_version: self.copies_version,
+            ..Self::around(
+                self.catalog.clone(),
+                self.zones.clone(),
+                self.metrics.clone(),
+                self.sealer.clone(),
+                self.signatures.clone(),
+            )
         };
-        for entry in entries {
-            next.put(entry);
-        }
+        next.catalog.note_changes(false);
+        let is_same = next.turn(&self.entries, &entries);
+        next.entries = entries;
         // What was told here before that revision, and is now known from here only.
         let told = self.serial_revision;
         if is_same_cluster && told <= revision && next.serial_revision <= told {
             // Something may have gone while nobody looked; no entry and no mark tells when.
-            next.serial_revision = if next.holds_as(self) { told } else { revision };
+            next.serial_revision = if is_same { told } else { revision };
         }
         next.catalog.note_changes(true);
         next.jumped = false;
@@ -487,16 +466,28 @@ impl State {
         next
     }
 
-    /// Whether both hold the same but for the mark.
-    fn holds_as(&self, other: &Self) -> bool {
-        let revisions = |state: &Self| -> Vec<(Bytes, i64)> {
-            let entries = state.entries.iter();
-            let others = entries.filter(|(key, _)| **key != *record::SERIAL_KEY.as_bytes());
-            others
-                .map(|(key, (_, revision))| (key.clone(), *revision))
-                .collect()
-        };
-        revisions(self) == revisions(other)
+    /// Takes the `new` entries into a state that has only the catalog of the `old`. Whether both are the same but for the mark.
+    fn turn(&mut self, old: &Entries, new: &Entries) -> bool {
+        let is_mark = |entry: &Entry| *entry.key == *record::SERIAL_KEY.as_bytes();
+        let (mut old, mut is_same) = (old.iter().peekable(), true);
+        // Behind the last one, all that is left of the old is gone.
+        for entry in new.iter().map(Some).chain([None]) {
+            while let Some(gone) = old.next_if(|old| entry.as_ref().is_none_or(|new| old.key < new.key)) {
+                is_same &= is_mark(&gone);
+                self.withdraw(&gone.key);
+            }
+            let Some(entry) = entry else { break };
+            let is_known = old
+                .next_if(|old| old.key == entry.key)
+                .is_some_and(|old| old == entry);
+            is_same &= is_known || is_mark(&entry);
+            if is_known && is_of_name(&entry.key) {
+                self.reach(entry.mod_revision);
+            } else {
+                self.put(&entry);
+            }
+        }
+        is_same
     }
 
     /// Gives way to a state that has caught up.
@@ -513,17 +504,32 @@ impl State {
             .map(|(zone, members)| (zone.clone(), members.clone()))
             .collect();
         next.wanted = next.find_wanted();
-        let snapshot = self.catalog.snapshot(0);
-        for (zone, definition) in &self.wanted {
-            if let Some(copy) = CopyRows::of(&snapshot, zone) {
-                next.set_copy(zone, definition.since, Some(NewCopy::Kept(copy)));
-            }
-        }
+        next.take_copies(self);
         // Others hold this journal.
         let journal = std::mem::take(&mut *lock(&next.journal));
         *lock(&self.journal) = journal;
         next.journal = self.journal.clone();
         *self = next;
+    }
+
+    /// Sees to it that it has those copies of the state before that are still wanted, and no others.
+    fn take_copies(&mut self, before: &Self) {
+        let is_current = self.copies_version == before.copies_version;
+        for zone in self.catalog.copies() {
+            let since = |state: &Self| state.wanted.get(&zone).map(|definition| definition.since);
+            if !is_current || since(self) != since(before) {
+                self.remove_copy(&zone);
+            }
+        }
+        if is_current {
+            return;
+        }
+        let snapshot = before.catalog.snapshot(0);
+        for (zone, definition) in &before.wanted {
+            if let Some(copy) = CopyRows::of(&snapshot, zone) {
+                self.set_copy(zone, definition.since, Some(NewCopy::Kept(copy)));
+            }
+        }
     }
 
     /// Notes what changed at one revision, for incremental transfers.
@@ -554,9 +560,12 @@ impl State {
             }
             step = Some(at);
             match change {
-                Change::Put(entry) => self.put(entry),
+                Change::Put(entry) => {
+                    self.put(&entry);
+                    self.entries.insert(entry);
+                }
                 Change::Delete { key, mod_revision } => {
-                    self.entries.remove(&key);
+                    self.entries.replace(&key, None);
                     if let Some(unread) = &mut self.unread {
                         unread.remove(&key);
                     }
@@ -573,14 +582,11 @@ impl State {
         self.revision = self.revision.max(revision);
     }
 
-    fn put(&mut self, entry: Entry) {
-        let Entry {
-            key,
-            value,
-            mod_revision,
-        } = entry;
+    /// Does what an entry says.
+    fn put(&mut self, entry: &Entry) {
+        let (key, value, mod_revision) = (&entry.key, &entry.value, entry.mod_revision);
         let (outcome, reached) = if *key == *record::SERIAL_KEY.as_bytes() {
-            match mark(&value) {
+            match mark(value) {
                 Ok(mark) => {
                     self.jumped |= mark > self.serial_revision;
                     (Ok(()), mark)
@@ -591,28 +597,32 @@ impl State {
             self.jumped = true;
             (Ok(()), mod_revision)
         } else if *key == *cookies::KEY.as_bytes() {
-            let read = Secrets::parse(self.sealer.as_deref(), &value);
+            let read = Secrets::parse(self.sealer.as_deref(), value);
             let read = read.map(|secrets| self.secrets = Some(secrets));
             (read.map_err(EntryError::from), mod_revision)
         } else if key.starts_with(keys::PREFIX.as_bytes()) {
-            (self.take_key(&key, &value), mod_revision)
+            (self.take_key(key, value), mod_revision)
         } else if key.starts_with(dnssec::PREFIX.as_bytes()) {
-            (self.take_signing(&key, &value), mod_revision)
+            (self.take_signing(key, value), mod_revision)
         } else if key.starts_with(secondary::PREFIX.as_bytes()) {
-            let taken = self.take_secondary(&key, &value, mod_revision);
+            let taken = self.take_secondary(key, value, mod_revision);
             (taken.map_err(EntryError::from), mod_revision)
         } else {
-            (self.take(&key, &value), mod_revision)
+            (self.take(key, value), mod_revision)
         };
         match (outcome, &mut self.unread) {
             (Ok(()), None) => {}
-            (Ok(()), Some(unread)) => drop(unread.remove(&key)),
+            (Ok(()), Some(unread)) => drop(unread.remove(key)),
             (Err(error), Some(unread)) => drop(unread.insert(key.clone(), chain(&error).to_string())),
-            (Err(error), None) => self.report(&key, &chain(&error).to_string()),
+            (Err(error), None) => self.report(key, &chain(&error).to_string()),
         }
+        self.reach(reached);
+    }
+
+    /// The serial is at least this, for every server that lists.
+    fn reach(&mut self, reached: i64) {
         self.shown = self.shown.max(reached);
         self.serial_revision = self.serial_revision.max(reached);
-        self.entries.insert(key, (value, mod_revision));
     }
 
     fn report(&self, key: &[u8], why: &str) {
@@ -753,8 +763,7 @@ impl State {
 
     fn record_name(&self, key: &[u8]) -> Result<DnsName, EntryError> {
         let (zone, name) = record::parse_key(key)?;
-        let reserved = self.zones.server().is_ok_and(|server| server == name);
-        if reserved || self.zones.zone_of(&name).as_ref() != Some(&zone) {
+        if self.zones.is_server(&name) || self.zones.zone_of(&name).as_ref() != Some(&zone) {
             return Err(EntryError::Zone);
         }
         Ok(name)
@@ -767,6 +776,11 @@ impl State {
     ) -> Result<DnsName, EntryError> {
         Ok(self.zones.project_zone(project)?.child(name.as_str())?)
     }
+}
+
+/// Whether all that a key's entry says stands in the catalog.
+fn is_of_name(key: &[u8]) -> bool {
+    key.starts_with(record::ZONES.as_bytes()) || Source::of(key) == Some(Source::Names)
 }
 
 fn lock(journal: &Mutex<Journal>) -> MutexGuard<'_, Journal> {
@@ -802,7 +816,7 @@ mod tests {
 
     /// The store holds this at a revision, and nothing came since.
     fn list(state: &mut State, revision: i64, entries: Vec<Entry>) {
-        let next = state.anew(state.cluster, revision, entries);
+        let next = state.anew(state.cluster, revision, Entries::from_iter(entries));
         state.replace(next);
     }
 
@@ -877,6 +891,44 @@ mod tests {
     }
 
     #[test]
+    fn a_new_list_keeps_the_copies_that_are_still_wanted_as_they_are_last() {
+        let zone: DnsName = "office.example".parse().unwrap();
+        let asked = |mod_revision| Entry {
+            key: secondary::key(&zone).into(),
+            value: r#"{"version":1,"primaries":[],"key":null}"#.into(),
+            mod_revision,
+        };
+        let send = |state: &mut State, serial| {
+            let copy = incoming::ZoneCopy {
+                soa: state.zones.settings(&zone).unwrap().soa(serial).unwrap(),
+                names: flashdns_core::NameRows::default(),
+                is_whole: true,
+            };
+            assert!(state.set_copy(&zone, 5, Some(NewCopy::Sent(copy))));
+        };
+        // When the listed zone was made, what is sent while the list catches up, and what is served then.
+        for (made, meanwhile, served) in [
+            (Some(5), None, Some(1)),
+            (Some(5), Some(2), Some(2)),
+            (Some(15), None, None),
+            (Some(15), Some(2), None),
+            (None, None, None),
+        ] {
+            let mut state = state();
+            list(&mut state, 10, vec![asked(5)]);
+            send(&mut state, 1);
+            let next = state.anew(0, 20, made.map(asked).into_iter().collect());
+            meanwhile.into_iter().for_each(|serial| send(&mut state, serial));
+            state.replace(next);
+            assert_eq!(
+                state.snapshot().copy_serial(&zone),
+                served,
+                "{made:?} {meanwhile:?}"
+            );
+        }
+    }
+
+    #[test]
     fn a_fresh_server_comes_to_the_same_serial() {
         let mut old = state();
         list(
@@ -917,7 +969,7 @@ mod tests {
     fn a_restart_without_the_store_answers_the_same() {
         let mut before = state();
         let entries = vec![vm("a", "10.77.0.1", 5), vm("b", "10.77.0.2", 9)];
-        before.replace(before.anew(7, 10, entries));
+        before.replace(before.anew(7, 10, Entries::from_iter(entries)));
         before.changed(11, vec![gone("b", 11)]);
         let mut after = state();
         after.restore(before.saved());
@@ -926,7 +978,7 @@ mod tests {
         assert!(served(&after, "b.p.h.i").is_empty());
         assert_eq!(after.snapshot().serial(), 11);
         assert_eq!(after.saved(), before.saved());
-        after.replace(after.anew(8, 3, vec![vm("c", "10.77.0.3", 2)]));
+        after.replace(after.anew(8, 3, Entries::from_iter([vm("c", "10.77.0.3", 2)])));
         assert_eq!(after.snapshot().serial(), 2);
         assert!(served(&after, "a.p.h.i").is_empty());
     }
@@ -952,7 +1004,7 @@ mod tests {
         restarted.restore(old.saved());
         let held = restarted.journal();
         assert_eq!(steps(&restarted, 17, 17), None);
-        let mut next = restarted.anew(0, 10, vec![vm("a", "10.77.0.1", 5)]);
+        let mut next = restarted.anew(0, 10, Entries::from_iter([vm("a", "10.77.0.1", 5)]));
         next.changed(18, changes());
         // Meanwhile the last state is answered from.
         assert_eq!(served(&restarted, "c.p.h.i"), [Rtype::A]);
@@ -969,7 +1021,7 @@ mod tests {
             ..vm("d", "10.77.0.4", mod_revision)
         };
         for (last, count) in [(put("d", "10.77.0.4", 20), 0), (Change::Put(bad(20)), 1)] {
-            let mut next = restarted.anew(0, 19, vec![bad(19)]);
+            let mut next = restarted.anew(0, 19, Entries::from_iter([bad(19)]));
             next.changed(20, vec![last]);
             restarted.replace(next);
             assert_eq!(restarted.metrics.bad_entries.get(), count);

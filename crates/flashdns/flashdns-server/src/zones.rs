@@ -9,6 +9,8 @@ use hearth_types::Name;
 
 use crate::{config::Zones, record};
 
+/// The name server's label below the domain.
+const SERVER: &str = "ns";
 /// Time to live of SOA, NS and the name server's addresses, in seconds.
 const ZONE_TTL_S: u32 = 3600;
 /// How long "does not exist" may be remembered, in seconds: short, since VMs come at any moment.
@@ -31,7 +33,13 @@ pub enum ZoneError {
 impl Zones {
     /// Name of the zones' name server.
     pub(crate) fn server(&self) -> Result<DnsName, NameError> {
-        self.domain.child("ns")
+        self.domain.child(SERVER)
+    }
+
+    /// Whether a name is that of the zones' name server.
+    pub(crate) fn is_server(&self, name: &DnsName) -> bool {
+        name.labels()
+            .eq(std::iter::once(SERVER.as_bytes()).chain(self.domain.labels()))
     }
 
     /// What the server itself puts at a zone's top.
@@ -65,7 +73,7 @@ impl Zones {
 
     /// Why records cannot be stored: the server makes them itself, or they cannot be answered with.
     pub(crate) fn refuse(&self, zone: &DnsName, name: &DnsName, rtype: Rtype) -> Result<(), String> {
-        if self.server().is_ok_and(|server| server == *name) {
+        if self.is_server(name) {
             return Err(format!(
                 "`{name}` is the name server itself; its addresses come from its configuration"
             ));
@@ -170,19 +178,11 @@ impl Zones {
             let around = self.reverse.iter().filter(|zone| name.is_within(zone));
             return around.max_by_key(|zone| zone.wire().len()).cloned();
         }
-        let mut at = name.clone();
-        let mut depth = 0;
-        while let Some(above) = at.parent() {
-            if at == self.domain {
-                break;
-            }
-            if above == self.domain && depth > 0 && first_label(&at).is_some() {
-                return Some(at);
-            }
-            depth += 1;
-            at = above;
-        }
-        Some(self.domain.clone())
+        let depth = name.labels().count() - self.domain.labels().count();
+        let mut above = std::iter::successors(name.parent(), DnsName::parent);
+        let project = depth.checked_sub(2).and_then(|steps| above.nth(steps));
+        let project = project.filter(|zone| first_label(zone).is_some());
+        project.or_else(|| Some(self.domain.clone()))
     }
 }
 

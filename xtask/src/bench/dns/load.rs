@@ -83,7 +83,18 @@ pub(super) fn measure(
 fn dnsperf(server: &Server, questions: &Path, load: Load, length: Duration, more: &[&str]) -> Result<String> {
     let mut command = Command::new("dnsperf");
     command
-        .args(["-s", "127.0.0.1", "-e", "-T", "1", "-q", OUTSTANDING, "-p"])
+        .args([
+            "-s",
+            "127.0.0.1",
+            "-e",
+            "-t",
+            "1",
+            "-T",
+            "1",
+            "-q",
+            OUTSTANDING,
+            "-p",
+        ])
         .arg(server.port.to_string())
         .arg("-l")
         .arg(length.as_secs().to_string())

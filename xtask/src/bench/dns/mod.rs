@@ -9,6 +9,7 @@
 
 mod load;
 mod servers;
+mod stored;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -73,6 +74,7 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
     };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let _entered = runtime.enter();
+    stored::run(&programs, &runtime, sizes.iter().copied().max().unwrap_or(1))?;
     let store = Cluster::start(super::Product::Chainfire, 1, &programs)?;
     runtime.block_on(store.connect())?;
     let place = Place::new(&store, &programs, &sizes)?;
@@ -91,14 +93,16 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
             std::thread::sleep(SETTLE);
             let start = (server.cpu()?.as_secs_f64(), server.memory_mib()?);
             figures.starts.entry(product).or_default().push(start);
-            let mut editor = Editor::new(&server, &place, &runtime, edited)?;
             for size in &sizes {
                 for load in Load::ALL {
                     let mut measure = |is_edited: bool| -> Result<()> {
                         let questions = place.questions(*size, load);
-                        let editor = editor.as_mut().filter(|_| is_edited);
-                        let (rate, latency) = load::measure(&server, &questions, load, length, editor)
-                            .with_context(|| format!("{product:?}, {size} records, {load:?}"))?;
+                        // It ends with the cell, and with it the edits that the server has not come to.
+                        let mut editor =
+                            Editor::new(&server, &place, &runtime, edited.filter(|_| is_edited))?;
+                        let (rate, latency) =
+                            load::measure(&server, &questions, load, length, editor.as_mut())
+                                .with_context(|| format!("{product:?}, {size} records, {load:?}"))?;
                         let cell = ((*size, load, is_edited), product);
                         figures.rates.entry(cell).or_default().push(rate);
                         figures.latencies.entry(cell).or_default().push(latency);

@@ -26,6 +26,7 @@ use crate::bench::cluster::{Cluster, Programs, cpu_of};
 const CORE: &str = "0";
 /// Longest wait for a server to serve, or to end.
 const PATIENCE: Duration = Duration::from_secs(120);
+const SOA: u8 = 6;
 /// Questions in a file, which is asked over and over.
 const QUESTIONS: usize = 100_000;
 
@@ -231,16 +232,21 @@ impl Server {
 
     /// Waits until it answers for all zones.
     pub(super) fn serves(&self, place: &Place) -> Result<()> {
+        self.answers(place, &place.zones, SOA)
+    }
+
+    /// Waits until it has a record of a type at each of these names.
+    pub(super) fn answers(&self, place: &Place, names: &[String], rtype: u8) -> Result<()> {
         let socket = UdpSocket::bind("127.0.0.1:0")?;
         socket.connect(("127.0.0.1", self.port))?;
         socket.set_read_timeout(Some(Duration::from_millis(100)))?;
         let end = Instant::now() + PATIENCE;
-        for zone in &place.zones {
-            while !has(&socket, zone) {
+        for name in names {
+            while !has(&socket, name, rtype) {
                 let log = place.folder.join(format!("{:?}.log", self.product));
                 ensure!(
                     Instant::now() < end,
-                    "{:?} does not serve {zone}:\n{}",
+                    "{:?} does not serve {name}:\n{}",
                     self.product,
                     fs::read_to_string(log).unwrap_or_default()
                 );
@@ -285,27 +291,38 @@ impl Server {
         self.processes().into_iter().map(cpu_of).sum()
     }
 
+    /// What its first process has cost so far, in words.
+    pub(super) fn cost(&self) -> Result<String> {
+        let peak_mib = mib_of(self.child.id(), "status", "VmHWM:")?;
+        Ok(format!(
+            "{:.2} s of processor time, {peak_mib:.0} MiB at most",
+            self.cpu()?.as_secs_f64()
+        ))
+    }
+
     /// Memory now, in MiB; what processes share is counted once.
     pub(super) fn memory_mib(&self) -> Result<f64> {
-        let mut kib = 0.0;
-        for process in self.processes() {
-            let text = fs::read_to_string(format!("/proc/{process}/smaps_rollup"))?;
-            let line = text.lines().find_map(|line| line.strip_prefix("Pss:"));
-            let number = line.and_then(|line| line.split_whitespace().next());
-            kib += number.context("no Pss")?.parse::<f64>()?;
-        }
-        Ok(kib / 1024.0)
+        let of = |process| mib_of(process, "smaps_rollup", "Pss:");
+        self.processes().into_iter().map(of).sum()
     }
 }
 
-/// Whether a server answers with the zone's SOA.
-fn has(socket: &UdpSocket, zone: &str) -> bool {
+/// A size in a file of /proc.
+fn mib_of(process: u32, file: &str, mark: &str) -> Result<f64> {
+    let text = fs::read_to_string(format!("/proc/{process}/{file}"))?;
+    let line = text.lines().find_map(|line| line.strip_prefix(mark));
+    let kib = line.and_then(|line| line.split_whitespace().next());
+    Ok(kib.with_context(|| format!("no {mark}"))?.parse::<f64>()? / 1024.0)
+}
+
+/// Whether a server answers with one record.
+fn has(socket: &UdpSocket, name: &str, rtype: u8) -> bool {
     let mut query = vec![0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0];
-    for label in zone.split('.') {
+    for label in name.split('.') {
         query.push(u8::try_from(label.len()).unwrap_or(0));
         query.extend(label.as_bytes());
     }
-    query.extend([0, 6, 0, 1]);
+    query.extend([0, rtype, 0, 1]);
     let mut reply = [0; 512];
     let asked = socket.send(&query).and_then(|_| socket.recv(&mut reply));
     asked.is_ok() && reply.get(3).is_some_and(|flags| flags & 0xf == 0) && reply.get(7) == Some(&1)
@@ -327,10 +344,7 @@ pub(super) fn copy_zones(place: &Place, runtime: &Runtime) -> Result<()> {
     }
     let mut copy = Server::start(Product::FlashDns, place)?;
     copy.serves(place)?;
-    eprintln!(
-        "FlashDNS has copied the zones: {:.2} s of processor time",
-        copy.cpu()?.as_secs_f64()
-    );
+    println!("FlashDNS, first transfer of all zones: {}", copy.cost()?);
     // It writes what it has when it ends.
     copy.end(PATIENCE)
 }

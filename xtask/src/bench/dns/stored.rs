@@ -1,0 +1,55 @@
+//! What it costs FlashDNS to start with many records of the cluster's own.
+
+use anyhow::Result;
+use chainfire_client::{Op, Txn};
+use tokio::runtime::Runtime;
+
+use super::servers::{Place, Product, Server};
+use crate::bench::{
+    self,
+    cluster::{Cluster, Programs},
+};
+
+/// As many as the API lets into one zone.
+const NAMES_PER_PROJECT: usize = 10_000;
+const NAMES_PER_TXN: usize = 125;
+const A: u8 = 1;
+
+fn zone(n: usize) -> String {
+    format!("p{}.hearth.internal.", n / NAMES_PER_PROJECT)
+}
+
+fn name(n: usize) -> String {
+    format!("h{n}.{}", zone(n))
+}
+
+/// As the API stores it, which would take a sign-in.
+fn put(n: usize) -> Op {
+    let value = format!(r#"{{"version":1,"sets":[{{"type":1,"ttl_s":300,"data":["0a{n:06x}"]}}]}}"#);
+    Op::put(format!("/flashdns/v1/zones/{}/names/{}", zone(n), name(n)), value)
+}
+
+/// Starts a server on a store with so many names, and then again with what it has on its disk.
+pub(super) fn run(programs: &Programs, runtime: &Runtime, names: usize) -> Result<()> {
+    let cluster = Cluster::start(bench::Product::Chainfire, 1, programs)?;
+    runtime.block_on(cluster.connect())?;
+    let place = Place::new(&cluster, programs, &[])?;
+    let store = place.store()?;
+    let mut revision = 0;
+    for first in (0..names).step_by(NAMES_PER_TXN) {
+        let puts = (first..names.min(first + NAMES_PER_TXN)).map(put);
+        revision = runtime.block_on(store.txn(Txn::new().then(puts)))?.revision;
+    }
+    // They are older than the hour that the store remembers.
+    runtime.block_on(store.compact(revision))?;
+    let report = |server: &Server, n, when: &str| -> Result<()> {
+        server.answers(&place, &[name(n)], A)?;
+        println!("FlashDNS, {names} stored names, {when}: {}", server.cost()?);
+        Ok(())
+    };
+    report(&Server::start(Product::FlashDns, &place)?, 0, "first start")?;
+    runtime.block_on(store.txn(Txn::new().then([put(names)])))?;
+    let server = Server::start(Product::FlashDns, &place)?;
+    report(&server, 0, "restart until it answers")?;
+    report(&server, names, "and until it has compared all with the store")
+}
