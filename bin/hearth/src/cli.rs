@@ -702,6 +702,9 @@ pub(crate) enum Db {
         #[arg(long, value_name = "SECONDS", default_value_t = 600)]
         seconds: u32,
     },
+    /// Takes stores out in good order
+    #[command(subcommand)]
+    Store(DbStore),
     /// Makes a database, reachable by its own certificate only
     Create {
         /// Its name, also the keyspace's: a-z, 0-9 and -
@@ -771,6 +774,28 @@ pub(crate) enum Db {
     Delete {
         /// Its name
         name: Name,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum DbStore {
+    /// Moves a store's replicas to the others, while everything is used; also those of a store that is dead
+    Drain {
+        /// Its name or number
+        store: String,
+        /// Wait until it is empty
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Lets a drained store take replicas again
+    Undrain {
+        /// Its name or number
+        store: String,
+    },
+    /// Forgets a store that is drained and empty, for good
+    Remove {
+        /// Its name or number
+        store: String,
     },
 }
 

@@ -1,22 +1,27 @@
 //! The database: its stores, regions and keyspaces.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::Result;
-use flaredb_client::wire::own::{ChangeRequest, CreateRequest, StatusReply};
+use flaredb_client::wire::own::{ChangeRequest, CreateRequest, StatusReply, StoreChange};
 use flaredb_client::{Pd, physical_ms, summary};
 use hearth_service::tls::Identity;
+use hearth_types::ErrorKind;
 use serde::Serialize;
 
 use super::{Env, backups, data_dir, databases};
-use crate::cli::{Db, Limit};
+use crate::cli::{Db, DbStore, Limit};
 use crate::cluster::init::tls_files;
 use crate::cluster::layout::Layout;
-use crate::output::{Format, bytes, print, table};
+use crate::failure::fail;
+use crate::output::{Format, bytes, note, print, table};
 
 /// How long the placement driver may take to answer.
 const LIMIT: Duration = Duration::from_secs(5);
+/// A drain is waited for as long as a replica leaves within this.
+const DRAIN_PATIENCE: Duration = Duration::from_secs(600);
+const DRAIN_POLL: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run(env: &Env, command: Db) -> Result<()> {
     if let Db::BackupStatus { file } = &command {
@@ -28,6 +33,7 @@ pub(crate) async fn run(env: &Env, command: Db) -> Result<()> {
     let regions = match command {
         Db::Status { regions } => regions,
         Db::LeaveAlone { region, seconds } => return Ok(pd.cancel(region, seconds).await?),
+        Db::Store(command) => return change_store(&pd, command).await,
         Db::Create {
             name,
             quota_bytes,
@@ -72,6 +78,52 @@ pub(crate) async fn run(env: &Env, command: Db) -> Result<()> {
     status.show(regions)
 }
 
+async fn change_store(pd: &Pd, command: DbStore) -> Result<()> {
+    match command {
+        DbStore::Drain { store, wait } => drain(pd, &store, wait).await?,
+        DbStore::Undrain { store } => {
+            pd.change_store(&store, StoreChange::Undrain).await?;
+            note(format!("store {store} takes replicas again"));
+        }
+        DbStore::Remove { store } => {
+            pd.change_store(&store, StoreChange::Remove).await?;
+            note(format!(
+                "store {store} is removed; stop its process, its data folder is of no use any more"
+            ));
+        }
+    }
+    Ok(())
+}
+
+async fn drain(pd: &Pd, store: &str, wait: bool) -> Result<()> {
+    let (mut least, mut since) = (u32::MAX, Instant::now());
+    while since.elapsed() < DRAIN_PATIENCE {
+        let left = pd.change_store(store, StoreChange::Drain).await?;
+        if left == 0 {
+            note(format!(
+                "store {store} is empty; `hearth db store remove {store}` forgets it"
+            ));
+            return Ok(());
+        }
+        if left < least {
+            note(format!("replicas left on store {store}: {left}"));
+            (least, since) = (left, Instant::now());
+        }
+        if !wait {
+            return Ok(());
+        }
+        tokio::time::sleep(DRAIN_POLL).await;
+    }
+    Err(fail(
+        ErrorKind::Unavailable,
+        format!(
+            "no replica has left store {store} for {} s",
+            DRAIN_PATIENCE.as_secs()
+        ),
+        "the drain goes on; `hearth db status` shows what is planned, and which stores are silent",
+    ))
+}
+
 /// The clock: seconds since 1970.
 pub(super) fn now_s() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
@@ -108,6 +160,8 @@ struct Store {
     store: u64,
     name: String,
     address: String,
+    zone: String,
+    draining: bool,
     heard_s: Option<u64>,
     leaders: u32,
     /// Requests a second to the regions that it leads.
@@ -170,6 +224,8 @@ impl Status {
                     store: store.store,
                     name: store.name.clone(),
                     address: store.address.clone(),
+                    zone: store.zone.clone(),
+                    draining: store.draining,
                     heard_s: store.silent_s,
                     leaders: store.leaders,
                     load: store.load,
@@ -230,6 +286,8 @@ impl Status {
                 store.store.to_string(),
                 store.name.clone(),
                 store.address.clone(),
+                store.zone.clone(),
+                if store.draining { "draining" } else { "in use" }.to_owned(),
                 heard,
                 store.leaders.to_string(),
                 store.load.to_string(),
@@ -241,6 +299,8 @@ impl Status {
             "STORE",
             "NAME",
             "ADDRESS",
+            "ZONE",
+            "STATE",
             "HEARD",
             "LEADS",
             "REQUESTS/S",

@@ -17,9 +17,9 @@ use crate::wire::keyspacepb::{self, keyspace_client::KeyspaceClient};
 use crate::wire::own::databases_client::DatabasesClient;
 use crate::wire::own::placement_client::PlacementClient;
 use crate::wire::own::{
-    CancelRequest, ChangeRequest, CreateRequest, Database, DeleteRequest, HeartbeatReply, HeartbeatRequest,
-    HoldRequest, JoinReply, JoinRequest, ListRequest, SettleReply, SettleRequest, StatusReply, StatusRequest,
-    WaitReply, WaitRequest,
+    CancelRequest, ChangeRequest, ChangeStoreRequest, CreateRequest, Database, DeleteRequest, HeartbeatReply,
+    HeartbeatRequest, HoldRequest, JoinReply, JoinRequest, ListRequest, SettleReply, SettleRequest,
+    StatusReply, StatusRequest, StoreChange, WaitReply, WaitRequest,
 };
 use crate::wire::pdpb::{self, pd_client::PdClient};
 use crate::{Error, Result, from_wire};
@@ -384,6 +384,19 @@ impl Pd {
         self.call(|channel| async move { PlacementClient::new(channel).cancel(request).await })
             .await?;
         Ok(())
+    }
+
+    /// Drains a store, ends that, or removes it; `store` is its name or number. Returns how many regions still have a replica there.
+    /// [`Error::Invalid`] when there is no such store, too few others would be left, or it is not empty yet.
+    pub async fn change_store(&self, store: &str, change: StoreChange) -> Result<u32> {
+        let request = &ChangeStoreRequest {
+            store: store.to_owned(),
+            change: change.into(),
+        };
+        let reply = self
+            .call(|channel| async move { PlacementClient::new(channel).change_store(request.clone()).await })
+            .await?;
+        Ok(reply.into_inner().replicas)
     }
 
     /// The cluster as the placement driver sees it.

@@ -11,6 +11,7 @@
 //!
 //! Before the target absorbs it, the source is frozen on the disk of every store that has a replica of the target ([`next`]): there
 //! it is a change of borders, and nothing is moved. A replica of the target that learns of it by a snapshot gets the keys with it.
+//! The target is on those disks too: a store that had yet to split it off would take the frozen source for a leftover, and remove it.
 
 use std::collections::BTreeSet;
 
@@ -179,7 +180,8 @@ pub fn fate(source: &Region, seen: &Region) -> Fate {
 }
 
 /// What the leader of the frozen `source` does now. `target` is the newest that it has seen of the target, or of the region that has
-/// absorbed that; `frozen` the stores that have the frozen source on their disks. `overdue`: it has been frozen for too long.
+/// absorbed that; `frozen` the stores that have the frozen source and the target on their disks.
+/// `overdue`: it has been frozen for too long.
 pub fn next(source: &Region, target: Option<&Region>, frozen: &BTreeSet<u64>, overdue: bool) -> Next {
     let (Some(merging), Some(target)) = (source.merging, target) else {
         return Next::Wait;

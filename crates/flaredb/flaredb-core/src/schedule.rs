@@ -3,6 +3,8 @@
 //!
 //! ```text
 //!   replica on a dead store:   add a learner elsewhere -> promote it -> remove the dead one
+//!   on one that is drained:    the same; another replica leads first
+//!   replicas in one zone:      add a learner in a zone that has fewer -> promote it -> remove one where there are most
 //!   two small neighbours:      the smaller one moves to the other's stores in the same way -> they are merged
 //!   unevenly spread leaders:   transfer one: by the requests that they get, then by their number
 //!   unevenly spread replicas:  add a learner where there are few -> promote it -> remove one where there are many
@@ -15,7 +17,7 @@ use crate::map::Entry;
 use crate::region::Region;
 
 /// A store as it is seen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreView {
     /// Its number.
     pub id: u64,
@@ -23,6 +25,10 @@ pub struct StoreView {
     pub alive: bool,
     /// It was not heard of for so long that its replicas are made elsewhere.
     pub dead: bool,
+    /// It is to be emptied: it takes nothing, and its replicas are made elsewhere.
+    pub draining: bool,
+    /// Stores with the same number fail together. A region's replicas are spread over zones as evenly as can be.
+    pub zone: usize,
 }
 
 /// One step, for the leader of the region.
@@ -103,7 +109,10 @@ const MAX_MERGES: usize = 4;
 /// What stores hold and do.
 #[derive(Default)]
 struct Loads {
-    /// Replicas of each living store.
+    stores: BTreeMap<u64, StoreView>,
+    /// Not all stores are in one zone.
+    has_zones: bool,
+    /// Replicas of each store that takes some.
     replicas: BTreeMap<u64, usize>,
     /// Regions that it leads.
     leads: BTreeMap<u64, usize>,
@@ -113,8 +122,10 @@ struct Loads {
 
 impl Loads {
     fn of(stores: &[StoreView], regions: &[&Entry]) -> Loads {
-        let alive = || stores.iter().filter(|s| s.alive).map(|s| s.id);
+        let alive = || stores.iter().filter(|s| s.alive && !s.draining).map(|s| s.id);
         let mut loads = Loads {
+            stores: stores.iter().map(|s| (s.id, *s)).collect(),
+            has_zones: stores.windows(2).any(|pair| pair[0].zone != pair[1].zone),
             replicas: alive().map(|id| (id, 0)).collect(),
             leads: alive().map(|id| (id, 0)).collect(),
             requests: alive().map(|id| (id, 0)).collect(),
@@ -133,6 +144,70 @@ impl Loads {
             }
         }
         loads
+    }
+
+    /// Whether its replicas are to be elsewhere. A store that nobody knows any more is as dead as one that is silent.
+    fn is_leaving(&self, store: u64) -> bool {
+        self.stores.get(&store).is_none_or(|s| s.dead || s.draining)
+    }
+
+    /// The stores of a region's voters that are to stay.
+    fn staying(&self, region: &Region) -> Vec<u64> {
+        let staying = region
+            .replicas
+            .iter()
+            .filter(|r| !r.learner && !self.is_leaving(r.store));
+        staying.map(|r| r.store).collect()
+    }
+
+    fn zone(&self, store: u64) -> Option<usize> {
+        self.stores.get(&store).map(|s| s.zone)
+    }
+
+    /// How many of the voters are in a store's zone.
+    fn crowd(&self, voters: &[u64], store: u64) -> usize {
+        voters
+            .iter()
+            .filter(|voter| self.zone(**voter) == self.zone(store))
+            .count()
+    }
+
+    /// The best store for one more replica.
+    fn vacancy(&self, region: &Region, voters: &[u64]) -> Option<u64> {
+        let free = self
+            .replicas
+            .iter()
+            .filter(|(id, _)| region.replica(**id).is_none());
+        free.min_by_key(|(id, held)| (self.crowd(voters, **id), **held))
+            .map(|(id, _)| *id)
+    }
+
+    /// The voter that is missed least. `wanted`: a region on whose stores they are to be.
+    fn spare(&self, voters: &[u64], leader: u64, wanted: Option<&Region>) -> Option<u64> {
+        voters.iter().copied().max_by_key(|store| {
+            let unwanted = wanted.is_some_and(|wanted| wanted.replica(*store).is_none());
+            let held = self.replicas.get(store);
+            (
+                held.is_none(),
+                self.crowd(voters, *store),
+                unwanted,
+                held,
+                *store != leader,
+                *store,
+            )
+        })
+    }
+
+    /// The next step towards the end of a replica: the leader cannot remove itself.
+    fn removal(&self, voters: &[u64], leader: u64, store: u64) -> Option<Step> {
+        if store != leader {
+            return Some(Step::Remove(store));
+        }
+        let others = voters.iter().filter(|voter| **voter != leader);
+        let (_, to) = others
+            .filter_map(|voter| Some((self.leads.get(voter)?, *voter)))
+            .min()?;
+        Some(Step::TransferLeader(to))
     }
 }
 
@@ -155,7 +230,7 @@ pub fn schedule(stores: &[StoreView], regions: &[&Entry], wishes: &Wishes) -> Ve
             .iter()
             .find(|(source, _)| source.region.id == entry.region.id);
         let wanted = partner.map(|(_, target)| &target.region);
-        if let Some(step) = repair(stores, entry, wanted, wishes.replicas, &loads.replicas) {
+        if let Some(step) = repair(entry, wanted, wishes.replicas, &loads) {
             if let Step::AddLearner(store) = step
                 && let Some(count) = loads.replicas.get_mut(&store)
             {
@@ -197,56 +272,44 @@ fn votes(region: &Region, store: u64) -> bool {
 }
 
 /// `wanted`: the region that this one is to be merged into, and whose stores it is to be on.
-fn repair(
-    stores: &[StoreView],
-    entry: &Entry,
-    wanted: Option<&Region>,
-    replicas: usize,
-    load: &BTreeMap<u64, usize>,
-) -> Option<Step> {
+fn repair(entry: &Entry, wanted: Option<&Region>, replicas: usize, loads: &Loads) -> Option<Step> {
     let (region, leader) = (&entry.region, entry.leader);
-    // A store that nobody knows any more is as dead as one that is silent.
-    let dead = |id: u64| stores.iter().find(|s| s.id == id).is_none_or(|s| s.dead);
-    let lost = region
-        .replicas
-        .iter()
-        .find(|r| dead(r.store) && r.store != leader);
-    let learner = region.replicas.iter().find(|r| r.learner && !dead(r.store));
-    let living = region
-        .replicas
-        .iter()
-        .filter(|r| !r.learner && !dead(r.store))
-        .count();
-    if let Some(learner) = learner {
-        return Some(Step::Promote(learner.store));
-    }
-    match lost {
-        // Not before there are enough without it; a lost learner counts for nothing.
-        Some(lost) if living >= replicas || lost.learner => return Some(Step::Remove(lost.store)),
-        _ => {}
-    }
-    if living < replicas {
-        let free = load.iter().filter(|(id, _)| region.replica(**id).is_none());
-        return free
-            .min_by_key(|(id, count)| (**count, **id))
-            .map(|(id, _)| Step::AddLearner(*id));
-    }
-    if living > replicas {
-        let unwanted = |store: u64| wanted.is_some_and(|wanted| wanted.replica(store).is_none());
-        let spare = region.replicas.iter().filter(|r| !r.learner && r.store != leader);
-        let spare = spare.max_by_key(|r| {
-            let held = load.get(&r.store).copied().unwrap_or(usize::MAX);
-            (unwanted(r.store), held, r.store)
-        })?;
-        // The leader cannot remove itself.
-        let leader_goes = unwanted(leader) && !unwanted(spare.store);
-        return Some(if leader_goes {
-            Step::TransferLeader(spare.store)
+    if let Some(learner) = region.replicas.iter().find(|r| r.learner) {
+        let step = if loads.is_leaving(learner.store) {
+            Step::Remove
         } else {
-            Step::Remove(spare.store)
-        });
+            Step::Promote
+        };
+        return Some(step(learner.store));
     }
-    None
+    let voters = loads.staying(region);
+    if voters.len() < replicas {
+        return loads.vacancy(region, &voters).map(Step::AddLearner);
+    }
+    // Not before there are enough without it; the dead go first, for they count against the majority.
+    let leaving = region
+        .replicas
+        .iter()
+        .map(|r| r.store)
+        .filter(|store| loads.is_leaving(*store));
+    if let Some(store) = leaving.min_by_key(|store| loads.stores.get(store).map(|s| s.alive)) {
+        return loads.removal(&voters, leader, store);
+    }
+    if voters.len() > replicas {
+        return loads.removal(&voters, leader, loads.spare(&voters, leader, wanted)?);
+    }
+    if !loads.has_zones {
+        return None;
+    }
+    let most = voters
+        .iter()
+        .map(|voter| loads.crowd(&voters, *voter))
+        .max()
+        .filter(|most| *most > 1)?;
+    let better = loads
+        .vacancy(region, &voters)
+        .filter(|store| loads.crowd(&voters, *store) + 1 < most);
+    better.map(Step::AddLearner)
 }
 
 /// Neighbours that are to become one, the smaller of two first. No region is in two pairs.
@@ -254,7 +317,7 @@ fn merges<'a>(stores: &[StoreView], regions: &[&'a Entry], wishes: &Wishes) -> V
     let Some(small) = wishes.merge else {
         return Vec::new();
     };
-    let alive = |id: u64| stores.iter().any(|s| s.id == id && s.alive);
+    let alive = |id: u64| stores.iter().any(|s| s.id == id && s.alive && !s.draining);
     let ready = |entry: &Entry| {
         let calm = wishes.now_ms.saturating_sub(entry.since_ms) >= small.after_ms;
         // A new leader has not counted the requests yet.
@@ -330,17 +393,26 @@ fn by_leaders(regions: &[&Entry], loads: &Loads) -> Option<Operator> {
     (*high >= low + SLACK).then(|| operator(entry, Step::TransferLeader(to)))
 }
 
-/// Begins a replica on the store with fewest, of a region that has one on the store with most: that is the one that
-/// [`repair`] removes.
+/// Begins a replica on the store with fewest of its zone, of the region for which [`repair`] then removes one where there are most.
 fn by_replicas(regions: &[&Entry], loads: &Loads) -> Option<Operator> {
-    let (most, high) = loads.replicas.iter().max_by_key(|(_, count)| **count)?;
-    let (least, low) = loads.replicas.iter().min_by_key(|(_, count)| **count)?;
-    let mut movable = regions.iter().filter(|entry| {
-        let region = &entry.region;
-        votes(region, *most) && region.replica(*least).is_none() && entry.leader != *most
-    });
-    let entry = movable.next().filter(|_| *high >= low + SLACK)?;
-    Some(operator(entry, Step::AddLearner(*least)))
+    let high = *loads.replicas.values().max()?;
+    let mut emptiest: Vec<(usize, u64)> = loads.replicas.iter().map(|(id, held)| (*held, *id)).collect();
+    emptiest.sort_unstable();
+    let mut zones = BTreeSet::new();
+    emptiest.retain(|(low, store)| high >= low + SLACK && zones.insert(loads.zone(*store)));
+    emptiest.into_iter().find_map(|(low, store)| {
+        let movable = regions
+            .iter()
+            .filter(|entry| entry.region.replica(store).is_none());
+        let relieved = movable.filter_map(|entry| {
+            let mut voters = loads.staying(&entry.region);
+            voters.push(store);
+            let spare = loads.spare(&voters, entry.leader, None)?;
+            Some((*loads.replicas.get(&spare)?, spare != entry.leader, *entry))
+        });
+        let (held, _, entry) = relieved.max_by_key(|(held, follows, _)| (*held, *follows))?;
+        (held >= low + SLACK).then(|| operator(entry, Step::AddLearner(store)))
+    })
 }
 
 #[cfg(test)]

@@ -22,6 +22,10 @@ pub(crate) struct StoreRecord {
     pub(crate) disk: u64,
     #[prost(string, tag = "4")]
     pub(crate) address: String,
+    #[prost(string, tag = "5")]
+    pub(crate) zone: String,
+    #[prost(bool, tag = "6")]
+    pub(crate) draining: bool,
 }
 
 /// The cluster's own record.
@@ -95,6 +99,8 @@ impl BarrierRecord {
 pub(crate) struct Store {
     pub(crate) record: StoreRecord,
     pub(crate) heard: Option<Instant>,
+    /// It said that its process ends.
+    pub(crate) stopping: bool,
     pub(crate) replicas: u32,
     pub(crate) used_bytes: u64,
     pub(crate) available_bytes: u64,

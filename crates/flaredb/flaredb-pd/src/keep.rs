@@ -163,8 +163,12 @@ impl Keep {
     }
 
     pub(crate) async fn store(&self, record: &StoreRecord) -> Result<(), KeepError> {
-        let key = format!("{STORES}{:016x}", record.id);
-        self.write(vec![Op::put(key, record.encode_to_vec())]).await
+        self.write(vec![Op::put(store_key(record.id), record.encode_to_vec())])
+            .await
+    }
+
+    pub(crate) async fn forget_store(&self, id: u64) -> Result<(), KeepError> {
+        self.write(vec![Op::delete(store_key(id))]).await
     }
 
     /// Regions that changed, and those that are no more.
@@ -179,6 +183,10 @@ impl Keep {
         }
         Ok(())
     }
+}
+
+fn store_key(id: u64) -> String {
+    format!("{STORES}{id:016x}")
 }
 
 fn region_key(id: u64) -> String {

@@ -12,8 +12,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use chainfire_client::{Client, KeepAlive, LeaseState};
 use flaredb_client::wire::own::{
-    ChangeRequest, CreateRequest, HeartbeatReply, HeartbeatRequest, JoinReply, JoinRequest, RegionReport,
-    SettleReply, SettleRequest, StoreAddress,
+    ChangeRequest, ChangeStoreReply, ChangeStoreRequest, CreateRequest, HeartbeatReply, HeartbeatRequest,
+    JoinReply, JoinRequest, RegionReport, SettleReply, SettleRequest, StoreAddress,
 };
 use flaredb_core::deadlock::Waits;
 use flaredb_core::keys::{BUILT_IN, KeyspaceId};
@@ -54,6 +54,7 @@ const TSO_PAUSE: Duration = Duration::from_millis(5);
 pub(crate) enum Event {
     Join(JoinRequest, Reply<JoinReply>),
     Heartbeat(Box<HeartbeatRequest>, Reply<HeartbeatReply>),
+    ChangeStore(ChangeStoreRequest, Reply<ChangeStoreReply>),
     /// The last of so many numbers.
     Alloc(u32, Reply<u64>),
     /// The safe point of these keyspaces afterwards; it never goes back.
@@ -304,6 +305,7 @@ impl Owner {
             match event {
                 Event::Join(request, reply) => answer(reply, self.join(request).await)?,
                 Event::Heartbeat(request, reply) => answer(reply, self.heartbeat(*request).await)?,
+                Event::ChangeStore(request, reply) => answer(reply, self.change_store(request).await)?,
                 Event::Alloc(count, reply) => answer(reply, self.alloc(count).await)?,
                 Event::GcSafePoint(wish, reply) => answer(reply, self.gc(wish).await)?,
                 Event::Barrier(wish, service, reply) => answer(reply, self.barrier(wish, service).await)?,
@@ -345,7 +347,7 @@ impl Owner {
             .values()
             .find(|s| s.record.disk == request.disk)
             .cloned();
-        let id = match known {
+        let id = match &known {
             Some(store) => store.record.id,
             None if request.store != 0 => {
                 let why = format!("store {} is not one of this cluster", request.store);
@@ -361,6 +363,8 @@ impl Owner {
             name: request.name,
             disk: request.disk,
             address: request.address,
+            zone: request.zone,
+            draining: known.is_some_and(|store| store.record.draining),
         })
         .await?;
         self.bootstrap().await?;
@@ -382,7 +386,7 @@ impl Owner {
         }))
     }
 
-    async fn note_store(&mut self, record: StoreRecord) -> Result<(), KeepError> {
+    pub(crate) async fn note_store(&mut self, record: StoreRecord) -> Result<(), KeepError> {
         let same = self
             .term
             .cluster()
@@ -438,6 +442,7 @@ impl Owner {
                 )));
             };
             store.heard = Some(Instant::now());
+            store.stopping = request.stopping;
             store.replicas = request.replicas;
             store.used_bytes = request.used_bytes;
             store.available_bytes = request.available_bytes;

@@ -27,6 +27,7 @@
 mod cluster;
 mod config;
 mod databases;
+mod drain;
 mod etcd;
 mod gc;
 mod http;

@@ -6,9 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use flaredb_client::wire::own::placement_server::Placement;
 use flaredb_client::wire::own::{
-    CancelReply, CancelRequest, HeartbeatReply, HeartbeatRequest, JoinReply, JoinRequest, KeyspaceStatus,
-    RegionStatus, SettleReply, SettleRequest, StatusReply, StatusRequest, StoreStatus, WaitReply,
-    WaitRequest, Waiting,
+    CancelReply, CancelRequest, ChangeStoreReply, ChangeStoreRequest, HeartbeatReply, HeartbeatRequest,
+    JoinReply, JoinRequest, KeyspaceStatus, RegionStatus, SettleReply, SettleRequest, StatusReply,
+    StatusRequest, StoreStatus, WaitReply, WaitRequest, Waiting,
 };
 use flaredb_core::access::{Access, Grants};
 use flaredb_core::deadlock::Wait;
@@ -33,6 +33,15 @@ fn check_store<T>(request: &Request<T>) -> Result<(), Status> {
     match request.extensions().get::<PeerIdentity>() {
         Some(identity) if identity.path == STORE_IDENTITY => Ok(()),
         _ => Err(Status::permission_denied("only stores may say this")),
+    }
+}
+
+impl PlacementService {
+    fn check_operator<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        if access(&self.shared, &self.grants, request)? != Access::All {
+            return Err(Status::permission_denied("only the operator may do this"));
+        }
+        Ok(())
     }
 }
 
@@ -92,10 +101,21 @@ impl Placement for PlacementService {
         }))
     }
 
+    async fn change_store(
+        &self,
+        request: Request<ChangeStoreRequest>,
+    ) -> Result<Response<ChangeStoreReply>, Status> {
+        self.check_operator(&request)?;
+        let request = request.into_inner();
+        let reply = self
+            .shared
+            .ask(|reply| Event::ChangeStore(request, reply))
+            .await?;
+        Ok(Response::new(reply))
+    }
+
     async fn cancel(&self, request: Request<CancelRequest>) -> Result<Response<CancelReply>, Status> {
-        if access(&self.shared, &self.grants, &request)? != Access::All {
-            return Err(Status::permission_denied("only the operator may do this"));
-        }
+        self.check_operator(&request)?;
         let request = request.into_inner();
         let term = self.shared.term()?;
         let mut cluster = term.cluster();
@@ -122,6 +142,8 @@ impl Placement for PlacementService {
             store: store.record.id,
             name: store.record.name.clone(),
             address: store.record.address.clone(),
+            zone: store.record.zone.clone(),
+            draining: store.record.draining,
             silent_s: store.heard.map(|heard| heard.elapsed().as_secs()),
             leaders: cluster.leaders(store.record.id),
             replicas: store.replicas,

@@ -1,6 +1,6 @@
 //! What the driver has in mind for the regions: the pure plan of `flaredb_core::schedule`, made from what the term knows.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use flaredb_client::wire::own::operator::Act;
@@ -43,11 +43,13 @@ impl Term {
     }
 
     /// A store that was never heard of in this term is silent since its beginning.
-    fn seen(&self, store: &Store) -> StoreView {
+    pub(crate) fn seen(&self, store: &Store) -> StoreView {
         let silent = store.heard.unwrap_or(self.began).elapsed();
         StoreView {
             id: store.record.id,
-            alive: silent < SILENT,
+            alive: silent < SILENT && !store.stopping,
+            draining: store.record.draining,
+            zone: 0,
             dead: silent >= self.settings.dead_after,
         }
     }
@@ -73,15 +75,26 @@ impl Term {
         (after_ms > 0 && self.level(cluster) >= MERGE_LEVEL).then_some(small)
     }
 
+    /// Replicas of each region. Of two both are needed: no better than one. Dead stores count, or losing one would end replicas.
+    pub(crate) fn replicas(&self, cluster: &Cluster) -> usize {
+        self.settings
+            .replicas
+            .min(cluster.stores.len().saturating_sub(1) | 1)
+    }
+
     fn plan(&self, cluster: &Cluster) -> Vec<schedule::Operator> {
-        let seen: Vec<StoreView> = cluster.stores.values().map(|s| self.seen(s)).collect();
+        let stores = || cluster.stores.values();
+        let zones: BTreeMap<&str, usize> = stores().map(|s| s.record.zone.as_str()).zip(0..).collect();
+        let view = |store: &Store| StoreView {
+            zone: zones[store.record.zone.as_str()],
+            ..self.seen(store)
+        };
+        let seen: Vec<StoreView> = stores().map(view).collect();
         let entries: Vec<&Entry> = cluster.regions.iter().collect();
         let now = Instant::now();
         let held = cluster.held.iter().filter(|(_, until)| **until > now);
-        // Of two replicas both are needed: no better than one. Dead stores count, or losing one would end replicas.
-        let replicas = self.settings.replicas.min(seen.len().saturating_sub(1) | 1);
         let wishes = Wishes {
-            replicas,
+            replicas: self.replicas(cluster),
             merge: self.small(cluster),
             left_alone: held.map(|(region, _)| *region).collect::<BTreeSet<u64>>(),
             now_ms: self.now_ms(),

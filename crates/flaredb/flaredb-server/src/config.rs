@@ -28,6 +28,9 @@ pub struct FlareDb {
     /// Where others reach it, `host:port`; by default where it listens, or at the process's address for other machines.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
+    /// What it fails together with: a rack, a room. A region's replicas are spread over zones; stores without one count as one zone.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub zone: String,
     /// The placement drivers, `host:port`.
     pub pd: Vec<String>,
     /// Serve plain text to this machine; it reaches the keyspace DEFAULT only.

@@ -21,6 +21,8 @@ use crate::tables::{StorageError, Tables};
 const LEFTOVER_PERIOD: Duration = Duration::from_secs(10);
 /// Regions without a leader that the placement driver is asked about in one look.
 const MAX_LOOKS: usize = 64;
+/// The same for regions that may sleep.
+const MAX_SLEEPER_LOOKS: usize = 16;
 
 /// Whether a replica of the region may begin here: it is wanted, has not gone from here since, and no other region here holds its
 /// keys (one that does will split it off by its log, or has to hear first that it is no more).
@@ -33,7 +35,7 @@ pub(crate) fn may_join(
     let gone = tables.gone(region.id)?;
     let since = gone.is_none_or(|epoch| region.epoch.conf_ver > epoch.conf_ver);
     let overlaps = |other: &Region| other.overlaps(&region.start, &region.end);
-    Ok(since && region.replica(own).is_some() && !shared.all().iter().any(overlaps))
+    Ok(since && region.replica(own).is_some() && shared.those(overlaps).is_empty())
 }
 
 /// What a group is opened with. Its log knows the members already, unless it is new.
@@ -63,6 +65,19 @@ pub(crate) enum GroupsError {
     Open(#[from] OpenError),
 }
 
+/// The next few of the groups that are wanted, behind the last one and round again.
+fn in_turn(
+    groups: &BTreeSet<GroupId>,
+    last: &mut GroupId,
+    limit: usize,
+    wanted: impl Fn(&GroupId) -> bool,
+) -> Vec<GroupId> {
+    let all = groups.range(*last + 1..).chain(groups.range(..=*last));
+    let next: Vec<GroupId> = all.copied().filter(wanted).take(limit).collect();
+    *last = next.last().copied().unwrap_or(*last);
+    next
+}
+
 /// Opens groups as regions come into being.
 pub(crate) struct Groups {
     pub(crate) store: Store,
@@ -72,6 +87,8 @@ pub(crate) struct Groups {
     pub(crate) running: BTreeSet<GroupId>,
     /// The last one that was looked at as a leftover.
     pub(crate) looked: GroupId,
+    /// The same among those that may sleep.
+    pub(crate) looked_asleep: GroupId,
 }
 
 impl Groups {
@@ -109,17 +126,18 @@ impl Groups {
     }
 
     async fn open_all(&mut self) -> Result<(), GroupsError> {
-        for region in self.store.shared.all() {
-            if self.running.contains(&region.id) {
-                continue;
-            }
+        for region in self
+            .store
+            .shared
+            .those(|region| !self.running.contains(&region.id))
+        {
             let store = &self.store;
             let group = config(&region, &store.tables, &store.shared, &self.addresses)?;
             store.raft.add_group(group).await?;
             self.running.insert(region.id);
             tracing::debug!(region = region.id, "a region runs");
             // Whoever leads the region that it was split off stands for it: the others would wait for the time-out.
-            let mother = store.shared.all().into_iter().find(|r| r.end == region.start);
+            let mother = store.shared.those(|r| r.end == region.start).pop();
             if mother.is_some_and(|r| store.leads(r.id).is_ok()) {
                 store.raft.campaign(region.id);
             }
@@ -137,17 +155,16 @@ impl Groups {
     }
 
     /// Nobody tells a replica that it was removed: the others do not speak to it any more. So the placement driver is asked about
-    /// regions that nobody leads.
+    /// regions that nobody leads, and in turn about the others if any sleep: those miss no leader.
     async fn look_for_leftovers(&mut self) {
-        let behind = self.running.range(self.looked + 1..);
-        let all = behind.chain(self.running.range(..=self.looked));
-        let alone = all.filter(|id| {
-            let leader = self.store.raft.leader(**id);
+        let is_alone = |id: &GroupId| {
+            let leader = self.store.raft.leader(*id);
             leader.is_some_and(|leader| leader.borrow().leader.is_none())
-        });
-        let alone: Vec<GroupId> = alone.take(MAX_LOOKS).copied().collect();
-        for id in alone {
-            self.looked = id;
+        };
+        let alone = in_turn(&self.running, &mut self.looked, MAX_LOOKS, is_alone);
+        let sleepers = self.store.raft.sleeping().min(MAX_SLEEPER_LOOKS);
+        let others = in_turn(&self.running, &mut self.looked_asleep, sleepers, |_| true);
+        for id in alone.into_iter().chain(others) {
             match self.is_left_over(id).await {
                 Ok(true) => drop(self.remove(id).await),
                 Ok(false) => {}

@@ -1,6 +1,6 @@
 //! What the placement driver hears of this store, and what it wants done.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -9,14 +9,14 @@ use flaredb_client::wire::own::operator::Act;
 use flaredb_client::wire::own::{HeartbeatReply, HeartbeatRequest, JoinRequest, Operator, RegionReport};
 use flaredb_core::keys::KeyspaceId;
 use flaredb_core::merge::Merging;
-use flaredb_core::region::Region;
+use flaredb_core::region::{Epoch, Region};
 use hearth_service::tasks::Tasks;
 use hearth_service::tls::Identity;
 use prost::Message;
 use raft_host::{ConfChange, Peer};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use crate::machine::Known;
+use crate::handover;
 use crate::merge::Others;
 use crate::outbox::Addresses;
 use crate::record::{self, Split};
@@ -38,6 +38,22 @@ const LEVEL: u32 = 2;
 /// Regions told of in one heart-beat; the others follow in the next ones.
 const MAX_REPORTS: usize = 4096;
 
+/// Regions that are told of in each heart-beat although there is no news of them: the driver may have passed a report over.
+const REPEATED_REPORTS: usize = 128;
+/// Longest wait for the placement driver to hear of a stop.
+const LAST_WORD: Duration = Duration::from_millis(500);
+
+/// What tells one report of a region from the next: epoch, term, keys, bytes, whether they are measured, load.
+type Gist = (Epoch, u64, u64, u64, bool, u64);
+
+/// What the placement driver has heard.
+#[derive(Default)]
+struct Heard {
+    regions: HashMap<u64, Gist>,
+    /// The region that was repeated last.
+    repeated: u64,
+}
+
 /// Tells, and does what it is told.
 pub(crate) struct Heart {
     pub(crate) store: Store,
@@ -52,13 +68,31 @@ pub(crate) struct Heart {
 
 impl Heart {
     pub(crate) async fn run(self, tasks: Tasks) -> Result<(), StorageError> {
+        tokio::select! {
+            () = tasks.stopping() => {}
+            failed = self.beat_on() => return failed,
+        }
+        let last = HeartbeatRequest {
+            stopping: true,
+            ..self.request(Vec::new())
+        };
+        // A driver that does not hear it finds the store silent a little later.
+        let _ = timeout(LAST_WORD, self.pd.heartbeat(&last)).await;
+        handover::run(&self.store).await;
+        Ok(())
+    }
+
+    async fn beat_on(&self) -> Result<(), StorageError> {
         let mut told = String::new();
         let mut soon = 0;
         let mut introduced = false;
-        let mut last = 0;
+        let mut heard = Heard::default();
         loop {
+            let sleeping = i64::try_from(self.store.raft.sleeping());
+            self.store.metrics.sleeping.set(sleeping.unwrap_or(i64::MAX));
             let pause = if self.store.tables.is_bootstrapped()? {
-                if let Err(error) = self.beat(&mut introduced, &mut last).await {
+                if let Err(error) = self.beat(&mut introduced, &mut heard).await {
+                    heard.regions.clear();
                     let error = error.to_string();
                     if told != error {
                         tracing::warn!(%error, "the placement driver does not hear this store");
@@ -73,7 +107,6 @@ impl Heart {
                 BOOTSTRAP_PERIOD
             };
             tokio::select! {
-                () = tasks.stopping() => return Ok(()),
                 () = sleep(pause) => soon = u32::saturating_sub(soon, 1),
                 () = self.store.shared.news.notified() => {
                     soon = SOON_BEATS;
@@ -109,14 +142,18 @@ impl Heart {
         Ok(())
     }
 
-    async fn beat(&self, introduced: &mut bool, last: &mut u64) -> flaredb_client::Result<()> {
+    async fn beat(&self, introduced: &mut bool, heard: &mut Heard) -> flaredb_client::Result<()> {
         if !*introduced {
             // It may have another address than before its last start, and heart-beats do not tell it.
             self.pd.join(&self.join).await?;
             *introduced = true;
         }
-        let request = self.report(last);
+        let request = self.request(self.reports(heard));
         let reply = self.pd.heartbeat(&request).await?;
+        if reply.rules.is_some() {
+            // Every new leader of the drivers has new rules, and knows no region's leader.
+            heard.regions.clear();
+        }
         for store in &reply.stores {
             self.addresses.set(store.store, &store.address);
         }
@@ -129,47 +166,63 @@ impl Heart {
         Ok(())
     }
 
-    /// `last`: the region that was told of last.
-    fn report(&self, last: &mut u64) -> HeartbeatRequest {
+    /// Of the regions that are led here, those with news, and the next few of the others.
+    fn reports(&self, heard: &mut Heard) -> Vec<RegionReport> {
         let now = Instant::now();
-        let known: Vec<Known> = {
-            let mut regions = self.store.shared.lock();
-            regions.values_mut().for_each(|known| known.load.tick(now));
-            regions.values().cloned().collect()
-        };
-        let replicas = u32::try_from(known.len()).unwrap_or(u32::MAX);
+        let led = self.store.raft.led();
+        // They are in the order of their numbers.
+        let (before, behind) = led.split_at(led.partition_point(|(id, _)| *id <= heard.repeated));
         let mut by_keyspace: BTreeMap<KeyspaceId, usize> = BTreeMap::new();
-        let led = known.into_iter().filter_map(|known| {
-            let term = self.store.leads(known.region.id).ok()?;
-            if let Some((_, id)) = known.region.keyspace() {
-                *by_keyspace.entry(id).or_default() += 1;
+        let mut reports = Vec::new();
+        let mut regions = self.store.shared.lock();
+        for (place, (id, term)) in behind.iter().chain(before).enumerate() {
+            let Some(known) = regions.get_mut(id) else {
+                continue;
+            };
+            known.load.tick(now);
+            if let Some((_, keyspace)) = known.region.keyspace() {
+                *by_keyspace.entry(keyspace).or_default() += 1;
             }
-            Some((known, term))
-        });
-        let mut led: Vec<(Known, u64)> = led.collect();
-        // They are in the order of their numbers. If there are too many, it goes on behind the last one.
-        let next = led.partition_point(|(known, _)| known.region.id <= *last);
-        led.rotate_left(next);
-        led.truncate(MAX_REPORTS);
-        *last = led.last().map_or(0, |(known, _)| known.region.id);
-        let regions = led.into_iter().map(|(known, term)| {
+            let (keys, bytes, measured, load) = (
+                known.keys,
+                known.estimate(),
+                known.is_measured(),
+                known.load.rate(),
+            );
+            let gist = (known.region.epoch, *term, keys, bytes, measured, load);
+            if place < REPEATED_REPORTS {
+                heard.repeated = *id;
+            } else if reports.len() >= MAX_REPORTS || heard.regions.get(id) == Some(&gist) {
+                continue;
+            }
+            heard.regions.insert(*id, gist);
             let region = Region {
                 // It changes often, and the driver need not keep it.
                 collected: 0,
                 ..known.region.clone()
             };
-            RegionReport {
+            reports.push(RegionReport {
                 region: Bytes::from(region.encode_to_vec()),
-                term,
-                keys: known.keys,
-                bytes: known.estimate(),
+                term: *term,
+                keys,
+                bytes,
                 silent: Vec::new(),
-                measured: known.is_measured(),
-                load: known.load.rate(),
-            }
-        });
-        let regions = regions.collect();
+                measured,
+                load,
+            });
+        }
+        drop(regions);
+        if heard.regions.len() > led.len() {
+            heard
+                .regions
+                .retain(|id, _| led.binary_search_by_key(id, |(id, _)| *id).is_ok());
+        }
         self.store.rules.share(&by_keyspace);
+        reports
+    }
+
+    fn request(&self, regions: Vec<RegionReport>) -> HeartbeatRequest {
+        let replicas = u32::try_from(self.store.shared.lock().len()).unwrap_or(u32::MAX);
         let available = nix::sys::statvfs::statvfs(&self.data_dir)
             .map_or(0, |stat| stat.blocks_available() * stat.fragment_size());
         HeartbeatRequest {
@@ -179,6 +232,7 @@ impl Heart {
             replicas,
             regions,
             level: LEVEL,
+            stopping: false,
             rules: self.store.rules.revision(),
             region_max_bytes: self.region_max_bytes,
             region_max_keys: self.region_max_keys,

@@ -89,7 +89,17 @@ impl Shared {
     }
 
     pub(crate) fn all(&self) -> Vec<Region> {
-        self.lock().values().map(|known| known.region.clone()).collect()
+        self.those(|_| true)
+    }
+
+    pub(crate) fn those(&self, wanted: impl Fn(&Region) -> bool) -> Vec<Region> {
+        let regions = self.lock();
+        regions
+            .values()
+            .map(|known| &known.region)
+            .filter(|region| wanted(region))
+            .cloned()
+            .collect()
     }
 
     /// Takes over a region's description.
@@ -153,9 +163,7 @@ impl Shared {
 
     /// Regions that wait to become parts of others.
     pub(crate) fn all_frozen(&self) -> Vec<Region> {
-        let regions = self.lock();
-        let frozen = regions.values().filter(|known| known.region.merging.is_some());
-        frozen.map(|known| known.region.clone()).collect()
+        self.those(|region| region.merging.is_some())
     }
 
     /// Wants the region measured anew: it was cut, came as a snapshot, or has lost much.
@@ -551,6 +559,11 @@ impl Machine {
                     response = outcome.encode_to_vec().into();
                     if let Some(news) = pending.news.take() {
                         self.flush(&mut pending, entry.index)?;
+                        if matches!(news, News::Born(_)) {
+                            // The new region's log stands on its keys being here. Were the split lost with the power, and then passed
+                            // over by a snapshot, that log would be applied to nothing.
+                            self.tables.engine.persist()?;
+                        }
                         self.announce(&news);
                     }
                 }

@@ -144,6 +144,9 @@ impl Merger {
             let target = self.target(source, merging.target).await;
             let stores = target.iter().flat_map(|target| &target.replicas);
             let stores: BTreeSet<u64> = stores.map(|replica| replica.store).collect();
+            let seen = self.others.look(&self.store, &stores, merging.target).await;
+            let with_target = seen.iter().filter(|(_, seen)| seen.id == merging.target);
+            let stores = with_target.map(|(store, _)| *store).collect();
             let seen = self.others.look(&self.store, &stores, source.id).await;
             let frozen = seen.iter().filter(|(_, seen)| seen.merging == source.merging);
             let frozen = frozen.map(|(store, _)| *store).collect();

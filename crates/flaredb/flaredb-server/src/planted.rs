@@ -1,6 +1,6 @@
 //! Bugs that a test plants on purpose; each must be found by the simulator.
 
-/// A bug of the machine.
+/// A bug of the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Planted {
     /// Compare-and-swap does not see what came before it in the same round.
@@ -13,4 +13,10 @@ pub enum Planted {
     UnsyncedRestore,
     /// A region does not remember whom it has absorbed.
     ForgottenMerge,
+    /// A reader does not stop at the lock of an earlier transaction.
+    ReadPastLocks,
+    /// A commit without the client takes no new timestamp.
+    CommitInThePast,
+    /// An asynchronous commit that comes too late is left to its client, while readers roll it back.
+    LateSealFallsBack,
 }

@@ -42,6 +42,8 @@ use crate::waiters::Waiters;
 const MAX_CONNECTIONS: usize = 4096;
 /// Largest request, bytes: the largest entry with what is around it.
 const MAX_MESSAGE_BYTES: usize = MAX_ENTRY_BYTES * 2;
+/// Time for the last answers at a stop. It is always used up: the streams of other stores never end.
+const DRAIN: Duration = Duration::from_secs(1);
 /// Pause before the placement driver is asked for a number again.
 const JOIN_PAUSE: Duration = Duration::from_millis(500);
 /// Raft's clock: ten heart-beats of idle regions a second would be most of an idle store's work.
@@ -118,6 +120,7 @@ pub async fn run(config: Config, tasks: Tasks) -> Result<(), ServerError> {
         disk: file.disk,
         address: config.flaredb.address(config.service.address),
         store: file.store,
+        zone: config.flaredb.zone.clone(),
     };
     let addresses = Addresses::default();
     if file.store == 0 {
@@ -149,13 +152,15 @@ pub async fn run(config: Config, tasks: Tasks) -> Result<(), ServerError> {
     };
     let health = Health::new(&config.service.name);
     store.metrics.register(&health);
-    supervise(&tasks, &store, &health);
+    // Raft, the way to the others and the port last until leadership is handed over.
+    let foundation = tasks.foundation();
+    supervise(&foundation, &store, &health);
     let router = Router {
         own,
         identity: identity.clone(),
         addresses: addresses.clone(),
         raft: store.raft.clone(),
-        tasks: tasks.clone(),
+        tasks: foundation.clone(),
     };
     let groups = Groups {
         store: store.clone(),
@@ -163,6 +168,7 @@ pub async fn run(config: Config, tasks: Tasks) -> Result<(), ServerError> {
         pd: pd.clone(),
         running: opened.running,
         looked: 0,
+        looked_asleep: 0,
     };
     let merger = Merger::new(store.clone(), identity.clone(), addresses.clone());
     let heart = Heart {
@@ -197,7 +203,7 @@ pub async fn run(config: Config, tasks: Tasks) -> Result<(), ServerError> {
     tasks.spawn("sweep", Kind::Critical, async move {
         Ok(sweep::run(sweeper, period, stop).await?)
     });
-    serve_in(&tasks, port, &config, identity, store, own, health);
+    serve_in(&foundation, port, &config, identity, store, own, health);
     tracing::info!(store = file.store, name = config.flaredb.store, "flaredb serves");
     Ok(())
 }
@@ -333,7 +339,7 @@ fn supervise(tasks: &Tasks, store: &Store, health: &Health) {
 
 fn work(tasks: &Tasks, router: Router, groups: Groups, heart: Heart, ends: Ends) {
     let Ends { messages, unknown } = ends;
-    tasks.spawn("router", Kind::Critical, async move {
+    tasks.foundation().spawn("router", Kind::Critical, async move {
         router.run(messages).await;
         Ok(())
     });
@@ -374,6 +380,7 @@ fn serve_in(
     let options = ServeOptions {
         plaintext_loopback: config.flaredb.plaintext_loopback,
         max_connections: MAX_CONNECTIONS,
+        drain: DRAIN,
         ..ServeOptions::tls(identity, ClientAuth::Required)
     };
     let stop = tasks.clone();

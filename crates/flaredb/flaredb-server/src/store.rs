@@ -162,7 +162,7 @@ impl Store {
     fn stale(&self, region: &Region) -> Refusal {
         let current = self.shared.get(region.id).unwrap_or_else(|| region.clone());
         let mut all = vec![current.clone()];
-        let next = self.shared.all().into_iter().find(|r| r.start == current.end);
+        let next = self.shared.those(|r| r.start == current.end).pop();
         all.extend(next.filter(|_| !current.end.is_empty()));
         convert::epoch_not_match(&all).into()
     }

@@ -1,6 +1,7 @@
 //! Collects what nobody can read any more: raw values whose time is over, and old versions ([`crate::collect`]). The leader
 //! of a region looks, and what it finds goes through the log: all replicas remove the same.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,22 +21,33 @@ const BATCH: usize = 1_024;
 /// Commands for one region in one look; the rest at the next one.
 const MAX_BATCHES: usize = 256;
 
+/// Regions in which no value ends, with their term, version and number of writes then: until one of these changes they are not read again.
+type Lasting = BTreeMap<u64, (u64, u64, u64)>;
+
 /// Looks at the regions that this store leads, for ever.
 pub(crate) async fn run(store: Store, period: Duration, tasks: Tasks) -> Result<(), StorageError> {
     let mut collector = Collector::new(store.clone());
+    let mut lasting = Lasting::new();
     loop {
         tokio::select! {
             () = tasks.stopping() => return Ok(()),
             () = sleep(period) => {}
         }
-        store.metrics.sleeping.set(sleeping(&store).await);
-        for region in store.shared.all() {
+        let before = std::mem::take(&mut lasting);
+        for (id, term) in store.raft.led() {
             if tasks.is_stopping() {
                 return Ok(());
             }
+            let known = store
+                .shared
+                .lock()
+                .get(&id)
+                .map(|known| (known.region.clone(), known.writes));
+            let Some((region, writes)) = known else { continue };
+            let state = (term, region.epoch.version, writes);
             let raw = region.keyspace().is_some_and(|(mode, _)| mode == Mode::Raw);
-            if raw && store.leads(region.id).is_ok() {
-                expire(&store, &region).await?;
+            if raw && (before.get(&id) == Some(&state) || !expire(&store, &region).await?) {
+                lasting.insert(id, state);
             }
         }
         tokio::select! {
@@ -45,20 +57,11 @@ pub(crate) async fn run(store: Store, period: Duration, tasks: Tasks) -> Result<
     }
 }
 
-/// How many regions sleep. The sweep wakes those that it finds work for.
-async fn sleeping(store: &Store) -> i64 {
-    let mut count = 0;
-    for region in store.shared.all() {
-        let status = store.raft.status(region.id).await;
-        count += i64::from(status.is_some_and(|status| status.asleep));
-    }
-    count
-}
-
-async fn expire(store: &Store, region: &Region) -> Result<(), StorageError> {
+/// Removes what has ended; whether the region had any value with a time to live.
+async fn expire(store: &Store, region: &Region) -> Result<bool, StorageError> {
     let (reader, of) = (store.clone(), region.clone());
     let found = tokio::task::spawn_blocking(move || expired(&reader, &of)).await;
-    let found = found.map_err(|_| StorageError::Damaged("look for ended values"))??;
+    let (found, any_ends) = found.map_err(|_| StorageError::Damaged("look for ended values"))??;
     for keys in found.chunks(BATCH) {
         let act = Act::Expire(Expire { keys: keys.to_vec() });
         if let Err(refusal) = store.write(region, act).await {
@@ -70,17 +73,18 @@ async fn expire(store: &Store, region: &Region) -> Result<(), StorageError> {
             break;
         }
     }
-    Ok(())
+    Ok(any_ends)
 }
 
-fn expired(store: &Store, region: &Region) -> Result<Vec<Bytes>, StorageError> {
+fn expired(store: &Store, region: &Region) -> Result<(Vec<Bytes>, bool), StorageError> {
     let picture = store.tables.engine.snapshot()?;
     let range = borders(&region.start, &region.end);
     let now = now_s();
-    let mut found = Vec::new();
+    let (mut found, mut any_ends) = (Vec::new(), false);
     for pair in picture.range(&store.tables.raw, borrow(&range))? {
         let (key, stored) = pair?;
         let value = RawValue::decode(stored).ok_or(StorageError::Damaged("raw value"))?;
+        any_ends |= value.ends_at_s != 0;
         if !value.is_alive(now) {
             found.push(key);
         }
@@ -88,5 +92,5 @@ fn expired(store: &Store, region: &Region) -> Result<Vec<Bytes>, StorageError> {
             break;
         }
     }
-    Ok(found)
+    Ok((found, any_ends))
 }

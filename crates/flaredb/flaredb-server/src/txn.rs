@@ -12,6 +12,7 @@ use flaredb_core::txn::{self, CheckStatus, Mutation, Op, PessimisticLock, Prewri
 use futures::stream::{self, StreamExt};
 use tonic::Status;
 
+use crate::early_commit::EarlyCommit;
 use crate::mvcc::Mvcc;
 use crate::record::{Act, KeyRange};
 use crate::store::{Reading, Refusal, Store};
@@ -288,9 +289,7 @@ pub(crate) async fn prewrite(
     if mutations.iter().any(|m| matches!(m.op(), Op::Put | Op::Insert)) {
         store.rules.check_room(&region, access)?;
     }
-    let written = mutations.iter().filter(|m| m.op() != Op::CheckAbsent);
-    let locked: Vec<Bytes> = written.map(|m| m.key.clone()).collect();
-    let act = TxnAct::Prewrite(Prewrite {
+    let prewrite = Prewrite {
         mutations,
         primary: request.primary_lock,
         start_ts: request.start_version,
@@ -301,73 +300,18 @@ pub(crate) async fn prewrite(
         // What is committed at once needs no seals, and what cannot be is committed in two phases.
         async_commit: request.use_async_commit && !request.try_one_pc,
         secondaries: request.secondaries,
-    });
-    let outcome = put_through(store, &region, act).await?;
-    if !outcome.errors.is_empty() {
+    };
+    let early = EarlyCommit::of(&prewrite, request.try_one_pc, request.max_commit_ts);
+    let outcome = put_through(store, &region, TxnAct::Prewrite(prewrite)).await?;
+    let Some(early) = early.filter(|_| outcome.errors.is_empty()) else {
         return Ok(outcome);
+    };
+    let now_ts = store.pd.timestamp().await;
+    let now_ts = now_ts.map_err(|e| Status::unavailable(format!("no timestamp to commit with: {e}")))?;
+    match early.act(now_ts) {
+        Some(act) => Ok(early.outcome(now_ts, put_through(store, &region, act).await?)),
+        None => Ok(outcome),
     }
-    if request.try_one_pc {
-        let (start_ts, latest) = (request.start_version, request.max_commit_ts);
-        return commit_at_once(store, &region, locked, start_ts, latest).await;
-    }
-    if !request.use_async_commit {
-        return Ok(outcome);
-    }
-    seal(
-        store,
-        &region,
-        locked,
-        request.start_version,
-        request.max_commit_ts,
-    )
-    .await
-}
-
-/// Commit in one phase: the client sends all keys at once, and the store makes both phases. The locks can be seen by now, so a
-/// timestamp of now is later than that of every reader who has not seen them.
-async fn commit_at_once(
-    store: &Store,
-    region: &Region,
-    keys: Vec<Bytes>,
-    start_ts: u64,
-    max_commit_ts: u64,
-) -> Result<TxnOutcome, Refusal> {
-    let now = store.pd.timestamp().await;
-    let commit_ts = now.map_err(|e| Status::unavailable(format!("no timestamp to commit with: {e}")))?;
-    if max_commit_ts != 0 && commit_ts > max_commit_ts {
-        // Too late for the client: the locks stay, and it commits in two phases.
-        return Ok(TxnOutcome::default());
-    }
-    let act = TxnAct::Commit(Commit {
-        keys,
-        start_ts,
-        commit_ts,
-    });
-    put_through(store, region, act).await
-}
-
-/// The second half of a prewrite for asynchronous commit: the locks can be seen now, so a timestamp of now is later than
-/// that of every reader who has not seen them.
-async fn seal(
-    store: &Store,
-    region: &Region,
-    keys: Vec<Bytes>,
-    start_ts: u64,
-    max_commit_ts: u64,
-) -> Result<TxnOutcome, Refusal> {
-    let now = store.pd.timestamp().await;
-    let commit_ts =
-        now.map_err(|e| Status::unavailable(format!("no timestamp to seal the locks with: {e}")))?;
-    if max_commit_ts != 0 && commit_ts > max_commit_ts {
-        // Too late for the client: the locks stay as they are, and it commits in two phases.
-        return Ok(TxnOutcome::default());
-    }
-    let act = TxnAct::Seal(Commit {
-        keys,
-        start_ts,
-        commit_ts,
-    });
-    put_through(store, region, act).await
 }
 
 pub(crate) async fn claim(

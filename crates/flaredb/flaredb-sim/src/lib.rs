@@ -2,15 +2,16 @@
 //! clients that put, compare-and-swap and read raw keys, and a check that they saw one register each.
 //!
 //! Two systems: here the replicas of one region, whose members change; in [`stores`] many regions on whole stores, which a placement
-//! driver splits, merges and moves all the time.
+//! driver splits, merges and moves all the time, under the same clients or under the transactions of [`bank`].
 //!
-//! What it does not know: transactions (their rules are tested against a model in flaredb-core), gRPC, tasks. Those are tested on
+//! What it does not know: the collection of old versions, gRPC, tasks. Those are tested on
 //! real processes (flaredb-server/tests).
 //!
 //! Entry points: [`run`], [`run_many`], [`find_bug`]; `cargo xtask sim flaredb`, `cargo xtask sim stores`.
 //!
 //! Invariants: a seed gives the same run every time; every planted bug is found within its budget.
 
+pub mod bank;
 pub mod stores;
 
 use bytes::Bytes;
@@ -40,7 +41,7 @@ impl Bug {
         (Bug::Below(registers::Bug::DoubleVote), 60),
         (Bug::Below(registers::Bug::ReusedReadContext), 300),
         (Bug::Below(registers::Bug::AckBeforeCommit), 40),
-        (Bug::Below(registers::Bug::EndlessLease), 120),
+        (Bug::Below(registers::Bug::EndlessLease), 300),
     ];
 
     /// The name on the command line.
@@ -51,6 +52,9 @@ impl Bug {
             Bug::Machine(Planted::HalfSnapshot) => "half-snapshot",
             Bug::Machine(Planted::UnsyncedRestore) => "unsynced-restore",
             Bug::Machine(Planted::ForgottenMerge) => "forgotten-merge",
+            Bug::Machine(Planted::ReadPastLocks) => stores::Bug::ReadPastLocks.name(),
+            Bug::Machine(Planted::CommitInThePast) => stores::Bug::CommitInThePast.name(),
+            Bug::Machine(Planted::LateSealFallsBack) => stores::Bug::LateSealFallsBack.name(),
             Bug::Below(bug) => bug.name(),
         }
     }

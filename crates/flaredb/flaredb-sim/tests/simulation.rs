@@ -29,3 +29,20 @@ fn bugs_of_the_machine_are_found() {
         }
     }
 }
+
+#[test]
+fn seeds_that_once_failed_pass() {
+    let found = [
+        // A split was lost with the power, and the log of the new region was not.
+        (99, 3),
+        // A late message for a store's earlier replica reached the next one.
+        (254, 5),
+        // A frozen source was removed as a leftover where its target had not been split off yet.
+        (353, 3),
+        // A replica slept through its removal.
+        (1775, 5),
+    ];
+    for (seed, stores) in found {
+        flaredb_sim::stores::run_many(seed, 1, stores, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
+    }
+}

@@ -28,6 +28,7 @@ fn stores(alive: &[u64], dead: &[u64]) -> Vec<StoreView> {
         id: *id,
         alive,
         dead: !alive,
+        ..StoreView::default()
     };
     alive
         .iter()
@@ -70,7 +71,7 @@ fn steps(stores: &[StoreView], entries: &[Entry]) -> Vec<Step> {
 /// Does what is planned, until there is nothing more; returns all steps.
 fn settle(stores: &[StoreView], entries: &mut Vec<Entry>, wishes: &Wishes) -> Vec<(u64, Step)> {
     let mut done = Vec::new();
-    for _ in 0..200 {
+    for _ in 0..3_000 {
         let Some((id, step)) = plan(stores, entries, wishes).into_iter().next() else {
             return done;
         };
@@ -82,7 +83,11 @@ fn settle(stores: &[StoreView], entries: &mut Vec<Entry>, wishes: &Wishes) -> Ve
             Step::TransferLeader(to) => entry.leader = to,
             Step::AddLearner(store) => replicas.push(Replica { store, learner: true }),
             Step::Promote(store) => replicas.iter_mut().find(|r| r.store == store).unwrap().learner = false,
-            Step::Remove(store) => replicas.retain(|r| r.store != store),
+            Step::Remove(store) => {
+                replicas.retain(|r| r.store != store);
+                let voters = replicas.iter().filter(|r| !r.learner).count();
+                assert!(store != entry.leader && voters >= wishes.replicas, "{done:?}");
+            }
             Step::MergeInto(into) => {
                 let gone = entries.remove(place);
                 let target = entries.iter_mut().find(|e| e.region.id == into).unwrap();
@@ -247,5 +252,75 @@ fn a_region_moves_to_its_neighbour_before_they_are_merged() {
             "only the smaller one moves: {done:?}"
         );
         assert_eq!(entries.len(), 1);
+    }
+}
+
+#[test]
+fn a_drained_store_keeps_its_replicas_until_there_are_others() {
+    let mut seen = stores(&[1, 2, 3, 4], &[]);
+    seen[0].draining = true;
+    let mut entries = vec![entry(1, 1, &[1, 2, 3])];
+    assert_eq!(steps(&seen[..3], &entries), [], "nowhere to go");
+    let wanted = [
+        Step::AddLearner(4),
+        Step::Promote(4),
+        Step::TransferLeader(2),
+        Step::Remove(1),
+    ];
+    assert_eq!(
+        settle(&seen, &mut entries, &wishes()),
+        wanted.map(|step| (1, step))
+    );
+}
+
+/// Lets everything be done; then no replica is on a store that leaves, and each region is in as many zones as it can be.
+fn check_placed(seen: &[StoreView], entries: &mut Vec<Entry>, wishes: &Wishes) {
+    settle(seen, entries, wishes);
+    let usable = seen.iter().filter(|s| s.alive && !s.draining);
+    let zone_of: BTreeMap<u64, usize> = usable.map(|s| (s.id, s.zone)).collect();
+    let zones = zone_of.values().collect::<BTreeSet<_>>().len();
+    for Entry { region, .. } in entries {
+        let used: BTreeSet<usize> = region.replicas.iter().map(|r| zone_of[&r.store]).collect();
+        assert_eq!(
+            (region.replicas.len(), used.len()),
+            (3, zones.min(3)),
+            "{region:?}"
+        );
+    }
+}
+
+#[test]
+fn two_hundred_stores_in_five_zones_get_their_shares() {
+    let mut seen = stores(&Vec::from_iter(1..=200), &[]);
+    seen.iter_mut().zip(0..).for_each(|(store, n)| store.zone = n % 5);
+    let mut entries = (0..130).map(|n| entry(n, n % 3 + 1, &[1, 2, 3])).collect();
+    check_placed(&seen, &mut entries, &wishes());
+    for store in 1..=200 {
+        let held = entries
+            .iter()
+            .filter(|e| e.region.replica(store).is_some())
+            .count();
+        assert!(
+            (1..=3).contains(&held),
+            "store {store} has {held} of 390 replicas"
+        );
+    }
+}
+
+proptest::proptest! {
+    #[test]
+    fn placing_comes_to_an_end_wherever_it_begins(
+        fates in proptest::collection::vec((0..4_usize, 0..6), 9),
+        zones in 1..=4_usize,
+        places in proptest::collection::vec(proptest::sample::subsequence(Vec::from_iter(1..=9), 3), 1..12),
+        merges: bool,
+    ) {
+        let view = |(id, (zone, fate)): (u64, (usize, i32))| {
+            let (dead, draining) = (id > 7 && fate == 0, id > 3 && fate == 1);
+            StoreView { id, alive: !dead, dead, draining, zone: zone % zones }
+        };
+        let seen: Vec<StoreView> = (1..).zip(fates).map(view).collect();
+        let mut entries = (0..).zip(places).map(|(id, on)| entry(id, on[0], &on)).collect();
+        check_placed(&seen, &mut entries, &if merges { merging() } else { wishes() });
     }
 }

@@ -2,6 +2,7 @@
 //! program again, in another role), so that they can be killed. Everything goes when it is dropped.
 #![allow(
     dead_code,
+    missing_debug_implementations,
     unreachable_pub,
     clippy::unwrap_used,
     clippy::expect_used,
@@ -22,10 +23,14 @@ use hearth_service::config::TlsConfig;
 use hearth_service::pki::{Authority, LeafRequest};
 use hearth_service::tasks::Tasks;
 use hearth_service::tls::Identity;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use tempfile::TempDir;
 
 /// Longest wait for anything that must come; only a failure waits to the end.
 pub const PATIENCE: Duration = Duration::from_secs(240);
+/// Names a `hearthd` that runs in the place of this program, for figures of a release build.
+const HEARTHD: &str = "HEARTH_TEST_HEARTHD";
 const ROLE: &str = "FLAREDB_TEST_ROLE";
 const CONFIG: &str = "FLAREDB_TEST_CONFIG";
 
@@ -48,7 +53,7 @@ pub fn child() {
                 hearth_service::telemetry::init(&config.service);
                 chainfire_server::run(config, tasks.clone()).await.unwrap();
             }
-            "pd" => {
+            "flaredb-pd" => {
                 let config: flaredb_pd::Config = toml::from_str(&text).unwrap();
                 hearth_service::telemetry::init(&config.service);
                 flaredb_pd::run(config, tasks.clone()).await.unwrap();
@@ -69,6 +74,8 @@ pub struct Server {
     role: &'static str,
     config: PathBuf,
     log: PathBuf,
+    /// More of its environment, from its next start on.
+    pub environment: Vec<(&'static str, &'static str)>,
     child: Option<Child>,
 }
 
@@ -80,10 +87,16 @@ impl Server {
             .append(true)
             .open(&self.log)
             .unwrap();
-        let child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "child", "--nocapture", "--test-threads=1"])
+        let hearthd = std::env::var_os(HEARTHD);
+        let arguments = match hearthd {
+            Some(_) => vec![self.role, "--config", self.config.to_str().unwrap()],
+            None => vec!["--exact", "child", "--nocapture", "--test-threads=1"],
+        };
+        let child = Command::new(hearthd.unwrap_or_else(|| std::env::current_exe().unwrap().into()))
+            .args(arguments)
             .env(ROLE, self.role)
             .env(CONFIG, &self.config)
+            .envs(self.environment.iter().copied())
             .stdin(Stdio::null())
             .stdout(log.try_clone().unwrap())
             .stderr(log)
@@ -114,6 +127,19 @@ impl Server {
         kib.parse::<u64>().unwrap() / 1_024
     }
 
+    pub fn signal(&self, signal: Signal) {
+        let pid = self.child.as_ref().unwrap().id();
+        kill(Pid::from_raw(pid.cast_signed()), signal).unwrap();
+    }
+
+    /// Asks it to end, and waits for that.
+    pub async fn stop(&mut self) {
+        self.signal(Signal::SIGTERM);
+        let child = self.child.as_mut().unwrap();
+        until("it ends", async || child.try_wait().unwrap().is_some()).await;
+        self.child = None;
+    }
+
     /// Like a power cut for the process: SIGKILL.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
@@ -137,6 +163,14 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         self.kill();
+    }
+}
+
+pub async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    let end = Instant::now() + PATIENCE;
+    while !holds().await {
+        assert!(Instant::now() < end, "never came: {what}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
@@ -168,6 +202,8 @@ pub struct Options {
     pub sleep_after_ms: u64,
     /// Regions that hold little are merged when they have had their borders for so long.
     pub merge_after_s: u64,
+    /// Of the first stores.
+    pub zones: &'static [&'static str],
 }
 
 impl Default for Options {
@@ -180,6 +216,7 @@ impl Default for Options {
             sweep_ms: 60_000,
             sleep_after_ms: 0,
             merge_after_s: 600,
+            zones: &[],
         }
     }
 }
@@ -188,6 +225,7 @@ pub struct Cluster {
     pub chainfire: Server,
     pub pd: Server,
     pub stores: Vec<Server>,
+    pub chainfire_address: String,
     pub pd_address: String,
     pub store_addresses: Vec<String>,
     authority: Authority,
@@ -200,6 +238,13 @@ fn port() -> u16 {
 
 impl Cluster {
     pub fn start(options: &Options) -> Cluster {
+        let mut cluster = Cluster::prepare(options);
+        cluster.stores.iter_mut().for_each(Server::start);
+        cluster
+    }
+
+    /// The same, but its stores do not run yet.
+    pub fn prepare(options: &Options) -> Cluster {
         let folder = tempfile::tempdir().unwrap();
         let authority = Authority::create("hearth.internal", SystemTime::now()).unwrap();
         std::fs::write(folder.path().join("ca.crt"), authority.cert_pem()).unwrap();
@@ -220,7 +265,7 @@ impl Cluster {
         let grants = "[[{table}.access]]\nidentity = \"tenant/a\"\nkeyspaces = [0]\n";
         let pd = server(
             "pd",
-            "pd",
+            "flaredb-pd",
             format!(
                 "{}[chainfire_client]\nendpoints = [\"127.0.0.1:{client}\"]\n[flaredb_pd]\nname = \"pd-1\"\n\
                  listen = \"{pd_address}\"\nplaintext_loopback = true\nreplicas = 3\ndead_after_s = 10\n\
@@ -238,16 +283,17 @@ impl Cluster {
             store_addresses.push(address.clone());
             server(
                 &name,
-                "store",
+                "flaredb-server",
                 format!(
                     "{}[flaredb]\nstore = \"{name}\"\nlisten = \"{address}\"\npd = [\"{pd_address}\"]\n\
                      plaintext_loopback = true\nsplit_check_ms = 500\nregion_max_keys = {}\n\
-                     keep_log_entries = {}\nsweep_ms = {}\nsleep_after_ms = {}\n{}",
+                     keep_log_entries = {}\nsweep_ms = {}\nsleep_after_ms = {}\nzone = {:?}\n{}",
                     frame(&name, "service/flaredb"),
                     options.region_max_keys,
                     options.keep_log_entries,
                     options.sweep_ms,
                     options.sleep_after_ms,
+                    options.zones.get(number - 1).unwrap_or(&""),
                     grants.replace("{table}", "flaredb"),
                 ),
             )
@@ -257,6 +303,7 @@ impl Cluster {
             chainfire,
             pd,
             stores,
+            chainfire_address: format!("127.0.0.1:{client}"),
             pd_address,
             store_addresses,
             authority,
@@ -264,7 +311,6 @@ impl Cluster {
         };
         cluster.chainfire.start();
         cluster.pd.start();
-        cluster.stores.iter_mut().for_each(Server::start);
         cluster
     }
 
@@ -348,6 +394,7 @@ fn server(folder: &Path, name: &str, role: &'static str, text: &str) -> Server {
         role,
         config,
         log: folder.join(format!("{name}.log")),
+        environment: Vec::new(),
         child: None,
     }
 }

@@ -1,5 +1,7 @@
 //! Transactions step by step, so that a test can stop between any two of them.
 
+use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -18,6 +20,7 @@ use super::{Cluster, PATIENCE, answered};
 pub struct Txn {
     pub pd: Pd,
     identity: Identity,
+    connections: Mutex<BTreeMap<String, Channel>>,
 }
 
 pub fn key(user: &str) -> Bytes {
@@ -48,12 +51,38 @@ impl Txn {
         Txn {
             pd: cluster.pd(),
             identity: cluster.identity("tenant/a"),
+            connections: Mutex::default(),
         }
     }
 
     /// A timestamp.
     pub async fn now(&self) -> u64 {
         answered(|| self.pd.timestamp()).await.unwrap()
+    }
+
+    /// The leader of the key's region, as the placement driver knows it.
+    pub async fn way_to(&self, key: &Bytes) -> flaredb_client::Result<(TikvClient<Channel>, kv::Context)> {
+        let route = self.pd.region(key).await?;
+        let store = route.leader.unwrap_or(route.region.replicas[0].store);
+        let address = self.pd.store_address(store).await?;
+        let connect =
+            |address: &String| channel(address, Some(&self.identity), &ChannelOptions::default()).unwrap();
+        let connection = self
+            .connections
+            .lock()
+            .unwrap()
+            .entry(address)
+            .or_insert_with_key(connect)
+            .clone();
+        let context = kv::Context {
+            region_id: route.region.id,
+            region_epoch: Some(metapb::RegionEpoch {
+                conf_ver: route.region.epoch.conf_ver,
+                version: route.region.epoch.version,
+            }),
+            ..Default::default()
+        };
+        Ok((TikvClient::new(connection), context))
     }
 
     /// Asks the leader of the key's region until it answers without an error of the region.
@@ -63,27 +92,13 @@ impl Txn {
     {
         let end = Instant::now() + PATIENCE;
         loop {
-            let why = match self.pd.region(key).await {
+            let why = match self.way_to(key).await {
                 Err(error) => error.to_string(),
-                Ok(route) => {
-                    let store = route.leader.unwrap_or(route.region.replicas[0].store);
-                    let address = answered(|| self.pd.store_address(store)).await.unwrap();
-                    let connection =
-                        channel(&address, Some(&self.identity), &ChannelOptions::default()).unwrap();
-                    let context = kv::Context {
-                        region_id: route.region.id,
-                        region_epoch: Some(metapb::RegionEpoch {
-                            conf_ver: route.region.epoch.conf_ver,
-                            version: route.region.epoch.version,
-                        }),
-                        ..Default::default()
-                    };
-                    match ask(TikvClient::new(connection), context).await {
-                        Ok((None, reply)) => return reply,
-                        Ok((Some(error), _)) => error.message,
-                        Err(status) => status.to_string(),
-                    }
-                }
+                Ok((stub, context)) => match ask(stub, context).await {
+                    Ok((None, reply)) => return reply,
+                    Ok((Some(error), _)) => error.message,
+                    Err(status) => status.to_string(),
+                },
             };
             assert!(Instant::now() < end, "no answer: {why}");
             tokio::time::sleep(Duration::from_millis(50)).await;

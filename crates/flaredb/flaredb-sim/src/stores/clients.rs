@@ -118,6 +118,16 @@ fn route(world: &mut World<'_, Stores>, key: &Bytes) -> Option<(NodeId, Region)>
     Some((store, region))
 }
 
+/// The same, if that store takes the request (`Store::admit`).
+pub(super) fn admitted(world: &mut World<'_, Stores>, key: &Bytes) -> Option<(NodeId, Region)> {
+    route(world, key).filter(|(store, region)| {
+        let here = world.view(*store).and_then(|seen| seen.stand.region(region.id));
+        let same =
+            here.is_some_and(|here| here.epoch.version == region.epoch.version && here.merging.is_none());
+        same && leads(world, *store, region.id).is_some()
+    })
+}
+
 pub(super) fn act(world: &mut World<'_, Stores>, client: u32) {
     let slots = &world.service.clients.running;
     if world.service.resting || slots.get(client as usize).is_none_or(Option::is_some) {
@@ -127,14 +137,7 @@ pub(super) fn act(world: &mut World<'_, Stores>, client: u32) {
     let slot = clients.rng.below(KEYS);
     let key = world.now / KEY_EPOCH_US * KEYS + slot;
     let bytes = stored(key);
-    let admitted = route(world, &bytes).filter(|(store, region)| {
-        // What a store looks at before it begins (`Store::admit`).
-        let here = world.view(*store).and_then(|seen| seen.stand.region(region.id));
-        let same =
-            here.is_some_and(|here| here.epoch.version == region.epoch.version && here.merging.is_none());
-        same && leads(world, *store, region.id).is_some()
-    });
-    let Some((store, region)) = admitted else {
+    let Some((store, region)) = admitted(world, &bytes) else {
         return think(world, client, world.now + 50 * MS);
     };
     let clients = &mut world.service.clients;

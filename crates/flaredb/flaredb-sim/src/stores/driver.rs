@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use flaredb_core::keys::{DEFAULT, Mode, prefix};
+use flaredb_core::keys::{DEFAULT, prefix};
 use flaredb_core::map::{Entry, RegionMap};
 use flaredb_core::merge::{self, Fate, Merging, Next};
 use flaredb_core::region::Region;
@@ -75,6 +75,7 @@ impl Driver {
                 id,
                 alive: silent < SILENT_US,
                 dead: silent >= DEAD_US,
+                ..StoreView::default()
             }
         };
         (1..=count).map(view).collect()
@@ -146,9 +147,8 @@ fn leftovers(world: &mut World<'_, Stores>, node: NodeId) {
     let stand = seen.stand.clone();
     let alone = seen.running.iter().copied();
     let alone = alone.filter(|id| {
-        world
-            .leader_in(node, *id)
-            .is_some_and(|info| info.leader.is_none())
+        let status = world.status(node, *id);
+        status.is_some_and(|status| status.leader.leader.is_none() || status.asleep)
     });
     let alone: Vec<GroupId> = alone.collect();
     for id in alone {
@@ -324,6 +324,9 @@ pub(super) fn decide(world: &mut World<'_, Stores>, node: NodeId) {
             all.find(|seen| merge::fate(&source, seen) != Fate::Open)
         });
         let stores = target.iter().flat_map(|target| &target.replicas).map(|r| r.store);
+        let stores = stores.filter(|at| {
+            look(world, node, *at, merging.target).is_some_and(|seen| seen.id == merging.target)
+        });
         let is_frozen = |at: &NodeId| {
             let seen = look(world, node, *at, source.id);
             world.service.bug == Some(Bug::AbsorbUnfrozen)
@@ -378,7 +381,7 @@ pub(super) fn stir(world: &mut World<'_, Stores>) {
         return;
     };
     let (act, store) = (rng.below(10), rng.between(1, stores));
-    let mut at = prefix(Mode::Raw, DEFAULT).to_vec();
+    let mut at = prefix(world.service.mode, DEFAULT).to_vec();
     at.push(u8::try_from(rng.below(256)).unwrap_or(0));
     if world.view(leader).is_none() {
         return;

@@ -5,11 +5,15 @@
 //!   driver:  heart-beats --> RegionMap --> flaredb_core::schedule --> orders;  and random splits, transfers, moves
 //!   leaders of frozen regions --flaredb_core::merge::next--> absorb, fence, thaw;  late, and perhaps twice
 //! ```
-//! Judged: each key is one register, whatever region it lies in; no two regions of one store hold the same key; in the end the
+//! With odd seeds the clients make transactions instead ([`crate::bank`]); with every other pair of seeds idle regions sleep.
+//!
+//! Judged: each raw key is one register, whatever region it lies in, and transactions have snapshot isolation;
+//! no two regions of one store hold the same key; in the end the
 //! regions cover the key space exactly once, are equal on all their stores, and nothing is left over.
 
 mod clients;
 mod driver;
+mod tellers;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,9 +29,12 @@ use testkit::sim::{
 
 use clients::Clients;
 use driver::{Carry, Driver};
+use tellers::Tellers;
 
 /// Replicas of each region.
 const REPLICAS: usize = 3;
+/// Regions that sleep do so at the first pause of their clients.
+const SLEEP_TICKS: u64 = 2;
 /// Simulated milliseconds that moves have to end, and stores to become equal.
 const AGREE_MS: u64 = 60_000;
 
@@ -43,6 +50,15 @@ pub const KINDS: &[&str] = &[
     "LeftoverRemoved",
     "LeaderMoved",
     "WrongBordersRefused",
+    "OracleReplaced",
+    "TwoPhases",
+    "Pessimistic",
+    "Asynchronous",
+    "OnePhase",
+    "Audited",
+    "LockCommitted",
+    "LockRolledBack",
+    "LockPushed",
 ];
 
 /// Bugs that are planted to prove that the simulator finds bugs.
@@ -58,12 +74,48 @@ pub enum Bug {
     StaleBorders,
     /// A store says that a region is frozen before that is on its disk.
     UnsyncedAnswer,
+    /// A new placement driver goes by its clock alone.
+    ForgottenWindow,
+    /// See [`Planted::ReadPastLocks`].
+    ReadPastLocks,
+    /// See [`Planted::CommitInThePast`].
+    CommitInThePast,
+    /// See [`Planted::LateSealFallsBack`].
+    LateSealFallsBack,
 }
 
 impl Bug {
     /// Those that are known to be found, with the number of seeds within which each must be. The others were looked for once, for too
     /// short a time to say anything.
-    pub const ALL: [(Bug, u64); 2] = [(Bug::AbsorbUnfrozen, 40), (Bug::HastyThaw, 100)];
+    pub const ALL: [(Bug, u64); 6] = [
+        (Bug::AbsorbUnfrozen, 40),
+        (Bug::HastyThaw, 100),
+        (Bug::ForgottenWindow, 40),
+        (Bug::ReadPastLocks, 40),
+        (Bug::CommitInThePast, 40),
+        (Bug::LateSealFallsBack, 100),
+    ];
+
+    /// The keys with which it shows.
+    fn mode(self) -> Mode {
+        match self {
+            Bug::ForgottenWindow | Bug::ReadPastLocks | Bug::CommitInThePast | Bug::LateSealFallsBack => {
+                Mode::Txn
+            }
+            _ => Mode::Raw,
+        }
+    }
+
+    /// The same, if it is one of the store's own code.
+    fn planted(self) -> Option<Planted> {
+        match self {
+            Bug::ForgottenMerge => Some(Planted::ForgottenMerge),
+            Bug::ReadPastLocks => Some(Planted::ReadPastLocks),
+            Bug::CommitInThePast => Some(Planted::CommitInThePast),
+            Bug::LateSealFallsBack => Some(Planted::LateSealFallsBack),
+            _ => None,
+        }
+    }
 
     /// The name on the command line.
     pub fn name(self) -> &'static str {
@@ -73,6 +125,10 @@ impl Bug {
             Bug::ForgottenMerge => "forgotten-merge",
             Bug::StaleBorders => "stale-borders",
             Bug::UnsyncedAnswer => "unsynced-answer",
+            Bug::ForgottenWindow => "forgotten-window",
+            Bug::ReadPastLocks => "read-past-locks",
+            Bug::CommitInThePast => "commit-in-the-past",
+            Bug::LateSealFallsBack => "late-seal-falls-back",
         }
     }
 }
@@ -82,7 +138,11 @@ impl Bug {
 pub struct Stores {
     bug: Option<Bug>,
     rng: SimRng,
+    /// Which half of the keyspace is used: by `clients`, or by `tellers`.
+    mode: Mode,
+    sleeps: bool,
     clients: Clients,
+    tellers: Tellers,
     driver: Driver,
     first: Region,
     resting: bool,
@@ -108,6 +168,8 @@ pub enum Event {
     Client(u32),
     /// A client has waited long enough.
     GiveUp(u32, u64),
+    /// A client of transactions has what it waited for, or has waited long enough.
+    Teller(u32, u64),
     /// A store tells the driver what it leads.
     Beat(NodeId),
     /// A store looks after its frozen regions.
@@ -123,6 +185,8 @@ pub enum Event {
 pub enum Ask {
     /// A client, for an operation.
     Client(u32, u64),
+    /// A client of transactions, for a step.
+    Teller(u32, u64),
     /// The driver; this has happened when it went well.
     Order(&'static str),
 }
@@ -258,7 +322,7 @@ impl Service for Stores {
     const ADMINISTERED: bool = false;
 
     fn open(&mut self, boot: &Boot<'_>) -> Result<(Vec<GroupConfig>, Seen), String> {
-        let planted = (self.bug == Some(Bug::ForgottenMerge)).then_some(Planted::ForgottenMerge);
+        let planted = self.bug.and_then(Bug::planted);
         let first = self.first.replica(boot.node).map(|_| self.first.clone());
         let stand = Stand::open(boot.node, boot.disk, first.as_slice(), planted)?;
         let mut groups = Vec::new();
@@ -282,9 +346,17 @@ impl Service for Stores {
         crate::LEASE_TICKS
     }
 
+    fn sleep_ticks(&self) -> Option<u64> {
+        self.sleeps.then_some(SLEEP_TICKS)
+    }
+
     fn begin(world: &mut World<'_, Stores>) {
         for client in 0..world.options().clients {
-            world.schedule(u64::from(client) * MS, Event::Client(client));
+            let first = match world.service.mode {
+                Mode::Raw => Event::Client(client),
+                Mode::Txn => Event::Teller(client, 0),
+            };
+            world.schedule(u64::from(client) * MS, first);
         }
         for node in 1..=world.options().members {
             world.schedule(node * 100 * MS, Event::Beat(node));
@@ -297,6 +369,7 @@ impl Service for Stores {
         match event {
             Event::Client(client) => clients::act(world, client),
             Event::GiveUp(client, op) => clients::lost(world, client, op),
+            Event::Teller(client, wish) => tellers::resume(world, client, wish),
             Event::Beat(node) => driver::beat(world, node),
             Event::Decide(node) => driver::decide(world, node),
             Event::Carry(carry) => driver::carry(world, *carry),
@@ -307,6 +380,7 @@ impl Service for Stores {
     fn answered(world: &mut World<'_, Stores>, ask: Ask, node: NodeId, reply: Reply, at: u64) {
         match ask {
             Ask::Client(client, op) => clients::reply(world, client, op, node, reply, at),
+            Ask::Teller(client, wish) => tellers::reply(world, client, wish, node, reply, at),
             Ask::Order(what) => driver::reply(world, what, &reply),
         }
     }
@@ -326,15 +400,16 @@ impl Service for Stores {
     }
 
     fn successes(&self) -> u64 {
-        self.clients.successes
+        self.clients.successes + self.tellers.history.borrow().ended()
     }
 
     fn rest(&mut self) {
         self.resting = true;
+        self.tellers.close();
     }
 
     fn busy(world: &World<'_, Stores>) -> Option<&'static str> {
-        world.service.clients.busy().then_some("a client waits")
+        (world.service.clients.busy() || world.service.tellers.busy()).then_some("a client waits")
     }
 
     fn difference(world: &World<'_, Stores>) -> Option<String> {
@@ -353,22 +428,31 @@ impl Service for Stores {
     }
 
     fn finish(world: &mut World<'_, Stores>) -> Result<(), String> {
+        if world.service.mode == Mode::Txn {
+            let history = world.service.tellers.history.borrow();
+            for (kind, count) in history.kinds() {
+                world.faults.note(kind, *count);
+            }
+            return history.check();
+        }
         world.service.clients.finish();
         history::check(&world.service.clients.records)
     }
 
     fn totals(&self) -> Totals {
         let records = &self.clients.records;
+        let unknown = records.iter().filter(|r| r.returned.is_none()).count() as u64;
+        let bank = self.tellers.history.borrow();
         Totals {
-            operations: records.len() as u64,
-            unknown: records.iter().filter(|r| r.returned.is_none()).count() as u64,
+            operations: records.len() as u64 + bank.transactions(),
+            unknown: unknown + bank.transactions() - bank.ended(),
         }
     }
 }
 
-/// The region that everything begins with: the raw half of the keyspace DEFAULT.
-fn first_region() -> Region {
-    let (start, end) = bounds(Mode::Raw, DEFAULT);
+/// The region that everything begins with: one half of the keyspace DEFAULT.
+fn first_region(mode: Mode) -> Region {
+    let (start, end) = bounds(mode, DEFAULT);
     let replicas = (1..=REPLICAS as u64).map(|store| Replica {
         store,
         learner: false,
@@ -393,11 +477,16 @@ pub fn run(seed: u64, stores: u64, bug: Option<Bug>) -> std::io::Result<Report> 
         agree_ms: AGREE_MS,
         ..Options::of(seed, stores)
     };
+    let mode = bug.map_or(if seed % 2 == 1 { Mode::Txn } else { Mode::Raw }, Bug::mode);
+    let tellers = if mode == Mode::Txn { options.clients } else { 0 };
     sim::run(&options, |options, mut rng| Stores {
         bug,
+        mode,
+        sleeps: seed % 4 >= 2,
+        tellers: Tellers::new(tellers, bug.and_then(Bug::planted), rng.fork()),
         clients: Clients::new(options, rng.fork()),
-        driver: Driver::new(first_region()),
-        first: first_region(),
+        driver: Driver::new(first_region(mode)),
+        first: first_region(mode),
         rng,
         resting: false,
         compared: RefCell::default(),

@@ -1,5 +1,7 @@
 //! What the simulator (flaredb-sim) needs of a store: the machines of its regions on a simulated disk, and their commands.
 
+pub mod transactions;
+
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -15,7 +17,7 @@ use crate::groups::may_join;
 use crate::machine::{Machine, Shared};
 pub use crate::planted::Planted;
 use crate::record::{Act, Command, Empty, Outcome, Put, RawCas, RawWrite, Split};
-use crate::tables::{StorageError, Tables, borders, borrow};
+use crate::tables::{StorageError, Tables, borrow};
 
 /// The only region: all keys.
 const REGION: u64 = 1;
@@ -151,14 +153,15 @@ impl Stand {
         Ok(Some(View(self.tables.clone()).get(key)?))
     }
 
-    /// Every raw key of a region with what is stored for it.
+    /// Everything that is stored for a region's keys.
     pub fn each(&self, region: &Region, mut see: impl FnMut(&[u8], &[u8])) -> Result<(), String> {
         let picture = self.tables.engine.snapshot().map_err(|e| e.to_string())?;
-        let range = borders(&region.start, &region.end);
-        let all = picture.range(&self.tables.raw, borrow(&range));
-        for pair in all.map_err(|e| e.to_string())? {
-            let (key, value) = pair.map_err(|e| e.to_string())?;
-            see(&key, &value);
+        for (table, encoded) in self.tables.data() {
+            let range = Tables::range_in(&region.start, &region.end, encoded);
+            for pair in picture.range(table, borrow(&range)).map_err(|e| e.to_string())? {
+                let (key, value) = pair.map_err(|e| e.to_string())?;
+                see(&key, &value);
+            }
         }
         Ok(())
     }

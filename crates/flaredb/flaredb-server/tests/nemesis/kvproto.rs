@@ -1,0 +1,191 @@
+//! The bank's calls over gRPC.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use flaredb_client::wire::kvrpcpb as kv;
+use flaredb_client::wire::tikvpb::tikv_client::TikvClient;
+use flaredb_core::txn::{CheckStatus, PessimisticLock, Prewrite};
+use flaredb_sim::bank::{Call, Database, Said};
+use tonic::transport::Channel;
+
+use crate::common::txn::Txn;
+
+/// A store that is paused answers later than this, and still does what it was asked.
+const ATTEMPT: Duration = Duration::from_secs(2);
+
+impl Database for &Txn {
+    async fn timestamp(&self) -> u64 {
+        self.now().await
+    }
+
+    async fn pause(&self, ms: u64) {
+        tokio::time::sleep(Duration::from_millis(ms)).await;
+    }
+
+    async fn are_together(&self, a: &Bytes, b: &Bytes) -> bool {
+        self.pd
+            .region(a)
+            .await
+            .is_ok_and(|route| route.region.contains(b))
+    }
+
+    async fn attempt(&self, key: &Bytes, call: &Call) -> Option<Said> {
+        let (stub, context) = self.way_to(key).await.ok()?;
+        let store = Store {
+            stub,
+            context: Some(context),
+            key: key.clone(),
+        };
+        tokio::time::timeout(ATTEMPT, store.ask(call.clone()))
+            .await
+            .ok()?
+    }
+}
+
+struct Store {
+    stub: TikvClient<Channel>,
+    context: Option<kv::Context>,
+    key: Bytes,
+}
+
+/// Makes a call; leaves with `None` unless the region has answered. A macro: kvproto's messages have their fields in common, and no trait.
+macro_rules! call {
+    ($store:ident.$call:ident($request:ident { $($fields:tt)* })) => {{
+        let request = kv::$request { context: $store.context.clone(), $($fields)*, ..Default::default() };
+        let reply = $store.stub.$call(request).await.ok()?.into_inner();
+        reply.region_error.is_none().then_some(reply)?
+    }};
+}
+
+fn said(errors: impl IntoIterator<Item = kv::KeyError>) -> Said {
+    Said {
+        error: errors.into_iter().next(),
+        ..Said::default()
+    }
+}
+
+impl Store {
+    #[expect(clippy::needless_update, reason = "some requests have no further fields")]
+    async fn ask(mut self, call: Call) -> Option<Said> {
+        let (key, keys) = (self.key.clone(), vec![self.key.clone()]);
+        Some(match call {
+            Call::Get(version, passed) => {
+                self.context.as_mut()?.resolved_locks = passed;
+                let reply = call!(self.kv_get(GetRequest { key, version }));
+                Said {
+                    value: reply.value,
+                    ..said(reply.error)
+                }
+            }
+            Call::Claim(claim) => self.claim(claim).await?,
+            Call::Prewrite(prewrite, one_phase, max_commit_ts) => {
+                self.prewrite(prewrite, one_phase, max_commit_ts).await?
+            }
+            Call::Check(check) => self.check(check).await?,
+            Call::Commit(start_version, commit_version) => {
+                let reply = call!(self.kv_commit(CommitRequest {
+                    keys,
+                    start_version,
+                    commit_version
+                }));
+                Said {
+                    commit_ts: reply.commit_version,
+                    ..said(reply.error)
+                }
+            }
+            Call::Rollback(start_version) => {
+                said(call!(self.kv_batch_rollback(BatchRollbackRequest { keys, start_version })).error)
+            }
+            Call::Secondary(start_version) => {
+                let mut reply =
+                    call!(self.kv_check_secondary_locks(CheckSecondaryLocksRequest { keys, start_version }));
+                Said {
+                    lock: reply.locks.pop(),
+                    commit_ts: reply.commit_ts,
+                    ..said(reply.error)
+                }
+            }
+            Call::Resolve(start_version, commit_version) => said(
+                call!(self.kv_resolve_lock(ResolveLockRequest {
+                    keys,
+                    start_version,
+                    commit_version
+                }))
+                .error,
+            ),
+        })
+    }
+
+    async fn claim(mut self, claim: PessimisticLock) -> Option<Said> {
+        let mutation = kv::Mutation {
+            op: kv::Op::PessimisticLock.into(),
+            key: self.key,
+            ..Default::default()
+        };
+        let mut reply = call!(self.kv_pessimistic_lock(PessimisticLockRequest {
+            mutations: vec![mutation],
+            primary_lock: claim.primary,
+            start_version: claim.start_ts,
+            lock_ttl: claim.ttl_ms,
+            for_update_ts: claim.for_update_ts,
+            min_commit_ts: claim.min_commit_ts,
+            return_values: true
+        }));
+        Some(Said {
+            value: reply.values.pop().unwrap_or_default(),
+            ..said(reply.errors)
+        })
+    }
+
+    async fn prewrite(mut self, prewrite: Prewrite, try_one_pc: bool, max_commit_ts: u64) -> Option<Said> {
+        let (mutations, pessimistic_actions) = prewrite
+            .mutations
+            .into_iter()
+            .map(|put| {
+                let mutation = kv::Mutation {
+                    op: kv::Op::Put.into(),
+                    key: put.key,
+                    value: put.value,
+                    ..Default::default()
+                };
+                (mutation, i32::from(put.claimed))
+            })
+            .unzip();
+        let reply = call!(self.kv_prewrite(PrewriteRequest {
+            mutations,
+            pessimistic_actions,
+            primary_lock: prewrite.primary,
+            secondaries: prewrite.secondaries,
+            start_version: prewrite.start_ts,
+            lock_ttl: prewrite.ttl_ms,
+            for_update_ts: prewrite.for_update_ts,
+            min_commit_ts: prewrite.min_commit_ts,
+            use_async_commit: prewrite.async_commit,
+            try_one_pc,
+            max_commit_ts
+        }));
+        Some(Said {
+            commit_ts: reply.one_pc_commit_ts,
+            min_commit_ts: reply.min_commit_ts,
+            ..said(reply.errors)
+        })
+    }
+
+    async fn check(mut self, check: CheckStatus) -> Option<Said> {
+        let reply = call!(self.kv_check_txn_status(CheckTxnStatusRequest {
+            primary_key: check.primary,
+            lock_ts: check.start_ts,
+            caller_start_ts: check.caller_start_ts,
+            current_ts: check.now_ts,
+            rollback_if_not_exist: check.roll_back_absent,
+            verify_is_primary: check.verify_primary
+        }));
+        Some(Said {
+            is_pushed: reply.action() == kv::Action::MinCommitTsPushed,
+            lock: reply.lock_info,
+            commit_ts: reply.commit_version,
+            ..said(reply.error)
+        })
+    }
+}

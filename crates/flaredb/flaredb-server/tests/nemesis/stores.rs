@@ -1,0 +1,131 @@
+//! Stores come, restart and go in good order, and clients notice nothing.
+
+use std::cell::Cell;
+use std::time::{Duration, Instant};
+
+use flaredb_client::wire::own::{StoreChange, StoreStatus};
+use flaredb_client::{Error, Pd};
+
+use crate::common::{Cluster, Options, answered, until, writers};
+
+async fn store(pd: &Pd, name: &str) -> Option<StoreStatus> {
+    let stores = answered(|| pd.status()).await.unwrap().stores;
+    stores.into_iter().find(|store| store.name == name)
+}
+
+async fn refusal(pd: &Pd, name: &str, change: StoreChange) -> String {
+    match answered(|| pd.change_store(name, change)).await {
+        Err(Error::Invalid(why)) => why,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// The fourth store is in the first one's zone: these two share what that one had.
+async fn add(cluster: &mut Cluster, pd: &Pd) {
+    let began = Instant::now();
+    cluster.stores[3].start();
+    until("it joins", async || store(pd, "store-4").await.is_some()).await;
+    let pair = [store(pd, "store-1").await, store(pd, "store-4").await].map(|store| store.unwrap().store);
+    let mut held = [0; 2];
+    until("balance", async || {
+        let regions = writers::regions(cluster).await;
+        held = pair.map(|store| {
+            regions
+                .iter()
+                .filter(|region| region.replica(store).is_some())
+                .count()
+        });
+        let mut placed = regions.iter().map(|region| {
+            (
+                region.replicas.len(),
+                pair.map(|store| region.replica(store).is_some()),
+            )
+        });
+        held[0].abs_diff(held[1]) < 2
+            && placed.all(|(replicas, [first, fourth])| replicas == 3 && first != fourth)
+    })
+    .await;
+    println!(
+        "a new store had its {} replicas after {:.1?}",
+        held[1],
+        began.elapsed()
+    );
+}
+
+/// Until it leads again: then it has caught up.
+async fn restart(cluster: &mut Cluster, pd: &Pd, place: usize) {
+    let name = format!("store-{}", place + 1);
+    let leads = async || store(pd, &name).await.unwrap().leaders > 0;
+    until("it leads", leads).await;
+    cluster.stores[place].stop().await;
+    until("others lead", async || !leads().await).await;
+    cluster.stores[place].start();
+    until("it leads again", leads).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_write_fails_while_stores_restart_come_and_go() {
+    let mut cluster = Cluster::prepare(&Options {
+        stores: 4,
+        zones: &["a", "b", "c", "a"],
+        ..Options::default()
+    });
+    cluster.stores[..3]
+        .iter_mut()
+        .for_each(crate::common::Server::start);
+    let (db, pd) = (cluster.raw("tenant/a", "DEFAULT").await, cluster.pd());
+    assert!(
+        refusal(&pd, "store-1", StoreChange::Drain)
+            .await
+            .contains("add a store first")
+    );
+    assert!(
+        refusal(&pd, "store-1", StoreChange::Remove)
+            .await
+            .contains("is not drained")
+    );
+    assert!(
+        refusal(&pd, "nobody", StoreChange::Drain)
+            .await
+            .contains("there is no store")
+    );
+
+    let over = Cell::new(false);
+    let writing = async {
+        let (mut written, mut longest) = (0_usize, Duration::ZERO);
+        while !over.get() {
+            let sent = Instant::now();
+            db.put(&written.to_be_bytes(), b"x", 0).await.unwrap();
+            (written, longest) = (written + 1, longest.max(sent.elapsed()));
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        println!("{written} writes, the slowest took {longest:.1?}");
+        written
+    };
+    let changing = async {
+        for place in 0..3 {
+            restart(&mut cluster, &pd, place).await;
+        }
+        add(&mut cluster, &pd).await;
+        until("it is empty", async || {
+            matches!(pd.change_store("store-1", StoreChange::Drain).await, Ok(0))
+        })
+        .await;
+        over.set(true);
+    };
+    let (written, ()) = tokio::join!(writing, changing);
+
+    // The drain is remembered by the next driver, and the store's removal too.
+    crate::replace_driver(&mut cluster).await;
+    assert!(store(&pd, "store-1").await.unwrap().draining);
+    pd.change_store("store-1", StoreChange::Remove).await.unwrap();
+    crate::replace_driver(&mut cluster).await;
+    assert_eq!(store(&pd, "store-1").await, None);
+    cluster.stores[..2]
+        .iter_mut()
+        .for_each(crate::common::Server::kill);
+    assert_eq!(
+        answered(|| db.scan(&[0], &[1], written + 1)).await.unwrap().len(),
+        written
+    );
+}

@@ -1,0 +1,240 @@
+//! What clients did and saw, judged four times: by the timestamps alone, by the sums, by what each snapshot must hold, and by `adya`,
+//! which knows no timestamps and looks for the cycles that snapshot isolation forbids (Adya's thesis, 4.3).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+/// Longest search for cycles. Past it there is no verdict, which is a failure.
+const CHECK_TIME: Duration = Duration::from_secs(60);
+
+/// What its client was told of a transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum End {
+    Committed(u64),
+    Aborted,
+}
+
+#[derive(Debug)]
+struct Read {
+    account: u64,
+    ts: u64,
+    list: Vec<i64>,
+}
+
+#[derive(Debug, Default)]
+struct Transaction {
+    reads: Vec<Read>,
+    /// Account and element; none in an audit.
+    appends: Vec<(u64, i64)>,
+    /// `None`: nobody knows.
+    end: Option<End>,
+}
+
+/// All transactions of a run.
+#[derive(Debug, Default)]
+pub struct History {
+    transactions: BTreeMap<i64, Transaction>,
+    /// In the order of time, each transaction's number when it began, and again when it ended.
+    events: Vec<i64>,
+    timestamps: BTreeSet<u64>,
+    bad_timestamp: Option<u64>,
+    kinds: BTreeMap<&'static str, u64>,
+    ended: u64,
+}
+
+impl History {
+    /// Transactions that began.
+    pub fn transactions(&self) -> u64 {
+        self.transactions.len() as u64
+    }
+
+    /// Those that are known to be committed or aborted.
+    pub fn ended(&self) -> u64 {
+        self.ended
+    }
+
+    /// How often transactions were committed in each way, and locks were ended or passed by who met them.
+    pub fn kinds(&self) -> &BTreeMap<&'static str, u64> {
+        &self.kinds
+    }
+
+    pub(super) fn note(&mut self, kind: &'static str) {
+        *self.kinds.entry(kind).or_default() += 1;
+    }
+
+    pub(super) fn latest_ts(&self) -> u64 {
+        self.timestamps.last().copied().unwrap_or(0)
+    }
+
+    /// `ts` was given to somebody who asked when `before` was out already.
+    pub(super) fn stamped(&mut self, before: u64, ts: u64) {
+        if ts <= before || !self.timestamps.insert(ts) {
+            self.bad_timestamp.get_or_insert(ts);
+        }
+    }
+
+    /// A transfer between two accounts begins, or an audit; its number.
+    pub(super) fn begin(&mut self, accounts: Option<[u64; 2]>) -> i64 {
+        let number = self.transactions().cast_signed() + 1;
+        let appends = accounts.into_iter().flatten().zip([number, -number]);
+        self.transactions.entry(number).or_default().appends = appends.collect();
+        self.events.push(number);
+        number
+    }
+
+    pub(super) fn read(&mut self, number: i64, account: u64, ts: u64, list: Vec<i64>) {
+        self.transactions
+            .entry(number)
+            .or_default()
+            .reads
+            .push(Read { account, ts, list });
+    }
+
+    pub(super) fn end(&mut self, number: i64, end: End) {
+        self.transactions.entry(number).or_default().end = Some(end);
+        self.events.push(number);
+        self.ended += 1;
+    }
+
+    /// The first thing that snapshot isolation forbids.
+    pub fn check(&self) -> Result<(), String> {
+        if let Some(ts) = self.bad_timestamp {
+            return Err(format!(
+                "the timestamp {ts} was given twice, or after a later one"
+            ));
+        }
+        self.check_sums()?;
+        self.check_snapshots()?;
+        self.check_cycles()
+    }
+
+    fn check_sums(&self) -> Result<(), String> {
+        let audits = self
+            .transactions
+            .values()
+            .filter(|txn| txn.appends.is_empty() && txn.end.is_some());
+        for audit in audits {
+            let sum: i64 = audit.reads.iter().flat_map(|read| &read.list).sum();
+            if sum != 0 {
+                return Err(format!(
+                    "the accounts of a snapshot sum to {sum}: {:?}",
+                    audit.reads
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn check_snapshots(&self) -> Result<(), String> {
+        let mut appended: BTreeMap<u64, Vec<(i64, End)>> = BTreeMap::new();
+        for txn in self.transactions.values() {
+            for (account, element) in &txn.appends {
+                appended
+                    .entry(*account)
+                    .or_default()
+                    .extend(txn.end.map(|end| (*element, end)));
+            }
+        }
+        for read in self.transactions.values().flat_map(|txn| &txn.reads) {
+            for (element, end) in appended.get(&read.account).into_iter().flatten() {
+                let is_visible = matches!(end, End::Committed(at) if *at <= read.ts);
+                if read.list.contains(element) != is_visible {
+                    return Err(format!("{element} is {end:?}, and there was a {read:?}"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// As Jepsen writes histories. Each transaction is a process of its own; their order in time is judged all the same.
+    fn operations(&self) -> Vec<Value> {
+        let open = self.transactions.iter().filter(|(_, txn)| txn.end.is_none());
+        let mut begun = BTreeSet::new();
+        let events = self.events.iter().chain(open.map(|(number, _)| number));
+        let operation = |number: &i64| {
+            let txn = &self.transactions[number];
+            let kind = match txn.end {
+                _ if begun.insert(*number) => "invoke",
+                Some(End::Committed(_)) => "ok",
+                Some(End::Aborted) => "fail",
+                None => "info",
+            };
+            let read = |read: &Read| json!(["r", read.account, (kind == "ok").then_some(&read.list)]);
+            let appends = txn
+                .appends
+                .iter()
+                .map(|(account, element)| json!(["append", account, element]));
+            let steps: Vec<Value> = txn.reads.iter().map(read).chain(appends).collect();
+            json!({"type": kind, "process": number, "value": steps})
+        };
+        events.map(operation).collect()
+    }
+
+    fn check_cycles(&self) -> Result<(), String> {
+        let history = adya::History::from_json(&Value::from(self.operations()).to_string())
+            .map_err(|e| e.to_string())?;
+        let options = adya::Opts {
+            models: vec!["strong-snapshot-isolation".into()],
+            timeout: CHECK_TIME,
+            ..adya::Opts::default()
+        };
+        let report = adya::check(&history, adya::Workload::ListAppend, &options);
+        if report.valid == adya::Valid::True {
+            return Ok(());
+        }
+        let first = report.anomalies.values().flatten().next();
+        Err(format!(
+            "{:?}: {}",
+            report.anomaly_types,
+            first.map_or("", |anomaly| &anomaly.explanation)
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A transfer between two accounts, and then an audit at timestamp 10 that finds these lists.
+    fn audited(end: Option<End>, lists: [&[i64]; 2]) -> History {
+        let mut history = History::default();
+        let transfer = history.begin(Some([0, 1]));
+        end.into_iter().for_each(|end| history.end(transfer, end));
+        let audit = history.begin(None);
+        for (account, list) in (0..).zip(lists) {
+            history.read(audit, account, 10, list.to_vec());
+        }
+        history.end(audit, End::Committed(10));
+        history
+    }
+
+    #[test]
+    fn each_judge_finds_what_is_its_to_find() {
+        let passes = |end, lists| {
+            let history = audited(end, lists);
+            [
+                history.check_sums(),
+                history.check_snapshots(),
+                history.check_cycles(),
+            ]
+            .map(|verdict| verdict.is_ok())
+        };
+        let at = |ts| Some(End::Committed(ts));
+        assert_eq!(passes(at(5), [&[1], &[-1]]), [true; 3]);
+        assert_eq!(passes(None, [&[1], &[-1]]), [true; 3]);
+        assert_eq!(passes(at(5), [&[1], &[]]), [false; 3], "half a transfer");
+        assert_eq!(
+            passes(Some(End::Aborted), [&[1], &[-1]]),
+            [true, false, false],
+            "an aborted read"
+        );
+        assert_eq!(
+            passes(at(15), [&[1], &[-1]]),
+            [true, false, true],
+            "a read of the future"
+        );
+        assert_eq!(passes(at(15), [&[], &[]]), [true, true, false], "a stale read");
+    }
+}
