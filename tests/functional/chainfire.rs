@@ -196,8 +196,11 @@ fn a_fourth_member(platform: &Platform) -> Result<()> {
     let learners = list.as_array().into_iter().flatten();
     let learners = learners.filter(|one| one["learner"] == true).count();
     ensure!(names(&list)?.len() == 4 && learners == 0, "{list}");
-    let status = chainfire(platform, &format!("status --endpoint {CLIENT}"))?;
-    status.says(&["chainfire-4", "follower"])?;
+    wait::until_ok("it has heard of its vote", 30, || {
+        let status = chainfire(platform, &format!("status --endpoint {CLIENT}"))?;
+        status.says(&["chainfire-4", "follower"])?;
+        Ok(())
+    })?;
 
     chainfire(platform, "member remove chainfire-4")?.says(&["removed", "of no use any more"])?;
     wait::until_ok("its process ends by itself", 60, || {

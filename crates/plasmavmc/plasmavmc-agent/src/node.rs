@@ -62,6 +62,8 @@ struct Owned {
     handles: BTreeMap<MachineId, Handle>,
     /// When the control plane last assigned each VM, on the guard's clock; not from the journal.
     assigned_ms: BTreeMap<MachineId, u64>,
+    /// The guests have been told to stop: one that is assigned now would outlive the agent.
+    going_down: bool,
 }
 
 /// Shared by the owners of the VMs, the stream to the control plane and the local control socket.
@@ -151,7 +153,10 @@ impl Node {
         let (desired, wanted) = watch::channel(assignment);
         let (commands, queue) = mpsc::channel(MAX_COMMANDS);
         let console = Console::default();
-        let actor = Actor::new(self.clone(), id.clone(), wanted, queue, console.clone(), entry);
+        let mut actor = Actor::new(self.clone(), id.clone(), wanted, queue, console.clone(), entry);
+        if owned.going_down {
+            actor.hold_from_the_start();
+        }
         owned.handles.insert(
             id.clone(),
             Handle {
@@ -374,11 +379,12 @@ impl Node {
             .map_err(|_| "the VM's owner is busy".to_owned())?
     }
 
-    /// Stops every guest and keeps it so until the agent ends. Guests that ignore the button are ended
+    /// Stops every guest and starts none until the agent ends. Guests that ignore the button are ended
     /// by force after `grace`.
     pub(crate) async fn stop_guests(&self, grace: Duration) -> BTreeMap<MachineId, Option<Held>> {
         let owners: Vec<_> = {
-            let owned = self.lock();
+            let mut owned = self.lock();
+            owned.going_down = true;
             owned
                 .handles
                 .iter()

@@ -183,6 +183,11 @@ impl Actor {
         }
     }
 
+    /// This owner starts no guest; the next agent's will.
+    pub(crate) fn hold_from_the_start(&mut self) {
+        self.hold = Some((Duration::ZERO, Vec::new()));
+    }
+
     /// Runs until the VM is gone or the agent stops. Guests go on running without it.
     pub(crate) async fn run(mut self) {
         let tasks = self.node.tasks.clone();

@@ -374,6 +374,20 @@ async fn guests_are_adopted_and_held_guests_come_back_with_the_next_agent() {
 }
 
 #[tokio::test]
+async fn a_vm_that_is_assigned_while_the_node_goes_down_waits_for_the_next_agent() {
+    let Some(mut world) = World::new().await else {
+        return;
+    };
+    world.node.stop_guests(Duration::ZERO).await;
+    world.node.assign(wanted(Power::On)).unwrap();
+    world.observed(VmState::Stopped).await;
+    assert_eq!(world.host.starts(), 0);
+    world.restart().await;
+    world.observed(VmState::Running).await;
+    world.stop_agent().await;
+}
+
+#[tokio::test]
 async fn an_action_has_one_effect_however_often_it_comes() {
     let Some(mut world) = World::new().await else {
         return;
