@@ -41,4 +41,6 @@ fn seeds_that_once_failed_pass() {
     // A damaged learner was being promoted when the lasting fault began: two of four voters (a gap of the check).
     chainfire_sim::run_many(1284, 1, 3, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
     chainfire_sim::run_many(6077, 1, 3, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
+    // A watcher began at the compacted revision, which had put and deleted one key; the put was reclaimed already.
+    chainfire_sim::run_many(3736, 1, 3, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
 }
