@@ -9,7 +9,6 @@ use anyhow::{Context, Result, bail};
 
 use super::pidfile;
 use super::plan::{Plan, Wanted};
-use super::process::GIVEN_BACK;
 
 /// With it a process leaves the supervisor's session; an init system has given it one of its own.
 const OWN_SESSION: &str = "--own-session";
@@ -42,7 +41,6 @@ pub(crate) fn become_process(data_dir: &Path, name: &str) -> Result<()> {
     };
     let error = Command::new(&program)
         .args(args.iter().filter(|arg| *arg != OWN_SESSION))
-        .env(GIVEN_BACK.0, GIVEN_BACK.1)
         .exec();
     Err(error).with_context(|| format!("cannot run {}", program.display()))
 }

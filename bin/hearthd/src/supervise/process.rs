@@ -19,9 +19,6 @@ const LONGEST_DELAY: Duration = Duration::from_secs(15);
 const SOUND_AFTER: Duration = Duration::from_secs(30);
 /// A log above this size is set aside (one old file is kept) before the process starts again.
 const LOG_LIMIT_BYTES: u64 = 64 << 20;
-/// The C library gives buffers from this size on (bytes) back to the system when they are freed (mallopt(3)). Else it learns
-/// to keep them: what one sign-in needs for the password's hash would stay for ever.
-pub(super) const GIVEN_BACK: (&str, &str) = ("MALLOC_MMAP_THRESHOLD_", "1048576");
 
 enum State {
     Down,
@@ -111,7 +108,6 @@ impl Process {
         let program = self.wanted.program.clone().unwrap_or(own);
         let mut child = Command::new(&program)
             .args(&self.wanted.args)
-            .env(GIVEN_BACK.0, GIVEN_BACK.1)
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
