@@ -91,7 +91,10 @@ pub(super) fn write_certificate(
         lifetime: LEAF_LIFETIME,
     };
     let issued = authority.issue(&request, SystemTime::now())?;
-    std::fs::write(dir.join("ca"), authority.cert_pem())?;
+    // Once only: a process that was started before may be reading it just now.
+    if !dir.join("ca").exists() {
+        std::fs::write(dir.join("ca"), authority.cert_pem())?;
+    }
     std::fs::write(dir.join(format!("{process}.crt")), issued.cert_pem)?;
     std::fs::write(dir.join(format!("{process}.key")), issued.key_pem)?;
     let dir = dir.display();

@@ -46,6 +46,11 @@ pub struct Member {
     child: Option<Child>,
 }
 
+/// The `hearthd` that members run instead of this program, for figures of an optimised build.
+fn given_hearthd() -> Option<PathBuf> {
+    std::env::var_os("HEARTH_TEST_HEARTHD").map(PathBuf::from)
+}
+
 impl Member {
     /// SIGKILL, as a power cut for the process.
     pub fn kill(&mut self) {
@@ -154,7 +159,7 @@ impl Cluster {
 
     /// The same, with the data in a folder and members with a planted bug.
     pub async fn start_in(dir: tempfile::TempDir, count: usize, more: &str, bug: Option<&str>) -> Cluster {
-        Cluster::start_release(dir, count, more, bug, None).await
+        Cluster::start_release(dir, count, more, bug, given_hearthd()).await
     }
 
     /// The same, run by another release's `hearthd`.
@@ -211,7 +216,7 @@ impl Cluster {
             dir,
             bug: None,
             environment: Vec::new(),
-            release: std::env::var_os("HEARTH_TEST_HEARTHD").map(PathBuf::from),
+            release: given_hearthd(),
             child: None,
         });
         n
