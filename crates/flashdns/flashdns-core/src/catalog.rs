@@ -19,7 +19,7 @@ use crate::{
     incoming::ZoneCopy,
     journal::Step,
     name::{DnsName, parent},
-    node::Node,
+    node::{self, Node},
     reverse,
     rr::{RrSet, RrSetError, Rtype},
     tree::Snapshot,
@@ -271,9 +271,9 @@ impl Catalog {
     }
 
     /// Whether a name lies in a copy: all that stands there comes from the zone's primary.
-    fn is_copied(&self, name: &DnsName) -> bool {
+    fn is_copied(&self, name: &[u8]) -> bool {
         let copies = &self.tree.copies;
-        let mut rest = Some(name.wire()).filter(|_| !copies.is_empty());
+        let mut rest = Some(name).filter(|_| !copies.is_empty());
         while let Some(wire) = rest {
             if copies.contains_key(wire) {
                 return true;
@@ -378,7 +378,7 @@ impl Catalog {
 
     fn edit_pointer(&mut self, network: u16, address: IpAddr, change: impl FnOnce(&mut Pointers)) {
         if let Ok(name) = reverse::pointer_name(address)
-            && (network > 0 || !self.is_copied(&name))
+            && (network > 0 || !self.is_copied(name.wire()))
         {
             self.edit(&name, |owner| change(&mut owner.pointers));
         }
@@ -413,6 +413,42 @@ impl Catalog {
         match self.owners.get(name) {
             Some(owner) => owner.stored.clone(),
             None => self.served(name),
+        }
+    }
+
+    /// All that [`Catalog::set_records`] has stored outside of copies, in no order, in pieces of which none is empty.
+    pub fn all_stored(&self) -> impl Iterator<Item = NameRows> {
+        const PIECE_NAMES: usize = 4096;
+        let shared = self
+            .owners
+            .iter()
+            .filter(|(name, owner)| !owner.stored.is_empty() && !self.is_copied(name.wire()));
+        let shared = shared.map(|(name, owner)| NameRows::from_iter([(name.clone(), owner.stored.clone())]));
+        let mut plain = self.tree.nodes().filter(|node| {
+            node.sets().next().is_some()
+                && !self.is_copied(node.name())
+                && !self.owners.contains_key(node.name())
+        });
+        shared.chain(std::iter::from_fn(move || {
+            let rows: Vec<&[u8]> = plain.by_ref().take(PIECE_NAMES).map(Node::row).collect();
+            (!rows.is_empty()).then(|| NameRows::read(rows.concat()))
+        }))
+    }
+
+    /// Makes room for so many more bytes of [`NameRows`], which saves moving the first ones again and again.
+    pub fn reserve(&mut self, bytes: usize) {
+        self.tree.reserve(bytes);
+    }
+
+    /// [`Catalog::set_records`] for each of these names, several times as fast.
+    pub fn store_all(&mut self, names: &NameRows) {
+        for row in node::rows(names.bytes()) {
+            let is_plain = row.sets().next().is_some() && !row.is_apex() && row.set(Rtype::CNAME).is_none();
+            if is_plain && self.before.is_none() && !self.owners.contains_key(row.name()) {
+                self.tree.put_row(row);
+            } else if let Ok(name) = DnsName::from_wire(row.name()) {
+                self.set_records(&name, row.to_sets());
+            }
         }
     }
 

@@ -17,6 +17,18 @@ use crate::{
 pub struct NameRows(Vec<u8>);
 
 impl NameRows {
+    /// Takes back what [`NameRows::bytes`] gave.
+    #[must_use]
+    pub fn read(bytes: Vec<u8>) -> Self {
+        Self(bytes)
+    }
+
+    /// What to keep.
+    #[must_use]
+    pub fn bytes(&self) -> &[u8] {
+        &self.0
+    }
+
     /// Adds a name, with one set of each type at most.
     pub(crate) fn push(&mut self, name: &DnsName, sets: &[RrSet]) {
         let fits = node::write(&mut self.0, name.wire(), 0, sets);

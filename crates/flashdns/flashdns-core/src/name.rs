@@ -3,7 +3,7 @@
 //! Wire form is a row of length-prefixed labels ending in the empty root label. Length bytes are at most
 //! 63 and so never look like a letter: comparing and lower-casing whole names as ASCII bytes is right.
 
-use std::{fmt, str::FromStr};
+use std::{borrow::Borrow, fmt, str::FromStr};
 
 use crate::limits::{MAX_LABEL, MAX_NAME};
 
@@ -150,6 +150,12 @@ fn push_label(wire: &mut Vec<u8>, label: &[u8]) {
     debug_assert!(label.len() <= MAX_LABEL);
     wire.push(u8::try_from(label.len()).unwrap_or(0));
     wire.extend(label.iter().map(u8::to_ascii_lowercase));
+}
+
+impl Borrow<[u8]> for DnsName {
+    fn borrow(&self) -> &[u8] {
+        &self.0
+    }
 }
 
 impl FromStr for DnsName {

@@ -99,6 +99,10 @@ impl Shard {
         self.enter(tag, row.name(), place)
     }
 
+    pub(crate) fn reserve(&mut self, bytes: usize) {
+        self.arena.reserve_exact(bytes);
+    }
+
     /// Where a row of this size will stand.
     fn next_place(&mut self, size: usize) -> Option<u32> {
         if self.arena.capacity() - self.arena.len() < size {

@@ -190,6 +190,13 @@ impl Snapshot {
         });
     }
 
+    /// Makes room for so many more bytes of rows; some shards get more than their share.
+    pub(crate) fn reserve(&mut self, bytes: usize) {
+        for shard in Arc::make_mut(&mut self.shards) {
+            Arc::make_mut(shard).reserve((bytes + bytes / 10) / SHARDS);
+        }
+    }
+
     /// Changes the shard of a name.
     fn edit<T>(&mut self, wire: &[u8], change: impl FnOnce(&mut Shard, u32) -> T) -> Option<T> {
         let (shard, tag) = self.place(wire);

@@ -104,8 +104,8 @@ impl Entries {
         pages.into_iter().map(keyed).collect::<Option<_>>().map(Self)
     }
 
-    pub(crate) fn pages(&self) -> Vec<Bytes> {
-        self.0.values().cloned().collect()
+    pub(crate) fn pages(&self) -> impl ExactSizeIterator<Item = &Bytes> {
+        self.0.values()
     }
 
     /// The page in which a key is or would be, under its first key.
@@ -130,6 +130,22 @@ impl Entries {
             .flat_map(|(_, page)| entries_of(page))
             .skip_while(|entry| *entry.key < *prefix)
             .take_while(|entry| entry.key.starts_with(prefix))
+    }
+
+    /// All others. Pages that lie wholly within the prefix are not unpacked.
+    pub(crate) fn outside(&self, prefix: &[u8]) -> impl Iterator<Item = Entry> {
+        let is_next_within = self
+            .0
+            .keys()
+            .skip(1)
+            .map(|next| next.starts_with(prefix))
+            .chain([false]);
+        self.0
+            .iter()
+            .zip(is_next_within)
+            .filter(|((first, _), is_next_within)| !(first.starts_with(prefix) && *is_next_within))
+            .flat_map(|((_, page), _)| entries_of(page))
+            .filter(|entry| !entry.key.starts_with(prefix))
     }
 
     pub(crate) fn insert(&mut self, entry: Entry) {
@@ -242,7 +258,7 @@ mod tests {
                 let within = model.values().filter(|entry| entry.key.starts_with(key.as_bytes()));
                 prop_assert!(entries.within(key.as_bytes()).eq(within.cloned()));
             }
-            prop_assert!(Entries::of_pages(entries.pages()).unwrap().iter().eq(model.into_values()));
+            prop_assert!(Entries::of_pages(entries.pages().cloned().collect()).unwrap().iter().eq(model.into_values()));
             prop_assert!(clone.iter().eq(then.into_values()));
         }
     }

@@ -20,7 +20,7 @@ use crate::{
     entries::Entries,
     keys::Keyring,
     metrics::Metrics,
-    persist,
+    parsed, persist,
     secondary::Wanted,
     state::{Change, Source, State},
 };
@@ -276,9 +276,11 @@ impl Keeper {
     }
 
     fn save(&self) -> JoinHandle<()> {
-        let (folder, saved) = (self.folder.clone(), self.state.saved());
+        let (folder, saved, parsed) = (self.folder.clone(), self.state.saved(), self.state.parsed());
         tokio::task::spawn_blocking(move || {
-            if let Err(error) = persist::store(&folder, &saved) {
+            let stored =
+                persist::store(&folder, &saved).and_then(|()| parsed::store(&folder, &saved.entries, parsed));
+            if let Err(error) = stored {
                 tracing::error!(folder = %folder.display(), error = %chain(&error), "the last state cannot be saved");
             }
         })

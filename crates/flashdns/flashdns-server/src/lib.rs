@@ -34,6 +34,7 @@ mod keeper;
 mod keys;
 mod metrics;
 mod notify;
+mod parsed;
 mod past;
 mod persist;
 mod record;

@@ -134,7 +134,7 @@ pub(crate) fn store(folder: &Path, saved: &Saved) -> io::Result<()> {
     let record = SavedRecord {
         cluster: saved.cluster,
         serial_revision: saved.serial_revision,
-        pages: saved.entries.pages(),
+        pages: saved.entries.pages().cloned().collect(),
     };
     write(&folder.join(FILE), MAGIC, &record.encode_to_vec())
 }

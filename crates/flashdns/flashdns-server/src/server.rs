@@ -35,7 +35,7 @@ use crate::{
     keeper::{Event, Keeper, QUEUE},
     keys::Keyring,
     metrics::Metrics,
-    notify, persist,
+    notify, parsed, persist,
     seal::{SealError, Sealer},
     secondary::{self, Copies},
     state::State,
@@ -180,7 +180,8 @@ impl Server {
         match persist::load(&folder) {
             Ok(Some(saved)) => {
                 tracing::info!(revision = saved.serial_revision, "answering from the last state");
-                state.restore(saved);
+                let parsed = parsed::load(&folder, &zones, &saved.entries);
+                state.restore(saved, parsed);
             }
             Ok(None) => {}
             Err(error) => {

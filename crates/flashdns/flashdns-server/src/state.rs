@@ -30,6 +30,7 @@ use crate::{
     keeper::NewCopy,
     keys::{self, KeyError, Keyring},
     metrics::Metrics,
+    parsed::{self, Parsed},
     persist::Saved,
     record::{self, RecordError},
     seal::Sealer,
@@ -333,10 +334,19 @@ impl State {
         std::mem::take(&mut self.unsettled)
     }
 
-    /// Takes over what was saved before the restart.
-    pub(crate) fn restore(&mut self, saved: Saved) {
+    /// Takes over what was saved before the restart; `parsed` has the stored records of its entries already.
+    pub(crate) fn restore(&mut self, saved: Saved, parsed: Option<Catalog>) {
         self.cluster = saved.cluster;
-        saved.entries.iter().for_each(|entry| self.put(&entry));
+        if let Some(parsed) = parsed {
+            self.catalog = parsed;
+            self.reach(saved.serial_revision);
+            saved
+                .entries
+                .outside(record::ZONES.as_bytes())
+                .for_each(|entry| self.put(&entry));
+        } else {
+            saved.entries.iter().for_each(|entry| self.put(&entry));
+        }
         self.entries = saved.entries;
         self.serial_revision = self.serial_revision.max(saved.serial_revision);
         self.restored = true;
@@ -349,6 +359,14 @@ impl State {
             serial_revision: self.serial_revision,
             entries: self.entries.clone(),
         }
+    }
+
+    /// What to save beside it.
+    pub(crate) fn parsed(&self) -> Option<Parsed> {
+        parsed::is_worthwhile(&self.entries).then(|| Parsed {
+            zones: self.zones.clone(),
+            catalog: self.catalog.clone(),
+        })
     }
 
     /// Whether there is anything to answer from.
@@ -499,7 +517,7 @@ impl State {
         }
         next.count_unsignable();
         let catalogs = self.members.iter();
-        let same = catalogs.filter(|(zone, _)| next.secondaries.get(zone) == self.secondaries.get(zone));
+        let same = catalogs.filter(|(zone, _)| next.secondaries.get(*zone) == self.secondaries.get(*zone));
         next.members = same
             .map(|(zone, members)| (zone.clone(), members.clone()))
             .collect();
@@ -966,13 +984,65 @@ mod tests {
     }
 
     #[test]
+    fn parsed_records_stand_for_the_entries_that_they_were_made_from_and_no_others() {
+        let stored = |zone: &str, name: String| Entry {
+            key: record::key(&zone.parse().unwrap(), &name.parse().unwrap()).into(),
+            value: r#"{"version":1,"sets":[{"type":16,"ttl_s":9,"data":["0178"]}]}"#.into(),
+            mod_revision: 6,
+        };
+        let mut entries: Vec<Entry> = (0..10_000)
+            .map(|n| stored("p.h.i", format!("n{n}.p.h.i")))
+            .collect();
+        entries.extend([
+            stored("h.i", "h.i".into()),
+            vm("n1", "10.77.0.1", 5),
+            vm("b", "10.77.0.2", 5),
+        ]);
+        entries.sort_by_key(|entry| entry.key.clone());
+        let (mut before, mut after, folder) = (state(), state(), tempfile::tempdir().unwrap());
+        list(&mut before, 10, entries);
+        parsed::store(folder.path(), &before.entries, before.parsed()).unwrap();
+        let load = |zones: &Zones, state: &State| parsed::load(folder.path(), zones, &state.entries);
+        after.restore(before.saved(), Some(load(&before.zones, &before).unwrap()));
+        let other_zones = Zones {
+            reverse: Vec::new(),
+            ..Zones::clone(&before.zones)
+        };
+        assert!(load(&other_zones, &before).is_none());
+        let file = std::fs::File::options()
+            .write(true)
+            .open(folder.path().join("parsed"))
+            .unwrap();
+        // Its end is lost, then zeros stand there.
+        let whole = file.metadata().unwrap().len();
+        for length in [whole - 8, whole] {
+            file.set_len(length).unwrap();
+            assert!(load(&before.zones, &before).is_none());
+        }
+        parsed::store(folder.path(), &before.entries, before.parsed()).unwrap();
+        let all = |state: &State| -> BTreeMap<_, _> {
+            let names = state.snapshot().names_within(&DnsName::root()).into_iter();
+            names
+                .map(|name| (name.clone(), state.catalog.served(&name)))
+                .collect()
+        };
+        assert!(all(&after) == all(&before));
+        // What stood there for VMs has not become stored.
+        for state in [&mut before, &mut after] {
+            state.changed(11, vec![gone("n1", 11), gone("b", 11)]);
+        }
+        assert!(all(&after) == all(&before));
+        assert!(load(&before.zones, &before).is_none());
+    }
+
+    #[test]
     fn a_restart_without_the_store_answers_the_same() {
         let mut before = state();
         let entries = vec![vm("a", "10.77.0.1", 5), vm("b", "10.77.0.2", 9)];
         before.replace(before.anew(7, 10, Entries::from_iter(entries)));
         before.changed(11, vec![gone("b", 11)]);
         let mut after = state();
-        after.restore(before.saved());
+        after.restore(before.saved(), None);
         assert!(after.is_filled());
         assert_eq!(served(&after, "a.p.h.i"), [Rtype::A]);
         assert!(served(&after, "b.p.h.i").is_empty());
@@ -1001,7 +1071,7 @@ mod tests {
         list(&mut old, 10, vec![vm("a", "10.77.0.1", 5)]);
         old.changed(18, changes());
         let mut restarted = state();
-        restarted.restore(old.saved());
+        restarted.restore(old.saved(), None);
         let held = restarted.journal();
         assert_eq!(steps(&restarted, 17, 17), None);
         let mut next = restarted.anew(0, 10, Entries::from_iter([vm("a", "10.77.0.1", 5)]));

@@ -47,7 +47,11 @@ pub(super) fn run(programs: &Programs, runtime: &Runtime, names: usize) -> Resul
         println!("FlashDNS, {names} stored names, {when}: {}", server.cost()?);
         Ok(())
     };
-    report(&Server::start(Product::FlashDns, &place)?, 0, "first start")?;
+    let first = Server::start(Product::FlashDns, &place)?;
+    report(&first, 0, "first start")?;
+    std::thread::sleep(super::SETTLE);
+    report(&first, 0, "and until it has saved them")?;
+    drop(first);
     runtime.block_on(store.txn(Txn::new().then([put(names)])))?;
     let server = Server::start(Product::FlashDns, &place)?;
     report(&server, 0, "restart until it answers")?;
