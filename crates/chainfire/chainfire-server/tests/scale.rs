@@ -414,6 +414,36 @@ async fn keep(endpoints: Vec<String>, first: usize, places: Vec<usize>, kept: Ar
     }
 }
 
+/// The time of a put, after a pause. All figures beside leases are taken at this pace: a member that was idle for a moment answers later
+/// than one in a run of puts, leases or not.
+async fn paced_put(kv: &mut KvClient<Channel>) -> Option<Duration> {
+    sleep(Duration::from_millis(10)).await;
+    let put = pb::PutRequest {
+        key: "beside".into(),
+        value: vec![b'x'; 1024].into(),
+        ..Default::default()
+    };
+    let sent = Instant::now();
+    timeout(Duration::from_secs(5), kv.put(put)).await.ok()?.ok()?;
+    Some(sent.elapsed())
+}
+
+/// Through a follower.
+async fn paced_puts(cluster: &Cluster) -> Vec<Duration> {
+    let mut kv = KvClient::new(connect(&cluster.members[(cluster.leader().await + 1) % 3].client));
+    let mut times = Vec::new();
+    for _ in 0..sized(100, 3_000) {
+        times.extend(paced_put(&mut kv).await);
+    }
+    times
+}
+
+async fn has_ended(address: &str, id: i64) -> bool {
+    let mut stub = LeaseClient::new(connect(address));
+    let asked = stub.lease_time_to_live(pb::LeaseTimeToLiveRequest { id, keys: false });
+    matches!(timeout(Duration::from_secs(5), asked).await, Ok(Ok(told)) if told.get_ref().ttl < 0)
+}
+
 async fn living(address: &str) -> Option<BTreeSet<i64>> {
     let mut stub = LeaseClient::new(connect(address));
     let listing = timeout(
@@ -432,9 +462,7 @@ async fn leases_survive_their_leaders_and_end_when_nobody_renews_them() {
     let mut cluster = Cluster::start(3).await;
     let endpoints = cluster.endpoints();
     let tasks = Tasks::new();
-    let start = Instant::now();
-    let mut kv = KvClient::new(connect(&endpoints[0]));
-    let (mut idle, _) = timed_puts(&mut kv, sized(200, 2_000), start, |n| format!("quiet/{n}")).await;
+    let mut idle = paced_puts(&cluster).await;
 
     let granting = Instant::now();
     let ttl_i64 = i64::try_from(ttl_s).unwrap();
@@ -474,7 +502,7 @@ async fn leases_survive_their_leaders_and_end_when_nobody_renews_them() {
     let renewals = kept.renewals.load(Ordering::Relaxed) - renewals;
     let percent = (used(&members) - from).as_secs_f64() / window.as_secs_f64() * 100.0;
     println!("{renewals} renewals in {window:?}: {percent:.1} % of a core, three members together");
-    let (mut loaded, _) = timed_puts(&mut kv, sized(200, 2_000), start, |n| format!("busy/{n}")).await;
+    let mut loaded = paced_puts(&cluster).await;
 
     // Now the abandoned, and a leader that dies, and one that is paused for twice their time.
     grant(
@@ -496,34 +524,29 @@ async fn leases_survive_their_leaders_and_end_when_nobody_renews_them() {
     let paused = Instant::now();
     let mut gone = None;
     let mut listed = paused;
-    let mut beside_expiry = Vec::new();
+    let (mut beside_expiry, mut failed) = (Vec::new(), 0);
     let mut other_kv = KvClient::new(connect(&other));
     while paused.elapsed() < ttl * 2 || gone.is_none() {
-        // Not all the time: the list of all leases is work of its own.
         if gone.is_none() && listed.elapsed() > ttl / 60 {
-            let living = living(&other).await;
-            listed = Instant::now();
-            if living.is_some_and(|living| living.iter().all(|id| *id >= kept_id(0))) {
+            // Not before the last one has ended: the list of all leases is work of its own.
+            if has_ended(&other, i64::try_from(abandoned).unwrap()).await
+                && living(&other)
+                    .await
+                    .is_some_and(|living| living.iter().all(|id| *id >= kept_id(0)))
+            {
                 gone = Some(all_granted.elapsed());
             }
+            listed = Instant::now();
         }
-        let put = pb::PutRequest {
-            key: "beside".into(),
-            ..Default::default()
-        };
-        let sent = Instant::now();
-        if timeout(Duration::from_secs(5), other_kv.put(put))
-            .await
-            .is_ok_and(|put| put.is_ok())
-        {
-            beside_expiry.push(sent.elapsed());
+        match paced_put(&mut other_kv).await {
+            Some(took) => beside_expiry.push(took),
+            None => failed += 1,
         }
         // With two changes of leader: twice the time, the elections, and room for a busy machine.
         assert!(
             all_granted.elapsed() < ttl * 2 + PATIENCE * 2,
             "abandoned leases live on"
         );
-        sleep(Duration::from_millis(20)).await;
     }
     cluster.members[leader].signal(Signal::SIGCONT);
     sleep(ttl / 2).await;
@@ -532,7 +555,7 @@ async fn leases_survive_their_leaders_and_end_when_nobody_renews_them() {
     println!("put beside no lease: {}", show(&mut idle));
     println!("put beside {kept_count} kept leases: {}", show(&mut loaded));
     println!(
-        "put from the pause of the leader on, elections and expiry included: {}",
+        "put from the pause of the leader on, elections and expiry included: {}; {failed} failed",
         show(&mut beside_expiry)
     );
     println!(

@@ -11,25 +11,45 @@ use crate::{machine::Shared, node::previous, tables::StorageError};
 
 /// Changes taken from the ring at a time.
 const RING_PAGE: usize = 256;
-/// Events read from storage at a time: little enough that a put that needs the processor does not wait long.
+/// Events read from storage at a time.
 const STORED_EVENTS: usize = 128;
+/// The same while somebody writes now and then: so few that a put that needs the processor hardly waits.
+const STORED_EVENTS_BESIDE_WRITES: usize = 16;
 /// Bytes of events read from storage at a time, about. One revision may be larger.
 const STORED_BYTES: usize = 64 << 10;
 
 #[derive(Clone)]
 pub(super) struct Reader {
     shared: Arc<Shared>,
+    /// Events of the next page from storage.
+    events: usize,
+    /// The store's revision when that was decided.
+    paced_at: i64,
 }
 
 impl Reader {
     pub(super) fn new(shared: Arc<Shared>) -> Reader {
-        Reader { shared }
+        Reader {
+            shared,
+            events: STORED_EVENTS,
+            paced_at: 0,
+        }
+    }
+
+    /// Sizes the next page by what was written since the one before: it gives way to writers, and still gains on them.
+    pub(super) fn pace(&mut self) {
+        let now = self.shared.revision();
+        let written = now - std::mem::replace(&mut self.paced_at, now);
+        self.events = match usize::try_from(written) {
+            Ok(written @ 1..STORED_EVENTS) => STORED_EVENTS.min(STORED_EVENTS_BESIDE_WRITES + 4 * written),
+            _ => STORED_EVENTS,
+        };
     }
 
     /// Whole revisions from `from` on, as many as fit.
     fn page(&self, from: i64, until: i64) -> Result<Page, StorageError> {
         let first = Point { main: from, sub: 0 };
-        let (mut events, mut bytes) = (STORED_EVENTS, STORED_BYTES);
+        let (mut events, mut bytes) = (self.events, STORED_BYTES);
         loop {
             let (mut found, more) = self.shared.tables.scan_bounded(first, until, events, bytes)?;
             if !more {

@@ -208,6 +208,7 @@ impl Session {
             page_bytes: 0,
         };
         let mut core = std::mem::replace(&mut self.core, Core::new(limits, 0));
+        self.reader.pace();
         let reader = self.reader.clone();
         let read = tokio::task::spawn_blocking(move || {
             let said = core.pull_stored(&reader);
