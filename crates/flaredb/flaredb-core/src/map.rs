@@ -68,6 +68,10 @@ impl RegionMap {
         if let Some(known) = self.entries.get(&entry.region.id) {
             if known.region.epoch.version == entry.region.epoch.version {
                 entry.since_ms = known.since_ms;
+                // A new leader has yet to look: meanwhile the region has not become empty.
+                if !entry.measured {
+                    (entry.bytes, entry.keys) = (known.bytes, known.keys);
+                }
             }
             if known.leader == entry.leader {
                 entry.led_since_ms = known.led_since_ms;

@@ -7,7 +7,7 @@
 //!   replicas in one zone:      add a learner in a zone that has fewer -> promote it -> remove one where there are most
 //!   two small neighbours:      the smaller one moves to the other's stores in the same way -> they are merged
 //!   unevenly spread leaders:   transfer one: by the requests that they get, then by their number
-//!   unevenly spread replicas:  add a learner where there are few -> promote it -> remove one where there are many
+//!   unevenly spread bytes:     add a learner where there are few -> promote it -> remove a replica where there are many
 //! ```
 //! Repair goes first, merges next. Balance waits until nothing else is to be done.
 
@@ -95,7 +95,7 @@ pub struct Wishes {
     pub limit: usize,
 }
 
-/// Leaders, and replicas, that a store may have more than another one before one is moved.
+/// Leaders, and replicas of the size of the one that would go, that a store may have more than another one before one is moved.
 const SLACK: usize = 2;
 /// Requests a second below which a store's load is no reason to move anything. A region with more is not merged.
 const QUIET: u64 = 200;
@@ -106,14 +106,19 @@ const SETTLE_MS: u64 = 15_000;
 /// Merges at once: a merged region takes no requests for a moment.
 const MAX_MERGES: usize = 4;
 
+/// What a replica counts for: its mebibytes, and one for being there.
+fn weight(entry: &Entry) -> usize {
+    1 + u32::try_from(entry.bytes >> 20).unwrap_or(u32::MAX) as usize
+}
+
 /// What stores hold and do.
 #[derive(Default)]
 struct Loads {
     stores: BTreeMap<u64, StoreView>,
     /// Not all stores are in one zone.
     has_zones: bool,
-    /// Replicas of each store that takes some.
-    replicas: BTreeMap<u64, usize>,
+    /// The [`weight`] of the replicas on each store that takes some.
+    held: BTreeMap<u64, usize>,
     /// Regions that it leads.
     leads: BTreeMap<u64, usize>,
     /// Requests a second to them.
@@ -126,14 +131,14 @@ impl Loads {
         let mut loads = Loads {
             stores: stores.iter().map(|s| (s.id, *s)).collect(),
             has_zones: stores.windows(2).any(|pair| pair[0].zone != pair[1].zone),
-            replicas: alive().map(|id| (id, 0)).collect(),
+            held: alive().map(|id| (id, 0)).collect(),
             leads: alive().map(|id| (id, 0)).collect(),
             requests: alive().map(|id| (id, 0)).collect(),
         };
         for entry in regions {
             for replica in &entry.region.replicas {
-                if let Some(count) = loads.replicas.get_mut(&replica.store) {
-                    *count += 1;
+                if let Some(held) = loads.held.get_mut(&replica.store) {
+                    *held += weight(entry);
                 }
             }
             if let Some(count) = loads.leads.get_mut(&entry.leader) {
@@ -174,10 +179,7 @@ impl Loads {
 
     /// The best store for one more replica.
     fn vacancy(&self, region: &Region, voters: &[u64]) -> Option<u64> {
-        let free = self
-            .replicas
-            .iter()
-            .filter(|(id, _)| region.replica(**id).is_none());
+        let free = self.held.iter().filter(|(id, _)| region.replica(**id).is_none());
         free.min_by_key(|(id, held)| (self.crowd(voters, **id), **held))
             .map(|(id, _)| *id)
     }
@@ -186,7 +188,7 @@ impl Loads {
     fn spare(&self, voters: &[u64], leader: u64, wanted: Option<&Region>) -> Option<u64> {
         voters.iter().copied().max_by_key(|store| {
             let unwanted = wanted.is_some_and(|wanted| wanted.replica(*store).is_none());
-            let held = self.replicas.get(store);
+            let held = self.held.get(store);
             (
                 held.is_none(),
                 self.crowd(voters, *store),
@@ -232,9 +234,9 @@ pub fn schedule(stores: &[StoreView], regions: &[&Entry], wishes: &Wishes) -> Ve
         let wanted = partner.map(|(_, target)| &target.region);
         if let Some(step) = repair(entry, wanted, wishes.replicas, &loads) {
             if let Step::AddLearner(store) = step
-                && let Some(count) = loads.replicas.get_mut(&store)
+                && let Some(held) = loads.held.get_mut(&store)
             {
-                *count += 1;
+                *held += weight(entry);
             }
             repaired.insert(entry.region.id);
             if add(entry, step) {
@@ -252,7 +254,7 @@ pub fn schedule(stores: &[StoreView], regions: &[&Entry], wishes: &Wishes) -> Ve
         let movable: Vec<&Entry> = regions.iter().filter(free).copied().collect();
         let found = by_load(&movable, &loads, wishes.now_ms)
             .or_else(|| by_leaders(&movable, &loads))
-            .or_else(|| by_replicas(&movable, &loads));
+            .or_else(|| by_size(&movable, &loads));
         operators.extend(found);
     }
     operators
@@ -393,10 +395,10 @@ fn by_leaders(regions: &[&Entry], loads: &Loads) -> Option<Operator> {
     (*high >= low + SLACK).then(|| operator(entry, Step::TransferLeader(to)))
 }
 
-/// Begins a replica on the store with fewest of its zone, of the region for which [`repair`] then removes one where there are most.
-fn by_replicas(regions: &[&Entry], loads: &Loads) -> Option<Operator> {
-    let high = *loads.replicas.values().max()?;
-    let mut emptiest: Vec<(usize, u64)> = loads.replicas.iter().map(|(id, held)| (*held, *id)).collect();
+/// Begins a replica on the emptiest store of a zone, of the region for which [`repair`] then removes one from the fullest.
+fn by_size(regions: &[&Entry], loads: &Loads) -> Option<Operator> {
+    let high = *loads.held.values().max()?;
+    let mut emptiest: Vec<(usize, u64)> = loads.held.iter().map(|(id, held)| (*held, *id)).collect();
     emptiest.sort_unstable();
     let mut zones = BTreeSet::new();
     emptiest.retain(|(low, store)| high >= low + SLACK && zones.insert(loads.zone(*store)));
@@ -408,10 +410,12 @@ fn by_replicas(regions: &[&Entry], loads: &Loads) -> Option<Operator> {
             let mut voters = loads.staying(&entry.region);
             voters.push(store);
             let spare = loads.spare(&voters, entry.leader, None)?;
-            Some((*loads.replicas.get(&spare)?, spare != entry.leader, *entry))
+            let held = *loads.held.get(&spare)?;
+            (held >= low + SLACK * weight(entry))
+                .then_some(((held, weight(entry), spare != entry.leader), *entry))
         });
-        let (held, _, entry) = relieved.max_by_key(|(held, follows, _)| (*held, *follows))?;
-        (held >= low + SLACK).then(|| operator(entry, Step::AddLearner(store)))
+        let (_, entry) = relieved.max_by_key(|(rank, _)| *rank)?;
+        Some(operator(entry, Step::AddLearner(store)))
     })
 }
 

@@ -8,7 +8,7 @@ use flaredb_client::wire::tikvpb::{
     BatchCommandsEmptyResponse, BatchCommandsRequest, BatchCommandsResponse, batch_commands_request,
 };
 use futures::stream::{self, Stream, StreamExt};
-use tonic::{Extensions, Request, Status, Streaming};
+use tonic::{Code, Extensions, Request, Status, Streaming};
 
 use crate::refused::Refused;
 use crate::service::TikvService;
@@ -58,6 +58,15 @@ pub(crate) fn serve(
         })
 }
 
+/// Whether a request was certainly not carried out. Anything else ends the stream, which is how clients learn that they do not know:
+/// told that a commit was refused, they would report a transaction as failed that may yet be committed.
+fn is_refusal(status: &Status) -> bool {
+    !matches!(
+        status.code(),
+        Code::DeadlineExceeded | Code::Unavailable | Code::Internal
+    )
+}
+
 macro_rules! calls {
     ($service:ident, $caller:ident, $asked:ident; $($name:ident => $call:ident,)*) => {
         match $asked {
@@ -68,7 +77,8 @@ macro_rules! calls {
                 Answered::$name(match answer {
                     Ok(answer) => answer.into_inner(),
                     // There is no status for one of many.
-                    Err(status) => Refused::refused(status.message().to_owned()),
+                    Err(status) if is_refusal(&status) => Refused::refused(status.message().to_owned()),
+                    Err(status) => return Err(status),
                 })
             })*
             Some(Asked::Empty(request)) => Answered::Empty(BatchCommandsEmptyResponse {

@@ -1,14 +1,14 @@
 //! Which Raft groups run: one for each region of the engine, and those that this store was asked to join. Those of regions that
 //! have ended, or that live on without this store, are removed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use flaredb_client::{Pd, Route};
 use flaredb_core::merge::is_leftover;
 use flaredb_core::region::Region;
 use hearth_service::tasks::Tasks;
-use raft_host::{GroupConfig, GroupId, NodeId, OpenError, Peer};
+use raft_host::{GroupConfig, GroupId, LeaderInfo, NodeId, OpenError, Peer, Role};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
@@ -23,6 +23,11 @@ const LEFTOVER_PERIOD: Duration = Duration::from_secs(10);
 const MAX_LOOKS: usize = 64;
 /// The same for regions that may sleep.
 const MAX_SLEEPER_LOOKS: usize = 16;
+/// Between two requests for votes in a region that was just split off. The first ones come before the other stores have applied the
+/// split, and are lost; the election's own time-out would keep the keys out of service for seconds.
+const CAMPAIGN_PERIOD: Duration = Duration::from_millis(10);
+/// How often they are repeated at most.
+const MAX_CAMPAIGNS: u32 = 50;
 
 /// Whether a replica of the region may begin here: it is wanted, has not gone from here since, and no other region here holds its
 /// keys (one that does will split it off by its log, or has to hear first that it is no more).
@@ -85,6 +90,8 @@ pub(crate) struct Groups {
     pub(crate) pd: Pd,
     /// Those that run.
     pub(crate) running: BTreeSet<GroupId>,
+    /// New ones that this store wants to lead, and how often it has asked again.
+    pub(crate) standing: BTreeMap<GroupId, u32>,
     /// The last one that was looked at as a leftover.
     pub(crate) looked: GroupId,
     /// The same among those that may sleep.
@@ -105,6 +112,7 @@ impl Groups {
             }
         }
         let mut next_look = Instant::now() + LEFTOVER_PERIOD;
+        let mut next_campaign = Instant::now();
         loop {
             self.open_all().await?;
             for id in shared.ended() {
@@ -116,6 +124,10 @@ impl Groups {
                     self.look_for_leftovers().await;
                     next_look = Instant::now() + LEFTOVER_PERIOD;
                 }
+                () = sleep_until(next_campaign), if !self.standing.is_empty() => {
+                    self.campaign();
+                    next_campaign = Instant::now() + CAMPAIGN_PERIOD;
+                }
                 () = shared.changed.notified() => {}
                 told = unknown.recv() => match told {
                     Some((group, from)) => self.join(group, from).await?,
@@ -126,11 +138,12 @@ impl Groups {
     }
 
     async fn open_all(&mut self) -> Result<(), GroupsError> {
-        for region in self
+        let mut new = self
             .store
             .shared
-            .those(|region| !self.running.contains(&region.id))
-        {
+            .those(|region| !self.running.contains(&region.id));
+        new.sort_by(|a, b| a.start.cmp(&b.start));
+        for region in new {
             let store = &self.store;
             let group = config(&region, &store.tables, &store.shared, &self.addresses)?;
             store.raft.add_group(group).await?;
@@ -138,11 +151,23 @@ impl Groups {
             tracing::debug!(region = region.id, "a region runs");
             // Whoever leads the region that it was split off stands for it: the others would wait for the time-out.
             let mother = store.shared.those(|r| r.end == region.start).pop();
-            if mother.is_some_and(|r| store.leads(r.id).is_ok()) {
+            if mother.is_some_and(|r| store.leads(r.id).is_ok() || self.standing.contains_key(&r.id)) {
+                self.standing.insert(region.id, 0);
                 store.raft.campaign(region.id);
             }
         }
         Ok(())
+    }
+
+    /// Asks again until a term begins: so long it is a pre-vote, which disturbs nobody.
+    fn campaign(&mut self) {
+        let raft = &self.store.raft;
+        let is_open = |info: LeaderInfo| info.leader.is_none() && info.role != Role::Candidate;
+        self.standing.retain(|id, asked| {
+            *asked += 1;
+            *asked <= MAX_CAMPAIGNS && raft.leader(*id).is_some_and(|leader| is_open(*leader.borrow()))
+        });
+        self.standing.keys().for_each(|id| raft.campaign(*id));
     }
 
     async fn remove(&mut self, id: GroupId) -> bool {

@@ -173,6 +173,7 @@ impl Heart {
         // They are in the order of their numbers.
         let (before, behind) = led.split_at(led.partition_point(|(id, _)| *id <= heard.repeated));
         let mut by_keyspace: BTreeMap<KeyspaceId, usize> = BTreeMap::new();
+        let is_limited = self.store.rules.limits_rates();
         let mut reports = Vec::new();
         let mut regions = self.store.shared.lock();
         for (place, (id, term)) in behind.iter().chain(before).enumerate() {
@@ -180,7 +181,7 @@ impl Heart {
                 continue;
             };
             known.load.tick(now);
-            if let Some((_, keyspace)) = known.region.keyspace() {
+            if is_limited && let Some((_, keyspace)) = known.region.keyspace() {
                 *by_keyspace.entry(keyspace).or_default() += 1;
             }
             let (keys, bytes, measured, load) = (

@@ -105,6 +105,9 @@ impl Shared {
     /// Takes over a region's description.
     pub(crate) fn set(&self, region: &Region) {
         let mut regions = self.lock();
+        if region.merging.is_some() {
+            self.frozen.notify_one();
+        }
         match regions.get_mut(&region.id) {
             Some(known) => known.region = region.clone(),
             None => {
@@ -597,9 +600,6 @@ impl Machine {
         }
         if !matches!(news, News::Changed) {
             self.shared.unmeasured(region.id);
-        }
-        if region.merging.is_some() {
-            self.shared.frozen.notify_one();
         }
         self.shared.news.notify_one();
     }

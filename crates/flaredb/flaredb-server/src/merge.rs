@@ -21,8 +21,10 @@ use crate::record::{Act, Empty};
 use crate::store::Store;
 use crate::tables::StorageError;
 
-/// Between two looks, when nobody says that a region was frozen.
+/// Between two looks while a region is frozen.
 const PERIOD: Duration = Duration::from_millis(500);
+/// The same while none is, and nobody says otherwise: a look goes over all regions.
+const IDLE_PERIOD: Duration = Duration::from_secs(5);
 /// Between two questions for one region, and their number in one look: the other stores hear of the freeze a moment later.
 const PAUSE: Duration = Duration::from_millis(20);
 const QUESTIONS: usize = 10;
@@ -119,13 +121,15 @@ impl Merger {
     }
 
     pub(crate) async fn run(mut self, tasks: Tasks) -> Result<(), StorageError> {
+        let mut period = PERIOD;
         loop {
             tokio::select! {
                 () = tasks.stopping() => return Ok(()),
                 () = self.store.shared.frozen.notified() => {}
-                () = sleep(PERIOD) => {}
+                () = sleep(period) => {}
             }
             let frozen = self.store.shared.all_frozen();
+            period = if frozen.is_empty() { IDLE_PERIOD } else { PERIOD };
             self.since
                 .retain(|id, _| frozen.iter().any(|region| region.id == *id));
             for region in frozen {

@@ -131,6 +131,14 @@ impl Rules {
         Err(Status::unauthenticated("show a client certificate"))
     }
 
+    /// Whether any database has a limit of requests.
+    pub(crate) fn limits_rates(&self) -> bool {
+        self.current()
+            .databases
+            .values()
+            .any(|database| database.bucket.is_some())
+    }
+
     /// This store lets as much of a database's rate through as it leads of its regions.
     pub(crate) fn share(&self, led: &BTreeMap<KeyspaceId, usize>) {
         for (id, database) in &self.current().databases {

@@ -43,53 +43,44 @@ pub(crate) async fn run(store: Store, pd: Pd, limits: Limits, tasks: Tasks) -> R
             () = tasks.stopping() => return Ok(()),
             () = sleep(limits.period) => {}
         }
-        for region in due(&store, limits) {
+        let due = |known: &Known| is_due(&store, known, limits).then(|| known.region.clone());
+        for region in of_led(&store, due) {
             look(&store, &pd, region, limits).await?;
         }
-        for (region, middle) in busy(&store, limits) {
+        for (region, middle) in of_led(&store, |known| busy(known, limits)) {
             cut(&store, &pd, &region, vec![middle]).await;
         }
     }
 }
 
-/// Regions that this store leads and that may have grown too large, or shrunk, since they were measured.
-fn due(store: &Store, limits: Limits) -> Vec<Region> {
+/// What `pick` finds in the regions that this store leads.
+fn of_led<T>(store: &Store, pick: impl Fn(&Known) -> Option<T>) -> Vec<T> {
+    let led = store.raft.led();
     let known = store.shared.lock();
-    let grown = known.values().filter(|known| {
-        known.written_bytes.saturating_add(known.bytes) > limits.bytes
-            && known.written_bytes > limits.bytes / 8
-            || known.written_keys.saturating_add(known.keys) > limits.keys
-                && known.written_keys > limits.keys / 8
-            // It may be small enough for a merge.
-            || known.deleted_keys > 0 && known.deleted_keys >= known.keys / 2
-            || weighed(store, known)
-    });
-    let grown: Vec<Region> = grown.map(|known| known.region.clone()).collect();
-    drop(known);
-    grown
-        .into_iter()
-        .filter(|region| store.leads(region.id).is_ok())
-        .collect()
+    led.iter().filter_map(|(id, _)| pick(known.get(id)?)).collect()
 }
 
-/// Regions that this store leads and that get too many requests, with the key in the middle of them.
-fn busy(store: &Store, limits: Limits) -> Vec<(Region, Bytes)> {
-    let known = store.shared.lock();
-    let busy = known
-        .values()
-        .filter(|known| limits.requests > 0 && known.load.rate() > limits.requests);
-    let parted = busy.filter_map(|known| Some((known.region.clone(), known.load.middle(&known.region)?)));
-    let parted: Vec<(Region, Bytes)> = parted.collect();
-    drop(known);
-    let led = parted.into_iter();
-    led.filter(|(region, _)| region.keyspace().is_some() && store.leads(region.id).is_ok())
-        .collect()
+/// Whether a region may have grown too large, or shrunk, since it was measured.
+fn is_due(store: &Store, known: &Known, limits: Limits) -> bool {
+    known.written_bytes.saturating_add(known.bytes) > limits.bytes && known.written_bytes > limits.bytes / 8
+        || known.written_keys.saturating_add(known.keys) > limits.keys && known.written_keys > limits.keys / 8
+        // It may be small enough for a merge.
+        || known.deleted_keys > 0 && known.deleted_keys >= known.keys / 2
+        || known.written_keys > 0 && weighed(store, known)
 }
 
-/// Whether a limited database has to know anew what the region holds: what was overwritten or deleted counts no more.
+/// A region that gets too many requests, with the key in the middle of them.
+fn busy(known: &Known, limits: Limits) -> Option<(Region, Bytes)> {
+    if limits.requests == 0 || known.load.rate() <= limits.requests || known.region.keyspace().is_none() {
+        return None;
+    }
+    Some((known.region.clone(), known.load.middle(&known.region)?))
+}
+
+/// Whether a limited database has to know anew what a region holds that was written to: what was overwritten or deleted counts no more.
 fn weighed(store: &Store, known: &Known) -> bool {
     match store.rules.limit(&known.region) {
-        Some((_, true)) => known.written_keys > 0,
+        Some((_, true)) => true,
         Some((limit, false)) => known.written_bytes > limit / 16,
         None => false,
     }

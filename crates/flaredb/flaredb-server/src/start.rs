@@ -1,6 +1,6 @@
 //! Bringing a store up: the port first, then its number, its state, Raft, and the services.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -167,6 +167,7 @@ pub async fn run(config: Config, tasks: Tasks) -> Result<(), ServerError> {
         addresses: addresses.clone(),
         pd: pd.clone(),
         running: opened.running,
+        standing: BTreeMap::new(),
         looked: 0,
         looked_asleep: 0,
     };

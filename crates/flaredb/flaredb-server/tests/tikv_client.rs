@@ -1,7 +1,6 @@
 //! TiKV's own Rust client (crate `tikv-client` 0.4.0), unmodified, with its own integration tests, against three stores.
 //!
-//! It pins 240 packages, so it is built only when asked for: `FLAREDB_TIKV_CLIENT=1`. `FLAREDB_TIKV_TESTS` chooses tests by
-//! a part of their names (several, with commas), `MULTI_REGION=1` makes the tests want 40 regions.
+//! It pins 240 packages, so it is built only when asked for: `FLAREDB_TIKV_CLIENT=1`.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -31,19 +30,29 @@ async fn its_own_integration_tests_pass() {
         return;
     }
     let program = build();
-    let several = std::env::var_os("MULTI_REGION").is_some();
-    let options = Options {
-        // As in the client's own configuration of TiKV for its tests.
-        region_max_keys: if several { 10 } else { 1_000_000 },
+    // Ten keys a region, as in the client's own configuration of TiKV for its tests.
+    run(&program, 10, true, &["--skip", LARGE, "--skip", BACKWARDS]).await;
+    run(&program, 10_000, false, &[LARGE]).await;
+    run(&program, 10_000, false, &[BACKWARDS]).await;
+}
+
+/// Writes 100 000 keys, which are to be some twenty regions and not thousands.
+const LARGE: &str = "raw_large_batch_put";
+/// Its keys have to stay in one region: the client takes regions in ascending order also when it scans raw keys backwards.
+const BACKWARDS: &str = "raw_write_million";
+
+/// `split_first`: the tests make 40 regions before they begin.
+async fn run(program: &Path, region_max_keys: u64, split_first: bool, chosen: &[&str]) {
+    let mut cluster = Cluster::start(&Options {
+        region_max_keys,
         ..Options::default()
-    };
-    let mut cluster = Cluster::start(&options);
+    });
     drop(cluster.raw("tenant/a", "DEFAULT").await);
-    let names = std::env::var("FLAREDB_TIKV_TESTS").unwrap_or_default();
     let status = Command::new(program)
-        .args(names.split(',').filter(|name| !name.is_empty()))
-        .args(["--test-threads=1"])
+        .args(chosen)
+        .arg("--test-threads=1")
         .env("PD_ADDRS", &cluster.pd_address)
+        .envs(split_first.then_some(("MULTI_REGION", "1")))
         .status()
         .unwrap();
     cluster.assert_alive();

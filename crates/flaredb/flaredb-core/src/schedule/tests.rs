@@ -162,6 +162,25 @@ fn a_new_store_gets_its_share() {
 }
 
 #[test]
+fn stores_with_as_many_replicas_get_as_many_bytes() {
+    let large = |id| Entry {
+        bytes: 63 << 20,
+        ..entry(id, id % 3 + 1, &[1, 2, 3])
+    };
+    let empty = |id| entry(id, id % 3 + 4, &[4, 5, 6]);
+    let mut entries: Vec<Entry> = (0..12).map(large).chain((12..24).map(empty)).collect();
+    settle(&stores(&[1, 2, 3, 4, 5, 6], &[]), &mut entries, &wishes());
+    for store in 1..=6 {
+        let own = entries.iter().filter(|e| e.region.replica(store).is_some());
+        let held = own.filter(|e| e.bytes > 0).count();
+        assert!(
+            (5..=7).contains(&held),
+            "store {store} has {held} of 36 large replicas"
+        );
+    }
+}
+
+#[test]
 fn hot_regions_are_led_by_different_stores() {
     let hot = |id, leader, load| Entry {
         load,
