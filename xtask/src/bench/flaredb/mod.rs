@@ -1,10 +1,11 @@
 //! `cargo xtask-fast bench flaredb`: YCSB's core workloads A, B, C, E and F against FlareDB with one store and with three,
-//! three-member etcd, PostgreSQL, and FlareDB's engine alone, in turn, on this machine.
+//! three-member etcd, PostgreSQL, and FlareDB's engine alone, in turn, on this machine; then that engine beside RocksDB.
 //!
 //! 1000-byte values, keys chosen by YCSB's scrambled Zipfian distribution. FlareDB's figures hold its placement driver and a
 //! member of Chainfire beside the stores; clients speak plain text to all of them. PostgreSQL has a client of its own, pgbench,
 //! written in C, which takes less of the shared cores than ours. The engine runs inside the client and syncs nothing.
 
+mod engines;
 mod postgres;
 mod servers;
 mod ycsb;
@@ -92,7 +93,7 @@ pub(super) fn run(args: &BenchArgs, programs: &Programs) -> Result<()> {
         }
     }
     print(&figures, args);
-    Ok(())
+    engines::run(&programs.dir, args.rounds)
 }
 
 /// The processes behind a database; they end with it.

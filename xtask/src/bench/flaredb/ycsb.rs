@@ -37,6 +37,8 @@ pub(super) enum Workload {
     C,
     E,
     F,
+    /// Nothing but updates; not one of YCSB's.
+    Writes,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +52,14 @@ pub(super) enum Kind {
 }
 
 impl Workload {
-    pub(super) const ALL: [Workload; 5] = [Workload::A, Workload::B, Workload::C, Workload::E, Workload::F];
+    pub(super) const ALL: [Workload; 6] = [
+        Workload::A,
+        Workload::B,
+        Workload::C,
+        Workload::E,
+        Workload::F,
+        Workload::Writes,
+    ];
 
     /// What is done how often, in percent.
     pub(super) const fn mix(self) -> &'static [(Kind, u8)] {
@@ -60,6 +69,7 @@ impl Workload {
             Workload::C => &[(Kind::Read, 100)],
             Workload::E => &[(Kind::Scan, 95), (Kind::Insert, 5)],
             Workload::F => &[(Kind::Read, 50), (Kind::ReadModifyWrite, 50)],
+            Workload::Writes => &[(Kind::Update, 100)],
         }
     }
 
