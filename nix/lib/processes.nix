@@ -106,6 +106,7 @@ listToAttrs [
         ca_key = "${data}/pki/ca.key";
         bootstrap_token_file = "${data}/pki/bootstrap.token";
         seal_key_file = "${data}/pki/seal.key";
+        audit_pd = everywhere 2389;
       };
     }
   ))
@@ -210,6 +211,22 @@ listToAttrs [
     }
   ))
 
+  (process "flaredb-gateway" "hearth@flaredb-gateway" "flaredb-gateway" (
+    frame {
+      process = "flaredb-gateway";
+      role = "flaredb-gateway";
+      outside = true;
+    }
+    // {
+      flaredb_gateway = {
+        listen = loopback 8448;
+        pd = everywhere 2389;
+        aegis_url = issuer;
+        inherit (cluster) domain;
+      };
+    }
+  ))
+
   (process "metrics" "hearth@metrics" "metrics" (
     frame {
       process = "metrics";
@@ -228,6 +245,7 @@ listToAttrs [
           (shown "kindling" 8445)
           (shown "flaredb-pd" 2389)
           (shown "flaredb-1" 20160)
+          (shown "flaredb-gateway" 8448)
         ];
       };
     }

@@ -32,6 +32,7 @@ let
     aegis = crates + "/aegis/iam-server/src/config.rs";
     agent = crates + "/plasmavmc/plasmavmc-agent/src/config.rs";
     chainfire = crates + "/chainfire/chainfire-server/src/config.rs";
+    flaredb-gateway = crates + "/flaredb/flaredb-gateway/src/config.rs";
     flaredb-pd = crates + "/flaredb/flaredb-pd/src/config.rs";
     flaredb-server = crates + "/flaredb/flaredb-server/src/config.rs";
     flashdns = crates + "/flashdns/flashdns-server/src/config.rs";

@@ -1,4 +1,4 @@
-# The database: a store, and the placement driver that its clients begin with.
+# The database: a store, the placement driver that its clients begin with, and the gateway for those with tokens.
 {
   imports = [
     (import ../lib/service.nix {
@@ -15,6 +15,15 @@
       process = _: "flaredb-pd";
       role = "flaredb-pd";
       description = "FlareDB's placement driver";
+    })
+    (import ../lib/service.nix {
+      path = [
+        "flaredb"
+        "gateway"
+      ];
+      process = _: "flaredb-gateway";
+      role = "flaredb-gateway";
+      description = "FlareDB's gateway";
     })
   ];
 }

@@ -132,6 +132,7 @@ in
         8443
         8444
         8445
+        8448
       ];
       allowedUDPPorts = lib.optionals cfg.openFirewall [ 5300 ];
       # The cluster's machines trust each other: the store, guests' networks and guests that move use further ports.

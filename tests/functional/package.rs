@@ -12,7 +12,7 @@ use hearth_tests::{Cmd, Need, Sandbox, program, root, tiny_image, wait};
 const ADDRESS: &str = "10.90.0.11";
 /// Each process as a unit of its own.
 const UNITS: &str = "hearth@chainfire-node01 hearth@aegis hearth@flashdns hearth@plasmavmc hearth@kindling \
-     hearth@flaredb-pd hearth@flaredb-1 hearth@metrics hearth-guard@node01 hearth-agent@node01";
+     hearth@flaredb-pd hearth@flaredb-1 hearth@flaredb-gateway hearth@metrics hearth-guard@node01 hearth-agent@node01";
 
 #[test]
 fn a_packaged_machine_starts_by_itself_and_guests_outlive_its_units() -> Result<()> {

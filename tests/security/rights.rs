@@ -1,5 +1,7 @@
 //! Who may do what, as the command line and plain HTTPS see it.
 
+mod databases;
+
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
@@ -26,6 +28,7 @@ fn rights_are_those_of_the_role_and_the_project() -> Result<()> {
         without_a_valid_token(platform).context("no valid token")?;
         viewer(platform).context("the viewer")?;
         operator_of_another_project(platform).context("the other project's operator")?;
+        databases::belong_to_their_project(platform).context("databases")?;
         disabled(platform).context("a disabled user")?;
         api_key(platform).context("an API key")?;
         trail(platform).context("the audit trail")?;
@@ -70,6 +73,23 @@ fn people(platform: &Platform) -> Result<()> {
 
 /// The HTTP status and body of a request, with a token or without.
 fn https(platform: &Platform, method: &str, url: &str, token: Option<&str>) -> Result<(u16, String)> {
+    https_with(
+        platform,
+        method,
+        url,
+        token,
+        if method == "POST" { &["-d", BODY] } else { &[] },
+    )
+}
+
+/// The same with more arguments for curl.
+fn https_with(
+    platform: &Platform,
+    method: &str,
+    url: &str,
+    token: Option<&str>,
+    more: &[&str],
+) -> Result<(u16, String)> {
     // Over HTTP/2, Debian 12's curl loses the answer (error 92) when the server refuses a POST before its body came.
     let mut curl = Cmd::new("curl")
         .words("-sS --http1.1 --max-time 20 -w \\n%{http_code} -H content-type:application/json --cacert")
@@ -80,10 +100,7 @@ fn https(platform: &Platform, method: &str, url: &str, token: Option<&str>) -> R
     if let Some(token) = token {
         curl = curl.arg("-H").arg(format!("Authorization: Bearer {token}"));
     }
-    if method == "POST" {
-        curl = curl.arg("-d").arg(BODY);
-    }
-    let output = curl.ok()?;
+    let output = more.iter().fold(curl, Cmd::arg).ok()?;
     let (body, status) = output.stdout.rsplit_once('\n').context("no status")?;
     Ok((status.parse()?, body.to_owned()))
 }

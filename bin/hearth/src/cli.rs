@@ -207,6 +207,9 @@ pub(crate) struct Login {
     /// Address of FlashDNS's API; Aegis's host with port 8081 when absent
     #[arg(long, requires = "url")]
     pub(crate) dns_url: Option<String>,
+    /// Address of FlareDB's gateway; Aegis's host with port 8448 when absent
+    #[arg(long, requires = "url")]
+    pub(crate) db_url: Option<String>,
     /// The cluster's CA certificate
     #[arg(long, requires = "url")]
     pub(crate) ca: Option<PathBuf>,
@@ -705,7 +708,7 @@ pub(crate) enum Db {
     /// Takes stores out in good order
     #[command(subcommand)]
     Store(DbStore),
-    /// Makes a database, reachable by its own certificate only
+    /// Makes a database, as the operator of this machine
     Create {
         /// Its name, also the keyspace's: a-z, 0-9 and -
         name: Name,
@@ -715,8 +718,10 @@ pub(crate) enum Db {
         /// How many requests a second it takes
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
         quota_rps: Option<u64>,
-        /// Who reaches it: path of a certificate's identity, such as `tenant/acme`; may be repeated. By default
-        /// `database/NAME`, for which `hearth db credentials` makes a certificate
+        /// The project whose people and service accounts use it; without one only roles on the whole cluster count
+        #[arg(long)]
+        project: Option<Name>,
+        /// Who else reaches it: path of a certificate's identity, such as `node/node01`; may be repeated
         #[arg(long, value_name = "PATH")]
         identity: Vec<String>,
     },
@@ -728,10 +733,13 @@ pub(crate) enum Db {
         /// Its name
         name: Name,
     },
-    /// Makes a client's certificate for a database, and prints how to use it
+    /// Gets a client's certificate for a database from Aegis, and prints how to use it
     Credentials {
         /// The database's name
         name: Name,
+        /// How long it is valid, 1 to 365
+        #[arg(long, default_value_t = 30)]
+        days: u32,
         /// Folder for the files
         #[arg(long, value_name = "FOLDER", default_value = ".")]
         out: PathBuf,
@@ -746,7 +754,13 @@ pub(crate) enum Db {
         /// How many requests a second it takes, or none
         #[arg(long, value_name = "N", value_parser = count_limit)]
         quota_rps: Option<Limit>,
-        /// Who reaches it from now on, instead of those who did; may be repeated
+        /// Gives it to another project; the certificates of its clients end
+        #[arg(long)]
+        project: Option<Name>,
+        /// Ends all certificates of its clients at once, and takes it from who was named with --identity
+        #[arg(long)]
+        revoke_credentials: bool,
+        /// Who else reaches it from now on, instead of those who did; may be repeated
         #[arg(long, value_name = "PATH")]
         identity: Vec<String>,
     },

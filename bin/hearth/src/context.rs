@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use anyhow::{Context as _, Result};
+use flaredb_client::gateway::GatewayClient;
 use flashdns_client::DnsClient;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -21,7 +22,7 @@ use nix::fcntl::{Flock, FlockArg};
 use plasmavmc_client::{PlasmaClient, TokenProvider};
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::layout::KINDLING_PORT;
+use crate::cluster::layout::{GATEWAY_PORT, KINDLING_PORT};
 use crate::failure::fail;
 
 /// The whole file.
@@ -46,12 +47,20 @@ pub(crate) struct Settings {
     /// Base URL of FlashDNS's API; Aegis's host with port 8081 when absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) flashdns: Option<String>,
+    /// Base URL of FlareDB's gateway; Aegis's host with port 8448 when absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) flaredb: Option<String>,
     /// The cluster's CA certificate.
     pub(crate) ca: PathBuf,
     /// Project that is meant when none is named.
     pub(crate) project: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) session: Option<Session>,
+}
+
+/// Another port on the host of a base URL.
+fn beside(url: &str, port: u16) -> String {
+    format!("{}:{port}", url.rsplit_once(':').map_or(url, |(host, _)| host))
 }
 
 /// The file and the context in it that a command works with.
@@ -234,22 +243,26 @@ impl Context {
     pub(crate) async fn flashdns(&self) -> Result<DnsClient> {
         let token = self.access_token().await?;
         let settings = self.settings()?;
-        let url = settings.flashdns.unwrap_or_else(|| {
-            let aegis = &settings.aegis;
-            let host = aegis.rsplit_once(':').map_or(aegis.as_str(), |(host, _)| host);
-            format!("{host}:8081")
-        });
+        let url = settings.flashdns.unwrap_or_else(|| beside(&settings.aegis, 8081));
         Ok(DnsClient::new(&url, &settings.ca, &token)?)
+    }
+
+    /// FlareDB's gateway, as whoever is signed in.
+    pub(crate) async fn flaredb(&self) -> Result<GatewayClient> {
+        let token = self.access_token().await?;
+        let settings = self.settings()?;
+        let url = settings
+            .flaredb
+            .unwrap_or_else(|| beside(&settings.aegis, GATEWAY_PORT));
+        Ok(GatewayClient::new(&url, &settings.ca, &token)?)
     }
 
     /// Kindling, as whoever is signed in: on Aegis's host.
     pub(crate) async fn kindling(&self) -> Result<KindlingClient> {
         let token = self.access_token().await?;
         let settings = self.settings()?;
-        let aegis = &settings.aegis;
-        let host = aegis.rsplit_once(':').map_or(aegis.as_str(), |(host, _)| host);
         Ok(KindlingClient::new(
-            &format!("{host}:{KINDLING_PORT}"),
+            &beside(&settings.aegis, KINDLING_PORT),
             &settings.ca,
             Some(&token),
         )?)

@@ -81,13 +81,7 @@ pub(crate) fn kind(error: &anyhow::Error) -> Option<ErrorKind> {
             return client.kind();
         }
         if let Some(database) = cause.downcast_ref::<flaredb_client::Error>() {
-            use flaredb_client::Error;
-            return Some(match database {
-                Error::Address(_) | Error::Invalid(_) => ErrorKind::InvalidArgument,
-                Error::Unavailable(_) | Error::Unknown(_) => ErrorKind::Unavailable,
-                Error::NoKeyspace(_) => ErrorKind::NotFound,
-                Error::Refused(_) => ErrorKind::PermissionDenied,
-            });
+            return Some(database.kind());
         }
         match cause.downcast_ref::<iam_client::ClientError>()? {
             iam_client::ClientError::Api { kind, .. } => Some(*kind),

@@ -163,6 +163,8 @@ pub(crate) fn bytes(n: u64) -> String {
     }
     if n >= 10 << 20 {
         format!("{} MiB", n >> 20)
+    } else if n >= 10 << 10 {
+        format!("{} KiB", n >> 10)
     } else {
         format!("{n} B")
     }

@@ -44,6 +44,8 @@ enum Role {
     FlaredbPd(RoleArgs),
     /// A store of the database
     FlaredbServer(RoleArgs),
+    /// Tenants' databases over HTTPS, by the tokens of Aegis
+    FlaredbGateway(RoleArgs),
     /// Keeps what this machine's processes show at /metrics
     Metrics(RoleArgs),
     /// Lets machines into the cluster, and puts them out
@@ -100,6 +102,7 @@ fn main() -> ExitCode {
         Role::Flashdns(args) => roles::flashdns(&args),
         Role::FlaredbPd(args) => roles::flaredb_pd(&args),
         Role::FlaredbServer(args) => roles::flaredb_server(&args),
+        Role::FlaredbGateway(args) => roles::flaredb_gateway(&args),
         Role::Metrics(args) => roles::metrics(&args),
         Role::Kindling(args) => roles::kindling(&args),
         Role::Plasmavmc(args) => roles::plasmavmc(&args),

@@ -52,6 +52,14 @@ pub(crate) fn flaredb_server(args: &RoleArgs) -> Result<()> {
     )
 }
 
+pub(crate) fn flaredb_gateway(args: &RoleArgs) -> Result<()> {
+    serve(
+        args,
+        |c: &flaredb_gateway::Config| (&c.service, &c.tls),
+        flaredb_gateway::run,
+    )
+}
+
 pub(crate) fn metrics(args: &RoleArgs) -> Result<()> {
     serve(
         args,

@@ -52,6 +52,7 @@ const TABLE: &[(&str, Layer, &str)] = &[
     ("plasmavmc-sim", Layer::Server, "plasmavmc"),
     ("iam-server", Layer::Server, "aegis"),
     ("flashdns-server", Layer::Server, "flashdns"),
+    ("flaredb-gateway", Layer::Server, "flaredb"),
     ("flaredb-metrics", Layer::Server, "flaredb"),
     ("flaredb-pd", Layer::Server, "flaredb"),
     ("flaredb-server", Layer::Server, "flaredb"),

@@ -25,6 +25,7 @@ pub(crate) fn of_part(layout: &Layout, part: &Part) -> String {
         "plasmavmc" => plasmavmc(layout),
         "flaredb-pd" => flaredb_pd(layout, part),
         "flaredb-server" => flaredb_server(layout, part),
+        "flaredb-gateway" => flaredb_gateway(layout),
         "metrics" => metrics(layout),
         "guard" => guard(layout, part),
         _ => agent(layout, part),
@@ -124,13 +125,14 @@ fn members(layout: &Layout) -> Vec<(String, IpAddr, (u16, u16))> {
 fn aegis(layout: &Layout) -> String {
     format!(
         "[aegis]\nlisten = \"127.0.0.1:{}\"\npublic_url = \"{}\"\ndomain = \"{}\"\nca_key = \"{}\"\n\
-         bootstrap_token_file = \"{}\"\nseal_key_file = \"{}\"\n",
+         bootstrap_token_file = \"{}\"\nseal_key_file = \"{}\"\naudit_pd = {}\n",
         layout.aegis_port(),
         layout.issuer(),
         layout.choices.domain,
         layout.pki("ca.key").display(),
         layout.pki("bootstrap.token").display(),
         layout.pki("seal.key").display(),
+        quoted(&layout.placement_drivers()),
     )
 }
 
@@ -208,6 +210,16 @@ fn flaredb_server(layout: &Layout, part: &Part) -> String {
             .copied()
             .unwrap_or_else(|| layout.store_port(1)),
         quoted(&layout.placement_drivers()),
+    )
+}
+
+fn flaredb_gateway(layout: &Layout) -> String {
+    format!(
+        "[flaredb_gateway]\nlisten = \"127.0.0.1:{}\"\npd = {}\naegis_url = \"{}\"\ndomain = \"{}\"\n",
+        layout.gateway_port(),
+        quoted(&layout.placement_drivers()),
+        layout.issuer(),
+        layout.choices.domain,
     )
 }
 

@@ -259,15 +259,14 @@ fn certificate(layout: &Layout, authority: &Authority, name: &str, identity: &st
     {
         return Ok(());
     }
-    // Only what is part of this machine bears its name: the rest outlives its removal.
-    let issued = leaf(layout, authority, identity, layout.choices.machine.as_ref())?;
+    let issued = leaf(layout, authority, identity)?;
     // The old pair stays usable until both new files are in place; a mix is mended by the next run.
     write_private(&files.key, issued.key_pem.as_bytes())?;
     write_private(&files.cert, issued.cert_pem.as_bytes())?;
     Ok(())
 }
 
-fn leaf(layout: &Layout, authority: &Authority, identity: &str, machine: Option<&Machine>) -> Result<Issued> {
+fn leaf(layout: &Layout, authority: &Authority, identity: &str) -> Result<Issued> {
     let mut request = LeafRequest {
         trust_domain: layout.choices.domain.clone(),
         path: identity.to_owned(),
@@ -275,18 +274,13 @@ fn leaf(layout: &Layout, authority: &Authority, identity: &str, machine: Option<
         ips: vec![IpAddr::V4(Ipv4Addr::LOCALHOST)],
         lifetime: LEAF_LIFETIME,
     };
-    if let Some(machine) = machine {
+    if let Some(machine) = &layout.choices.machine {
         request
             .dns
             .push(machines::dns_name(&machine.name, &layout.choices.domain));
         request.ips.push(machine.address);
     }
     Ok(authority.issue(&request, SystemTime::now())?)
-}
-
-/// A certificate for somebody who is no part of the cluster.
-pub(crate) fn issue(layout: &Layout, identity: &str) -> Result<Issued> {
-    leaf(layout, &authority(layout)?, identity, None)
 }
 
 /// The files of a certificate made here.

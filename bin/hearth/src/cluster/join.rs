@@ -60,6 +60,7 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
             aegis: layout.aegis_url(),
             plasmavmc: layout.plasmavmc_url(),
             flashdns: Some(layout.flashdns_url()),
+            flaredb: Some(layout.gateway_url()),
             ca: layout.pki("ca.crt"),
             project: super::sign_in::PROJECT.to_owned(),
             session: None,

@@ -195,6 +195,11 @@ impl Layout {
         self.port(20160 + step, 15 + step)
     }
 
+    /// FlareDB's gateway.
+    pub(crate) fn gateway_port(&self) -> u16 {
+        self.port(GATEWAY_PORT, 9)
+    }
+
     /// The recorder of metrics.
     pub(crate) fn metrics_port(&self) -> u16 {
         self.port(8447, 18)
@@ -228,6 +233,10 @@ impl Layout {
 
     pub(crate) fn flashdns_url(&self) -> String {
         format!("https://127.0.0.1:{}", self.dns_api_port())
+    }
+
+    pub(crate) fn gateway_url(&self) -> String {
+        format!("https://127.0.0.1:{}", self.gateway_port())
     }
 
     pub(crate) fn pki(&self, file: &str) -> PathBuf {
@@ -319,7 +328,7 @@ impl Layout {
         if self.choices.machine.is_some() {
             parts.push(part("kindling", "kindling", 3, vec![self.kindling_port()]));
         }
-        if self.has_database() {
+        if self.may_run("metrics") {
             parts.push(part("flaredb-pd", "flaredb-pd", 2, vec![self.pd_port()]));
             for store in 1..=self.stores() {
                 parts.push(Part {
@@ -334,15 +343,23 @@ impl Layout {
             }
             parts.push(part("metrics", "metrics", 4, vec![self.metrics_port()]));
         }
+        if self.may_run("flaredb-gateway") {
+            parts.push(part(
+                "flaredb-gateway",
+                "flaredb-gateway",
+                3,
+                vec![self.gateway_port()],
+            ));
+        }
         for (role, stage) in [("guard", 4), ("agent", 5)] {
             parts.extend(self.node_parts(role, stage));
         }
         parts
     }
 
-    /// A machine that joined with an earlier version has no certificates for the database.
-    fn has_database(&self) -> bool {
-        !self.joined() || !self.pki("ca.crt").exists() || self.pki("metrics.key").exists()
+    /// A machine that joined with an earlier version has no certificates for the processes that came later.
+    fn may_run(&self, process: &str) -> bool {
+        !self.joined() || !self.pki("ca.crt").exists() || self.pki(&format!("{process}.key")).exists()
     }
 
     /// One for each node. The guards are there before the agents, and after them.
@@ -379,6 +396,8 @@ impl Layout {
 pub(crate) const AEGIS_PORT: u16 = 8443;
 /// Kindling's port, by which a machine asks to be let in.
 pub(crate) const KINDLING_PORT: u16 = 8445;
+/// The port of FlareDB's gateway.
+pub(crate) const GATEWAY_PORT: u16 = 8448;
 
 /// The member of the store on a machine of several.
 pub(crate) fn member_of(node: &Name) -> String {
@@ -468,14 +487,14 @@ mod tests {
                 .flat_map(|p| p.ports)
                 .collect();
             assert_eq!(ports.iter().collect::<BTreeSet<_>>().len(), ports.len());
-            assert_eq!(ports.len(), 15);
+            assert_eq!(ports.len(), 16);
         }
     }
 
     #[test]
     fn a_small_machine_gets_one_member() {
-        assert_eq!(layout(1, None).parts().len(), 9);
-        assert_eq!(layout(3, None).parts().len(), 17);
+        assert_eq!(layout(1, None).parts().len(), 10);
+        assert_eq!(layout(3, None).parts().len(), 18);
     }
 
     #[test]

@@ -41,6 +41,7 @@ pub(crate) async fn run(layout: &Layout, context: &Context) -> Result<bool> {
         aegis: layout.aegis_url(),
         plasmavmc: layout.plasmavmc_url(),
         flashdns: Some(layout.flashdns_url()),
+        flaredb: Some(layout.gateway_url()),
         ca: layout.pki("ca.crt"),
         project: PROJECT.to_owned(),
         session: Some(session),

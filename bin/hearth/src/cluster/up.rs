@@ -146,7 +146,7 @@ pub(crate) async fn wait_ready(layout: &Layout) -> Result<()> {
         let all = join_all(parts.iter().map(|part| asker.part(layout, part))).await;
         for part in all.iter().filter(|p| p.ready) {
             if !reported.contains(&part.name) {
-                progress.done(format!("  {:<14} ready", part.name));
+                progress.done(format!("  {:<15} ready", part.name));
                 reported.push(part.name.clone());
             }
         }
@@ -295,6 +295,10 @@ fn summary(layout: &Layout, vm: Option<&Vm>) -> Result<()> {
         ("sign-in and rights", layout.aegis_url()),
         ("virtual machines", layout.plasmavmc_url()),
         ("store (etcd v3)", layout.chainfire_endpoints().join(", ")),
+        (
+            "database",
+            format!("127.0.0.1:{} (TiKV), {}", layout.pd_port(), layout.gateway_url()),
+        ),
         (
             "DNS",
             format!("127.0.0.1:{} for {}", layout.dns_port(), layout.choices.domain),

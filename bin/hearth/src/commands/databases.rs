@@ -1,80 +1,43 @@
-//! Databases of tenants, made and deleted by the operator of this machine.
+//! Databases of tenants: made and deleted by the operator of this machine, seen and used by the people of their projects.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use flaredb_client::wire::own::{ChangeRequest, CreateRequest, Database, DatabaseState};
+use flaredb_client::gateway::{DatabaseDetail, DatabaseView};
+use flaredb_client::wire::own::{ChangeRequest, CreateRequest, Project};
 use flaredb_client::{Error, Pd};
-use hearth_service::pki::write_private;
+use hearth_service::pki::{signing_request, write_private};
 use hearth_types::{ErrorKind, Name};
-use serde::Serialize;
+use iam_client::wire::NewDatabaseCertificate;
 
 use super::Env;
-use crate::cluster::init;
-use crate::cluster::layout::Layout;
+use super::session::aegis_for_credentials;
 use crate::failure::fail;
-use crate::output::{Row, bytes, note, print};
+use crate::output::{Row, bytes, note};
 
-/// What is shown of one.
-#[derive(Debug, Serialize)]
-struct Shown {
-    name: String,
-    state: &'static str,
-    keyspace: u32,
-    /// What it holds, about, each byte counted once.
-    used_bytes: u64,
-    /// Null: no limit.
-    quota_bytes: Option<u64>,
-    quota_rps: Option<u64>,
-    regions: u32,
-    /// Paths of the certificates' identities that reach it.
-    identities: Vec<String>,
+/// Its project, and its limits of bytes and of requests.
+fn terms(database: &DatabaseView) -> [String; 3] {
+    let none = || "no limit".to_owned();
+    [
+        database.project.clone().unwrap_or_else(|| "-".to_owned()),
+        database.quota_bytes.map_or_else(none, bytes),
+        database.quota_rps.map_or_else(none, |rps| format!("{rps}/s")),
+    ]
 }
 
-impl From<Database> for Shown {
-    fn from(database: Database) -> Shown {
-        let state = match database.state() {
-            DatabaseState::Making => "making",
-            DatabaseState::Ready => "ready",
-            DatabaseState::Full => "full",
-            DatabaseState::Deleting => "deleting",
-        };
-        let limit = |number: u64| (number > 0).then_some(number);
-        Shown {
-            name: database.name,
-            state,
-            keyspace: database.keyspace,
-            used_bytes: database.used_bytes,
-            quota_bytes: limit(database.quota_bytes),
-            quota_rps: limit(database.quota_rps),
-            regions: database.regions,
-            identities: database.identities,
-        }
-    }
-}
-
-impl Shown {
-    fn limits(&self) -> (String, String) {
-        let none = || "no limit".to_owned();
-        (
-            self.quota_bytes.map_or_else(none, bytes),
-            self.quota_rps.map_or_else(none, |rps| format!("{rps}/s")),
-        )
-    }
-}
-
-impl Row for Shown {
-    const HEADER: &'static [&'static str] = &["name", "state", "used", "limit", "requests", "identities"];
+impl Row for DatabaseView {
+    const HEADER: &'static [&'static str] = &["name", "project", "state", "used", "limit", "requests"];
 
     fn cells(&self) -> Vec<String> {
-        let (room, rate) = self.limits();
+        let [project, room, rate] = terms(self);
         vec![
             self.name.clone(),
-            self.state.to_owned(),
+            project,
+            self.state.clone(),
             bytes(self.used_bytes),
             room,
             rate,
-            self.identities.join(","),
         ]
     }
 }
@@ -100,60 +63,81 @@ pub(super) fn told(error: Error) -> anyhow::Error {
     }
 }
 
+/// The project of that name, as Aegis knows it.
+pub(crate) async fn project(env: &Env, name: Option<Name>) -> Result<Option<Project>> {
+    let Some(name) = name else { return Ok(None) };
+    let projects = env.context.aegis().await?.projects().await?;
+    let found = projects
+        .iter()
+        .find(|project| project.name == name)
+        .ok_or_else(|| {
+            fail(
+                ErrorKind::NotFound,
+                format!("there is no project `{name}` that you may see"),
+                "`hearth iam project list` shows them",
+            )
+        })?;
+    Ok(Some(Project {
+        id: found.id.to_string(),
+        name: name.to_string(),
+    }))
+}
+
 pub(crate) async fn create(env: &Env, pd: &Pd, request: CreateRequest) -> Result<()> {
-    let own = request.identities.is_empty();
-    let made: Shown = pd.create_database(&request).await.map_err(told)?.into();
-    show(env, &made)?;
-    if own {
-        note(format!(
-            "`hearth db credentials {}` makes a certificate for its clients",
-            made.name
-        ));
-    }
+    show(env, &pd.create_database(&request).await.map_err(told)?.into())?;
+    note(format!(
+        "`hearth db credentials {}` gets a certificate for its clients",
+        request.name
+    ));
     Ok(())
 }
 
 pub(crate) async fn change(env: &Env, pd: &Pd, request: ChangeRequest) -> Result<()> {
-    let changed: Shown = pd.change_database(&request).await.map_err(told)?.into();
-    show(env, &changed)
+    show(env, &pd.change_database(&request).await.map_err(told)?.into())
 }
 
-pub(crate) async fn list(env: &Env, pd: &Pd) -> Result<()> {
-    let all = pd.databases().await.map_err(told)?;
-    let all: Vec<Shown> = all.into_iter().map(Shown::from).collect();
-    env.out.list(&all)
-}
-
-async fn find(pd: &Pd, name: &Name) -> Result<Shown> {
-    let all = pd.databases().await.map_err(told)?;
-    // Those before the last one of that name are just being deleted.
-    let found = all.into_iter().rfind(|database| database.name == name.as_str());
-    found.map(Shown::from).ok_or_else(|| {
-        fail(
-            ErrorKind::NotFound,
-            format!("there is no database `{name}`"),
-            "`hearth db list` shows them",
-        )
+/// As the placement driver has them; without one as the gateway shows them.
+async fn all(env: &Env, pd: Option<Pd>) -> Result<Vec<DatabaseView>> {
+    Ok(match pd {
+        Some(pd) => pd
+            .databases()
+            .await
+            .map_err(told)?
+            .into_iter()
+            .map(Into::into)
+            .collect(),
+        None => env.context.flaredb().await?.databases().await?.items,
     })
 }
 
-pub(crate) async fn show_one(env: &Env, pd: &Pd, name: &Name) -> Result<()> {
-    show(env, &find(pd, name).await?)
+pub(crate) async fn list(env: &Env, pd: Option<Pd>) -> Result<()> {
+    env.out.list(&all(env, pd).await?)
 }
 
-fn show(env: &Env, database: &Shown) -> Result<()> {
-    let (room, rate) = database.limits();
-    env.out.one(
-        database,
-        &[
-            ("name", database.name.clone()),
-            ("state", database.state.to_owned()),
-            ("used", format!("{} of {room}", bytes(database.used_bytes))),
-            ("requests", rate),
-            ("regions", database.regions.to_string()),
-            ("identities", database.identities.join(", ")),
-        ],
+pub(crate) async fn show_one(env: &Env, pd: Option<Pd>, name: &Name) -> Result<()> {
+    let all = all(env, pd).await?;
+    // Those before the last one of that name are just being deleted.
+    let found = all.iter().rfind(|database| database.name == name.as_str());
+    show(
+        env,
+        found.ok_or_else(|| told(Error::NoKeyspace(name.to_string())))?,
     )
+}
+
+fn show(env: &Env, database: &DatabaseView) -> Result<()> {
+    let [project, room, rate] = terms(database);
+    let mut fields = vec![
+        ("name", database.name.clone()),
+        ("project", project),
+        ("state", database.state.clone()),
+        ("used", format!("{} of {room}", bytes(database.used_bytes))),
+        ("requests", rate),
+        ("regions", database.regions.to_string()),
+    ];
+    if !database.identities.is_empty() {
+        fields.push(("identities", database.identities.join(", ")));
+    }
+    env.out.one(database, &fields)
 }
 
 pub(crate) async fn delete(pd: &Pd, name: &Name) -> Result<()> {
@@ -164,27 +148,31 @@ pub(crate) async fn delete(pd: &Pd, name: &Name) -> Result<()> {
     Ok(())
 }
 
-/// A certificate for the database's own identity, signed by the cluster's CA, which lies on this machine.
-pub(crate) async fn credentials(pd: &Pd, layout: &Layout, name: &Name, out: &Path) -> Result<()> {
-    let database = find(pd, name).await?;
-    let Some(identity) = database.identities.first() else {
-        return Err(fail(
-            ErrorKind::FailedPrecondition,
-            format!("nobody reaches the database `{name}`"),
-            "make it again with an identity",
-        ));
+/// A certificate for a client, signed by Aegis; its key is made here and stays here.
+pub(crate) async fn credentials(env: &Env, name: &Name, days: u32, out: &Path) -> Result<()> {
+    let DatabaseDetail { database, pd } = env.context.flaredb().await?.database(name.as_str()).await?;
+    let (key, csr) = signing_request(name.as_str())?;
+    let new = NewDatabaseCertificate {
+        database: name.clone(),
+        project: database.project.as_deref().map(str::parse).transpose()?,
+        generation: database.generation,
+        days,
+        csr,
     };
+    let issued = aegis_for_credentials(env)
+        .await?
+        .create_database_certificate(&new)
+        .await?;
     std::fs::create_dir_all(out).with_context(|| format!("cannot make the folder `{}`", out.display()))?;
-    let issued = init::issue(layout, identity)?;
-    let file = |end: &str| out.join(format!("{name}.{end}"));
-    write_private(&file("key"), issued.key_pem.as_bytes())?;
-    write_private(&file("crt"), issued.cert_pem.as_bytes())?;
-    std::fs::copy(layout.pki("ca.crt"), out.join("ca.crt")).context("cannot copy the CA's certificate")?;
-    print(&format!(
-        "address   127.0.0.1:{}\nkeyspace  {name}\nca        {}\ncert      {}\nkey       {}",
-        layout.pd_port(),
-        out.join("ca.crt").display(),
-        file("crt").display(),
-        file("key").display(),
-    ))
+    let mut fields = vec![("address", pd.join(",")), ("keyspace", database.name)];
+    for (field, file, text) in [
+        ("ca", "ca.crt".to_owned(), issued.ca),
+        ("cert", format!("{name}.crt"), issued.certificate),
+        ("key", format!("{name}.key"), key),
+    ] {
+        let path = out.join(file);
+        write_private(&path, text.as_bytes())?;
+        fields.push((field, path.display().to_string()));
+    }
+    env.out.one(&BTreeMap::from_iter(fields.clone()), &fields)
 }

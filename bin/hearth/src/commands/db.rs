@@ -24,20 +24,18 @@ const DRAIN_PATIENCE: Duration = Duration::from_secs(600);
 const DRAIN_POLL: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run(env: &Env, command: Db) -> Result<()> {
-    if let Db::BackupStatus { file } = &command {
-        return backups::status(env, file).await;
-    }
-    let layout = Layout::load(&data_dir(&env.global))?;
-    let identity = Identity::load(&tls_files(&layout, layout.database_operator()))?;
-    let pd = Pd::with_deadline(&layout.placement_drivers(), Some(identity.clone()), LIMIT)?;
-    let regions = match command {
-        Db::Status { regions } => regions,
-        Db::LeaveAlone { region, seconds } => return Ok(pd.cancel(region, seconds).await?),
-        Db::Store(command) => return change_store(&pd, command).await,
+    let pd = || operator(env).map(|(pd, _)| pd);
+    // Who has no cluster's keys at hand asks the gateway, and sees what Aegis allows.
+    let own_pd = || Layout::exists(&data_dir(&env.global)).then(pd).transpose();
+    match command {
+        Db::Status { regions } => status(env, &pd()?, regions).await,
+        Db::LeaveAlone { region, seconds } => Ok(pd()?.cancel(region, seconds).await?),
+        Db::Store(command) => change_store(&pd()?, command).await,
         Db::Create {
             name,
             quota_bytes,
             quota_rps,
+            project,
             identity,
         } => {
             let request = CreateRequest {
@@ -45,16 +43,19 @@ pub(crate) async fn run(env: &Env, command: Db) -> Result<()> {
                 identities: identity,
                 quota_bytes: quota_bytes.unwrap_or(0),
                 quota_rps: quota_rps.unwrap_or(0),
+                project: databases::project(env, project).await?,
             };
-            return databases::create(env, &pd, request).await;
+            databases::create(env, &pd()?, request).await
         }
-        Db::List => return databases::list(env, &pd).await,
-        Db::Show { name } => return databases::show_one(env, &pd, &name).await,
-        Db::Credentials { name, out } => return databases::credentials(&pd, &layout, &name, &out).await,
+        Db::List => databases::list(env, own_pd()?).await,
+        Db::Show { name } => databases::show_one(env, own_pd()?, &name).await,
+        Db::Credentials { name, days, out } => databases::credentials(env, &name, days, &out).await,
         Db::Set {
             name,
             quota_bytes,
             quota_rps,
+            project,
+            revoke_credentials,
             identity,
         } => {
             let limit = |wanted: Limit| wanted.0.unwrap_or(0);
@@ -63,14 +64,33 @@ pub(crate) async fn run(env: &Env, command: Db) -> Result<()> {
                 quota_bytes: quota_bytes.map(limit),
                 quota_rps: quota_rps.map(limit),
                 identities: identity,
+                project: databases::project(env, project).await?,
+                revoke_credentials,
             };
-            return databases::change(env, &pd, request).await;
+            databases::change(env, &pd()?, request).await
         }
-        Db::Delete { name } => return databases::delete(&pd, &name).await,
-        Db::Backup { name, file } => return backups::backup(env, &pd, identity, &name, &file).await,
-        Db::Restore { name, file } => return backups::restore(env, &pd, identity, &name, &file).await,
-        Db::BackupStatus { file } => return backups::status(env, &file).await,
-    };
+        Db::Delete { name } => databases::delete(&pd()?, &name).await,
+        Db::Backup { name, file } => {
+            let (pd, identity) = operator(env)?;
+            backups::backup(env, &pd, identity, &name, &file).await
+        }
+        Db::Restore { name, file } => {
+            let (pd, identity) = operator(env)?;
+            backups::restore(env, &pd, identity, &name, &file).await
+        }
+        Db::BackupStatus { file } => backups::status(env, &file).await,
+    }
+}
+
+/// The placement drivers, and the certificate with which this machine's operator speaks to the database.
+fn operator(env: &Env) -> Result<(Pd, Identity)> {
+    let layout = Layout::load(&data_dir(&env.global))?;
+    let identity = Identity::load(&tls_files(&layout, layout.database_operator()))?;
+    let pd = Pd::with_deadline(&layout.placement_drivers(), Some(identity.clone()), LIMIT)?;
+    Ok((pd, identity))
+}
+
+async fn status(env: &Env, pd: &Pd, regions: bool) -> Result<()> {
     let status = Status::of(&pd.status().await?);
     if env.out.format != Format::Table {
         return env.out.one(&status, &[]);

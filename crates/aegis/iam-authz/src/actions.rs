@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub enum Role {
     /// Lists and reads.
     Viewer,
-    /// Viewer, and runs machines: life cycle, console, DNS records.
+    /// Viewer, and runs machines: life cycle, console, DNS records, what is in databases.
     Operator,
     /// Everything at and beneath the place where it is bound.
     Admin,
@@ -41,7 +41,9 @@ impl Role {
     pub const fn description(self) -> &'static str {
         match self {
             Self::Viewer => "lists and reads",
-            Self::Operator => "viewer, and runs machines: life cycle, console, DNS records",
+            Self::Operator => {
+                "viewer, and runs machines: life cycle, console, DNS records, what is in databases"
+            }
             Self::Admin => "everything at and beneath the place where it is bound",
         }
     }
@@ -121,6 +123,15 @@ const fn rule(name: &'static str) -> Action {
 /// Every permission, sorted by name. Images and nodes live on the root; machines, records and service accounts in a
 /// project; users and groups on the root. Whoever adds one also extends the picture in `tests/roles.rs`.
 pub const ACTIONS: &[Action] = &[
+    rule("db.certificate.create"),
+    read("db.database.get"),
+    Action {
+        name: "db.key.read",
+        least_role: Role::Operator,
+        mutates: false,
+        everyone: false,
+    },
+    run("db.key.write"),
     run("dns.record.create"),
     run("dns.record.delete"),
     read("dns.record.list"),

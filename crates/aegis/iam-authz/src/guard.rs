@@ -232,6 +232,26 @@ pub fn refuse_stronger(world: &World, asker: &Asker<'_>, subject: &Subject) -> R
     Ok(())
 }
 
+/// Refuses unless the asker holds the permission there under no condition and no guard-rail: for credentials whose use no policy
+/// sees.
+///
+/// # Errors
+/// [`Refusal::NotHeld`].
+pub fn holds_outright(
+    world: &World,
+    asker: &Asker<'_>,
+    action: &'static str,
+    node: Node,
+) -> Result<(), Refusal> {
+    let subjects = world.subjects_of(asker.subject).unwrap_or_default();
+    let chain = world.chain(node).unwrap_or_default();
+    let binds = |deny: &Deny| deny.covers(action) && deny.hits(&subjects) && chain.contains(&deny.node);
+    if world.denies().any(binds) {
+        return Err(Refusal::NotHeld { action, node });
+    }
+    holds(world, asker, &[], action, node, None)
+}
+
 fn grantees(world: &World, subject: &Subject) -> Vec<Grantee> {
     let members = world.members_of(subject).into_iter();
     members.filter_map(|member| world.subjects_of(&member)).collect()

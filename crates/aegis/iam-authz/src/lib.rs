@@ -33,7 +33,7 @@ pub use change::Change;
 pub use condition::{Condition, ConditionError, Hours, MAX_NETWORKS, MAX_TAGS, MAX_TEXT, Network};
 pub use decide::{Decision, Explanation, Question, decide, explain, visible};
 pub use engine::{Attributes, AuthenticatedBy, Context, PLATFORM_POLICIES, PolicyRef, SCHEMA};
-pub use guard::{Asker, Refusal, needs, no_gain, refuse_stronger};
+pub use guard::{Asker, Refusal, holds_outright, needs, no_gain, refuse_stronger};
 pub use model::{
     Binding, Cap, CapError, CustomRole, Deny, Folder, Group, Node, NodeError, Organisation, Principal,
     PrincipalKind, Project, ResourceRef, RoleRef, RoleRefError, Subject,

@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::wire::{
     BindingView, BootstrapRequest, CheckAnswer, CheckRequest, DEVICE_GRANT, DeviceAuthorization,
-    DeviceRequest, GroupMembers, GroupView, IssueRequest, NewBinding, NewOrganisation, NewProject, NewSecret,
-    NewServiceAccount, NewUser, OAuthError, OrganisationView, Page, PasswordChange, ProjectView, RenewAnswer,
-    RenewRequest, RevokeRequest, RoleView, ServiceAccountView, SessionRequest, TokenRequest, TokenResponse,
-    UserChange, UserView, WhoAmI,
+    DeviceRequest, GroupMembers, GroupView, IssueRequest, NewBinding, NewDatabaseCertificate,
+    NewOrganisation, NewProject, NewSecret, NewServiceAccount, NewUser, OAuthError, OrganisationView, Page,
+    PasswordChange, ProjectView, RenewAnswer, RenewRequest, RevokeRequest, RoleView, ServiceAccountView,
+    SessionRequest, TokenRequest, TokenResponse, UserChange, UserView, WhoAmI,
 };
 use crate::{CREDENTIALS_AUDIENCE, DEFAULT_AUDIENCE};
 
@@ -582,6 +582,14 @@ impl AegisClient {
     /// [`ClientError`].
     pub async fn issue_certificate(&self, request: &IssueRequest) -> Result<RenewAnswer> {
         self.post("/v1/certificates", request).await
+    }
+
+    /// A certificate for a client of a database; it takes a token that makes lasting credentials.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn create_database_certificate(&self, new: &NewDatabaseCertificate) -> Result<RenewAnswer> {
+        self.post("/v1/certificates/database", new).await
     }
 }
 

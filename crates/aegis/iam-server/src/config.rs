@@ -43,6 +43,9 @@ pub struct AegisConfig {
     /// Days that the records of the audit trail are kept; 0: for ever.
     #[serde(default = "default_keep_days")]
     pub audit_keep_days: u32,
+    /// `host:port` of FlareDB's placement drivers: older records of the audit trail move there. None: they stay in Chainfire.
+    #[serde(default)]
+    pub audit_pd: Vec<String>,
 }
 
 const fn default_keep_days() -> u32 {

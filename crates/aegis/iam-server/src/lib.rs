@@ -23,6 +23,7 @@
 
 pub mod api;
 pub mod app;
+mod archive;
 mod config;
 pub mod seal;
 mod server;

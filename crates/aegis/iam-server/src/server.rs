@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use flaredb_client::{IAM, Pd, Raw};
 use hearth_service::health::{self, Health};
 use hearth_service::server::{BindError, Listener, ServeOptions, serve};
 use hearth_service::tasks::{Kind, Tasks, chain};
@@ -50,6 +51,9 @@ pub enum RunError {
     /// An address of Chainfire.
     #[error("the addresses of Chainfire cannot be used")]
     Chainfire(#[from] chainfire_client::Error),
+    /// An address of FlareDB.
+    #[error("`aegis.audit_pd` cannot be used")]
+    FlareDb(#[from] flaredb_client::Error),
     /// The authorizer.
     #[error(transparent)]
     Authorizer(#[from] StartError),
@@ -75,7 +79,7 @@ fn read(path: &Path) -> Result<String, RunError> {
     })
 }
 
-fn settings(config: &Config) -> Result<Settings, RunError> {
+fn settings(config: &Config, identity: &Identity) -> Result<Settings, RunError> {
     let lifetime = config.aegis.access_token_lifetime_s;
     if !(10..=MAX_LIFETIME_S).contains(&lifetime) {
         return Err(RunError::Config {
@@ -92,7 +96,16 @@ fn settings(config: &Config) -> Result<Settings, RunError> {
             expected: "an address that begins with https://",
         });
     }
+    let audit_database = match config.aegis.audit_pd.as_slice() {
+        [] => None,
+        pd => Some(Raw::new(
+            Pd::connect(pd, Some(identity.clone()))?,
+            Some(identity.clone()),
+            IAM,
+        )),
+    };
     Ok(Settings {
+        audit_database,
         public_url: public_url.to_owned(),
         domain: config.aegis.domain.clone(),
         access_token_lifetime_s: lifetime,
@@ -105,8 +118,8 @@ fn settings(config: &Config) -> Result<Settings, RunError> {
 /// # Errors
 /// [`RunError`] names the file, the port or the part that is missing.
 pub async fn run(config: Config, tasks: Tasks) -> Result<(), RunError> {
-    let settings = settings(&config)?;
     let identity = Identity::load(&config.tls)?;
+    let settings = settings(&config, &identity)?;
     let listener = Listener::bind_with(config.aegis.listen, config.service.address).await?;
     let secrets = Secrets {
         sealer: Arc::new(Sealer::load(&config.aegis.seal_key_file)?),
@@ -218,7 +231,7 @@ fn sweep_forever(aegis: &Aegis, tasks: &Tasks) {
             }
             match aegis.tend_trail().await {
                 Ok(0) => {}
-                Ok(moved) => tracing::info!(moved, "records were taken into the audit trail or forgotten"),
+                Ok(moved) => tracing::info!(moved, "records were taken into the audit trail, moved or forgotten"),
                 Err(error) => {
                     tracing::warn!(error = %chain(&error), "the audit trail was not tended; the next time goes on")
                 }

@@ -19,6 +19,7 @@ use serde_json::Value;
 use tokio::sync::Mutex;
 
 use crate::app::{Acting, Metrics, SetupError, now_ms};
+use crate::archive::{self, Archive};
 use crate::seal::Sealer;
 use crate::store::records::{
     AuditRecord, ChangeRecord, LOOSE_RECORDS, TRAIL, TRAIL_HEAD, TRAIL_KEY, TRAIL_START, TrailHeadRecord,
@@ -31,8 +32,7 @@ const KEY_PURPOSE: &str = "audit trail key";
 const MAX_TRIES: usize = 64;
 /// Longest wait for the acts before.
 const TURN: Duration = Duration::from_secs(10);
-/// Records that are forgotten together: those whose keys differ in the last two digits only.
-const BLOCK: u64 = 256;
+const BLOCK: u64 = archive::BLOCK as u64;
 /// Most blocks that are forgotten at a time; the next sweep goes on.
 const MAX_BLOCKS: usize = 16;
 /// Records from before there was a trail that are taken into it in one transaction.
@@ -325,18 +325,15 @@ impl Trail {
 
     /// Takes away the oldest records while all of a block are older than `before_ms`. What is left can be checked as
     /// before, and a record tells what went: whoever checks looks for it. Returns how many went.
-    pub(crate) async fn forget(&self, before_ms: u64) -> Result<u64, StoreError> {
+    pub(crate) async fn forget(&self, records: &Archive, before_ms: u64) -> Result<u64, StoreError> {
         let mut gone = 0;
         for _ in 0..MAX_BLOCKS {
             let (start, at) = self.read_start().await?;
             let first = start.tree.size();
-            let key = trail_record_key(first);
-            let prefix = key.get(..key.len() - 2).unwrap_or(&key);
-            let block = self.store.list(prefix).await?;
             // An unfinished block is kept, and so is one with a gap: it is what somebody looks for.
-            if u64::try_from(block.len()) != Ok(BLOCK) {
+            let Some(block) = records.block(first).await? else {
                 break;
-            }
+            };
             let mut tree = start.tree;
             let (mut newest, mut prevs, mut hashes) = (0, Vec::new(), Vec::new());
             for stored in &block {
@@ -348,8 +345,7 @@ impl Trail {
             if newest >= before_ms {
                 break;
             }
-            let behind = trail_record_key(first + BLOCK);
-            for stored in self.store.list_on(TRAIL, &behind, 1).await? {
+            if let Some(stored) = records.onwards(first + BLOCK).await?.first() {
                 prevs.push(stored.read::<AuditRecord>()?.prev);
             }
             // Each record names the one before. Where one does not, a record was changed: without it, what is left could never
@@ -364,8 +360,11 @@ impl Trail {
             }
             let next = TrailStartRecord { v: VERSION, tree };
             let detail = format!("records {first} to {}", first + BLOCK - 1);
-            let mut commit = Commit::default().guard(TRAIL_START, at).put(TRAIL_START, &next);
-            commit.delete_prefixes.push(prefix.to_owned());
+            let commit = records
+                .removal(first, &block)
+                .await?
+                .guard(TRAIL_START, at)
+                .put(TRAIL_START, &next);
             match self
                 .commit(commit.audit(&Acting::itself(), "audit.forget", "audit", &detail))
                 .await

@@ -662,6 +662,13 @@ fn table() -> Vec<Row> {
             Json(r#"{"csr":"nonsense"}"#),
             [401, 401, 403, 403, 403, 403, 403, 400],
         ),
+        row(
+            "POST",
+            "/v1/certificates/database",
+            "/v1/certificates/database",
+            Json(r#"{"database":"shop","project":"alpha","generation":1,"days":1,"csr":"nonsense"}"#),
+            [401, 401, 403, 403, 400, 404, 400, 404],
+        ),
         // Kindling alone.
         row(
             "POST",

@@ -450,3 +450,57 @@ async fn searches_and_dry_runs_answer_what_checks_say_and_change_nothing() {
         "{simulation}"
     );
 }
+
+#[tokio::test]
+async fn a_database_s_certificate_frees_nobody_of_a_condition() {
+    let (server, root) = bootstrapped().await;
+    let anna = server.user(&root, "anna").await;
+    let (key, csr) = hearth_service::pki::signing_request("any").unwrap();
+    let new = json!({"database": "shop", "project": "default", "generation": 255, "days": 30, "csr": csr});
+    let ask = async |token: &str| server.post("/v1/certificates/database", Some(token), &new).await;
+    let holds_now = json!({"not_after_s": 9_000_000_000_u64});
+
+    let binding =
+        json!({"subject": "user/anna", "role": "admin", "on": "project/default", "condition": holds_now});
+    done(&server, &root, "POST", "/v1/bindings", binding).await;
+    assert!(ask(&anna).await.text.contains("do not hold `db.key.read`"));
+    server.bind(&root, "user/anna", "admin", "project/default").await;
+    assert_eq!(ask(&anna).await.status, 200);
+    assert_eq!(
+        ask(&server.tokens("anna").await.str("/access_token"))
+            .await
+            .status,
+        401
+    );
+
+    // It ends with the API key that asked for it, and passes for no server.
+    let api_key = done(
+        &server,
+        &anna,
+        "POST",
+        "/v1/keys",
+        json!({"name": "ci", "days": 1}),
+    )
+    .await;
+    let issued = ask(&api_key.str("/secret")).await;
+    let folder = tempfile::tempdir().unwrap();
+    let [ca, cert, key] = [
+        ("ca", issued.str("/ca")),
+        ("cert", issued.str("/certificate")),
+        ("key", key),
+    ]
+    .map(|(name, text)| {
+        std::fs::write(folder.path().join(name), text).unwrap();
+        folder.path().join(name)
+    });
+    let identity =
+        hearth_service::tls::Identity::load(&hearth_service::config::TlsConfig { ca, cert, key }).unwrap();
+    assert!(identity.own().path.ends_with("/shop/ff"));
+    assert!(identity.names().dns.is_empty() && identity.names().ips.is_empty());
+    let (from, until) = identity.validity();
+    assert_eq!(until.duration_since(from).unwrap().as_secs() / 3600, 24);
+
+    let rail = json!({"on": "organisation/default", "actions": ["db.key.write"], "unless": holds_now});
+    done(&server, &root, "POST", "/v1/denies", rail).await;
+    assert!(ask(&anna).await.text.contains("do not hold `db.key.write`"));
+}

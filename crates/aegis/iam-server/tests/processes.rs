@@ -154,6 +154,7 @@ impl Cluster {
                 seal_key_file: path("seal.key"),
                 access_token_lifetime_s: 600,
                 audit_keep_days: 400,
+                audit_pd: Vec::new(),
             },
         }
     }

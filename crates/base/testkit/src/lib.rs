@@ -3,7 +3,7 @@
 //! # What it is
 //! - [`sim`]: a seeded simulator. Whole clusters of the real `raft-host` core run in one thread under a virtual
 //!   clock, with a faulty network and faulty disks; histories are checked for linearizability.
-//! - [`process`], [`netns`]: real processes and network namespaces for black-box tests.
+//! - [`process`], [`netns`], [`island`]: real processes, network namespaces, cut wires and full disks for black-box tests.
 //!
 //! # What it deliberately does not know
 //! The services: the simulator runs whatever implements [`sim::Service`] (its own small register store, or a real
@@ -17,6 +17,7 @@
 //! 2. A checker's time-out is a failure, and a kind of fault that never happened in a whole run is a failure.
 //! 3. Every wait on something real is bounded, and whatever a helper started is gone when it is dropped.
 
+pub mod island;
 pub mod netns;
 pub mod process;
 pub mod sim;

@@ -31,7 +31,7 @@ pub enum NetnsError {
     },
 }
 
-fn tool(words: &[&str]) -> Result<String, NetnsError> {
+pub(crate) fn tool(words: &[&str]) -> Result<String, NetnsError> {
     let mut command = Command::new(words.first().copied().unwrap_or("ip"));
     command.args(words.get(1..).unwrap_or(&[]));
     let (status, output) = run_bounded(words.first().unwrap_or(&"ip"), command, WITHIN)?;

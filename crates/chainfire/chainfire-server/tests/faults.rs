@@ -1,4 +1,4 @@
-//! Members that stop, fall far behind and come back: no stale read, no lost write, and a snapshot for who is too late.
+//! Members that stop, are cut off, fall far behind and come back: no stale read, no lost write, and a snapshot for who is too late.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 mod common;
@@ -15,6 +15,7 @@ use chainfire_client::{Compare, Error, Op, Txn, WatchUpdate};
 use common::{Cluster, PATIENCE, eventually};
 use hearth_service::tasks::{Kind, Tasks};
 use nix::sys::signal::Signal;
+use testkit::island::Island;
 use tokio::time::{sleep, timeout};
 
 /// Puts through one client at a time.
@@ -77,9 +78,65 @@ async fn a_member_that_missed_too_much_gets_a_snapshot_and_its_watchers_go_on() 
     .await;
 }
 
+#[test]
+fn paused_killed_and_cut_off_leaders_give_no_stale_read_and_lose_no_write() {
+    Island::run(|island| {
+        tokio::runtime::Runtime::new()
+            .unwrap()
+            .block_on(count_through_faults(island))
+    })
+    .unwrap();
+}
+
+/// What happens to the leader. Clients reach it through a cut.
+#[derive(Clone, Copy, PartialEq)]
+enum Fault {
+    Paused,
+    Killed,
+    /// Nothing goes to its peers, nor comes from them.
+    Isolated,
+    /// Its peers hear it, and it does not hear them.
+    Deaf,
+}
+
+async fn strike(cluster: &mut Cluster, island: Option<&Island>, fault: Fault) {
+    let leader = cluster.leader().await;
+    match (fault, island) {
+        (Fault::Paused, _) => {
+            // Longer than an election takes: it wakes up deposed and must notice before it answers.
+            cluster.members[leader].signal(Signal::SIGSTOP);
+            sleep(Duration::from_secs(4)).await;
+            cluster.members[leader].signal(Signal::SIGCONT);
+        }
+        (Fault::Killed, _) | (_, None) => {
+            cluster.members[leader].kill();
+            sleep(Duration::from_secs(1)).await;
+            cluster.members[leader].start();
+        }
+        (Fault::Isolated | Fault::Deaf, Some(island)) => {
+            let own = cluster.members[leader].peer_port();
+            for other in cluster.members.iter().map(common::Member::peer_port) {
+                island.cut(other.into(), own).unwrap();
+                if fault == Fault::Isolated {
+                    island.cut(own.into(), other).unwrap();
+                }
+            }
+            let client = |member: usize| {
+                cluster
+                    .client_of(member % 3, "operator/root")
+                    .with_deadline(Duration::from_secs(2))
+            };
+            let (alone, others) = (client(leader), client(leader + 1));
+            eventually("the others go on", async || others.put("cut", "x").await.is_ok()).await;
+            assert!(alone.get("cut").await.is_err(), "it answers alone");
+            assert!(island.heal().unwrap() > 0, "no packet was dropped");
+            cluster.ready().await;
+        }
+    }
+}
+
 /// A counter raised by compare-and-swap. Whoever reads must see at least what was acknowledged before the read began.
-#[tokio::test(flavor = "multi_thread")]
-async fn paused_and_killed_leaders_give_no_stale_read_and_lose_no_write() {
+async fn count_through_faults(island: Option<&Island>) {
     let mut cluster = Cluster::start(3).await;
     let tasks = Tasks::new();
     let acknowledged = Arc::new(AtomicI64::new(0));
@@ -131,18 +188,15 @@ async fn paused_and_killed_leaders_give_no_stale_read_and_lose_no_write() {
             Ok(())
         });
     }
-    for round in 0..4 {
-        let leader = cluster.leader().await;
-        if round % 2 == 0 {
-            // Longer than an election takes: it wakes up deposed and must notice before it answers.
-            cluster.members[leader].signal(Signal::SIGSTOP);
-            sleep(Duration::from_secs(4)).await;
-            cluster.members[leader].signal(Signal::SIGCONT);
-        } else {
-            cluster.members[leader].kill();
-            sleep(Duration::from_secs(1)).await;
-            cluster.members[leader].start();
-        }
+    for fault in [
+        Fault::Paused,
+        Fault::Killed,
+        Fault::Isolated,
+        Fault::Paused,
+        Fault::Killed,
+        Fault::Deaf,
+    ] {
+        strike(&mut cluster, island, fault).await;
         let before = (writes.load(Ordering::Relaxed), reads.load(Ordering::Relaxed));
         eventually("work goes on", async || {
             writes.load(Ordering::Relaxed) >= before.0 + 20 && reads.load(Ordering::Relaxed) >= before.1 + 60

@@ -1,5 +1,6 @@
 //! What a caller can branch on.
 
+use hearth_service::error::{ApiError, ErrorKind};
 use tonic::{Code, Status};
 
 /// Why a call failed.
@@ -25,7 +26,29 @@ pub enum Error {
     Invalid(String),
 }
 
+impl From<Error> for ApiError {
+    fn from(error: Error) -> ApiError {
+        let told = ApiError::new(error.kind(), error.to_string());
+        match error {
+            Error::Unavailable(_) => told.hint("retry in a moment"),
+            Error::Unknown(_) => told.hint("read the key before repeating the write"),
+            _ => told,
+        }
+    }
+}
+
 impl Error {
+    /// Of which kind it is.
+    pub const fn kind(&self) -> ErrorKind {
+        match self {
+            Error::Address(_) | Error::Invalid(_) => ErrorKind::InvalidArgument,
+            Error::Unavailable(_) => ErrorKind::Unavailable,
+            Error::Unknown(_) => ErrorKind::DeadlineExceeded,
+            Error::NoKeyspace(_) => ErrorKind::NotFound,
+            Error::Refused(_) => ErrorKind::PermissionDenied,
+        }
+    }
+
     /// What a status means for a call that changes nothing.
     pub(crate) fn of(status: &Status) -> Error {
         let message = status.message().to_owned();

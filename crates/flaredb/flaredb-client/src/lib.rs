@@ -4,7 +4,7 @@
 //! What it does not know: what the values mean, how regions are replicated, who may touch which keyspace.
 //!
 //! Entry points: [`Pd::connect`], [`Raw::open`], [`Fates::new`], [`backup::save`], [`backup::Backup`],
-//! [`metrics::course`]; the raw messages and stubs are in [`wire`].
+//! [`metrics::course`], [`gateway::GatewayClient`]; the raw messages and stubs are in [`wire`].
 //!
 //! Invariants:
 //! - every call ends by its deadline;
@@ -13,11 +13,12 @@
 //! - a key outside the keyspace is never sent and never handed out.
 
 pub mod backup;
-mod config;
+mod batcher;
 mod content;
 mod erase;
 mod error;
 mod fate;
+pub mod gateway;
 pub mod metrics;
 mod pd;
 mod raw;
@@ -26,12 +27,11 @@ mod router;
 pub mod summary;
 pub mod wire;
 
-pub use config::ClientConfig;
 pub use content::{Content, Item};
 pub use erase::Eraser;
 pub use error::Error;
 pub use fate::{Fate, Fates};
-pub use flaredb_core::keys::{KeyspaceId, Mode};
+pub use flaredb_core::keys::{DEFAULT, IAM, KeyspaceId, Mode};
 pub use flaredb_core::tso::physical_ms;
 pub use pd::{Pd, Route};
 pub use raw::{Pair, Raw, Swap};

@@ -5,10 +5,10 @@ use flaredb_core::keys::{self, KeyspaceId, Mode, PREFIX_BYTES};
 use hearth_service::tls::Identity;
 use tonic::Status;
 
+use crate::batcher::{Answered, Asked};
 use crate::pd::next_start;
-use crate::router::{Place, Router};
+use crate::router::{Place, Router, stub};
 use crate::wire::kvrpcpb as kv;
-use crate::wire::tikvpb::tikv_client::TikvClient;
 use crate::{Error, Pd, Result};
 
 /// Pairs of one scan at one region.
@@ -54,8 +54,19 @@ impl Raw {
     pub async fn open(endpoints: &[String], identity: Option<Identity>, name: &str) -> Result<Raw> {
         let pd = Pd::connect(endpoints, identity.clone())?;
         let keyspace = pd.keyspace(name).await?;
+        Ok(Raw::new(pd, identity, keyspace))
+    }
+
+    /// The keyspace of that number. Nothing is asked of the database before the first call.
+    pub fn new(pd: Pd, identity: Option<Identity>, keyspace: KeyspaceId) -> Raw {
         let router = Router::new(pd, identity);
-        Ok(Raw { router, keyspace })
+        Raw { router, keyspace }
+    }
+
+    /// Another keyspace, over the same connections.
+    pub fn in_keyspace(&self, keyspace: KeyspaceId) -> Raw {
+        let router = self.router.clone();
+        Raw { router, keyspace }
     }
 
     /// The placement drivers it uses.
@@ -65,44 +76,46 @@ impl Raw {
 
     /// The value of a key.
     pub async fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        let key = self.key(key);
-        let reply = self
-            .router
-            .call(&key, true, |mut stub, context| {
-                let key = key.clone();
-                async move {
-                    let request = kv::RawGetRequest {
-                        context,
-                        key,
-                        ..Default::default()
-                    };
-                    let reply = stub.raw_get(request).await?.into_inner();
-                    Ok((reply.region_error.clone(), reply.error.clone(), reply))
-                }
-            })
-            .await?;
+        let key = &self.key(key);
+        let get = |place: Place| async move {
+            let request = kv::RawGetRequest {
+                context: Some(place.context),
+                key: key.clone(),
+                ..Default::default()
+            };
+            let mut reply = match place.batcher.ask(Asked::RawGet(request.clone())).await? {
+                Some(Answered::RawGet(reply)) if reply.error.is_empty() => reply,
+                // Also after a refusal: only a call of its own has a status that says of which kind it is.
+                _ => Box::pin(stub(place.connection).raw_get(request))
+                    .await?
+                    .into_inner(),
+            };
+            Ok((reply.region_error.take(), reply.error.clone(), reply))
+        };
+        let (reply, _) = self.router.call_at(key, true, get).await?;
         Ok((!reply.not_found).then_some(reply.value))
     }
 
     /// Sets a key, for `ttl_s` seconds (0: for ever).
     pub async fn put(&self, key: &[u8], value: &[u8], ttl_s: u64) -> Result<()> {
-        let (key, value) = (self.key(key), Bytes::copy_from_slice(value));
-        self.router
-            .call(&key, false, |mut stub, context| {
-                let (key, value) = (key.clone(), value.clone());
-                async move {
-                    let request = kv::RawPutRequest {
-                        context,
-                        key,
-                        value,
-                        ttl: ttl_s,
-                        ..Default::default()
-                    };
-                    let reply = stub.raw_put(request).await?.into_inner();
-                    Ok((reply.region_error, reply.error, ()))
-                }
-            })
-            .await
+        let (key, value) = (&self.key(key), &Bytes::copy_from_slice(value));
+        let put = |place: Place| async move {
+            let request = kv::RawPutRequest {
+                context: Some(place.context),
+                key: key.clone(),
+                value: value.clone(),
+                ttl: ttl_s,
+                ..Default::default()
+            };
+            let reply = match place.batcher.ask(Asked::RawPut(request.clone())).await? {
+                Some(Answered::RawPut(reply)) if reply.error.is_empty() => reply,
+                _ => Box::pin(stub(place.connection).raw_put(request))
+                    .await?
+                    .into_inner(),
+            };
+            Ok((reply.region_error, reply.error, ()))
+        };
+        self.router.call_at(key, false, put).await.map(drop)
     }
 
     /// Sets keys, for `ttl_s` seconds (0: for ever), faster where they are in order. Those of a batch whose fate is not known are
@@ -126,7 +139,7 @@ impl Raw {
                     ..Default::default()
                 };
                 let count = request.pairs.len();
-                let mut stub = TikvClient::new(place.connection);
+                let mut stub = stub(place.connection);
                 async move {
                     let reply = stub.raw_batch_put(request).await?.into_inner();
                     Ok::<_, Status>((reply.region_error, reply.error, count))
@@ -157,9 +170,15 @@ impl Raw {
             .await
     }
 
-    /// Sets a key if its value is `expected`.
-    pub async fn compare_and_swap(&self, key: &[u8], expected: Option<&[u8]>, value: &[u8]) -> Result<Swap> {
-        let (key, value) = (self.key(key), Bytes::copy_from_slice(value));
+    /// If a key's value is `expected`, sets it for `ttl_s` seconds (0: for ever). `None` is no value, on either side.
+    pub async fn compare_and_swap(
+        &self,
+        key: &[u8],
+        expected: Option<&[u8]>,
+        value: Option<&[u8]>,
+        ttl_s: u64,
+    ) -> Result<Swap> {
+        let (key, value) = (self.key(key), value.map(Bytes::copy_from_slice));
         let expected = expected.map(Bytes::copy_from_slice);
         let reply = self
             .router
@@ -169,7 +188,9 @@ impl Raw {
                     let request = kv::RawCasRequest {
                         context,
                         key,
-                        value,
+                        delete: value.is_none(),
+                        value: value.unwrap_or_default(),
+                        ttl: ttl_s,
                         previous_not_exist: expected.is_none(),
                         previous_value: expected.unwrap_or_default(),
                         ..Default::default()
@@ -187,6 +208,16 @@ impl Raw {
 
     /// Up to `limit` pairs from `start` to before `end` (empty: the end of the keyspace), ascending.
     pub async fn scan(&self, start: &[u8], end: &[u8], limit: usize) -> Result<Vec<Pair>> {
+        self.walk(start, end, limit, false).await
+    }
+
+    /// The same without the values.
+    pub async fn keys(&self, start: &[u8], end: &[u8], limit: usize) -> Result<Vec<Bytes>> {
+        let pairs = self.walk(start, end, limit, true).await?;
+        Ok(pairs.into_iter().map(|pair| pair.key).collect())
+    }
+
+    async fn walk(&self, start: &[u8], end: &[u8], limit: usize, key_only: bool) -> Result<Vec<Pair>> {
         let (_, keyspace_end) = keys::bounds(Mode::Raw, self.keyspace);
         let mut from = self.key(start);
         let to = if end.is_empty() {
@@ -209,6 +240,7 @@ impl Raw {
                             start_key,
                             end_key,
                             limit: page,
+                            key_only,
                             ..Default::default()
                         };
                         let reply = stub.raw_scan(request).await?.into_inner();

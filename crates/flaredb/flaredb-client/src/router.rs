@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 use tonic::transport::Channel;
 
+use crate::batcher::Batcher;
 use crate::wire::{errorpb, kvrpcpb as kv, metapb, tikvpb::tikv_client::TikvClient};
 use crate::{Error, Pd, Result, Route};
 
@@ -20,11 +21,14 @@ pub(crate) const STORE_IDENTITY: &str = "service/flaredb";
 /// Time for a call with all its repetitions.
 const DEADLINE: Duration = Duration::from_secs(15);
 /// Time one attempt has: longer than a store waits for Raft.
-const ATTEMPT: Duration = Duration::from_secs(8);
-/// Pause before the next attempt.
-const PAUSE: Duration = Duration::from_millis(100);
+pub(crate) const ATTEMPT: Duration = Duration::from_secs(8);
+/// Pause before the second attempt; it doubles up to [`MAX_PAUSE`].
+const FIRST_PAUSE: Duration = Duration::from_millis(2);
+const MAX_PAUSE: Duration = Duration::from_millis(100);
 /// Regions remembered; beyond that all are forgotten and asked for again.
 const MAX_ROUTES: usize = 16_384;
+/// Largest answer of a store: 64 MiB of pairs, and what is around them.
+const MAX_ANSWER_BYTES: usize = 65 << 20;
 
 /// Clones share connections and what is known of regions.
 #[derive(Clone)]
@@ -34,7 +38,7 @@ struct Inner {
     pd: Pd,
     identity: Option<Identity>,
     routes: Mutex<BTreeMap<Bytes, Route>>,
-    stores: Mutex<BTreeMap<u64, Channel>>,
+    stores: Mutex<BTreeMap<u64, (Channel, Batcher)>>,
 }
 
 /// One attempt's failure.
@@ -50,12 +54,18 @@ enum Failed {
 pub(crate) struct Place {
     /// To the store that leads the region, as far as is known.
     pub(crate) connection: Channel,
+    /// The same way, shared with other small requests.
+    pub(crate) batcher: Batcher,
     pub(crate) context: kv::Context,
     pub(crate) region: Region,
 }
 
 /// An attempt's answer: the error of the region, that of the request, the reply.
 pub(crate) type Attempt<T> = std::result::Result<(Option<errorpb::Error>, String, T), Status>;
+
+pub(crate) fn stub(connection: Channel) -> TikvClient<Channel> {
+    TikvClient::new(connection).max_decoding_message_size(MAX_ANSWER_BYTES)
+}
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -100,7 +110,7 @@ impl Router {
     where
         F: Future<Output = Attempt<T>>,
     {
-        let attempt = |place: Place| attempt(TikvClient::new(place.connection), Some(place.context));
+        let attempt = |place: Place| attempt(stub(place.connection), Some(place.context));
         self.call_at(key, again, attempt).await
     }
 
@@ -115,6 +125,7 @@ impl Router {
         F: Future<Output = Attempt<T>>,
     {
         let end = Instant::now() + DEADLINE;
+        let mut pause = FIRST_PAUSE;
         loop {
             let why = match self.attempt(key, &attempt).await {
                 Ok(done) => return Ok(done),
@@ -122,10 +133,11 @@ impl Router {
                 Err(Failed::Lost(why)) if !again => return Err(Error::Unknown(why)),
                 Err(Failed::Lost(why) | Failed::Moved(why)) => why,
             };
-            if Instant::now() + PAUSE >= end {
+            if Instant::now() + pause >= end {
                 return Err(Error::Unavailable(why));
             }
-            sleep(PAUSE).await;
+            sleep(pause).await;
+            pause = (pause * 2).min(MAX_PAUSE);
         }
     }
 
@@ -147,7 +159,7 @@ impl Router {
         let Some(store) = route.leader.or(first) else {
             return Err(Failed::Moved("the region has no replicas".to_owned()));
         };
-        let connection = self.store(store).await.map_err(moved)?;
+        let (connection, batcher) = self.store(store).await.map_err(moved)?;
         let context = kv::Context {
             region_id: route.region.id,
             region_epoch: Some(metapb::RegionEpoch {
@@ -164,6 +176,7 @@ impl Router {
         };
         let place = Place {
             connection,
+            batcher,
             context,
             region: route.region.clone(),
         };
@@ -216,8 +229,11 @@ impl Router {
         lock(&self.0.routes).remove(&route.region.start);
     }
 
-    /// A hint is followed; everything else is asked for anew.
+    /// A hint is followed, a busy store is the right one; everything else is asked for anew.
     fn learn(&self, route: &Route, error: &errorpb::Error) {
+        if error.server_is_busy.is_some() {
+            return;
+        }
         let hint = error
             .not_leader
             .as_ref()
@@ -230,7 +246,7 @@ impl Router {
         }
     }
 
-    async fn store(&self, id: u64) -> Result<Channel> {
+    async fn store(&self, id: u64) -> Result<(Channel, Batcher)> {
         let known = lock(&self.0.stores).get(&id).cloned();
         if let Some(connection) = known {
             return Ok(connection);
@@ -242,8 +258,11 @@ impl Router {
         };
         let made = channel(&address, self.0.identity.as_ref(), &options)
             .map_err(|_| Error::Address(address.clone()))?;
-        lock(&self.0.stores).insert(id, made.clone());
-        Ok(made)
+        let mut stores = lock(&self.0.stores);
+        Ok(stores
+            .entry(id)
+            .or_insert_with(|| (made.clone(), Batcher::new(made)))
+            .clone())
     }
 }
 

@@ -65,6 +65,20 @@ pub(crate) struct DatabaseRecord {
     pub(crate) quota_rps: u64,
     #[prost(uint64, tag = "7")]
     pub(crate) created_at_ms: u64,
+    #[prost(message, optional, tag = "8")]
+    pub(crate) project: Option<ProjectRecord>,
+    /// Stands in its clients' certificates.
+    #[prost(uint64, tag = "9")]
+    pub(crate) generation: u64,
+}
+
+/// The project that a database belongs to.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(crate) struct ProjectRecord {
+    #[prost(string, tag = "1")]
+    pub(crate) id: String,
+    #[prost(string, tag = "2")]
+    pub(crate) name: String,
 }
 
 /// What a service keeps from being collected. Fields are only added, with new numbers.

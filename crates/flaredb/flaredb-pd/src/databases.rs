@@ -14,17 +14,17 @@ use flaredb_client::wire::own::databases_server::Databases;
 use flaredb_client::wire::own::operator::Act;
 use flaredb_client::wire::own::{
     ChangeRequest, CreateRequest, Database, DatabaseState, DeleteRequest, HoldReply, HoldRequest, ListReply,
-    ListRequest, Operator, Rule, Rules,
+    ListRequest, Operator, Project, Rule, Rules,
 };
-use flaredb_client::{Eraser, Pd};
+use flaredb_client::{Eraser, Pd, gateway};
 use flaredb_core::access::{Access, Grants};
 use flaredb_core::keys::{BUILT_IN, KeyspaceId, MAX_KEYSPACE_ID, Mode, bounds};
-use hearth_service::tls::Identity;
-use hearth_types::Name;
+use hearth_service::tls::{Identity, PeerIdentity};
+use hearth_types::{Name, ProjectId};
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
-use crate::cluster::{Cluster, DatabaseRecord, SILENT, Stage};
+use crate::cluster::{Cluster, DatabaseRecord, ProjectRecord, SILENT, Stage};
 use crate::gc::{BarrierWish, Wish};
 use crate::keep::KeepError;
 use crate::leader::{Event, Owner, Shared, Term, now_ms};
@@ -107,7 +107,10 @@ impl Databases for DatabaseService {
     }
 
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListReply>, Status> {
-        self.check_operator(&request)?;
+        let caller = request.extensions().get::<PeerIdentity>();
+        if caller.is_none_or(|caller| caller.path != gateway::IDENTITY) {
+            self.check_operator(&request)?;
+        }
         let term = self.shared.term()?;
         let cluster = term.cluster();
         let databases = cluster
@@ -183,8 +186,8 @@ impl Cluster {
         let mut readers: BTreeMap<String, BTreeSet<KeyspaceId>> = BTreeMap::new();
         for (id, record) in &self.databases {
             if record.stage() == Stage::Enabled {
-                for identity in &record.identities {
-                    readers.entry(identity.clone()).or_default().insert(*id);
+                for identity in record.readers() {
+                    readers.entry(identity).or_default().insert(*id);
                 }
             }
         }
@@ -234,6 +237,11 @@ impl Cluster {
             regions,
             created_at_ms: record.created_at_ms,
             state: state.into(),
+            project: record
+                .project
+                .clone()
+                .map(|ProjectRecord { id, name }| Project { id, name }),
+            generation: record.generation,
         })
     }
 
@@ -257,7 +265,7 @@ impl Cluster {
         let rules = enabled.map(|(id, record)| Rule {
             keyspace: id.0,
             name: record.name.clone(),
-            identities: record.identities.clone(),
+            identities: record.readers(),
             quota_bytes: record.quota_bytes,
             quota_rps: record.quota_rps,
             full: self.full.contains(id),
@@ -270,20 +278,41 @@ impl Cluster {
     }
 }
 
-fn check(request: &mut CreateRequest) -> Result<(), Status> {
-    let bad = |why: String| Status::invalid_argument(why);
-    let name: Name = request
-        .name
-        .parse()
-        .map_err(|e: hearth_types::NameError| bad(e.to_string()))?;
-    if request.identities.is_empty() {
-        request.identities = vec![format!("database/{name}")];
+impl DatabaseRecord {
+    /// Paths of all identities that reach it.
+    fn readers(&self) -> Vec<String> {
+        let project = self.project.as_ref().map(|project| project.id.as_str());
+        let clients = gateway::client_identity(project, &self.name, self.generation);
+        [&self.identities[..], &[clients, gateway::IDENTITY.to_owned()]].concat()
     }
-    check_identities(&request.identities)
 }
 
-fn check_identities(identities: &[String]) -> Result<(), Status> {
+impl From<Project> for ProjectRecord {
+    fn from(Project { id, name }: Project) -> ProjectRecord {
+        ProjectRecord { id, name }
+    }
+}
+
+/// Random, so that nobody gets a certificate ahead for the time after a revocation; small enough for any reader of JSON.
+fn new_generation() -> u64 {
+    rand::random_range(1..1 << 53)
+}
+
+fn check(request: &CreateRequest) -> Result<(), Status> {
+    let name = request.name.parse::<Name>();
+    name.map_err(|error| Status::invalid_argument(error.to_string()))?;
+    check_readers(&request.identities, request.project.as_ref())
+}
+
+fn check_readers(identities: &[String], project: Option<&Project>) -> Result<(), Status> {
     let bad = |why: String| Status::invalid_argument(why);
+    if let Some(Project { id, name }) = project
+        && (id.parse::<ProjectId>().is_err() || name.parse::<Name>().is_err())
+    {
+        return Err(bad(format!(
+            "`{id}` and `{name}` are not the id and the name of a project"
+        )));
+    }
     if identities.len() > MAX_IDENTITIES {
         return Err(bad(format!(
             "more than {MAX_IDENTITIES} identities cannot be named"
@@ -304,9 +333,9 @@ fn check_identities(identities: &[String]) -> Result<(), Status> {
 impl Owner {
     pub(crate) async fn create_database(
         &mut self,
-        mut request: CreateRequest,
+        request: CreateRequest,
     ) -> Result<Result<KeyspaceId, Status>, KeepError> {
-        if let Err(status) = check(&mut request) {
+        if let Err(status) = check(&request) {
             return Ok(Err(status));
         }
         let next = {
@@ -335,6 +364,8 @@ impl Owner {
             quota_bytes: request.quota_bytes,
             quota_rps: request.quota_rps,
             created_at_ms: now_ms(),
+            project: request.project.map(ProjectRecord::from),
+            generation: new_generation(),
         };
         self.note_database(record).await?;
         Ok(Ok(KeyspaceId(next)))
@@ -364,7 +395,7 @@ impl Owner {
         &mut self,
         request: ChangeRequest,
     ) -> Result<Result<KeyspaceId, Status>, KeepError> {
-        if let Err(status) = check_identities(&request.identities) {
+        if let Err(status) = check_readers(&request.identities, request.project.as_ref()) {
             return Ok(Err(status));
         }
         let mut record = match self.living(&request.name) {
@@ -377,8 +408,15 @@ impl Owner {
         };
         record.quota_bytes = request.quota_bytes.unwrap_or(record.quota_bytes);
         record.quota_rps = request.quota_rps.unwrap_or(record.quota_rps);
-        if !request.identities.is_empty() {
+        if request.revoke_credentials || !request.identities.is_empty() {
             record.identities = request.identities;
+        }
+        let project = request
+            .project
+            .map(ProjectRecord::from)
+            .or_else(|| record.project.clone());
+        if request.revoke_credentials || project != record.project {
+            (record.project, record.generation) = (project, new_generation());
         }
         let id = KeyspaceId(record.id);
         self.note_database(record).await?;

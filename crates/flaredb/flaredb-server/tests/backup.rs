@@ -162,7 +162,7 @@ async fn a_bank_is_saved_at_one_moment_and_restored() {
     // A database with something else in it stays as it is.
     let other = subject(&cluster, database(&cluster, "other", 0).await);
     let endpoints = [cluster.pd_address.clone()];
-    let identity = cluster.identity("database/other");
+    let identity = cluster.identity("operator/root");
     let mine = answered(|| Raw::open(&endpoints, Some(identity.clone()), "other"))
         .await
         .unwrap();

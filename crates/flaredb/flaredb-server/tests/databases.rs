@@ -18,7 +18,7 @@ use flaredb_client::wire::tikvpb::batch_commands_response::response::Cmd as Answ
 use flaredb_client::wire::tikvpb::tikv_client::TikvClient;
 use flaredb_client::wire::tikvpb::{BatchCommandsEmptyRequest, BatchCommandsRequest};
 use flaredb_client::wire::{kvrpcpb as kv, metapb};
-use flaredb_client::{Error, Pd, Raw, Route};
+use flaredb_client::{Error, Pd, Raw, Route, gateway};
 use flaredb_core::keys::{KeyspaceId, Mode, bounds};
 use hearth_service::client::{ChannelOptions, channel};
 use tonic::transport::Channel;
@@ -34,8 +34,13 @@ fn wanted(name: &str, quota_bytes: u64, quota_rps: u64) -> CreateRequest {
         name: name.to_owned(),
         quota_bytes,
         quota_rps,
+        identities: vec![format!("tenant/{name}")],
         ..CreateRequest::default()
     }
+}
+
+fn client_of(database: &Database) -> String {
+    gateway::client_identity(None, &database.name, database.generation)
 }
 
 async fn open(cluster: &Cluster, identity: &str, name: &str) -> Result<Raw, Error> {
@@ -75,7 +80,7 @@ async fn a_tenant_has_a_database_of_its_own() {
     let pd = cluster.pd();
     let made = create(&pd, wanted("acme", 64 << 10, 0)).await;
     assert_eq!(made.regions, 2);
-    assert_eq!(made.identities, ["database/acme"]);
+    assert_eq!(made.identities, ["tenant/acme"]);
     let slow = create(&pd, wanted("slow", 0, 1)).await;
     for (name, why) in [("acme", "already"), ("iam", "already"), ("Ä", "character")] {
         let request = wanted(name, 0, 0);
@@ -86,7 +91,7 @@ async fn a_tenant_has_a_database_of_its_own() {
         );
     }
 
-    let acme = open(&cluster, "database/acme", "acme").await.unwrap();
+    let acme = open(&cluster, "tenant/acme", "acme").await.unwrap();
     answered(|| acme.put(b"k", b"v", 0)).await.unwrap();
     assert_eq!(
         answered(|| acme.get(b"k")).await.unwrap().as_deref(),
@@ -95,8 +100,15 @@ async fn a_tenant_has_a_database_of_its_own() {
     assert_eq!(answered(|| default.get(b"k")).await, Ok(None));
     for (who, name) in [
         ("tenant/a", "acme"),
-        ("database/acme", "slow"),
-        ("database/acme", "DEFAULT"),
+        ("tenant/acme", "slow"),
+        ("tenant/acme", "DEFAULT"),
+        (gateway::IDENTITY, "DEFAULT"),
+        (gateway::IDENTITY, "iam"),
+        // What the administrator of any project gets from Aegis.
+        (
+            &gateway::client_identity(Some("another"), "acme", made.generation),
+            "acme",
+        ),
     ] {
         let opened = open(&cluster, who, name).await;
         assert!(
@@ -107,7 +119,13 @@ async fn a_tenant_has_a_database_of_its_own() {
     strangers(&cluster, KeyspaceId(made.keyspace)).await;
     full(&acme, &default).await;
     too_many(&cluster, KeyspaceId(slow.keyspace), &default).await;
+    let revoked = open(&cluster, &client_of(&slow), "slow").await.unwrap();
+    assert_eq!(answered(|| revoked.get(b"k")).await, Ok(None));
     changed(&cluster, &pd).await;
+    assert!(matches!(
+        answered(|| revoked.get(b"k")).await,
+        Err(Error::Refused(_))
+    ));
     held(&cluster, &pd, KeyspaceId(slow.keyspace)).await;
 
     let deleted = pd.delete_database("acme").await;
@@ -115,7 +133,7 @@ async fn a_tenant_has_a_database_of_its_own() {
         !matches!(deleted, Err(Error::Invalid(_) | Error::Refused(_))),
         "{deleted:?}"
     );
-    let gone = open(&cluster, "database/acme", "acme").await;
+    let gone = open(&cluster, "tenant/acme", "acme").await;
     assert!(matches!(gone, Err(Error::NoKeyspace(_))), "{gone:?}");
     assert!(matches!(
         answered(|| acme.get(b"k")).await,
@@ -134,7 +152,8 @@ async fn a_tenant_has_a_database_of_its_own() {
     // The same name is another database, with nothing in it.
     let again = create(&pd, wanted("acme", 0, 0)).await;
     assert!(again.keyspace > slow.keyspace);
-    let acme = open(&cluster, "database/acme", "acme").await.unwrap();
+    assert!(open(&cluster, &client_of(&made), "acme").await.is_err());
+    let acme = open(&cluster, &client_of(&again), "acme").await.unwrap();
     assert_eq!(answered(|| acme.scan(b"", b"", 10)).await.unwrap(), []);
     cluster.assert_alive();
 }
@@ -191,7 +210,7 @@ async fn region(cluster: &Cluster, key: &Bytes) -> Route {
 /// More requests than the database may have are told to wait, those of others are served.
 async fn too_many(cluster: &Cluster, keyspace: KeyspaceId, default: &Raw) {
     let (start, _) = bounds(Mode::Raw, keyspace);
-    let identity = cluster.identity("database/slow");
+    let identity = cluster.identity("tenant/slow");
     let end = Instant::now() + PATIENCE;
     let told = loop {
         assert!(Instant::now() < end, "one request a second is not held");
@@ -227,6 +246,8 @@ async fn changed(cluster: &Cluster, pd: &Pd) {
         quota_rps: Some(0),
         quota_bytes: None,
         identities: vec!["tenant/new".to_owned()],
+        revoke_credentials: true,
+        project: None,
     };
     let end = Instant::now() + PATIENCE;
     let changed = loop {
@@ -242,7 +263,7 @@ async fn changed(cluster: &Cluster, pd: &Pd) {
     );
     let slow = open(cluster, "tenant/new", "slow").await.unwrap();
     assert_eq!(answered(|| slow.get(b"k")).await, Ok(None));
-    let before = open(cluster, "database/slow", "slow").await;
+    let before = open(cluster, "tenant/slow", "slow").await;
     assert!(matches!(before, Err(Error::NoKeyspace(_))), "{before:?}");
     let missing = ChangeRequest {
         name: "iam".to_owned(),

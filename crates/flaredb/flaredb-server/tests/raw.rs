@@ -42,11 +42,16 @@ async fn raw_keys_and_who_reaches_them() {
     assert_eq!(db.scan(&[b'k', 5], &[b'k', 10], 3).await.unwrap().len(), 3);
 
     // Compare-and-swap: only what is there is replaced.
-    let swap = db.compare_and_swap(b"c", None, b"1").await.unwrap();
+    let swap = db.compare_and_swap(b"c", None, Some(b"1"), 0).await.unwrap();
     assert!(swap.swapped && swap.previous.is_none());
-    let swap = db.compare_and_swap(b"c", None, b"2").await.unwrap();
+    let swap = db.compare_and_swap(b"c", None, Some(b"2"), 0).await.unwrap();
     assert!(!swap.swapped && swap.previous.as_deref() == Some(b"1"));
-    assert!(db.compare_and_swap(b"c", Some(b"1"), b"2").await.unwrap().swapped);
+    assert!(
+        db.compare_and_swap(b"c", Some(b"1"), Some(b"2"), 0)
+            .await
+            .unwrap()
+            .swapped
+    );
 
     // A value with an end is gone after it, for readers and for compare-and-swap.
     db.put(b"long", b"x", 3_600).await.unwrap();
@@ -57,7 +62,12 @@ async fn raw_keys_and_who_reaches_them() {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     assert!(db.get(b"long").await.unwrap().is_some());
-    assert!(db.compare_and_swap(b"t", None, b"new").await.unwrap().swapped);
+    assert!(
+        db.compare_and_swap(b"t", None, Some(b"new"), 0)
+            .await
+            .unwrap()
+            .swapped
+    );
 
     strangers(&mut cluster, &db).await;
     timestamps(&mut cluster).await;
@@ -182,4 +192,30 @@ async fn nothing_acknowledged_is_lost_when_stores_are_killed() {
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
     println!("{acknowledged} keys, {} regions", regions(&cluster).await.len());
+}
+
+/// The client sends it on a stream of `BatchCommands`, whose answers have no place for "not known".
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_that_finds_no_majority_in_time_is_not_told_as_refused() {
+    let mut cluster = Cluster::start(&Options::default());
+    let (db, pd) = (cluster.raw("tenant/a", "DEFAULT").await, cluster.pd());
+    // Until one reaches a leader that still takes itself for one: on a busy machine it may have stepped down before.
+    common::until("a write of unknown fate", async || {
+        common::answered(|| db.put(b"k", b"1", 0)).await.unwrap();
+        let leader = pd.region(b"r\0\0\0k").await.unwrap().leader;
+        let mut others = pd.status().await.unwrap().stores;
+        others.retain(|store| Some(store.store) != leader);
+        let signal = |signal| {
+            for (store, address) in cluster.stores.iter().zip(&cluster.store_addresses) {
+                if others.iter().any(|other| other.address == *address) {
+                    store.signal(signal);
+                }
+            }
+        };
+        signal(nix::sys::signal::SIGSTOP);
+        let told = db.put(b"k", b"2", 0).await;
+        signal(nix::sys::signal::SIGCONT);
+        matches!(told, Err(Error::Unknown(why)) if why.contains("ended before the answer"))
+    })
+    .await;
 }

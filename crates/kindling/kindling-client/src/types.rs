@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 /// The processes of a machine that joins, and the identity of each; `NODE` stands for its node's name.
-const PROCESSES: [(&str, &str); 10] = [
+const PROCESSES: [(&str, &str); 11] = [
     ("chainfire", "service/chainfire"),
     ("aegis", "service/aegis"),
     ("flashdns", "service/flashdns"),
@@ -15,6 +15,7 @@ const PROCESSES: [(&str, &str); 10] = [
     ("kindling", "service/kindling"),
     ("flaredb-pd", "service/flaredb-pd"),
     ("flaredb-1", "service/flaredb"),
+    ("flaredb-gateway", "service/flaredb-gateway"),
     ("metrics", "service/metrics"),
     ("guard", "node/NODE"),
     ("agent", "node/NODE"),

@@ -540,6 +540,24 @@ pub struct IssueRequest {
     pub csr: String,
 }
 
+/// Asks for the certificate of a database's client. The first three are as FlareDB's gateway shows them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewDatabaseCertificate {
+    /// The database.
+    #[schema(value_type = String)]
+    pub database: Name,
+    /// Its project, if it has one.
+    #[schema(value_type = Option<String>)]
+    pub project: Option<Name>,
+    /// The generation of its clients' certificates.
+    pub generation: u64,
+    /// Days that it lives, 1 to 365; never longer than an API key that asks for it.
+    pub days: u32,
+    /// A signing request (PKCS#10, PEM). Only its key is used.
+    pub csr: String,
+}
+
 /// The new certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RenewAnswer {

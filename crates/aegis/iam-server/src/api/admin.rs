@@ -7,8 +7,8 @@ use hearth_service::machines::PeerNames;
 use iam_client::OpContext;
 use iam_client::wire::{
     BindingQuery, BindingView, CheckAnswer, CheckRequest, IssueRequest, KeyRotation, NewBinding,
-    NewOrganisation, NewProject, OrganisationView, Page, PageQuery, ProjectView, RenewAnswer, RenewRequest,
-    RoleView,
+    NewDatabaseCertificate, NewOrganisation, NewProject, OrganisationView, Page, PageQuery, ProjectView,
+    RenewAnswer, RenewRequest, RoleView,
 };
 
 use super::extract::{BodyError, Json, Query, page};
@@ -183,4 +183,15 @@ pub(super) async fn issue_certificate(
 ) -> Result<Revised<RenewAnswer>, ApiError> {
     let Json(body) = body?;
     aegis.issue_certificate(&context, &body).await
+}
+
+#[utoipa::path(post, path = "/v1/certificates/database", tag = "certificates", request_body = NewDatabaseCertificate,
+    responses((status = 200, body = RenewAnswer), (status = 403, description = "The rights are not held, or only under a condition")))]
+pub(super) async fn create_database_certificate(
+    State(aegis): State<Aegis>,
+    context: OpContext,
+    body: Body<NewDatabaseCertificate>,
+) -> Result<Revised<RenewAnswer>, ApiError> {
+    let Json(body) = body?;
+    aegis.create_database_certificate(&context, &body).await
 }

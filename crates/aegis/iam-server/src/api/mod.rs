@@ -154,6 +154,7 @@ fn endpoints() -> OpenApiRouter<Aegis> {
         .routes(routes!(admin::rotate_signing_key))
         .routes(routes!(admin::renew_certificate))
         .routes(routes!(admin::issue_certificate))
+        .routes(routes!(admin::create_database_certificate))
 }
 
 /// The OpenAPI document.

@@ -7,15 +7,13 @@ use iam_client::OpContext;
 use iam_client::wire::{AuditChange, AuditQuery, AuditRecords, AuditState, AuditView, Page};
 
 use super::{Aegis, invalid, now_ms};
-use crate::store::records::{AuditRecord, TRAIL, trail_record_key};
+use crate::store::records::AuditRecord;
 use crate::store::{StoreError, Stored};
 
 /// Records that are read at a time when most of them may not fit.
-const BATCH: usize = 500;
+const BATCH: usize = crate::archive::BLOCK;
 /// Most records that one request looks at; the next page goes on.
 const MAX_LOOKED_AT: usize = 5000;
-/// Most records in one answer for verifiers.
-const RAW: usize = 256;
 /// How far the clocks of servers may be apart, in milliseconds: records lie in order of their numbers.
 const CLOCKS_MS: u64 = 600_000;
 const DAY_MS: u64 = 24 * 3600 * 1000;
@@ -90,8 +88,7 @@ impl Aegis {
         let batch = if *query == everything { limit } else { BATCH };
         let (mut items, mut looked_at) = (Vec::new(), 0);
         loop {
-            let key = before.map(trail_record_key);
-            let stored = self.store().list_back(TRAIL, key.as_deref(), batch).await?;
+            let stored = self.inner.archive.before(before, batch).await?;
             looked_at += stored.len();
             for one in &stored {
                 let record: AuditRecord = one.read()?;
@@ -141,7 +138,7 @@ impl Aegis {
     /// 403.
     pub async fn audit_records(&self, context: &OpContext, from: u64) -> Result<AuditRecords, ApiError> {
         context.check("iam.audit.read", &ResourceRef::Root)?;
-        let stored = self.store().list_on(TRAIL, &trail_record_key(from), RAW).await?;
+        let stored = self.inner.archive.onwards(from).await?;
         let text = |one: Stored| {
             String::from_utf8(one.value).map_err(|_| {
                 let message = format!("the record `{}` was damaged: it is no text", one.key);
@@ -152,19 +149,20 @@ impl Aegis {
         Ok(AuditRecords { records })
     }
 
-    /// Takes in records from before there was a trail, and forgets those that are older than is wanted. Returns how many
-    /// it took and forgot.
+    /// Takes in records from before there was a trail, moves older ones to FlareDB, and forgets those that are older than is
+    /// wanted. Returns how many it took, moved and forgot.
     ///
     /// # Errors
     /// When the store does not answer.
     pub async fn tend_trail(&self) -> Result<u64, StoreError> {
         let adopted = self.inner.trail.adopt().await?;
+        let moved = self.inner.archive.move_out().await?;
         let keep_ms = u64::from(self.settings().audit_keep_days) * DAY_MS;
         let forgotten = match keep_ms {
             0 => 0,
             _ => self.forget_audit(now_ms().saturating_sub(keep_ms)).await?,
         };
-        Ok(forgotten + u64::try_from(adopted).unwrap_or_default())
+        Ok(forgotten + u64::try_from(adopted + moved).unwrap_or_default())
     }
 
     /// Forgets the oldest records, as far as whole blocks of 256 are older than `before_ms` (milliseconds since 1970).
@@ -173,6 +171,6 @@ impl Aegis {
     /// # Errors
     /// When the store does not answer.
     pub async fn forget_audit(&self, before_ms: u64) -> Result<u64, StoreError> {
-        self.inner.trail.forget(before_ms).await
+        self.inner.trail.forget(&self.inner.archive, before_ms).await
     }
 }

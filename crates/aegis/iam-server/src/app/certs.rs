@@ -1,22 +1,26 @@
-//! The authority: new certificates for identities that show their current one, and the first ones of machines that
-//! Kindling lets in.
+//! The authority: new certificates for identities that show their current one, the first ones of machines that
+//! Kindling lets in, and those of databases' clients.
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
+use flaredb_client::gateway::client_identity;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::machines::{self, PeerNames};
 use hearth_service::pki::{LEAF_LIFETIME, LeafRequest};
 use hearth_types::Name;
 use iam_authn::{WorkloadKind, WorkloadPath};
-use iam_client::OpContext;
-use iam_client::wire::{IssueRequest, RenewAnswer};
+use iam_client::wire::{IssueRequest, NewDatabaseCertificate, RenewAnswer};
+use iam_client::{Node, OpContext, ResourceRef};
 
-use super::{Acting, Aegis, Revised, invalid};
+use super::changes::{refuse_ordinary_token, refuse_unless_held};
+use super::{Acting, Aegis, Revised, invalid, now_ms};
 use crate::store::Commit;
 
 /// Longest signing request, in bytes.
 const MAX_CSR: usize = 8192;
+/// Most days that the certificate of a database's client lives.
+const MAX_DAYS: u32 = 365;
 const LOCAL_NAME: &str = "localhost";
 const LOCAL_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
@@ -46,8 +50,15 @@ impl Aegis {
         } else {
             names
         };
-        self.sign(context, "certificate.renew", workload, names, csr)
-            .await
+        self.sign(
+            context,
+            "certificate.renew",
+            workload.to_string(),
+            names,
+            LEAF_LIFETIME,
+            csr,
+        )
+        .await
     }
 
     /// The first certificate of a process on a machine that joins. Kindling decides which machines may; an operator's
@@ -86,29 +97,84 @@ impl Aegis {
             ],
             ips: vec![LOCAL_ADDRESS, request.address],
         };
-        self.sign(context, "certificate.issue", &workload, names, &request.csr)
-            .await
+        self.sign(
+            context,
+            "certificate.issue",
+            workload.to_string(),
+            names,
+            LEAF_LIFETIME,
+            &request.csr,
+        )
+        .await
+    }
+
+    /// The certificate of a database's client. It names no host, so it passes for no server; and it is no workload's, so it opens no
+    /// other service and cannot renew itself.
+    ///
+    /// # Errors
+    /// 401 with an ordinary token, 403 unless the caller may read and write keys there under no condition, 404, 400.
+    pub async fn create_database_certificate(
+        &self,
+        context: &OpContext,
+        new: &NewDatabaseCertificate,
+    ) -> Result<Revised<RenewAnswer>, ApiError> {
+        const ACTION: &str = "db.certificate.create";
+        let find = |name| self.authorizer().check_project(context.actor(), ACTION, name);
+        let project = new
+            .project
+            .as_ref()
+            .map(find)
+            .transpose()?
+            .map(|(project, _)| project.id);
+        context.check(ACTION, &project.map_or(ResourceRef::Root, ResourceRef::Project))?;
+        let (snapshot, place) = (
+            self.authorizer().snapshot(),
+            project.map_or(Node::Root, Node::Project),
+        );
+        refuse_unless_held(context, &snapshot, &["db.key.read", "db.key.write"], place)?;
+        refuse_ordinary_token(context)?;
+        if !(1..=MAX_DAYS).contains(&new.days) {
+            return Err(invalid(format!(
+                "a certificate lives 1 to {MAX_DAYS} days, and not {}",
+                new.days
+            )));
+        }
+        let mut life_s = u64::from(new.days) * 24 * 3600;
+        if let Some(end_s) = context.actor().api_key().and(context.actor().expires_s()) {
+            life_s = life_s.min(end_s.saturating_sub(now_ms() / 1000));
+        }
+        let project = project.map(|id| id.to_string());
+        let path = client_identity(project.as_deref(), new.database.as_str(), new.generation);
+        self.sign(
+            context,
+            ACTION,
+            path,
+            PeerNames::default(),
+            Duration::from_secs(life_s),
+            &new.csr,
+        )
+        .await
     }
 
     async fn sign(
         &self,
         context: &OpContext,
         action: &str,
-        workload: &WorkloadPath,
+        path: String,
         names: PeerNames,
+        lifetime: Duration,
         csr: &str,
     ) -> Result<Revised<RenewAnswer>, ApiError> {
         if csr.len() > MAX_CSR {
             return Err(invalid("the signing request is too long"));
         }
-        let path = workload.to_string();
         let detail = names.machine().unwrap_or_default().to_owned();
         let request = LeafRequest {
             trust_domain: self.settings().domain.clone(),
             path: path.clone(),
             dns: names.dns,
             ips: names.ips,
-            lifetime: LEAF_LIFETIME,
+            lifetime,
         };
         let certificate = self
             .inner

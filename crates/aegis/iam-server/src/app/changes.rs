@@ -2,8 +2,8 @@
 
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_authz::{
-    Asker, Binding, Change, CustomRole, Deny, Folder, GraphError, Group, Organisation, Principal, Project,
-    Refusal, Subject, World, needs, no_gain, refuse_stronger,
+    Asker, Binding, Change, CustomRole, Deny, Folder, GraphError, Group, Node, Organisation, Principal,
+    Project, Refusal, Subject, World, holds_outright, needs, no_gain, refuse_stronger,
 };
 use iam_client::records::{
     BindingRecord, DenyRecord, FolderRecord, GroupRecord, OrganisationRecord, PrincipalRecord, ProjectRecord,
@@ -58,6 +58,20 @@ pub(super) fn refuse_acting_as(
     refuse_stronger(snapshot.world(), &asker(context), subject)
         .map_err(|refusal| refused(snapshot, &refusal))?;
     refuse_ordinary_token(context)
+}
+
+/// Refuses a credential that would free the caller of a condition or a guard-rail on one of these permissions.
+pub(super) fn refuse_unless_held(
+    context: &OpContext,
+    snapshot: &Snapshot,
+    actions: &[&'static str],
+    node: Node,
+) -> Result<(), ApiError> {
+    let held = |action: &&'static str| holds_outright(snapshot.world(), &asker(context), action, node);
+    actions
+        .iter()
+        .try_for_each(held)
+        .map_err(|refusal| refused(snapshot, &refusal))
 }
 
 /// Refuses an access token that other servers see, too, for acts that make a credential: of a token that was stolen there,

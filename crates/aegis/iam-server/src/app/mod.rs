@@ -47,6 +47,7 @@ pub use session::SessionError;
 pub use setup::{Secrets, SetupError};
 pub use signin::Origin;
 
+use crate::archive::Archive;
 use crate::seal::Sealer;
 use crate::store::{Store, StoreError};
 use crate::trail::{Audited, Trail};
@@ -62,6 +63,8 @@ pub struct Settings {
     pub access_token_lifetime_s: u64,
     /// Days that the audit trail's records are kept; 0: for ever.
     pub audit_keep_days: u32,
+    /// FlareDB's keyspace `iam`, to which older records move; `None`: they stay in the store.
+    pub audit_database: Option<flaredb_client::Raw>,
 }
 
 /// The application. Clones share everything; what must survive is in the store, so that any number of replicas serve.
@@ -84,6 +87,7 @@ struct Inner {
     begun: limiter::Limiter,
     metrics: Metrics,
     trail: Trail,
+    archive: Archive,
     /// Whose turn it is to change the policy.
     turn: tokio::sync::Mutex<()>,
     polls: limiter::Polls,

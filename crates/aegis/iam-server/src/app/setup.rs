@@ -22,6 +22,7 @@ use super::mutate::{Plan, read_policy};
 use super::signin::Hashing;
 use super::signing::{Signing, new_key};
 use super::{Acting, Aegis, Caller, Inner, Revised, Settings, invalid, limiter, random};
+use crate::archive::Archive;
 use crate::seal::{SealError, Sealer};
 use crate::store::records::{
     BOOTSTRAP_KEY, BootstrapRecord, PasswordRecord, ROOT_KEY, RootRecord, VERSION, password_key,
@@ -110,6 +111,7 @@ impl Aegis {
         let authority = Authority::load(&secrets.ca_cert, &ca_key)?;
         Ok(Self {
             inner: Arc::new(Inner {
+                archive: Archive::new(store.clone(), settings.audit_database.clone()),
                 store,
                 authorizer,
                 settings,

@@ -74,6 +74,17 @@ pub enum StoreError {
     /// Somebody has written to the audit trail past Aegis. Nothing is changed until that is cleared up.
     #[error("the audit trail was tampered with: `{0}` is not signed")]
     Trail(String),
+    /// FlareDB, which has the older records of the audit trail, does not answer or refuses.
+    #[error("the older records of the audit trail cannot be reached")]
+    FlareDb(#[from] flaredb_client::Error),
+    /// Other servers have moved records there, and this one is not told where it is.
+    #[error(
+        "the older records of the audit trail are in FlareDB, and this server's configuration has no `audit_pd`"
+    )]
+    NoArchive,
+    /// FlareDB has not all records that a pointer stands for.
+    #[error("records of the audit trail are missing in FlareDB: those of `{0}`")]
+    LostBlock(String),
 }
 
 impl From<StoreError> for ApiError {
@@ -92,6 +103,13 @@ impl From<StoreError> for ApiError {
                 Self::new(ErrorKind::Unavailable, "the store does not answer")
                     .hint("retry in a moment")
                     .source(error)
+            }
+            StoreError::FlareDb(_) => Self::new(ErrorKind::Unavailable, error.to_string())
+                .hint("`hearth db status` shows whether FlareDB serves; the newest 256 are read without it")
+                .source(error),
+            StoreError::NoArchive => Self::new(ErrorKind::FailedPrecondition, error.to_string()),
+            StoreError::LostBlock(_) => {
+                Self::new(ErrorKind::DataLoss, error.to_string()).hint("see docs/guides/audit.md")
             }
             StoreError::Trail(_) => Self::new(ErrorKind::DataLoss, error.to_string())
                 .hint("nothing is changed until it is cleared up: see docs/guides/audit.md"),

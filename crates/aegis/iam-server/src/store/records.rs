@@ -24,6 +24,8 @@ pub const DEVICES: &str = "/aegis/v1/secret/devices/";
 pub const TRAIL_KEY: &str = "/aegis/v1/secret/trail-key";
 /// The audit trail's records, by number.
 pub const TRAIL: &str = "/aegis/v1/trail/records/";
+/// Pointers to the blocks of records that have moved to FlareDB.
+pub const TRAIL_BLOCKS: &str = "/aegis/v1/trail/blocks/";
 /// What the trail is now.
 pub const TRAIL_HEAD: &str = "/aegis/v1/trail/head";
 /// Where the records that are kept begin.
@@ -320,6 +322,16 @@ pub struct TrailStartRecord {
     pub v: u32,
     /// The tree over the records that are not kept any more.
     pub tree: Tree,
+}
+
+/// Stands for 256 records of the audit trail that have moved to FlareDB.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TrailBlockRecord {
+    /// Version.
+    pub v: u32,
+    /// The hash of the last one, under which they lie there.
+    pub last: Hash,
 }
 
 /// What a record of the policy was and is.

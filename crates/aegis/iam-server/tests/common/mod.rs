@@ -34,6 +34,7 @@ pub(crate) fn settings() -> Settings {
         domain: DOMAIN.to_owned(),
         access_token_lifetime_s: 600,
         audit_keep_days: 400,
+        audit_database: None,
     }
 }
 

@@ -31,6 +31,11 @@ const SERVICES: &[Service] = &[
         read: &[],
     },
     Service {
+        path: "service/flaredb-gateway",
+        read_write: &[],
+        read: &["/aegis/v1/public/"],
+    },
+    Service {
         path: "service/kindling",
         read_write: &["/kindling/"],
         read: &["/aegis/v1/public/"],

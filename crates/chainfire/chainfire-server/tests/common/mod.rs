@@ -16,6 +16,7 @@ pub mod disk;
 
 use std::{
     net::Ipv4Addr,
+    os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     time::{Duration, SystemTime},
@@ -65,6 +66,11 @@ impl Member {
         nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid.cast_signed()), signal).unwrap();
     }
 
+    /// Also the Unix group that it runs in, by which an island knows its packets.
+    pub fn peer_port(&self) -> u16 {
+        self.peer.parse::<std::net::SocketAddr>().unwrap().port()
+    }
+
     pub fn pid(&self) -> u32 {
         self.child.as_ref().unwrap().id()
     }
@@ -91,6 +97,9 @@ impl Member {
             }
             None => program(&config),
         };
+        if nix::unistd::geteuid().is_root() {
+            command.gid(self.peer_port().into());
+        }
         let child = command
             .envs(self.bug.as_ref().map(|bug| (MEMBER_BUG, bug)))
             .envs(self.environment.iter().cloned())

@@ -14,6 +14,7 @@ pub mod txn;
 pub mod writers;
 
 use std::net::IpAddr;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant, SystemTime};
@@ -75,7 +76,9 @@ pub struct Server {
     config: PathBuf,
     log: PathBuf,
     /// More of its environment, from its next start on.
-    pub environment: Vec<(&'static str, &'static str)>,
+    pub environment: Vec<(&'static str, String)>,
+    /// The Unix group that it runs in, from its next start on.
+    pub group: u32,
     child: Option<Child>,
 }
 
@@ -96,7 +99,8 @@ impl Server {
             .args(arguments)
             .env(ROLE, self.role)
             .env(CONFIG, &self.config)
-            .envs(self.environment.iter().copied())
+            .envs(self.environment.iter().cloned())
+            .gid(self.group)
             .stdin(Stdio::null())
             .stdout(log.try_clone().unwrap())
             .stderr(log)
@@ -146,6 +150,13 @@ impl Server {
             let _ = child.kill();
             let _ = child.wait();
         }
+    }
+
+    /// Whether it has ended by itself.
+    pub fn has_ended(&mut self) -> bool {
+        self.child
+            .as_mut()
+            .is_some_and(|child| child.try_wait().unwrap().is_some())
     }
 
     pub fn assert_alive(&mut self) {
@@ -395,6 +406,7 @@ fn server(folder: &Path, name: &str, role: &'static str, text: &str) -> Server {
         config,
         log: folder.join(format!("{name}.log")),
         environment: Vec::new(),
+        group: nix::unistd::getegid().as_raw(),
         child: None,
     }
 }

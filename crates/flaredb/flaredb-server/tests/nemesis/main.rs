@@ -1,4 +1,5 @@
-//! Real processes that are killed, paused, stopped, added and drained, under the clients and checks of the simulation.
+//! Real processes that are killed, paused, cut off, added and drained, whose disks fill and whose clocks jump, under
+//! the clients and checks of the simulation.
 //! `FLAREDB_FAULTS` and `FLAREDB_DRIVER_KILLS` say how many; `SEED` repeats the choice of faults.
 #![allow(
     clippy::unwrap_used,
@@ -9,6 +10,7 @@
 
 #[path = "../common/mod.rs"]
 mod common;
+mod faults;
 mod kvproto;
 mod stores;
 
@@ -17,16 +19,14 @@ use std::time::{Duration, Instant};
 
 use common::txn::Txn;
 use common::{Cluster, Options, answered, until, writers};
-use flaredb_client::Raw;
-use flaredb_client::wire::own::StoreChange;
+use faults::{FAKETIME, FAULTS, Nemesis, clock};
+use flaredb_client::{Pair, Pd, Raw};
 use flaredb_sim::bank::{Call, Client, Database, History};
 use futures::future::join_all;
-use nix::sys::signal::Signal;
+use testkit::island::Island;
 use testkit::sim::SimRng;
 use testkit::sim::registers::history::{self, Op, Record};
 use tokio::time::sleep;
-
-const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 
 /// The role of a child process; nothing when it is run as a test.
 #[test]
@@ -61,12 +61,8 @@ async fn timestamps_rise_whatever_the_next_driver_s_clock_says() {
     let (pd, kills) = (cluster.pd(), setting("FLAREDB_DRIVER_KILLS", 10));
     let first = answered(|| pd.timestamp()).await.unwrap();
     let mut last = first;
-    for (_, offset) in (0..kills).zip(["+0", "+1800", "+0", "+60"].into_iter().cycle()) {
-        cluster.pd.environment = vec![
-            ("LD_PRELOAD", FAKETIME),
-            ("FAKETIME", offset),
-            ("DONT_FAKE_MONOTONIC", "1"),
-        ];
+    for (_, offset) in (0..kills).zip([0, 1800, 0, 60].into_iter().cycle()) {
+        cluster.pd.environment = clock(offset);
         replace_driver(&mut cluster).await;
         for _ in 0..20 {
             let now = answered(|| pd.timestamp()).await.unwrap();
@@ -93,7 +89,7 @@ async fn use_registers(db: &Raw, client: u32, began: Instant, over: &Cell<bool>)
             0 => (Op::Put(new), db.put(&name, &value, 0).await.is_ok()),
             1 => {
                 let swap = db
-                    .compare_and_swap(&name, Some(&seen.to_be_bytes()), &value)
+                    .compare_and_swap(&name, Some(&seen.to_be_bytes()), Some(&value), 0)
                     .await;
                 let swapped = swap.ok().map(|swap| swap.swapped);
                 (Op::Cas(seen, new, swapped), swapped.is_some())
@@ -116,51 +112,49 @@ async fn use_registers(db: &Raw, client: u32, began: Instant, over: &Cell<bool>)
     records
 }
 
-/// One fault, and its end.
-async fn strike(cluster: &mut Cluster, fault: u64, rng: &mut SimRng) {
-    let victim = usize::try_from(rng.below(4)).unwrap();
-    let lasting = sleep(Duration::from_millis(rng.between(2_000, 5_000)));
-    match fault % 5 {
-        0 => {
-            cluster.stores[victim].kill();
-            lasting.await;
-            cluster.stores[victim].start();
+/// Writes keys between and behind the registers that soon run out, so that regions are split and merged all the time; counts the merges seen.
+async fn churn(db: &Raw, pd: Pd, merged: &Cell<usize>, over: &Cell<bool>) {
+    let pair = |n: u8| Pair {
+        key: vec![0, 0, 0, 0, 0, 0, n % 2, n, 0].into(),
+        value: "x".into(),
+    };
+    let (pairs, mut before): (Vec<Pair>, _) = ((0..250).map(pair).collect(), 0);
+    for second in (0..).take_while(|_| !over.get()) {
+        if second % 12 == 0 {
+            // The next round makes up for one that fails.
+            let _ = db.put_all(&pairs, 3).await;
         }
-        1 => {
-            cluster.stores[victim].signal(Signal::SIGSTOP);
-            lasting.await;
-            cluster.stores[victim].signal(Signal::SIGCONT);
+        if let Ok(status) = pd.status().await {
+            merged.set(merged.get() + usize::from(status.regions.len() < before));
+            before = status.regions.len();
         }
-        2 => replace_driver(cluster).await,
-        3 => {
-            let (pd, name) = (cluster.pd(), format!("store-{}", victim + 1));
-            until("a drain", async || {
-                pd.change_store(&name, StoreChange::Drain).await.is_ok()
-            })
-            .await;
-            lasting.await;
-            answered(|| pd.change_store(&name, StoreChange::Undrain))
-                .await
-                .unwrap();
-        }
-        _ => {
-            cluster.stores.iter_mut().for_each(common::Server::kill);
-            cluster.stores.iter_mut().for_each(common::Server::start);
-        }
+        sleep(Duration::from_secs(1)).await;
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn registers_are_linearizable_and_transactions_isolated_through_faults() {
+#[test]
+fn registers_are_linearizable_and_transactions_isolated_through_faults() {
+    Island::run(|island| {
+        tokio::runtime::Runtime::new()
+            .unwrap()
+            .block_on(Box::pin(work_through_faults(island)))
+    })
+    .unwrap();
+}
+
+async fn work_through_faults(island: Option<&Island>) {
     let seed = setting("SEED", rand::random());
     println!("SEED={seed}");
     let options = Options {
         stores: 4,
         region_max_keys: 100,
         keep_log_entries: 50,
+        sweep_ms: 1_000,
+        merge_after_s: 1,
         ..Options::default()
     };
-    let mut cluster = Cluster::start(&options);
+    let mut cluster = Cluster::prepare(&options);
+    let mut nemesis = Nemesis::start(&mut cluster, island, seed);
     let (raw, txn) = (cluster.raw("tenant/a", "DEFAULT").await, Txn::new(&cluster));
     late_seal_fails_for_good(&txn).await;
     let (bank, over, began) = (RefCell::<History>::default(), Cell::new(false), Instant::now());
@@ -171,24 +165,29 @@ async fn registers_are_linearizable_and_transactions_isolated_through_faults() {
         }
     });
     let registers = (0..3).map(|client| use_registers(&raw, client, began, &over));
+    let merged = Cell::new(0);
+    let churning = churn(&raw, cluster.pd(), &merged, &over);
     let faults = async {
-        let mut rng = SimRng::new(seed);
-        for fault in 0..setting("FLAREDB_FAULTS", 5) {
-            strike(&mut cluster, fault, &mut rng).await;
+        for (_, fault) in (0..setting("FLAREDB_FAULTS", FAULTS.len() as u64)).zip(FAULTS.into_iter().cycle())
+        {
+            println!("{:.1?}: {fault:?}", began.elapsed());
+            nemesis.strike(&mut cluster, fault).await;
             let enough = bank.borrow().ended() + 20;
             until("progress", async || bank.borrow().ended() >= enough).await;
             cluster.assert_alive();
         }
+        until("a merge", async || merged.get() > 0).await;
         over.set(true);
     };
-    let (_, records, ()) = tokio::join!(join_all(tellers), join_all(registers), faults);
+    let (_, records, (), ()) = tokio::join!(join_all(tellers), join_all(registers), churning, faults);
     let mut auditor = Client::new(&txn, &bank, seed);
     until("the last audit", async || auditor.audit_all().await).await;
     writers::covered(&cluster).await;
     let (regions, records) = (writers::regions(&cluster).await.len(), records.concat());
     let bank = bank.borrow();
     println!(
-        "{regions} regions, {} raw operations, {} transactions: {:?}",
+        "{regions} regions after {} merges, {} raw operations, {} transactions: {:?}",
+        merged.get(),
         records.len(),
         bank.transactions(),
         bank.kinds()

@@ -1,0 +1,178 @@
+//! Where the audit trail's records lie: the newest in the store, where they were written with their acts; all others in FlareDB's
+//! keyspace `iam`, which grows with its disks (decision 0062).
+//!
+//! ```text
+//!   a block of 256 ── put into FlareDB ──> one transaction: its records leave the store, a pointer takes their place
+//! ```
+//! Its name in FlareDB holds the hash of its last record. So a copy that is repeated writes the same, and a trail that goes on from a
+//! restored backup never writes over the history that was given up. Readers look at the store's records first and at the pointers then:
+//! a block that moves meanwhile is found.
+
+use flaredb_client::{Pair, Raw};
+use iam_authn::trail::Hash;
+
+use crate::store::records::{TRAIL, TRAIL_BLOCKS, TrailBlockRecord, VERSION, trail_record_key};
+use crate::store::{Commit, Store, StoreError, Stored};
+
+/// Records that are moved, and forgotten, together: those whose keys differ in the last two digits only.
+pub(crate) const BLOCK: usize = 256;
+/// Most blocks that are moved at a time; the next sweep goes on.
+const MAX_MOVED: usize = 256;
+/// Seconds for which a forgotten block stays in FlareDB: a backup of the store still points at it.
+const GRACE_S: u64 = 30 * 24 * 3600;
+
+/// The records, wherever they lie.
+#[derive(Debug)]
+pub(crate) struct Archive {
+    store: Store,
+    /// `None`: records stay in the store.
+    database: Option<Raw>,
+}
+
+/// What the keys of a record's block begin with.
+fn block_prefix(record_key: &str) -> &str {
+    record_key
+        .get(..record_key.len().saturating_sub(2))
+        .unwrap_or(record_key)
+}
+
+fn pointer_key(record_key: &str) -> String {
+    block_prefix(record_key).replacen(TRAIL, TRAIL_BLOCKS, 1)
+}
+
+/// What the keys of a block begin with in FlareDB; behind it stands the record's number.
+fn folder(pointer: &TrailBlockRecord) -> String {
+    format!("trail/{}/", pointer.last)
+}
+
+impl Archive {
+    pub(crate) const fn new(store: Store, database: Option<Raw>) -> Self {
+        Self { store, database }
+    }
+
+    fn database(&self) -> Result<&Raw, StoreError> {
+        self.database.as_ref().ok_or(StoreError::NoArchive)
+    }
+
+    async fn fetch(&self, pointer: &Stored) -> Result<Vec<Stored>, StoreError> {
+        let start = folder(&pointer.read()?);
+        let end = format!("{start}~");
+        let pairs = self
+            .database()?
+            .scan(start.as_bytes(), end.as_bytes(), BLOCK)
+            .await?;
+        if pairs.len() < BLOCK {
+            return Err(StoreError::LostBlock(pointer.key.clone()));
+        }
+        let stored = |pair: Pair| Stored {
+            key: String::from_utf8_lossy(&pair.key).replacen(&start, TRAIL, 1),
+            value: pair.value.into(),
+            mod_revision: pointer.mod_revision,
+        };
+        Ok(pairs.into_iter().map(stored).collect())
+    }
+
+    async fn put(&self, pointer: &TrailBlockRecord, block: &[Stored], ttl_s: u64) -> Result<(), StoreError> {
+        let pair = |stored: &Stored| Pair {
+            key: stored.key.replacen(TRAIL, &folder(pointer), 1).into(),
+            value: stored.value.clone().into(),
+        };
+        let pairs: Vec<Pair> = block.iter().map(pair).collect();
+        Ok(self.database()?.put_all(&pairs, ttl_s).await?)
+    }
+
+    /// The next records from a number on, at most as many as a block has.
+    pub(crate) async fn onwards(&self, number: u64) -> Result<Vec<Stored>, StoreError> {
+        let key = trail_record_key(number);
+        let mut records = self.store.list_on(TRAIL, &key, BLOCK).await?;
+        if let Some(pointer) = self
+            .store
+            .list_on(TRAIL_BLOCKS, &pointer_key(&key), 1)
+            .await?
+            .first()
+        {
+            records = self.fetch(pointer).await?;
+            records.retain(|record| record.key >= key);
+        }
+        Ok(records)
+    }
+
+    /// The last records before a number, last first; fewer than `limit` only at the trail's beginning.
+    pub(crate) async fn before(&self, number: Option<u64>, limit: usize) -> Result<Vec<Stored>, StoreError> {
+        let end = trail_record_key(number.unwrap_or(u64::MAX));
+        let mut records = self.store.list_back(TRAIL, Some(&end), limit).await?;
+        let end = records.last().map_or(end, |oldest| oldest.key.clone());
+        let behind = pointer_key(&end) + "~";
+        for pointer in self
+            .store
+            .list_back(TRAIL_BLOCKS, Some(&behind), limit / BLOCK + 2)
+            .await?
+        {
+            if records.len() < limit {
+                let block = self.fetch(&pointer).await?.into_iter().rev();
+                records.extend(block.filter(|record| record.key < end));
+            }
+        }
+        records.truncate(limit);
+        Ok(records)
+    }
+
+    /// The block that begins with a number; `None`: it is unfinished, or has a gap.
+    pub(crate) async fn block(&self, first: u64) -> Result<Option<Vec<Stored>>, StoreError> {
+        Ok(Some(self.onwards(first).await?).filter(|block| is_block(block, &trail_record_key(first))))
+    }
+
+    /// The writes that end the block which begins with a number. Its copy in FlareDB runs out by itself from now on.
+    pub(crate) async fn removal(&self, first: u64, block: &[Stored]) -> Result<Commit, StoreError> {
+        let key = trail_record_key(first);
+        let pointer = self.store.get(&pointer_key(&key)).await?;
+        if let Some(pointer) = &pointer {
+            self.put(&pointer.read()?, block, GRACE_S).await?;
+        }
+        let at = pointer.map_or(0, |pointer| pointer.mod_revision);
+        let mut commit = Commit::default()
+            .guard(pointer_key(&key), at)
+            .delete(pointer_key(&key));
+        commit.delete_prefixes.push(block_prefix(&key).to_owned());
+        Ok(commit)
+    }
+
+    /// Moves whole blocks to FlareDB; as many records as one has always stay, to be read when FlareDB is away. Returns how many moved.
+    pub(crate) async fn move_out(&self) -> Result<usize, StoreError> {
+        let mut moved = 0;
+        while self.database.is_some() && moved < MAX_MOVED * BLOCK {
+            let oldest = self.store.list_on(TRAIL, TRAIL, 2 * BLOCK).await?;
+            let Some(block @ [first, .., last]) = oldest.get(..BLOCK) else {
+                break;
+            };
+            if oldest.len() < 2 * BLOCK || !is_block(block, &first.key) {
+                break;
+            }
+            let pointer = TrailBlockRecord {
+                v: VERSION,
+                last: Hash::of_record(&last.value),
+            };
+            self.put(&pointer, block, 0).await?;
+            let key = pointer_key(&first.key);
+            let mut commit = Commit::default()
+                .guard(&first.key, first.mod_revision)
+                .guard(&key, 0)
+                .put(&key, &pointer);
+            commit.delete_prefixes.push(block_prefix(&first.key).to_owned());
+            match self.store.commit(commit).await {
+                Ok(_) => moved += BLOCK,
+                // Another server does it.
+                Err(StoreError::Conflict) => break,
+                Err(other) => return Err(other),
+            }
+        }
+        Ok(moved)
+    }
+}
+
+fn is_block(records: &[Stored], first_key: &str) -> bool {
+    records.len() == BLOCK
+        && records
+            .iter()
+            .all(|record| block_prefix(&record.key) == block_prefix(first_key))
+}

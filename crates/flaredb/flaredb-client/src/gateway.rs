@@ -1,0 +1,139 @@
+//! Databases as tenants see them, with a token of Aegis: the gateway's REST interface (`openapi/flaredb.json`).
+
+use std::path::Path;
+use std::time::Duration;
+
+use hearth_service::rest::{RestClient, RestError, Server, segment};
+use hearth_service::tls::anonymous_client_config;
+use reqwest::Method;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::wire::own::{Database, DatabaseState};
+
+/// The gateway's certificate. It reaches every tenant's database, within that one's limits, and no built-in keyspace.
+pub const IDENTITY: &str = "service/flaredb-gateway";
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+const GATEWAY: Server = Server {
+    name: "FlareDB's gateway",
+    hint: "`hearth status` shows what runs",
+};
+
+/// The identity in the certificates that Aegis gives to a database's clients. Aegis vouches for the project (its id; `None`: the whole
+/// cluster) and need not know the database: one is reached only if all three parts are its own.
+pub fn client_identity(project: Option<&str>, name: &str, generation: u64) -> String {
+    format!("database/{}/{name}/{generation:x}", project.unwrap_or("root"))
+}
+
+/// A tenant's database.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct DatabaseView {
+    /// Its name, also its keyspace's.
+    pub name: String,
+    /// The project whose roles count for it; null: only roles on the whole cluster do.
+    pub project: Option<String>,
+    /// `making`, `ready`, `full` or `deleting`.
+    pub state: String,
+    /// Its keyspace's number.
+    pub keyspace: u32,
+    /// What it holds, about, each byte counted once.
+    pub used_bytes: u64,
+    /// What it may hold; null: no limit.
+    pub quota_bytes: Option<u64>,
+    /// Requests a second that it takes; null: no limit.
+    pub quota_rps: Option<u64>,
+    /// How many regions it has.
+    pub regions: u32,
+    /// Of its clients' certificates: those of another one are refused. Below 2^53.
+    pub generation: u64,
+    /// Paths of further certificates' identities that reach it.
+    pub identities: Vec<String>,
+}
+
+impl From<Database> for DatabaseView {
+    fn from(database: Database) -> DatabaseView {
+        let limit = |number: u64| (number > 0).then_some(number);
+        let state = match database.state() {
+            DatabaseState::Making => "making",
+            DatabaseState::Ready => "ready",
+            DatabaseState::Full => "full",
+            DatabaseState::Deleting => "deleting",
+        };
+        DatabaseView {
+            name: database.name,
+            project: database.project.map(|project| project.name),
+            state: state.to_owned(),
+            keyspace: database.keyspace,
+            used_bytes: database.used_bytes,
+            quota_bytes: limit(database.quota_bytes),
+            quota_rps: limit(database.quota_rps),
+            regions: database.regions,
+            generation: database.generation,
+            identities: database.identities,
+        }
+    }
+}
+
+/// The databases that the caller may see; a cluster has at most 10 000.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct DatabaseList {
+    /// In the order of their names.
+    pub items: Vec<DatabaseView>,
+}
+
+/// A database, and the way to it for TiKV's clients.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct DatabaseDetail {
+    /// The database.
+    pub database: DatabaseView,
+    /// `host:port` of the placement drivers.
+    pub pd: Vec<String>,
+}
+
+/// Some keys of a database.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct KeyList {
+    /// In the order of their bytes.
+    pub keys: Vec<String>,
+    /// There are more: ask again with the last one as `after`.
+    pub more: bool,
+}
+
+/// A client of one gateway.
+#[derive(Clone, Debug)]
+pub struct GatewayClient(RestClient);
+
+impl GatewayClient {
+    /// A client of the gateway at `url` (such as `https://127.0.0.1:8448`) that trusts the CA in the file `ca`.
+    ///
+    /// # Errors
+    /// [`RestError`] when that file cannot be used.
+    pub fn new(url: &str, ca: &Path, token: &str) -> Result<Self, RestError> {
+        RestClient::new(
+            GATEWAY,
+            url,
+            anonymous_client_config(ca)?,
+            Some(token),
+            CALL_TIMEOUT,
+        )
+        .map(Self)
+    }
+
+    /// The databases that the caller may see.
+    ///
+    /// # Errors
+    /// [`RestError`].
+    pub async fn databases(&self) -> Result<DatabaseList, RestError> {
+        self.0.json(self.0.request(Method::GET, "/v1/databases")).await
+    }
+
+    /// One of them.
+    ///
+    /// # Errors
+    /// [`RestError`]; 404 also for one that the caller may not see.
+    pub async fn database(&self, name: &str) -> Result<DatabaseDetail, RestError> {
+        let path = format!("/v1/databases/{}", segment(name));
+        self.0.json(self.0.request(Method::GET, &path)).await
+    }
+}

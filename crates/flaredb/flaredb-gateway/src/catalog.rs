@@ -1,0 +1,142 @@
+//! Which databases there are, and who may do what with them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use flaredb_client::wire::own::{Database, DatabaseState};
+use flaredb_client::{KeyspaceId, Raw};
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::{Attributes, Denied, OpContext, ResourceRef};
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
+
+/// How old what is known of a database may be when its keys are used.
+const MAX_AGE: Duration = Duration::from_secs(1);
+/// Requests of one database at once: those of one that is at its limit wait, and must not fill the gateway.
+const MAX_AT_ONCE: usize = 64;
+const SEE: &str = "db.database.get";
+
+struct Entry {
+    database: Database,
+    slots: Arc<Semaphore>,
+}
+
+type Entries = Arc<BTreeMap<String, Entry>>;
+
+/// The placement driver's list of databases.
+pub(crate) struct Catalog {
+    connections: Raw,
+    /// With the moment at which it was asked for. Callers take turns, so that one question serves all who wait.
+    known: Mutex<(Option<Instant>, Entries)>,
+}
+
+/// The keys of a database, for one request that may use them.
+pub(crate) struct Opened {
+    pub(crate) raw: Raw,
+    _slot: OwnedSemaphorePermit,
+}
+
+fn check(ctx: &OpContext, action: &'static str, database: &Database) -> Result<(), Denied> {
+    let resource = match &database.project {
+        None => ResourceRef::Root,
+        Some(project) => ResourceRef::Child {
+            project: project.id.parse().map_err(|_| Denied::Invisible)?,
+            kind: "database",
+            id: database.keyspace.to_string(),
+        },
+    };
+    let attributes = Attributes {
+        name: Some(&database.name),
+        tags: None,
+    };
+    ctx.check_with(action, &resource, attributes).map(drop)
+}
+
+/// The database, if the caller may do all of this with it.
+fn permitted<'a>(
+    ctx: &OpContext,
+    actions: &[&'static str],
+    entries: &'a Entries,
+    name: &str,
+) -> Result<&'a Entry, ApiError> {
+    let missing = || {
+        ApiError::new(
+            ErrorKind::NotFound,
+            format!("there is no database `{name}` that you may see"),
+        )
+        .hint("`hearth db list` shows yours")
+    };
+    let entry = entries.get(name).ok_or_else(missing)?;
+    match actions
+        .iter()
+        .try_for_each(|action| check(ctx, action, &entry.database))
+    {
+        Ok(()) => Ok(entry),
+        Err(denied) if check(ctx, SEE, &entry.database).is_ok() => Err(denied.into()),
+        Err(_) => Err(missing()),
+    }
+}
+
+impl Catalog {
+    pub(crate) fn new(connections: Raw) -> Catalog {
+        Catalog {
+            connections,
+            known: Mutex::default(),
+        }
+    }
+
+    /// The list as it was at most `max_age` before the call.
+    async fn entries(&self, ctx: &OpContext, max_age: Duration) -> Result<Entries, ApiError> {
+        let called = Instant::now();
+        let turn = tokio::time::timeout_at(ctx.deadline().into(), self.known.lock()).await;
+        let silent = |_| flaredb_client::Error::Unavailable("the placement driver is silent".to_owned());
+        let (asked, entries) = &mut *turn.map_err(silent)?;
+        if asked.is_none_or(|asked| asked + max_age < called) {
+            let now = Instant::now();
+            let mut all = self.connections.pd().databases().await?;
+            all.retain(|database| database.state() != DatabaseState::Deleting);
+            let entry = |database: Database| {
+                let before = entries.get(&database.name).map(|entry| entry.slots.clone());
+                let slots = before.unwrap_or_else(|| Arc::new(Semaphore::new(MAX_AT_ONCE)));
+                (database.name.clone(), Entry { database, slots })
+            };
+            *entries = Arc::new(all.into_iter().map(entry).collect());
+            *asked = Some(now);
+        }
+        Ok(entries.clone())
+    }
+
+    pub(crate) async fn list(&self, ctx: &OpContext) -> Result<Vec<Database>, ApiError> {
+        let entries = self.entries(ctx, Duration::ZERO).await?;
+        let all = entries.values().map(|entry| &entry.database);
+        Ok(all
+            .filter(|database| check(ctx, SEE, database).is_ok())
+            .cloned()
+            .collect())
+    }
+
+    pub(crate) async fn find(&self, ctx: &OpContext, name: &str) -> Result<Database, ApiError> {
+        let entries = self.entries(ctx, Duration::ZERO).await?;
+        Ok(permitted(ctx, &[SEE], &entries, name)?.database.clone())
+    }
+
+    /// For a caller who may do all of `actions`.
+    pub(crate) async fn open(
+        &self,
+        ctx: &OpContext,
+        actions: &[&'static str],
+        name: &str,
+    ) -> Result<Opened, ApiError> {
+        let entries = self.entries(ctx, MAX_AGE).await?;
+        let entry = permitted(ctx, actions, &entries, name)?;
+        let slot = entry.slots.clone().try_acquire_owned().map_err(|_| {
+            let message = format!("{MAX_AT_ONCE} requests to the database `{name}` are under way");
+            ApiError::new(ErrorKind::ResourceExhausted, message)
+                .hint("send fewer at once; it may be at its limit of requests a second")
+        })?;
+        Ok(Opened {
+            raw: self.connections.in_keyspace(KeyspaceId(entry.database.keyspace)),
+            _slot: slot,
+        })
+    }
+}

@@ -1,0 +1,19 @@
+//! The gateway: tenants' databases over HTTPS, for whoever has a token or an API key of Aegis. kvproto has no place for one.
+//!
+//! What it does not know: regions and stores (`flaredb-client` finds them), transactions, the built-in keyspaces.
+//!
+//! Entry points: [`Config`], [`run`].
+//!
+//! Invariants:
+//! - no key is touched but through `Catalog::open`, which asks Aegis's policy;
+//! - a database that the caller may not see is answered as one that does not exist;
+//! - it keeps nothing: any number of them serve, and TiKV's clients need none.
+
+mod catalog;
+mod config;
+mod http;
+mod keys;
+mod start;
+
+pub use config::{Config, Gateway};
+pub use start::{ServerError, run};

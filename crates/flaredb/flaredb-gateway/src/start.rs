@@ -1,0 +1,67 @@
+//! Bringing a gateway up.
+
+use std::sync::Arc;
+
+use chainfire_client::Client;
+use flaredb_client::gateway::IDENTITY;
+use flaredb_client::{DEFAULT, Pd, Raw};
+use hearth_service::health::{self, Health};
+use hearth_service::server::{BindError, Listener, ServeOptions, serve};
+use hearth_service::tasks::{Kind, Tasks};
+use hearth_service::tls::{ClientAuth, Identity, TlsError};
+use iam_client::{Authorizer, AuthorizerConfig, StartError};
+
+use crate::catalog::Catalog;
+use crate::config::Config;
+use crate::http::{self, App};
+
+/// Why a gateway cannot start.
+#[derive(Debug, thiserror::Error)]
+pub enum ServerError {
+    /// The certificate cannot be used.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// The certificate is of somebody else.
+    #[error("the certificate says `{0}`; a gateway needs `{IDENTITY}`: give it its own")]
+    Identity(String),
+    /// The port is taken.
+    #[error(transparent)]
+    Bind(#[from] BindError),
+    /// An address of Chainfire cannot be used.
+    #[error(transparent)]
+    Chainfire(#[from] chainfire_client::Error),
+    /// An address of a placement driver cannot be used.
+    #[error(transparent)]
+    Pd(#[from] flaredb_client::Error),
+    /// The issuer or the domain is missing.
+    #[error(transparent)]
+    Authorizer(#[from] StartError),
+}
+
+/// Starts a gateway in the task group and returns when it serves; it goes on until the group stops.
+///
+/// # Errors
+/// [`ServerError`] when it cannot start.
+pub async fn run(config: Config, tasks: Tasks) -> Result<(), ServerError> {
+    let (identity, own) = (Identity::load(&config.tls)?, &config.flaredb_gateway);
+    if identity.own().path != IDENTITY {
+        return Err(ServerError::Identity(identity.own().path));
+    }
+    let port = Listener::bind_with(own.listen, config.service.address).await?;
+    let pd = Pd::connect(&own.pd, Some(identity.clone()))?;
+    let policy = Client::connect(&config.chainfire_client, Some(identity.clone()))?;
+    let rights = AuthorizerConfig::new(&own.aegis_url, &own.domain);
+    let app = App {
+        authorizer: Authorizer::start(policy, rights, &tasks).await?,
+        catalog: Arc::new(Catalog::new(Raw::new(pd, Some(identity.clone()), DEFAULT))),
+        public_pd: config.public_pd().into(),
+    };
+    let health = Health::new(&config.service.name);
+    health.ready();
+    let router = http::router(app, health::router(health));
+    let (options, stop) = (ServeOptions::tls(identity, ClientAuth::Optional), tasks.clone());
+    tasks.spawn("port", Kind::Critical, async move {
+        Ok(serve(port, router, options, stop).await?)
+    });
+    Ok(())
+}

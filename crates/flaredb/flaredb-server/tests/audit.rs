@@ -1,0 +1,157 @@
+//! Aegis's audit trail moves into the keyspace `iam`, and reads as before.
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "in tests a failure is a panic"
+)]
+
+mod common;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use common::{Cluster, Options, PATIENCE, Server, answered};
+use flaredb_client::Raw;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::machines::PeerNames;
+use hearth_service::pki::{Authority, signing_request};
+use iam_client::wire::AuditQuery;
+use iam_client::{Authorizer, AuthorizerConfig, OpContext, Snapshot};
+use iam_server::app::{Aegis, Secrets, Settings};
+use iam_server::seal::Sealer;
+use iam_server::store::records::TRAIL;
+use iam_server::store::{MemoryStore, Store};
+
+const DOMAIN: &str = "hearth.internal";
+const URL: &str = "https://aegis.test";
+
+/// The role of a child process; nothing when it is run as a test.
+#[test]
+fn child() {
+    common::child();
+}
+
+struct Audited {
+    aegis: Aegis,
+    store: Store,
+    root: OpContext,
+}
+
+impl Audited {
+    async fn start(cluster: &Cluster, database: Raw) -> Audited {
+        let rights = Authorizer::from_snapshot(
+            AuthorizerConfig::new(URL, DOMAIN),
+            Snapshot::empty(),
+            Duration::ZERO,
+        );
+        let authority = Authority::create(DOMAIN, SystemTime::now()).unwrap();
+        let secrets = Secrets {
+            sealer: Arc::new(Sealer::new(&[7; 32]).unwrap()),
+            ca_cert: authority.cert_pem().to_owned(),
+            ca_key: Some(authority.key_pem().to_owned()),
+            bootstrap_token: Some("t".repeat(43)),
+        };
+        let settings = Settings {
+            public_url: URL.to_owned(),
+            domain: DOMAIN.to_owned(),
+            access_token_lifetime_s: 600,
+            audit_keep_days: 400,
+            audit_database: Some(database),
+        };
+        let store = MemoryStore::new(rights.clone()).into_store();
+        let root = rights
+            .authenticate_peer(&cluster.identity("operator/root").own())
+            .unwrap();
+        Audited {
+            aegis: Aegis::open(store.clone(), rights.clone(), settings, &secrets)
+                .await
+                .unwrap(),
+            store,
+            root: OpContext::new(root, "", Instant::now() + PATIENCE, rights),
+        }
+    }
+
+    async fn act(&self, times: usize) {
+        let (_, csr) = signing_request("any").unwrap();
+        for _ in 0..times {
+            self.aegis
+                .renew_certificate(&self.root, PeerNames::default(), &csr)
+                .await
+                .unwrap();
+        }
+    }
+
+    /// All records from a number on, as verifiers get them.
+    async fn records(&self, from: usize) -> Result<Vec<String>, ApiError> {
+        let mut all = Vec::new();
+        loop {
+            let next = self
+                .aegis
+                .audit_records(&self.root, (from + all.len()) as u64)
+                .await?;
+            if next.records.is_empty() {
+                return Ok(all);
+            }
+            all.extend(next.records);
+        }
+    }
+
+    /// Their numbers, as people page through them.
+    async fn paged(&self, limit: usize, pages: usize) -> Vec<u64> {
+        let (mut numbers, mut token) = (Vec::new(), None);
+        for _ in 0..pages {
+            let page = self
+                .aegis
+                .audit(&self.root, &AuditQuery::default(), limit, token.as_ref())
+                .await
+                .unwrap();
+            numbers.extend(page.items.iter().map(|record| record.id));
+            let Some(next) = page.next_page else { break };
+            token = Some(next.parse().unwrap());
+        }
+        numbers
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn older_records_move_and_nothing_waits_for_the_database() {
+    let mut cluster = Cluster::start(&Options::default());
+    let iam = cluster.raw("service/aegis", "iam").await;
+    let trail = Audited::start(&cluster, iam.clone()).await;
+    trail.act(799).await;
+    let written = trail.records(0).await.unwrap();
+    assert_eq!(written.len(), 800);
+
+    // Two servers at once, and a reader beside them.
+    let (one, two, read) = tokio::join!(
+        trail.aegis.tend_trail(),
+        trail.aegis.tend_trail(),
+        trail.records(0)
+    );
+    assert_eq!(one.unwrap() + two.unwrap(), 512);
+    assert_eq!(read.unwrap(), written);
+    assert_eq!(trail.store.list(TRAIL).await.unwrap().len(), 288);
+    assert_eq!(trail.records(100).await.unwrap(), written[100..]);
+    for limit in [96, 100, 500] {
+        assert_eq!(trail.paged(limit, 10).await, Vec::from_iter((0..800).rev()));
+    }
+
+    cluster.stores.iter_mut().for_each(Server::kill);
+    trail.act(1).await;
+    assert_eq!(trail.paged(256, 1).await, Vec::from_iter((545..801).rev()));
+    cluster.stores.iter_mut().for_each(Server::start);
+
+    // What is lost there is not passed over in silence.
+    let lost = answered(|| iam.scan(b"trail/", b"", 1)).await.unwrap().remove(0);
+    answered(|| iam.delete(&lost.key)).await.unwrap();
+    assert_eq!(trail.records(0).await.unwrap_err().kind, ErrorKind::DataLoss);
+    answered(|| iam.put(&lost.key, &lost.value, 0)).await.unwrap();
+
+    assert_eq!(trail.aegis.forget_audit(u64::MAX).await.unwrap(), 768);
+    assert_eq!(trail.paged(100, 10).await, Vec::from_iter((768..804).rev()));
+    assert_eq!(
+        trail.aegis.audit_state(&trail.root).await.unwrap().start.size(),
+        768
+    );
+}

@@ -1,0 +1,150 @@
+//! What is done to the processes.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use flaredb_client::wire::own::StoreChange;
+use nix::sys::signal::Signal;
+use testkit::island::{Disk, Island};
+use testkit::sim::SimRng;
+use tokio::time::sleep;
+
+use crate::common::{Cluster, Server, answered, until};
+use crate::replace_driver;
+
+pub(crate) const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
+const DISK_MIB: u32 = 400;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Fault {
+    Kill,
+    Pause,
+    /// A store reaches neither the others nor the driver, nor they it; clients still do.
+    Isolate,
+    /// The driver and a store are killed and come back with other clocks.
+    Clocks,
+    Drain,
+    /// A store is heard by the others and does not hear them.
+    Deafen,
+    /// Of two stores, so that one of them holds a region that is written to.
+    FullDisks,
+    KillAll,
+}
+
+pub(crate) const FAULTS: [Fault; 8] = {
+    use Fault::*;
+    [Kill, Pause, Isolate, Clocks, Drain, Deafen, FullDisks, KillAll]
+};
+
+/// The environment of a process whose clock of day is so many seconds ahead.
+pub(crate) fn clock(ahead_s: u64) -> Vec<(&'static str, String)> {
+    vec![
+        ("LD_PRELOAD", FAKETIME.to_owned()),
+        ("FAKETIME", format!("+{ahead_s}")),
+        ("DONT_FAKE_MONOTONIC", "1".to_owned()),
+    ]
+}
+
+fn port(address: &str) -> u16 {
+    address.parse::<SocketAddr>().unwrap().port()
+}
+
+pub(crate) struct Nemesis<'a> {
+    island: Option<&'a Island>,
+    disks: Vec<Disk>,
+    rng: SimRng,
+    driver_ahead_s: u64,
+}
+
+impl<'a> Nemesis<'a> {
+    /// Starts the stores; on an island each in a group and on a disk of its own.
+    pub(crate) fn start(cluster: &mut Cluster, island: Option<&'a Island>, seed: u64) -> Nemesis<'a> {
+        let mut disks = Vec::new();
+        for (store, number) in cluster.stores.iter_mut().zip(1..) {
+            if let Some(island) = island {
+                store.group = 60_000 + number;
+                disks.push(
+                    island
+                        .disk(&cluster.folder.path().join(format!("store-{number}")), DISK_MIB)
+                        .unwrap(),
+                );
+            }
+            store.start();
+        }
+        Nemesis {
+            island,
+            disks,
+            rng: SimRng::new(seed),
+            driver_ahead_s: 0,
+        }
+    }
+
+    /// One fault, and its end.
+    pub(crate) async fn strike(&mut self, cluster: &mut Cluster, fault: Fault) {
+        let victim = usize::try_from(self.rng.below(4)).unwrap();
+        let lasting = sleep(Duration::from_millis(self.rng.between(2_000, 5_000)));
+        match (fault, self.island) {
+            (Fault::Kill, _) | (Fault::Isolate | Fault::Deafen | Fault::FullDisks, None) => {
+                cluster.stores[victim].kill();
+                lasting.await;
+                cluster.stores[victim].start();
+            }
+            (Fault::Pause, _) => {
+                cluster.stores[victim].signal(Signal::SIGSTOP);
+                lasting.await;
+                cluster.stores[victim].signal(Signal::SIGCONT);
+            }
+            (Fault::Isolate | Fault::Deafen, Some(island)) => {
+                for other in &cluster.stores {
+                    island
+                        .cut(other.group, port(&cluster.store_addresses[victim]))
+                        .unwrap();
+                }
+                let others = cluster.store_addresses.iter().chain([&cluster.pd_address]);
+                for other in others.filter(|_| fault == Fault::Isolate) {
+                    island.cut(cluster.stores[victim].group, port(other)).unwrap();
+                }
+                lasting.await;
+                println!("{} packets dropped", island.heal().unwrap());
+            }
+            (Fault::Clocks, _) => {
+                // Every lock has outlived its time at once.
+                self.driver_ahead_s += 30;
+                cluster.pd.environment = clock(self.driver_ahead_s);
+                replace_driver(cluster).await;
+                cluster.stores[victim].kill();
+                cluster.stores[victim].environment = clock(self.rng.below(5));
+                cluster.stores[victim].start();
+            }
+            (Fault::Drain, _) => {
+                let (pd, name) = (cluster.pd(), format!("store-{}", victim + 1));
+                until("a drain", async || {
+                    pd.change_store(&name, StoreChange::Drain).await.is_ok()
+                })
+                .await;
+                lasting.await;
+                answered(|| pd.change_store(&name, StoreChange::Undrain))
+                    .await
+                    .unwrap();
+            }
+            (Fault::FullDisks, Some(_)) => self.fill_disks(cluster, [victim, (victim + 1) % 4]).await,
+            (Fault::KillAll, _) => {
+                cluster.stores.iter_mut().for_each(Server::kill);
+                cluster.stores.iter_mut().for_each(Server::start);
+            }
+        }
+    }
+
+    async fn fill_disks(&self, cluster: &mut Cluster, victims: [usize; 2]) {
+        let ballast = victims.map(|victim| self.disks[victim].fill().unwrap());
+        until("a store that cannot write ends", async || {
+            cluster.stores.iter_mut().any(Server::has_ended)
+        })
+        .await;
+        drop(ballast);
+        for victim in victims {
+            cluster.stores[victim].kill();
+            cluster.stores[victim].start();
+        }
+    }
+}

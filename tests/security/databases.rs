@@ -1,0 +1,158 @@
+//! Who reaches a database: through the gateway with a token, and at FlareDB's own ports with a certificate from Aegis.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::{Platform, wait};
+use serde_json::Value;
+
+use crate::{VMS, https, https_with, refused};
+
+const GATEWAY: &str = "https://127.0.0.1:8448";
+const REGIONS: &str = "https://127.0.0.1:2389/pd/api/v1/regions";
+
+/// What every endpoint answers to: nobody, the project's viewer, its operator, the administrator of another project.
+const TABLE: [(&str, &str, [u16; 4]); 6] = [
+    ("GET", "/v1/databases", [401, 200, 200, 200]),
+    ("GET", "/v1/databases/{name}", [401, 200, 200, 404]),
+    ("PUT", "/v1/databases/{name}/keys/{key}", [401, 403, 204, 404]),
+    ("GET", "/v1/databases/{name}/keys/{key}", [401, 403, 200, 404]),
+    ("GET", "/v1/databases/{name}/keys", [401, 403, 200, 404]),
+    ("DELETE", "/v1/databases/{name}/keys/{key}", [401, 403, 204, 404]),
+];
+
+pub(crate) fn belong_to_their_project(platform: &Platform) -> Result<()> {
+    let (mut ids, mut keys) = (Vec::new(), Vec::new());
+    for (role, on) in [("viewer", "other"), ("operator", "other"), ("admin", "default")] {
+        let made = platform.json(&format!("iam key create {role} --role {role} --on project/{on}"))?;
+        ids.push(text(&made["key"]["id"])?.to_owned());
+        keys.push(text(&made["secret"])?.to_owned());
+    }
+    platform.hearth("db create shop --project other").ok()?;
+    table(platform, &keys)?;
+    invisible(platform, &keys[2])?;
+    values(platform, &keys[1])?;
+    certificates(platform)?;
+    ids.iter()
+        .try_for_each(|id| platform.hearth(&format!("iam key revoke {id}")).ok().map(drop))
+}
+
+fn text(value: &Value) -> Result<&str> {
+    value.as_str().with_context(|| format!("{value} is no text"))
+}
+
+fn table(platform: &Platform, keys: &[String]) -> Result<()> {
+    let described: Value = serde_json::from_str(include_str!("../../openapi/flaredb.json"))?;
+    let mut untried = BTreeSet::new();
+    for (path, methods) in described["paths"].as_object().context("no paths")? {
+        let methods = methods.as_object().context("no methods")?.keys();
+        untried.extend(methods.map(|method| (method.to_uppercase(), path.as_str())));
+    }
+    for (method, path, expected) in TABLE {
+        untried.remove(&(method.to_owned(), path));
+        let url = format!(
+            "{GATEWAY}{}",
+            path.replace("{name}", "shop").replace("{key}", "k")
+        );
+        let callers = [None]
+            .into_iter()
+            .chain(keys.iter().map(|key| Some(key.as_str())));
+        for (token, expected) in callers.zip(expected) {
+            let (status, body) = https(platform, method, &url, token)?;
+            ensure!(
+                status == expected,
+                "{method} {path}: {status} instead of {expected}: {body}"
+            );
+        }
+    }
+    ensure!(untried.is_empty(), "not in the table: {untried:?}");
+    Ok(())
+}
+
+fn invisible(platform: &Platform, stranger: &str) -> Result<()> {
+    let mut answers = BTreeSet::new();
+    for name in ["shop", "nothing", "iam", "DEFAULT"] {
+        let body = refused(
+            platform,
+            404,
+            "GET",
+            &format!("{GATEWAY}/v1/databases/{name}/keys"),
+            Some(stranger),
+        )?;
+        let (told, _) = body.split_once("request_id").context("no request id")?;
+        answers.insert(told.replace(name, ""));
+    }
+    ensure!(answers.len() == 1, "{answers:?}");
+    let (_, listed) = https(
+        platform,
+        "GET",
+        &format!("{GATEWAY}/v1/databases"),
+        Some(stranger),
+    )?;
+    ensure!(listed == r#"{"items":[]}"#, "{listed}");
+    Ok(())
+}
+
+fn values(platform: &Platform, token: &str) -> Result<()> {
+    const IF_ONE: &str = "-HIf-Match:\"6b86b273ff34fce19d6b804eff5a3f5747ada4eaa22f1d49c01e52ddb7875b4b\"";
+    let check = |(method, path, more, expected, part): (&str, &str, &[&str], u16, &str)| {
+        let url = format!("{GATEWAY}/v1/databases/shop/keys{path}");
+        let (status, body) = https_with(platform, method, &url, Some(token), more)?;
+        ensure!(
+            status == expected && body.contains(part),
+            "{method} {path} {more:?}: {status} {body}"
+        );
+        Ok(())
+    };
+    let steps: &[(&str, &str, &[&str], u16, &str)] = &[
+        ("PUT", "/a%2F1", &["-d1", "-HIf-None-Match:*"], 204, ""),
+        ("PUT", "/a%2F1", &["-d2", "-HIf-None-Match:*"], 412, ""),
+        ("PUT", "/a%2F1", &["-dnew", IF_ONE], 204, ""),
+        ("DELETE", "/a%2F1", &[IF_ONE], 412, ""),
+        ("GET", "/a%2F1", &[], 200, "new"),
+        ("PUT", "/a%2F2", &["-d1"], 204, ""),
+        ("PUT", "/ff?encoding=hex", &[], 204, ""),
+        ("GET", "?prefix=a/&limit=1", &[], 200, r#"["a/1"],"more":true"#),
+        ("GET", "?prefix=a/&after=a/1", &[], 200, r#"["a/2"],"more":false"#),
+        ("DELETE", "/a%2F2", &[IF_ONE], 204, ""),
+        ("GET", "?encoding=hex", &[], 200, r#"["612f31","ff"]"#),
+        ("GET", "", &[], 400, "encoding=hex"),
+        ("PUT", "/brief?ttl=1", &[], 400, "ttl_s"),
+        ("PUT", "/brief?ttl_s=1", &[], 204, ""),
+    ];
+    steps.iter().copied().try_for_each(check)?;
+    wait::until_ok("a value runs out", 10, || {
+        check(("GET", "/brief", &[], 404, "no such key"))
+    })
+}
+
+fn certificates(platform: &Platform) -> Result<()> {
+    let ask = || {
+        platform
+            .hearth_as("olga", "-o json db credentials shop --out")
+            .arg(platform.sandbox().path().join("client"))
+    };
+    ask().refused()?.says(&["db.certificate.create"])?;
+    let bound = platform.json("iam binding create user/olga admin --on project/other")?;
+    let files = ask().ok()?.json()?;
+    platform
+        .hearth("iam binding delete")
+        .arg(text(&bound[0]["id"])?)
+        .ok()?;
+    let noted = platform.json("iam audit --action db.certificate.create")?;
+    ensure!(noted[0]["actor_name"] == "olga", "{noted}");
+
+    let shown = ["--cert", text(&files["cert"])?, "--key", text(&files["key"])?];
+    let reached = || -> Result<usize> {
+        let (_, body) = https_with(platform, "GET", REGIONS, None, &shown)?;
+        Ok(body.matches("start_key").count())
+    };
+    ensure!(reached()? == 2, "it does not reach just its database's regions");
+    ensure!(
+        https_with(platform, "GET", VMS, None, &shown)?.0 == 401,
+        "it is somebody to PlasmaVMC"
+    );
+    platform.hearth("db set shop --revoke-credentials").ok()?;
+    ensure!(reached()? == 0, "a revoked certificate reaches regions");
+    Ok(())
+}
