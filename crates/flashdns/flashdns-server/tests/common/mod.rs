@@ -416,8 +416,10 @@ impl Proxy {
                     }
                     let mut far = tokio::net::TcpStream::connect(("127.0.0.1", to)).await?;
                     tokio::select! {
-                        _ = tokio::io::copy_bidirectional(&mut near, &mut far) => {}
+                        // What came after the cut must not get through when this task runs late.
+                        biased;
                         _ = up.wait_for(|up| !up) => {}
+                        _ = tokio::io::copy_bidirectional(&mut near, &mut far) => {}
                     }
                     Ok(())
                 });
