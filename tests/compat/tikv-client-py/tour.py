@@ -1,6 +1,7 @@
 """What a program in Python does with PyPI's `tikv-client` 0.0.4: `tour.py PLACEMENT_DRIVER`. A line `ok NAME` for each step."""
 
 import asyncio
+import os
 import sys
 
 from tikv_client.asynchronous import RawClient, TransactionClient
@@ -77,3 +78,6 @@ async def main(address):
 
 
 asyncio.run(main(sys.argv[1]))
+# The package's threads cannot be stopped, and call into the interpreter while it is taken down.
+sys.stdout.flush()
+os._exit(0)

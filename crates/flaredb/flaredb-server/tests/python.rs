@@ -62,7 +62,7 @@ async fn a_raw_and_a_transactional_tour() {
     let said = String::from_utf8_lossy(&out.stdout);
     let errors = String::from_utf8_lossy(&out.stderr);
     cluster.assert_alive();
-    assert!(out.status.success(), "{said}{errors}");
+    assert!(out.status.success(), "{}: {said}{errors}", out.status);
     assert_eq!(
         said.lines().filter(|line| line.starts_with("ok ")).count(),
         STEPS,
