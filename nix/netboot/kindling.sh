@@ -22,8 +22,10 @@ mkdir -p "$state"
 trust() {
   [ ! -s "$state/ca.crt" ] || return 0
   local hash
-  curl --silent --show-error --fail --insecure --output "$state/ca.new" "https://$kindling/v1/authority"
-  hash=$(openssl x509 -in "$state/ca.new" -outform der | sha256sum | cut -d ' ' -f 1)
+  curl --silent --show-error --fail --insecure --output "$state/ca.got" "https://$kindling/v1/authority"
+  # Each certificate, written anew: what is trusted is exactly what the hash is of.
+  while openssl x509 2>/dev/null; do :; done <"$state/ca.got" >"$state/ca.new"
+  hash=$(while openssl x509 -outform der 2>/dev/null; do :; done <"$state/ca.new" | sha256sum | cut -d ' ' -f 1)
   if [ "$hash" != "$(value hearth.authority)" ]; then
     echo "whoever answers at $kindling is not the cluster that this machine was started for" >&2
     exit 1

@@ -1,7 +1,8 @@
 //! A node is cut off under a guest with high availability: seen from outside, it never runs twice, and it is back in
 //! time; what is on the node's own disk does not notice. A store without quorum touches nobody.
 //!
-//! `HEARTH_FENCE_RUNS` repeats the partition (the full size is 20).
+//! `HEARTH_FENCE_RUNS` repeats the partition (the full size is 20); `HEARTH_OUTAGE_S` says for how long the store, and then the servers,
+//! are away (300), and has a whole node stand still as well.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,15 +16,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::Console;
-use hearth_tests::{Platform, is_left_out, send, wait};
+use hearth_tests::{Platform, is_left_out, send, size, wait};
 use nix::sys::signal::Signal;
 
 /// The lease, and 30 s, as it is promised.
 const BACK_BY: Duration = Duration::from_secs(45);
 /// How often the observer looks at all processes.
 const LOOK: Duration = Duration::from_millis(20);
-/// How long the store is without quorum.
-const WITHOUT_QUORUM: Duration = Duration::from_secs(16);
+/// How long the store is without quorum at least, in seconds.
+const WITHOUT_QUORUM_S: u32 = 16;
 /// Ports that the node's agent and guard reach through the wire: the members of the store, and the control plane.
 const WIRED: [u16; 4] = [2379, 2381, 2383, 8444];
 /// Bytes that are passed on at a time.
@@ -151,13 +152,6 @@ fn has_open(pid: u32, file: &Path) -> bool {
         .any(|open| open == file)
 }
 
-fn runs() -> u32 {
-    std::env::var("HEARTH_FENCE_RUNS")
-        .ok()
-        .and_then(|n| n.parse().ok())
-        .unwrap_or(1)
-}
-
 fn create_on(platform: &Platform, vm: &str, node: &str, more: &str) -> Result<String> {
     let others = ["node01", "node02", "node03"]
         .into_iter()
@@ -193,14 +187,25 @@ fn a_cut_off_node_never_runs_a_guest_twice() -> Result<()> {
         platform.up("--no-first-vm")?;
         let own = create_on(platform, "own", "node01", "")?;
         let own_pid = platform.guest(&own)?;
-        for run in 1..=runs() {
+        for run in 1..=size("HEARTH_FENCE_RUNS", 1) {
             partition(platform, &wire, run)?;
             ensure!(
                 platform.guest(&own)? == own_pid,
                 "the guest on the node's own disk was touched"
             );
         }
-        without_quorum(platform)?;
+        let outage_s = size("HEARTH_OUTAGE_S", 0);
+        if outage_s > 0 {
+            frozen(platform)?;
+        }
+        let vm = create_on(platform, "web", "node02", "--ha")?;
+        without(
+            platform,
+            &vm,
+            &["chainfire-2", "chainfire-3"],
+            outage_s.max(WITHOUT_QUORUM_S),
+        )?;
+        without(platform, &vm, &["plasmavmc", "aegis"], outage_s)?;
         ensure!(
             platform.guest(&own)? == own_pid,
             "the guest on the node's own disk was touched"
@@ -337,23 +342,48 @@ fn find_marks(platform: &Platform, run: u32, observer: &mut Observer<'_>) -> Res
     Ok(())
 }
 
-/// Two of three members are dead: nobody can have been given a guest, so nobody is touched.
-fn without_quorum(platform: &Platform) -> Result<()> {
-    let vm = create_on(platform, "web", "node02", "--ha")?;
-    let before = platform.guest(&vm)?;
+/// A whole node stands still, its guard too, and goes on after its guest was given away. The disk's lock is all there is then: the guest
+/// runs elsewhere only when the old one has ended.
+fn frozen(platform: &Platform) -> Result<()> {
+    let vm = create_on(platform, "web", "node03", "--ha --volume-class shared")?;
+    let old = platform.guest(&vm)?;
+    let node = [old, platform.pid("agent-node03")?, platform.pid("guard-node03")?];
+    node.iter().for_each(|pid| send(*pid, Signal::SIGSTOP));
+    let refused = wait::until("another node is refused the disk", 90, || {
+        let shown = platform.vm("web")?;
+        Ok((shown["epoch"] == 2 && shown["state"] == "failed").then_some(shown))
+    })?;
+    let revived = Instant::now();
+    node.iter().for_each(|pid| send(*pid, Signal::SIGCONT));
+    wait::until("the old guest has ended", 10, || {
+        Ok((!hearth_tests::is_running(old)).then_some(()))
+    })?;
+    println!(
+        "frozen: {}; ended {:.1?} after its node went on",
+        refused["state_reason"],
+        revived.elapsed()
+    );
+    platform.settled("web", "running", 120)?;
+    platform.hearth("vm delete web --wait").ok()?;
+    platform.is_healthy(90)
+}
+
+/// These are dead for a while: nobody can have been given a guest, so nobody is touched.
+fn without(platform: &Platform, vm: &str, services: &[&str], seconds: u32) -> Result<()> {
+    let before = platform.guest(vm)?;
     let supervisor = platform.pid("supervisor")?;
     // Who would start them again.
     send(supervisor, Signal::SIGSTOP);
-    for member in ["chainfire-2", "chainfire-3"] {
-        send(platform.pid(member)?, Signal::SIGKILL);
+    for service in services {
+        send(platform.pid(service)?, Signal::SIGKILL);
     }
     let begin = Instant::now();
-    while begin.elapsed() < WITHOUT_QUORUM {
-        ensure!(platform.guest(&vm)? == before, "the guest was touched");
+    while begin.elapsed().as_secs() < seconds.into() {
+        ensure!(platform.guest(vm)? == before, "the guest was touched");
         thread::sleep(Duration::from_millis(100));
     }
     send(supervisor, Signal::SIGCONT);
     platform.is_healthy(90)?;
-    ensure!(platform.guest(&vm)? == before, "the guest was touched");
+    ensure!(platform.guest(vm)? == before, "the guest was touched");
     Ok(())
 }

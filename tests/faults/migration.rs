@@ -2,7 +2,10 @@
 //! named points on its way, and hypervisors are killed. Seen from outside: no disk is ever open for writing twice, one copy
 //! runs in the end, the guest has not noticed more than it must, and nothing is left.
 //!
-//! `HEARTH_MIGRATIONS` repeats the whole round (each has as many migrations as [`ROUND`]).
+//! `HEARTH_MIGRATIONS` repeats the whole round (each has as many migrations as [`ROUND`], and those of [`OWN_DISK`] again).
+
+#[path = "../functional/tunnels.rs"]
+mod tunnels;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,14 +16,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::{Console, answers_echo, dig};
-use hearth_tests::{Platform, is_left_out, is_running, leaks, repeat, send, store, wait};
+use hearth_tests::{Platform, is_left_out, is_running, leaks, repeat, send, size, store, wait};
 use nix::sys::signal::Signal;
 
 /// How often the observer looks at all processes.
 const LOOK: Duration = Duration::from_millis(15);
 const SERVER: &str = "plasmavmc";
 /// Counts in memory and on the disk, as fast as the disk takes it.
-const COUNT: &str = "while ! grep -q ' /data ' /proc/mounts; do sleep 1; done; { (i=0; while :; do i=$((i+1)); echo $i >/data/n; \
+const COUNT: &str = "while ! grep -q ' /data ' /proc/mounts; do sleep 1; done; { (i=0; : >/data/all; while :; do i=$((i+1)); echo $i >>/data/all; echo $i >/data/n; \
     mv /data/n /data/count; sync; echo $i >/tmp/n; mv /tmp/n /tmp/count; done) & }";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +57,9 @@ const ROUND: [&[(Who, &str)]; 7] = [
     &[(Who::Guest, "")],
 ];
 
+/// Those of them for a guest that takes its disk along.
+const OWN_DISK: [&[(Who, &str)]; 4] = [ROUND[0], ROUND[4], ROUND[1], ROUND[3]];
+
 #[test]
 fn a_guest_goes_to_and_fro_and_is_on_one_node_whatever_dies() -> Result<()> {
     if is_left_out("migrations with crashes") {
@@ -81,23 +87,28 @@ fn a_guest_goes_to_and_fro_and_is_on_one_node_whatever_dies() -> Result<()> {
             .join("disk.qcow2")
             .canonicalize()?;
         let observer = Observer::start(disk);
-        begin_to_count(platform)?;
-        let rounds = std::env::var("HEARTH_MIGRATIONS")
-            .ok()
-            .and_then(|n| n.parse().ok());
-        for number in 0..rounds.unwrap_or(1) * ROUND.len() {
-            let points = ROUND.get(number % ROUND.len()).copied().unwrap_or_default();
-            migrate(platform, &id, number, points).with_context(|| format!("{number}: {points:?}"))?;
-        }
+        rounds(platform, &id, &ROUND)?;
         ensure!(
             observer.most() == 1,
             "the disk was open for writing {} times at once",
             observer.most()
         );
-        refusals(platform)?;
+        platform
+            .hearth("vm migrate web --to ghost")
+            .refused()?
+            .says(&["there is no node `ghost`"])?;
         platform.hearth("vm delete web --wait").ok()?;
+        let own = with_its_own_disk(platform).context("a guest with its own disk")?;
         clean.are_all(platform, 60)?;
-        leaks::no_file_names(platform, &[id])
+        leaks::no_file_names(platform, &[id, own])
+    })
+}
+
+fn rounds(platform: &Platform, id: &str, round: &[&[(Who, &str)]]) -> Result<()> {
+    begin_to_count(platform)?;
+    let all = round.repeat(size("HEARTH_MIGRATIONS", 1) as usize);
+    all.iter().enumerate().try_for_each(|(number, points)| {
+        migrate(platform, id, number, points).with_context(|| format!("{number}: {points:?}"))
     })
 }
 
@@ -150,7 +161,7 @@ fn migrate(platform: &Platform, id: &str, number: usize, points: &[(Who, &str)])
         fs::write(file, "")?;
     }
     let killed = points.iter().any(|(who, _)| *who == Who::Guest);
-    let command = format!("--idempotency-key go-{number} vm migrate web --to {target}");
+    let command = format!("--idempotency-key go-{id}-{number} vm migrate web --to {target}");
     if killed {
         let old = platform.guest(id)?;
         platform.hearth(&command).ok()?;
@@ -211,30 +222,49 @@ fn migrate(platform: &Platform, id: &str, number: usize, points: &[(Who, &str)])
         after.0 > before.0 && after.1 == before.1,
         "{before:?}, then {after:?}"
     );
+    // From the disk, not from the guest's cache.
+    let check = format!(
+        "echo 3 >/proc/sys/vm/drop_caches; seq {0} >/tmp/all; head -n {0} /data/all | cmp - /tmp/all && echo whole",
+        after.0
+    );
+    let said = wait::until("the guest reads its disk", 90, || {
+        Console::open(platform.hearth("vm console web"))?
+            .run(&check)
+            .map(Some)
+    })?;
+    ensure!(said.ends_with("whole"), "something that it wrote is lost: {said}");
     Ok(())
 }
 
-fn refusals(platform: &Platform) -> Result<()> {
+fn with_its_own_disk(platform: &Platform) -> Result<String> {
     platform
-        .hearth("vm create own --image tiny --cpus 1 --memory 96MiB --wait")
+        .hearth("vm create web --image tiny --cpus 1 --memory 96MiB --wait")
         .ok()?;
-    let refused = platform.hearth("vm migrate own --wait").refused()?;
-    refused.says(&["its disk is on that node alone", "--volume-class shared"])?;
-    let refused = platform.hearth("vm migrate web --to ghost").refused()?;
-    refused.says(&["there is no node `ghost`"])?;
-    let (web, own) = (platform.vm("web")?, platform.vm("own")?);
-    let node = own["node"].as_str().context("no node")?;
-    let left = platform.hearth(&format!("node drain {node} --wait")).refused()?;
-    left.says(&["own", "its disk is on that node alone", "1 VMs cannot leave"])?;
-    let now = platform.vm("web")?;
-    ensure!(
-        now["node"] != node,
-        "it was on {}, and is on {}",
-        web["node"],
-        now["node"]
-    );
+    let id = platform.vm("web")?["id"].as_str().context("no id")?.to_owned();
+    rounds(platform, &id, &OWN_DISK)?;
+    tunnels::screen(platform).context("its screen")?;
+    tunnels::backups(platform, &id).context("backups")?;
+
+    let node = platform.vm("web")?["node"]
+        .as_str()
+        .context("no node")?
+        .to_owned();
+    platform
+        .hearth(&format!("volume create data --size 8MiB --node {node} --wait"))
+        .ok()?;
+    platform.hearth("volume attach data web --wait").ok()?;
+    let drain = || platform.hearth(&format!("node drain {node} --wait"));
+    drain()
+        .refused()?
+        .says(&["volume `data` is on that node alone", "1 VMs cannot leave"])?;
     platform.hearth(&format!("node uncordon {node}")).ok()?;
-    platform.hearth("vm delete own --wait").ok().map(drop)
+    platform.hearth("volume detach data --wait").ok()?;
+    platform.hearth("volume delete data --wait").ok()?;
+    drain().ok()?;
+    ensure!(platform.vm("web")?["node"] != node, "it has not left {node}");
+    platform.hearth(&format!("node uncordon {node}")).ok()?;
+    platform.hearth("vm delete web --wait").ok()?;
+    Ok(id)
 }
 
 /// Looks from outside, all the time: how many processes have a file open for writing.

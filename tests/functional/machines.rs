@@ -1,5 +1,11 @@
 //! Three machines become one cluster by the commands of the README, and the cluster outlives the loss of any of them.
 
+#[path = "../security/kindling.rs"]
+mod kindling;
+#[path = "../faults/ticks.rs"]
+mod ticks;
+mod upgrade;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -35,6 +41,8 @@ fn three_machines_are_one_cluster_and_any_may_be_lost() -> Result<()> {
         is_one_database(first).context("the database on three machines")?;
         guest_elsewhere(first).context("a guest on another machine")?;
         no_secret_lies_about(machines, &token)?;
+        kindling::check(first).context("who may ask Kindling for what")?;
+        upgrade::check(machines, first, second).context("upgrades")?;
 
         first.cut_power(machines)?;
         goes_on(machines, second, third, &third_data).context("without the first machine")?;
@@ -200,6 +208,8 @@ fn guest_elsewhere(first: &Machine) -> Result<()> {
     )?;
     let vm = first.done("-o json vm show web")?.json()?;
     ensure!(vm["node"] == "node02", "{vm}");
+    // Its agent is connected to the server of its own machine.
+    hearth_tests::guest::Console::open(first.hearth("vm console web"))?.log_in("web")?;
     let address = vm["address"].as_str().context("no address")?;
     if !address.starts_with("10.77.") {
         println!("SKIPPED: guests have a user network here, which ends at their machine");
@@ -245,15 +255,11 @@ fn goes_on(machines: &Machines, second: &Machine, third: &Machine, third_data: &
     wait::until_ok("and takes changes", 60, || {
         second.hearth("db set outlives --quota-rps 7").ok().map(drop)
     })?;
-    let credentials = fs::read_to_string(machines.get(1)?.data().join("admin-credentials"))?;
-    let password = credentials
-        .lines()
-        .find_map(|line| line.strip_prefix("password: "))
-        .context("no password")?;
+    let password = machines.get(1)?.password()?;
     wait::until_ok("the second machine signs people in", 60, || {
         second
             .hearth("login --username admin --password-stdin")
-            .stdin(password)
+            .stdin(password.as_str())
             .ok()
             .map(drop)
     })?;

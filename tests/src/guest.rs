@@ -130,7 +130,8 @@ impl Console {
     /// # Errors
     /// When its end is not seen in time.
     pub fn run(&mut self, line: &str) -> Result<String> {
-        let from = self.text().len();
+        // Never the same twice: a console begins with what earlier ones were shown.
+        let from = std::time::UNIX_EPOCH.elapsed()?.as_millis();
         // The marker is computed in the guest, so that the echo of what was typed does not match it.
         let marker = format!("done-{}", from + 7);
         // The shell may not be there yet right after the sign-in: type again until it answers.

@@ -1,10 +1,11 @@
 //! Images, built once for each state of their sources.
 
+use std::ffi::OsStr;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 
-use crate::{Cmd, program, root, target_dir};
+use crate::{Cmd, program, programs, root, target_dir};
 
 /// The tiny guest image's file.
 ///
@@ -52,9 +53,35 @@ fn built(name: &str) -> Result<PathBuf> {
 /// # Errors
 /// When it cannot be built; the error has the builder's own words.
 pub fn metal_image() -> Result<PathBuf> {
-    let profile_dir = target_dir()?;
-    let target = profile_dir.parent().context("the target folder has no parent")?;
-    let folder = target.join("test-images/metal");
+    metal("metal-image", &["--no-guests".as_ref()])
+}
+
+/// The same with what guests need, and the private key with which root logs in there.
+///
+/// # Errors
+/// As [`metal_image`].
+pub fn metal_image_with_guests() -> Result<(PathBuf, PathBuf)> {
+    let key = programs()?.join("metal-key");
+    if !key.exists() {
+        Cmd::new("ssh-keygen")
+            .words("-q -t ed25519 -N")
+            .arg("")
+            .arg("-f")
+            .arg(&key)
+            .ok()?;
+    }
+    let (public, tiny) = (key.with_extension("pub"), tiny_image()?);
+    let options = [
+        "--ssh-keys".as_ref(),
+        public.as_os_str(),
+        "--tiny-image".as_ref(),
+        tiny.as_os_str(),
+    ];
+    Ok((metal("metal-image-with-guests", &options)?, key))
+}
+
+fn metal(name: &str, options: &[&OsStr]) -> Result<PathBuf> {
+    let folder = programs()?.join(name);
     let made = folder.join("system.tar.gz");
     let mut newer = Cmd::new("find")
         .words("images/metal images/debian.sh")
@@ -63,9 +90,11 @@ pub fn metal_image() -> Result<PathBuf> {
         newer = newer.arg(program(name)?);
     }
     if !made.is_file() || !newer.words("-newer").arg(&made).ok()?.stdout.is_empty() {
-        Cmd::new(root().join("images/metal/build.sh"))
-            .words("--kernel cloud --no-guests --fast")
-            .arg(&profile_dir)
+        let build = Cmd::new(root().join("images/metal/build.sh")).words("--kernel cloud --fast");
+        options
+            .iter()
+            .fold(build, Cmd::arg)
+            .arg(programs()?)
             .arg(&folder)
             .limit_s(600)
             .ok()?;

@@ -20,6 +20,7 @@ pub mod guest;
 mod image;
 pub mod leaks;
 pub mod machines;
+pub mod metal;
 mod platform;
 mod repeat;
 mod sandbox;
@@ -27,7 +28,7 @@ pub mod store;
 pub mod wait;
 
 pub use cmd::{Cmd, Output};
-pub use image::{cloud_image, metal_image, tiny_image};
+pub use image::{cloud_image, metal_image, metal_image_with_guests, tiny_image};
 pub use platform::Platform;
 pub use repeat::repeat;
 pub use sandbox::{Need, Sandbox, is_running, send};
@@ -46,18 +47,34 @@ pub fn is_left_out(what: &str) -> bool {
     quick
 }
 
-/// A program of this workspace as cargo has built it in the profile of the tests.
+/// A program of this workspace as cargo has built it in the profile of the tests, or in the folder `HEARTH_TEST_PROGRAMS`.
 ///
 /// # Errors
 /// When it has not been built; the error says what to do.
 pub fn program(name: &str) -> Result<PathBuf> {
-    let path = target_dir()?.join(name);
+    let path = programs()?.join(name);
     ensure!(
         path.is_file(),
         "{} does not exist. Build it first: cargo build -p hearth -p hearthd (./test does so)",
         path.display()
     );
     Ok(path)
+}
+
+fn programs() -> Result<PathBuf> {
+    match std::env::var_os("HEARTH_TEST_PROGRAMS") {
+        Some(folder) => Ok(root().join(folder)),
+        None => target_dir(),
+    }
+}
+
+/// The number in a variable of the environment, by which a test is run at its full size; `usual` without.
+#[must_use]
+pub fn size(variable: &str, usual: u32) -> u32 {
+    std::env::var(variable)
+        .ok()
+        .and_then(|n| n.parse().ok())
+        .unwrap_or(usual)
 }
 
 /// The folder of built programs: the test's own program lies in its `deps`.

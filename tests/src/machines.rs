@@ -182,6 +182,31 @@ impl Machine {
         &self.data
     }
 
+    /// The process id of one of its services.
+    ///
+    /// # Errors
+    /// When it was never started.
+    pub fn pid(&self, service: &str) -> Result<u32> {
+        let text = fs::read_to_string(self.data.join(format!("run/{service}.pid")))?;
+        Ok(text
+            .split_whitespace()
+            .next()
+            .context("an empty pid file")?
+            .parse()?)
+    }
+
+    /// The administrator's password, on the first machine.
+    ///
+    /// # Errors
+    /// On any other.
+    pub fn password(&self) -> Result<String> {
+        let credentials = fs::read_to_string(self.data.join("admin-credentials"))?;
+        let password = credentials
+            .lines()
+            .find_map(|line| line.strip_prefix("password: "));
+        Ok(password.context("no password")?.to_owned())
+    }
+
     /// As if its power were cut: every process at once.
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! The project's own tools: `cargo xtask ci|tidy|sim|bench|mutants`.
+//! The project's own tools: `cargo xtask ci|tidy|sim|bench|mutants|attacks`.
 //!
 //! What it is: the one place that knows how the project is checked. `./test` installs what the
 //! tests need and calls `ci`; CI calls `./test`; nothing else describes a check.
@@ -9,6 +9,7 @@
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 
+mod attacks;
 mod bench;
 mod ci;
 mod counts;
@@ -41,6 +42,8 @@ enum Command {
     Bench(bench::BenchArgs),
     /// Bugs planted in FlashDNS's answers, each of which the comparison with NSD, Knot and BIND must find.
     Mutants,
+    /// Aegis's defences taken out one by one: the attack that each is for must succeed then.
+    Attacks,
     /// The house's invariants: layers, pure cores, manifests, crate headers.
     Tidy,
 }
@@ -51,6 +54,7 @@ fn main() -> Result<std::process::ExitCode> {
         Command::Sim(args) => sim::run(&args).map(|()| std::process::ExitCode::SUCCESS),
         Command::Bench(args) => bench::run(&args).map(|()| std::process::ExitCode::SUCCESS),
         Command::Mutants => mutants::run().map(|()| std::process::ExitCode::SUCCESS),
+        Command::Attacks => attacks::run().map(|()| std::process::ExitCode::SUCCESS),
         Command::Tidy => tidy::run(),
     }
 }

@@ -61,7 +61,7 @@ pub(crate) enum Command {
     Status,
     /// Looks for what stands in the way, each finding with its cure
     Doctor(ClusterOptions),
-    /// The cluster's files
+    /// The cluster's files, and upgrades of its machines
     #[command(subcommand)]
     Cluster(Cluster),
     /// Signs in
@@ -182,6 +182,19 @@ pub(crate) struct Up {
 pub(crate) enum Cluster {
     /// Makes the certificates and configuration files that do not exist yet
     Init(ClusterOptions),
+    /// Shows which build of `hearthd` each machine runs
+    Releases,
+    /// Has one machine after the other run another build; one that it fails on goes back, and the upgrade stops there
+    Upgrade {
+        /// The built `hearthd`
+        program: PathBuf,
+    },
+    /// Has one machine after the other run an earlier build
+    Rollback {
+        /// Which; the one that the first machine ran before when absent
+        #[arg(long, value_name = "RELEASE")]
+        to: Option<kindling_client::release::Release>,
+    },
 }
 
 #[derive(Args)]
@@ -310,6 +323,24 @@ pub(crate) enum Vm {
     },
     /// Opens the serial console; Ctrl-] leaves it
     Console { name: String },
+    /// Lets a VNC viewer on this computer see the screen, once
+    Vnc {
+        name: String,
+        /// Where on 127.0.0.1 the viewer connects; 0: any free port
+        #[arg(long, default_value_t = 5900)]
+        port: u16,
+    },
+    /// Backs a disk of a running VM up into a folder; after the first time only what has changed
+    Backup {
+        name: String,
+        folder: PathBuf,
+        /// One of its volumes; the disk that it boots from when absent
+        #[arg(long)]
+        volume: Option<Name>,
+        /// Everything, so that the earlier files are not needed for it
+        #[arg(long)]
+        full: bool,
+    },
     /// Says of every node what speaks for and against it for this VM
     Explain { name: String },
     /// Puts a VM into other security groups, running or not; none: the project's default one

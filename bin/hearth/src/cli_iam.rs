@@ -33,6 +33,15 @@ pub(crate) enum Iam {
         #[arg(long)]
         at_once: bool,
     },
+    /// The certificate authority of the cluster, and its replacement
+    #[command(subcommand)]
+    Authority(Authority),
+    /// Other issuers (OpenID Connect): where people sign in, and where jobs have their tokens from
+    #[command(subcommand)]
+    Provider(Provider),
+    /// Who at another issuer, or which VM, is which user or service account
+    #[command(subcommand)]
+    Link(Link),
     /// Who may do what where
     #[command(subcommand)]
     Binding(Binding),
@@ -109,6 +118,70 @@ pub(crate) enum Iam {
         #[command(flatten)]
         place: Place,
     },
+}
+
+#[derive(Subcommand)]
+pub(crate) enum Authority {
+    /// Says which one signs, and whom the next step waits for
+    Show,
+    /// Prints the certificates that count: `ca.crt` for programs outside the cluster
+    Export,
+    /// First step: makes the next one, which every process comes to trust
+    Prepare,
+    /// Second step: it signs, and every process renews its certificate
+    Activate(Force),
+    /// Last step: what the old one has signed is void
+    Retire(Force),
+}
+
+#[derive(clap::Args)]
+pub(crate) struct Force {
+    /// Do not wait for processes that are behind: they are shut out
+    #[arg(long)]
+    pub(crate) force: bool,
+}
+
+#[derive(Subcommand)]
+pub(crate) enum Provider {
+    /// Lists them
+    List,
+    /// Adds one, or changes what Hearth is registered as there
+    Set {
+        name: Name,
+        /// As its tokens say it, such as `https://accounts.example.org`
+        issuer: String,
+        /// The authorities that vouch for its servers (PEM); those of the machines when absent
+        #[arg(long, value_name = "FILE")]
+        ca: Option<PathBuf>,
+        /// People sign in there: Hearth's id as its client. The secret is read from standard input
+        #[arg(long)]
+        client_id: Option<String>,
+        /// Whoever signs in there becomes a user, without any role
+        #[arg(long, requires = "client_id")]
+        create_users: bool,
+    },
+    /// Forgets one, with its links
+    Delete { name: Name },
+}
+
+#[derive(Subcommand)]
+pub(crate) enum Link {
+    /// Lists those of user/NAME or service-account/PROJECT/NAME
+    List { subject: String },
+    /// Makes one
+    Create(Linked),
+    /// Takes one away; a user's sign-ins and API keys end with it
+    Delete(Linked),
+}
+
+#[derive(clap::Args)]
+pub(crate) struct Linked {
+    /// user/NAME or service-account/PROJECT/NAME
+    pub(crate) subject: String,
+    /// The provider's name, or `vm`
+    pub(crate) provider: String,
+    /// The `sub` of its tokens; a VM's id
+    pub(crate) sub: String,
 }
 
 /// The audit trail.

@@ -71,11 +71,17 @@ pub(crate) struct Dhcp {
     #[arg(long)]
     pub(crate) interface: String,
     /// First address for machines
-    #[arg(long)]
-    pub(crate) first: Ipv4Addr,
+    #[arg(long, required_unless_present = "proxy")]
+    pub(crate) first: Option<Ipv4Addr>,
     /// Last address for machines
+    #[arg(long, required_unless_present = "proxy")]
+    pub(crate) last: Option<Ipv4Addr>,
+    /// Another DHCP server gives out the addresses, and is left as it is: only say where to start from
+    #[arg(long, conflicts_with_all = ["first", "last", "router", "dns"])]
+    pub(crate) proxy: bool,
+    /// Do not print it: run dnsmasq with it, as one of this machine's processes from now on
     #[arg(long)]
-    pub(crate) last: Ipv4Addr,
+    pub(crate) serve: bool,
     /// Their way to other networks, if there is one
     #[arg(long)]
     pub(crate) router: Option<Ipv4Addr>,

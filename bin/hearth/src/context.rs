@@ -259,13 +259,14 @@ impl Context {
 
     /// Kindling, as whoever is signed in: on Aegis's host.
     pub(crate) async fn kindling(&self) -> Result<KindlingClient> {
+        self.kindling_at(&beside(&self.settings()?.aegis, KINDLING_PORT))
+            .await
+    }
+
+    /// That of another machine.
+    pub(crate) async fn kindling_at(&self, url: &str) -> Result<KindlingClient> {
         let token = self.access_token().await?;
-        let settings = self.settings()?;
-        Ok(KindlingClient::new(
-            &beside(&settings.aegis, KINDLING_PORT),
-            &settings.ca,
-            Some(&token),
-        )?)
+        Ok(KindlingClient::new(url, &self.settings()?.ca, Some(&token))?)
     }
 
     /// Where the last checkpoint of this cluster's audit trail is kept: beside the configuration, one file a context.

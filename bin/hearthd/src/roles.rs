@@ -141,7 +141,7 @@ where
         let group = tasks.clone();
         if let Some(aegis) = &frame.renew_certificate_at {
             match Identity::load(&tls) {
-                Ok(identity) => iam_client::certs::spawn_renewer(identity, aegis, &tasks),
+                Ok(identity) => iam_client::certs::spawn_renewer(identity, &frame.name, aegis, &tasks),
                 // The role reads the same files and fails with the same reason.
                 Err(error) => tracing::debug!(%error, "no renewal"),
             }

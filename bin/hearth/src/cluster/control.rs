@@ -1,14 +1,12 @@
 //! The control sockets of agents and guards: HTTP over a Unix socket, for the operator of the machine only.
 
-use std::fs::File;
-use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use hearth_service::socket::connect;
 use serde::Deserialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::UnixStream;
 
 /// Longest answer that is read.
 const MAX_ANSWER: u64 = 4 << 20;
@@ -97,15 +95,4 @@ async fn exchange(socket: &Path, method: &str, path: &str) -> Result<String> {
         bail!("the answer is {status}: {}", body.trim());
     }
     Ok(body.to_owned())
-}
-
-/// A socket's path has at most 107 bytes; through its folder's handle any folder will do.
-async fn connect(socket: &Path) -> std::io::Result<UnixStream> {
-    let folder = File::open(socket.parent().unwrap_or(Path::new("/")))?;
-    let name = socket
-        .file_name()
-        .unwrap_or_default()
-        .to_string_lossy()
-        .into_owned();
-    UnixStream::connect(format!("/proc/self/fd/{}/{name}", folder.as_raw_fd())).await
 }

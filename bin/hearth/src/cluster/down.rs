@@ -29,8 +29,14 @@ pub(crate) async fn run(data: &Path, guest_deadline: Duration) -> Result<()> {
         wait_gone(supervisor, SUPERVISOR_LIMIT).await;
     }
     // Without a supervisor (it was killed) its processes live on: last stage first.
-    for part in layout.parts().iter().rev() {
-        if let Some(process) = Known::from_file(&layout.pid_file(&part.name)) {
+    for name in layout
+        .parts()
+        .iter()
+        .map(|part| part.name.as_str())
+        .chain(["dhcp"])
+        .rev()
+    {
+        if let Some(process) = Known::from_file(&layout.pid_file(name)) {
             process.signal(Signal::SIGTERM);
             if !wait_gone(process, PROCESS_LIMIT).await {
                 process.signal(Signal::SIGKILL);

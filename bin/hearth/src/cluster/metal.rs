@@ -23,7 +23,8 @@ use crate::processes::Known;
 
 /// Where machines find their script and their files, beside Kindling's own port.
 const NETBOOT_PORT: u16 = 8446;
-/// How long Kindling may take to end before it starts again.
+const DNSMASQ: &str = "/usr/sbin/dnsmasq";
+/// How long a process may take to end, or to start again.
 const END_LIMIT: Duration = Duration::from_secs(30);
 const LOOK: Duration = Duration::from_millis(50);
 /// Bytes that are copied at once.
@@ -76,11 +77,7 @@ pub(crate) async fn publish(data: &Path, from: &Path, kernel_args: &str) -> Resu
         match Known::from_file(&layout.pid_file("kindling")) {
             // Its supervisor starts it again, with the new table.
             Some(kindling) if supervised => {
-                kindling.signal(Signal::SIGTERM);
-                let begin = Instant::now();
-                while kindling.is_alive() && begin.elapsed() < END_LIMIT {
-                    tokio::time::sleep(LOOK).await;
-                }
+                end(kindling).await;
                 up::wait_ready(&layout).await?;
             }
             // systemd does not start again what has ended in good order.
@@ -92,6 +89,64 @@ pub(crate) async fn publish(data: &Path, from: &Path, kernel_args: &str) -> Resu
         "machines start from the network here: http://{}/boot.ipxe (`hearth metal dhcp` leads them there)",
         SocketAddr::new(address, NETBOOT_PORT)
     ));
+    Ok(())
+}
+
+async fn end(process: Known) {
+    process.signal(Signal::SIGTERM);
+    let begin = Instant::now();
+    while process.is_alive() && begin.elapsed() < END_LIMIT {
+        tokio::time::sleep(LOOK).await;
+    }
+}
+
+/// Makes dnsmasq one of the supervisor's processes.
+pub(crate) async fn serve_dhcp(data: &Path, wanted: &Dhcp) -> Result<()> {
+    let layout = Layout::load(data)?;
+    if !Path::new(DNSMASQ).exists() {
+        return Err(fail(
+            ErrorKind::FailedPrecondition,
+            "dnsmasq is not installed",
+            "apt-get install dnsmasq-base ipxe",
+        ));
+    }
+    let (conf, list) = (
+        layout.conf("dhcp").with_extension("conf"),
+        layout.conf("processes"),
+    );
+    let own = format!(
+        "keep-in-foreground\npid-file=\nlog-facility=-\ndhcp-leasefile={}\n",
+        layout.state("dhcp.leases").display()
+    );
+    write_private(&conf, (dnsmasq(data, wanted)? + &own).as_bytes())?;
+    // It has no way to say that it is ready; machines need Kindling to be.
+    let entry = format!(
+        "\n[[process]]\nname = \"dhcp\"\nprogram = \"{DNSMASQ}\"\nargs = [\"--conf-file={}\"]\nstage = 5\n\
+         ready = \"https://127.0.0.1:{}/readyz\"\n",
+        conf.display(),
+        layout.kindling_port()
+    );
+    let processes = fs::read_to_string(&list).with_context(|| format!("cannot read `{}`", list.display()))?;
+    if !processes.contains("\nname = \"dhcp\"\n") {
+        write_private(&list, (processes + &entry).as_bytes())?;
+    }
+    let running = || Known::from_file(&layout.pid_file("dhcp"));
+    if let Some(old) = running() {
+        end(old).await;
+    }
+    up::start_supervisor(&layout)?;
+    let begin = Instant::now();
+    while running().and_then(Known::age_s).is_none_or(|age_s| age_s < 2) {
+        if begin.elapsed() > END_LIMIT {
+            return Err(fail(
+                ErrorKind::Unavailable,
+                "dnsmasq does not stay running",
+                format!("{} says why", layout.log("dhcp").display()),
+            ));
+        }
+        tokio::time::sleep(LOOK).await;
+    }
+    note(format!("machines on `{}` are led here", wanted.interface));
     Ok(())
 }
 
@@ -165,13 +220,15 @@ fn with_table(text: &str, table: &str) -> Option<String> {
     Some(format!("{}\n\n{table}", kept.trim_end()))
 }
 
-/// A configuration for Debian's dnsmasq: full DHCP on a link that has no other server.
+/// A configuration for Debian's dnsmasq: full DHCP, or proxy DHCP beside another server.
 pub(crate) fn dnsmasq(data: &Path, wanted: &Dhcp) -> Result<String> {
     let address = address(&Layout::load(data)?)?;
-    if wanted.first > wanted.last {
+    if let Some((first, last)) = wanted.first.zip(wanted.last)
+        && first > last
+    {
         return Err(fail(
             ErrorKind::InvalidArgument,
-            format!("{} comes after {}", wanted.first, wanted.last),
+            format!("{first} comes after {last}"),
             "give the lower address as --first",
         ));
     }
@@ -194,23 +251,39 @@ fn dnsmasq_text(address: IpAddr, wanted: &Dhcp) -> String {
         let value = value.map_or_else(String::new, |value| format!(",{value}"));
         format!("dhcp-option=option:{name}{value}\n")
     };
+    let script = format!("http://{}/boot.ipxe", SocketAddr::new(address, NETBOOT_PORT));
+    let answers = match wanted.first.zip(wanted.last) {
+        Some((first, last)) => format!(
+            "# It answers every machine on this link: there must be no other DHCP server there.\n\
+             # A machine keeps its address for ever: it is a node's then.\n\
+             dhcp-range={first},{last},infinite\ndhcp-ignore-clid\ndhcp-authoritative\n{}{}\
+             dhcp-match=set:uefi,option:client-arch,7\ndhcp-match=set:uefi,option:client-arch,9\n\
+             dhcp-boot=tag:ipxe,{script}\n\
+             dhcp-boot=tag:!ipxe,tag:uefi,snponly.efi\ndhcp-boot=tag:!ipxe,tag:!uefi,undionly.kpxe\n",
+            option("router", wanted.router),
+            option("dns-server", wanted.dns),
+        ),
+        None => {
+            let kinds = [
+                ("x86PC", "undionly.kpxe"),
+                ("BC_EFI", "snponly.efi"),
+                ("x86-64_EFI", "snponly.efi"),
+            ];
+            let services = kinds.map(|(kind, ipxe)| {
+                format!("pxe-service=tag:!ipxe,{kind},Hearth,{ipxe}\npxe-service=tag:ipxe,{kind},Hearth,{script}\n")
+            });
+            format!(
+                "# It gives out no address.\ndhcp-range={address},proxy\n{}",
+                services.concat()
+            )
+        }
+    };
     format!(
         "# Machines start from the network and are installed by Hearth. Made by `hearth metal dhcp`.\n\
-         # It answers every machine on this link: there must be no other DHCP server there.\n\
-         port=0\ninterface={interface}\nbind-interfaces\n\
-         # A machine keeps its address for ever: it is a node's then.\n\
-         dhcp-range={first},{last},infinite\ndhcp-ignore-clid\ndhcp-authoritative\n{router}{dns}\
+         port=0\ninterface={}\nbind-interfaces\n\
          # Firmware gets iPXE (Debian's package `ipxe`), iPXE gets its script.\n\
-         enable-tftp\ntftp-root=/usr/lib/ipxe\ndhcp-match=set:ipxe,175\n\
-         dhcp-match=set:uefi,option:client-arch,7\ndhcp-match=set:uefi,option:client-arch,9\n\
-         dhcp-boot=tag:ipxe,http://{http}/boot.ipxe\n\
-         dhcp-boot=tag:!ipxe,tag:uefi,snponly.efi\ndhcp-boot=tag:!ipxe,tag:!uefi,undionly.kpxe\n",
-        interface = wanted.interface,
-        first = wanted.first,
-        last = wanted.last,
-        router = option("router", wanted.router),
-        dns = option("dns-server", wanted.dns),
-        http = SocketAddr::new(address, NETBOOT_PORT),
+         enable-tftp\ntftp-root=/usr/lib/ipxe\ndhcp-match=set:ipxe,175\n{answers}",
+        wanted.interface,
     )
 }
 

@@ -143,6 +143,7 @@ pub(crate) async fn wait_ready(layout: &Layout) -> Result<()> {
     let mut progress = Progress::new();
     let mut reported = vec![];
     loop {
+        let round = Instant::now();
         let all = join_all(parts.iter().map(|part| asker.part(layout, part))).await;
         for part in all.iter().filter(|p| p.ready) {
             if !reported.contains(&part.name) {
@@ -170,7 +171,8 @@ pub(crate) async fn wait_ready(layout: &Layout) -> Result<()> {
         }
         let names: Vec<&str> = waiting.iter().map(|p| p.name.as_str()).collect();
         progress.show(format!("waiting for {}", names.join(", ")));
-        tokio::time::sleep(LOOK).await;
+        // On a slow machine, asking must not take the time that the services need.
+        tokio::time::sleep((4 * round.elapsed()).clamp(LOOK, 25 * LOOK)).await;
     }
 }
 

@@ -157,6 +157,9 @@ pub(crate) async fn run(env: &Env, command: Iam) -> Result<()> {
             note("another key signs tokens; what is valid stays valid unless --at-once was given");
             Ok(())
         }
+        Iam::Authority(command) => super::trust::authority(env, command).await,
+        Iam::Provider(command) => super::trust::provider(env, command).await,
+        Iam::Link(command) => super::trust::link(env, command).await,
         Iam::Audit(list) => super::audit::list(env, *list).await,
         other => super::rights::run(env, other).await,
     }

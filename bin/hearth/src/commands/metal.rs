@@ -102,6 +102,7 @@ pub(crate) async fn run(env: &Env, data: &Path, command: Command) -> Result<()> 
         }
         Command::Watch { machine } => watch(&kindling().await?, machine.as_ref()).await,
         Command::Publish { folder, kernel_args } => metal::publish(data, &folder, &kernel_args).await,
+        Command::Dhcp(wanted) if wanted.serve => metal::serve_dhcp(data, &wanted).await,
         Command::Dhcp(wanted) => print(metal::dnsmasq(data, &wanted)?.trim_end()),
     }
 }

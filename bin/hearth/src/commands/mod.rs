@@ -21,6 +21,9 @@ mod quota;
 mod rights;
 mod security;
 mod session;
+mod trust;
+mod tunnels;
+mod upgrade;
 pub(crate) mod vm;
 mod volume;
 
@@ -87,6 +90,9 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
             ));
             Ok(())
         }
+        Command::Cluster(Cluster::Releases) => upgrade::list(&env).await,
+        Command::Cluster(Cluster::Upgrade { program }) => upgrade::upgrade(&env, &program).await,
+        Command::Cluster(Cluster::Rollback { to }) => upgrade::rollback(&env, to).await,
         Command::Login(login) => session::login(&env, login).await,
         Command::Logout => session::logout(&env).await,
         Command::Whoami => session::whoami(&env).await,

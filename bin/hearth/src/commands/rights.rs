@@ -251,6 +251,9 @@ pub(crate) async fn run(env: &Env, command: Iam) -> Result<()> {
         | Iam::Binding(_)
         | Iam::Role(_)
         | Iam::Key(_)
+        | Iam::Authority(_)
+        | Iam::Provider(_)
+        | Iam::Link(_)
         | Iam::RotateSigningKey { .. }
         | Iam::Audit(_) => Err(anyhow::anyhow!(
             "this command belongs to another part of `hearth iam`"

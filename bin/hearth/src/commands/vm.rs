@@ -11,7 +11,7 @@ use plasmavmc_client::types::{
     Explanation, NodeExplanation, Vm, VmCreate, VmMigrate, VmSecurityGroups, VmState, VmStop, VmUsage,
 };
 
-use super::{Env, console, op};
+use super::{Env, console, op, tunnels};
 use crate::cli::{Vm as Command, VmCreate as CreateArgs, Wait};
 use crate::failure::fail;
 use crate::output::{Format, Progress, Row, bytes, note};
@@ -102,6 +102,23 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             settle(env, &client, vm, &wait).await
         }
         Command::Delete { name, wait } => delete(&client, &project, &existing(&name)?, &wait).await,
+        Command::Vnc { name, port } => tunnels::vnc(&client, &project, &existing(&name)?, port).await,
+        Command::Backup {
+            name,
+            folder,
+            volume,
+            full,
+        } => {
+            tunnels::backup(
+                &client,
+                &project,
+                &existing(&name)?,
+                volume.as_ref(),
+                &folder,
+                full,
+            )
+            .await
+        }
         Command::Console { name } => console::run(&client, &project, &existing(&name)?).await,
         Command::Explain { name } => explained(env, &client.explain_vm(&project, &existing(&name)?).await?),
         Command::Secure { name, groups } => {

@@ -15,8 +15,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use futures::FutureExt as _;
 use hearth_service::config::ServiceConfig;
 use nix::fcntl::{Flock, FlockArg};
+use tokio::net::UnixListener;
 use tokio::signal::unix::{SignalKind, signal};
 
 mod alone;
@@ -24,10 +26,13 @@ mod pidfile;
 mod plan;
 mod probe;
 mod process;
+mod releases;
+mod trial;
 
 pub(crate) use alone::become_process;
 use plan::Plan;
 use process::Process;
+use releases::Shelf;
 
 /// How often processes are looked at.
 const TICK: Duration = Duration::from_millis(100);
@@ -82,12 +87,14 @@ fn lock(data_dir: &Path) -> Result<Flock<File>> {
 struct Supervisor {
     stages: Vec<Vec<Process>>,
     probe: probe::Probe,
+    shelf: Shelf,
     data_dir: PathBuf,
 }
 
 impl Supervisor {
     fn new(data_dir: &Path, plan: Plan) -> Result<Supervisor> {
         let probe = probe::Probe::new(&plan.tls)?;
+        let shelf = Shelf::open(data_dir)?;
         let mut stages: Vec<Vec<Process>> = vec![];
         let mut processes = plan.process;
         // A stable sort: the order within a stage is the file's.
@@ -99,17 +106,24 @@ impl Supervisor {
             }
             last = Some(wanted.stage);
             if let Some(stage) = stages.last_mut() {
-                stage.push(Process::new(wanted, data_dir));
+                stage.push(Process::new(wanted, data_dir, shelf.running()));
             }
         }
         Ok(Supervisor {
             stages,
             probe,
+            shelf,
             data_dir: data_dir.into(),
         })
     }
 
     async fn run(mut self) -> Result<()> {
+        let has_kindling = self
+            .stages
+            .iter()
+            .flatten()
+            .any(|process| process.wanted.name == releases::KINDLING);
+        let questions = has_kindling.then(|| self.shelf.listen()).transpose()?;
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
         let stopped = async move {
@@ -118,14 +132,14 @@ impl Supervisor {
         tokio::pin!(stopped);
         tokio::select! {
             () = &mut stopped => {}
-            () = self.keep() => {}
+            () = self.keep(questions) => {}
         }
         tracing::info!("stopping");
         self.stop().await
     }
 
     /// Starts the stages in order, then keeps everything running; ends only by being dropped.
-    async fn keep(&mut self) {
+    async fn keep(&mut self, questions: Option<UnixListener>) {
         for started in 1..=self.stages.len() {
             let begin = Instant::now();
             while begin.elapsed() < STAGE_LIMIT {
@@ -147,9 +161,17 @@ impl Supervisor {
         if let Err(error) = File::create(marker).and_then(|mut f| f.write_all(b"all stages were started\n")) {
             tracing::warn!(%error, "cannot leave a note that all stages were started");
         }
+        self.end_cut_off_trial().await;
         loop {
             self.tick(self.stages.len());
             tokio::time::sleep(TICK).await;
+            if let Some(Ok((stream, _))) = questions
+                .as_ref()
+                .and_then(|socket| socket.accept().now_or_never())
+                && let Err(error) = self.answer(stream).await
+            {
+                tracing::debug!(error = format!("{error:#}"), "a question was not answered");
+            }
         }
     }
 
@@ -176,17 +198,22 @@ impl Supervisor {
     async fn stop(mut self) -> Result<()> {
         let _ = fs::remove_file(self.data_dir.join("run/started"));
         while let Some(mut stage) = self.stages.pop() {
-            stage.iter_mut().for_each(Process::ask_to_stop);
-            let begin = Instant::now();
-            while stage.iter_mut().any(Process::is_alive) {
-                if begin.elapsed() > STOP_LIMIT {
-                    stage.iter_mut().for_each(Process::kill);
-                }
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-            stage.iter_mut().for_each(Process::forget);
+            end(&mut stage).await;
         }
         tracing::info!("all processes have ended");
         Ok(())
     }
+}
+
+/// Asks processes to end, and kills those that do not in time.
+async fn end(processes: &mut [Process]) {
+    processes.iter_mut().for_each(Process::ask_to_stop);
+    let begin = Instant::now();
+    while processes.iter_mut().any(Process::is_alive) {
+        if begin.elapsed() > STOP_LIMIT {
+            processes.iter_mut().for_each(Process::kill);
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    processes.iter_mut().for_each(Process::forget);
 }

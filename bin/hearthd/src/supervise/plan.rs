@@ -27,7 +27,7 @@ pub(crate) struct Wanted {
     pub(crate) stage: u32,
     /// `http(s)://ADDRESS/PATH` (answers 200) or `unix:PATH` (accepts a connection).
     pub(crate) ready: String,
-    /// Another program than this one, for tests of the supervisor.
+    /// Another program than this one, such as dnsmasq.
     #[serde(default)]
     pub(crate) program: Option<PathBuf>,
 }

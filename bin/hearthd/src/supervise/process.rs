@@ -34,6 +34,8 @@ enum State {
 
 pub(crate) struct Process {
     pub(crate) wanted: Wanted,
+    /// The build that it is started with.
+    pub(crate) hearthd: PathBuf,
     state: State,
     delay: Duration,
     pid_file: PathBuf,
@@ -41,11 +43,12 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    pub(crate) fn new(wanted: Wanted, data_dir: &Path) -> Process {
+    pub(crate) fn new(wanted: Wanted, data_dir: &Path, hearthd: PathBuf) -> Process {
         let pid_file = data_dir.join(format!("run/{}.pid", wanted.name));
         let log = data_dir.join(format!("log/{}.log", wanted.name));
         Process {
             wanted,
+            hearthd,
             state: State::Down,
             delay: FIRST_DELAY,
             pid_file,
@@ -104,9 +107,8 @@ impl Process {
             fs::rename(&self.log, self.log.with_extension("log.1"))?;
         }
         let log = File::options().create(true).append(true).open(&self.log)?;
-        let own = std::env::current_exe().context("cannot find this program")?;
-        let program = self.wanted.program.clone().unwrap_or(own);
-        let mut child = Command::new(&program)
+        let program = self.wanted.program.as_ref().unwrap_or(&self.hearthd);
+        let mut child = Command::new(program)
             .args(&self.wanted.args)
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
@@ -159,6 +161,14 @@ impl Process {
             State::Running { known, .. } => known.is_alive(),
             State::Down | State::Waiting { .. } => false,
         }
+    }
+
+    /// When it was started or taken over, as long as it lives.
+    pub(crate) fn running_since(&mut self) -> Option<Instant> {
+        let State::Running { since, .. } = self.state else {
+            return None;
+        };
+        self.is_alive().then_some(since)
     }
 
     pub(crate) fn ask_to_stop(&mut self) {

@@ -9,6 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jsonwebtoken::{Algorithm, DecodingKey, Validation};
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 
 /// `client_assertion_type`.
 pub const ASSERTION_TYPE: &str = "urn:ietf:params:oauth:client-assertion-type:jwt-bearer";
@@ -17,7 +18,7 @@ pub const ALGORITHMS: [&str; 4] = ["ES256", "RS256", "PS256", "EdDSA"];
 /// Longest life of an assertion that is left, in seconds: widely used clients give theirs an hour.
 pub const MAX_LIFETIME_S: u64 = 3600;
 /// How far a client's clock may be off, in seconds.
-const CLOCK_SLACK_S: u64 = 60;
+pub(crate) const CLOCK_SLACK_S: u64 = 60;
 /// Longest assertion that is looked at, in bytes.
 const MAX_LENGTH: usize = 8192;
 /// Longest `jti`, in bytes.
@@ -25,7 +26,7 @@ const MAX_ID: usize = 256;
 /// Shortest RSA key, in bytes of its DER form: 2048 bits and what is around them.
 const MIN_RSA: usize = 266;
 
-/// The public key of a program or a service account.
+/// The public key of a program, a service account or another issuer.
 pub struct ClientKey {
     key: DecodingKey,
     algorithms: &'static [Algorithm],
@@ -101,7 +102,34 @@ impl ClientKey {
             .ok_or(AssertionError::Key)
     }
 
-    fn open(&self, assertion: &str) -> Option<Claims> {
+    /// Reads a member of a JWKS document (RFC 7517); none for a shared secret, or a key of another kind or use.
+    #[must_use]
+    pub fn from_jwk(jwk: &serde_json::Value) -> Option<Self> {
+        let member = |name: &str| jwk.get(name)?.as_str();
+        let (key, algorithms): (_, &[Algorithm]) = match (member("kty")?, member("crv")) {
+            _ if member("use").is_some_and(|purpose| purpose != "sig") => return None,
+            ("EC", Some("P-256")) => (
+                DecodingKey::from_ec_components(member("x")?, member("y")?),
+                &[Algorithm::ES256],
+            ),
+            ("OKP", Some("Ed25519")) => (DecodingKey::from_ed_components(member("x")?), &[Algorithm::EdDSA]),
+            ("RSA", _) => (
+                DecodingKey::from_rsa_components(member("n")?, member("e")?),
+                &[Algorithm::RS256, Algorithm::PS256],
+            ),
+            _ => return None,
+        };
+        Some(Self {
+            key: key.ok()?,
+            algorithms,
+        })
+    }
+
+    /// What a token says, if this key has signed it.
+    pub(crate) fn open<T: DeserializeOwned>(&self, assertion: &str) -> Option<T> {
+        if assertion.len() > MAX_LENGTH {
+            return None;
+        }
         let mut validation = Validation::new(*self.algorithms.first()?);
         validation.algorithms = self.algorithms.to_vec();
         // Only the signature is the library's part: it has no clock of ours.
@@ -122,15 +150,14 @@ impl fmt::Debug for ClientKey {
 /// Whom an assertion says it is about. Nothing is proven by that.
 #[must_use]
 pub fn claimed_client(assertion: &str) -> Option<String> {
-    #[derive(Deserialize)]
-    struct Subject {
-        sub: String,
-    }
-    let claims = assertion.split('.').nth(1)?;
-    let claims = URL_SAFE_NO_PAD.decode(claims).ok()?;
-    serde_json::from_slice::<Subject>(&claims)
-        .ok()
-        .map(|claims| claims.sub)
+    claimed(assertion, "sub")
+}
+
+/// A claim of a token whose signature was not looked at.
+pub(crate) fn claimed(token: &str, name: &str) -> Option<String> {
+    let claims = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
+    let claims: serde_json::Value = serde_json::from_slice(&claims).ok()?;
+    Some(claims.get(name)?.as_str()?.to_owned())
 }
 
 /// Checks an assertion of `client` at `now_s` seconds since 1970. It must be meant for one of the `audiences`.
@@ -144,11 +171,8 @@ pub fn verify(
     audiences: &[&str],
     now_s: u64,
 ) -> Result<Proven, AssertionError> {
-    if assertion.len() > MAX_LENGTH {
-        return Err(AssertionError::Signature);
-    }
     let claims = keys.iter().find_map(|key| key.open(assertion));
-    let claims = claims.ok_or(AssertionError::Signature)?;
+    let claims: Claims = claims.ok_or(AssertionError::Signature)?;
     let is_ours =
         |audience: &serde_json::Value| audience.as_str().is_some_and(|one| audiences.contains(&one));
     let for_us = match &claims.aud {

@@ -5,13 +5,14 @@
 //!
 //! Entry points: [`token::sign`] and [`token::verify`], [`password::hash`] and [`password::verify`], [`Secret`],
 //! [`device::user_code`], [`WorkloadPath`]; for programs that sign people in here: [`openid`], [`pkce`], [`redirect`], [`assertion`]; [`totp`] for a
-//! second factor; [`passkey`]; [`trail`] for proofs that a log is whole.
+//! second factor; [`passkey`]; [`federation`] for what other issuers and VMs show; [`trail`] for proofs that a log is whole.
 //!
 //! Invariants: only ES256 with a known key and the header that we write ourselves is accepted; nothing of a secret but
 //! its hash leaves this crate for a store; comparisons of secrets take the same time whatever they find.
 
 pub mod assertion;
 pub mod device;
+pub mod federation;
 pub mod openid;
 pub mod passkey;
 pub mod password;

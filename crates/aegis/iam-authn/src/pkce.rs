@@ -16,12 +16,18 @@ pub fn is_challenge(text: &str) -> bool {
         .is_ok_and(|bytes| bytes.len() == <Sha256 as Digest>::output_size())
 }
 
+/// The S256 challenge of a verifier (RFC 7636 section 4.2).
+#[must_use]
+pub fn challenge_of(verifier: &str) -> String {
+    URL_SAFE_NO_PAD.encode(Sha256::digest(verifier.as_bytes()))
+}
+
 /// Whether the verifier is one (RFC 7636 section 4.1) and belongs to the challenge.
 #[must_use]
 pub fn fits(challenge: &str, verifier: &str) -> bool {
     let unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
     let is_verifier = (43..=128).contains(&verifier.len()) && verifier.bytes().all(unreserved);
-    let hash = URL_SAFE_NO_PAD.encode(Sha256::digest(verifier.as_bytes()));
+    let hash = challenge_of(verifier);
     is_verifier && bool::from(hash.as_bytes().ct_eq(challenge.as_bytes()))
 }
 

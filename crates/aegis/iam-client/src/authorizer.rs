@@ -497,19 +497,11 @@ impl Authorizer {
         resource: &ResourceRef,
         attributes: Attributes<'_>,
     ) -> Result<Allowed, Denied> {
-        let known = iam_authz::action(action);
         debug_assert!(
-            known.is_some(),
+            iam_authz::action(action).is_some(),
             "`{action}` is not in iam-authz's table of actions"
         );
-        let mutates = known.is_none_or(|known| known.mutates);
-        if !self.is_fresh(if mutates {
-            MAX_STALE_MUTATION
-        } else {
-            MAX_STALE_READ
-        }) {
-            return Err(Denied::Stale);
-        }
+        self.can_decide(action)?;
         let snapshot = self.inner.snapshot.load();
         let world = snapshot.world();
         let context = actor.context();
@@ -537,6 +529,20 @@ impl Authorizer {
         } else {
             Err(Denied::Invisible)
         }
+    }
+
+    /// Whether the snapshot is fresh enough for a decision about `action`.
+    ///
+    /// # Errors
+    /// [`Denied::Stale`].
+    pub fn can_decide(&self, action: &str) -> Result<(), Denied> {
+        let mutates = iam_authz::action(action).is_none_or(|known| known.mutates);
+        let limit = if mutates {
+            MAX_STALE_MUTATION
+        } else {
+            MAX_STALE_READ
+        };
+        self.is_fresh(limit).then_some(()).ok_or(Denied::Stale)
     }
 
     /// Finds the project by name and checks `action` on it, or on a resource of it. A project that is not there and

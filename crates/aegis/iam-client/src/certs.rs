@@ -1,23 +1,22 @@
-//! Renews a server's certificate at Aegis, through its current one.
+//! Renews a server's certificate at Aegis, through its current one, and keeps its file of authorities as Aegis has them.
 //!
 //! The private key is made here and never leaves the machine. Both files are written beside the old ones first, then
 //! the key is renamed into place, then the certificate; [`recover`] finishes what a crash between the two left.
 
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use hearth_service::config::TlsConfig;
 use hearth_service::pki::{PkiError, signing_request, write_private};
 use hearth_service::tasks::{Kind, Tasks, chain};
-use hearth_service::tls::Identity;
+use hearth_service::tls::{Identity, RECHECK};
 
-use crate::wire::RenewRequest;
+use crate::wire::{RenewRequest, Standing};
 use crate::{AegisClient, ClientError};
 
-/// How often the certificate's age is looked at.
-const PERIOD: Duration = Duration::from_secs(300);
-/// Pause after a failed renewal.
-const RETRY: Duration = Duration::from_secs(60);
+/// Pause between two questions to Aegis while no authority is being replaced.
+const PERIOD: Duration = Duration::from_secs(20);
 
 /// Why a renewal failed.
 #[derive(Debug, thiserror::Error)]
@@ -28,6 +27,11 @@ pub enum RenewError {
     /// The key or the files could not be made.
     #[error("the renewed certificate could not be put in place")]
     Pki(#[from] PkiError),
+    /// Following Aegis would cut this process off.
+    #[error(
+        "Aegis does not know `{0}`, which has signed this certificate; was an old backup of the store restored?"
+    )]
+    UnknownIssuer(String),
     /// A file could not be renamed.
     #[error("cannot rename `{path}`")]
     Rename {
@@ -38,38 +42,73 @@ pub enum RenewError {
     },
 }
 
-/// Looks at the certificate from time to time and renews it when two thirds of its life are over. A failure is logged
-/// and tried again: a third of the life is left for that.
-pub fn spawn_renewer(identity: Identity, aegis_url: &str, tasks: &Tasks) {
-    let url = aegis_url.to_owned();
+/// Looks at the certificate of `process` from time to time, and renews it when two thirds of its life are over or another authority
+/// signs. A failure is logged and tried again: a third of the life is left for that.
+pub fn spawn_renewer(identity: Identity, process: &str, aegis_url: &str, tasks: &Tasks) {
+    let (process, url) = (process.to_owned(), aegis_url.to_owned());
     let stop = tasks.clone();
     tasks.spawn("certificate-renewer", Kind::Background, async move {
         tokio::select! {
-            () = renew_forever(&identity, &url) => {}
+            () = renew_forever(&identity, &process, &url) => {}
             () = stop.stopping() => {}
         }
         Ok(())
     });
 }
 
-async fn renew_forever(identity: &Identity, url: &str) {
+async fn renew_forever(identity: &Identity, process: &str, url: &str) {
+    let mut has_failed = false;
     loop {
-        let pause = if is_due(identity.validity(), SystemTime::now()) {
-            match renew(identity, url).await {
-                Ok(()) => {
-                    tracing::info!("the certificate was renewed");
-                    PERIOD
-                }
-                Err(error) => {
-                    tracing::warn!(error = %chain(&error), "the certificate could not be renewed; retrying");
-                    RETRY
-                }
-            }
-        } else {
-            PERIOD
+        let standing = Standing {
+            process: process.to_owned(),
+            issuer: identity.issuer(),
+            trusted: identity.trusted(),
         };
-        tokio::time::sleep(pause).await;
+        // Aegis acts on what it is told. By then every other reader of these files in this process has seen them too.
+        tokio::time::sleep(RECHECK).await;
+        let outcome = follow(identity, &standing, url).await;
+        match &outcome {
+            Ok(true) => tokio::time::sleep(PERIOD).await,
+            Err(error) if !has_failed => {
+                tracing::warn!(error = %chain(error), "the certificate is not kept up to date; retrying")
+            }
+            Ok(false) | Err(_) => {}
+        }
+        has_failed = outcome.is_err();
     }
+}
+
+/// Does what Aegis's answer asks for; true when no authority is being replaced.
+async fn follow(identity: &Identity, standing: &Standing, url: &str) -> Result<bool, RenewError> {
+    let bundle = AegisClient::with_identity(url, identity)?
+        .report_standing(standing)
+        .await?;
+    let issuer = identity.issuer();
+    if issuer != bundle.signing && Some(&issuer) != bundle.previous.as_ref() {
+        return Err(RenewError::UnknownIssuer(issuer));
+    }
+    trust(identity.files(), &bundle.certificates)?;
+    if issuer != bundle.signing || is_due(identity.validity(), SystemTime::now()) {
+        renew(identity, url).await?;
+        tracing::info!("the certificate was renewed");
+    }
+    Ok(bundle.next.is_none() && bundle.previous.is_none())
+}
+
+/// Puts the authorities into their file, which all processes of a machine share.
+fn trust(files: &TlsConfig, certificates: &str) -> Result<(), RenewError> {
+    if std::fs::read_to_string(&files.ca).is_ok_and(|known| known == certificates) {
+        return Ok(());
+    }
+    let own = files.ca.with_added_extension(uuid::Uuid::now_v7().to_string());
+    write_private(&own, certificates.as_bytes())?;
+    let readable = std::fs::set_permissions(&own, std::fs::Permissions::from_mode(0o644));
+    readable.map_err(|source| PkiError::Write {
+        path: own.display().to_string(),
+        source,
+    })?;
+    tracing::info!("the trusted authorities have changed");
+    rename(&own, &files.ca)
 }
 
 /// Whether two thirds of the life are over.

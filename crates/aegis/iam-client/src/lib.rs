@@ -12,6 +12,20 @@
 //! answer is [`Denied::Stale`] (503), never a guess; a place that the caller may not see gives the same answer as one
 //! that does not exist; the snapshot is swapped whole.
 
+/// Questions over gRPC (`proto/hearth/aegis/v1/decisions.proto`): messages, client and server stubs.
+#[allow(
+    missing_docs,
+    missing_debug_implementations,
+    unreachable_pub,
+    unused_qualifications,
+    clippy::all,
+    clippy::allow_attributes_without_reason,
+    reason = "generated code"
+)]
+pub mod grpc {
+    tonic::include_proto!("hearth.aegis.v1");
+}
+
 mod actor;
 mod authorizer;
 pub mod certs;
@@ -21,6 +35,7 @@ mod http_client;
 mod http_keys;
 mod http_programs;
 mod http_rights;
+mod http_trust;
 pub mod records;
 mod snapshot;
 pub mod testing;

@@ -14,6 +14,8 @@ use uuid::Uuid;
 pub const PUBLIC_PREFIX: &str = "/aegis/v1/public/";
 /// Written by every transaction that changes anything under [`PUBLIC_PREFIX`].
 pub const POLICY_KEY: &str = "/aegis/v1/public/policy";
+/// API keys.
+pub const API_KEYS: &str = "/aegis/v1/public/api-keys/";
 /// The version that is written.
 pub const VERSION: u32 = 1;
 
@@ -75,7 +77,7 @@ pub fn binding_key(id: BindingId) -> String {
 /// The key of an API key.
 #[must_use]
 pub fn api_key_key(id: Uuid) -> String {
-    format!("{PUBLIC_PREFIX}api-keys/{id}")
+    format!("{API_KEYS}{id}")
 }
 
 /// The key of the public half of a signing key.

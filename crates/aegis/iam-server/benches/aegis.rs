@@ -50,8 +50,61 @@ fn main() {
     for bindings in [10_000, 100_000] {
         embedded(bindings);
     }
+    whole_cedar(10_000);
     runtime.block_on(remote());
     runtime.block_on(spread());
+    keystone();
+    println!(
+        "load average {}",
+        std::fs::read_to_string("/proc/loadavg").unwrap().trim()
+    );
+}
+
+/// Cedar as it is usually used: all bindings in one policy set.
+fn whole_cedar(bindings: usize) {
+    use cedar_policy as cedar;
+    let uids = |n: usize| {
+        [
+            format!("User::\"{}\"", n % (bindings / 4)),
+            "Action::\"get\"".to_owned(),
+            format!("Project::\"{}\"", n * 7 % (bindings / 10)),
+        ]
+    };
+    let permit = |[user, action, project]: [String; 3]| {
+        format!("permit(principal in {user}, action in {action}, resource in {project});")
+    };
+    let policies: cedar::PolicySet = (0..bindings)
+        .map(uids)
+        .map(permit)
+        .collect::<String>()
+        .parse()
+        .unwrap();
+    let time = |n: usize| {
+        let [user, action, project] = uids(n).map(|uid| uid.parse().unwrap());
+        let request = cedar::Request::new(user, action, project, cedar::Context::empty(), None).unwrap();
+        let begun = Instant::now();
+        let answer = cedar::Authorizer::new().is_authorized(&request, &policies, &cedar::Entities::empty());
+        assert_eq!(answer.decision(), cedar::Decision::Allow);
+        begun.elapsed()
+    };
+    show(
+        &format!("{bindings} bindings, Cedar over all of them"),
+        (0..200).map(time).collect(),
+    );
+}
+
+fn keystone() {
+    let Some(python) = std::env::var_os("AEGIS_KEYSTONE") else {
+        return println!("SKIPPED: AEGIS_KEYSTONE names no Python that has PyPI's `keystone`");
+    };
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/keystone_peer.py");
+    assert!(
+        std::process::Command::new(python)
+            .arg(script)
+            .status()
+            .unwrap()
+            .success()
+    );
 }
 
 /// A world with as many bindings, nine in ten on projects, the others on organisations.
@@ -179,27 +232,47 @@ async fn remote() {
         on: "project/default".to_owned(),
         given: None,
     });
-    let begun = Instant::now();
-    let mut asking = tokio::task::JoinSet::new();
-    for _ in 0..CLIENTS {
-        let (client, question) = (client.clone(), Arc::clone(&question));
-        asking.spawn(async move {
-            let mut times = Vec::new();
-            while begun.elapsed() < ASKING {
-                let asked = Instant::now();
-                assert!(client.check(&question).await.unwrap().allowed);
-                times.push(asked.elapsed());
-            }
-            times
-        });
+    let decisions = tls::decisions(dir.path(), &url);
+    // A service asks about a user, and is known by the certificate of its connection.
+    server
+        .bind(&token, "workload/service/aegis", "viewer", "root")
+        .await;
+    for clients in [1, CLIENTS] {
+        ask("HTTPS with a token", clients, || {
+            let (client, question) = (client.clone(), Arc::clone(&question));
+            async move { client.check(&question).await.unwrap().allowed }
+        })
+        .await;
+        ask("gRPC with a certificate", clients, || {
+            let mut decisions = decisions.clone();
+            let asked = iam_client::grpc::CheckRequest {
+                subject: "user/root".to_owned(),
+                action: question.action.clone(),
+                on: question.on.clone(),
+                at_least_revision: 0,
+            };
+            async move { decisions.check(asked).await.unwrap().get_ref().allowed }
+        })
+        .await;
     }
-    let times = asking.join_all().await.concat();
+    tasks.stop("it is over");
+}
+
+/// Keeps so many questions under way.
+async fn ask<F: Future<Output = bool> + Send + 'static>(how: &str, clients: usize, question: impl Fn() -> F) {
+    let (begun, mut asking, mut times) = (Instant::now(), tokio::task::JoinSet::new(), Vec::new());
+    while begun.elapsed() < ASKING {
+        while asking.len() < clients {
+            let (asked, answer) = (Instant::now(), question());
+            asking.spawn(async move { answer.await.then(|| asked.elapsed()) });
+        }
+        times.push(asking.join_next().await.unwrap().unwrap().expect("it is allowed"));
+    }
     let rate = times.len() as f64 / begun.elapsed().as_secs_f64();
     show(
-        &format!("a question over HTTPS, {CLIENTS} clients, {rate:.0} a second"),
+        &format!("a question over {how}, {clients} at once, {rate:.0} a second"),
         times,
     );
-    tasks.stop("it is over");
 }
 
 /// From the request to change a right until every server decides by it.
@@ -212,7 +285,6 @@ async fn spread() {
     members.leader(&members.client()).await;
     let server = members.server(&tasks).await;
     let root = server.first_administrator().await;
-    server.user(&root, "ada").await;
     let mut servers = Vec::new();
     for _ in 0..SERVERS {
         let config = AuthorizerConfig::new(URL, DOMAIN);
@@ -220,8 +292,7 @@ async fn spread() {
     }
     let (mut answered, mut known) = (Vec::new(), Vec::new());
     for n in 0..CHANGES {
-        let grant =
-            json!({"subject": "user/ada", "role": Role::ALL[n % 3].to_string(), "on": "project/default"});
+        let grant = json!({"subject": format!("workload/node/n{n}"), "role": Role::ALL[n % 3].to_string(), "on": "project/default"});
         let begun = Instant::now();
         let answer = server.post("/v1/bindings", Some(&root), &grant).await;
         answered.push(begun.elapsed());
@@ -244,5 +315,60 @@ async fn spread() {
         &format!("a change of rights, until {SERVERS} servers decide by it"),
         known,
     );
+    revocations(&server, &servers).await;
     tasks.stop("it is over");
+}
+
+/// From the request to take something away until no server allows any more, while one thread asks them all without a pause.
+async fn revocations(server: &common::Server, servers: &[Authorizer]) {
+    let allows = |server: &Authorizer, token: &str| {
+        let actor = server.authenticate(token, SystemTime::now());
+        actor.is_ok_and(|actor| server.check(&actor, "iam.user.list", &ResourceRef::Root).is_ok())
+    };
+    let mut times = [const { Vec::new() }; 3];
+    for n in 0..CHANGES {
+        let (root, name) = (server.sign_in("root").await, format!("u{n}"));
+        let token = server.user(&root, &name).await;
+        let binding = server
+            .bind(&root, &format!("user/{name}"), "viewer", "root")
+            .await;
+        for one in servers {
+            one.at_least(server.aegis.authorizer().snapshot().revision(), ASKING)
+                .await
+                .unwrap();
+            assert!(allows(one, &token));
+        }
+        let (method, path, body) = match n % 3 {
+            0 => ("PATCH", format!("/v1/users/{name}"), json!({"disabled": true})),
+            1 => ("DELETE", format!("/v1/bindings/{binding}"), json!(null)),
+            _ => ("POST", "/v1/signing-keys".to_owned(), json!({"at_once": true})),
+        };
+        let (servers, begun) = (servers.to_vec(), Instant::now());
+        let load = tokio::task::spawn_blocking(move || {
+            while servers.iter().any(|one| allows(one, &token)) {
+                assert!(begun.elapsed() < ASKING, "it is still allowed");
+            }
+            begun.elapsed()
+        });
+        server
+            .send(
+                method,
+                &path,
+                &common::As::Token(root),
+                "application/json",
+                body.to_string(),
+            )
+            .await;
+        times[n % 3].push(load.await.unwrap());
+    }
+    for (what, times) in [
+        "a user is disabled",
+        "a binding is removed",
+        "the key is replaced",
+    ]
+    .into_iter()
+    .zip(times)
+    {
+        show(&format!("{what}, until the last allow"), times);
+    }
 }

@@ -31,7 +31,7 @@ pub struct AegisConfig {
     pub public_url: String,
     /// The cluster's domain: the trust domain of certificates.
     pub domain: String,
-    /// The cluster CA's private key, imported at the very first start.
+    /// The cluster CA's private key, imported at the very first start. Where the file is, it is kept up to date, and so is `root.crt` beside it.
     pub ca_key: PathBuf,
     /// The token that the first administrator is made with, read at the very first start.
     pub bootstrap_token_file: PathBuf,

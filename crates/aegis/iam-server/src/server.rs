@@ -6,23 +6,26 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flaredb_client::{IAM, Pd, Raw};
+use hearth_service::config::TlsConfig;
+use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::health::{self, Health};
+use hearth_service::pki::{Authority, write_private};
 use hearth_service::server::{BindError, Listener, ServeOptions, serve};
 use hearth_service::tasks::{Kind, Tasks, chain};
 use hearth_service::tls::{ClientAuth, Identity, TlsError};
 use iam_authn::token::MAX_LIFETIME_S;
-use iam_client::{Authorizer, AuthorizerConfig, StartError};
+use iam_client::{Authorizer, AuthorizerConfig, StartError, certs};
 
 use crate::Config;
 use crate::api;
-use crate::app::{Aegis, Secrets, Settings, SetupError};
+use crate::app::{Aegis, Secrets, Settings, SetupError, Witness};
 use crate::seal::{SealError, Sealer};
 use crate::store::{ChainfireStore, Store, StoreError};
 
 /// How often what has ended is taken away.
 const SWEEP_PERIOD: Duration = Duration::from_secs(60);
-/// How often the keys that sign tokens are read again.
-const KEYS_PERIOD: Duration = Duration::from_secs(10);
+/// How often keys and providers are read again, and the witness is written.
+const TEND_PERIOD: Duration = Duration::from_secs(10);
 /// Pause after a failed look at the store at start.
 const RETRY: Duration = Duration::from_millis(500);
 /// How long a starting process waits for the store.
@@ -60,6 +63,9 @@ pub enum RunError {
     /// The first start, or reading what it left.
     #[error(transparent)]
     Setup(#[from] SetupError),
+    /// It cannot be told whether the store was restored, or that cannot be mended.
+    #[error("the store cannot be compared with what this server saw last")]
+    Witness(#[source] ApiError),
     /// A value that makes no sense.
     #[error("`{key}` is {value}; it must be {expected}")]
     Config {
@@ -133,15 +139,25 @@ pub async fn run(config: Config, tasks: Tasks) -> Result<(), RunError> {
     let authorizer = Authorizer::start(client.clone(), issuer, &tasks).await?;
     let store = Store::Chainfire(ChainfireStore::new(client, secrets.sealer.clone()));
     let aegis = open(store, authorizer, settings, &secrets, &tasks).await?;
+    let in_files = secrets
+        .ca_key
+        .as_ref()
+        .and_then(|key| Authority::load(&secrets.ca_cert, key).ok());
+    let mut witness = Witness::new(&config.service.data_dir, in_files);
     drop(secrets);
+    tend_first(&aegis, &mut witness, &tasks).await?;
 
     let health = Health::new(&config.service.name);
     health.register(|registry| aegis.metrics().register(registry));
     watch_readiness(&aegis, &health, &tasks);
     sweep_forever(&aegis, &tasks);
-    tend_signing_key_forever(&aegis, &tasks);
+    tend_forever(&aegis, witness, config.aegis.ca_key.clone(), &tasks);
     // Aegis renews its own certificate as every service does, at itself.
-    iam_client::certs::spawn_renewer(identity.clone(), &itself(config.aegis.listen), &tasks);
+    let url = itself(config.aegis.listen);
+    certs::spawn_renewer(identity.clone(), &config.service.name, &url, &tasks);
+    if let Some(operator) = operator(&config) {
+        certs::spawn_renewer(operator, "shell", &url, &tasks);
+    }
     let router = api::router(aegis).merge(health::router(health));
     let options = ServeOptions::tls(identity, ClientAuth::Optional);
     let stop = tasks.clone();
@@ -199,16 +215,70 @@ fn watch_readiness(aegis: &Aegis, health: &Health, tasks: &Tasks) {
     });
 }
 
-fn tend_signing_key_forever(aegis: &Aegis, tasks: &Tasks) {
-    let (aegis, stop) = (aegis.clone(), tasks.clone());
-    tasks.spawn("aegis-signing-key", Kind::Background, async move {
-        loop {
-            tokio::select! {
-                () = tokio::time::sleep(KEYS_PERIOD) => {}
-                () = stop.stopping() => return Ok(()),
+/// The certificate of the first machine's root shell, which lies beside the authority's key and has no process of its own.
+fn operator(config: &Config) -> Option<Identity> {
+    let beside = |name| config.aegis.ca_key.with_file_name(name);
+    let files = TlsConfig {
+        ca: config.tls.ca.clone(),
+        cert: beside("root.crt"),
+        key: beside("root.key"),
+    };
+    certs::recover(&files).ok()?;
+    Identity::load(&files).ok()
+}
+
+async fn tend(aegis: &Aegis, witness: &mut Witness) -> Result<(), ApiError> {
+    aegis.tend_signing_key().await?;
+    aegis.tend_providers().await?;
+    aegis.tend_witness(witness).await
+}
+
+/// Nobody is served from a store that was restored and is not mended yet.
+async fn tend_first(aegis: &Aegis, witness: &mut Witness, tasks: &Tasks) -> Result<(), RunError> {
+    let (begun, mut pause) = (Instant::now(), RETRY);
+    loop {
+        match tend(aegis, witness).await {
+            Err(error)
+                if matches!(error.kind, ErrorKind::Conflict | ErrorKind::Unavailable)
+                    && begun.elapsed() < OPEN_DEADLINE
+                    && !tasks.is_stopping() =>
+            {
+                // Longer each time, so that one of the replicas gets through.
+                tokio::time::sleep(pause).await;
+                pause *= 2;
             }
-            if let Err(error) = aegis.tend_signing_key().await {
-                tracing::warn!(error = %chain(&error), "the keys that sign tokens were not read; the next time goes on");
+            other => return other.map_err(RunError::Witness),
+        }
+    }
+}
+
+/// On the first machine `hearth up` signs with this file what has run out while everything was off.
+async fn tend_key_file(aegis: &Aegis, file: &Path) -> Result<(), ApiError> {
+    let Ok(known) = std::fs::read_to_string(file) else {
+        return Ok(());
+    };
+    let (authority, _) = aegis.signing_authority().await?;
+    // Never a key that the machine does not trust for one that it does.
+    let trusted = std::fs::read_to_string(file.with_extension("crt")).unwrap_or_default();
+    if known == authority.key_pem() || !trusted.contains(authority.cert_pem()) {
+        return Ok(());
+    }
+    write_private(file, authority.key_pem().as_bytes())
+        .map_err(|error| ApiError::internal("writing the authority's key", error))
+}
+
+fn tend_forever(aegis: &Aegis, mut witness: Witness, ca_key: PathBuf, tasks: &Tasks) {
+    let (aegis, stop) = (aegis.clone(), tasks.clone());
+    tasks.spawn("aegis-tend", Kind::Background, async move {
+        loop {
+            // Once more at the end: a restore begins with a stop.
+            let is_last = tokio::time::timeout(TEND_PERIOD, stop.stopping()).await.is_ok();
+            let tended = tend(&aegis, &mut witness).await;
+            if let Err(error) = tended.and(tend_key_file(&aegis, &ca_key).await) {
+                tracing::warn!(error = %chain(&error), "keys and witness are not up to date; the next time goes on");
+            }
+            if is_last {
+                return Ok(());
             }
         }
     });

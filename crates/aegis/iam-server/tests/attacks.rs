@@ -1,5 +1,5 @@
 //! The groups of attacks that Aegis is built against, each with the tests that deny it, and the tests that have no better
-//! place.
+//! place. `cargo xtask attacks` shows that each group succeeds where its defence is taken out.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
@@ -104,7 +104,10 @@ const GROUPS: [Group; 28] = [
     ),
     group(
         "11 a body that says what the server should know",
-        &["iam-server/tests/endpoints.rs addresses_and_methods_that_are_not_there_are_our_errors"],
+        &[
+            "iam-server/tests/attacks.rs a_condition_is_met_by_no_body_and_passed_over_by_no_search",
+            "iam-server/tests/endpoints.rs addresses_and_methods_that_are_not_there_are_our_errors",
+        ],
         "",
     ),
     group(
@@ -152,8 +155,11 @@ const GROUPS: [Group; 28] = [
     ),
     group(
         "18 accounts of other providers that are linked wrongly",
-        &[],
-        "there are no other providers yet",
+        &[
+            "iam-server/tests/federation.rs nobody_is_linked_by_a_name_or_by_another_issuers_sub",
+            "iam-server/tests/federation.rs a_job_acts_as_the_account_that_it_is_linked_to",
+        ],
+        "",
     ),
     group(
         "19 passkeys of another page, person or time",
@@ -175,7 +181,10 @@ const GROUPS: [Group; 28] = [
     ),
     group(
         "21 remembered decisions, searches that say something else than checks",
-        &["iam-authz/src/tests/searches.rs searches_equal_brute_force"],
+        &[
+            "iam-server/tests/attacks.rs a_condition_is_met_by_no_body_and_passed_over_by_no_search",
+            "iam-authz/src/tests/searches.rs searches_equal_brute_force",
+        ],
         "",
     ),
     group(
@@ -197,7 +206,10 @@ const GROUPS: [Group; 28] = [
     ),
     group(
         "24 addresses that the server is made to fetch",
-        &["iam-server/tests/openid.rs what_is_not_offered_is_refused_to_the_program"],
+        &[
+            "iam-server/tests/federation.rs an_issuer_leads_the_server_nowhere_else",
+            "iam-server/tests/openid.rs what_is_not_offered_is_refused_to_the_program",
+        ],
         "",
     ),
     group(
@@ -214,8 +226,9 @@ const GROUPS: [Group; 28] = [
         &[
             "iam-server/tests/flows.rs the_bootstrap_happens_once_whoever_races",
             "iam-server/tests/races.rs what_works_once_does_so_while_the_leader_dies",
+            "iam-server/tests/rotation.rs a_restored_backup_revives_nothing",
         ],
-        "a restored backup revives keys and sessions that were revoked after it",
+        "",
     ),
     group(
         "27 secrets in the store, the log and answers",
@@ -304,6 +317,11 @@ async fn huge_and_deep_requests_are_refused() {
             "/v1/groups/long",
             json!({"members": ["x".repeat(70_000)]}).to_string(),
         ),
+        (
+            "PUT",
+            "/v1/groups/padded",
+            json!({"members": []}).to_string() + &" ".repeat(1 << 20),
+        ),
     ] {
         let begun = Instant::now();
         let who = As::Token(root.clone());
@@ -316,6 +334,33 @@ async fn huge_and_deep_requests_are_refused() {
         );
         assert!(begun.elapsed() < Duration::from_secs(10), "{path}");
     }
+}
+
+#[tokio::test]
+async fn a_condition_is_met_by_no_body_and_passed_over_by_no_search() {
+    let (server, root) = bootstrapped().await;
+    let ada = server.user(&root, "ada").await;
+    let grant =
+        json!({"subject": "user/ada", "role": "admin", "on": "root", "condition": {"mfa_within_s": 900}});
+    let made = server.post("/v1/bindings", Some(&root), &grant).await;
+    assert_eq!(made.status, 201, "{}", made.text);
+    let claim = json!({"action": "iam.user.create", "on": "root", "given": {"mfa_age_s": 1}});
+    assert_eq!(
+        server.post("/v1/check", Some(&ada), &claim).await.json()["allowed"],
+        false
+    );
+    let found = server
+        .post(
+            "/v1/search/who",
+            Some(&root),
+            &json!({"action": "iam.user.create", "on": "root"}),
+        )
+        .await
+        .text;
+    assert!(
+        found.contains("user/root") && !found.contains("user/ada"),
+        "{found}"
+    );
 }
 
 /// What is logged, in memory.

@@ -214,3 +214,39 @@ async fn searches_and_discovery() {
         assert!(address.starts_with(common::URL), "{endpoint}: {address}");
     }
 }
+
+#[tokio::test]
+async fn the_same_is_asked_over_grpc() {
+    use tonic::Code;
+    let (dir, tasks) = (tempfile::tempdir().unwrap(), hearth_service::tasks::Tasks::new());
+    let (server, url) = common::tls::serve(dir.path(), "127.0.0.1", &tasks).await;
+    let root = server.first_administrator().await;
+    let (ada, stranger) = (server.user(&root, "ada").await, server.user(&root, "sten").await);
+    server.bind(&root, "user/ada", "viewer", "project/default").await;
+    let mut client = common::tls::decisions(dir.path(), &url);
+    let now = server.aegis.authorizer().revision();
+    for (token, subject, action, at_least_revision, expected) in [
+        (ada.as_str(), "", "vmc.vm.get", now, Ok(true)),
+        (&ada, "", "vmc.vm.delete", 0, Ok(false)),
+        (&root, "user/ada", "vmc.vm.get", 0, Ok(true)),
+        (&stranger, "user/ada", "vmc.vm.get", 0, Err(Code::NotFound)),
+        ("nonsense", "", "vmc.vm.get", 0, Err(Code::Unauthenticated)),
+        (&ada, "", "fly", 0, Err(Code::InvalidArgument)),
+        (&ada, "", "vmc.vm.get", now + 100, Err(Code::Unavailable)),
+    ] {
+        let question = iam_client::grpc::CheckRequest {
+            subject: subject.into(),
+            action: action.into(),
+            on: "project/default".into(),
+            at_least_revision,
+        };
+        let answer = client.check(common::tls::asked_by(token, question)).await;
+        assert_eq!(
+            answer
+                .map(|answer| answer.get_ref().allowed)
+                .map_err(|status| status.code()),
+            expected,
+            "{subject} {action}"
+        );
+    }
+}

@@ -22,6 +22,13 @@ async fn exchange(server: &Server, token: &str, more: &str) -> Answer {
 #[tokio::test]
 async fn an_exchanged_token_is_never_more_nor_longer() {
     let (server, root) = bootstrapped().await;
+    let id = server.get("/v1/whoami", &root).await.str("/id").parse().unwrap();
+    let earlier = std::time::SystemTime::now() - std::time::Duration::from_secs(500);
+    let old = server.aegis.access_token_at(id, 1, "test", earlier).unwrap();
+    let left_s = exchange(&server, &old, "").await.json()["expires_in"]
+        .as_u64()
+        .unwrap();
+    assert!(left_s <= 100, "a token with 100 s left became one of {left_s} s");
     let body = json!({"name": "ci", "limit": {"role": "operator", "on": "project/default"}});
     let key = server.post("/v1/keys", Some(&root), &body).await.str("/secret");
     // As much as the key may, but short-lived: the program never sees the key.

@@ -682,6 +682,7 @@ async fn nobody_signs_somebody_in_or_agrees_for_them() {
     );
     for made_up in ["x", "hearth-bs.a.b", &prepared.replace("hearth-bs", "hearth-ar")] {
         let mut other = Browser {
+            away: None,
             cookie: Some(made_up.to_owned()),
         };
         assert!(

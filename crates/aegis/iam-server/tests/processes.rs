@@ -134,6 +134,7 @@ impl Cluster {
 
     fn config(&self, name: &str, listen: SocketAddr, public_url: &str) -> Config {
         let path = |file: &str| self.dir.path().join(file);
+        std::fs::create_dir_all(path(name)).unwrap();
         Config {
             service: ServiceConfig {
                 name: name.to_owned(),

@@ -1,4 +1,4 @@
-//! The key that signs tokens is replaced while people work.
+//! The key that signs tokens is replaced while people work; so is the certificate authority; and an old backup brings none back.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
@@ -11,7 +11,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use common::{Server, bootstrapped, memory};
 use iam_client::records::signing_key_key;
-use iam_server::store::Commit;
+use iam_server::app::Witness;
+use iam_server::store::trust_records::HOME_KEY;
+use iam_server::store::{Commit, Stored};
 use serde_json::{Value, json};
 
 fn key_of(token: &str) -> String {
@@ -121,4 +123,130 @@ async fn a_refresh_token_that_brought_nothing_stays_good() {
     assert_eq!(server.token_for_credentials(&refresh).await.status, 503);
     store.commit(Commit::default().put(&key, &old)).await.unwrap();
     assert_eq!(server.token_for_credentials(&refresh).await.status, 200);
+}
+
+#[tokio::test]
+async fn a_step_with_the_authority_waits_for_every_process() {
+    let (server, root) = bootstrapped().await;
+    let step = async |step: &str, force: bool| {
+        server
+            .post(
+                "/v1/authorities",
+                Some(&root),
+                &json!({"step": step, "force": force}),
+            )
+            .await
+    };
+    let report = async |issuer: &str, trusted: &[&str]| {
+        let standing = json!({"process": "agent", "issuer": issuer, "trusted": trusted}).to_string();
+        let node = common::As::Certificate("node/node01");
+        assert_eq!(
+            server
+                .send(
+                    "POST",
+                    "/v1/authorities/holders",
+                    &node,
+                    "application/json",
+                    standing
+                )
+                .await
+                .status,
+            200
+        );
+    };
+    assert_eq!(step("retire", true).await.status, 412);
+    let prepared = step("prepare", false).await;
+    let (old, new) = (prepared.str("/signing"), prepared.str("/next"));
+    assert_eq!(step("prepare", false).await.status, 412);
+    report(&old, &[&old]).await;
+    assert!(
+        step("activate", false)
+            .await
+            .text
+            .contains("shut out local/node/node01/agent")
+    );
+    report(&old, &[&old, &new]).await;
+    assert_eq!(step("activate", false).await.str("/signing"), new);
+    assert_eq!(step("retire", false).await.status, 412);
+    assert!(
+        !step("retire", true)
+            .await
+            .str("/certificates")
+            .contains(&server.ca_cert)
+    );
+}
+
+/// Makes the store what it was, as a cluster with another id.
+async fn restore(server: &Server, backup: &[Stored]) {
+    let store = memory(server);
+    let all = store.list("/aegis/").await.unwrap();
+    let deletes = all.into_iter().map(|stored| stored.key).collect();
+    store
+        .commit(Commit {
+            deletes,
+            ..Commit::default()
+        })
+        .await
+        .unwrap();
+    let puts = backup
+        .iter()
+        .map(|stored| (stored.key.clone(), stored.value.clone()))
+        .collect();
+    store
+        .commit(Commit {
+            puts,
+            ..Commit::default()
+        })
+        .await
+        .unwrap();
+    store
+        .commit(Commit::default().put(HOME_KEY, &json!({"v": 1, "cluster_id": 7})))
+        .await
+        .unwrap();
+}
+
+#[tokio::test]
+async fn a_restored_backup_revives_nothing() {
+    for has_witness in [true, false] {
+        let ((server, root), dir) = (bootstrapped().await, tempfile::tempdir().unwrap());
+        let key = async |name: &str| server.post("/v1/keys", Some(&root), &json!({"name": name})).await;
+        let (revoked, kept) = (key("revoked").await, key("kept").await);
+        server.user(&root, "ada").await;
+        let binding = server.bind(&root, "user/ada", "admin", "root").await;
+        let refresh = server.tokens("root").await.str("/refresh_token");
+        let backup = memory(&server).list("/aegis/").await.unwrap();
+
+        let id = revoked.str("/secret").split('.').nth(1).unwrap().to_owned();
+        for path in [format!("/v1/keys/{id}"), format!("/v1/bindings/{binding}")] {
+            assert_eq!(
+                server
+                    .send(
+                        "DELETE",
+                        &path,
+                        &common::As::Token(root.clone()),
+                        "",
+                        String::new()
+                    )
+                    .await
+                    .status,
+                204
+            );
+        }
+        server.form("/oauth2/revoke", &format!("token={refresh}")).await;
+        assert_eq!(rotate(&server, &root, true).await, 204);
+        let mut witness = Witness::new(dir.path(), None);
+        if has_witness {
+            server.aegis.tend_witness(&mut witness).await.unwrap();
+        }
+        restore(&server, &backup).await;
+        server.aegis.tend_witness(&mut witness).await.unwrap();
+
+        let works = async |token: &str| server.get("/v1/users", token).await.status == 200;
+        assert!(!works(&revoked.str("/secret")).await, "the revoked key works");
+        assert!(!works(&root).await, "the retired signing key counts");
+        assert_eq!(server.token_for_credentials(&refresh).await.status, 400);
+        assert_eq!(works(&kept.str("/secret")).await, has_witness);
+        // Without a witness nobody knows better than the backup who has which role.
+        assert_eq!(works(&server.sign_in("ada").await).await, !has_witness);
+    }
 }

@@ -22,6 +22,7 @@ pub mod machines;
 pub mod pki;
 pub mod rest;
 pub mod server;
+pub mod socket;
 pub mod tasks;
 pub mod telemetry;
 pub mod tls;

@@ -15,6 +15,7 @@ use rcgen::{
     SerialNumber,
 };
 use time::OffsetDateTime;
+use x509_parser::pem::parse_x509_pem;
 
 /// How long a root is valid: ten years.
 pub const ROOT_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
@@ -34,6 +35,9 @@ pub enum PkiError {
         /// Its reason.
         source: rcgen::Error,
     },
+    /// The key is that of another authority.
+    #[error("the authority's key belongs to none of its certificates")]
+    ForeignKey,
     /// A name that cannot stand in a certificate.
     #[error("`{0}` cannot stand in a certificate")]
     Name(String),
@@ -51,8 +55,9 @@ pub enum PkiError {
 }
 
 /// A certificate authority with its private key.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Authority {
+    name: String,
     cert_pem: String,
     key_pem: String,
 }
@@ -111,29 +116,47 @@ impl Authority {
     pub fn create(trust_domain: &str, now: SystemTime) -> Result<Self, PkiError> {
         let key = KeyPair::generate().map_err(certificate("make a key"))?;
         let mut params = CertificateParams::default();
-        params.distinguished_name = subject(&format!("{trust_domain} root"));
+        // Two roots are trusted while one replaces the other, and a leaf names its own.
+        let name = format!(
+            "{trust_domain} root {:08x}",
+            uuid::Uuid::now_v7().as_u128() as u32
+        );
+        params.distinguished_name = subject(&name);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.serial_number = Some(serial());
         validity(&mut params, now, ROOT_LIFETIME)?;
         let cert = params.self_signed(&key).map_err(certificate("sign the root"))?;
         Ok(Self {
+            name,
             cert_pem: cert.pem(),
             key_pem: key.serialize_pem(),
         })
     }
 
-    /// An authority from its PEM texts.
+    /// An authority from its key and the trusted certificates, among which is its own; all PEM.
     ///
     /// # Errors
     /// [`PkiError`] when either is not what it should be.
-    pub fn load(cert_pem: &str, key_pem: &str) -> Result<Self, PkiError> {
-        let authority = Self {
-            cert_pem: cert_pem.to_owned(),
-            key_pem: key_pem.to_owned(),
+    pub fn load(trusted_pem: &str, key_pem: &str) -> Result<Self, PkiError> {
+        let key = KeyPair::from_pem(key_pem).map_err(certificate("read the authority's key"))?;
+        let own = |text: &str| {
+            let (_, pem) = parse_x509_pem(text.as_bytes()).ok()?;
+            let cert = pem.parse_x509().ok()?;
+            (cert.public_key().subject_public_key.as_ref() == key.der_bytes()).then(|| Self {
+                name: crate::tls::name_of(cert.subject()),
+                cert_pem: format!("{}\n", text.trim()),
+                key_pem: key_pem.to_owned(),
+            })
         };
-        authority.issuer()?;
-        Ok(authority)
+        let mut all = trusted_pem.split_inclusive("-----END CERTIFICATE-----");
+        all.find_map(own).ok_or(PkiError::ForeignKey)
+    }
+
+    /// The common name of its certificate.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
     }
 
     /// The root certificate, PEM.

@@ -19,6 +19,7 @@ use http::{HeaderName, HeaderValue, Request};
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Frame, Incoming};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use rustls::pki_types::{CertificateDer, UnixTime};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, Semaphore};
@@ -220,20 +221,30 @@ async fn accept(
         }
     };
     if !encrypted {
-        return drive(stream, remote, Peer::Plaintext, router, options.drain, stop).await;
+        return drive(
+            stream,
+            remote,
+            Peer::Plaintext,
+            router,
+            options.drain,
+            stop.stopping(),
+        )
+        .await;
     }
     let Some((identity, client_auth)) = &options.tls else {
         return Err("a TLS client on a plain-text port".into());
     };
+    let trusted = identity.trusted();
     let acceptor = TlsAcceptor::from(identity.server_config(*client_auth));
     let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await??;
-    let peer = stream
+    let chain = stream
         .get_ref()
         .1
         .peer_certificates()
-        .and_then(|certs| certs.first());
+        .unwrap_or_default()
+        .to_vec();
     let peer =
-        match peer {
+        match chain.first() {
             None => Peer::Anonymous,
             Some(cert) => match (peer_identity(cert), options.common_names) {
                 (Some(identity), _) => Peer::Certificate(identity, PeerNames::of(cert)),
@@ -243,13 +254,32 @@ async fn accept(
                 (None, false) => return Err("the client's certificate carries no spiffe:// identity".into()),
             },
         };
+    let ending = async {
+        tokio::select! {
+            () = stop.stopping() => {}
+            () = retirement(identity, trusted, &chain), if !chain.is_empty() => {}
+        }
+    };
     let Peer::Certificate(_, names) = &peer else {
-        return drive(stream, remote, peer, router, options.drain, stop).await;
+        return drive(stream, remote, peer, router, options.drain, ending).await;
     };
     let names = names.clone();
     tokio::select! {
-        ended = drive(stream, remote, peer, router, options.drain, stop) => ended,
+        ended = drive(stream, remote, peer, router, options.drain, ending) => ended,
         () = removal(identity, &names) => Err("the client's machine was removed from the cluster".into()),
+    }
+}
+
+/// Ends when the authority behind the peer's certificate is not trusted any more. The peer may have a new certificate by then, so
+/// its connection ends in good order.
+async fn retirement(identity: &Identity, mut trusted: Vec<String>, chain: &[CertificateDer<'_>]) {
+    let shown = UnixTime::now();
+    loop {
+        tokio::time::sleep(RECHECK).await;
+        let before = std::mem::replace(&mut trusted, identity.trusted());
+        if before != trusted && !identity.vouches_for(chain, shown) {
+            return;
+        }
     }
 }
 
@@ -277,7 +307,7 @@ async fn drive<S>(
     peer: Peer,
     router: Router,
     drain: Duration,
-    stop: &Tasks,
+    ending: impl Future<Output = ()>,
 ) -> Result<(), ConnectionError>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
@@ -307,7 +337,7 @@ where
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     tokio::pin!(connection);
     let leaving = async {
-        stop.stopping().await;
+        ending.await;
         // Closed before it has begun, a connection takes along a call that is on its way.
         let _ = tokio::time::timeout_at(young, first_call.notified()).await;
     };

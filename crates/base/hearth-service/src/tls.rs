@@ -11,11 +11,12 @@ use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
+use rustls::server::danger::ClientCertVerifier;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use x509_parser::extensions::GeneralName;
-use x509_parser::prelude::{FromDer, X509Certificate};
+use x509_parser::prelude::{FromDer, X509Certificate, X509Name};
 
 use crate::config::TlsConfig;
 use crate::machines::{self, PeerNames};
@@ -109,6 +110,9 @@ struct Loaded {
     server_optional: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
     refused: BTreeSet<String>,
+    issuer: String,
+    trusted: Vec<String>,
+    clients: Arc<dyn ClientCertVerifier>,
 }
 
 impl Identity {
@@ -143,6 +147,26 @@ impl Identity {
     pub fn validity(&self) -> (SystemTime, SystemTime) {
         let loaded = self.current();
         (loaded.not_before, loaded.not_after)
+    }
+
+    /// The name of the authority that has signed our certificate.
+    #[must_use]
+    pub fn issuer(&self) -> String {
+        self.current().issuer.clone()
+    }
+
+    /// The names of the authorities that we trust.
+    #[must_use]
+    pub fn trusted(&self) -> Vec<String> {
+        self.current().trusted.clone()
+    }
+
+    /// Whether the authorities that are trusted now vouch for what a client showed at `shown`.
+    pub(crate) fn vouches_for(&self, chain: &[CertificateDer<'_>], shown: UnixTime) -> bool {
+        let clients = &self.current().clients;
+        chain
+            .split_first()
+            .is_some_and(|(leaf, rest)| clients.verify_client_cert(leaf, rest, shown).is_ok())
     }
 
     /// The files that this identity is read from.
@@ -286,16 +310,14 @@ impl Loaded {
         let own = peer_identity(leaf).ok_or_else(no_identity)?;
         let (not_before, not_after) = validity(leaf).ok_or_else(no_identity)?;
 
-        let server = |required: bool| -> Result<Arc<ServerConfig>, TlsError> {
-            let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider());
-            let verifier = if required {
-                verifier
-            } else {
-                verifier.allow_unauthenticated()
-            };
-            let verifier = verifier
+        let required = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider());
+        let [anybody, clients] = [required.clone().allow_unauthenticated(), required].map(|verifier| {
+            verifier
                 .build()
-                .map_err(|error| unusable(rustls::Error::General(error.to_string())))?;
+                .map_err(|error| unusable(rustls::Error::General(error.to_string())))
+        });
+        let (anybody, clients) = (anybody?, clients?);
+        let server = |verifier| -> Result<Arc<ServerConfig>, TlsError> {
             let mut config = ServerConfig::builder_with_provider(provider())
                 .with_safe_default_protocol_versions()
                 .map_err(unusable)?
@@ -312,7 +334,12 @@ impl Loaded {
             .with_client_auth_cert(certs.clone(), key.clone_key())
             .map_err(unusable)?;
         client.alpn_protocols = vec![b"h2".to_vec()];
-        let (server_required, server_optional) = (server(true)?, server(false)?);
+        let (server_required, server_optional) = (server(clients.clone())?, server(anybody)?);
+        let (_, parsed) = X509Certificate::from_der(leaf).map_err(|_| no_identity())?;
+        let subjects = roots.subjects();
+        let trusted = subjects
+            .iter()
+            .filter_map(|name| X509Name::from_der(name.as_ref()).ok());
         let refused = machines::refused(&files.ca).map_err(|source| TlsError::Refused {
             path: machines::refused_file(&files.ca),
             source,
@@ -326,6 +353,9 @@ impl Loaded {
             server_optional,
             client: Arc::new(client),
             refused,
+            issuer: name_of(parsed.issuer()),
+            trusted: trusted.map(|(_, name)| name_of(&name)).collect(),
+            clients,
         })
     }
 }
@@ -351,8 +381,14 @@ pub fn peer_identity(cert: &CertificateDer<'_>) -> Option<PeerIdentity> {
 #[must_use]
 pub fn common_name(cert: &CertificateDer<'_>) -> Option<CommonName> {
     let (_, parsed) = X509Certificate::from_der(cert).ok()?;
-    let name = parsed.subject().iter_common_name().next()?.as_str().ok()?;
-    (!name.is_empty()).then(|| CommonName(name.to_owned()))
+    let name = name_of(parsed.subject());
+    (!name.is_empty()).then_some(CommonName(name))
+}
+
+/// Its common name; empty when it has none.
+pub(crate) fn name_of(name: &X509Name<'_>) -> String {
+    let common = name.iter_common_name().next().and_then(|name| name.as_str().ok());
+    common.unwrap_or_default().to_owned()
 }
 
 /// Whether a certificate claims any URI of its own: then its common name stands for nothing.

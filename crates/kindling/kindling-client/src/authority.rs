@@ -28,11 +28,18 @@ pub async fn authority(url: &str, hash: &[u8; 32]) -> Result<String, RestError> 
         .with_custom_certificate_verifier(Arc::new(Whoever(provider)))
         .with_no_client_auth();
     let pem = KindlingClient::with(url, tls, None)?.authority().await?;
-    let der = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_| foreign())?;
-    if Sha256::digest(&der).as_slice() != hash {
+    if pinned(&pem).is_none_or(|der| Sha256::digest(der).as_slice() != hash) {
         return Err(foreign());
     }
     Ok(pem)
+}
+
+/// What a token names the hash of: every certificate of the text (DER, one after the other), since each of them will be trusted. None
+/// for a text that is not PEM.
+#[must_use]
+pub fn pinned(pem: &str) -> Option<Vec<u8>> {
+    let all = CertificateDer::pem_slice_iter(pem.as_bytes()).map(|der| Some(der.ok()?.to_vec()));
+    Some(all.collect::<Option<Vec<_>>>()?.concat())
 }
 
 fn foreign() -> RestError {
@@ -80,5 +87,24 @@ impl ServerCertVerifier for Whoever {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.0.signature_verification_algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hearth_service::pki::Authority;
+
+    use super::*;
+
+    #[test]
+    fn an_authority_that_somebody_appends_changes_the_hash() {
+        let [ours, theirs] =
+            [(); 2].map(|()| Authority::create("hearth.test", std::time::SystemTime::now()).unwrap());
+        let der = CertificateDer::from_pem_slice(ours.cert_pem().as_bytes()).unwrap();
+        assert_eq!(pinned(ours.cert_pem()).unwrap(), *der);
+        assert_ne!(
+            pinned(&[ours.cert_pem(), theirs.cert_pem()].concat()).unwrap(),
+            *der
+        );
     }
 }

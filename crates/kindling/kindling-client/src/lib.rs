@@ -4,7 +4,7 @@
 //! It does not know who may join, how tokens are kept, nor what a machine does once it has its certificates.
 //!
 //! Entry points: [`Token`]; [`authority()`], with which a machine that knows nobody begins; [`KindlingClient`]; [`types`];
-//! [`metal`] for machines that have no system yet; [`manifest`].
+//! [`metal`] for machines that have no system yet; [`manifest`]; [`release`] for upgrades.
 //!
 //! Invariants: a token goes only to a server that the cluster's authority vouches for, and the authority is the one whose
 //! hash the token names; wire types only ever gain optional fields.
@@ -12,10 +12,11 @@
 mod authority;
 pub mod manifest;
 pub mod metal;
+pub mod release;
 mod rest;
 mod token;
 pub mod types;
 
-pub use authority::authority;
+pub use authority::{authority, pinned};
 pub use rest::KindlingClient;
 pub use token::{Token, TokenError};

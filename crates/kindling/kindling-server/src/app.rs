@@ -1,6 +1,7 @@
 //! Tokens, and machines that show them.
 
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -45,8 +46,8 @@ pub(crate) struct Inner {
     pub(crate) authorizer: Authorizer,
     pub(crate) identity: Identity,
     pub(crate) config: Kindling,
-    /// The authority's certificate: PEM, and DER.
-    pub(crate) authority: (String, Vec<u8>),
+    /// The folder of releases.
+    pub(crate) releases: PathBuf,
     /// Where other machines reach this server.
     pub(crate) address: SocketAddr,
     /// How fast machines without a system may change their records.
@@ -133,6 +134,15 @@ impl App {
         Self(Arc::new(inner))
     }
 
+    /// The certificates of the authorities that count now: PEM, and what tokens name the hash of.
+    pub(crate) fn authorities(&self) -> Result<(String, Vec<u8>), ApiError> {
+        let read = std::fs::read_to_string(&self.identity.files().ca).and_then(|pem| {
+            let pinned = kindling_client::pinned(&pem).ok_or(std::io::ErrorKind::InvalidData)?;
+            Ok((pem, pinned))
+        });
+        read.map_err(|error| ApiError::internal("reading the authority's certificate", error))
+    }
+
     /// Makes a token for one machine; an earlier one for the same node that nobody has used ends.
     pub(crate) async fn create_token(&self, ctx: &OpContext, new: &NewToken) -> Result<MadeToken, ApiError> {
         ctx.check("vmc.node.update", &ResourceRef::Root)?;
@@ -170,7 +180,7 @@ impl App {
                 )
                 .hint("`hearth node remove` takes it out; without --name the next free name is taken"));
             }
-            let token = Token::new(node.clone(), rand::random(), &self.authority.1);
+            let token = Token::new(node.clone(), rand::random(), &self.authorities()?.1);
             let expires_s = now_s().saturating_add(ttl_s);
             let record = MachineRecord {
                 v: VERSION,

@@ -39,6 +39,7 @@ fn api() -> (Router<App>, utoipa::openapi::OpenApi) {
         .routes(routes!(list_machines))
         .routes(routes!(remove_machine))
         .merge(crate::metal::http::routes())
+        .merge(crate::release::routes())
         .split_for_parts()
 }
 
@@ -73,8 +74,8 @@ pub(crate) fn read<T>(body: Body<T>) -> Result<T, ApiError> {
 /// The certificate of the cluster's authority, PEM. A machine that does not trust this server yet compares its hash with
 /// the one in its token.
 #[utoipa::path(get, path = "/v1/authority", tag = "joining", responses((status = 200, body = String)))]
-async fn get_authority(State(app): State<App>) -> String {
-    app.authority.0.clone()
+async fn get_authority(State(app): State<App>) -> Result<String, ApiError> {
+    Ok(app.authorities()?.0)
 }
 
 /// Makes a token that lets one machine in, once.

@@ -27,6 +27,7 @@ mod http;
 mod metal;
 mod record;
 mod refused;
+mod release;
 mod remove;
 mod run;
 mod store;

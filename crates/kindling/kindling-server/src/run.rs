@@ -1,7 +1,6 @@
 //! From a configuration to a running server.
 
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
 use std::time::Duration;
 
 use chainfire_client::Client;
@@ -13,8 +12,6 @@ use hearth_service::tasks::{Kind, Tasks};
 use hearth_service::tls::{ClientAuth, Identity, TlsError};
 use hearth_types::Name;
 use iam_client::{Authorizer, AuthorizerConfig, StartError};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
 
 use crate::Config;
 use crate::app::{App, Inner};
@@ -37,12 +34,6 @@ pub enum RunError {
     /// The certificate cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The authority's certificate cannot be used.
-    #[error("cannot read the authority's certificate `{path}`")]
-    Authority {
-        /// The file.
-        path: PathBuf,
-    },
     /// Chainfire's addresses cannot be used.
     #[error("cannot use the addresses of Chainfire in the configuration")]
     Chainfire(#[from] chainfire_client::Error),
@@ -64,11 +55,6 @@ pub enum RunError {
 pub async fn run(config: Config, tasks: Tasks) -> Result<(), RunError> {
     let listener = Listener::bind_with(config.kindling.listen, config.service.address).await?;
     let identity = Identity::load(&config.tls)?;
-    let unreadable = || RunError::Authority {
-        path: config.tls.ca.clone(),
-    };
-    let pem = std::fs::read_to_string(&config.tls.ca).map_err(|_| unreadable())?;
-    let der = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_| unreadable())?;
     let machine = identity.names().machine().map(str::to_owned);
     let (machine, address) = machine.zip(config.service.address).ok_or(RunError::Alone)?;
 
@@ -103,7 +89,7 @@ pub async fn run(config: Config, tasks: Tasks) -> Result<(), RunError> {
         identity: identity.clone(),
         address: SocketAddr::new(address, config.kindling.listen.port()),
         config: config.kindling,
-        authority: (pem, der.to_vec()),
+        releases: config.service.data_dir.join(kindling_client::release::FOLDER),
         hellos: Pace::default(),
     });
     if let Some(entrance) = netboot {

@@ -12,7 +12,7 @@ use hearth_service::tls::Identity;
 use plasmavmc_client::agent::agent_hub_client::AgentHubClient;
 use plasmavmc_client::agent::{
     Action, ActionResult, AgentMessage, Assignment, ConsoleChunk, FetchImageRequest, Hello, HubMessage,
-    ImageChunk, Inventory, OpenConsole, VolumeWorkResult, action, agent_message, hub_message,
+    ImageChunk, Inventory, OpenConsole, VmTokenRequest, VolumeWorkResult, action, agent_message, hub_message,
 };
 use plasmavmc_hypervisor::{MachineId, host_boot_id};
 use tokio::sync::{Semaphore, broadcast, mpsc};
@@ -30,13 +30,15 @@ const PROTOCOL: u32 = 1;
 /// What it can do on a routed network.
 const WHERE_ROUTED: [&str; 2] = ["security_groups", "networks"];
 /// What this agent can do beyond the first protocol.
-const FEATURES: [&str; 6] = [
+const FEATURES: [&str; 8] = [
     "pause",
     "resets",
     "volumes",
     "boot_volumes",
     "volume_copies",
     "migration",
+    "disk_mirror",
+    "tunnels",
 ];
 /// How often the node's status is sent.
 const STATUS_EVERY: Duration = Duration::from_secs(10);
@@ -85,6 +87,17 @@ impl CurrentHub {
             hubs: hubs.into(),
             identity: identity.clone(),
         }
+    }
+
+    /// A token that says which VM its holder is.
+    pub(crate) async fn vm_token(&self, request: VmTokenRequest) -> Result<String, tonic::Status> {
+        let silent = || tonic::Status::unavailable("no control plane answers");
+        let mut hub = AgentHubClient::new(self.get().ok_or_else(silent)?);
+        Ok(timeout(HUB_LIMIT, hub.vm_token(request))
+            .await
+            .map_err(|_| silent())??
+            .into_inner()
+            .token)
     }
 
     fn set(&self, channel: Option<Channel>) {
@@ -442,6 +455,12 @@ async fn view(side: Side, open: OpenConsole) {
         Ok(channel) => AgentHubClient::new(channel),
         Err(error) => return tracing::warn!(%error, "no connection for a console"),
     };
+    if let Some(tunnel) = &open.tunnel {
+        if let Err(why) = crate::tunnel::serve(&side.node, client, &open, tunnel).await {
+            tracing::info!(vm = open.vm_id, why, "a screen or a backup was cut off");
+        }
+        return;
+    }
     let chunk = |data: Bytes, error: String| ConsoleChunk {
         console_id: open.console_id.clone(),
         data: data.into(),

@@ -41,6 +41,7 @@ mod peer;
 mod plugs;
 mod seed;
 mod session;
+mod tunnel;
 mod vm;
 #[cfg(test)]
 mod vm_tests;
@@ -234,7 +235,8 @@ async fn open_node(
     .map_err(start_error("open the image cache"))?;
     let network = Network::open(&agent, data_dir, tasks)
         .await
-        .map_err(start_error("set up the guests' network"))?;
+        .map_err(start_error("set up the guests' network"))?
+        .with_hub(current.clone());
     tracing::info!(mode = network.mode(), "network of guests");
     let (journal, entries) =
         Journal::open(&data_dir.join("journal")).map_err(start_error("open the journal"))?;

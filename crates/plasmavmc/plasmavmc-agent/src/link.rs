@@ -8,6 +8,8 @@
 //!     <────────────────────────────────────────── Answer    all of it is here, and in the journal
 //! ```
 //!
+//! A disk that is on the source alone travels on a second connection, made after the first answer and greeted in the same way.
+//!
 //! The end is said, not concluded from silence: what is cut off at any point has not arrived. The target listens only as
 //! long as it waits for a guest.
 
@@ -20,9 +22,9 @@ use plasmavmc_client::agent::MigrateOut;
 use plasmavmc_hypervisor::{HypervisorError, Machine, Passage, Portrait};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufWriter, split};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufWriter, copy_bidirectional, split};
 use tokio::net::{TcpListener, UdpSocket};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::config::AgentConfig;
 use crate::node::Node;
@@ -157,26 +159,60 @@ pub(crate) async fn send(
         .map_err(|_| Broken::Address(to.address.clone()))?;
     let greeting = greeting(machine.portrait().await?);
     let expected = format!("node/{}", to.node);
-    let connected = peer::connect(address, identity, &expected);
-    let mut stream = in_time(HELLO_LIMIT, "reaching the other node", connected).await?;
-    write_message(&mut stream, &greeting).await?;
+    let greeted = async || {
+        let connected = peer::connect(address, identity, &expected);
+        let mut stream = in_time(HELLO_LIMIT, "reaching the other node", connected).await?;
+        write_message(&mut stream, &greeting).await?;
+        Ok::<_, Broken>(stream)
+    };
+    let mut stream = greeted().await?;
     in_time(MACHINE_LIMIT, "the other node's start", hear(&mut stream)).await?;
+    let Some(outlet) = machine.disk_outlet()? else {
+        return send_over(node, machine, stream, tell).await;
+    };
+    let mut second = greeted().await?;
+    let disk = async move { copy_bidirectional(&mut outlet.accept().await?.0, &mut second).await };
+    beside(disk, send_over(node, machine, stream, tell)).await
+}
+
+/// Carries a disk for as long as `work` takes. When that connection breaks, the hypervisor notices and says so.
+async fn beside<T>(disk: impl Future, work: impl Future<Output = T>) -> T {
+    tokio::pin!(work);
+    tokio::select! {
+        done = &mut work => return done,
+        _ = disk => {}
+    }
+    work.await
+}
+
+async fn send_over(
+    node: &Node,
+    machine: &mut dyn Machine,
+    stream: PeerStream,
+    tell: impl Fn(u64, u64),
+) -> Result<Sent, Broken> {
     let (mut from, mut to) = split(stream);
-    let mut guest = machine.send().await?;
+    let mut guest = in_time(SEND_LIMIT, "copying the guest's disk", machine.send()).await?;
     node.fail_points.reach("agent.migrate.sending").await;
     let sent = async {
         let all = pump(&mut guest, &mut to).await;
         Ok::<_, Broken>(all?)
     };
     let telling = async {
+        let mut told = Instant::now();
         loop {
-            sleep(TELL).await;
-            if let Ok(Passage::Underway {
-                sent_bytes,
-                left_bytes,
-            }) = machine.passage().await
-            {
-                tell(sent_bytes, left_bytes);
+            // Often: a guest with its own disk stands still from its last page until it is looked at.
+            sleep(4 * POLL).await;
+            match machine.passage().await {
+                Ok(Passage::Underway {
+                    sent_bytes,
+                    left_bytes,
+                }) if told.elapsed() >= TELL => {
+                    told = Instant::now();
+                    tell(sent_bytes, left_bytes);
+                }
+                Ok(Passage::Failed(why)) => return Broken::GivenUp(why),
+                _ => {}
             }
         }
     };
@@ -186,7 +222,7 @@ pub(crate) async fn send(
         sent = in_time(SEND_LIMIT, "sending a guest that writes all the time", sent) => sent?,
         // Nothing can be whole yet: this says why it will not be.
         early = &mut heard => return Err(early.err().unwrap_or(Broken::Lost)),
-        () = telling => {}
+        broken = telling => return Err(broken),
     }
     in_time(MACHINE_LIMIT, "the arrival of the guest", heard).await?;
     let complete = async {
@@ -291,6 +327,19 @@ impl Source {
     pub(crate) async fn answer(&mut self, refused: Option<String>) -> Result<(), Broken> {
         let answer = Answer { refused };
         in_time(HELLO_LIMIT, "an answer", write_message(&mut self.0, &answer)).await
+    }
+
+    /// Brings the guest's disk, which comes on this connection, to the machine while `pouring` brings the rest.
+    pub(crate) async fn pour_disk<T>(
+        mut self,
+        mut machine: impl AsyncRead + AsyncWrite + Unpin,
+        pouring: impl Future<Output = T>,
+    ) -> T {
+        beside(
+            async move { copy_bidirectional(&mut self.0, &mut machine).await },
+            pouring,
+        )
+        .await
     }
 
     /// Brings all pieces to the machine that waits for them.

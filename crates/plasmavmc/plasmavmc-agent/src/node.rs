@@ -10,7 +10,7 @@ use hearth_service::tasks::{Kind, Tasks, chain};
 use hearth_service::tls::Identity;
 use plasmavmc_client::agent::{Assignment, NodeStatus, VmSpec, Volume};
 use plasmavmc_hypervisor::kvm::volume_file;
-use plasmavmc_hypervisor::{DiskSpec, HypervisorRegistry, ImageFormat, MachineId};
+use plasmavmc_hypervisor::{ConsoleStream, DiskSpec, HypervisorRegistry, ImageFormat, MachineId};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::acts::Acts;
@@ -81,6 +81,8 @@ pub(crate) struct Node {
     pub(crate) keeper: Keeper,
     /// How this node proves itself to others.
     pub(crate) identity: Option<Identity>,
+    /// Backups are made one after the other: each needs room on this node until it has left.
+    pub(crate) backups: tokio::sync::Mutex<()>,
     journal: Journal,
     owned: Mutex<Owned>,
 }
@@ -132,6 +134,7 @@ impl Node {
             observations: Observations::new(),
             tasks,
             journal,
+            backups: tokio::sync::Mutex::default(),
             owned: Mutex::default(),
         });
         let mut owned = node.lock();
@@ -353,7 +356,7 @@ impl Node {
             outcome: None,
         };
         self.journal.put_action(begun).map_err(|e| chain(&e))?;
-        let outcome = self.reset(vm_id, epoch).await;
+        let outcome = self.ask(vm_id, |done| Command::Reset { epoch, done }).await;
         let ended = ActionRecord {
             id: action_id.to_owned(),
             outcome: Some(outcome.clone()),
@@ -362,14 +365,37 @@ impl Node {
         outcome
     }
 
-    async fn reset(&self, vm_id: &str, epoch: u64) -> Result<(), String> {
+    /// A connection to a guest's screen.
+    pub(crate) async fn screen(&self, vm_id: &str) -> Result<Box<dyn ConsoleStream>, String> {
+        let id = MachineId::try_from(vm_id.to_owned()).map_err(|e| e.to_string())?;
+        let spec = self
+            .lock()
+            .handles
+            .get(&id)
+            .and_then(|h| h.desired.borrow().spec.clone());
+        let hypervisor = self
+            .registry
+            .get(&spec.ok_or("this VM is not on this node")?.hypervisor)
+            .map_err(|e| chain(&e))?;
+        hypervisor
+            .screen(&id)
+            .await
+            .map_err(|e| format!("it has no screen: {e}"))
+    }
+
+    /// Has a VM's owner do something.
+    pub(crate) async fn ask<T>(
+        &self,
+        vm_id: &str,
+        command: impl FnOnce(oneshot::Sender<Result<T, String>>) -> Command,
+    ) -> Result<T, String> {
         let id = MachineId::try_from(vm_id.to_owned()).map_err(|e| e.to_string())?;
         let commands = self.lock().handles.get(&id).map(|h| h.commands.clone());
         let commands = commands.ok_or("this VM is not on this node")?;
         let (done, answer) = oneshot::channel();
         let asked = async {
             commands
-                .send(Command::Reset { epoch, done })
+                .send(command(done))
                 .await
                 .map_err(|_| "the VM is gone".to_owned())?;
             answer.await.map_err(|_| "the agent is stopping".to_owned())?

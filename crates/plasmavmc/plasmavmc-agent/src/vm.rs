@@ -24,8 +24,8 @@ use std::time::Duration;
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, Meter, Observed, Power, VmSpec, VmState, Volume};
 use plasmavmc_hypervisor::{
-    Adopted, DiskId, DiskSpec, Ended, Hypervisor, HypervisorError, ImageFormat, Machine, MachineId,
-    MachineInfo, MachineSpec, RunState, VolumeDisk, cpu_time_ms,
+    Adopted, BackupSpec, DiskId, DiskSpec, Ended, Hypervisor, HypervisorError, ImageFormat, Machine,
+    MachineId, MachineInfo, MachineSpec, RunState, VolumeDisk, cpu_time_ms,
 };
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -67,6 +67,11 @@ pub(crate) enum Command {
         source: DiskId,
         to: PathBuf,
         done: oneshot::Sender<Result<bool, String>>,
+    },
+    /// Begin a backup, or say how far it is.
+    Backup {
+        spec: BackupSpec,
+        done: oneshot::Sender<Result<Option<std::fs::File>, String>>,
     },
     /// Reset it, in this epoch only.
     Reset {
@@ -291,7 +296,15 @@ impl Actor {
 
     async fn adopt(&mut self, wanted: &Assignment, hypervisor: &dyn Hypervisor) -> Result<(), Trouble> {
         match hypervisor.adopt(&self.id).await? {
-            Adopted::Running(machine) => {
+            Adopted::Running(mut machine) => {
+                // The agent before may have been sending it, and nobody carries that any more.
+                if wanted.migrate_in.is_none()
+                    && self.acts.handed.is_none()
+                    && self.acts.came.is_none_or(|came| came.stood_ms.is_some())
+                    && let Err(error) = machine.stay().await
+                {
+                    tracing::warn!(vm = %self.id, error = %chain(&error), "cannot end what is left of a migration");
+                }
                 tracing::info!(vm = %self.id, pid = machine.info().pid, "adopted a running guest");
                 if let Some(spec) = wanted.spec.as_ref().filter(|_| !wanted.delete) {
                     let guest = self.guest(wanted)?;
@@ -613,6 +626,14 @@ impl Actor {
                     // Whoever asked may be gone by now.
                     other => drop(done.send(other)),
                 }
+            }
+            Command::Backup { spec, done } => {
+                let result = match self.machine.as_mut() {
+                    Some(machine) => machine.back_up(&spec).await.map_err(|e| chain(&e)),
+                    None => Err("the VM is not running".to_owned()),
+                };
+                // Whoever asked may be gone by now.
+                let _ = done.send(result);
             }
             Command::Reset { epoch, done } => {
                 let result = match self.machine.as_mut() {

@@ -157,6 +157,7 @@ struct Viewer {
 impl Viewer {
     async fn open(world: &mut World, id: &str) -> Self {
         let open = OpenConsole {
+            tunnel: None,
             console_id: id.to_owned(),
             vm_id: VM.to_owned(),
         };

@@ -1,4 +1,4 @@
-//! A VM's serial console over a WebSocket.
+//! A VM's serial console, its screen or a backup of its disk, over a WebSocket.
 //!
 //! Binary frames carry the console's bytes both ways. The server closes with code 1000 when the console ends, and
 //! with another code and a reason when it broke.
@@ -33,14 +33,49 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`]: as any call, before a byte of the console was seen.
     pub async fn console(&self, project: &Name, vm: &Name) -> Result<Console, ClientError> {
-        let open = self.open_console(project, vm);
+        self.socket(&format!("/v1/projects/{project}/vms/{vm}/console"))
+            .await
+    }
+
+    /// Opens its screen: RFB (RFC 6143).
+    ///
+    /// # Errors
+    /// As [`Self::console`].
+    pub async fn vnc(&self, project: &Name, vm: &Name) -> Result<Console, ClientError> {
+        self.socket(&format!("/v1/projects/{project}/vms/{vm}/vnc")).await
+    }
+
+    /// Backs its boot disk or a volume up: first come 8 bytes (big-endian) that say the length, then a qcow2 file that is to be called
+    /// `name`. Where the changes after the backup `since` are known, it has only these, and that one as its backing file.
+    ///
+    /// # Errors
+    /// As [`Self::console`].
+    pub async fn backup(
+        &self,
+        project: &Name,
+        vm: &Name,
+        volume: Option<&Name>,
+        name: &str,
+        since: &str,
+    ) -> Result<Console, ClientError> {
+        let volume = volume
+            .map(|volume| format!("&volume={volume}"))
+            .unwrap_or_default();
+        self.socket(&format!(
+            "/v1/projects/{project}/vms/{vm}/backup?name={name}&since={since}{volume}"
+        ))
+        .await
+    }
+
+    async fn socket(&self, path: &str) -> Result<Console, ClientError> {
+        let open = self.open_console(self.url(path), true);
         tokio::time::timeout(OPEN_TIMEOUT, open)
             .await
             .map_err(|_| self.transport("the console did not open within 20 seconds"))?
     }
 
-    async fn open_console(&self, project: &Name, vm: &Name) -> Result<Console, ClientError> {
-        let url = self.url(&format!("/v1/projects/{project}/vms/{vm}/console"));
+    /// With `follow`, at another server of the cluster if this one says that the VM's node is there.
+    async fn open_console(&self, url: String, follow: bool) -> Result<Console, ClientError> {
         let ws_url = format!("wss{}", url.strip_prefix("https").unwrap_or(&url));
         let mut request = ws_url
             .into_client_request()
@@ -73,6 +108,13 @@ impl PlasmaClient {
             .map_err(|e| self.transport(e))?;
         match tokio_tungstenite::client_async(request, stream).await {
             Ok((socket, _)) => Ok(Console { socket, url }),
+            Err(WsError::Http(response)) if follow && response.status().is_redirection() => {
+                let there = response
+                    .headers()
+                    .get(http::header::LOCATION)
+                    .and_then(|to| to.to_str().ok());
+                Box::pin(self.open_console(there.unwrap_or_default().to_owned(), false)).await
+            }
             Err(WsError::Http(response)) => Err(error_from(
                 response.status(),
                 response.body().as_deref().unwrap_or_default(),

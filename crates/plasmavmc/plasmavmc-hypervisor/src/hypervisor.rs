@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
+use tokio::net::UnixListener;
 
 use crate::intent::Ended;
 use crate::serial::ConsoleStream;
@@ -52,6 +53,17 @@ impl RunState {
             act,
         })
     }
+}
+
+/// A backup. Names are those of files: 1 to 200 letters, digits, `-` and `.`, never used twice.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BackupSpec {
+    /// The volume; none: the disk that the guest boots from.
+    pub volume: Option<DiskId>,
+    /// Its name.
+    pub name: String,
+    /// That of the one before. Where the changes since then are known, the file holds only these and names it as its backing file.
+    pub since: Option<String>,
 }
 
 /// What a backend can do beyond the trait, said honestly: what is false here is refused with a clear error.
@@ -264,8 +276,7 @@ pub trait Machine: Send + Sync + fmt::Debug {
     /// Draws the machine as it is now, for the host that is to take its guest over.
     ///
     /// # Errors
-    /// [`HypervisorError::Unsupported`] without [`Capabilities::live_migration`], and when something of the guest is on
-    /// this host alone; when a disk is just coming or going.
+    /// [`HypervisorError::Unsupported`] without [`Capabilities::live_migration`]; when a disk is just coming or going.
     fn portrait(&mut self) -> BoxFuture<'_, Result<Portrait, HypervisorError>> {
         Box::pin(async { Err(no_migration()) })
     }
@@ -314,6 +325,48 @@ pub trait Machine: Send + Sync + fmt::Debug {
                 let _in_time = tokio::time::timeout(grace, switched_off).await;
             }
             self.end().await
+        })
+    }
+
+    /// Of a guest whose disk is on this host alone: where [`Machine::send`] will connect to copy it. The owner carries that connection,
+    /// both ways, to the other machine's [`Machine::disk_inlet`].
+    ///
+    /// # Errors
+    /// When the socket cannot be made.
+    fn disk_outlet(&self) -> io::Result<Option<UnixListener>> {
+        Ok(None)
+    }
+
+    /// Of a machine that waits for such a guest: where its disk comes in, until [`Machine::close_disk_inlet`].
+    ///
+    /// # Errors
+    /// When the hypervisor refuses.
+    fn disk_inlet(&mut self) -> BoxFuture<'_, Result<Box<dyn ConsoleStream>, HypervisorError>> {
+        Box::pin(async { Err(no_migration()) })
+    }
+
+    /// The guest has come: nobody else writes to its disk.
+    ///
+    /// # Errors
+    /// When the hypervisor refuses.
+    fn close_disk_inlet(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    /// Begins a backup of a disk as it is at this moment, or looks how far that is: the qcow2 file once it is whole, open and without a
+    /// name. Asking for another one ends it.
+    ///
+    /// # Errors
+    /// When there is no such disk, or the copy fails.
+    fn back_up<'a>(
+        &'a mut self,
+        _: &'a BackupSpec,
+    ) -> BoxFuture<'a, Result<Option<std::fs::File>, HypervisorError>> {
+        Box::pin(async {
+            Err(HypervisorError::Unsupported {
+                hypervisor: "this hypervisor",
+                what: "back a disk up".to_owned(),
+            })
         })
     }
 }
@@ -373,4 +426,12 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
     /// # Errors
     /// When something stays behind.
     fn delete<'a>(&'a self, id: &'a MachineId) -> BoxFuture<'a, Result<(), HypervisorError>>;
+
+    /// A connection to a running machine's screen, which speaks RFB (RFC 6143), where [`Capabilities::vnc`] says so.
+    ///
+    /// # Errors
+    /// When it has none.
+    fn screen<'a>(&'a self, _: &'a MachineId) -> BoxFuture<'a, io::Result<Box<dyn ConsoleStream>>> {
+        Box::pin(async { Err(io::ErrorKind::Unsupported.into()) })
+    }
 }

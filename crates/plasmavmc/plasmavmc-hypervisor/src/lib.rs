@@ -36,7 +36,8 @@ mod spec;
 pub use error::HypervisorError;
 pub use firecracker::FirecrackerBackend;
 pub use hypervisor::{
-    Adopted, Awaiting, Capabilities, Hypervisor, Inventory, Machine, MachineInfo, Passage, Portrait, RunState,
+    Adopted, Awaiting, BackupSpec, Capabilities, Hypervisor, Inventory, Machine, MachineInfo, Passage,
+    Portrait, RunState,
 };
 pub use intent::Ended;
 pub use kvm::KvmBackend;

@@ -20,8 +20,8 @@ use std::time::{Duration, Instant};
 
 use plasmavmc_hypervisor::kvm::volume_file;
 use plasmavmc_hypervisor::{
-    Accelerator, AcceleratorKind, DiskId, DiskSpec, Hypervisor, HypervisorError, ImageFormat, KvmBackend,
-    Machine, MachineId, MachineSpec, Passage, RunState, VolumeDisk,
+    Accelerator, AcceleratorKind, DiskId, DiskSpec, Hypervisor, ImageFormat, KvmBackend, Machine, MachineId,
+    MachineSpec, Passage, RunState, VolumeDisk,
 };
 use shell::{LIMIT, Shell};
 use tokio::time::sleep;
@@ -231,22 +231,4 @@ async fn a_guest_goes_to_another_host_and_back_and_writes_all_the_time() {
         sleep(Duration::from_millis(50)).await;
     };
     assert!(checked.status.success(), "{checked:?}");
-}
-
-#[tokio::test]
-async fn a_guest_on_a_disk_of_its_own_host_is_refused() {
-    let dir = tempfile::tempdir().unwrap();
-    let Some(image) = made(dir.path()) else { return };
-    let _sweep = sweep::Sweep(dir.path().to_owned());
-    let a = Host::new(dir.path(), "a");
-    let mut local = spec(dir.path(), 1, &[]);
-    local.boot_volume = None;
-    local.disk.image = image;
-    let mut machine = a.backend.start(&local).await.unwrap();
-    let refused = machine.portrait().await.unwrap_err();
-    assert!(
-        matches!(refused, HypervisorError::Unsupported { .. }),
-        "{refused}"
-    );
-    a.backend.delete(&local.id).await.unwrap();
 }

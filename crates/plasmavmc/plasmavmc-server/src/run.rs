@@ -13,7 +13,7 @@ use iam_client::{Authorizer, AuthorizerConfig, StartError};
 
 use crate::app::App;
 use crate::config::{Config, PlasmaConfig};
-use crate::hub::Hub;
+use crate::hub::{Hub, Reach};
 use crate::images::ImageFiles;
 use crate::nodes::NodeBook;
 use crate::store::Store;
@@ -65,6 +65,10 @@ pub struct Parts {
     pub config: PlasmaConfig,
     /// Where tests cut it off.
     pub fail_points: FailPoints,
+    /// The machine's address for others.
+    pub address: Option<std::net::IpAddr>,
+    /// Aegis on this machine; the public one when absent.
+    pub own_aegis: Option<String>,
 }
 
 /// Runs the server until `tasks` stop.
@@ -86,6 +90,8 @@ pub async fn run(config: Config, tasks: Tasks) -> Result<(), RunError> {
         chainfire,
         authorizer,
         config: config.plasmavmc,
+        address: config.service.address,
+        own_aegis: config.service.renew_certificate_at,
         fail_points,
     };
     serve(parts, listener, tasks).await
@@ -104,7 +110,14 @@ pub async fn serve(parts: Parts, listener: Listener, tasks: Tasks) -> Result<(),
         authorizer,
         config,
         fail_points,
+        address,
+        own_aegis,
     } = parts;
+    let reach = Reach {
+        identity: identity.clone(),
+        aegis_url: own_aegis.unwrap_or_else(|| config.aegis_url.clone()),
+        address: address.map(|ip| (ip, listener.local_addr().port()).into()),
+    };
     let images = ImageFiles::open(&data_dir, config.image_limits())
         .await
         .map_err(|source| RunError::Images {
@@ -118,6 +131,7 @@ pub async fn serve(parts: Parts, listener: Listener, tasks: Tasks) -> Result<(),
         images.clone(),
         config.clone(),
         name.clone(),
+        reach,
         tasks.clone(),
     );
     let health = Health::new(&name);

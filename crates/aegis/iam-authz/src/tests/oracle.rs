@@ -13,7 +13,7 @@ use crate::*;
 /// Every policy and every entity there is, made anew from the records.
 struct Everything {
     policies: PolicySet,
-    entities: Vec<Entity>,
+    entities: Entities,
 }
 
 fn uids(nodes: &[Node]) -> HashSet<EntityUid> {
@@ -44,24 +44,25 @@ impl Everything {
                 policies.add(policy.clone()).unwrap();
             }
         }
+        let mut entities = entities(world);
+        for vm in (0..random::PROJECTS).map(random::vm) {
+            entities.push(Entity::new_no_attrs(
+                ENGINE.resource_uid(&vm).unwrap(),
+                uids(&[vm.node()]),
+            ));
+        }
         Self {
             policies,
-            entities: entities(world),
+            entities: Entities::from_entities(entities, None).unwrap(),
         }
     }
 
     fn decide(&self, question: &Question<'_>) -> Decision {
-        let mut entities = self.entities.clone();
-        if let ResourceRef::Child { .. } = question.resource {
-            let uid = ENGINE.resource_uid(question.resource).unwrap();
-            entities.push(Entity::new_no_attrs(uid, uids(&[question.resource.node()])));
-        }
-        let entities = Entities::from_entities(entities, None).unwrap();
-        let mut policies = self.policies.clone();
+        let mut policies = std::borrow::Cow::Borrowed(&self.policies);
         if let Some(cap) = &question.context.cap {
             let text = cap_text(question.subject, cap).unwrap();
             let policy = Policy::parse(Some(PolicyId::new("scope/token")), text).unwrap();
-            policies.add(policy).unwrap();
+            policies.to_mut().add(policy).unwrap();
         }
         let target = Target {
             action: question.action,
@@ -70,7 +71,13 @@ impl Everything {
             attributes: question.attributes,
         };
         let verdict = ENGINE
-            .evaluate(question.subject, &target, &question.context, &policies, &entities)
+            .evaluate(
+                question.subject,
+                &target,
+                &question.context,
+                &policies,
+                &self.entities,
+            )
             .unwrap();
         Decision {
             allowed: verdict.allowed,

@@ -110,13 +110,18 @@ pub(super) fn place(rng: &mut Rng) -> Node {
 
 pub(super) fn target(rng: &mut Rng) -> ResourceRef {
     if rng.chance(40) {
-        ResourceRef::Child {
-            project: project_id(rng.below(PROJECTS)),
-            kind: "vm",
-            id: "web".to_owned(),
-        }
+        vm(rng.below(PROJECTS))
     } else {
         place(rng).as_resource()
+    }
+}
+
+/// The one resource of a project.
+pub(super) fn vm(project: u64) -> ResourceRef {
+    ResourceRef::Child {
+        project: project_id(project),
+        kind: "vm",
+        id: format!("web-{project}"),
     }
 }
 

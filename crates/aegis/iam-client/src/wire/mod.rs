@@ -9,6 +9,7 @@ mod clients;
 mod keys;
 mod rights;
 mod sign_ins;
+mod trust;
 
 use hearth_types::{BindingId, Name, OrganisationId, PrincipalId, ProjectId};
 use iam_authz::Condition;
@@ -23,6 +24,10 @@ pub use rights::{
     NewFolder, NewRole, OnWhich, ProjectMove, RoleChange, Simulate, Simulation, Trial, WhatCan, WhoCan,
 };
 pub use sign_ins::{SignInKind, SignInView};
+pub use trust::{
+    Authorities, AuthorityChange, AuthorityStep, JWT_TOKEN_TYPE, Link, LinkQuery, NewProvider, NewVmToken,
+    ProviderClient, ProviderView, Standing, TrustBundle, VM_PROVIDER, VmToken,
+};
 
 /// The header of every answer to a change: the revision that it made. Servers' `at_least` waits for it.
 pub const REVISION_HEADER: &str = "hearth-revision";
@@ -563,6 +568,6 @@ pub struct NewDatabaseCertificate {
 pub struct RenewAnswer {
     /// The leaf, PEM.
     pub certificate: String,
-    /// The authority, PEM.
+    /// The authorities that count, PEM.
     pub ca: String,
 }

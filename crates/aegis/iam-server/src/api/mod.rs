@@ -6,10 +6,13 @@
 mod account;
 mod admin;
 mod audit;
+mod authorities;
 mod authzen;
 mod clients;
 mod device_page;
 mod extract;
+mod federation;
+mod grpc;
 mod keys;
 mod oauth;
 mod openid;
@@ -26,6 +29,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::Authorizer;
+use iam_client::grpc::decisions_server::DecisionsServer;
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
 use utoipa::openapi::{Components, InfoBuilder, OpenApi, OpenApiBuilder};
 use utoipa_axum::router::OpenApiRouter;
@@ -155,6 +159,21 @@ fn endpoints() -> OpenApiRouter<Aegis> {
         .routes(routes!(admin::renew_certificate))
         .routes(routes!(admin::issue_certificate))
         .routes(routes!(admin::create_database_certificate))
+        .routes(routes!(
+            authorities::show_authorities,
+            authorities::change_authority
+        ))
+        .routes(routes!(authorities::note_standing))
+        .routes(routes!(federation::depart))
+        .routes(routes!(federation::arrive))
+        .routes(routes!(federation::list_providers))
+        .routes(routes!(federation::set_provider, federation::delete_provider))
+        .routes(routes!(
+            federation::list_links,
+            federation::create_link,
+            federation::delete_link
+        ))
+        .routes(routes!(federation::create_vm_token))
 }
 
 /// The OpenAPI document.
@@ -168,6 +187,10 @@ pub fn router(aegis: Aegis) -> Router {
     let (router, api) = endpoints().split_for_parts();
     router
         .route("/openapi.json", get(|| async move { axum::Json(api) }))
+        .route_service(
+            "/hearth.aegis.v1.Decisions/Check",
+            DecisionsServer::new(aegis.clone()).max_decoding_message_size(MAX_BODY),
+        )
         .route("/pages.css", get(pages::style))
         .route("/passkeys.js", get(passkeys::script))
         .fallback(|| async { ApiError::new(ErrorKind::NotFound, "there is nothing at this address") })

@@ -12,8 +12,8 @@ use iam_authn::assertion::{ALGORITHMS, ASSERTION_TYPE, claimed_client};
 use iam_authn::{Secret, SecretKind, pkce};
 use iam_client::CLI_CLIENT;
 use iam_client::wire::{
-    ACCESS_TOKEN_TYPE, DEVICE_GRANT, DeviceAuthorization, DeviceRequest, EXCHANGE_GRANT, OAuthError,
-    RevokeRequest, SIGN_IN_TOO_OLD, TokenRequest, TokenResponse,
+    ACCESS_TOKEN_TYPE, DEVICE_GRANT, DeviceAuthorization, DeviceRequest, EXCHANGE_GRANT, JWT_TOKEN_TYPE,
+    OAuthError, RevokeRequest, SIGN_IN_TOO_OLD, TokenRequest, TokenResponse,
 };
 
 use super::extract::{BodyError, Caller, Form};
@@ -84,7 +84,7 @@ impl From<SessionError> for OAuthRefusal {
                 status: StatusCode::UNAUTHORIZED,
                 ..refusal("invalid_client", error)
             },
-            SessionError::Subject => refusal("invalid_request", error),
+            SessionError::Subject | SessionError::Unlinked => refusal("invalid_request", error),
             SessionError::Target => refusal("invalid_target", error),
             SessionError::TooOld => refusal(SIGN_IN_TOO_OLD, error),
             SessionError::Scope(error) => refusal("invalid_scope", error),
@@ -346,7 +346,7 @@ pub(super) async fn token(
             }
             (None, None) => return Err(needs("client_secret")),
         },
-        EXCHANGE_GRANT => exchange(&aegis, &form, &caller)?,
+        EXCHANGE_GRANT => exchange(&aegis, &form, &caller).await?,
         _ => {
             return Err(refusal(
                 "unsupported_grant_type",
@@ -357,11 +357,19 @@ pub(super) async fn token(
     Ok(no_store(Json(tokens).into_response()))
 }
 
-fn exchange(aegis: &Aegis, form: &TokenRequest, caller: &Caller) -> Result<TokenResponse, OAuthRefusal> {
+async fn exchange(
+    aegis: &Aegis,
+    form: &TokenRequest,
+    caller: &Caller,
+) -> Result<TokenResponse, OAuthRefusal> {
     let is_access = |kind: &Option<String>| kind.as_deref() == Some(ACCESS_TOKEN_TYPE);
-    let (Some(subject_token), true) = (&form.subject_token, is_access(&form.subject_token_type)) else {
+    let is_foreign = form.subject_token_type.as_deref() == Some(JWT_TOKEN_TYPE);
+    let (Some(subject_token), true) = (
+        &form.subject_token,
+        is_foreign || is_access(&form.subject_token_type),
+    ) else {
         let message =
-            format!("an exchange needs a subject_token of the subject_token_type {ACCESS_TOKEN_TYPE}");
+            format!("an exchange needs a subject_token of the type {ACCESS_TOKEN_TYPE} or {JWT_TOKEN_TYPE}");
         return Err(refusal("invalid_request", message));
     };
     if form.actor_token.is_some()
@@ -372,6 +380,16 @@ fn exchange(aegis: &Aegis, form: &TokenRequest, caller: &Caller) -> Result<Token
     }
     if form.resource.is_some() {
         return Err(SessionError::Target.into());
+    }
+    if is_foreign {
+        if form.scope.is_some() || form.audience.is_some() {
+            return Err(refusal(
+                "invalid_request",
+                "this exchange takes no scope or audience; a second one narrows its token",
+            ));
+        }
+        let account = form.client_id.as_deref().unwrap_or_default();
+        return Ok(aegis.exchange_foreign(subject_token, account).await?);
     }
     let request = Exchange {
         subject_token,

@@ -163,6 +163,11 @@ fn is_from(headers: &HeaderMap, public_url: &str) -> bool {
 
 /// The cookie of a signed-in browser, when there is exactly one.
 pub(super) fn cookie(headers: &HeaderMap) -> Option<&str> {
+    named_cookie(headers, COOKIE)
+}
+
+/// The cookie of that name, when there is exactly one.
+pub(super) fn named_cookie<'a>(headers: &'a HeaderMap, wanted: &str) -> Option<&'a str> {
     let texts = headers
         .get_all(header::COOKIE)
         .iter()
@@ -170,7 +175,7 @@ pub(super) fn cookie(headers: &HeaderMap) -> Option<&str> {
     let pairs = texts
         .flat_map(|text| text.split(';'))
         .filter_map(|pair| pair.trim().split_once('='));
-    let mut ours = pairs.filter(|(name, _)| *name == COOKIE).map(|(_, value)| value);
+    let mut ours = pairs.filter(|(name, _)| *name == wanted).map(|(_, value)| value);
     match (ours.next(), ours.next()) {
         (Some(value), None) => Some(value),
         _ => None,
@@ -178,9 +183,14 @@ pub(super) fn cookie(headers: &HeaderMap) -> Option<&str> {
 }
 
 /// Gives the browser its cookie, or takes it away when the value is empty.
-pub(super) fn set_cookie(mut response: Response, value: &str) -> Response {
+pub(super) fn set_cookie(response: Response, value: &str) -> Response {
+    set_named_cookie(response, COOKIE, value)
+}
+
+/// The same with another cookie.
+pub(super) fn set_named_cookie(mut response: Response, name: &str, value: &str) -> Response {
     let end = if value.is_empty() { "; Max-Age=0" } else { "" };
-    let text = format!("{COOKIE}={value}; Path=/; Secure; HttpOnly; SameSite=Lax{end}");
+    let text = format!("{name}={value}; Path=/; Secure; HttpOnly; SameSite=Lax{end}");
     if let Ok(text) = HeaderValue::from_str(&text) {
         response.headers_mut().append(header::SET_COOKIE, text);
     }

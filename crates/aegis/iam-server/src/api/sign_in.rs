@@ -10,7 +10,7 @@ use utoipa::ToSchema;
 
 use super::extract::Caller;
 use super::pages::{PageForm, cookie, escape, failure, notice, onward, page, redirect, set_cookie};
-use super::{openid, passkeys};
+use super::{federation, openid, passkeys};
 use crate::app::Aegis;
 use crate::app::openid::{Browser, SignedIn, Step};
 
@@ -89,11 +89,12 @@ pub(super) fn form(
          spellcheck=\"false\" required{on_name}></label>\n\
          <label>Password\n<input name=\"password\" type=\"password\" autocomplete=\"current-password\" \
          required{on_password}></label>\n\
-         <p class=\"buttons\"><button>Sign in</button></p>\n</form>\n{}",
+         <p class=\"buttons\"><button>Sign in</button></p>\n</form>\n{}{}",
         notice(problem),
         escape(&then.to_path()),
         escape(name),
         passkeys::button(aegis, then),
+        federation::buttons(aegis, then),
     );
     page(status, "Sign in", &body)
 }
@@ -130,8 +131,7 @@ pub(super) async fn sign_in(
         .sign_in_browser(&given.username, &given.password, before.as_ref(), &caller)
         .await;
     match signed_in {
-        Ok(SignedIn::Wholly(browser)) => go_on(&aegis, &then, &browser, &caller).await,
-        Ok(SignedIn::Half(half)) => set_cookie(ask_code(&aegis, StatusCode::OK, &then, ""), &half.cookie()),
+        Ok(signed_in) => after_first_factor(&aegis, &then, signed_in, &caller).await,
         Err(error)
             if matches!(
                 error.kind,
@@ -153,6 +153,18 @@ pub(super) async fn sign_in(
             )
         }
         Err(error) => failure(error),
+    }
+}
+
+pub(super) async fn after_first_factor(
+    aegis: &Aegis,
+    then: &Then,
+    signed_in: SignedIn,
+    caller: &Caller,
+) -> Response {
+    match signed_in {
+        SignedIn::Wholly(browser) => go_on(aegis, then, &browser, caller).await,
+        SignedIn::Half(half) => set_cookie(ask_code(aegis, StatusCode::OK, then, ""), &half.cookie()),
     }
 }
 

@@ -103,6 +103,7 @@ impl Aegis {
     pub fn check(&self, context: &OpContext, request: &CheckRequest) -> Result<CheckAnswer, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let action = known_action(&request.action)?;
+        self.authorizer().can_decide(action)?;
         let node = parse_place(&snapshot, &request.on)?;
         let given = request.given.clone().unwrap_or_default();
         let place = (node, request.on.as_str());

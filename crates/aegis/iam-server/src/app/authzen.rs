@@ -152,6 +152,7 @@ impl Aegis {
                 known_by(context, &subject, &said(&asked.context)),
             )
         };
+        self.authorizer().can_decide(question.action)?;
         let decision = decide(snapshot.world(), &question);
         let because: Vec<String> = decision.determining.iter().map(reason).collect();
         Ok(Decision {

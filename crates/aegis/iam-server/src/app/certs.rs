@@ -176,16 +176,15 @@ impl Aegis {
             ips: names.ips,
             lifetime,
         };
-        let certificate = self
-            .inner
-            .authority
+        let (authority, bundle) = self.signing_authority().await?;
+        let certificate = authority
             .sign_csr(csr, &request, SystemTime::now())
             .map_err(|error| invalid("this is not a signing request (PKCS#10, PEM)").source(error))?;
         // The record comes first: no certificate leaves without one.
         let by = Acting::of(context);
         let commit = Commit::default().audit(&by, action, &format!("workload/{path}"), &detail);
         let revision = self.commit(commit).await?;
-        let ca = self.inner.authority.cert_pem().to_owned();
+        let ca = bundle.certificates;
         Ok(Revised {
             value: RenewAnswer { certificate, ca },
             revision,

@@ -3,6 +3,7 @@
 mod ask;
 mod assertion;
 mod audit;
+mod authorities;
 mod authzen;
 mod certs;
 mod changes;
@@ -10,6 +11,7 @@ mod device;
 mod directory;
 mod exchange;
 mod factor;
+mod federation;
 mod keys;
 mod limiter;
 mod metrics;
@@ -19,6 +21,7 @@ mod passkeys;
 mod paths;
 mod places;
 mod policy;
+mod restore;
 mod roles;
 mod session;
 mod setup;
@@ -33,22 +36,24 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_service::pki::Authority;
 use hearth_service::server::RequestId;
 use iam_client::{Allowed, Authorizer, OpContext};
 
 pub use device::{Decision, DeviceError};
 pub use exchange::Exchange;
 pub use factor::NewFactor;
+pub use federation::{Departure, Return};
 pub use metrics::Metrics;
 pub use mutate::Revised;
 pub use passkeys::{Passkey, ShownPasskey};
+pub use restore::Witness;
 pub use session::SessionError;
 pub use setup::{Secrets, SetupError};
 pub use signin::Origin;
 
 use crate::archive::Archive;
 use crate::seal::Sealer;
+use crate::store::trust_records::AuthorityRecord;
 use crate::store::{Store, StoreError};
 use crate::trail::{Audited, Trail};
 
@@ -78,7 +83,9 @@ struct Inner {
     authorizer: Authorizer,
     settings: Settings,
     signing: signing::Signing,
-    authority: Authority,
+    /// The authority that the cluster began with, while this machine trusts it.
+    first_authority: Option<AuthorityRecord>,
+    upstream: federation::Upstream,
     sealer: Arc<Sealer>,
     hashing: signin::Hashing,
     failures: limiter::Limiter,

@@ -25,7 +25,7 @@ const MAX_TRIES: usize = 16;
 /// Longest wait for the changes before, which this server makes one after another.
 const TURN: Duration = Duration::from_secs(10);
 /// Longest wait for the snapshot to show what was written.
-const CATCH_UP: Duration = Duration::from_secs(5);
+pub(super) const CATCH_UP: Duration = Duration::from_secs(5);
 
 /// A value with the revision of the store at which it became true.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

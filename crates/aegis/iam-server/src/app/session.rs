@@ -43,6 +43,11 @@ pub enum SessionError {
     /// A token to exchange that is not valid.
     #[error("the subject token is not a valid access token or API key of this cluster")]
     Subject,
+    /// Another issuer's token, or a VM's, that opens no such account.
+    #[error(
+        "the subject token is not valid, not meant for this server's URL, or not linked to the service account in `client_id`"
+    )]
+    Unlinked,
     /// An audience that there are no such tokens for.
     #[error("there are no such tokens for this audience; leave it out, or say `hearth`")]
     Target,
@@ -421,7 +426,11 @@ impl Aegis {
     }
 
     /// For a service account that has proved who it is.
-    fn account_tokens(&self, id: PrincipalId, audience: &str) -> Result<TokenResponse, SessionError> {
+    pub(super) fn account_tokens(
+        &self,
+        id: PrincipalId,
+        audience: &str,
+    ) -> Result<TokenResponse, SessionError> {
         let snapshot = self.inner.authorizer.snapshot();
         let epoch = snapshot
             .world()

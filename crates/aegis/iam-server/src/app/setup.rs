@@ -18,6 +18,7 @@ use iam_client::records::{
 use iam_client::wire::{BootstrapRequest, UserView};
 use uuid::Uuid;
 
+use super::authorities::{CA_KEY, opened, sealed};
 use super::mutate::{Plan, read_policy};
 use super::signin::Hashing;
 use super::signing::{Signing, new_key};
@@ -30,7 +31,6 @@ use crate::store::records::{
 use crate::store::{Commit, Store, StoreError};
 use crate::trail::{Audited, Trail};
 
-const CA_KEY: &str = "CA key";
 /// Shortest bootstrap token: anything shorter was not made by `hearth cluster init`.
 const MIN_TOKEN: usize = 16;
 
@@ -106,9 +106,12 @@ impl Aegis {
                 Err(other) => return Err(other.into()),
             }
         };
-        let ca_key = secrets.sealer.open(CA_KEY, &root.ca_key)?;
-        let ca_key = String::from_utf8(ca_key).map_err(|_| SealError::Open(CA_KEY))?;
-        let authority = Authority::load(&secrets.ca_cert, &ca_key)?;
+        let first_authority = match opened(&secrets.sealer, &secrets.ca_cert, &root.ca_key) {
+            Ok(first) => Some(sealed(&secrets.sealer, &first)?),
+            // It was retired.
+            Err(SetupError::Authority(PkiError::ForeignKey)) => None,
+            Err(other) => return Err(other),
+        };
         Ok(Self {
             inner: Arc::new(Inner {
                 archive: Archive::new(store.clone(), settings.audit_database.clone()),
@@ -116,7 +119,8 @@ impl Aegis {
                 authorizer,
                 settings,
                 signing: Signing::read(&secrets.sealer, &root)?,
-                authority,
+                first_authority,
+                upstream: super::federation::Upstream::default(),
                 sealer: secrets.sealer.clone(),
                 hashing: Hashing::default(),
                 failures: limiter::Limiter::default(),

@@ -107,7 +107,7 @@ impl Aegis {
         sign(key).map_err(|error| ApiError::internal("signing the token", error))
     }
 
-    async fn root_record(&self) -> Result<(Stored, RootRecord), StoreError> {
+    pub(super) async fn root_record(&self) -> Result<(Stored, RootRecord), StoreError> {
         let stored = self.store().get(ROOT_KEY).await?;
         let stored = stored.ok_or_else(|| StoreError::Record(ROOT_KEY.to_owned()))?;
         let record = stored.read()?;

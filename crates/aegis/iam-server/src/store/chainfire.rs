@@ -53,6 +53,15 @@ impl ChainfireStore {
         found.as_ref().map(|kv| self.stored(kv)).transpose()
     }
 
+    pub(super) async fn cluster_id(&self) -> Result<u64, StoreError> {
+        let any = RangeRequest {
+            key: SECRET.into(),
+            ..RangeRequest::default()
+        };
+        let reply = self.client.range(any).await.map_err(failed)?;
+        Ok(reply.header.map_or(0, |header| header.cluster_id))
+    }
+
     pub(super) async fn list(&self, prefix: &str) -> Result<Vec<Stored>, StoreError> {
         let listing = self.client.list(prefix).await.map_err(failed)?;
         listing.kvs.iter().map(|kv| self.stored(kv)).collect()

@@ -4,6 +4,7 @@ mod chainfire;
 mod memory;
 pub mod openid_records;
 pub mod records;
+pub mod trust_records;
 
 use hearth_service::error::{ApiError, ErrorKind};
 
@@ -132,6 +133,17 @@ impl Store {
                 interleave().await;
                 Ok(store.get(key))
             }
+        }
+    }
+
+    /// The id of the cluster behind it, which is another one after each restore; 0 in memory.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub async fn cluster_id(&self) -> Result<u64, StoreError> {
+        match self {
+            Self::Chainfire(store) => store.cluster_id().await,
+            Self::Memory(_) => Ok(0),
         }
     }
 

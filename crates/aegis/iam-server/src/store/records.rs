@@ -14,6 +14,18 @@ use crate::seal::Sealed;
 pub const ROOT_KEY: &str = "/aegis/v1/secret/root";
 /// Whether the first administrator exists.
 pub const BOOTSTRAP_KEY: &str = "/aegis/v1/secret/bootstrap";
+/// Users' passwords.
+pub const PASSWORDS: &str = "/aegis/v1/secret/passwords/";
+/// Secrets of service accounts.
+pub const ACCOUNT_SECRETS: &str = "/aegis/v1/secret/service-accounts/";
+/// Public keys of service accounts.
+pub const ACCOUNT_KEYS: &str = "/aegis/v1/secret/account-keys/";
+/// Users' second factors.
+pub const FACTORS: &str = "/aegis/v1/secret/factors/";
+/// Users' passkeys.
+pub const PASSKEYS: &str = "/aegis/v1/secret/passkeys/";
+/// What leads from user codes to their devices.
+pub const USER_CODES: &str = "/aegis/v1/secret/user-codes/";
 /// Signed-in sessions.
 pub const SESSIONS: &str = "/aegis/v1/secret/sessions/";
 /// Assertions that were used.
@@ -38,13 +50,13 @@ pub const VERSION: u32 = 1;
 /// The key of a user's password.
 #[must_use]
 pub fn password_key(user: PrincipalId) -> String {
-    format!("/aegis/v1/secret/passwords/{user}")
+    format!("{PASSWORDS}{user}")
 }
 
 /// The prefix of a service account's secrets.
 #[must_use]
 pub fn account_secrets(account: PrincipalId) -> String {
-    format!("/aegis/v1/secret/service-accounts/{account}/")
+    format!("{ACCOUNT_SECRETS}{account}/")
 }
 
 /// The key of a record of the audit trail. They sort by number, and 256 have all but the last two digits in common.
@@ -56,7 +68,7 @@ pub fn trail_record_key(number: u64) -> String {
 /// The key of a service account's public keys.
 #[must_use]
 pub fn account_keys_key(account: PrincipalId) -> String {
-    format!("/aegis/v1/secret/account-keys/{account}")
+    format!("{ACCOUNT_KEYS}{account}")
 }
 
 /// The key that remembers that an assertion was used.
@@ -80,19 +92,19 @@ pub fn device_key(handle: &str) -> String {
 /// The key that leads from a user code to its device.
 #[must_use]
 pub fn user_code_key(code: &str) -> String {
-    format!("/aegis/v1/secret/user-codes/{code}")
+    format!("{USER_CODES}{code}")
 }
 
 /// The key of a user's second factor.
 #[must_use]
 pub fn factor_key(user: PrincipalId) -> String {
-    format!("/aegis/v1/secret/factors/{user}")
+    format!("{FACTORS}{user}")
 }
 
 /// The prefix of a user's passkeys.
 #[must_use]
 pub fn passkeys_of(user: PrincipalId) -> String {
-    format!("/aegis/v1/secret/passkeys/{user}/")
+    format!("{PASSKEYS}{user}/")
 }
 
 /// The key of a passkey.

@@ -10,6 +10,8 @@ use super::{Answer, PASSWORD, Server};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Browser {
     pub(crate) cookie: Option<String>,
+    /// The cookie of a sign-in at another provider.
+    pub(crate) away: Option<String>,
 }
 
 /// Percent-encodes a value of a form or a query.
@@ -93,6 +95,9 @@ impl Browser {
         if let Some(cookie) = &self.cookie {
             request = request.header("cookie", format!("theme=dark; __Host-hearth={cookie}"));
         }
+        if let Some(cookie) = &self.away {
+            request = request.header("cookie", format!("__Host-hearth-away={cookie}"));
+        }
         let response = server
             .router
             .clone()
@@ -100,18 +105,18 @@ impl Browser {
             .await
             .unwrap();
         let (status, headers) = (response.status(), response.headers().clone());
-        if let Some(set) = headers.get("set-cookie") {
+        for set in headers.get_all("set-cookie") {
             let text = set.to_str().unwrap();
             for part in ["; Path=/", "; Secure", "; HttpOnly", "; SameSite=Lax"] {
                 assert!(text.contains(part), "{text}");
             }
-            let value = text
-                .strip_prefix("__Host-hearth=")
-                .unwrap()
-                .split(';')
-                .next()
-                .unwrap();
-            self.cookie = (!value.is_empty()).then(|| value.to_owned());
+            let (name, value) = text.split(';').next().unwrap().split_once('=').unwrap();
+            let kept = match name {
+                "__Host-hearth" => &mut self.cookie,
+                "__Host-hearth-away" => &mut self.away,
+                other => panic!("the cookie {other}"),
+            };
+            *kept = (!value.is_empty()).then(|| value.to_owned());
         }
         let text = to_bytes(response.into_body(), 1 << 20).await.unwrap();
         let text = String::from_utf8(text.to_vec()).unwrap();

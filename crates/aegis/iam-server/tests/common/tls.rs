@@ -3,11 +3,14 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use hearth_service::client::{ChannelOptions, channel};
 use hearth_service::config::TlsConfig;
 use hearth_service::pki::{Authority, LeafRequest};
 use hearth_service::server::{self, Listener, ServeOptions};
 use hearth_service::tasks::{Kind, Tasks};
 use hearth_service::tls::{ClientAuth, Identity};
+use iam_client::grpc::CheckRequest;
+use iam_client::grpc::decisions_client::DecisionsClient;
 
 use super::{DOMAIN, Server};
 
@@ -17,6 +20,18 @@ pub(crate) async fn serve(dir: &Path, host: &str, tasks: &Tasks) -> (Server, Str
     let url = format!("https://{host}:{}", address.port());
     let server = super::server_at(&url).await;
     let authority = Authority::load(&server.ca_cert, &server.ca_key).unwrap();
+    listen(dir, &authority, address, server.router.clone(), tasks).await;
+    (server, url)
+}
+
+/// Any router behind that port.
+pub(crate) async fn listen(
+    dir: &Path,
+    authority: &Authority,
+    address: std::net::SocketAddr,
+    router: axum::Router,
+    tasks: &Tasks,
+) {
     let request = LeafRequest {
         trust_domain: DOMAIN.to_owned(),
         path: "service/aegis".to_owned(),
@@ -25,19 +40,38 @@ pub(crate) async fn serve(dir: &Path, host: &str, tasks: &Tasks) -> (Server, Str
         lifetime: Duration::from_secs(3600),
     };
     let issued = authority.issue(&request, SystemTime::now()).unwrap();
-    let tls = TlsConfig {
-        ca: dir.join("ca.crt"),
-        cert: dir.join("aegis.crt"),
-        key: dir.join("aegis.key"),
-    };
-    std::fs::write(&tls.ca, &server.ca_cert).unwrap();
+    let tls = files(dir);
+    std::fs::write(&tls.ca, authority.cert_pem()).unwrap();
     std::fs::write(&tls.cert, issued.cert_pem).unwrap();
     std::fs::write(&tls.key, issued.key_pem).unwrap();
     let options = ServeOptions::tls(Identity::load(&tls).unwrap(), ClientAuth::Optional);
     let listener = Listener::bind(address).await.unwrap();
-    let (router, stop) = (server.router.clone(), tasks.clone());
+    let stop = tasks.clone();
     tasks.spawn("aegis-http", Kind::Critical, async move {
         Ok(server::serve(listener, router, options, stop).await?)
     });
-    (server, url)
+}
+
+/// A client of the gRPC interface of what [`serve`] has started.
+pub(crate) fn decisions(dir: &Path, url: &str) -> DecisionsClient<tonic::transport::Channel> {
+    let identity = Identity::load(&files(dir)).unwrap();
+    let address = url.trim_start_matches("https://");
+    DecisionsClient::new(channel(address, Some(&identity), &ChannelOptions::default()).unwrap())
+}
+
+/// A question with a token.
+pub(crate) fn asked_by(token: &str, question: CheckRequest) -> tonic::Request<CheckRequest> {
+    let mut request = tonic::Request::new(question);
+    request
+        .metadata_mut()
+        .insert("authorization", format!("Bearer {token}").parse().unwrap());
+    request
+}
+
+fn files(dir: &Path) -> TlsConfig {
+    TlsConfig {
+        ca: dir.join("ca.crt"),
+        cert: dir.join("aegis.crt"),
+        key: dir.join("aegis.key"),
+    }
 }

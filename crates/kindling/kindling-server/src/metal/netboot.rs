@@ -137,7 +137,7 @@ async fn boot(State(app): State<App>, Path(machine): Path<String>) -> Result<Str
         base: &base(&app)?,
         machine: &machine,
         kindling: app.address.to_string(),
-        authority: hex::encode(Sha256::digest(&app.authority.1)),
+        authority: hex::encode(Sha256::digest(app.authorities()?.1)),
         now_s: now_s(),
         kernel_args: &app.netboot()?.kernel_args,
     };

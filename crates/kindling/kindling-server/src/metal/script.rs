@@ -8,12 +8,13 @@ use kindling_client::metal::Mac;
 /// What DHCP points every machine to: it asks for the script of its own. A machine that gets none starts from its disk, so
 /// that nobody who is installed needs this server.
 pub(crate) fn chain(base: &str) -> String {
-    format!("#!ipxe\nchain {base}/boot/${{netX/mac:hexhyp}} || exit\n")
+    format!("#!ipxe\nchain {base}/boot/${{netX/mac:hexhyp}} || exit 1\n")
 }
 
-/// The next thing in the machine's own order of starting: its disk. BIOSes are known that stop at `exit`.
+/// The next thing in the machine's own order of starting: its disk. BIOSes are known that stop at `exit`; UEFI goes on only after
+/// a failure, and opens its menu after a success.
 pub(crate) const LOCAL: &str =
-    "#!ipxe\niseq ${platform} pcbios && sanboot --no-describe --drive 0x80 || exit\n";
+    "#!ipxe\niseq ${platform} pcbios && sanboot --no-describe --drive 0x80 || exit 1\n";
 
 /// What the installer finds on its kernel's command line. Anybody can read it there: none of it is a secret.
 #[derive(Clone, Debug)]
@@ -54,7 +55,7 @@ mod tests {
     fn scripts() {
         expect![[r#"
             #!ipxe
-            chain http://10.0.0.1:8446/boot/${netX/mac:hexhyp} || exit
+            chain http://10.0.0.1:8446/boot/${netX/mac:hexhyp} || exit 1
         "#]]
         .assert_eq(&chain("http://10.0.0.1:8446"));
         let installer = Installer {

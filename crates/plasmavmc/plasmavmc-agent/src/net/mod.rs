@@ -4,6 +4,7 @@ mod announce;
 mod dhcp;
 mod dns;
 mod groups;
+mod identity;
 #[cfg(test)]
 mod isolation_tests;
 mod lan;
@@ -68,6 +69,7 @@ pub(crate) struct Guest {
     /// What its gateway's MAC address has to be; `None`: any.
     pub(crate) gateway_mac: Option<[u8; 6]>,
     pub(crate) hostname: String,
+    pub(crate) project: String,
     pub(crate) ssh_keys: Vec<String>,
     pub(crate) user_data: String,
     pub(crate) mac: [u8; 6],
@@ -123,6 +125,7 @@ impl Guest {
             standby: false,
             gateway_mac: None,
             hostname: spec.hostname.clone(),
+            project: spec.project.clone(),
             ssh_keys: spec.ssh_keys.clone(),
             user_data: spec.user_data.clone(),
             mac: parse_mac(&nic.mac).ok_or_else(|| invalid("MAC address", &nic.mac))?,
@@ -168,6 +171,14 @@ pub(crate) enum Network {
 }
 
 impl Network {
+    /// Guests get tokens of their identity from there.
+    pub(crate) fn with_hub(mut self, hub: crate::hub::CurrentHub) -> Self {
+        if let Self::Routed(routed) = &mut self {
+            routed.hub = Some(hub);
+        }
+        self
+    }
+
     /// Decides by the wish and by trying. Never falls back from an explicit wish.
     pub(crate) async fn open(
         agent: &AgentConfig,
@@ -302,6 +313,7 @@ pub(crate) mod tests {
 
     pub(crate) fn guest(id: &str) -> Guest {
         Guest {
+            project: "default".into(),
             id: MachineId::try_from(id.to_owned()).unwrap(),
             instance: MachineId::try_from(id.to_owned()).unwrap(),
             standby: false,

@@ -26,7 +26,7 @@ use super::groups::{self, Groups};
 use super::rules::GuestRules;
 use super::table::{self, Drops, Part, Table};
 use super::tunnel::{self, Tunnels};
-use super::{Attachment, Guest, NetError, announce, dhcp, dns, lan, metadata, own, tap};
+use super::{Attachment, Guest, NetError, announce, dhcp, dns, identity, lan, metadata, own, tap};
 use crate::config::LanConfig;
 
 /// Waiting connections of a guest's own services.
@@ -138,6 +138,7 @@ impl State {
 /// The node's taps.
 #[derive(Debug)]
 pub(crate) struct Routed {
+    pub(super) hub: Option<crate::hub::CurrentHub>,
     netlink: Handle,
     resolver: SocketAddr,
     tasks: Tasks,
@@ -245,6 +246,7 @@ impl Routed {
             behind: false,
         };
         let routed = Self {
+            hub: None,
             netlink,
             resolver,
             tasks: tasks.clone(),
@@ -553,7 +555,7 @@ impl Routed {
             resolver_port: self.resolver.port(),
         };
         let stop = CancellationToken::new();
-        let router = metadata::router(guest.clone());
+        let router = metadata::router(guest.clone()).merge(identity::router(guest, self.hub.clone()));
         let relay = dns::Relay::new(self.resolver, guest);
         self.spawn("DHCP", &stop, dhcp::serve(dhcp_socket, guest.clone()));
         self.spawn("DNS relay (UDP)", &stop, dns::serve_udp(udp, relay.clone()));

@@ -13,8 +13,10 @@
 //! assignment from before that may still be on its way: a migration has been given up only when `spent_epoch` says so.
 
 use hearth_service::tasks::chain;
-use plasmavmc_client::agent::{Assignment, MigrateIn, MigrateOut, Passage, Power, VmState};
-use plasmavmc_hypervisor::{DiskSpec, Hypervisor, ImageFormat, Machine, MachineId, MachineSpec, RunState};
+use plasmavmc_client::agent::{Assignment, MigrateIn, MigrateOut, Observed, Passage, Power, VmState};
+use plasmavmc_hypervisor::{
+    DiskSpec, Hypervisor, ImageFormat, Machine, MachineId, MachineSpec, RunState, VolumeDisk,
+};
 use tokio::sync::watch;
 
 use super::{Actor, Held, Next, Trouble, machine_spec};
@@ -237,15 +239,23 @@ impl Actor {
             };
             // One that has switched itself off on the way has come, too.
             if matches!(state, RunState::Paused(_) | RunState::PoweredOff) {
-                self.report_arrival(wanted, String::new());
+                self.report_arrival(wanted);
                 return Ok(self.idle());
             }
             self.broken = Some((epoch, Broken::Lost.to_string()));
+            // Its disk stays: the VM may have been given to this node already, and then there is no other copy.
+            if let Some(mut machine) = self.machine.take() {
+                machine.end().await?;
+            }
+            self.node.network.detach(&self.port()).await?;
+            self.report_arrival(wanted);
+            self.tell_holders();
+            return Ok(self.idle());
         }
         // Remains of an earlier incarnation, or of an attempt that was cut off.
         self.clear(hypervisor).await?;
         if self.broken.as_ref().is_some_and(|(broken, _)| *broken == epoch) || self.hold.is_some() {
-            self.report_arrival(wanted, String::new());
+            self.report_arrival(wanted);
             self.tell_holders();
             return Ok(self.idle());
         }
@@ -259,12 +269,19 @@ impl Actor {
         })?;
         let waiting = Waiting::open(&self.node.config).await;
         let address = waiting.as_ref().ok().and_then(|waiting| waiting.address().ok());
-        self.report_arrival(wanted, address.unwrap_or_default());
+        let listening = self.arrival(wanted, address.unwrap_or_default());
         let guest = self.guest(wanted)?;
         let node = self.node.clone();
         let mut command = None;
         let coming = async {
+            let overlay = match wanted.spec.as_ref().filter(|spec| spec.boot_volume.is_none()) {
+                Some(spec) => Some(node.root_disk(spec).await?.0),
+                None => None,
+            };
+            // Not before the image is here: the source does not wait long.
+            node.observations.put(&self.id, listening);
             let taking = Taking {
+                overlay,
                 node: &node,
                 id: &self.id,
                 wanted,
@@ -355,7 +372,7 @@ impl Actor {
         })
     }
 
-    /// Ends and removes what is here of a VM that is not on this node. Its disks are not here either.
+    /// Ends and removes what is here of a VM that is not on this node. Its volumes are not touched.
     async fn clear(&mut self, hypervisor: &dyn Hypervisor) -> Result<(), Trouble> {
         if let Some(mut machine) = self.machine.take() {
             machine.end().await?;
@@ -365,7 +382,13 @@ impl Actor {
         Ok(())
     }
 
-    fn report_arrival(&self, wanted: &Assignment, address: String) {
+    fn report_arrival(&self, wanted: &Assignment) {
+        self.node
+            .observations
+            .put(&self.id, self.arrival(wanted, String::new()));
+    }
+
+    fn arrival(&self, wanted: &Assignment, address: String) -> Observed {
         let mut seen = self.observed(wanted, VmState::Preparing, false, String::new());
         seen.passage = Some(Passage {
             arriving: true,
@@ -373,7 +396,7 @@ impl Actor {
             address,
             ..seen.passage.unwrap_or_default()
         });
-        self.node.observations.put(&self.id, seen);
+        seen
     }
 }
 
@@ -383,6 +406,8 @@ struct Taking<'a> {
     id: &'a MachineId,
     wanted: &'a Assignment,
     hypervisor: &'a dyn Hypervisor,
+    /// Of a guest that brings its disk along.
+    overlay: Option<DiskSpec>,
 }
 
 /// A guest that has come and stands still, and who waits for the word that it has.
@@ -395,9 +420,7 @@ struct Taken {
 impl Taking<'_> {
     async fn take_in(&self, waiting: Waiting, from: &str, guest: Guest) -> Result<Taken, Trouble> {
         let (mut source, greeting) = waiting.accept(self.node.identity.as_ref(), from).await?;
-        // There is one way in, and it is taken.
-        drop(waiting);
-        match self.load(&mut source, &greeting, guest).await {
+        match self.load((waiting, from), &mut source, &greeting, guest).await {
             Ok(machine) => Ok(Taken {
                 machine,
                 source,
@@ -411,18 +434,24 @@ impl Taking<'_> {
         }
     }
 
-    async fn load(
-        &self,
-        source: &mut Source,
-        greeting: &Greeting,
-        guest: Guest,
-    ) -> Result<Box<dyn Machine>, Trouble> {
+    fn is_awaited(&self, greeting: &Greeting) -> Result<(), Trouble> {
         if greeting.vm_id != self.id.as_str() || greeting.epoch != self.wanted.epoch {
             return Err(Trouble::Spec(format!(
                 "VM {} was sent in epoch {}, which is not awaited",
                 greeting.vm_id, greeting.epoch
             )));
         }
+        Ok(())
+    }
+
+    async fn load(
+        &self,
+        (waiting, from): (Waiting, &str),
+        source: &mut Source,
+        greeting: &Greeting,
+        guest: Guest,
+    ) -> Result<Box<dyn Machine>, Trouble> {
+        self.is_awaited(greeting)?;
         let guest = Guest {
             gateway_mac: greeting.gateway_mac,
             ..guest
@@ -437,9 +466,22 @@ impl Taking<'_> {
         let spec = self.spec(attachment)?;
         let (mut machine, mut stream) = self.hypervisor.receive(&spec, &greeting.portrait).await?;
         self.node.fail_points.reach("agent.migrate.waiting").await;
+        if self.overlay.is_none() {
+            // There is one way in, and it is taken.
+            drop(waiting);
+            source.answer(None).await?;
+            source.pour(&mut stream).await?;
+            link::loaded(&mut *machine).await?;
+            return Ok(machine);
+        }
+        let inlet = machine.disk_inlet().await?;
         source.answer(None).await?;
-        source.pour(&mut stream).await?;
+        let (second, again) = waiting.accept(self.node.identity.as_ref(), from).await?;
+        drop(waiting);
+        self.is_awaited(&again)?;
+        second.pour_disk(inlet, source.pour(&mut stream)).await?;
         link::loaded(&mut *machine).await?;
+        machine.close_disk_inlet().await?;
         Ok(machine)
     }
 
@@ -448,19 +490,23 @@ impl Taking<'_> {
         let spec = self.wanted.spec.as_ref();
         let spec = spec.ok_or_else(|| Trouble::Spec("the assignment has no specification".into()))?;
         let volumes = &self.node.volumes;
-        let boot = spec.boot_volume.as_ref();
-        let boot = boot.ok_or_else(|| Trouble::Spec("the guest's disk is on its node alone".into()))?;
-        let boot = volumes.disk(boot)?;
-        let disk = DiskSpec {
+        let boot = spec
+            .boot_volume
+            .as_ref()
+            .map(|boot| volumes.disk(boot))
+            .transpose()?;
+        let of_volume = |boot: &VolumeDisk| DiskSpec {
             image: boot.path.clone(),
             format: ImageFormat::Qcow2,
             size_bytes: 0,
         };
+        let disk = self.overlay.clone().or_else(|| boot.as_ref().map(of_volume));
+        let disk = disk.ok_or_else(|| Trouble::Spec("the guest has no disk".into()))?;
         let others = spec.volumes.iter().map(|volume| volumes.disk(volume));
         let others = others.collect::<Result<_, _>>()?;
         Ok(machine_spec(
             (self.id, self.wanted, spec),
-            (disk, Some(boot), others),
+            (disk, boot, others),
             attachment,
         ))
     }

@@ -14,7 +14,8 @@ use hearth_service::tls::{ClientAuth, Identity, PeerIdentity};
 use plasmavmc_client::agent::agent_hub_server::{AgentHub, AgentHubServer};
 use plasmavmc_client::agent::{
     ActionResult, AgentMessage, Assignment, ConsoleChunk, Delta, FetchImageRequest, FullSync, HubMessage,
-    ImageChunk, Inventory, NodeStatus, Observed, VmState, Welcome, agent_message, hub_message,
+    ImageChunk, Inventory, NodeStatus, Observed, VmState, VmTokenRequest, VmTokenResponse, Welcome,
+    agent_message, hub_message,
 };
 use tokio::sync::{Notify, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
@@ -290,6 +291,10 @@ impl AgentHub for TestHub {
         let (to_agent, stream) = mpsc::channel(16);
         let _ = self.consoles.send((request.into_inner(), to_agent)).await;
         Ok(Response::new(ReceiverStream::new(stream)))
+    }
+
+    async fn vm_token(&self, _: Request<VmTokenRequest>) -> Result<Response<VmTokenResponse>, Status> {
+        Err(Status::unavailable("there is no Aegis here"))
     }
 
     async fn fetch_image(

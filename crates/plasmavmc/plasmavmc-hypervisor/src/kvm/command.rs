@@ -24,6 +24,9 @@ pub(crate) const DISK: &str = "disk.qcow2";
 pub(crate) const PID: &str = "qemu.pid";
 pub(crate) const MONITOR: &str = "qmp.sock";
 pub(crate) const CONSOLE: &str = "console.sock";
+pub(crate) const SCREEN: &str = "vnc.sock";
+/// The block node of the overlay.
+pub(super) const ROOT: &str = "root";
 
 /// Arguments to start `spec` in `folder`. QEMU is started with `folder` as its working folder: the
 /// sockets are named relatively, because the path of a Unix socket has at most 107 bytes. With a guise it waits for a
@@ -94,7 +97,7 @@ pub(crate) fn arguments(
         None => {
             add(&[
                 "-blockdev",
-                &blockdev("root", &format!("{folder}/{DISK}"), "qcow2", false),
+                &blockdev(ROOT, &format!("{folder}/{DISK}"), "qcow2", false),
             ]);
             add(&["-device", "virtio-blk-pci,drive=root,bus=rp0,bootindex=0"]);
         }
@@ -146,6 +149,9 @@ pub(crate) fn arguments(
         &format!("socket,id=monitor,path={MONITOR},server=on,wait=off"),
     ]);
     add(&["-mon", "chardev=monitor,mode=control"]);
+    if guise.is_none_or(|guise| guise.screen) {
+        add(&["-device", "VGA,vgamem_mb=8", "-vnc", &format!("unix:{SCREEN}")]);
+    }
     if guise.is_some() {
         add(&["-incoming", "defer", "-S"]);
     }

@@ -16,8 +16,8 @@ use crate::intent::{Ended, Intent};
 use crate::process::ProcessIdentity;
 use crate::serial::{self, CONSOLE_LOG, ConsoleStream, connect};
 use crate::{
-    DiskId, HypervisorError, Machine, MachineInfo, MachineSpec, Passage, PluggedDisk, Portrait, RunState,
-    VolumeDisk,
+    BackupSpec, DiskId, HypervisorError, Machine, MachineInfo, MachineSpec, Passage, PluggedDisk, Portrait,
+    RunState, VolumeDisk,
 };
 
 /// Longest time for an answer of the monitor. On a busy host QEMU's main loop can stand for seconds.
@@ -46,6 +46,8 @@ pub(super) struct KvmMachine {
     firmware: Option<(Instant, u64)>,
     /// Filled when this owner has seen the guest switch itself off.
     ended: Option<Ended>,
+    /// The name of the backup that this owner has begun, and that of its backing file.
+    pub(super) backup: Option<(String, Option<String>)>,
 }
 
 impl KvmMachine {
@@ -75,6 +77,7 @@ impl KvmMachine {
             qmp,
             firmware: None,
             ended: None,
+            backup: None,
         };
         machine.note_firmware(FIRMWARE_LIMIT.saturating_sub(age));
         Ok(machine)
@@ -296,6 +299,27 @@ impl Machine for KvmMachine {
 
     fn stay(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
         Box::pin(self.end_sending())
+    }
+
+    fn disk_outlet(&self) -> io::Result<Option<tokio::net::UnixListener>> {
+        self.has_own_disk()
+            .then(|| serial::listen(&self.folder, super::mirror::OUT))
+            .transpose()
+    }
+
+    fn disk_inlet(&mut self) -> BoxFuture<'_, Result<Box<dyn ConsoleStream>, HypervisorError>> {
+        Box::pin(self.export_disk())
+    }
+
+    fn close_disk_inlet(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
+        Box::pin(async { self.command("nbd-server-stop").await.map(drop) })
+    }
+
+    fn back_up<'a>(
+        &'a mut self,
+        spec: &'a BackupSpec,
+    ) -> BoxFuture<'a, Result<Option<fs::File>, HypervisorError>> {
+        Box::pin(self.tend_backup(spec))
     }
 
     fn console(&self) -> BoxFuture<'_, io::Result<Box<dyn ConsoleStream>>> {

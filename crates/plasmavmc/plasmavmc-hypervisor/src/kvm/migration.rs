@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use super::machine::KvmMachine;
+use super::mirror::MIRROR;
 use super::volumes::volume_of;
 use crate::folders::timed_out;
 use crate::serial::{connect, listen};
@@ -42,6 +43,9 @@ pub(super) struct Guise {
     pub(super) board: String,
     /// Volumes and the ports that they are plugged into.
     disks: Vec<(DiskId, String)>,
+    /// It has a graphics card; guests that an earlier version has started have none.
+    #[serde(default)]
+    pub(super) screen: bool,
 }
 
 impl Guise {
@@ -86,12 +90,6 @@ impl Guise {
 impl KvmMachine {
     pub(super) async fn draw(&mut self) -> Result<Portrait, HypervisorError> {
         self.expect_guest("go to another host").await?;
-        if self.spec().boot_volume.is_none() {
-            return Err(HypervisorError::Unsupported {
-                hypervisor: "QEMU",
-                what: "send a guest whose disk is on this host alone".to_owned(),
-            });
-        }
         let board = self
             .ask("qom-get", json!({ "path": "/machine", "property": "type" }))
             .await?;
@@ -107,6 +105,7 @@ impl KvmMachine {
         let guise = Guise {
             board: board.trim_end_matches("-machine").to_owned(),
             disks,
+            screen: self.ask("query-vnc", json!({})).await?["enabled"] == true,
         };
         let drawn = serde_json::to_value(guise);
         Ok(Portrait(
@@ -116,6 +115,11 @@ impl KvmMachine {
 
     pub(super) async fn begin_to_send(&mut self) -> Result<Box<dyn ConsoleStream>, HypervisorError> {
         self.expect_guest("go to another host").await?;
+        self.clear_backup().await?;
+        if self.has_own_disk() {
+            self.begin_mirror().await?;
+            self.switch_on("pause-before-switchover").await?;
+        }
         let socket =
             listen(self.folder(), OUT).map_err(HypervisorError::io("listen on", self.folder().join(OUT)))?;
         // A guest that writes faster than the network takes it is slowed down until it does not.
@@ -148,6 +152,13 @@ impl KvmMachine {
 
     pub(super) async fn how_far(&mut self) -> Result<Passage, HypervisorError> {
         let told = self.ask("query-migrate", json!({})).await?;
+        // Seen again for a moment after it was told to go on.
+        if told["status"] == "pre-switchover"
+            && self.job(MIRROR).await?.is_some()
+            && let Err(error) = self.finish_mirror().await
+        {
+            return Ok(Passage::Failed(error.to_string()));
+        }
         Ok(read(&told))
     }
 
@@ -157,11 +168,12 @@ impl KvmMachine {
             while matches!(self.how_far().await?, Passage::Underway { .. }) {
                 sleep(POLL).await;
             }
-            Ok(())
+            Ok::<_, HypervisorError>(())
         };
         timeout(CANCEL_LIMIT, ended)
             .await
-            .map_err(|_| timed_out("the end of a migration", CANCEL_LIMIT))?
+            .map_err(|_| timed_out("the end of a migration", CANCEL_LIMIT))??;
+        self.clear_job(MIRROR, MIRROR).await
     }
 }
 

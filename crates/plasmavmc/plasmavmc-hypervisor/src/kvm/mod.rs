@@ -4,11 +4,14 @@
 //! through `setsid` in a session of its own, with no pipe to its parent, so it survives the end of
 //! whoever started it. (Its own `-daemonize` cannot be used: it forks after the sandbox is up.)
 
+mod backup;
 mod command;
 mod copies;
 pub mod disk;
+mod jobs;
 mod machine;
 mod migration;
+mod mirror;
 pub mod probe;
 mod qmp;
 pub mod volume_file;
@@ -24,10 +27,10 @@ use tokio::process::Command;
 use crate::folders::{Folders, Found, launch, remove_file, wait_for_socket};
 use crate::intent::Intent;
 use crate::{
-    Accelerator, Adopted, Awaiting, Capabilities, Hypervisor, HypervisorError, Inventory, Machine, MachineId,
-    MachineSpec, Portrait, host_boot_id, process,
+    Accelerator, Adopted, Awaiting, Capabilities, ConsoleStream, Hypervisor, HypervisorError, Inventory,
+    Machine, MachineId, MachineSpec, Portrait, host_boot_id, process,
 };
-use command::{CONSOLE, DISK, MONITOR, PID};
+use command::{CONSOLE, DISK, MONITOR, PID, SCREEN};
 use machine::KvmMachine;
 use migration::Guise;
 
@@ -61,9 +64,6 @@ impl KvmBackend {
     async fn start_machine(&self, spec: &MachineSpec) -> Result<Box<dyn Machine>, HypervisorError> {
         spec.validate()?;
         let folder = self.folders.make_for_start(&spec.id)?;
-        if spec.boot_volume.is_none() {
-            disk::ensure_overlay(&spec.disk, &folder.join(DISK)).await?;
-        }
         let args = command::arguments(spec, self.accelerator.kind, &folder, None)?;
         Ok(Box::new(self.launch_machine(spec, &folder, &args).await?))
     }
@@ -74,7 +74,10 @@ impl KvmBackend {
         folder: &Path,
         args: &[String],
     ) -> Result<KvmMachine, HypervisorError> {
-        for stale in [MONITOR, CONSOLE, PID] {
+        if spec.boot_volume.is_none() {
+            disk::ensure_overlay(&spec.disk, &folder.join(DISK)).await?;
+        }
+        for stale in [MONITOR, CONSOLE, PID, backup::FILE] {
             remove_file(&folder.join(stale))?;
         }
         let mut intent = Intent::new(spec.clone(), self.accelerator.kind.as_str(), host_boot_id());
@@ -181,7 +184,7 @@ impl Hypervisor for KvmBackend {
             user_network: true,
             reboot_by_guest: true,
             reset_in_place: true,
-            vnc: false,
+            vnc: true,
             hot_plug_disks: true,
             live_migration: true,
         }
@@ -204,6 +207,13 @@ impl Hypervisor for KvmBackend {
 
     fn adopt<'a>(&'a self, id: &'a MachineId) -> BoxFuture<'a, Result<Adopted, HypervisorError>> {
         Box::pin(self.adopt_machine(id))
+    }
+
+    fn screen<'a>(&'a self, id: &'a MachineId) -> BoxFuture<'a, std::io::Result<Box<dyn ConsoleStream>>> {
+        Box::pin(async {
+            let stream = crate::serial::connect(&self.folder(id), SCREEN).await?;
+            Ok(Box::new(stream) as Box<dyn ConsoleStream>)
+        })
     }
 
     fn inventory(&self) -> Result<Inventory, HypervisorError> {

@@ -14,7 +14,7 @@ use super::vm::{find, invalid, now_ms, runs};
 use super::{App, Scope, operation, wire};
 use crate::nodes::NodeBook;
 use crate::store::migration::Departure;
-use crate::store::node::{MIGRATION, NodeSnapshot};
+use crate::store::node::{DISK_MIRROR, MIGRATION, NodeSnapshot};
 use crate::store::operation::{PassageAim, beginning, replacing};
 use crate::store::quota::Basis;
 use crate::store::records::{MigrationRecord, VmRecord};
@@ -114,10 +114,10 @@ fn hindrance(vm: &VmRecord, source: &NodeSnapshot) -> Option<(String, &'static s
         let why = format!("its volume `{}` is on that node alone", volume.name);
         return Some((why, "detach the volume, or use volumes of the class `shared`"));
     }
-    if vm.boot_volume().is_none() {
+    if vm.boot_volume().is_none() && !source.info.value.features.contains(DISK_MIRROR) {
         return Some((
             "its disk is on that node alone".to_owned(),
-            "VMs made with `--volume-class shared` can; this one can be made anew that way",
+            "upgrade its agent, which moves only VMs made with `--volume-class shared`",
         ));
     }
     if vm.hypervisor != Hypervisor::Kvm {
@@ -238,6 +238,9 @@ impl Mover<'_> {
         // What its CPU can do, it must be able to do there.
         let same = [MIGRATION.to_owned(), source.info.value.accelerator.clone()];
         wanted.features.extend(same);
+        wanted
+            .features
+            .extend(record.boot_volume().is_none().then(|| DISK_MIRROR.to_owned()));
         let found = self.nodes.decide_elsewhere(&wanted, from, wish, rand::random());
         found.map_err(|none| {
             let message = match wish {

@@ -1,15 +1,22 @@
-//! `/v1/projects/{project}/vms/{vm}/console`.
+//! `/v1/projects/{project}/vms/{vm}/console`, `/vnc` and `/backup`: WebSockets that lead to the VM's node.
 
 use axum::extract::ws::WebSocketUpgrade;
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
-use axum::extract::{Path, State};
-use axum::response::Response;
+use axum::extract::{Path, Query, State};
+use axum::http::Uri;
+use axum::response::{IntoResponse, Redirect, Response};
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
+use plasmavmc_client::agent::open_console::Tunnel;
+use plasmavmc_client::agent::{Backup, Screen};
 use plasmavmc_client::types::ErrorBody;
+use serde::Deserialize;
 
 use crate::app::{App, vm};
 use crate::hub::carry;
+use crate::store::records::VmRecord;
+
+type Upgrade = Result<WebSocketUpgrade, WebSocketUpgradeRejection>;
 
 /// Largest message of a person: a pasted text.
 const MAX_MESSAGE_BYTES: usize = 64 << 10;
@@ -18,16 +25,91 @@ const MAX_MESSAGE_BYTES: usize = 64 << 10;
 #[utoipa::path(
     get, path = "/v1/projects/{project}/vms/{vm}/console", operation_id = "open_console", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM")),
-    responses((status = 101, description = "The console as a WebSocket"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 101, description = "The console as a WebSocket"), (status = 307, description = "Another server has its node"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(super) async fn open(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
-    upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
+    uri: Uri,
+    upgrade: Upgrade,
 ) -> Result<Response, ApiError> {
     let scope = app.in_project(&ctx, "vmc.vm.console", &project)?;
-    let view = vm::running(&scope, &vm).await?;
+    let vm = vm::running(&scope, &vm).await?.record.value;
+    connect(&app, &vm, None, &uri, upgrade).await
+}
+
+/// Opens its screen in the same way: RFB (RFC 6143), without a password of its own.
+#[utoipa::path(
+    get, path = "/v1/projects/{project}/vms/{vm}/vnc", operation_id = "open_vnc", tag = "vms",
+    params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM")),
+    responses((status = 101, description = "The screen as a WebSocket"), (status = 307, description = "Another server has its node"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(super) async fn vnc(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path((project, vm)): Path<(String, String)>,
+    uri: Uri,
+    upgrade: Upgrade,
+) -> Result<Response, ApiError> {
+    let scope = app.in_project(&ctx, "vmc.vm.console", &project)?;
+    let vm = vm::running(&scope, &vm).await?.record.value;
+    connect(&app, &vm, Some(Tunnel::Screen(Screen {})), &uri, upgrade).await
+}
+
+/// Which backup.
+#[derive(Default, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(default)]
+pub(super) struct BackupQuery {
+    /// Name of its file, never used before: letters, digits, `-` and `.`.
+    name: String,
+    /// That of the one before. Where the changes since then are known, the file has only these, and that one as its backing file.
+    since: String,
+    /// Name of a volume; the disk that the VM boots from when absent.
+    volume: Option<String>,
+}
+
+/// Backs a disk of a running VM up: the frames carry 8 bytes (big-endian) that say the length, then a qcow2 file.
+#[utoipa::path(
+    get, path = "/v1/projects/{project}/vms/{vm}/backup", operation_id = "back_up_vm", tag = "vms",
+    params(BackupQuery, ("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM")),
+    responses((status = 101, description = "The backup as a WebSocket"), (status = 307, description = "Another server has its node"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(super) async fn backup(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path((project, vm)): Path<(String, String)>,
+    Query(wanted): Query<BackupQuery>,
+    uri: Uri,
+    upgrade: Upgrade,
+) -> Result<Response, ApiError> {
+    let scope = app.in_project(&ctx, "vmc.vm.backup", &project)?;
+    let vm = vm::running(&scope, &vm).await?.record.value;
+    let id_of = |name: String| {
+        let volume = vm.volumes.iter().find(|volume| volume.name.as_str() == name);
+        volume.map(|volume| volume.id.to_string()).ok_or_else(|| {
+            ApiError::new(
+                ErrorKind::NotFound,
+                format!("VM `{}` has no volume `{name}`", vm.name),
+            )
+        })
+    };
+    let backup = Backup {
+        volume_id: wanted.volume.map(id_of).transpose()?.unwrap_or_default(),
+        name: wanted.name,
+        since: wanted.since,
+    };
+    connect(&app, &vm, Some(Tunnel::Backup(backup)), &uri, upgrade).await
+}
+
+async fn connect(
+    app: &App,
+    vm: &VmRecord,
+    tunnel: Option<Tunnel>,
+    uri: &Uri,
+    upgrade: Upgrade,
+) -> Result<Response, ApiError> {
     let upgrade = upgrade.map_err(|_| {
         ApiError::new(
             ErrorKind::InvalidArgument,
@@ -37,7 +119,11 @@ pub(super) async fn open(
             "use `hearth vm console`, or a WebSocket client that sends the token in its Authorization header",
         )
     })?;
-    let peer = app.hub().open_console(&view.record.value).await?;
+    if let Some(server) = app.hub().elsewhere(&vm.placed.node).await? {
+        let path = uri.path_and_query().map_or("", |path| path.as_str());
+        return Ok(Redirect::temporary(&format!("https://{server}{path}")).into_response());
+    }
+    let peer = app.hub().open_console(vm, tunnel).await?;
     let (metrics, tasks) = (app.metrics().clone(), app.tasks().clone());
     Ok(upgrade
         .max_message_size(MAX_MESSAGE_BYTES)

@@ -60,6 +60,8 @@ fn api() -> (Router<App>, utoipa::openapi::OpenApi) {
         .routes(routes!(vms::pause))
         .routes(routes!(vms::resume))
         .routes(routes!(console::open))
+        .routes(routes!(console::vnc))
+        .routes(routes!(console::backup))
         .routes(routes!(operations::list))
         .routes(routes!(operations::get))
         .routes(routes!(events::follow))

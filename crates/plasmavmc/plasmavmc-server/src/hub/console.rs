@@ -12,12 +12,14 @@ use futures::{SinkExt, StreamExt};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::Tasks;
 use hearth_types::Name;
+use plasmavmc_client::agent::open_console::Tunnel;
 use plasmavmc_client::agent::{ConsoleChunk, OpenConsole, hub_message};
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Status, Streaming};
 
 use super::{ANSWER_TIMEOUT, Forget, Hub, lock};
 use crate::metrics::Metrics;
+use crate::store::node::TUNNELS;
 use crate::store::records::VmRecord;
 
 /// Chunks waiting for an agent.
@@ -41,9 +43,38 @@ pub(crate) struct ConsolePeer {
 }
 
 impl Hub {
-    /// Has a VM's agent open its console.
-    pub(crate) async fn open_console(&self, vm: &VmRecord) -> Result<ConsolePeer, ApiError> {
+    /// The server on another machine that a node's agent is connected to, when it is not this one.
+    pub(crate) async fn elsewhere(&self, node: &Name) -> Result<Option<std::net::SocketAddr>, ApiError> {
+        if self.connected(node).is_ok() {
+            return Ok(None);
+        }
+        Ok(self
+            .0
+            .store
+            .hub_of(node)
+            .await?
+            .filter(|there| Some(*there) != self.0.reach.address))
+    }
+
+    /// Has a VM's agent open its serial console, or something else in its place.
+    pub(crate) async fn open_console(
+        &self,
+        vm: &VmRecord,
+        tunnel: Option<Tunnel>,
+    ) -> Result<ConsolePeer, ApiError> {
         let node = &vm.placed.node;
+        if tunnel.is_some()
+            && self
+                .0
+                .store
+                .node(node)
+                .await?
+                .is_none_or(|node| !node.info.value.features.contains(TUNNELS))
+        {
+            let message = format!("the agent of node {node} is too old for it");
+            return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
+                .hint("upgrade that agent; its guests run on"));
+        }
         let id = uuid::Uuid::now_v7().to_string();
         let (peer, attached) = oneshot::channel();
         lock(&self.0.consoles).insert(
@@ -60,6 +91,7 @@ impl Hub {
         let open = OpenConsole {
             console_id: id,
             vm_id: vm.id.to_string(),
+            tunnel,
         };
         self.tell(node, hub_message::Kind::OpenConsole(open)).await?;
         let late = || {

@@ -5,6 +5,7 @@
 
 mod console;
 mod convert;
+mod identity;
 mod service;
 mod session;
 
@@ -52,12 +53,20 @@ struct Inner {
     images: ImageFiles,
     config: PlasmaConfig,
     server: String,
+    reach: Reach,
     metrics: Metrics,
     firewall: FirewallBook,
     tasks: Tasks,
     sessions: Mutex<HashMap<Name, Connected>>,
     consoles: Mutex<HashMap<String, console::Waiting>>,
     acts: Mutex<HashMap<String, oneshot::Sender<ActionResult>>>,
+}
+
+/// How this server reaches Aegis, and how other machines reach it.
+pub(crate) struct Reach {
+    pub(crate) identity: hearth_service::tls::Identity,
+    pub(crate) aegis_url: String,
+    pub(crate) address: Option<std::net::SocketAddr>,
 }
 
 /// A connected agent.
@@ -92,6 +101,7 @@ impl Hub {
         images: ImageFiles,
         config: PlasmaConfig,
         server: String,
+        reach: Reach,
         tasks: Tasks,
     ) -> Self {
         Self(Arc::new(Inner {
@@ -101,6 +111,7 @@ impl Hub {
             firewall: FirewallBook::new(config.routed_network, config.user_network),
             config,
             server,
+            reach,
             metrics: Metrics::default(),
             tasks,
             sessions: Mutex::default(),

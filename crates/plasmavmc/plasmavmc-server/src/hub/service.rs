@@ -8,7 +8,9 @@ use hearth_service::tasks::Kind;
 use hearth_service::tls::PeerIdentity;
 use hearth_types::Name;
 use plasmavmc_client::agent::agent_hub_server::AgentHub;
-use plasmavmc_client::agent::{AgentMessage, ConsoleChunk, FetchImageRequest, HubMessage, ImageChunk};
+use plasmavmc_client::agent::{
+    AgentMessage, ConsoleChunk, FetchImageRequest, HubMessage, ImageChunk, VmTokenRequest, VmTokenResponse,
+};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -43,6 +45,14 @@ impl AgentHub for Service {
         request: Request<Streaming<AgentMessage>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
         let node = node_of(&self.0, &request)?;
+        if let Some(address) = self.0.0.reach.address {
+            self.0
+                .0
+                .store
+                .note_hub(&node, address)
+                .await
+                .map_err(ApiError::from)?;
+        }
         let (to_agent, messages) = mpsc::channel(TO_AGENT_QUEUE);
         let (hub, inbound) = (self.0.clone(), request.into_inner());
         // The answer begins at once: the agent may wait for it before it says hello.
@@ -73,6 +83,12 @@ impl AgentHub for Service {
                 Ok(())
             });
         Ok(Response::new(ReceiverStream::new(chunks)))
+    }
+
+    async fn vm_token(&self, request: Request<VmTokenRequest>) -> Result<Response<VmTokenResponse>, Status> {
+        let node = node_of(&self.0, &request)?;
+        let token = self.0.vm_token(&node, request.into_inner()).await?;
+        Ok(Response::new(VmTokenResponse { token }))
     }
 
     type FetchImageStream = Answers<ImageChunk>;

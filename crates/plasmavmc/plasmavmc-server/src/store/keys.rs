@@ -73,6 +73,11 @@ pub(crate) fn node_alloc(node: &Name) -> String {
     format!("{NODES}{node}/alloc")
 }
 
+/// The server that a node's agent connected to last, in a cluster of several machines.
+pub(crate) fn hub(node: &Name) -> String {
+    format!("/plasmavmc/v1/hubs/{node}")
+}
+
 pub(crate) fn session(node: &Name) -> String {
     format!("{SESSIONS}{node}")
 }

@@ -4,6 +4,7 @@
 //! unknown (the connection broke) is answered by reading, never by hoping.
 
 pub(crate) mod changes;
+mod hubs;
 pub(crate) mod image;
 pub(crate) mod keys;
 pub(crate) mod migration;

@@ -54,7 +54,7 @@ impl NodeSnapshot {
         let info = &self.info.value;
         let keeps = info.features.contains(VOLUMES);
         let classes = info.storage_classes.iter().filter(|_| keeps);
-        let named = [BOOT_VOLUMES, MIGRATION, NETWORKS, SECURITY_GROUPS];
+        let named = [BOOT_VOLUMES, DISK_MIRROR, MIGRATION, NETWORKS, SECURITY_GROUPS];
         let said = info
             .features
             .iter()
@@ -72,6 +72,10 @@ pub(crate) const BOOT_VOLUMES: &str = "boot_volumes";
 
 /// What an agent says that it can do, if running guests go from it to another one and come to it.
 pub(crate) const MIGRATION: &str = "migration";
+/// It takes a guest's own disk along.
+pub(crate) const DISK_MIRROR: &str = "disk_mirror";
+/// It shows screens and makes backups.
+pub(crate) const TUNNELS: &str = "tunnels";
 
 /// What a node must be able to do for a VM with volumes of a class.
 pub(crate) fn volume_feature(class: StorageClass) -> String {

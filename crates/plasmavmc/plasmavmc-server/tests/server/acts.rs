@@ -84,3 +84,39 @@ async fn an_older_agent_resets_and_cannot_pause() {
     assert_eq!(agent.guests()[0].resets, 1);
     assert!(agent.memory.lock().unwrap().heard.contains(&"action"));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_asks_for_the_tokens_of_its_own_guests_only() {
+    use hearth_service::client::{ChannelOptions, channel};
+    use plasmavmc_client::agent::VmTokenRequest;
+    use plasmavmc_client::agent::agent_hub_client::AgentHubClient;
+    use tonic::Code;
+
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.ready().await;
+    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
+    let vm = running(&client, &project).await;
+    // Its own node gets as far as Aegis, which is not here.
+    for (who, code) in [
+        ("node/node02", Code::NotFound),
+        ("service/flashdns", Code::PermissionDenied),
+        ("node/node01", Code::Unavailable),
+    ] {
+        let hub = channel(
+            &server.endpoint(),
+            Some(&cluster.identity(who)),
+            &ChannelOptions::default(),
+        )
+        .unwrap();
+        let asked = VmTokenRequest {
+            vm_id: vm.id.to_string(),
+            project: project.to_string(),
+            audience: String::new(),
+        };
+        assert_eq!(
+            AgentHubClient::new(hub).vm_token(asked).await.unwrap_err().code(),
+            code,
+            "{who}"
+        );
+    }
+}

@@ -322,10 +322,21 @@ impl Cluster {
         let stop = tasks.clone();
         let inside = runtime.enter();
         tasks.spawn("server", Kind::Critical, async move {
-            let listener = Listener::bind(config.listen).await?;
+            // One that was killed may hold the port for a moment more.
+            let begin = Instant::now();
+            let listener = loop {
+                match Listener::bind(config.listen).await {
+                    Err(_) if begin.elapsed() < PATIENCE => {
+                        tokio::time::sleep(Duration::from_millis(20)).await
+                    }
+                    bound => break bound?,
+                }
+            };
             let chainfire = Client::connect(&ClientConfig::new([store]), secure.then(|| identity.clone()))?;
             let _ = say.send(listener.local_addr());
             let parts = Parts {
+                address: None,
+                own_aegis: None,
                 name,
                 data_dir,
                 identity,
@@ -350,8 +361,6 @@ impl Cluster {
     pub(crate) async fn replace(&self, server: Server, name: &str, mut config: PlasmaConfig) -> Server {
         config.listen = server.address;
         server.kill();
-        // Its port is free a moment later.
-        tokio::time::sleep(Duration::from_millis(100)).await;
         self.server_with(name, config).await
     }
 

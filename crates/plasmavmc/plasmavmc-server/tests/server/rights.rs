@@ -41,6 +41,8 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         | "migrate_vm"
         | "resume_vm"
         | "open_console"
+        | "open_vnc"
+        | "back_up_vm"
         | "list_images"
         | "get_image"
         | "delete_image"
@@ -207,6 +209,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         create_vm        401         401         403         400         400         404-project 400
         get_vm           401         401         404-vm      404-vm      404-vm      404-project 404-vm
         delete_vm        401         401         403         404-vm      404-vm      404-project 404-vm
+        back_up_vm       401         401         403         404-vm      404-vm      404-project 404-vm
         open_console     401         401         403         404-vm      404-vm      404-project 404-vm
         explain_vm       401         401         403         404-vm      404-vm      404-project 404-vm
         migrate_vm       401         401         403         404-vm      404-vm      404-project 404-vm
@@ -216,6 +219,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         set_vm_security_groups 401         401         403         404-vm      404-vm      404-project 404-vm
         start_vm         401         401         403         404-vm      404-vm      404-project 404-vm
         stop_vm          401         401         403         404-vm      404-vm      404-project 404-vm
+        open_vnc         401         401         403         404-vm      404-vm      404-project 404-vm
         list_volumes     401         401         200         200         200         404-project 200
         create_volume    401         401         403         400         400         404-project 400
         get_volume       401         401         404-volume  404-volume  404-volume  404-project 404-volume

@@ -76,6 +76,20 @@ impl Browser {
         }
     }
 
+    fn first_method(&self) -> &str {
+        self.proof.methods.first().map_or("pwd", String::as_str)
+    }
+
+    /// How its person has signed in after a second factor, for the audit trail.
+    fn and_by(&self, second: &str) -> String {
+        let first = if self.first_method() == "pwd" {
+            "password"
+        } else {
+            "another provider"
+        };
+        format!("by {first} and {second}")
+    }
+
     fn key(&self) -> hmac::Key {
         hmac::Key::new(hmac::HMAC_SHA256, self.cookie.reveal().as_bytes())
     }
@@ -185,24 +199,37 @@ impl Aegis {
         before: Option<&Browser>,
         caller: &Caller,
     ) -> Result<SignedIn, ApiError> {
+        let (principal, person) = self.verify_password(username, password, caller.origin).await?;
+        self.after_first_factor(principal, &person, ("pwd", "by password"), before, caller)
+            .await
+    }
+
+    /// Goes on with a person who has shown one factor: as `amr` names it, and as the audit trail does.
+    pub(in crate::app) async fn after_first_factor(
+        &self,
+        principal: PrincipalId,
+        person: &Principal,
+        (method, how): (&str, &str),
+        before: Option<&Browser>,
+        caller: &Caller,
+    ) -> Result<SignedIn, ApiError> {
         let origin = caller.origin;
-        let (principal, person) = self.verify_password(username, password, origin).await?;
         let commit = match before {
             Some(before) => Commit::default().delete(browser_key(&before.handle)),
             None => Commit::default(),
         };
-        let methods = vec!["pwd".to_owned()];
+        let methods = vec![method.to_owned()];
         if self.has_factor(principal).await? {
             let key = half_browser_key;
             let (half, commit) =
-                new_browser(principal, &person, methods, commit, origin, (key, HALF_LIFETIME))?;
+                new_browser(principal, person, methods, commit, origin, (key, HALF_LIFETIME))?;
             self.store().commit(commit).await?;
             return Ok(SignedIn::Half(half));
         }
         let key = browser_key;
-        let (browser, commit) = new_browser(principal, &person, methods, commit, origin, (key, LIFETIME))?;
+        let (browser, commit) = new_browser(principal, person, methods, commit, origin, (key, LIFETIME))?;
         let target = format!("browser/{}", browser.handle);
-        let commit = commit.audit(&browser.acting(caller), "browser.sign-in", &target, "by password");
+        let commit = commit.audit(&browser.acting(caller), "browser.sign-in", &target, how);
         self.commit(commit).await?;
         Ok(SignedIn::Wholly(browser))
     }
@@ -218,7 +245,7 @@ impl Aegis {
         self.check_factor(half.principal, code).await?;
         let person = self.current(half.principal, half.epoch)?;
         let person = person.ok_or_else(|| ApiError::new(ErrorKind::FailedPrecondition, "sign in again"))?;
-        let methods = ["pwd", "otp", "mfa"].map(str::to_owned).to_vec();
+        let methods = [half.first_method(), "otp", "mfa"].map(str::to_owned).to_vec();
         let commit = Commit::default().delete(half_browser_key(&half.handle));
         let key = browser_key;
         let (browser, commit) = new_browser(
@@ -230,8 +257,8 @@ impl Aegis {
             (key, LIFETIME),
         )?;
         let target = format!("browser/{}", browser.handle);
-        let how = "by password and code";
-        let commit = commit.audit(&browser.acting(caller), "browser.sign-in", &target, how);
+        let how = half.and_by("code");
+        let commit = commit.audit(&browser.acting(caller), "browser.sign-in", &target, &how);
         self.commit(commit).await?;
         Ok(browser)
     }
@@ -267,12 +294,12 @@ impl Aegis {
                     "this passkey does not sign anybody in (any more)",
                 )
             })?;
-        let (mut methods, mut how) = (vec!["pop", "mfa"], "by passkey");
+        let (mut methods, mut how) = (vec!["pop", "mfa"], "by passkey".to_owned());
         if let Some(half) = &half {
             commit = commit.delete(half_browser_key(&half.handle));
             if half.principal == principal {
-                methods.insert(0, "pwd");
-                how = "by password and passkey";
+                methods.insert(0, half.first_method());
+                how = half.and_by("passkey");
             }
         }
         if let Some(before) = before {
@@ -282,7 +309,7 @@ impl Aegis {
         let place: (fn(&str) -> String, Duration) = (browser_key, LIFETIME);
         let (browser, commit) = new_browser(principal, &person, methods, commit, caller.origin, place)?;
         let target = format!("browser/{}", browser.handle);
-        self.commit(commit.audit(&browser.acting(caller), "browser.sign-in", &target, how))
+        self.commit(commit.audit(&browser.acting(caller), "browser.sign-in", &target, &how))
             .await?;
         self.inner.metrics.sign_in(true);
         Ok(browser)

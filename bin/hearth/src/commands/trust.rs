@@ -1,0 +1,154 @@
+//! Whom the cluster trusts: its certificate authority, and other issuers.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use iam_client::AegisClient;
+use iam_client::wire::{self, AuthorityChange, AuthorityStep, NewProvider, ProviderClient, ProviderView};
+
+use super::session::aegis_for_credentials;
+use super::{Env, secret_from_stdin};
+use crate::cli_iam::{Authority, Force, Link, Linked, Provider};
+use crate::output::{Progress, Row, note, print};
+
+/// How long a step waits for processes that are behind.
+const CATCH_UP: Duration = Duration::from_secs(120);
+const LOOK: Duration = Duration::from_secs(1);
+
+impl Row for ProviderView {
+    const HEADER: &'static [&'static str] = &["name", "issuer", "redirect address", "creates users"];
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.name.to_string(),
+            self.issuer.clone(),
+            self.redirect_uri.clone().unwrap_or_default(),
+            self.creates_users.to_string(),
+        ]
+    }
+}
+
+impl Row for wire::Link {
+    const HEADER: &'static [&'static str] = &["subject", "provider", "sub"];
+    fn cells(&self) -> Vec<String> {
+        vec![self.subject.clone(), self.provider.clone(), self.sub.clone()]
+    }
+}
+
+impl From<Linked> for wire::Link {
+    fn from(
+        Linked {
+            subject,
+            provider,
+            sub,
+        }: Linked,
+    ) -> Self {
+        Self {
+            subject,
+            provider,
+            sub,
+        }
+    }
+}
+
+pub(super) async fn authority(env: &Env, command: Authority) -> Result<()> {
+    let aegis = env.context.aegis().await?;
+    let (step, force, done) = match command {
+        Authority::Show => return show(env, &aegis).await,
+        Authority::Export => return print(aegis.authorities().await?.bundle.certificates.trim_end()),
+        Authority::Prepare => (
+            AuthorityStep::Prepare,
+            false,
+            "prepared; give programs outside the cluster what `export` prints, then `activate`",
+        ),
+        Authority::Activate(Force { force }) => (
+            AuthorityStep::Activate,
+            force,
+            "it signs now; give databases' clients new credentials, then `retire`",
+        ),
+        Authority::Retire(Force { force }) => (
+            AuthorityStep::Retire,
+            force,
+            "retired; within half a minute nobody in the cluster trusts the old one",
+        ),
+    };
+    if step != AuthorityStep::Prepare && !force {
+        wait_for_all(env).await?;
+    }
+    env.context
+        .aegis()
+        .await?
+        .change_authority(&AuthorityChange { step, force })
+        .await?;
+    note(done);
+    Ok(())
+}
+
+async fn show(env: &Env, aegis: &AegisClient) -> Result<()> {
+    let all = aegis.authorities().await?;
+    let people = [
+        ("signs", all.bundle.signing.clone()),
+        ("prepared", all.bundle.next.clone().unwrap_or_default()),
+        ("to be retired", all.bundle.previous.clone().unwrap_or_default()),
+        ("behind", all.behind.join(", ")),
+    ];
+    env.out.one(&all, &people)
+}
+
+/// Whoever is still behind at the limit, Aegis's refusal names.
+async fn wait_for_all(env: &Env) -> Result<()> {
+    let (begin, mut progress) = (Instant::now(), Progress::new());
+    while begin.elapsed() < CATCH_UP {
+        match env.context.aegis().await?.authorities().await?.behind.len() {
+            0 => break,
+            behind => progress.show(format!("waiting for {behind} processes")),
+        }
+        tokio::time::sleep(LOOK).await;
+    }
+    Ok(())
+}
+
+pub(super) async fn provider(env: &Env, command: Provider) -> Result<()> {
+    match command {
+        Provider::List => env.out.list(&env.context.aegis().await?.providers().await?),
+        Provider::Set {
+            name,
+            issuer,
+            ca,
+            client_id,
+            create_users,
+        } => {
+            let ca = ca.map(|path| {
+                std::fs::read_to_string(&path).with_context(|| format!("cannot read `{}`", path.display()))
+            });
+            let client = client_id.map(|id| {
+                secret_from_stdin().map(|secret| ProviderClient {
+                    id,
+                    secret,
+                    creates_users: create_users,
+                })
+            });
+            let new = NewProvider {
+                issuer,
+                ca: ca.transpose()?,
+                client: client.transpose()?,
+            };
+            env.out.list(&[aegis_for_credentials(env)
+                .await?
+                .set_provider(&name, &new)
+                .await?])
+        }
+        Provider::Delete { name } => Ok(env.context.aegis().await?.delete_provider(&name).await?),
+    }
+}
+
+pub(super) async fn link(env: &Env, command: Link) -> Result<()> {
+    match command {
+        Link::List { subject } => env.out.list(&env.context.aegis().await?.links(&subject).await?),
+        Link::Create(link) => {
+            let link = link.into();
+            aegis_for_credentials(env).await?.create_link(&link).await?;
+            env.out.list(&[link])
+        }
+        Link::Delete(link) => Ok(env.context.aegis().await?.delete_link(&link.into()).await?),
+    }
+}

@@ -1,0 +1,206 @@
+//! Machines go over to another build of `hearthd`, one after the other. Each decides about its own trial, so this command may be cut
+//! off anywhere; the same command goes on where it was.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use hearth_types::{ErrorKind, Name};
+use kindling_client::release::{Release, Releases, Trial};
+use serde::Serialize;
+use sha2::{Digest, Sha256};
+
+use super::Env;
+use crate::cluster::layout::KINDLING_PORT;
+use crate::failure::fail;
+use crate::output::{Progress, Row, note};
+
+/// How long the cluster gets to be well before the next machine is touched.
+const GATE_LIMIT: Duration = Duration::from_secs(30);
+/// How long one machine may take, there and back.
+const TRIAL_LIMIT: Duration = Duration::from_secs(1800);
+const LOOK: Duration = Duration::from_millis(500);
+
+struct Machine {
+    node: Name,
+    url: String,
+}
+
+#[derive(Serialize)]
+struct Shown {
+    node: Name,
+    releases: Option<Releases>,
+    /// Why it does not say.
+    error: Option<String>,
+}
+
+impl Row for Shown {
+    const HEADER: &'static [&'static str] = &["node", "runs", "before", "not ready", "trouble"];
+
+    fn cells(&self) -> Vec<String> {
+        let known = self.releases.as_ref();
+        let cells = [
+            Some(self.node.to_string()),
+            known.map(|known| known.running.to_string()),
+            known
+                .and_then(|known| known.previous.as_ref())
+                .map(ToString::to_string),
+            known.map(|known| known.unready.join(", ")),
+            known.map_or(&self.error, |known| &known.failure).clone(),
+        ];
+        cells.map(Option::unwrap_or_default).into()
+    }
+}
+
+impl Machine {
+    async fn all(env: &Env) -> Result<Vec<Machine>> {
+        let all = env.context.kindling().await?.machines().await?.machines;
+        let reached = all.into_iter().filter_map(|machine| {
+            let url = format!("https://{}", SocketAddr::new(machine.address?, KINDLING_PORT));
+            Some(Machine {
+                node: machine.node,
+                url,
+            })
+        });
+        Ok(reached.collect())
+    }
+
+    async fn releases(&self, env: &Env) -> Result<Releases> {
+        let answer = env.context.kindling_at(&self.url).await?.releases().await;
+        answer.with_context(|| format!("{} does not say what it runs", self.node))
+    }
+}
+
+pub(super) async fn list(env: &Env) -> Result<()> {
+    let mut all = Vec::new();
+    for machine in Machine::all(env).await? {
+        let releases = machine.releases(env).await;
+        all.push(Shown {
+            node: machine.node,
+            error: releases
+                .as_ref()
+                .err()
+                .map(|error| error.root_cause().to_string()),
+            releases: releases.ok(),
+        });
+    }
+    env.out.list(&all)
+}
+
+pub(super) async fn upgrade(env: &Env, path: &Path) -> Result<()> {
+    let program = std::fs::read(path).with_context(|| format!("cannot read `{}`", path.display()))?;
+    let release = Release::of(Sha256::digest(&program).into());
+    roll(env, &Machine::all(env).await?, release, Some(&program)).await
+}
+
+pub(super) async fn rollback(env: &Env, to: Option<Release>) -> Result<()> {
+    let mut machines = Machine::all(env).await?;
+    let release = match (to, machines.first()) {
+        (None, Some(first)) => first.releases(env).await?.previous,
+        (to, _) => to,
+    };
+    let release = release.ok_or_else(|| {
+        fail(
+            ErrorKind::FailedPrecondition,
+            "the first machine has run no other release",
+            "`hearth cluster releases` shows all machines; --to names a release",
+        )
+    })?;
+    // The first machine last: until then it says where the way leads.
+    machines.reverse();
+    roll(env, &machines, release, None).await
+}
+
+async fn roll(env: &Env, machines: &[Machine], release: Release, program: Option<&[u8]>) -> Result<()> {
+    let mut progress = Progress::new();
+    for machine in machines {
+        let node = &machine.node;
+        if let Some(program) = program
+            && !machine
+                .releases(env)
+                .await
+                .is_ok_and(|known| known.running == release)
+        {
+            progress.show(format!("{node} gets {release}"));
+            let kindling = env.context.kindling_at(&machine.url).await?;
+            kindling
+                .send_release(&release, program.to_vec())
+                .await
+                .with_context(|| format!("cannot send the program to {node}"))?;
+        }
+        gate(env, machines, machine).await?;
+        if machine.releases(env).await?.running != release {
+            progress.show(format!("{node} tries {release}"));
+            try_on(env, machine, &release).await?;
+        }
+        progress.done(format!("{node} runs {release}"));
+    }
+    drop(progress);
+    note(format!("all machines run {release}"));
+    Ok(())
+}
+
+/// Every process of all other machines is ready, their members of the store among them: the quorum does without this one.
+async fn gate(env: &Env, machines: &[Machine], next: &Machine) -> Result<()> {
+    let are_well = async || {
+        for machine in machines {
+            let unready = machine.releases(env).await?.unready;
+            ensure!(
+                unready.is_empty() || machine.node == next.node,
+                "on {} these are not ready: {}",
+                machine.node,
+                unready.join(", ")
+            );
+        }
+        Ok(())
+    };
+    within(GATE_LIMIT, are_well).await.map_err(|why| {
+        fail(
+            ErrorKind::FailedPrecondition,
+            format!(
+                "{} is left as it is, since the cluster is not well: {why:#}",
+                next.node
+            ),
+            "`hearth status` on that machine says more; then run the same command again",
+        )
+    })
+}
+
+async fn try_on(env: &Env, machine: &Machine, release: &Release) -> Result<()> {
+    let trial = Trial {
+        release: release.clone(),
+    };
+    env.context
+        .kindling_at(&machine.url)
+        .await?
+        .try_release(&trial)
+        .await?;
+    let after = within(TRIAL_LIMIT, async || machine.releases(env).await).await?;
+    if after.running == *release {
+        return Ok(());
+    }
+    Err(fail(
+        ErrorKind::FailedPrecondition,
+        format!(
+            "{} went back to {}, and no further machine was touched: with {release}, {}",
+            machine.node,
+            after.running,
+            after.failure.unwrap_or_default()
+        ),
+        format!(
+            "the log of that process says why; `hearth cluster rollback --to {}` takes back any machines before it",
+            after.running
+        ),
+    ))
+}
+
+async fn within<T>(limit: Duration, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
+    let begin = Instant::now();
+    loop {
+        match attempt().await {
+            Err(_) if begin.elapsed() < limit => tokio::time::sleep(LOOK).await,
+            outcome => return outcome,
+        }
+    }
+}

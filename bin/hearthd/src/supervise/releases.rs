@@ -1,0 +1,100 @@
+//! The builds of `hearthd` that a machine has, and which one counts.
+
+use std::fs::{self, DirBuilder};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use hearth_service::pki::write_private;
+use kindling_client::release::{FOLDER, Release, SOCKET};
+use serde::{Deserialize, Serialize};
+use tokio::net::UnixListener;
+
+/// The process that takes releases in, and its folder.
+pub(super) const KINDLING: &str = "kindling";
+const CHOICE: &str = "choice.json";
+
+/// What outlives a power cut.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct Choice {
+    /// Size and time of the installed program. Whoever installs another one wants that to run.
+    pub(super) installed: (u64, i64),
+    pub(super) running: Release,
+    pub(super) previous: Option<Release>,
+    pub(super) failure: Option<String>,
+    /// Some processes may run another release.
+    pub(super) is_trying: bool,
+}
+
+pub(super) struct Shelf {
+    folder: PathBuf,
+    installed: PathBuf,
+    pub(super) choice: Choice,
+}
+
+impl Shelf {
+    pub(super) fn open(data_dir: &Path) -> Result<Shelf> {
+        let folder = data_dir.join(KINDLING).join(FOLDER);
+        let installed = std::env::current_exe().context("cannot find this program")?;
+        let stamp = fs::metadata(&installed).map(|file| (file.len(), file.mtime()))?;
+        let path = folder.join(CHOICE);
+        let mut choice = match fs::read(&path) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Choice::default(),
+            text => {
+                serde_json::from_slice(&text?).with_context(|| format!("cannot read {}", path.display()))?
+            }
+        };
+        if choice.installed != stamp {
+            choice = Choice {
+                installed: stamp,
+                ..Choice::default()
+            };
+        }
+        Ok(Shelf {
+            folder,
+            installed,
+            choice,
+        })
+    }
+
+    pub(super) fn listen(&self) -> Result<UnixListener> {
+        let made = DirBuilder::new().recursive(true).mode(0o700).create(&self.folder);
+        made.and_then(|()| hearth_service::socket::bind(&self.folder.join(SOCKET)))
+            .with_context(|| format!("cannot listen in {}", self.folder.display()))
+    }
+
+    pub(super) fn program(&self, release: &Release) -> PathBuf {
+        release
+            .file_name()
+            .map_or_else(|| self.installed.clone(), |name| self.folder.join(name))
+    }
+
+    pub(super) fn running(&self) -> PathBuf {
+        self.program(&self.choice.running)
+    }
+
+    /// Changes the choice, on the disk first.
+    pub(super) fn choose(&mut self, change: impl FnOnce(&mut Choice)) -> Result<()> {
+        let mut choice = self.choice.clone();
+        change(&mut choice);
+        write_private(&self.folder.join(CHOICE), &serde_json::to_vec(&choice)?)?;
+        self.choice = choice;
+        Ok(())
+    }
+
+    /// Removes all programs but the running one and the one before.
+    pub(super) fn prune(&self) {
+        let previous = self.choice.previous.as_ref().and_then(Release::file_name);
+        let kept = [
+            Some(CHOICE),
+            Some(SOCKET),
+            self.choice.running.file_name(),
+            previous,
+        ];
+        for entry in fs::read_dir(&self.folder).into_iter().flatten().flatten() {
+            if !kept.contains(&entry.file_name().to_str()) {
+                let _ = fs::remove_file(entry.path());
+            }
+        }
+    }
+}

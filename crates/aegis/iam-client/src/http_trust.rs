@@ -1,0 +1,101 @@
+//! The typed client's part about certificate authorities and other issuers.
+
+use hearth_types::Name;
+use reqwest::Method;
+
+use crate::AegisClient;
+use crate::http_client::Result;
+use crate::wire::{
+    Authorities, AuthorityChange, Link, NewProvider, NewVmToken, ProviderView, Standing, TrustBundle, VmToken,
+};
+
+impl AegisClient {
+    /// How far the replacement of the certificate authority is.
+    ///
+    /// # Errors
+    /// [`crate::ClientError`].
+    pub async fn authorities(&self) -> Result<Authorities> {
+        self.get("/v1/authorities").await
+    }
+
+    /// Takes a step of it.
+    ///
+    /// # Errors
+    /// [`crate::ClientError`].
+    pub async fn change_authority(&self, change: &AuthorityChange) -> Result<TrustBundle> {
+        self.post("/v1/authorities", change).await
+    }
+
+    /// Says how it stands with this process's certificates, and hears which authorities count.
+    ///
+    /// # Errors
+    /// [`crate::ClientError`].
+    pub async fn report_standing(&self, standing: &Standing) -> Result<TrustBundle> {
+        self.post("/v1/authorities/holders", standing).await
+    }
+
+    /// The other issuers.
+    ///
+    /// # Errors
+    /// [`crate::ClientError`].
+    pub async fn providers(&self) -> Result<Vec<ProviderView>> {
+        self.list("/v1/providers").await
+    }
+
+    /// Adds one, or changes what Aegis is registered as there.
+    ///
+    /// # Errors
+    /// [`crate::ClientError`].
+    pub async fn set_provider(&self, name: &Name, new: &NewProvider) -> Result<ProviderView> {
+        self.json(
+            self.request(Method::PUT, &format!("/v1/providers/{name}"))
+                .json(new),
+        )
+        .await
+    }
+
+    /// Forgets one, with its links.
+    ///
+    /// # Errors
+    /// [`crate::ClientError`].
+    pub async fn delete_provider(&self, name: &Name) -> Result<()> {
+        self.delete(&format!("/v1/providers/{name}")).await
+    }
+
+    /// The links of a user or a service account.
+    ///
+    /// # Errors
+    /// [`crate::ClientError`].
+    pub async fn links(&self, subject: &str) -> Result<Vec<Link>> {
+        self.json(
+            self.request(Method::GET, "/v1/links")
+                .query(&[("subject", subject)]),
+        )
+        .await
+    }
+
+    /// Makes a link.
+    ///
+    /// # Errors
+    /// [`crate::ClientError`].
+    pub async fn create_link(&self, link: &Link) -> Result<()> {
+        self.post("/v1/links", link).await
+    }
+
+    /// Takes a link away.
+    ///
+    /// # Errors
+    /// [`crate::ClientError`].
+    pub async fn delete_link(&self, link: &Link) -> Result<()> {
+        self.json(self.request(Method::DELETE, "/v1/links").query(link))
+            .await
+    }
+
+    /// A guest's token; for PlasmaVMC.
+    ///
+    /// # Errors
+    /// [`crate::ClientError`].
+    pub async fn create_vm_token(&self, new: &NewVmToken) -> Result<VmToken> {
+        self.post("/v1/vm-tokens", new).await
+    }
+}

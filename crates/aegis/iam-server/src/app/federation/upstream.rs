@@ -1,0 +1,204 @@
+//! What other issuers publish (OpenID Connect Discovery 1.0), and calls to them.
+//!
+//! Only addresses are fetched that an administrator has named, or that the issuer named there has published: over TLS, without
+//! redirections, up to a size.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::tasks::chain;
+use hearth_types::Name;
+use iam_authn::assertion::ClientKey;
+use iam_authn::federation::{Vouched, verify};
+use iam_authn::token::{Expectation, TokenError};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use uuid::Uuid;
+
+use crate::app::now_ms;
+use crate::store::trust_records::ProviderRecord;
+
+/// Longest that a call may take.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// Largest answer, in bytes.
+const MAX_ANSWER: usize = 256 << 10;
+/// Most keys of one issuer.
+const MAX_KEYS: usize = 32;
+/// So long is a key taken that its issuer may have withdrawn.
+const KEPT: Duration = Duration::from_secs(300);
+/// An issuer is not asked more often, whatever strangers bring.
+const PACE: Duration = Duration::from_secs(2);
+
+/// Of the discovery document.
+#[derive(Deserialize)]
+pub(super) struct Endpoints {
+    issuer: String,
+    jwks_uri: String,
+    /// Issuers for workloads have none of these two.
+    #[serde(default)]
+    pub(super) authorization_endpoint: String,
+    #[serde(default)]
+    pub(super) token_endpoint: String,
+}
+
+/// What an issuer has published.
+pub(super) struct Published {
+    pub(super) http: reqwest::Client,
+    pub(super) endpoints: Endpoints,
+    keys: Vec<ClientKey>,
+}
+
+/// When an issuer was asked last, and its answer or why there was none. Locked while it is asked.
+type Asked = tokio::sync::Mutex<Option<(Instant, Result<Arc<Published>, String>)>>;
+
+/// What this server knows of the providers.
+#[derive(Default)]
+pub(in crate::app) struct Upstream(Mutex<Known>);
+
+#[derive(Default)]
+struct Known {
+    offered: Vec<Name>,
+    asked: HashMap<Uuid, Arc<Asked>>,
+}
+
+impl Upstream {
+    fn known(&self) -> MutexGuard<'_, Known> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// These are all there are.
+    pub(super) fn keep(&self, providers: &[ProviderRecord]) {
+        let mut known = self.known();
+        let for_people = providers.iter().filter(|one| one.client.is_some());
+        known.offered = for_people.map(|one| one.name.clone()).collect();
+        known
+            .asked
+            .retain(|id, _| providers.iter().any(|one| one.id == *id));
+    }
+
+    pub(super) fn offered(&self) -> Vec<Name> {
+        self.known().offered.clone()
+    }
+
+    pub(super) async fn published(&self, provider: &ProviderRecord) -> Result<Arc<Published>, ApiError> {
+        self.no_older(provider, KEPT).await
+    }
+
+    async fn no_older(&self, provider: &ProviderRecord, age: Duration) -> Result<Arc<Published>, ApiError> {
+        let asked = Arc::clone(self.known().asked.entry(provider.id).or_default());
+        let mut asked = asked.lock().await;
+        let answer = match &*asked {
+            Some((at, answer)) if at.elapsed() < if answer.is_ok() { age } else { PACE } => answer.clone(),
+            _ => {
+                let answer = discover(provider)
+                    .await
+                    .map(Arc::new)
+                    .map_err(|error| error.message);
+                asked.insert((Instant::now(), answer)).1.clone()
+            }
+        };
+        answer.map_err(|why| ApiError::new(ErrorKind::Unavailable, why))
+    }
+
+    /// What a token says, if it is the provider's, for this audience, and valid now. Why not is logged.
+    pub(super) async fn verify(
+        &self,
+        provider: &ProviderRecord,
+        token: &str,
+        audience: &str,
+    ) -> Result<Option<Vouched>, ApiError> {
+        let expect = Expectation {
+            issuer: &provider.issuer,
+            audience,
+        };
+        let check = |published: Arc<Published>| verify(token, &published.keys, expect, now_ms() / 1000);
+        let outcome = match check(self.published(provider).await?) {
+            // It may have a new key.
+            Err(TokenError::Signature) => check(self.no_older(provider, PACE).await?),
+            outcome => outcome,
+        };
+        Ok(outcome
+            .inspect_err(|why| tracing::info!(provider = %provider.name, ?why, "a token was refused"))
+            .ok())
+    }
+}
+
+fn unusable(why: impl std::fmt::Display) -> ApiError {
+    ApiError::new(
+        ErrorKind::Unavailable,
+        format!("the other provider cannot be used: {why}"),
+    )
+}
+
+/// Asks the issuer now.
+pub(super) async fn discover(provider: &ProviderRecord) -> Result<Published, ApiError> {
+    #[derive(Deserialize)]
+    struct Jwks {
+        keys: Vec<serde_json::Value>,
+    }
+    let http = client(provider.ca.as_deref()).map_err(|error| unusable(chain(&error)))?;
+    let document = format!(
+        "{}/.well-known/openid-configuration",
+        provider.issuer.trim_end_matches('/')
+    );
+    let endpoints: Endpoints = fetch(http.get(document)).await?;
+    // Section 4.3.
+    if endpoints.issuer != provider.issuer {
+        return Err(unusable(format!(
+            "it calls itself `{}`",
+            endpoints.issuer.escape_debug()
+        )));
+    }
+    let for_people = [&endpoints.authorization_endpoint, &endpoints.token_endpoint];
+    if provider.client.is_some() && !for_people.iter().all(|url| url.starts_with("https://")) {
+        return Err(unusable("it names no https addresses for signing people in"));
+    }
+    let jwks: Jwks = fetch(http.get(&endpoints.jwks_uri)).await?;
+    let keys = jwks
+        .keys
+        .iter()
+        .filter_map(ClientKey::from_jwk)
+        .take(MAX_KEYS)
+        .collect();
+    Ok(Published {
+        http,
+        endpoints,
+        keys,
+    })
+}
+
+fn client(ca: Option<&str>) -> reqwest::Result<reqwest::Client> {
+    // Fails when there is one already, which is as good.
+    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
+    let mut builder = reqwest::Client::builder()
+        .https_only(true)
+        .redirect(reqwest::redirect::Policy::none())
+        .no_proxy()
+        .timeout(TIMEOUT);
+    if let Some(ca) = ca {
+        builder = builder.tls_certs_only(reqwest::Certificate::from_pem_bundle(ca.as_bytes())?);
+    }
+    builder.build()
+}
+
+pub(super) async fn fetch<T: DeserializeOwned>(request: reqwest::RequestBuilder) -> Result<T, ApiError> {
+    let failed = |error: reqwest::Error| unusable(chain(&error));
+    let mut response = request.send().await.map_err(failed)?;
+    if !response.status().is_success() {
+        return Err(unusable(format!(
+            "{} answers {}",
+            response.url(),
+            response.status()
+        )));
+    }
+    let mut body = Vec::new();
+    while let Some(piece) = response.chunk().await.map_err(failed)? {
+        body.extend_from_slice(&piece);
+        if body.len() > MAX_ANSWER {
+            return Err(unusable("its answer is too long"));
+        }
+    }
+    serde_json::from_slice(&body).map_err(|_| unusable("its answer is not one of OpenID Connect"))
+}

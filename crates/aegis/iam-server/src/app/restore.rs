@@ -1,0 +1,288 @@
+//! A store that was restored from a backup brings back nothing that was taken away since (decision 0063).
+//!
+//! ```text
+//!  another cluster id ──> sign-ins end ─┬─ this server has a witness ──> rights and credentials are as it saw them last
+//!                                       └─ it has none ────────────────> keys, secrets and the signing key are void
+//! ```
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use hearth_service::error::ApiError;
+use hearth_service::pki::{Authority, write_private};
+use iam_client::records::{
+    API_KEYS, POLICY_KEY, PUBLIC_PREFIX, PolicyRecord, SigningKeyRecord, signing_key_key,
+};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::authorities::sealed;
+use super::mutate::CATCH_UP;
+use super::signing::new_key;
+use super::{Acting, Aegis, SetupError};
+use crate::seal::SealError;
+use crate::store::openid_records::{BROWSERS, CHAINS, CLIENTS, CODES, ClientRecord, HALF_BROWSERS};
+use crate::store::records::{
+    ACCOUNT_KEYS, ACCOUNT_SECRETS, BOOTSTRAP_KEY, BootstrapRecord, DEVICES, FACTORS, PASSKEYS, PASSWORDS,
+    ROOT_KEY, RootRecord, SESSIONS, TRAIL_HEAD, USER_CODES, VERSION,
+};
+use crate::store::trust_records::{
+    AUTHORITIES_KEY, AuthoritiesRecord, HOME_KEY, HomeRecord, LINKS, PROVIDERS,
+};
+use crate::store::{Commit, StoreError};
+
+/// What says who somebody is and what they may do. A record of that kind under a new prefix belongs here.
+const LASTING: [&str; 12] = [
+    PUBLIC_PREFIX,
+    ROOT_KEY,
+    AUTHORITIES_KEY,
+    BOOTSTRAP_KEY,
+    PASSWORDS,
+    FACTORS,
+    PASSKEYS,
+    ACCOUNT_SECRETS,
+    ACCOUNT_KEYS,
+    CLIENTS,
+    PROVIDERS,
+    LINKS,
+];
+/// What people get again by signing in.
+const SIGN_INS: [&str; 7] = [
+    SESSIONS,
+    BROWSERS,
+    HALF_BROWSERS,
+    CODES,
+    CHAINS,
+    DEVICES,
+    USER_CODES,
+];
+/// What the file is sealed for.
+const SEALED_FOR: &str = "witness";
+/// Records that change in one transaction; a group can have 60 KiB, and a request 1.5 MiB.
+const TOGETHER: usize = 20;
+
+type Records = BTreeMap<String, Value>;
+
+/// What a server knows apart from the store.
+#[derive(Debug)]
+pub struct Witness {
+    file: PathBuf,
+    authority: Option<Authority>,
+    /// Revision of the last act in the audit trail when the file was written.
+    written_at: i64,
+}
+
+/// The file, before it is sealed.
+#[derive(Serialize, Deserialize)]
+struct Testimony {
+    v: u32,
+    cluster_id: u64,
+    /// Of the policy.
+    generation: u64,
+    records: Records,
+}
+
+impl Witness {
+    /// The one in a server's data folder. `authority` is that of the machine's files, where they have its key.
+    #[must_use]
+    pub fn new(data_dir: &Path, authority: Option<Authority>) -> Self {
+        Self {
+            file: data_dir.join("witness"),
+            authority,
+            written_at: 0,
+        }
+    }
+}
+
+impl Aegis {
+    /// Mends a store that was restored, and brings the witness up to date. Every replica does it, before it serves and then from time
+    /// to time; cut off anywhere, it begins anew.
+    ///
+    /// # Errors
+    /// When the store does not answer or the file cannot be used; 409 while another replica mends.
+    pub async fn tend_witness(&self, witness: &mut Witness) -> Result<(), ApiError> {
+        let cluster_id = self.store().cluster_id().await?;
+        let stored = self.store().get(HOME_KEY).await?;
+        let home = stored
+            .as_ref()
+            .map(|stored| stored.read::<HomeRecord>())
+            .transpose()?;
+        let home = home.map(|home| home.cluster_id);
+        if home != Some(cluster_id) {
+            let testimony = self.testimony(&witness.file)?;
+            let before = home
+                .or(testimony.as_ref().map(|said| said.cluster_id))
+                .unwrap_or(cluster_id);
+            // Written again as it is: every further step is guarded by this write, so one replica mends at a time.
+            let claim = Commit::default()
+                .guard(HOME_KEY, stored.map_or(0, |stored| stored.mod_revision))
+                .put(
+                    HOME_KEY,
+                    &HomeRecord {
+                        v: VERSION,
+                        cluster_id: before,
+                    },
+                );
+            let claimed = Commit::default().guard(HOME_KEY, self.store().commit(claim).await?);
+            if before != cluster_id {
+                self.mend(claimed, cluster_id, testimony, witness.authority.as_ref())
+                    .await?;
+            }
+        }
+        self.testify(witness, cluster_id).await
+    }
+
+    fn testimony(&self, file: &Path) -> Result<Option<Testimony>, ApiError> {
+        let bytes = match std::fs::read(file) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+            bytes => bytes.map_err(|error| ApiError::internal("reading the witness", error))?,
+        };
+        let opened = self.inner.sealer.open_bytes(SEALED_FOR.as_bytes(), &bytes);
+        let testimony = opened.and_then(|opened| serde_json::from_slice(&opened).ok());
+        if testimony.is_none() {
+            tracing::warn!(file = %file.display(), "the witness cannot be read, and is passed over");
+        }
+        Ok(testimony)
+    }
+
+    async fn testify(&self, witness: &mut Witness, cluster_id: u64) -> Result<(), ApiError> {
+        let at = self
+            .store()
+            .get(TRAIL_HEAD)
+            .await?
+            .map_or(0, |head| head.mod_revision);
+        if at == witness.written_at {
+            return Ok(());
+        }
+        let (generation, _) = self.policy().await?;
+        let testimony = Testimony {
+            v: VERSION,
+            cluster_id,
+            generation,
+            records: self.lasting().await?,
+        };
+        let text = serde_json::to_vec(&testimony).ok();
+        let bytes = text.and_then(|text| self.inner.sealer.seal_bytes(SEALED_FOR.as_bytes(), &text));
+        let bytes =
+            bytes.ok_or_else(|| ApiError::internal("sealing the witness", SealError::Seal(SEALED_FOR)))?;
+        write_private(&witness.file, &bytes)
+            .map_err(|error| ApiError::internal("writing the witness", error))?;
+        witness.written_at = at;
+        Ok(())
+    }
+
+    async fn lasting(&self) -> Result<Records, StoreError> {
+        let mut records = Records::new();
+        for prefix in LASTING {
+            for stored in self.store().list(prefix).await? {
+                records.insert(stored.key.clone(), stored.read()?);
+            }
+        }
+        records.remove(POLICY_KEY);
+        Ok(records)
+    }
+
+    async fn mend(
+        &self,
+        claimed: Commit,
+        cluster_id: u64,
+        testimony: Option<Testimony>,
+        authority: Option<&Authority>,
+    ) -> Result<(), ApiError> {
+        let ((restored, _), present) = (self.policy().await?, self.lasting().await?);
+        let (generation, wanted, how) = match testimony.filter(|said| said.generation >= restored) {
+            Some(said) => (
+                said.generation,
+                said.records,
+                "rights and credentials are as last seen",
+            ),
+            None => {
+                let left = self.voided(present.clone(), authority).await;
+                let left = left.map_err(|error| ApiError::internal("voiding credentials", error))?;
+                (
+                    restored,
+                    left,
+                    "no witness: keys and secrets are void; users and rights are the backup's",
+                )
+            }
+        };
+        let gone = present.keys().filter(|key| !wanted.contains_key(*key));
+        let other = wanted.keys().filter(|key| present.get(*key) != wanted.get(*key));
+        let changed: Vec<&String> = gone.chain(other).collect();
+        for some in changed.chunks(TOGETHER) {
+            let change =
+                |commit: Commit, key: &&String| commit.replace((*key).clone(), None, wanted.get(*key));
+            self.store()
+                .commit(some.iter().fold(claimed.clone(), change))
+                .await?;
+        }
+        let last = Commit {
+            delete_prefixes: SIGN_INS.map(str::to_owned).into(),
+            ..claimed
+        }
+        .put(
+            HOME_KEY,
+            &HomeRecord {
+                v: VERSION,
+                cluster_id,
+            },
+        )
+        .put(
+            POLICY_KEY,
+            &PolicyRecord {
+                v: VERSION,
+                generation: generation + 1,
+            },
+        );
+        let detail = format!("{how} ({} records changed)", changed.len());
+        let revision = self
+            .commit(last.audit(&Acting::itself(), "cluster.restored", "root", &detail))
+            .await?;
+        tracing::warn!(detail, "the store was restored; everybody has to sign in again");
+        self.authorizer().at_least(revision, CATCH_UP).await?;
+        self.tend_signing_key().await
+    }
+
+    /// What is left when nobody knows which credentials were revoked.
+    async fn voided(
+        &self,
+        mut records: Records,
+        authority: Option<&Authority>,
+    ) -> Result<Records, SetupError> {
+        let void = [API_KEYS, ACCOUNT_SECRETS, ACCOUNT_KEYS, &signing_key_key("")];
+        records.retain(|key, _| !void.iter().any(|prefix| key.starts_with(prefix)));
+        for stored in self.store().list(CLIENTS).await? {
+            let client = ClientRecord {
+                secrets: Vec::new(),
+                keys: Vec::new(),
+                ..stored.read()?
+            };
+            records.insert(stored.key, json!(client));
+        }
+        if let Some(stored) = self.store().get(BOOTSTRAP_KEY).await? {
+            let used = BootstrapRecord {
+                used: true,
+                ..stored.read()?
+            };
+            records.insert(stored.key, json!(used));
+        }
+        let new = new_key(&self.inner.sealer).ok_or(SetupError::SigningKey)?;
+        let public = SigningKeyRecord {
+            v: VERSION,
+            key: new.public,
+        };
+        records.insert(signing_key_key(&new.kid), json!(public));
+        let root = RootRecord {
+            signing_kid: new.kid,
+            signing_key: new.key,
+            next: None,
+            ..self.root_record().await?.1
+        };
+        records.insert(ROOT_KEY.to_owned(), json!(root));
+        if let Some(authority) = authority {
+            let only = AuthoritiesRecord::only(sealed(&self.inner.sealer, authority)?);
+            records.insert(AUTHORITIES_KEY.to_owned(), json!(only));
+        }
+        Ok(records)
+    }
+}

@@ -1,0 +1,388 @@
+//! Other issuers, over real TLS: a second Aegis where people sign in, and one that signs whatever a test wants.
+
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
+
+mod common;
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use axum::response::{IntoResponse as _, Redirect};
+use common::browser::{Browser, field, form, onward, parameter};
+use common::{Answer, As, Server, URL, bootstrapped, tls};
+use hearth_service::pki::Authority;
+use hearth_service::tasks::Tasks;
+use iam_authn::token::PublicKey;
+use iam_client::wire::{EXCHANGE_GRANT, JWT_TOKEN_TYPE};
+use jsonwebtoken::{Algorithm, EncodingKey, Header};
+use rcgen::{KeyPair, PublicKeyData as _};
+use serde_json::{Value, json};
+
+const ROBOT: &str = "service-account/default/robot";
+const JOB: &str = "repo:acme/web:ref:refs/heads/main";
+
+async fn ask(server: &Server, token: &str, method: &str, path: &str, body: Value) -> Answer {
+    server
+        .send(
+            method,
+            path,
+            &As::Token(token.to_owned()),
+            "application/json",
+            body.to_string(),
+        )
+        .await
+}
+
+async fn link(server: &Server, token: &str, subject: &str, provider: &str, sub: &str) -> u16 {
+    let link = json!({"subject": subject, "provider": provider, "sub": sub});
+    server.post("/v1/links", Some(token), &link).await.status.as_u16()
+}
+
+async fn exchange(server: &Server, token: &str, account: &str) -> Answer {
+    let fields = [
+        ("grant_type", EXCHANGE_GRANT),
+        ("subject_token_type", JWT_TOKEN_TYPE),
+        ("subject_token", token),
+        ("client_id", account),
+    ];
+    server.form("/oauth2/token", &form(&fields)).await
+}
+
+async fn with_accounts() -> (Server, String) {
+    let (server, root) = bootstrapped().await;
+    for name in ["robot", "other"] {
+        let made = server
+            .post(
+                "/v1/projects/default/service-accounts",
+                Some(&root),
+                &json!({"name": name}),
+            )
+            .await;
+        assert_eq!(made.status, 201);
+    }
+    (server, root)
+}
+
+/// Who is signed in.
+async fn name(server: &Server, browser: &Browser) -> Option<String> {
+    Some(
+        server
+            .aegis
+            .browser(browser.cookie.as_ref()?)
+            .await
+            .unwrap()?
+            .name()
+            .to_string(),
+    )
+}
+
+/// An issuer in the hands of the test.
+struct Puppet {
+    url: String,
+    ca: String,
+    /// Its key, and the ID token that it gives for any code.
+    state: Arc<Mutex<(KeyPair, String)>>,
+    _dir: tempfile::TempDir,
+}
+
+impl Puppet {
+    async fn start() -> Self {
+        let address = std::net::SocketAddr::from(([127, 0, 0, 1], test_ports::keep_port().unwrap()));
+        let state = Arc::new(Mutex::new((KeyPair::generate().unwrap(), String::new())));
+        let (url, shared) = (format!("https://{address}"), Arc::clone(&state));
+        let answer = move |uri: axum::http::Uri| async move {
+            let ((key, id_token), url) = (&*shared.lock().unwrap(), format!("https://{address}"));
+            let issuer = match uri.path() {
+                "/moved/.well-known/openid-configuration" => return Redirect::to("/inside").into_response(),
+                "/inside" => format!("{url}/moved"),
+                _ => url.clone(),
+            };
+            let jwk = PublicKey::from_point("k", key.der_bytes()).unwrap().to_jwk();
+            // All of its documents in one.
+            axum::Json(json!({"issuer": issuer, "jwks_uri": url, "authorization_endpoint": url, "token_endpoint": url,
+                "keys": [jwk, {"kty": "oct", "k": "c2VjcmV0"}], "id_token": id_token})).into_response()
+        };
+        let (dir, authority) = (
+            tempfile::tempdir().unwrap(),
+            Authority::create("other.test", SystemTime::now()).unwrap(),
+        );
+        tls::listen(
+            dir.path(),
+            &authority,
+            address,
+            axum::Router::new().fallback(answer),
+            &Tasks::new(),
+        )
+        .await;
+        Self {
+            url,
+            ca: authority.cert_pem().to_owned(),
+            state,
+            _dir: dir,
+        }
+    }
+
+    async fn known_as(name: &str, server: &Server, root: &str) -> Self {
+        let puppet = Self::start().await;
+        let new = json!({"issuer": puppet.url, "ca": puppet.ca, "client": {"id": "hearth", "secret": "s", "creates_users": true}});
+        let made = ask(server, root, "PUT", &format!("/v1/providers/{name}"), new).await;
+        assert_eq!(made.status, 200, "{}", made.text);
+        puppet
+    }
+
+    fn claims(&self, changes: &[Value]) -> Value {
+        let mut claims = json!({"iss": self.url, "sub": JOB, "aud": URL, "exp": UNIX_EPOCH.elapsed().unwrap().as_secs() + 600});
+        for (name, value) in changes.iter().flat_map(|change| change.as_object().unwrap()) {
+            claims[name] = value.clone();
+        }
+        claims
+    }
+
+    fn token(&self, changes: &[Value]) -> String {
+        let key = EncodingKey::from_ec_der(&self.state.lock().unwrap().0.serialize_der());
+        jsonwebtoken::encode(&Header::new(Algorithm::ES256), &self.claims(changes), &key).unwrap()
+    }
+
+    /// Sends a browser there; gives the address that it comes back to.
+    async fn visit(&self, provider: &str, server: &Server, browser: &mut Browser, claims: Value) -> String {
+        let to = onward(&browser.get(server, &format!("/federation/{provider}")).await).unwrap();
+        let token = self.token(&[json!({"aud": "hearth", "nonce": parameter(&to, "nonce")}), claims]);
+        self.state.lock().unwrap().1 = token;
+        format!(
+            "/federation/{provider}/callback?code=c&state={}",
+            parameter(&to, "state").unwrap()
+        )
+    }
+
+    async fn signs_in(&self, provider: &str, server: &Server, claims: Value) -> Option<String> {
+        let mut browser = Browser::default();
+        let back = self.visit(provider, server, &mut browser, claims).await;
+        let answer = browser.get(server, &back).await;
+        assert!(answer.status == 303 || answer.status == 401, "{}", answer.text);
+        name(server, &browser).await
+    }
+}
+
+#[tokio::test]
+async fn a_person_signs_in_at_another_aegis() {
+    let dir = tempfile::tempdir().unwrap();
+    let (theirs, issuer) = tls::serve(dir.path(), "127.0.0.1", &Tasks::new()).await;
+    let their_root = theirs.first_administrator().await;
+    let client = json!({"name": "hearth", "redirect_uris": [format!("{URL}/federation/corp/callback")]});
+    let secret = theirs
+        .post("/v1/clients", Some(&their_root), &client)
+        .await
+        .str("/client_secret");
+    let (ours, root) = bootstrapped().await;
+    let new = json!({"issuer": issuer, "ca": theirs.ca_cert, "client": {"id": "hearth", "secret": secret}});
+    assert_eq!(
+        ask(&ours, &root, "PUT", "/v1/providers/corp", new).await.status,
+        200
+    );
+    let journey = async || {
+        let (mut here, mut there) = (Browser::default(), Browser::default());
+        let button = "/federation/corp?then=%2Fdevice";
+        assert!(here.get(&ours, "/device").await.text.contains(button));
+        let page = there
+            .get(&theirs, &onward(&here.get(&ours, button).await).unwrap())
+            .await;
+        let mut page = there.sign_in(&theirs, &page, "root").await;
+        if field(&page.text, "request").is_some() {
+            page = there.consent(&theirs, &page, "agree").await;
+        }
+        (here.get(&ours, &onward(&page).unwrap()).await, here)
+    };
+    let sub = theirs.get("/v1/whoami", &their_root).await.str("/id");
+    let (page, _) = journey().await;
+    assert!(page.status == 401 && page.text.contains(&sub), "{}", page.text);
+
+    ours.user(&root, "ada").await;
+    assert_eq!(link(&ours, &root, "user/ada", "corp", &sub).await, 204);
+    assert_eq!(link(&ours, &root, "user/root", "corp", &sub).await, 409);
+    let (page, browser) = journey().await;
+    assert_eq!(onward(&page).as_deref(), Some("/device"), "{}", page.text);
+    assert_eq!(name(&ours, &browser).await.as_deref(), Some("ada"));
+
+    let path = format!("/v1/links?subject=user/ada&provider=corp&sub={sub}");
+    assert_eq!(ask(&ours, &root, "DELETE", &path, Value::Null).await.status, 204);
+    assert_eq!(name(&ours, &browser).await, None);
+}
+
+#[tokio::test]
+async fn nobody_is_linked_by_a_name_or_by_another_issuers_sub() {
+    let (server, root) = bootstrapped().await;
+    let (corp, evil) = (
+        Puppet::known_as("corp", &server, &root).await,
+        Puppet::known_as("evil", &server, &root).await,
+    );
+    for (puppet, provider, sub, wanted, becomes) in [
+        (&corp, "corp", "1", "Ada@corp.example", Some("ada")),
+        (&corp, "corp", "1", "root", Some("ada")),
+        (&corp, "corp", "2", "root", None),
+        (&evil, "evil", "1", "Ada@corp.example", None),
+    ] {
+        let claims =
+            json!({"sub": sub, "preferred_username": wanted, "email": wanted, "email_verified": true});
+        assert_eq!(
+            puppet.signs_in(provider, &server, claims).await.as_deref(),
+            becomes,
+            "{sub} of {provider}"
+        );
+    }
+    // Nor by giving the name of a provider to another issuer.
+    let other = json!({"issuer": corp.url, "ca": evil.ca});
+    assert_eq!(
+        ask(&server, &root, "PUT", "/v1/providers/corp", other)
+            .await
+            .status,
+        412
+    );
+    assert_eq!(
+        ask(&server, &root, "DELETE", "/v1/providers/corp", Value::Null)
+            .await
+            .status,
+        204
+    );
+    let successor = Puppet::known_as("corp", &server, &root).await;
+    assert_eq!(
+        successor.signs_in("corp", &server, json!({"sub": "1"})).await,
+        None
+    );
+}
+
+#[tokio::test]
+async fn an_answer_counts_for_the_sign_in_that_asked_for_it() {
+    let (server, root) = bootstrapped().await;
+    let corp = Puppet::known_as("corp", &server, &root).await;
+    assert_eq!(link(&server, &root, "user/root", "corp", JOB).await, 204);
+    let (mut victim, mut attacker) = (Browser::default(), Browser::default());
+    corp.visit("corp", &server, &mut victim, json!({})).await;
+    let back = corp.visit("corp", &server, &mut attacker, json!({})).await;
+    assert_eq!(victim.get(&server, &back).await.status, 401);
+    assert_eq!(attacker.get(&server, &back).await.status, 303);
+    for wrong in [
+        json!({"nonce": "of another"}),
+        json!({"aud": "wiki"}),
+        json!({"auth_time": 1}),
+    ] {
+        assert_eq!(
+            corp.signs_in("corp", &server, wrong.clone()).await,
+            None,
+            "{wrong}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_job_acts_as_the_account_that_it_is_linked_to() {
+    let (server, root) = with_accounts().await;
+    let (ci, unknown) = (
+        Puppet::known_as("ci", &server, &root).await,
+        Puppet::start().await,
+    );
+    assert_eq!(link(&server, &root, ROBOT, "ci", "repo:acme/*").await, 400);
+    assert_eq!(link(&server, &root, ROBOT, "ci", JOB).await, 204);
+    let access = exchange(&server, &ci.token(&[]), ROBOT)
+        .await
+        .str("/access_token");
+    assert_eq!(server.get("/v1/whoami", &access).await.str("/subject"), ROBOT);
+    assert_eq!(
+        server
+            .post("/v1/keys", Some(&access), &json!({"name": "stays"}))
+            .await
+            .status,
+        401
+    );
+
+    let shared = jsonwebtoken::encode(
+        &Header::default(),
+        &ci.claims(&[]),
+        &EncodingKey::from_secret(b"secret"),
+    );
+    let refusal = exchange(&server, &ci.token(&[]), "service-account/default/ghost").await;
+    assert_eq!(refusal.status, 400);
+    assert_eq!(
+        exchange(&server, &ci.token(&[]), "service-account/default/other")
+            .await
+            .text,
+        refusal.text
+    );
+    for (what, token) in [
+        ("another job", ci.token(&[json!({"sub": format!("{JOB}2")})])),
+        (
+            "another audience",
+            ci.token(&[json!({"aud": "https://elsewhere"})]),
+        ),
+        (
+            "a further audience",
+            ci.token(&[json!({"aud": [URL, "https://elsewhere"]})]),
+        ),
+        ("expired", ci.token(&[json!({"exp": 1})])),
+        ("not yet", ci.token(&[json!({"nbf": u32::MAX})])),
+        ("another issuer", unknown.token(&[])),
+        ("another key", unknown.token(&[json!({"iss": ci.url})])),
+        ("a published secret", shared.unwrap()),
+        ("an access token", access),
+    ] {
+        assert_eq!(
+            exchange(&server, &token, ROBOT).await.text,
+            refusal.text,
+            "{what}"
+        );
+    }
+
+    // Its next key is found.
+    ci.state.lock().unwrap().0 = KeyPair::generate().unwrap();
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(exchange(&server, &ci.token(&[]), ROBOT).await.status, 200);
+
+    // Nobody links a job to more than they hold.
+    let anna = server.user(&root, "anna").await;
+    server.bind(&root, "user/anna", "admin", "project/default").await;
+    server.bind(&root, ROBOT, "admin", "root").await;
+    assert_eq!(link(&server, &anna, ROBOT, "ci", "hers").await, 403);
+}
+
+#[tokio::test]
+async fn an_issuer_leads_the_server_nowhere_else() {
+    let ((server, root), puppet) = (bootstrapped().await, Puppet::start().await);
+    for (path, ca, why) in [
+        ("/moved", &puppet.ca, "answers 303"),
+        ("/tenant", &puppet.ca, "calls itself"),
+        ("", &server.ca_cert, "certificate"),
+    ] {
+        let new = json!({"issuer": format!("{}{path}", puppet.url), "ca": ca});
+        let answer = ask(&server, &root, "PUT", "/v1/providers/corp", new).await;
+        assert!(
+            answer.status == 412 && answer.text.contains(why),
+            "{} {}",
+            answer.status,
+            answer.text
+        );
+    }
+}
+
+#[tokio::test]
+async fn the_token_of_a_vm_opens_its_account_and_nothing_else() {
+    let (server, root) = with_accounts().await;
+    let [web, db] = [(); 2].map(|()| uuid::Uuid::now_v7().to_string());
+    assert_eq!(link(&server, &root, ROBOT, "vm", &web).await, 204);
+    for (vm, audience, status) in [
+        (&web, None, 200),
+        (&db, None, 400),
+        (&web, Some("https://vault"), 400),
+    ] {
+        let new = json!({"vm": vm, "name": "web", "project": "default", "audience": audience}).to_string();
+        let made = server
+            .send(
+                "POST",
+                "/v1/vm-tokens",
+                &As::Certificate("service/plasmavmc"),
+                "application/json",
+                new,
+            )
+            .await;
+        assert_eq!(server.get("/v1/whoami", &made.str("/token")).await.status, 401);
+        assert_eq!(exchange(&server, &made.str("/token"), ROBOT).await.status, status);
+    }
+}

@@ -1,0 +1,140 @@
+//! Builds of `hearthd` that a machine's processes run with.
+//!
+//! Kindling keeps the files, and passes questions on to the machine's supervisor, who starts processes: over [`SOCKET`] one
+//! `Option<Trial>` (none: only a look) and one `Result<Releases, String>` back, as JSON. During a trial the supervisor does not answer.
+
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+use hearth_service::rest::RestError;
+use reqwest::Method;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::KindlingClient;
+
+/// The folder of releases, each under its name, in Kindling's data folder.
+pub const FOLDER: &str = "releases";
+/// The supervisor's socket in that folder.
+pub const SOCKET: &str = "supervisor.sock";
+/// Digits of a release's name.
+const DIGITS: usize = 16;
+const INSTALLED: &str = "installed";
+/// Longest that sending a program may take.
+const SEND_TIMEOUT: Duration = Duration::from_secs(1800);
+
+/// The first 16 digits of the program's SHA-256; by default `installed`, the program that the machine has by itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(try_from = "String", into = "String")]
+#[schema(value_type = String)]
+pub struct Release(Option<String>);
+
+/// A text that names no release.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("a release is `installed` or has 16 hexadecimal digits; `hearth cluster releases` shows them")]
+pub struct ReleaseError;
+
+impl Release {
+    /// That of a program with this SHA-256.
+    #[must_use]
+    pub fn of(sha256: [u8; 32]) -> Self {
+        Self(Some(hex::encode(&sha256[..DIGITS / 2])))
+    }
+
+    /// The name of its file in [`FOLDER`]; none for the installed program.
+    #[must_use]
+    pub fn file_name(&self) -> Option<&str> {
+        self.0.as_deref()
+    }
+}
+
+impl FromStr for Release {
+    type Err = ReleaseError;
+
+    fn from_str(text: &str) -> Result<Self, ReleaseError> {
+        match text {
+            INSTALLED => Ok(Self(None)),
+            _ if text.len() == DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
+                Ok(Self(Some(text.to_ascii_lowercase())))
+            }
+            _ => Err(ReleaseError),
+        }
+    }
+}
+
+impl fmt::Display for Release {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.file_name().unwrap_or(INSTALLED))
+    }
+}
+
+impl TryFrom<String> for Release {
+    type Error = ReleaseError;
+
+    fn try_from(text: String) -> Result<Self, ReleaseError> {
+        text.parse()
+    }
+}
+
+impl From<Release> for String {
+    fn from(release: Release) -> Self {
+        release.to_string()
+    }
+}
+
+/// Has a machine's processes started again with a release, one by one. It stays if all become ready and stay so.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Trial {
+    /// Which.
+    pub release: Release,
+}
+
+/// What a machine runs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Releases {
+    /// Now.
+    pub running: Release,
+    /// Before; it is still there.
+    pub previous: Option<Release>,
+    /// Why the last trial was taken back, if it was.
+    pub failure: Option<String>,
+    /// Processes that are not ready.
+    pub unready: Vec<String>,
+}
+
+impl KindlingClient {
+    /// What this server's machine runs.
+    ///
+    /// # Errors
+    /// [`RestError`]; unavailable during a trial.
+    pub async fn releases(&self) -> Result<Releases, RestError> {
+        self.rest
+            .json(self.rest.request(Method::GET, "/v1/releases"))
+            .await
+    }
+
+    /// Gives it a program.
+    ///
+    /// # Errors
+    /// [`RestError`]; a refusal when the bytes are not that release.
+    pub async fn send_release(&self, release: &Release, program: Vec<u8>) -> Result<(), RestError> {
+        let request = self.rest.request(Method::PUT, &format!("/v1/releases/{release}"));
+        self.rest
+            .body(request.timeout(SEND_TIMEOUT).body(program))
+            .await
+            .map(drop)
+    }
+
+    /// Begins a trial. The next answer of [`Self::releases`] says what became of it.
+    ///
+    /// # Errors
+    /// [`RestError`]; a refusal when the machine has not that release.
+    pub async fn try_release(&self, trial: &Trial) -> Result<(), RestError> {
+        self.rest
+            .body(self.rest.request(Method::POST, "/v1/releases").json(trial))
+            .await
+            .map(drop)
+    }
+}

@@ -1,0 +1,111 @@
+//! The part of the metadata service by which a guest proves who it is.
+//!
+//! It needs a session as EC2's IMDSv2 has it: a PUT, then a header. A program in the guest that can be made to fetch an address for a
+//! stranger does neither.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::Router;
+use axum::extract::{Query, State};
+use axum::http::{HeaderMap, StatusCode};
+use axum::routing::{get, put};
+use plasmavmc_client::agent::VmTokenRequest;
+use serde::Deserialize;
+use tokio::sync::Mutex;
+
+use super::Guest;
+use crate::hub::CurrentHub;
+
+const SESSION: &str = "x-aws-ec2-metadata-token";
+const LIFE: &str = "x-aws-ec2-metadata-token-ttl-seconds";
+/// Longest life of a session, in seconds.
+const MAX_LIFE_S: u64 = 21_600;
+/// Sessions of one guest; the oldest gives way.
+const MAX_SESSIONS: usize = 64;
+/// A guest has the control plane asked no more often.
+const PACE: Duration = Duration::from_millis(100);
+
+struct Desk {
+    who: VmTokenRequest,
+    hub: Mutex<Option<CurrentHub>>,
+    /// Each with its end.
+    sessions: Mutex<VecDeque<(String, Instant)>>,
+}
+
+#[derive(Deserialize)]
+struct For {
+    #[serde(default)]
+    audience: String,
+}
+
+type Answer = Result<String, (StatusCode, String)>;
+
+pub(super) fn router(guest: &Guest, hub: Option<CurrentHub>) -> Router {
+    let who = VmTokenRequest {
+        vm_id: guest.instance.to_string(),
+        project: guest.project.clone(),
+        audience: String::new(),
+    };
+    Router::new()
+        .route("/latest/api/token", put(session))
+        .route("/latest/identity/token", get(token))
+        .with_state(Arc::new(Desk {
+            who,
+            hub: Mutex::new(hub),
+            sessions: Mutex::default(),
+        }))
+}
+
+async fn session(State(desk): State<Arc<Desk>>, headers: HeaderMap) -> Answer {
+    if headers.contains_key("x-forwarded-for") || headers.contains_key("forwarded") {
+        return Err((StatusCode::FORBIDDEN, "not through a proxy\n".to_owned()));
+    }
+    let life_s = headers
+        .get(LIFE)
+        .and_then(|life| life.to_str().ok()?.parse().ok());
+    let life_s = life_s.filter(|life_s| (1..=MAX_LIFE_S).contains(life_s));
+    let life_s = life_s.ok_or_else(|| {
+        (
+            StatusCode::BAD_REQUEST,
+            format!("{LIFE} must be 1 to {MAX_LIFE_S}\n"),
+        )
+    })?;
+    let secret = hex::encode(rand::random::<[u8; 16]>());
+    let mut sessions = desk.sessions.lock().await;
+    sessions.push_front((secret.clone(), Instant::now() + Duration::from_secs(life_s)));
+    sessions.truncate(MAX_SESSIONS);
+    Ok(secret)
+}
+
+async fn token(
+    State(desk): State<Arc<Desk>>,
+    Query(For { audience }): Query<For>,
+    headers: HeaderMap,
+) -> Answer {
+    let is_shown = |(secret, end): &(String, Instant)| {
+        headers.get(SESSION).is_some_and(|shown| shown == secret) && Instant::now() < *end
+    };
+    if !desk.sessions.lock().await.iter().any(is_shown) {
+        return Err((
+            StatusCode::UNAUTHORIZED,
+            format!("PUT /latest/api/token first, and send its answer as {SESSION}\n"),
+        ));
+    }
+    let hub = desk.hub.lock().await;
+    tokio::time::sleep(PACE).await;
+    let hub = hub.as_ref().ok_or((StatusCode::NOT_FOUND, String::new()))?;
+    hub.vm_token(VmTokenRequest {
+        audience,
+        ..desk.who.clone()
+    })
+    .await
+    .map_err(|status| {
+        let code = match status.code() {
+            tonic::Code::InvalidArgument => StatusCode::BAD_REQUEST,
+            _ => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        (code, format!("{}\n", status.message()))
+    })
+}

@@ -1,0 +1,139 @@
+//! What goes the way of a serial console and is none: a guest's screen, and backups of its disks.
+
+use std::time::Duration;
+
+use plasmavmc_client::agent::agent_hub_client::AgentHubClient;
+use plasmavmc_client::agent::open_console::Tunnel;
+use plasmavmc_client::agent::{Backup, ConsoleChunk, OpenConsole};
+use plasmavmc_hypervisor::{BackupSpec, DiskId};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
+use tonic::transport::Channel;
+
+use crate::node::Node;
+use crate::vm::Command;
+
+/// Bytes in one chunk, and chunks that wait for the hub.
+const PIECE: usize = 64 << 10;
+const QUEUE: usize = 16;
+/// So long may the other side take nothing.
+const SILENCE: Duration = Duration::from_secs(120);
+/// How often a backup is looked at, and how long making it may take.
+const LOOK: Duration = Duration::from_millis(200);
+const BACKUP_LIMIT: Duration = Duration::from_secs(12 * 3600);
+
+/// The way to the hub.
+struct Out<'a>(mpsc::Sender<ConsoleChunk>, &'a str);
+
+impl Out<'_> {
+    async fn send(&self, data: Vec<u8>, error: String) -> Result<(), String> {
+        let chunk = ConsoleChunk {
+            console_id: self.1.to_owned(),
+            data,
+            error,
+        };
+        self.0
+            .send_timeout(chunk, SILENCE)
+            .await
+            .map_err(|_| "nobody reads".to_owned())
+    }
+
+    async fn pour(&self, mut from: impl AsyncRead + Unpin) -> Result<(), String> {
+        loop {
+            let mut piece = Vec::with_capacity(PIECE);
+            if from.read_buf(&mut piece).await.map_err(|e| e.to_string())? == 0 {
+                return Ok(());
+            }
+            self.send(piece, String::new()).await?;
+        }
+    }
+}
+
+/// Serves one until either side ends.
+pub(crate) async fn serve(
+    node: &Node,
+    mut hub: AgentHubClient<Channel>,
+    open: &OpenConsole,
+    tunnel: &Tunnel,
+) -> Result<(), String> {
+    let (out, queue) = mpsc::channel(QUEUE);
+    let out = Out(out, &open.console_id);
+    out.send(Vec::new(), String::new()).await?;
+    let attached = timeout(SILENCE, hub.console_attach(ReceiverStream::new(queue)))
+        .await
+        .map_err(|e| e.to_string())?;
+    let mut inbound = attached
+        .map_err(|status| status.message().to_owned())?
+        .into_inner();
+    let outcome = match tunnel {
+        Tunnel::Screen(_) => screen(node, &open.vm_id, &out, &mut inbound).await,
+        Tunnel::Backup(wanted) => back_up(node, &open.vm_id, wanted, &out).await,
+    };
+    if let Err(why) = outcome {
+        out.send(Vec::new(), why).await?;
+    }
+    drop(out);
+    // Hanging up first would take along what is still on its way.
+    let _late = timeout(SILENCE, drain(&mut inbound, tokio::io::sink())).await;
+    Ok(())
+}
+
+async fn drain(inbound: &mut Streaming<ConsoleChunk>, mut to: impl AsyncWrite + Unpin) {
+    while let Ok(Some(chunk)) = inbound.message().await {
+        if to.write_all(&chunk.data).await.is_err() {
+            return;
+        }
+    }
+}
+
+async fn screen(
+    node: &Node,
+    vm_id: &str,
+    out: &Out<'_>,
+    inbound: &mut Streaming<ConsoleChunk>,
+) -> Result<(), String> {
+    let (from, to) = tokio::io::split(node.screen(vm_id).await?);
+    tokio::select! {
+        poured = out.pour(from) => poured,
+        () = drain(inbound, to) => Ok(()),
+    }
+}
+
+async fn back_up(node: &Node, vm_id: &str, wanted: &Backup, out: &Out<'_>) -> Result<(), String> {
+    let given = |text: &String| (!text.is_empty()).then(|| text.clone());
+    let spec = BackupSpec {
+        volume: given(&wanted.volume_id)
+            .map(DiskId::try_from)
+            .transpose()
+            .map_err(|e| e.to_string())?,
+        name: wanted.name.clone(),
+        since: given(&wanted.since),
+    };
+    let _turn = node
+        .backups
+        .try_lock()
+        .map_err(|_| "its node is making another backup; try again")?;
+    let made = async {
+        loop {
+            if let Some(file) = node
+                .ask(vm_id, |done| Command::Backup {
+                    spec: spec.clone(),
+                    done,
+                })
+                .await?
+            {
+                return Ok::<_, String>(file);
+            }
+            tokio::time::sleep(LOOK).await;
+        }
+    };
+    let file = timeout(BACKUP_LIMIT, made)
+        .await
+        .map_err(|_| "the backup takes too long")??;
+    let length = file.metadata().map_err(|e| e.to_string())?.len();
+    out.send(length.to_be_bytes().into(), String::new()).await?;
+    out.pour(tokio::fs::File::from_std(file)).await
+}

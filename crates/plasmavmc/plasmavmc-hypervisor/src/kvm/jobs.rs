@@ -1,0 +1,75 @@
+//! QEMU's block jobs, each of which writes to a node of its own.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
+
+use super::machine::KvmMachine;
+use crate::HypervisorError;
+use crate::folders::timed_out;
+
+/// How long a job may take to end.
+const END_LIMIT: Duration = Duration::from_secs(20);
+pub(super) const POLL: Duration = Duration::from_millis(10);
+
+impl KvmMachine {
+    pub(super) async fn job(&mut self, job: &str) -> Result<Option<Value>, HypervisorError> {
+        let jobs = self.ask("query-jobs", json!({})).await?;
+        Ok(jobs
+            .as_array()
+            .into_iter()
+            .flatten()
+            .find(|one| one["id"] == job)
+            .cloned())
+    }
+
+    pub(super) async fn node(&mut self, name: &str) -> Result<Option<Value>, HypervisorError> {
+        let nodes = self
+            .ask("query-named-block-nodes", json!({ "flat": true }))
+            .await?;
+        Ok(nodes
+            .as_array()
+            .into_iter()
+            .flatten()
+            .find(|one| one["node-name"] == name)
+            .cloned())
+    }
+
+    /// Ends a job and closes its target, as far as they are there.
+    pub(super) async fn clear_job(&mut self, job: &str, target: &str) -> Result<(), HypervisorError> {
+        let gone = async {
+            while let Some(found) = self.job(job).await? {
+                if found["status"] == "concluded" {
+                    self.ask("job-dismiss", json!({ "id": job })).await?;
+                } else {
+                    // Refused for one that is ending already.
+                    let _ = self.ask("job-cancel", json!({ "id": job })).await;
+                    sleep(POLL).await;
+                }
+            }
+            Ok::<_, HypervisorError>(())
+        };
+        timeout(END_LIMIT, gone)
+            .await
+            .map_err(|_| timed_out("the end of a copy", END_LIMIT))??;
+        if self.node(target).await?.is_some() {
+            self.ask("blockdev-del", json!({ "node-name": target })).await?;
+        }
+        Ok(())
+    }
+
+    /// Whether a job has copied everything; it is cleared then, and when it has failed.
+    pub(super) async fn job_is_done(&mut self, job: &str, target: &str) -> Result<bool, HypervisorError> {
+        let lost = || HypervisorError::Monitor("the copy is not there any more".to_owned());
+        let found = self.job(job).await?.ok_or_else(lost)?;
+        if found["status"] != "concluded" {
+            return Ok(false);
+        }
+        self.clear_job(job, target).await?;
+        match found["error"].as_str() {
+            Some(why) => Err(HypervisorError::Monitor(format!("the copy failed: {why}"))),
+            None => Ok(true),
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! Guests on three machines count on their serial consoles while all servers and agents of PlasmaVMC are killed, in one order after the
+//! other. `HEARTH_GUESTS` says how many (the full size is 20), `HEARTH_ORDERS` how many of the 720 orders.
+
+use std::fs;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::machines::Machines;
+use hearth_tests::{send, size, wait};
+use nix::sys::signal::Signal;
+
+const COUNT: &str = "#!/bin/sh\ni=0\nwhile sleep 2; do i=$((i+1)); echo \"<$i>\" >/dev/ttyS0; done &\n";
+/// Has no factor in common with 720, so that its multiples reach every order, and few of them already differ much.
+const STRIDE: usize = 277;
+
+#[test]
+fn no_guest_misses_a_tick() -> Result<()> {
+    let guests = size("HEARTH_GUESTS", 0) as usize;
+    if guests == 0 {
+        println!(
+            "SKIPPED: twenty guests take minutes to boot where they are emulated; HEARTH_GUESTS=20 runs it"
+        );
+        return Ok(());
+    }
+    Machines::scenario(3, &[], |machines| {
+        let first = machines.get(1)?;
+        first
+            .hearth(&format!("up --no-first-vm --address {}", first.address))
+            .ok()?;
+        for number in [2, 3] {
+            let token = crate::token(first, "")?;
+            machines
+                .get(number)?
+                .hearth(&format!("join {} --token {token}", first.address))
+                .ok()?;
+        }
+        let script = machines.path().join("count");
+        fs::write(&script, COUNT)?;
+        for n in 0..guests {
+            first.done(&format!(
+                "vm create g{n} --image tiny --cpus 1 --memory 96MiB --wait --user-data {}",
+                script.display()
+            ))?;
+            wait::until("it counts", 240, || {
+                Ok(ticks(machines)?.iter().all(|(_, count)| *count > 0).then_some(()))
+            })?;
+        }
+        let before = ticks(machines)?;
+        ensure!(before.len() == guests, "{before:?}");
+        for order in 0..size("HEARTH_ORDERS", 24) as usize {
+            kill_all(machines, order * STRIDE)?;
+        }
+        let after = ticks(machines)?;
+        let went_on = before
+            .iter()
+            .zip(&after)
+            .all(|(before, after)| before.0 == after.0 && before.1 < after.1);
+        ensure!(after.len() == guests && went_on, "{before:?}, then {after:?}");
+        println!(
+            "{} ticks, none missing",
+            after.iter().map(|(_, count)| count).sum::<usize>()
+        );
+        for n in 0..guests {
+            first.done(&format!("vm delete g{n} --wait"))?;
+        }
+        ensure!(ticks(machines)?.is_empty(), "guests are left");
+        Ok(())
+    })
+}
+
+/// Each guest's process, and how far its console has counted without a gap.
+fn ticks(machines: &Machines) -> Result<Vec<(u32, usize)>> {
+    let mut all = vec![];
+    for (pid, _) in machines
+        .processes()
+        .iter()
+        .filter(|(_, line)| line.contains("guest=g"))
+    {
+        let console = fs::read(format!("/proc/{pid}/cwd/console.log"))?;
+        let console = String::from_utf8_lossy(&console);
+        let counted: Vec<usize> = console
+            .split('<')
+            .filter_map(|rest| rest.split_once('>')?.0.parse().ok())
+            .collect();
+        ensure!(
+            counted.iter().copied().eq(1..=counted.len()),
+            "a tick is missing: {counted:?}"
+        );
+        all.push((*pid, counted.len()));
+    }
+    all.sort_unstable();
+    Ok(all)
+}
+
+/// All six are dead at once before any comes back.
+fn kill_all(machines: &Machines, mut order: usize) -> Result<()> {
+    let mut victims = vec![];
+    for number in 1..=3 {
+        let machine = machines.get(number)?;
+        send(machine.pid("supervisor")?, Signal::SIGKILL);
+        victims.extend([
+            machine.pid("plasmavmc")?,
+            machine.pid(&format!("agent-node0{number}"))?,
+        ]);
+    }
+    for left in (1..=victims.len()).rev() {
+        send(victims.remove(order % left), Signal::SIGKILL);
+        order /= left;
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    for number in 1..=3 {
+        machines.get(number)?.done("up")?;
+    }
+    wait::until_ok("all are known to run", 120, || {
+        let all = machines.get(1)?.done("-o json vm list")?.json()?;
+        ensure!(
+            all.as_array()
+                .context("no list")?
+                .iter()
+                .all(|vm| vm["state"] == "running"),
+            "{all}"
+        );
+        Ok(())
+    })
+}

@@ -1,0 +1,163 @@
+//! Three machines with blank disks are switched on together. They become a cluster that does without the machine that installed them,
+//! and runs a guest. `HEARTH_RACKS` says how often; the last time one has UEFI, and one is wiped and installed again.
+//!
+//! Emulated, three nodes need optimised programs: `HEARTH_TEST_PROGRAMS=target/release`.
+
+use std::path::Path;
+use std::time::Instant;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::machines::{Machine, Machines};
+use hearth_tests::metal::{self, Firmware, Metal};
+use hearth_tests::{Cmd, Output, metal_image_with_guests, size, wait};
+
+/// Longest that a cluster of emulated machines may refuse a command, in seconds.
+const PATIENCE_S: u64 = 1200;
+
+#[test]
+fn three_blank_machines_become_a_cluster() -> Result<()> {
+    let runs = size("HEARTH_RACKS", 0);
+    if runs == 0 {
+        println!(
+            "SKIPPED: three emulated nodes need a release build; docs/guides/bare-metal.md says how to run it"
+        );
+        return Ok(());
+    }
+    let (files, key) = metal_image_with_guests()?;
+    for run in 1..=runs {
+        let begin = Instant::now();
+        let reached = |what: &str| println!("run {run}: {what} after {:.0?}", begin.elapsed());
+        Machines::scenario(1, &[metal::NEED], |machines| {
+            let seed = machines.get(1)?;
+            metal::lead_here(seed, &files, metal::ADDRESSES)?;
+            // Before it starts from its disk, this UEFI tries the network in three more ways, for minutes.
+            let last = if run == runs {
+                Firmware::Uefi
+            } else {
+                Firmware::Bios
+            };
+            let mut nodes = vec![];
+            for (number, firmware) in [(2, Firmware::Bios), (3, Firmware::Bios), (4, last)] {
+                let mut metal = Metal::new(machines, number, firmware, 1)?;
+                metal.switch_on(&["DISK"])?;
+                nodes.push(Node {
+                    name: format!("node0{number}"),
+                    metal,
+                    seed,
+                    key: &key,
+                });
+            }
+            nodes.iter().try_for_each(Node::approve)?;
+            nodes.iter().try_for_each(Node::until_it_runs)?;
+            reached("three nodes run");
+            if run == runs {
+                installed_again(&mut nodes[0])?;
+                reached("node02 is another machine");
+            }
+            by_themselves(machines, &nodes[0], &nodes[2])?;
+            reached("three voters by themselves");
+            guest(&nodes[0])?;
+            reached("a guest is up");
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+struct Node<'a> {
+    name: String,
+    metal: Metal,
+    seed: &'a Machine,
+    key: &'a Path,
+}
+
+impl Node<'_> {
+    fn approve(&self) -> Result<()> {
+        self.metal.until_says("it waits for")?;
+        self.seed
+            .done(&format!("metal approve {} --as {}", self.metal.mac, self.name))
+            .map(drop)
+    }
+
+    fn until_it_runs(&self) -> Result<()> {
+        self.metal.until_says(&format!("hearth: {} runs", self.name))
+    }
+
+    fn ssh(&self, line: &str) -> Result<Cmd> {
+        let console = self.metal.console();
+        let (_, rest) = console
+            .split_once(&format!("hearth: {} at ", self.name))
+            .context("it has no address")?;
+        let ssh = self
+            .seed
+            .run("ssh")
+            .words("-q -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -l root -i");
+        Ok(ssh
+            .arg(self.key)
+            .arg(rest.split('/').next().unwrap_or_default())
+            .arg(line)
+            .limit_s(PATIENCE_S))
+    }
+
+    /// Repeats a line of the shell there until it succeeds.
+    fn done(&self, line: &str) -> Result<Output> {
+        wait::until(line, PATIENCE_S, || self.ssh(line)?.ok().map(Some))
+    }
+}
+
+fn installed_again(node: &mut Node<'_>) -> Result<()> {
+    let seed = node.seed;
+    let old = seed.data().with_file_name("old.pem");
+    std::fs::write(
+        &old,
+        node.done("cd /var/lib/hearth/pki && cat plasmavmc.crt plasmavmc.key")?
+            .stdout,
+    )?;
+    let whoami = || {
+        let curl = seed
+            .run("curl")
+            .words("-sS --max-time 20 https://127.0.0.1:8443/v1/whoami --cacert");
+        curl.arg(seed.data().join("pki/ca.crt")).arg("--cert").arg(&old)
+    };
+    whoami().ok()?.says(&["service/plasmavmc"])?;
+    node.metal.cut_power();
+    seed.done("node remove node02")?;
+    seed.done(&format!("metal wipe {}", node.metal.mac))?;
+    node.metal.switch_on(&["DISK"])?;
+    node.metal.until_says("is erased")?;
+    node.approve()?;
+    node.until_it_runs()?;
+    whoami().refused().context("the old identity").map(drop)
+}
+
+fn by_themselves(machines: &Machines, first: &Node<'_>, last: &Node<'_>) -> Result<()> {
+    let login = format!(
+        "echo {} | hearth login --username admin --password-stdin",
+        first.seed.password()?
+    );
+    first.done(&login)?;
+    first.done("hearth node remove node01; hearth node machines >/tmp/all && ! grep node01 /tmp/all")?;
+    first.seed.cut_power(machines)?;
+    let members = first.done("hearth chainfire member list")?;
+    members.says(&["node02", "node03", "node04"])?;
+    ensure!(
+        members.stdout.matches("voter").count() == 3 && !members.stdout.contains("node01"),
+        "{members}"
+    );
+    first.done("hearth iam project create from-the-first || [ $? = 7 ]")?;
+    last.done(&login)?;
+    last.done("hearth iam project list | grep from-the-first")
+        .map(drop)
+}
+
+fn guest(at: &Node<'_>) -> Result<()> {
+    // The file of the image `tiny` has gone with the machine that it was imported on.
+    at.done("hearth image delete tiny; hearth image import /usr/share/hearth/tiny.qcow2 --name tiny")?;
+    at.done(&format!("hearth node label {} has=image", at.name))?;
+    at.done("hearth --idempotency-key web vm create web --image tiny --memory 96MiB --node-label has=image --wait")?;
+    // Emulated twice over, it takes four minutes of a processor until its first process speaks.
+    at.done("renice -n -8 -p $(ls /proc/$(cat /var/lib/hearth/agent-*/vms/*/qemu.pid)/task)")?;
+    at.done("until grep -q 'kernel is up' /var/lib/hearth/agent-*/vms/*/console.log; do sleep 5; done")?;
+    at.done("nslookup -type=a web.default.hearth.internal 127.0.0.1:5300 | grep 10.77.")
+        .map(drop)
+}

@@ -1,0 +1,76 @@
+//! The screen of the guest `web`, and backups of its disk, to which it writes all the time.
+
+use std::fs;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::{Cmd, Platform};
+
+/// As a viewer does it (RFC 6143 section 7): the picture has something on it.
+pub(crate) fn screen(platform: &Platform) -> Result<()> {
+    let mut bridge = platform
+        .hearth("vm vnc web --port 0")
+        .into_command()
+        .stdout(Stdio::piped())
+        .spawn()?;
+    let mut url = String::new();
+    BufReader::new(bridge.stdout.take().context("no output")?).read_line(&mut url)?;
+    let mut viewer = TcpStream::connect(url.trim().trim_start_matches("vnc://"))?;
+    viewer.set_read_timeout(Some(Duration::from_secs(60)))?;
+    let mut ask = |message: &[u8], length: usize| {
+        let mut answer = vec![0; length];
+        viewer.write_all(message)?;
+        viewer.read_exact(&mut answer).map(|()| answer)
+    };
+    let version = ask(&[], 12)?;
+    ensure!(
+        ask(&version, 2)? == [1, 1] && ask(&[1], 4)? == [0; 4],
+        "it wants a password"
+    );
+    let init = ask(&[1], 24)?;
+    ask(&[], init[23].into())?;
+    // 640 by 100 pixels of four bytes, after the headers.
+    let picture = ask(&[3, 0, 0, 0, 0, 0, 2, 128, 0, 100], 16 + 640 * 100 * 4)?;
+    ensure!(
+        picture.iter().filter(|byte| **byte == 0xa8).count() > 100,
+        "there is no grey text on it"
+    );
+    bridge.kill()?;
+    Ok(bridge.wait().map(drop)?)
+}
+
+pub(crate) fn backups(platform: &Platform, id: &str) -> Result<()> {
+    let folder = platform.data().with_file_name("backups");
+    let backup = |kind: &str| {
+        let made = platform.hearth("vm backup web").arg(&folder).ok()?;
+        anyhow::Ok(made.says(&[kind])?.stdout.trim().to_owned())
+    };
+    let first = backup("everything")?;
+    backup("the changes since")?;
+    // One that was lost takes nothing along.
+    fs::remove_file(backup("the changes since")?)?;
+    platform.hearth("vm pause web --wait").ok()?;
+    let last = backup("the changes since")?;
+    let sizes = (fs::metadata(first)?.len(), fs::metadata(&last)?.len());
+    ensure!(sizes.1 * 4 < sizes.0, "{sizes:?}");
+    let node = platform.vm("web")?["node"]
+        .as_str()
+        .context("no node")?
+        .to_owned();
+    let disk = platform.data().join(format!("agent-{node}/vms/{id}/disk.qcow2"));
+    Cmd::new("qemu-img")
+        .words("compare -U")
+        .arg(last)
+        .arg(disk)
+        .ok()?;
+    platform.hearth("vm resume web --wait").ok()?;
+    platform
+        .hearth("vm backup web --volume ghost")
+        .arg(&folder)
+        .refused()?
+        .says(&["no volume `ghost`"])
+        .map(drop)
+}

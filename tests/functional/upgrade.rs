@@ -1,0 +1,82 @@
+//! `hearth cluster upgrade` and `rollback` on three machines, of which the second has a guest.
+
+use std::fs;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::machines::{Machine, Machines};
+use hearth_tests::{program, wait};
+
+/// Another build: the real program behind a line of the shell, with a mark in its environment.
+fn build(machines: &Machines, name: &str, first: &str) -> Result<PathBuf> {
+    let path = machines.path().join(name);
+    let real = program("hearthd")?;
+    fs::write(
+        &path,
+        format!(
+            "#!/bin/sh\n{first}\nBUILD={name} exec '{}' \"$@\"\n",
+            real.display()
+        ),
+    )?;
+    Ok(path)
+}
+
+/// How many servers run a build.
+fn running(machines: &Machines, name: &str) -> usize {
+    let has_mark = |(pid, line): &(u32, String)| {
+        let environment = fs::read_to_string(format!("/proc/{pid}/environ")).unwrap_or_default();
+        line.contains("--own-session") && environment.contains(&format!("BUILD={name}"))
+    };
+    machines.processes().into_iter().filter(has_mark).count()
+}
+
+pub(crate) fn check(machines: &Machines, first: &Machine, second: &Machine) -> Result<()> {
+    let guest = || {
+        machines
+            .processes()
+            .into_iter()
+            .find(|(_, line)| line.contains("qemu-system") && line.contains("/vms/"))
+    };
+    let (before, untouched) = (guest().context("no guest")?, second.pid("chainfire-node02")?);
+    let upgrade = |build: PathBuf| first.hearth("cluster upgrade").arg(build).limit_s(900);
+
+    let broken = build(machines, "broken", "[ $1 != flashdns ] || exit 1")?;
+    upgrade(broken)
+        .refused()?
+        .says(&["node01 went back to installed", "`flashdns`"])?;
+    ensure!(running(machines, "broken") == 0, "the broken build still runs");
+    ensure!(
+        second.pid("chainfire-node02")? == untouched,
+        "the second machine was touched"
+    );
+    wait::until_ok("the first machine is well", 60, || {
+        first.hearth("status").ok().map(drop)
+    })?;
+
+    // It fails on the last machine only.
+    let fussy = build(machines, "fussy", "case $3 in *node03*) exit 1 ;; esac")?;
+    upgrade(fussy)
+        .refused()?
+        .says(&["node02 runs", "node03 went back"])?;
+    let each = first
+        .done("-o json status")?
+        .json()?
+        .as_array()
+        .context("no list")?
+        .len();
+    ensure!(
+        running(machines, "fussy") == 2 * each,
+        "{} servers run it",
+        running(machines, "fussy")
+    );
+    println!("{}", first.done("cluster releases")?.stdout);
+
+    first
+        .hearth("cluster rollback")
+        .limit_s(900)
+        .ok()?
+        .says(&["all machines run installed"])?;
+    ensure!(running(machines, "fussy") == 0, "the other build still runs");
+    ensure!(guest() == Some(before), "the guest was touched");
+    Ok(())
+}

@@ -1,0 +1,185 @@
+//! A guest proves who it is; the certificate authority is replaced while people work; a backup from before brings nothing back; and
+//! without Aegis guests run and names are answered.
+
+use std::fs;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use hearth_tests::guest::{Console, answers_echo, dig};
+use hearth_tests::{Cmd, Need, Platform, is_left_out, send, wait};
+use nix::sys::signal::Signal;
+
+const WHOAMI: &str = "https://127.0.0.1:8443/v1/whoami";
+const IMAGES: &str = "https://127.0.0.1:8444/v1/images";
+
+#[test]
+fn what_was_retired_stays_so() -> Result<()> {
+    if is_left_out("replacing the authority") {
+        return Ok(());
+    }
+    Platform::scenario(&[Need::Program("curl", "curl")], |platform| {
+        platform.up("--no-first-vm")?;
+        let key = platform.json("iam key create ci")?["secret"]
+            .as_str()
+            .context("no secret")?
+            .to_owned();
+        let by_key = || curl(platform, IMAGES).arg("--oauth2-bearer").arg(&key);
+        let (pki, stolen) = (platform.data().join("pki"), platform.data().join("stolen.pem"));
+        fs::write(
+            &stolen,
+            [fs::read(pki.join("root.crt"))?, fs::read(pki.join("root.key"))?].concat(),
+        )?;
+        let by_stolen = |url: &str| curl(platform, url).arg("--cert").arg(&stolen);
+        by_stolen(IMAGES).ok()?;
+        wait::until_ok("the key works", 30, || by_key().ok().map(drop))?;
+        platform
+            .hearth("vm create web --image tiny --memory 96MiB --wait")
+            .ok()?;
+        guest_acts_as_an_account(platform).context("a guest's identity")?;
+        let backup = platform.data().join("backup");
+        platform.hearth("chainfire backup").arg(&backup).ok()?;
+
+        while_people_work(platform, || {
+            for step in ["prepare", "activate", "retire"] {
+                platform
+                    .hearth(&format!("iam authority {step}"))
+                    .limit_s(240)
+                    .ok()?;
+            }
+            wait::until_ok("the old certificate is refused", 90, || {
+                by_stolen(IMAGES).refused().map(drop)
+            })?;
+            // The connections that were made with old certificates end.
+            thread::sleep(Duration::from_secs(12));
+            Ok(())
+        })?;
+        let id = key.split('.').nth(1).context("no id")?;
+        platform.hearth(&format!("iam key revoke {id}")).ok()?;
+
+        platform.hearth("down").ok()?;
+        for member in 1..=3 {
+            fs::remove_dir_all(platform.data().join(format!("chainfire-{member}")))?;
+        }
+        platform.hearth("chainfire restore").arg(&backup).ok()?;
+        platform.up("")?;
+        by_key().refused()?.says(&["401"])?;
+        by_stolen(WHOAMI).refused()?;
+        let trusted = platform.hearth("iam authority export").ok()?.stdout;
+        ensure!(
+            trusted == fs::read_to_string(pki.join("ca.crt"))?,
+            "the old authority is back"
+        );
+        without_aegis(platform)
+    })
+}
+
+fn curl(platform: &Platform, url: &str) -> Cmd {
+    Cmd::new("curl")
+        .words("-sS --fail-with-body --cacert")
+        .arg(platform.data().join("pki/ca.crt"))
+        .arg(url)
+}
+
+fn guest_acts_as_an_account(platform: &Platform) -> Result<()> {
+    const ROBOT: &str = "service-account/default/robot";
+    if platform.address("web")?.is_loopback() {
+        println!("SKIPPED: guests have a user network here, without a metadata service");
+        return Ok(());
+    }
+    let mut console = Console::open(platform.hearth("vm console web"))?;
+    console.log_in("web")?;
+    let url = "http://169.254.169.254/latest/identity/token";
+    let refused = console.run(&format!("wget -qO- {url} 2>&1"))?;
+    ensure!(refused.contains("401"), "without a session: {refused}");
+    console.run(
+        "put='PUT /latest/api/token HTTP/1.0\\r\\nx-aws-ec2-metadata-token-ttl-seconds: 60\\r\\n\\r\\n'",
+    )?;
+    console.run("session=$( (printf \"$put\"; sleep 2) | nc 169.254.169.254 80 | tail -n 1)")?;
+    let token = console.run(&format!(
+        "wget -qO- --header \"x-aws-ec2-metadata-token: $session\" {url}; echo"
+    ))?;
+    let exchange = || {
+        curl(platform, "https://127.0.0.1:8443/oauth2/token")
+            .words("-d grant_type=urn:ietf:params:oauth:grant-type:token-exchange")
+            .words("-d subject_token_type=urn:ietf:params:oauth:token-type:jwt")
+            .words(&format!("-d client_id={ROBOT} -d subject_token={token}"))
+    };
+    platform.hearth("iam serviceaccount create robot").ok()?;
+    exchange().refused()?.says(&["not linked"])?;
+    let vm = platform.vm("web")?;
+    platform
+        .hearth(&format!("iam link create {ROBOT} vm"))
+        .arg(vm["id"].as_str().context("no id")?)
+        .ok()?;
+    let tokens = exchange().ok()?.json()?;
+    let access = tokens["access_token"].as_str().context("no token")?;
+    curl(platform, WHOAMI)
+        .arg("--oauth2-bearer")
+        .arg(access)
+        .ok()?
+        .says(&[ROBOT])
+        .map(drop)
+}
+
+/// Reads and writes at every service meanwhile, none of which may fail.
+fn while_people_work(platform: &Platform, change: impl FnOnce() -> Result<()>) -> Result<()> {
+    let enough = AtomicBool::new(false);
+    let work = || {
+        let calls = [
+            "iam group set ops user/admin",
+            "vm list",
+            "quota set --volumes 7",
+            "dns zones",
+            "db list",
+        ];
+        let calls = calls
+            .iter()
+            .cycle()
+            .take_while(|_| !enough.load(Ordering::SeqCst));
+        calls
+            .map(|words| platform.hearth(words).ok().map(|_| 1))
+            .sum::<Result<u32>>()
+    };
+    thread::scope(|scope| {
+        let working = scope.spawn(work);
+        let changed = change();
+        enough.store(true, Ordering::SeqCst);
+        let calls = working.join().map_err(|_| anyhow!("the loop panicked"))??;
+        println!("{calls} calls while the authority was replaced");
+        changed
+    })
+}
+
+fn without_aegis(platform: &Platform) -> Result<()> {
+    platform.settled("web", "running", 120)?;
+    let address = platform.address("web")?;
+    let goes_on = || {
+        answers_echo(address, 120)?;
+        ensure!(
+            dig("web.default.hearth.internal A")? == [address.to_string()],
+            "its name is lost"
+        );
+        Ok(())
+    };
+    wait::until_ok("the guest is back", 120, goes_on)?;
+    send(platform.pid("supervisor")?, Signal::SIGSTOP);
+    send(platform.pid("aegis")?, Signal::SIGKILL);
+    platform.hearth("iam project create late").refused()?;
+    goes_on()?;
+    // Nobody can take a right away now, so the others go on deciding: until they cannot prove that any more.
+    platform.hearth("quota set --volumes 8").ok()?;
+    for member in 1..=3 {
+        send(platform.pid(&format!("chainfire-{member}"))?, Signal::SIGKILL);
+    }
+    thread::sleep(Duration::from_secs(5));
+    let stop = curl(platform, "https://127.0.0.1:8444/v1/projects/default/vms/web").words("-X DELETE --cert");
+    let pki = platform.data().join("pki");
+    stop.arg(pki.join("root.crt"))
+        .arg("--key")
+        .arg(pki.join("root.key"))
+        .refused()?
+        .says(&["503", "authz-stale"])?;
+    goes_on()
+}

@@ -1,0 +1,231 @@
+//! Emulated machines with blank disks, on the link of [`Machines`]. What they start is real: firmware, iPXE, a kernel, the installer.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow};
+use serde_json::Value;
+
+use crate::machines::{Machine, Machines};
+use crate::{Cmd, Need};
+
+/// What leads machines to Kindling.
+pub const NEED: Need = Need::Program("dnsmasq", "dnsmasq-base");
+/// Options of `hearth metal dhcp` for a link without another server.
+pub const ADDRESSES: &str = "--first 10.90.0.100 --last 10.90.0.199";
+/// Size of each disk: sparse files.
+const DISK_BYTES: u64 = 8 << 30;
+/// How long a machine may say nothing at all before the test gives up: emulated, and beside others, it is slow.
+const SILENCE: Duration = Duration::from_secs(240);
+/// How long a part of the way may take in all: a machine that fails and tries again says so each time.
+const LIMIT: Duration = Duration::from_secs(900);
+/// A processor that QEMU emulates well, with what the programs are built for.
+const CPU: &str = "qemu64,-svm,+cx16,+lahf_lm,+popcnt,+sse3,+ssse3,+sse4.1,+sse4.2,+rdrand";
+
+/// Begins a cluster, and leads machines there as `docs/guides/bare-metal.md` says.
+///
+/// # Errors
+/// What the commands say.
+pub fn lead_here(first: &Machine, files: &Path, dhcp: &str) -> Result<()> {
+    first
+        .hearth(&format!("up --no-first-vm --address {}", first.address))
+        .ok()?;
+    let kernel = "--kernel-args=console=ttyS0,115200 quiet loglevel=3 no_timer_check mitigations=off";
+    first.hearth("metal publish").arg(files).arg(kernel).ok()?;
+    first
+        .hearth(&format!("metal dhcp --serve --interface eth0 {dhcp}"))
+        .ok()
+        .map(drop)
+}
+
+/// What a machine starts with.
+#[derive(Clone, Copy, Debug)]
+pub enum Firmware {
+    /// With iPXE in its network card.
+    Bios,
+    /// Debian's `ovmf`; iPXE comes over the network.
+    Uefi,
+}
+
+/// One machine.
+#[derive(Debug)]
+pub struct Metal {
+    /// Its address on the link, and in the inventory.
+    pub mac: String,
+    name: String,
+    folder: PathBuf,
+    firmware: Firmware,
+    cpus: u8,
+    qemu: Option<Child>,
+}
+
+impl Metal {
+    /// Plugs it into the link.
+    ///
+    /// # Errors
+    /// When its port cannot be made.
+    pub fn new(machines: &Machines, number: u8, firmware: Firmware, cpus: u8) -> Result<Metal> {
+        let name = format!("metal{number}");
+        let folder = machines.path().join(&name);
+        fs::create_dir_all(&folder)?;
+        Cmd::new("ip")
+            .words(&format!("tuntap add dev {name} mode tap"))
+            .ok()?;
+        Cmd::new("ip")
+            .words(&format!("link set {name} master lan up"))
+            .ok()?;
+        Ok(Metal {
+            mac: format!("52:54:00:00:00:{number:02}"),
+            name,
+            folder,
+            firmware,
+            cpus,
+            qemu: None,
+        })
+    }
+
+    /// Cuts its power if it is on, and switches it on with the disks of these serial numbers. The firmware starts the last one.
+    ///
+    /// # Errors
+    /// When QEMU cannot be started.
+    pub fn switch_on(&mut self, disks: &[&str]) -> Result<()> {
+        self.cut_power();
+        fs::write(self.folder.join("console"), "")?;
+        let firmware = match self.firmware {
+            Firmware::Bios => " -boot reboot-timeout=1000",
+            Firmware::Uefi => ",romfile= -device virtio-rng-pci -bios /usr/share/ovmf/OVMF.fd",
+        };
+        let mut qemu = Cmd::new("qemu-system-x86_64")
+            .words("-nodefaults -no-user-config -display none -machine q35 -accel tcg,thread=multi")
+            .words(&format!("-cpu {CPU} -smp {} -m 2560", self.cpus))
+            .words(&format!(
+                "-netdev tap,id=lan,ifname={},script=no,downscript=no",
+                self.name
+            ))
+            .words(&format!(
+                "-device virtio-net-pci,netdev=lan,mac={},bootindex=0{firmware}",
+                self.mac
+            ))
+            .arg("-serial")
+            .arg(format!("file:{}", self.folder.join("console").display()));
+        for serial in disks {
+            let order = if disks.last() == Some(serial) {
+                ",bootindex=1"
+            } else {
+                ""
+            };
+            let drive = format!(
+                "if=none,id={serial},format=raw,cache=unsafe,file={}",
+                self.disk(serial)?.display()
+            );
+            let device = format!("virtio-blk-pci,drive={serial},serial={serial}{order}");
+            qemu = qemu.arg("-drive").arg(drive).arg("-device").arg(device);
+        }
+        self.qemu = Some(
+            qemu.into_command()
+                .stdin(Stdio::null())
+                .spawn()
+                .context("cannot start QEMU")?,
+        );
+        Ok(())
+    }
+
+    /// What it has not written to its disks is lost.
+    pub fn cut_power(&mut self) {
+        if let Some(mut qemu) = self.qemu.take() {
+            let _ = qemu.kill();
+            let _ = qemu.wait();
+        }
+    }
+
+    /// The file of a disk, blank when it is new.
+    ///
+    /// # Errors
+    /// When it cannot be made.
+    pub fn disk(&self, serial: &str) -> Result<PathBuf> {
+        let path = self.folder.join(format!("{serial}.raw"));
+        if !path.exists() {
+            fs::File::create(&path)?.set_len(DISK_BYTES)?;
+        }
+        Ok(path)
+    }
+
+    /// Whether nothing was ever written to a disk.
+    ///
+    /// # Errors
+    /// As [`Metal::disk`].
+    pub fn is_untouched(&self, serial: &str) -> Result<bool> {
+        Ok(fs::metadata(self.disk(serial)?)?.blocks() == 0)
+    }
+
+    /// What Kindling knows of it.
+    ///
+    /// # Errors
+    /// When it knows nothing.
+    pub fn shown(&self, at: &Machine) -> Result<Value> {
+        at.done(&format!("-o json metal show {}", self.mac))?.json()
+    }
+
+    /// What it has said since it was switched on.
+    #[must_use]
+    pub fn console(&self) -> String {
+        let bytes = fs::read(self.folder.join("console")).unwrap_or_default();
+        String::from_utf8_lossy(&bytes).into_owned()
+    }
+
+    /// How much it has said and written: while that grows, the machine is slow, not stuck.
+    fn progress(&self) -> u64 {
+        let files = fs::read_dir(&self.folder).into_iter().flatten().flatten();
+        files
+            .filter_map(|file| file.metadata().ok())
+            .map(|file| file.blocks() + file.len())
+            .sum()
+    }
+
+    /// Waits for these words on its console.
+    ///
+    /// # Errors
+    /// As [`Metal::until`].
+    pub fn until_says(&self, words: &str) -> Result<()> {
+        self.until(words, || Ok(self.console().contains(words)))
+    }
+
+    /// Waits until something is so, for as long as the machine gets on. An error of `is_so` counts as "not yet".
+    ///
+    /// # Errors
+    /// When it does not; with the end of its console.
+    pub fn until(&self, what: &str, is_so: impl Fn() -> Result<bool>) -> Result<()> {
+        let begin = Instant::now();
+        let (mut last, mut since) = (self.progress(), begin);
+        loop {
+            let why = match is_so() {
+                Ok(true) => return Ok(()),
+                Ok(false) => anyhow!("it is not so"),
+                Err(error) => error,
+            };
+            if last != self.progress() {
+                (last, since) = (self.progress(), Instant::now());
+            }
+            if since.elapsed() > SILENCE || begin.elapsed() > LIMIT {
+                let text = self.console();
+                let lines: Vec<&str> = text.lines().collect();
+                let end = lines[lines.len().saturating_sub(40)..].join("\n");
+                return Err(why.context(format!(
+                    "{}, {what}: not after {:.0?}\n{end}",
+                    self.name,
+                    begin.elapsed()
+                )));
+            }
+            std::thread::sleep(Duration::from_millis(200));
+        }
+    }
+}
+
+impl Drop for Metal {
+    fn drop(&mut self) {
+        self.cut_power();
+    }
+}

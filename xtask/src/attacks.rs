@@ -1,0 +1,170 @@
+//! `cargo xtask attacks`: does each attack on Aegis succeed where its defence is taken out?
+//!
+//! A copy of Aegis's crates below `target/attacks` gets a switch at each defence of `xtask/defences.toml`, and is built once. Each
+//! test must pass there as it is, and fail with its switch. It is not a part of `ci`: what it checks are the tests.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use anyhow::{Result, ensure};
+use serde::Deserialize;
+
+use crate::ci::root;
+use crate::mutants::copy;
+
+const AEGIS: &str = "crates/aegis";
+const SWITCH: &str = "AEGIS_WITHOUT";
+
+#[derive(Deserialize)]
+struct Defences {
+    defence: Vec<Defence>,
+}
+
+#[derive(Deserialize)]
+struct Defence {
+    group: u32,
+    /// The test's program and function.
+    test: (String, String),
+    file: String,
+    code: String,
+    without: String,
+}
+
+fn defences() -> Result<Vec<Defence>> {
+    let text = fs::read_to_string(root().join("xtask/defences.toml"))?;
+    Ok(toml::from_str::<Defences>(&text)?.defence)
+}
+
+impl Defence {
+    /// Its file below `crates`, with the switch.
+    fn switched(&self, crates: &Path) -> Result<String> {
+        let text = fs::read_to_string(crates.join(&self.file))?;
+        let places = text.matches(&self.code).count();
+        ensure!(
+            places == 1,
+            "defence {} has {places} places in {}; mend its entry",
+            self.group,
+            self.file
+        );
+        let off = format!(
+            "std::env::var(\"{SWITCH}\").is_ok_and(|group| group == \"{}\")",
+            self.group
+        );
+        Ok(text.replace(
+            &self.code,
+            &self.without.replace("OFF", &off).replace("SAME", &self.code),
+        ))
+    }
+}
+
+pub(crate) fn run() -> Result<()> {
+    let (folder, defences) = (root().join("target/attacks"), defences()?);
+    prepare(&folder, &defences)?;
+    let programs: BTreeSet<String> = defences
+        .iter()
+        .map(|one| format!("--test={}", one.test.0))
+        .collect();
+    ensure!(
+        cargo(&folder).arg("--no-run").args(programs).status()?.success(),
+        "the copy does not build"
+    );
+    let mut missed = Vec::new();
+    for Defence {
+        group,
+        test: (program, function),
+        ..
+    } in &defences
+    {
+        let said = |switch: u32| {
+            let mut test = cargo(&folder);
+            test.args(["--test", program, "--", "--exact", function])
+                .env(SWITCH, switch.to_string());
+            test.stderr(Stdio::null())
+                .output()
+                .map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
+        };
+        let (with, without) = (said(0)?, said(*group)?);
+        ensure!(
+            with.contains("ok. 1 passed"),
+            "`{function}` does not pass with its defence:\n{with}"
+        );
+        println!("{group:>2} {function}");
+        match without.split_once("panicked at ") {
+            Some((_, how)) => how
+                .lines()
+                .take_while(|line| !line.starts_with("note:"))
+                .take(4)
+                .for_each(|line| println!("   | {line:.140}")),
+            None => missed.push(group),
+        }
+    }
+    ensure!(
+        missed.is_empty(),
+        "without their defence these are still denied: {missed:?}"
+    );
+    println!(
+        "{} attacks, each denied with its defence and not without",
+        defences.len()
+    );
+    Ok(())
+}
+
+/// For the whole workspace, so that dependencies have the features that they were built with.
+fn cargo(folder: &Path) -> Command {
+    let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    cargo
+        .args(["test", "--offline", "--workspace", "--exclude", "hearth-tests"])
+        .current_dir(folder);
+    cargo
+        .env("CARGO_TARGET_DIR", root().join("target"))
+        .env("RUST_BACKTRACE", "0");
+    cargo
+}
+
+/// The workspace as links, but for Aegis.
+fn prepare(folder: &Path, defences: &[Defence]) -> Result<()> {
+    if folder.exists() {
+        fs::remove_dir_all(folder)?;
+    }
+    let aegis = folder.join(AEGIS);
+    copy(&root().join(AEGIS), &aegis)?;
+    fs::copy(root().join("Cargo.lock"), folder.join("Cargo.lock"))?;
+    for entry in fs::read_dir(root())?.chain(fs::read_dir(root().join("crates"))?) {
+        let original = entry?.path();
+        let link = folder.join(original.strip_prefix(root())?);
+        if !link.exists() && !link.ends_with("target") && !link.ends_with(".cargo") {
+            symlink(original, link)?;
+        }
+    }
+    for entry in fs::read_dir(&aegis)? {
+        // With a version of their own, what is built of them is never taken for the real crates.
+        let manifest = entry?.path().join("Cargo.toml");
+        if let Ok(text) = fs::read_to_string(&manifest) {
+            fs::write(
+                manifest,
+                text.replace("\nversion.workspace = true", "\nversion = \"0.0.0-weakened\""),
+            )?;
+        }
+    }
+    for defence in defences {
+        fs::write(aegis.join(&defence.file), defence.switched(&aegis)?)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_group_has_a_defence_that_is_still_there() {
+        let defences = defences().unwrap();
+        assert!(defences.iter().map(|one| one.group).eq(1..=28));
+        for defence in defences {
+            defence.switched(&root().join(AEGIS)).unwrap();
+        }
+    }
+}
