@@ -37,10 +37,11 @@ fn commands_backup_and_two_lost_disks() -> Result<()> {
         let backup = backup(platform).context("backup")?;
         records(platform, "before").context("records")?;
         two_disks_lost(platform).context("two of three disks are lost")?;
-        has_records(platform, &["before"]).context("after the recovery")?;
+        has_records(platform, &["before"], &["before"]).context("after the recovery")?;
         records(platform, "between")?;
         go_back(platform, &backup).context("restore")?;
-        has_records(platform, &[]).context("after the restore")
+        // Rights and credentials do not go back with the store (docs/guides/identity.md).
+        has_records(platform, &[], &["before", "between"]).context("after the restore")
     })
 }
 
@@ -276,8 +277,8 @@ fn records(platform: &Platform, name: &str) -> Result<()> {
         .map(drop)
 }
 
-/// Exactly these of what [`records`] makes are there; people can sign in, and new records can be made.
-fn has_records(platform: &Platform, expected: &[&str]) -> Result<()> {
+/// Exactly these VMs and users of what [`records`] makes are there; people can sign in, and new records can be made.
+fn has_records(platform: &Platform, expected: &[&str], users: &[&str]) -> Result<()> {
     platform.is_healthy(90)?;
     let vms = platform.json("vm list")?;
     ensure!(names(&vms)? == expected, "VMs: {vms}");
@@ -290,7 +291,7 @@ fn has_records(platform: &Platform, expected: &[&str]) -> Result<()> {
             .arg(platform.data().join("pki/ca.crt"))
             .stdin(PASSWORD)
             .run()?;
-        ensure!((login.code == Some(0)) == expected.contains(&name), "{login}");
+        ensure!((login.code == Some(0)) == users.contains(&name), "{login}");
     }
     for name in expected {
         platform.settled(name, "running", 120)?;

@@ -287,7 +287,8 @@ async fn spread() {
     let root = server.first_administrator().await;
     let mut servers = Vec::new();
     for _ in 0..SERVERS {
-        let config = AuthorizerConfig::new(URL, DOMAIN);
+        // `sign_in` gives tokens that only Aegis takes.
+        let config = AuthorizerConfig::new(URL, DOMAIN).of_aegis();
         servers.push(Authorizer::start(members.client(), config, &tasks).await.unwrap());
     }
     let (mut answered, mut known) = (Vec::new(), Vec::new());
@@ -336,7 +337,8 @@ async fn revocations(server: &common::Server, servers: &[Authorizer]) {
             one.at_least(server.aegis.authorizer().snapshot().revision(), ASKING)
                 .await
                 .unwrap();
-            assert!(allows(one, &token));
+            let actor = one.authenticate(&token, SystemTime::now());
+            assert!(allows(one, &token), "{name} is refused too early: {actor:?}");
         }
         let (method, path, body) = match n % 3 {
             0 => ("PATCH", format!("/v1/users/{name}"), json!({"disabled": true})),
