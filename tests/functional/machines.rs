@@ -1,5 +1,7 @@
 //! Three machines become one cluster by the commands of the README, and the cluster outlives the loss of any of them.
 
+#[path = "../faults/cut_off.rs"]
+mod cut_off;
 #[path = "../security/kindling.rs"]
 mod kindling;
 #[path = "../faults/ticks.rs"]
@@ -43,6 +45,7 @@ fn three_machines_are_one_cluster_and_any_may_be_lost() -> Result<()> {
         no_secret_lies_about(machines, &token)?;
         kindling::check(first).context("who may ask Kindling for what")?;
         upgrade::check(machines, first, second).context("upgrades")?;
+        cut_off::check(machines, first, second).context("the first machine is cut off")?;
 
         first.cut_power(machines)?;
         goes_on(machines, second, third, &third_data).context("without the first machine")?;

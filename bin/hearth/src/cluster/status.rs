@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use chainfire_client::{Client, ClientConfig};
+use chainfire_client::{Client, ClientConfig, Member};
 use futures::future::join_all;
 use hearth_service::tls::Identity;
 use hearth_types::ErrorKind;
@@ -72,6 +72,7 @@ fn duration(seconds: u64) -> String {
 pub(crate) struct Asker {
     http: reqwest::Client,
     chainfire: Client,
+    identity: Identity,
 }
 
 impl Asker {
@@ -85,8 +86,15 @@ impl Asker {
             .timeout(LIMIT)
             .build()
             .context("cannot set up the HTTP client")?;
-        let chainfire = Client::connect(&ClientConfig::new(layout.chainfire_endpoints()), Some(identity))?;
-        Ok(Asker { http, chainfire })
+        let chainfire = Client::connect(
+            &ClientConfig::new(layout.chainfire_endpoints()),
+            Some(identity.clone()),
+        )?;
+        Ok(Asker {
+            http,
+            chainfire,
+            identity,
+        })
     }
 
     /// Ready, or why not.
@@ -133,13 +141,31 @@ impl Asker {
         }
     }
 
+    /// How many members answer, and how many there are: machines have come and gone since this one's files were written.
+    async fn listed_members(&self, layout: &Layout) -> Option<(usize, usize)> {
+        layout.choices.machine.as_ref()?;
+        let listed = self.chainfire.with_deadline(LIMIT).member_list().await.ok()?;
+        let addresses = ClientConfig::new(listed.iter().filter_map(Member::client_address));
+        let answers = Client::connect(&addresses, Some(self.identity.clone()))
+            .ok()?
+            .status()
+            .await;
+        Some((
+            answers.iter().filter(|(_, answer)| answer.is_ok()).count(),
+            listed.len(),
+        ))
+    }
+
     /// All of them, in the order of starting.
     pub(crate) async fn all(&self, layout: &Layout) -> Vec<PartStatus> {
         let parts = layout.parts();
         let mut all = join_all(parts.iter().map(|part| self.part(layout, part))).await;
         let members = self.chainfire.status().await;
-        let expected = members.len();
-        let answering = members.iter().filter(|(_, answer)| answer.is_ok()).count();
+        let configured = (
+            members.iter().filter(|(_, answer)| answer.is_ok()).count(),
+            members.len(),
+        );
+        let (answering, expected) = self.listed_members(layout).await.unwrap_or(configured);
         for (endpoint, answer) in members {
             let Ok(status) = answer else { continue };
             let role = match status.leader {
@@ -153,7 +179,7 @@ impl Asker {
                 .and_then(|port| port.parse::<u16>().ok());
             if let Some(row) = all
                 .iter_mut()
-                .find(|row| row.ports.first().copied() == port && row.ready)
+                .find(|row| port.is_some() && row.ports.first().copied() == port && row.ready)
             {
                 row.detail = format!(
                     "{role}, term {}, revision {}, {answering} of {expected} members answer",

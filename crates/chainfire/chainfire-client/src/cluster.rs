@@ -23,6 +23,14 @@ pub struct Member {
     pub is_learner: bool,
 }
 
+impl Member {
+    /// `host:port` for clients; none before it has started for the first time.
+    #[must_use]
+    pub fn client_address(&self) -> Option<&str> {
+        Some(self.client_urls.first()?.split_once("://")?.1)
+    }
+}
+
 /// How one member is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberStatus {

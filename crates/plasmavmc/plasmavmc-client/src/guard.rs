@@ -67,6 +67,18 @@ pub struct GuardState {
     /// Guests that stand still.
     #[serde(default)]
     pub stopped: Vec<StoppedProcess>,
+    /// The store's members, as it has listed them last.
+    #[serde(default)]
+    pub members: Members,
+}
+
+/// Who is asked whether the store has a quorum.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Members {
+    /// All of them, of whom a majority must say so.
+    pub count: usize,
+    /// `host:port` of those whose word counts.
+    pub asked: Vec<String>,
 }
 
 /// The file in a guard's data folder; none when there is none, or none that can be read.

@@ -105,14 +105,19 @@ pub async fn run(config: Config, tasks: Tasks) -> Result<(), GuardError> {
             () = stopping.stopping() => Ok(()),
         }
     });
-    let chainfire = chainfire_client::Client::connect(&config.chainfire_client, Some(identity))?;
+    let chainfire = chainfire_client::Client::connect(&config.chainfire_client, Some(identity.clone()))?;
     let holder = lease::Holder::new(chainfire.clone(), shared.clone(), &config.guard);
     let stopping = tasks.clone();
     tasks.spawn("lease", Kind::Critical, async move {
         tokio::select! { () = holder.hold() => {}, () = stopping.stopping() => {} }
         Ok(())
     });
-    let (stopping, asking) = (tasks.clone(), rounds::ask(chainfire, shared.clone()));
+    let (stopping, following) = (tasks.clone(), rounds::follow_members(chainfire, shared.clone()));
+    tasks.spawn("members", Kind::Critical, async move {
+        tokio::select! { () = following => {}, () = stopping.stopping() => {} }
+        Ok(())
+    });
+    let (stopping, asking) = (tasks.clone(), rounds::ask(identity, shared.clone()));
     tasks.spawn("rounds", Kind::Critical, async move {
         tokio::select! { () = asking => {}, () = stopping.stopping() => {} }
         Ok(())

@@ -1,10 +1,17 @@
 //! Rounds of questions to every member of the store: has it no quorum, or are we cut off?
+//!
+//! Who the members are is the store's word, never the configuration's: that of a cluster's first machine names one member, and
+//! this one alone has no leader just when the machine is cut off.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use chainfire_client::{Client, LeaderAnswer};
-use plasmavmc_core::fence::Said;
+use chainfire_client::{Client, ClientConfig, LeaderAnswer, Member};
+use hearth_service::tasks::chain;
+use hearth_service::tls::Identity;
+use plasmavmc_client::guard::Members;
+use plasmavmc_core::fence::{Said, TIMES};
 
 use crate::clock::now_ms;
 use crate::shared::Shared;
@@ -15,15 +22,47 @@ const ASK_AFTER_MS: u64 = 2_500;
 const ROUND: Duration = Duration::from_millis(400);
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Asks as long as there is no renewal; never ends.
-pub(crate) async fn ask(chainfire: Client, shared: Arc<Shared>) {
+/// Keeps the list of members as fresh as the lease; never ends.
+pub(crate) async fn follow_members(chainfire: Client, shared: Arc<Shared>) {
+    let period = Duration::from_millis(TIMES.renew_ms);
+    loop {
+        match chainfire.with_deadline(period).member_list().await {
+            Ok(listed) => shared.note_members(members(&listed)),
+            // The lease says it louder.
+            Err(error) => tracing::debug!(error = chain(&error), "no list of members"),
+        }
+        tokio::time::sleep(period).await;
+    }
+}
+
+/// A learner may have a vote by the time of the question, so it is counted; but what it says proves nothing.
+fn members(listed: &[Member]) -> Members {
+    let voters = listed.iter().filter(|member| !member.is_learner);
+    let addresses: BTreeSet<&str> = voters.filter_map(Member::client_address).collect();
+    Members {
+        count: listed.len(),
+        asked: addresses.into_iter().map(str::to_owned).collect(),
+    }
+}
+
+/// Asks as long as there is no renewal; never ends. While the members are not known, nothing is proved.
+pub(crate) async fn ask(identity: Identity, shared: Arc<Shared>) {
+    let (mut known, mut chainfire) = (Members::default(), None);
     loop {
         if shared.without_renewal_ms().is_none_or(|ms| ms > ASK_AFTER_MS) {
-            let began_ms = now_ms();
-            let answers = chainfire.ask_leaders(ROUND).await;
-            let said: Vec<Said> = answers.into_iter().map(said).collect();
-            tracing::debug!(?said, "asked the members for their leaders");
-            shared.hear_round(began_ms, &said);
+            let members = shared.members();
+            if members != known {
+                chainfire = Client::connect(&ClientConfig::new(&members.asked), Some(identity.clone())).ok();
+                known = members;
+            }
+            if let Some(chainfire) = &chainfire {
+                let began_ms = now_ms();
+                let answers = chainfire.ask_leaders(ROUND).await;
+                let mut said: Vec<Said> = answers.into_iter().map(said).collect();
+                said.resize(known.count, Said::Nothing);
+                tracing::debug!(?said, "asked the members for their leaders");
+                shared.hear_round(began_ms, &said);
+            }
         }
         tokio::time::sleep(PAUSE).await;
     }
@@ -35,5 +74,28 @@ const fn said(answer: LeaderAnswer) -> Said {
         LeaderAnswer::Refused => Said::Refused,
         LeaderAnswer::Leader => Said::Leader,
         LeaderAnswer::NoLeader { for_ms } => Said::NoLeader { for_ms },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_members_are_counted_and_each_voter_is_asked_once() {
+        let member = |url: &str, is_learner| Member {
+            id: 1,
+            name: String::new(),
+            peer_urls: Vec::new(),
+            client_urls: url.split_whitespace().map(str::to_owned).collect(),
+            is_learner,
+        };
+        let found = members(&[
+            member("https://10.0.0.1:2379", false),
+            member("https://10.0.0.1:2379", false),
+            member("", false),
+            member("https://10.0.0.4:2379", true),
+        ]);
+        assert_eq!((found.count, found.asked), (4, vec!["10.0.0.1:2379".to_owned()]));
     }
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use plasmavmc_client::guard::{self, GuardState, StoppedProcess};
+use plasmavmc_client::guard::{self, GuardState, Members, StoppedProcess};
 use plasmavmc_core::fence::{Guard, GuardInput, Level, Said, TIMES};
 use plasmavmc_hypervisor::{ProcessIdentity, host_boot_id};
 
@@ -24,6 +24,7 @@ struct Inner {
     level: Level,
     killed: u64,
     trouble: String,
+    members: Members,
 }
 
 /// The state machine behind a lock that is held for no longer than it takes to look.
@@ -65,6 +66,7 @@ impl Shared {
             level: Level::Kill,
             killed: 0,
             trouble: "the store was not asked yet".to_owned(),
+            members: earlier.members,
         };
         Self {
             inner: Mutex::new(inner),
@@ -86,6 +88,14 @@ impl Shared {
 
     pub(crate) fn hear_round(&self, began_ms: u64, said: &[Said]) {
         self.lock().guard.hear_round(began_ms, now_ms(), said);
+    }
+
+    pub(crate) fn note_members(&self, members: Members) {
+        self.lock().members = members;
+    }
+
+    pub(crate) fn members(&self) -> Members {
+        self.lock().members.clone()
     }
 
     pub(crate) fn note_trouble(&self, trouble: String) {
@@ -145,6 +155,7 @@ impl Shared {
             basis_ms: inner.guard.basis_ms(),
             start_until_ms: inner.guard.may_start_until_ms(),
             held_since_ms: inner.guard.held_since_ms(),
+            members: inner.members.clone(),
             stopped: inner
                 .still
                 .iter()

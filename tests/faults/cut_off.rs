@@ -1,0 +1,37 @@
+//! The machine that began the cluster loses its cable under a guest with high availability. Its configuration names no member of
+//! the store but its own, and that one has no leader then: this must not look like a store without a quorum.
+
+use std::time::Instant;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::machines::{Machine, Machines};
+use hearth_tests::{Cmd, is_running, wait};
+
+pub(crate) fn check(machines: &Machines, first: &Machine, second: &Machine) -> Result<()> {
+    first.done("node label node01 takes=it")?;
+    let create = "--idempotency-key ha -o json vm create ha --image tiny --memory 96MiB --node-label takes=it --ha --wait";
+    // After the upgrades its agent may be on its way back.
+    let vm = wait::until("the guest runs", 60, || {
+        first.hearth(create).ok()?.json().map(Some)
+    })?;
+    let id = vm["id"].as_str().context("no id")?;
+    first.done("node label node02 takes=it")?;
+    let guests = || {
+        let all = machines.processes().into_iter();
+        all.filter(|(_, line)| line.contains("qemu-system") && line.contains(id))
+            .map(|(pid, _)| pid)
+    };
+    let old = guests().next().context("no guest")?;
+
+    Cmd::new("ip").words("link set port1 down").ok()?;
+    let cut = Instant::now();
+    wait::until("it runs elsewhere", 120, || Ok(guests().find(|pid| *pid != old)))?;
+    ensure!(!is_running(old), "the guest runs twice");
+    println!("elsewhere {:.1?} after the cut", cut.elapsed());
+
+    Cmd::new("ip").words("link set port1 up").ok()?;
+    first.done("--idempotency-key ha-ends vm delete ha --wait")?;
+    wait::until_ok("the second machine is well", 120, || {
+        second.hearth("status").ok().map(drop)
+    })
+}
