@@ -6,8 +6,8 @@
 //! DATA/images/.lock         held by the one server that uses the folder
 //! ```
 //!
-//! An upload becomes an image by one rename, after it was hashed, looked into and synced. Bytes are kept per server
-//! for now: an upload to one replica is fetched from that replica.
+//! An upload becomes an image by one rename, after it was hashed, looked into and synced. The other servers
+//! copy it from here ([`crate::copies`]).
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

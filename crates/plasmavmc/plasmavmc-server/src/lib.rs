@@ -16,6 +16,7 @@
 
 mod app;
 mod config;
+mod copies;
 mod drain;
 mod firewall;
 mod http;

@@ -121,7 +121,7 @@ fn watch_sessions(store: &Store) -> Watcher {
 }
 
 /// Waits for a change. False: the watcher has ended.
-async fn changed(watcher: &mut Watcher) -> bool {
+pub(crate) async fn changed(watcher: &mut Watcher) -> bool {
     loop {
         match watcher.next().await {
             Ok(WatchUpdate::Progress { .. }) => {}

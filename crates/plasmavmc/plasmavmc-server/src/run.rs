@@ -13,6 +13,7 @@ use iam_client::{Authorizer, AuthorizerConfig, StartError};
 
 use crate::app::App;
 use crate::config::{Config, PlasmaConfig};
+use crate::copies::Copies;
 use crate::hub::{Hub, Reach};
 use crate::images::ImageFiles;
 use crate::nodes::NodeBook;
@@ -125,10 +126,21 @@ pub async fn serve(parts: Parts, listener: Listener, tasks: Tasks) -> Result<(),
             source,
         })?;
     let store = Store::new(chainfire, fail_points);
+    let copies = Copies {
+        store: store.clone(),
+        files: images.clone(),
+        identity: identity.clone(),
+        address: reach.address.unwrap_or_else(|| listener.local_addr()),
+    };
+    let keeper = copies.clone().keep(tasks.clone());
+    tasks.spawn("copies of images", Kind::Background, async move {
+        keeper.await;
+        Ok(())
+    });
     let hub = Hub::new(
         store.clone(),
         authorizer.clone(),
-        images.clone(),
+        copies,
         config.clone(),
         name.clone(),
         reach,

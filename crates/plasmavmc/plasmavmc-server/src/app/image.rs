@@ -10,7 +10,7 @@ use plasmavmc_client::types::{Image, ImageList, ImageQuery};
 use super::once::{Once, RequestKey};
 use super::vm::now_ms;
 use super::{App, wire};
-use crate::images::{ImageError, is_sha256};
+use crate::images::{ImageError, ImageFiles, is_sha256};
 use crate::store::records::{ImageRecord, VERSION};
 use crate::store::{MAX_CONTENTION, Store, Stored, keys, unchanged};
 
@@ -170,7 +170,7 @@ async fn import_from<E: std::fmt::Display>(
         once.keep(&answer, vec![guard]).await?;
         return Ok(answer);
     }
-    drop_bytes(app, store, &sha256).await?;
+    drop_bytes(app.images(), store, &sha256).await?;
     drop(changing);
     Err(ApiError::new(
         ErrorKind::AlreadyExists,
@@ -180,7 +180,7 @@ async fn import_from<E: std::fmt::Display>(
 }
 
 /// Removes bytes that no record speaks of. The caller holds the lock on changes.
-async fn drop_bytes(app: &App, store: &Store, sha256: &str) -> Result<(), ApiError> {
+pub(crate) async fn drop_bytes(files: &ImageFiles, store: &Store, sha256: &str) -> Result<(), ApiError> {
     if store
         .images()
         .await?
@@ -189,7 +189,7 @@ async fn drop_bytes(app: &App, store: &Store, sha256: &str) -> Result<(), ApiErr
     {
         return Ok(());
     }
-    app.images()
+    files
         .remove(sha256)
         .await
         .map_err(|error| ApiError::internal("removing the image's bytes", error))
@@ -228,7 +228,7 @@ pub(crate) async fn delete(app: &App, ctx: &OpContext, name: &str, key: &Request
         }
         let _changing = app.images().changing.lock().await;
         if store.remove_image(&marked, once.along(&())?).await? {
-            return drop_bytes(app, store, &marked.value.sha256).await;
+            return drop_bytes(app.images(), store, &marked.value.sha256).await;
         }
     }
     Err(ApiError::new(

@@ -26,8 +26,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use crate::config::PlasmaConfig;
+use crate::copies::Copies;
 use crate::firewall::FirewallBook;
-use crate::images::ImageFiles;
 use crate::metrics::Metrics;
 use crate::store::Store;
 use crate::store::records::VmRecord;
@@ -50,7 +50,7 @@ pub(crate) struct Hub(Arc<Inner>);
 struct Inner {
     store: Store,
     authorizer: Authorizer,
-    images: ImageFiles,
+    images: Copies,
     config: PlasmaConfig,
     server: String,
     reach: Reach,
@@ -98,7 +98,7 @@ impl Hub {
     pub(crate) fn new(
         store: Store,
         authorizer: Authorizer,
-        images: ImageFiles,
+        images: Copies,
         config: PlasmaConfig,
         server: String,
         reach: Reach,

@@ -7,6 +7,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::Kind;
 use hearth_service::tls::PeerIdentity;
 use hearth_types::Name;
+use iam_client::Actor;
 use plasmavmc_client::agent::agent_hub_server::AgentHub;
 use plasmavmc_client::agent::{
     AgentMessage, ConsoleChunk, FetchImageRequest, HubMessage, ImageChunk, VmTokenRequest, VmTokenResponse,
@@ -22,14 +23,19 @@ pub(super) struct Service(pub(super) Hub);
 
 type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// The node of an agent, from its certificate.
-fn node_of<T>(hub: &Hub, request: &Request<T>) -> Result<Name, Status> {
+/// Who calls, from the certificate.
+fn actor_of<T>(hub: &Hub, request: &Request<T>) -> Result<Actor, Status> {
     let missing = || {
         ApiError::new(ErrorKind::Unauthenticated, "this needs a node's certificate")
             .hint("connect with the certificate of an agent (`node/NAME`)")
     };
     let peer = request.extensions().get::<PeerIdentity>().ok_or_else(missing)?;
-    let actor = hub.0.authorizer.authenticate_peer(peer).map_err(ApiError::from)?;
+    Ok(hub.0.authorizer.authenticate_peer(peer).map_err(ApiError::from)?)
+}
+
+/// The node of an agent.
+fn node_of<T>(hub: &Hub, request: &Request<T>) -> Result<Name, Status> {
+    let actor = actor_of(hub, request)?;
     actor.node().cloned().ok_or_else(|| {
         let message = format!("`{}` is not a node's agent", actor.name());
         Status::from(ApiError::new(ErrorKind::PermissionDenied, message))
@@ -97,14 +103,22 @@ impl AgentHub for Service {
         &self,
         request: Request<FetchImageRequest>,
     ) -> Result<Response<Self::FetchImageStream>, Status> {
-        node_of(&self.0, &request)?;
-        let FetchImageRequest { sha256, offset } = request.into_inner();
+        let is_server = actor_of(&self.0, &request)?.is_service("plasmavmc");
+        if !is_server {
+            node_of(&self.0, &request)?;
+        }
+        let (images, request) = (&self.0.0.images, request.into_inner());
         let failed = |error: std::io::Error| Status::from(ApiError::internal("reading the image", error));
-        let bytes = self.0.0.images.read(&sha256, offset).await.map_err(failed)?;
-        let bytes = bytes.ok_or_else(|| {
-            let message = format!("this server does not have the image {sha256}");
-            Status::from(ApiError::new(ErrorKind::NotFound, message).hint("it may be on another server"))
-        })?;
+        let own = images.files.read(&request.sha256, request.offset).await;
+        let Some(bytes) = own.map_err(failed)? else {
+            // What a server asks is not passed on: it would go round.
+            if !is_server && let Some(chunks) = images.elsewhere(&request).await.map_err(ApiError::from)? {
+                return Ok(Response::new(Box::pin(chunks)));
+            }
+            let message = format!("no server that answers has the image {}", request.sha256);
+            let hint = "start the machine that it was imported on, or import the same file again";
+            return Err(ApiError::new(ErrorKind::NotFound, message).hint(hint).into());
+        };
         let chunks = bytes.map(move |chunk| match chunk {
             Ok(data) => Ok(ImageChunk { data: data.into() }),
             Err(error) => Err(failed(error)),

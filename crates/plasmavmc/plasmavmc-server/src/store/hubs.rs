@@ -1,13 +1,13 @@
-//! Which server each node's agent is connected to: consoles open there only.
+//! Which servers there are, and which one each node's agent is connected to: consoles open there only.
 
 use std::net::SocketAddr;
 
-use chainfire_client::Txn;
+use chainfire_client::{Op, Txn};
 use hearth_types::Name;
 use serde::{Deserialize, Serialize};
 
 use super::records::{Record, VERSION};
-use super::{Store, StoreError, encode, keys};
+use super::{Store, StoreError, encode, keys, while_doing};
 
 #[derive(Serialize, Deserialize)]
 struct HubRecord {
@@ -22,6 +22,19 @@ impl Record for HubRecord {
 }
 
 impl Store {
+    pub(crate) async fn note_server(&self, address: SocketAddr, lease: i64) -> Result<(), StoreError> {
+        let put = Op::put_with_lease(keys::server(address), "", lease);
+        self.txn("noting a server", Txn::new().then([put]))
+            .await
+            .map(drop)
+    }
+
+    pub(crate) async fn servers(&self) -> Result<Vec<SocketAddr>, StoreError> {
+        let listing = self.client().list(keys::SERVERS).await;
+        let listing = listing.map_err(while_doing("listing servers"))?;
+        Ok(listing.kvs.iter().filter_map(|kv| keys::last(&kv.key)).collect())
+    }
+
     pub(crate) async fn note_hub(&self, node: &Name, address: SocketAddr) -> Result<(), StoreError> {
         let put = encode(
             &keys::hub(node),

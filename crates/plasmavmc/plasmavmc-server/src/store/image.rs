@@ -24,6 +24,11 @@ impl Record for ImageNameRecord {
 impl Store {
     /// All images, by name.
     pub(crate) async fn images(&self) -> Result<Vec<Stored<ImageRecord>>, StoreError> {
+        Ok(self.images_at().await?.0)
+    }
+
+    /// The same, and the revision that they were read at.
+    pub(crate) async fn images_at(&self) -> Result<(Vec<Stored<ImageRecord>>, i64), StoreError> {
         let listing = self
             .client()
             .list(keys::IMAGES)
@@ -35,7 +40,7 @@ impl Store {
             .map(decode::<ImageRecord>)
             .collect::<Result<Vec<_>, StoreError>>()?;
         images.sort_by(|a, b| a.value.name.cmp(&b.value.name));
-        Ok(images)
+        Ok((images, listing.revision))
     }
 
     /// The image of that name.

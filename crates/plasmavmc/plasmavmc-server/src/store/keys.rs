@@ -1,6 +1,6 @@
 //! Where things are kept in Chainfire. Private to this service, but for the published names.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 
 use hearth_types::{ImageId, Name, ProjectId, VmId, VolumeId};
 use uuid::Uuid;
@@ -34,6 +34,8 @@ pub(crate) const VOLUMES: &str = "/plasmavmc/v1/volumes/";
 pub(crate) const VOLUME_NAMES: &str = "/plasmavmc/v1/volumenames/";
 /// What nodes are to do about volumes that no VM has.
 pub(crate) const VOLUME_WORK: &str = "/plasmavmc/v1/volumework/";
+/// Servers that run, each under its lease.
+pub(crate) const SERVERS: &str = "/plasmavmc/v1/servers/";
 /// Held by the replica that runs the background reconciler.
 pub(crate) const LEADER: &str = "/plasmavmc/v1/leader";
 
@@ -76,6 +78,10 @@ pub(crate) fn node_alloc(node: &Name) -> String {
 /// The server that a node's agent connected to last, in a cluster of several machines.
 pub(crate) fn hub(node: &Name) -> String {
     format!("/plasmavmc/v1/hubs/{node}")
+}
+
+pub(crate) fn server(address: SocketAddr) -> String {
+    format!("{SERVERS}{address}")
 }
 
 pub(crate) fn session(node: &Name) -> String {

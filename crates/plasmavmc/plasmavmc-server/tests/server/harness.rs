@@ -365,7 +365,7 @@ impl Cluster {
     }
 
     /// Where a server keeps its images: each its own, as on different machines.
-    fn folder_of(&self, server: &str) -> PathBuf {
+    pub(crate) fn folder_of(&self, server: &str) -> PathBuf {
         self.folder.path().join(format!("data-{server}"))
     }
 
@@ -414,7 +414,7 @@ impl Cluster {
         client.upload_image(&upload, |_, _| {}).await.unwrap();
     }
 
-    /// All keys below `/plasmavmc/` but those of images, nodes' descriptions, sessions, the election,
+    /// All keys below `/plasmavmc/` but those of images, nodes' descriptions, sessions, servers, the election,
     /// remembered requests and operations.
     pub(crate) async fn keys_of_vms(&self) -> Vec<String> {
         let listing = self.store.list(PREFIX).await.unwrap();
@@ -422,6 +422,7 @@ impl Cluster {
             "/images/",
             "/imagenames/",
             "/sessions/",
+            "/servers/",
             "/leader",
             "/requests/",
             "/operations/",

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use hearth_types::ErrorKind;
+use iam_client::{Node, Role};
 use plasmavmc_client::types::{ImageFormat, VmCreate};
 use plasmavmc_client::{ClientError, ImageUpload, PlasmaClient};
 
@@ -177,6 +178,36 @@ async fn agents_fetch_images_from_any_offset_and_nobody_else_does() {
         code("service/flashdns", &image.sha256).await,
         tonic::Code::PermissionDenied
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_image_outlives_the_server_that_it_was_imported_at() {
+    let cluster = Cluster::start().await;
+    let (first, client, _) = cluster.ready().await;
+    let (node, bytes) = (cluster.identity("node/node01"), "tiny".repeat(1000).into_bytes());
+    let sha256 = client.get_image(&name("tiny")).await.unwrap().sha256;
+    let file = |server: &str| cluster.folder_of(server).join("images").join(&sha256);
+    let copied = async |server: &str| until("a copy", async || std::fs::read(file(server)).ok()).await;
+
+    // What has gone bad on one disk does not spread; the same file imported again mends it.
+    std::fs::write(file("vmc-1"), "rotten").unwrap();
+    let second = cluster.server("vmc-2").await;
+    let passed_on = async || fetch_image(&node, &second.endpoint(), &sha256, 2).await.ok();
+    assert_eq!(until("the first server is asked", passed_on).await, b"tten");
+    cluster.import(&client, "tiny").await;
+    assert!(copied("vmc-2").await == bytes);
+
+    first.kill();
+    let third = cluster.server("vmc-3").await;
+    assert!(copied("vmc-3").await == bytes);
+    assert!(fetch_image(&node, &third.endpoint(), &sha256, 0).await.unwrap() == bytes);
+
+    let client = cluster.client(&third, &cluster.user("ada", Role::Admin, Node::Root));
+    client.delete_image(&name("tiny")).await.unwrap();
+    until("the copies are gone", async || {
+        (!file("vmc-2").exists() && !file("vmc-3").exists()).then_some(())
+    })
+    .await;
 }
 
 /// A small file system in memory, unmounted when dropped.
