@@ -26,7 +26,9 @@ let
   option =
     key:
     mkOption (
-      { inherit (key) description; }
+      {
+        inherit (key) description;
+      }
       // (
         if key.optional then
           {

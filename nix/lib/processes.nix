@@ -21,8 +21,7 @@ let
   loopback = port: "127.0.0.1:${toString port}";
   # The same port on this machine and on the others.
   everywhere =
-    port:
-    [ (loopback port) ] ++ map (other: "${other.address}:${toString port}") (attrValues others);
+    port: [ (loopback port) ] ++ map (other: "${other.address}:${toString port}") (attrValues others);
 
   issuer = "https://${cluster.nodes.${cluster.first}.address}:8443";
   aegis = "https://${loopback 8443}";
@@ -132,9 +131,12 @@ listToAttrs [
         aegis_url = issuer;
         seal_key_file = "${data}/pki/dns-seal.key";
         # Guests ask their node about all names.
-        ${if (import ./structs.nix "flashdns").table.flashdns.type.table ? forward then "forward" else null} = {
-          networks = [ "127.0.0.0/8" ];
-        };
+        ${
+          if (import ./structs.nix "flashdns").table.flashdns.type.table ? forward then "forward" else null
+        } =
+          {
+            networks = [ "127.0.0.0/8" ];
+          };
       };
     }
   ))

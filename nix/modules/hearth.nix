@@ -10,7 +10,9 @@ let
   inherit (lib) mkOption types;
   cfg = config.services.hearth;
   data = "/var/lib/hearth";
-  others = map (machine: machine.address) (lib.attrValues (removeAttrs cfg.cluster.nodes [ cfg.node ]));
+  others = map (machine: machine.address) (
+    lib.attrValues (removeAttrs cfg.cluster.nodes [ cfg.node ])
+  );
   toml = pkgs.formats.toml { };
 
   # Read by hearthd itself while the system is built: what it would refuse at its start is refused here.

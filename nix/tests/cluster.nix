@@ -6,8 +6,7 @@ let
   address = number: "192.168.1.${toString number}";
   cluster = inventory // {
     nodes = builtins.mapAttrs (
-      node: machine:
-      machine // { address = address (builtins.substring 5 1 node); }
+      node: machine: machine // { address = address (builtins.substring 5 1 node); }
     ) inventory.nodes;
   };
   machine = node: {
