@@ -294,8 +294,10 @@ fn removed(first: &Machine, second: &Machine) -> Result<()> {
     let before = ask()?;
     ensure!(before.stdout.contains("service/plasmavmc"), "{before}");
     wait::until_ok("the first machine is out", 60, || {
-        second.hearth("node remove node01 --force").ok().map(drop)
+        second.hearth("node remove node01").ok().map(drop)
     })?;
+    let nodes = second.done("node list")?;
+    ensure!(!nodes.stdout.contains("node01"), "{nodes}");
     wait::until_ok("its certificates are refused", 60, || {
         let after = ask()?;
         ensure!(after.code != Some(0), "{after}");

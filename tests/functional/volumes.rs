@@ -1,6 +1,8 @@
 //! A volume goes from a real guest to another, grows while it is used, and is deleted; agent and server end themselves
 //! on the way. What cannot be is refused and says why.
 
+mod rescue;
+
 use std::fs;
 use std::path::PathBuf;
 
@@ -23,7 +25,9 @@ fn a_volume_goes_from_guest_to_guest_through_crashes() -> Result<()> {
         let clean = leaks::Traces::of(platform)?;
         for vm in ["a", "b"] {
             platform
-                .hearth(&format!("vm create {vm} --image tiny --cpus 1 --memory 96MiB"))
+                .hearth(&format!(
+                    "vm create {vm} --image tiny --cpus 1 --memory 96MiB --restart never"
+                ))
                 .ok()?;
         }
         platform.settled("a", "running", 120)?;
@@ -36,6 +40,7 @@ fn a_volume_goes_from_guest_to_guest_through_crashes() -> Result<()> {
         refusals(platform)?;
         first_guest(platform).context("the first guest")?;
         second_guest(platform).context("the second guest")?;
+        rescue::mends_a_guest(platform).context("a rescue")?;
         through_crashes(
             platform,
             "volume delete data --wait",

@@ -95,7 +95,7 @@ impl Machine {
         // The file's name on its command line lets the sandbox find it.
         let holder = Cmd::new("unshare")
             .words("--net --mount -- sh -c")
-            .arg("mount -t sysfs sysfs /sys && ip link set lo up && touch \"$1.up\" && exec tail -f \"$1\"")
+            .arg("ip link set lo up && touch \"$1.up\" && exec tail -f \"$1\"")
             .arg("sh")
             .arg(&anchor)
             .into_command()

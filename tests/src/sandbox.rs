@@ -46,15 +46,7 @@ impl Sandbox {
         let private = MsFlags::MS_REC | MsFlags::MS_PRIVATE;
         mount(None::<&str>, "/", None::<&str>, private, None::<&str>)
             .context("cannot make the mounts private")?;
-        // /sys shows the network of whoever mounted it.
-        mount(
-            Some("sysfs"),
-            "/sys",
-            Some("sysfs"),
-            MsFlags::empty(),
-            None::<&str>,
-        )
-        .context("cannot mount /sys for the new network")?;
+        // /sys goes on showing the network outside, as under `unshare --net`: nothing may rely on it.
         Cmd::new("ip").words("link set lo up").ok()?;
         // A short path: sockets below it have names of at most 107 bytes.
         let mut dir = tempfile::Builder::new().prefix("hearth-").tempdir_in("/tmp")?;

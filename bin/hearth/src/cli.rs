@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand};
 use hearth_types::Name;
 use kindling_client::Token;
+use plasmavmc_client::types::RestartPolicy;
 
 use crate::cli_chainfire::Chainfire;
 use crate::cli_iam::{Audit, Iam};
@@ -294,7 +295,7 @@ pub(crate) enum Vm {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Lets a running VM go on on another node; its disks must be shared volumes
+    /// Lets a running VM go on on another node; its own disk goes along, volumes must be shared ones
     Migrate {
         name: String,
         /// Node that it is to go to; the best one when absent
@@ -311,6 +312,21 @@ pub(crate) enum Vm {
     },
     /// Lets a paused VM go on
     Resume {
+        name: String,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Shuts a VM down and starts it from another image; its own disk is then its last one, with the serial number `rescued`
+    Rescue {
+        name: String,
+        /// What it boots from meanwhile
+        #[arg(long, default_value = "tiny")]
+        image: String,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Ends a rescue: shuts the VM down and starts it from its own disk
+    Unrescue {
         name: String,
         #[command(flatten)]
         wait: Wait,
@@ -434,6 +450,12 @@ pub(crate) struct VmCreate {
     /// When its node is lost, restart it on another one, from the image: what was on its disk is lost then
     #[arg(long)]
     pub(crate) ha: bool,
+    /// When its node starts it again: on-failure (as absent), always (also after it has switched itself off), never
+    #[arg(long, value_name = "POLICY", value_parser = restart_policy)]
+    pub(crate) restart: Option<RestartPolicy>,
+    /// What runs it: kvm (as absent), or another that `hearth node show` lists, such as microvm or firecracker
+    #[arg(long)]
+    pub(crate) hypervisor: Option<String>,
     /// Create nothing: say of every node whether the VM could go there, and why not
     #[arg(long, conflicts_with = "wait")]
     pub(crate) explain: bool,
@@ -700,6 +722,13 @@ fn size_limit(text: &str) -> Result<Limit, String> {
         "none" => Ok(Limit(None)),
         _ => size(text).map(|n| Limit(Some(n))),
     }
+}
+
+fn restart_policy(text: &str) -> Result<RestartPolicy, &'static str> {
+    let found = RestartPolicy::ALL
+        .into_iter()
+        .find(|policy| policy.as_str() == text);
+    found.ok_or("use on-failure, always or never")
 }
 
 /// `KEY=VALUE`.

@@ -100,7 +100,7 @@ fn node(number: usize, random: &mut SmallRng) -> Result<NodeView> {
         labels: Labels::try_from(rack)?,
         network_mode: NetworkMode::Routed,
         architecture: "x86_64".to_owned(),
-        hypervisors: BTreeSet::from([Hypervisor::Kvm]),
+        hypervisors: BTreeSet::from([Hypervisor::KVM]),
         features: BTreeSet::from(["kvm".to_owned()]),
         images: if number.is_multiple_of(2) {
             BTreeSet::from(["image".to_owned()])
@@ -134,7 +134,7 @@ fn request(fancy: bool) -> Result<Placement> {
         one_cell: fancy,
         node_selector: Labels::try_from(selector)?,
         network_mode: None,
-        hypervisor: Hypervisor::Kvm,
+        hypervisor: Hypervisor::KVM,
         architecture: fancy.then(|| "x86_64".to_owned()),
         node: None,
         features: if fancy {

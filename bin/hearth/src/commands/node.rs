@@ -14,6 +14,8 @@ use crate::failure::fail;
 use crate::output::{Format, Progress, Row, bytes, note, print};
 
 const LOOK: Duration = Duration::from_millis(250);
+/// How long the session of a machine that was put out may last.
+const SESSION_LIMIT: Duration = Duration::from_secs(90);
 
 impl Row for Node {
     const HEADER: &'static [&'static str] = &[
@@ -86,7 +88,7 @@ async fn remove(env: &Env, client: &PlasmaClient, name: &Name, force: bool) -> R
         schedulable: Some(false),
         ..NodeUpdate::default()
     };
-    match client.update_node(name, &cordon).await {
+    let node = match client.update_node(name, &cordon).await {
         Ok(node) if node.vms > 0 && !force => {
             return Err(fail(
                 ErrorKind::FailedPrecondition,
@@ -94,16 +96,38 @@ async fn remove(env: &Env, client: &PlasmaClient, name: &Name, force: bool) -> R
                 "delete them first, or say --force: what is on that machine's disks is lost to the cluster then",
             ));
         }
-        Ok(_) => {}
+        Ok(node) => Some(node),
         // Its agent has never come.
-        Err(error) if error.is_not_found() => {}
+        Err(error) if error.is_not_found() => None,
         Err(error) => return Err(error.into()),
+    };
+    match kindling.remove_machine(name).await {
+        // An earlier command has got that far.
+        Err(error) if error.kind() == Some(ErrorKind::NotFound) && node.is_some() => {}
+        removed => removed?,
     }
-    kindling.remove_machine(name).await?;
+    if node.is_some() {
+        forget(client, name).await?;
+    }
     note(format!(
         "`{name}` is out of the cluster; `hearth down` there stops what still runs, and its data folder is of no use any more"
     ));
     Ok(())
+}
+
+/// Takes a node off the list, so that the next machine of that name does not come into its cordon.
+async fn forget(client: &PlasmaClient, name: &Name) -> Result<()> {
+    let begin = Instant::now();
+    while client.get_node(name).await?.state == NodeState::Ready && begin.elapsed() < SESSION_LIMIT {
+        tokio::time::sleep(LOOK).await;
+    }
+    match client.delete_node(name).await {
+        Err(error) if error.kind() == Some(ErrorKind::FailedPrecondition) => {
+            note(format!("it stays on the list of nodes, cordoned: {error}"));
+            Ok(())
+        }
+        deleted => Ok(deleted?),
+    }
 }
 
 pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {

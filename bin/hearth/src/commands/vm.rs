@@ -8,7 +8,8 @@ use anyhow::{Context as _, Result};
 use hearth_types::{ErrorKind, Labels, Name};
 use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::types::{
-    Explanation, NodeExplanation, Vm, VmCreate, VmMigrate, VmSecurityGroups, VmState, VmStop, VmUsage,
+    Explanation, NodeExplanation, Vm, VmCreate, VmMigrate, VmRescue, VmSecurityGroups, VmState, VmStop,
+    VmUsage,
 };
 
 use super::{Env, console, op, tunnels};
@@ -47,6 +48,8 @@ impl Row for Vm {
 fn state(vm: &Vm) -> String {
     if vm.paused {
         "paused".to_owned()
+    } else if vm.rescue_image.is_some() {
+        format!("{} (rescue)", vm.state)
     } else {
         vm.state.to_string()
     }
@@ -99,6 +102,16 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         }
         Command::Resume { name, wait } => {
             let vm = client.resume_vm(&project, &existing(&name)?).await?;
+            settle(env, &client, vm, &wait).await
+        }
+        Command::Rescue { name, image, wait } => {
+            let vm = client
+                .rescue_vm(&project, &existing(&name)?, &VmRescue { image })
+                .await?;
+            settle(env, &client, vm, &wait).await
+        }
+        Command::Unrescue { name, wait } => {
+            let vm = client.unrescue_vm(&project, &existing(&name)?).await?;
             settle(env, &client, vm, &wait).await
         }
         Command::Delete { name, wait } => delete(&client, &project, &existing(&name)?, &wait).await,
@@ -223,6 +236,8 @@ async fn create(env: &Env, client: &PlasmaClient, project: &Name, args: CreateAr
     request.features = args.feature;
     request.one_numa_cell = args.one_numa_cell;
     request.ha = args.ha;
+    request.restart = args.restart;
+    request.hypervisor = args.hypervisor.unwrap_or_default();
     if args.explain {
         return explained(env, &client.explain_creation(project, &request).await?);
     }
@@ -421,12 +436,15 @@ fn show(env: &Env, vm: &Vm) -> Result<()> {
             }
             .to_owned(),
         ),
+        ("restart", vm.restart.as_str().to_owned()),
+        ("rescued with", vm.rescue_image.clone().unwrap_or_default()),
         ("boots from volume", vm.boot_volume.clone().unwrap_or_default()),
         ("volumes", vm.volumes.join(", ")),
         ("cpus", vm.vcpus.to_string()),
         ("memory", bytes(vm.memory_bytes)),
         ("disk", bytes(vm.disk_bytes)),
         ("image", vm.image.clone()),
+        ("hypervisor", vm.hypervisor.clone()),
         ("accelerator", vm.accelerator.clone().unwrap_or_default()),
         ("created", vm.created_at.clone()),
         ("started", vm.started_at.clone().unwrap_or_default()),

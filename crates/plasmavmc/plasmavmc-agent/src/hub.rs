@@ -30,7 +30,7 @@ const PROTOCOL: u32 = 1;
 /// What it can do on a routed network.
 const WHERE_ROUTED: [&str; 2] = ["security_groups", "networks"];
 /// What this agent can do beyond the first protocol.
-const FEATURES: [&str; 8] = [
+const FEATURES: [&str; 10] = [
     "pause",
     "resets",
     "volumes",
@@ -39,6 +39,8 @@ const FEATURES: [&str; 8] = [
     "migration",
     "disk_mirror",
     "tunnels",
+    "rescue",
+    "restart_policy",
 ];
 /// How often the node's status is sent.
 const STATUS_EVERY: Duration = Duration::from_secs(10);

@@ -40,7 +40,7 @@ pub(crate) struct Entry {
     pub(crate) highest_epoch: u64,
     /// The last assignment taken over.
     pub(crate) assignment: Option<Assignment>,
-    /// Epoch and generation in which the guest switched itself off: it is not started again in them.
+    /// Epoch and generation in which the guest has ended by itself: it is not started again in them.
     pub(crate) guest_off: Option<(u64, u64)>,
     /// Nothing of the VM is left; only the epoch is kept.
     pub(crate) gone: bool,

@@ -40,6 +40,8 @@ const HELLO_LIMIT: Duration = Duration::from_secs(15);
 const MACHINE_LIMIT: Duration = Duration::from_secs(90);
 /// A guest that has not got over in this time writes faster than the network takes it.
 const SEND_LIMIT: Duration = Duration::from_secs(1800);
+/// One of which nothing has left for so long is stuck.
+const STALL: Duration = Duration::from_secs(120);
 /// How often it is told how far a guest is.
 const TELL: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(5);
@@ -200,7 +202,8 @@ async fn send_over(
     };
     let telling = async {
         let mut told = Instant::now();
-        loop {
+        let (mut furthest, mut moved) = (0, told);
+        while moved.elapsed() < STALL {
             // Often: a guest with its own disk stands still from its last page until it is looked at.
             sleep(4 * POLL).await;
             match machine.passage().await {
@@ -210,11 +213,15 @@ async fn send_over(
                 }) if told.elapsed() >= TELL => {
                     told = Instant::now();
                     tell(sent_bytes, left_bytes);
+                    if sent_bytes > furthest {
+                        (furthest, moved) = (sent_bytes, told);
+                    }
                 }
                 Ok(Passage::Failed(why)) => return Broken::GivenUp(why),
                 _ => {}
             }
         }
+        Broken::Late("sending the next bytes of the guest")
     };
     let heard = hear(&mut from);
     tokio::pin!(heard);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use hearth_service::fail_points::FailPoints;
 use hearth_service::tasks::{Kind, Tasks, chain};
 use hearth_service::tls::Identity;
-use plasmavmc_client::agent::{Assignment, NodeStatus, VmSpec, Volume};
+use plasmavmc_client::agent::{Assignment, ImageRef, NodeStatus, VmSpec, Volume};
 use plasmavmc_hypervisor::kvm::volume_file;
 use plasmavmc_hypervisor::{ConsoleStream, DiskSpec, HypervisorRegistry, ImageFormat, MachineId};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -289,7 +289,7 @@ impl Node {
         true
     }
 
-    /// Stores that the guest switched itself off.
+    /// Stores that the guest has ended and stays off.
     pub(crate) fn note_guest_off(&self, id: &MachineId, at: Option<(u64, u64)>) -> Result<(), JournalError> {
         self.change_entry(id, |entry| entry.guest_off = at)
     }
@@ -326,7 +326,9 @@ impl Node {
             .values()
             .filter(|e| !e.gone)
             .filter_map(|e| e.assignment.as_ref());
-        let images = assignments.filter_map(|a| a.spec.as_ref()?.image.as_ref());
+        let images = assignments
+            .flat_map(|a| &a.spec)
+            .flat_map(|spec| spec.image.iter().chain(&spec.rescue));
         images.map(|i| i.sha256.to_ascii_lowercase()).collect()
     }
 
@@ -487,12 +489,23 @@ impl Node {
             .image
             .as_ref()
             .ok_or_else(|| Trouble::Spec("the specification has no image".into()))?;
-        let disk = DiskSpec {
+        Ok((self.overlay(image, spec.disk_bytes).await?, None))
+    }
+
+    /// What a VM boots from instead, while it is being rescued.
+    pub(crate) async fn rescue_disk(&self, spec: &VmSpec) -> Result<Option<DiskSpec>, Trouble> {
+        match &spec.rescue {
+            Some(image) => self.overlay(image, 0).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    async fn overlay(&self, image: &ImageRef, size_bytes: u64) -> Result<DiskSpec, Trouble> {
+        Ok(DiskSpec {
             image: self.images.ensure(image, &self.images_in_use()).await?,
             format: image_format(&image.format)?,
-            size_bytes: spec.disk_bytes,
-        };
-        Ok((disk, None))
+            size_bytes,
+        })
     }
 
     /// A volume as it is wanted, in its epoch: made from its image if it is not there yet.

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hearth_service::tasks::chain;
-use plasmavmc_client::agent::{Assignment, Meter, Observed, Power, VmSpec, VmState, Volume};
+use plasmavmc_client::agent::{Assignment, Meter, Observed, Power, Restart, VmSpec, VmState, Volume};
 use plasmavmc_hypervisor::{
     Adopted, BackupSpec, DiskId, DiskSpec, Ended, Hypervisor, HypervisorError, ImageFormat, Machine,
     MachineId, MachineInfo, MachineSpec, RunState, VolumeDisk, cpu_time_ms,
@@ -112,6 +112,8 @@ pub(crate) enum Trouble {
     Spec(String),
     #[error("the guest's process vanished")]
     Vanished,
+    #[error("the guest switched itself off; its restart policy is `always`")]
+    SwitchedOff,
 }
 
 /// What follows a step.
@@ -140,6 +142,8 @@ pub(crate) struct Actor {
     commands: mpsc::Receiver<Command>,
     console: Console,
     guest_off: Option<(u64, u64)>,
+    /// The last guest's process or its host has failed.
+    crashed: bool,
     acts: Acts,
     plugs: Plugs,
     machine: Option<Box<dyn Machine>>,
@@ -173,6 +177,7 @@ impl Actor {
             commands,
             console,
             guest_off: entry.guest_off,
+            crashed: false,
             acts: entry.acts.clone(),
             plugs: Plugs::default(),
             machine: None,
@@ -252,6 +257,7 @@ impl Actor {
         }
         let on = wanted.power() == Power::On && self.hold.is_none();
         match (on, self.machine.is_some()) {
+            (true, true) if self.is_outdated(wanted) => self.stop(wanted).await,
             (true, true) => {
                 if let Some(out) = self.way_out(wanted) {
                     return self.depart(wanted, out).await;
@@ -261,11 +267,12 @@ impl Actor {
             }
             (true, false) if self.guest_off == Some((wanted.epoch, power_generation(wanted))) => {
                 self.plugs.at_rest(wanted);
-                self.report(
-                    wanted,
-                    VmState::Stopped,
-                    "the guest switched itself off".to_owned(),
-                );
+                let reason = if self.crashed {
+                    "the guest's process or its node has failed; its restart policy is `never`"
+                } else {
+                    "the guest switched itself off"
+                };
+                self.report(wanted, VmState::Stopped, reason.to_owned());
                 Ok(self.idle())
             }
             (true, false) => self.start(wanted, &*hypervisor).await,
@@ -287,6 +294,19 @@ impl Actor {
     fn hypervisor(&self, wanted: &Assignment) -> Result<Arc<dyn Hypervisor>, Trouble> {
         let name = wanted.spec.as_ref().map_or("", |s| s.hypervisor.as_str());
         Ok(self.node.registry.get(name)?.clone())
+    }
+
+    /// The guest that runs has booted from something else than it should.
+    fn is_outdated(&self, wanted: &Assignment) -> bool {
+        self.machine
+            .as_ref()
+            .is_some_and(|machine| machine.info().generation < wanted.boot_generation)
+    }
+
+    /// No guest is started until somebody asks for it again.
+    fn leave_off(&mut self, wanted: &Assignment) -> Result<(), Trouble> {
+        self.guest_off = Some((wanted.epoch, power_generation(wanted)));
+        Ok(self.node.note_guest_off(&self.id, self.guest_off)?)
     }
 
     fn idle(&mut self) -> Next {
@@ -316,7 +336,16 @@ impl Actor {
                 self.open_console(&*machine).await;
                 self.machine = Some(machine);
             }
-            Adopted::Ended { ended, .. } => {
+            Adopted::Ended {
+                ended,
+                epoch,
+                generation,
+            } => {
+                self.crashed = matches!(ended, Ended::Crashed | Ended::HostRebooted);
+                let asked_again = epoch != wanted.epoch || generation < power_generation(wanted);
+                if self.crashed && !asked_again && restart(wanted) == Restart::Never {
+                    self.leave_off(wanted)?;
+                }
                 tracing::info!(vm = %self.id, ?ended, "found an ended guest");
                 // The next guest would go on with the counters of this one's card, and pay twice.
                 self.node.network.detach(&self.port()).await?;
@@ -329,7 +358,7 @@ impl Actor {
 
     /// Takes note of a machine that is not running any more, or is of an older incarnation.
     async fn look_at_machine(&mut self, wanted: &Assignment) -> Result<(), Trouble> {
-        let port = self.port();
+        let (port, outdated) = (self.port(), self.is_outdated(wanted));
         let Some(machine) = self.machine.as_mut() else {
             return Ok(());
         };
@@ -353,17 +382,18 @@ impl Actor {
         };
         tracing::info!(vm = %self.id, ?ended, stale, "the guest has ended");
         self.node.network.detach(&self.port()).await?;
-        match ended {
-            Ended::PoweredOff if !pressed && !stale => {
-                self.guest_off = Some((wanted.epoch, power_generation(wanted)));
-                self.node.note_guest_off(&self.id, self.guest_off)?;
+        self.crashed = ended == Ended::Crashed;
+        let should_run = wanted.power() == Power::On && self.hold.is_none();
+        match (ended, restart(wanted)) {
+            _ if stale || outdated => Ok(()),
+            (Ended::PoweredOff, _) if pressed => Ok(()),
+            (Ended::PoweredOff, Restart::OnFailure | Restart::Never) | (Ended::Crashed, Restart::Never) => {
+                self.leave_off(wanted)
             }
-            Ended::Crashed if wanted.power() == Power::On && self.hold.is_none() => {
-                return Err(Trouble::Vanished);
-            }
-            _ => {}
+            (Ended::PoweredOff, Restart::Always) if should_run => Err(Trouble::SwitchedOff),
+            (Ended::Crashed, _) if should_run => Err(Trouble::Vanished),
+            _ => Ok(()),
         }
-        Ok(())
     }
 
     async fn keep_running(&mut self, wanted: &Assignment, in_place: bool) -> Result<Next, Trouble> {
@@ -461,8 +491,10 @@ impl Actor {
         }
         self.report(wanted, VmState::Preparing, String::new());
         let guest = self.guest(wanted)?;
-        let (disk, boot) = tokio::select! {
-            root = self.node.root_disk(spec) => match root {
+        let node = self.node.clone();
+        let fetched = async { Ok((node.rescue_disk(spec).await?, node.root_disk(spec).await?)) };
+        let (rescue, (disk, boot)) = tokio::select! {
+            root = fetched => match root {
                 Ok(root) => root,
                 Err(trouble) => {
                     if let Some(volume) = &spec.boot_volume {
@@ -493,7 +525,10 @@ impl Actor {
             boot.as_ref().map(|ready| ready.disk.clone()),
             volumes.iter().map(|ready| ready.disk.clone()).collect(),
         );
-        let machine_spec = machine_spec((&self.id, wanted, spec), disks, attachment);
+        let machine_spec = MachineSpec {
+            rescue,
+            ..machine_spec((&self.id, wanted, spec), disks, attachment)
+        };
         self.plugs.unknown();
         let started = hypervisor.start(&machine_spec).await;
         // Their locks, which are held until the guest has them.
@@ -754,7 +789,12 @@ fn machine_spec(
         movable: spec.movable,
         boot_volume,
         volumes,
+        rescue: None,
     }
+}
+
+fn restart(wanted: &Assignment) -> Restart {
+    wanted.spec.as_ref().map(VmSpec::restart).unwrap_or_default()
 }
 
 /// The generation that the guest's power was last decided in: only a newer one starts a guest that has switched itself

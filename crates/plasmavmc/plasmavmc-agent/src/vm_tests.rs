@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use hearth_service::fail_points::FailPoints;
 use hearth_service::tasks::Tasks;
-use plasmavmc_client::agent::{Assignment, ImageRef, Nic, Observed, Power, VmSpec, VmState};
+use plasmavmc_client::agent::{Assignment, ImageRef, Nic, Observed, Power, Restart, VmSpec, VmState};
 use plasmavmc_hypervisor::fake::{FakeHost, FakeHypervisor};
 use plasmavmc_hypervisor::{HypervisorRegistry, MachineId};
 use sha2::{Digest, Sha256};
@@ -426,4 +426,86 @@ async fn what_is_not_assigned_any_more_is_left_alone_and_strangers_are_reported(
     assert!(world.host.running(&id()).is_some());
     tasks.stop("test");
     assert!(tasks.finished(LIMIT).await);
+}
+
+fn with_policy(restart: Restart, generation: u64) -> Assignment {
+    let mut assignment = Assignment {
+        generation,
+        ..wanted(Power::On)
+    };
+    assignment.spec.as_mut().unwrap().set_restart(restart);
+    assignment
+}
+
+#[tokio::test]
+async fn a_guest_that_is_always_restarted_comes_back_unless_it_was_stopped() {
+    let Some(world) = World::new().await else { return };
+    world.node.assign(with_policy(Restart::Always, 1)).unwrap();
+    let first = world.observed(VmState::Running).await;
+    world.host.power_off(&id());
+    world
+        .observed_with(VmState::Running, |o| o.pid != first.pid)
+        .await;
+    let mut off = with_policy(Restart::Always, 2);
+    off.set_power(Power::Off);
+    world.node.assign(off).unwrap();
+    world.observed(VmState::Stopped).await;
+    assert_eq!(world.host.starts(), 2);
+    world.stop_agent().await;
+}
+
+#[tokio::test]
+async fn a_guest_that_is_never_restarted_stays_off_whether_an_agent_saw_its_crash_or_not() {
+    let Some(mut world) = World::new().await else {
+        return;
+    };
+    for (generation, seen) in [(1, true), (2, false)] {
+        world
+            .node
+            .assign(with_policy(Restart::Never, generation))
+            .unwrap();
+        world.observed(VmState::Running).await;
+        if seen {
+            world.host.crash(&id());
+            world.observed(VmState::Stopped).await;
+        } else {
+            world.stop_agent().await;
+            world.host.crash(&id());
+        }
+        world.restart().await;
+        let off = world.observed(VmState::Stopped).await;
+        assert!(off.reason.contains("restart policy is `never`"), "{off:?}");
+        assert_eq!(u64::from(world.host.starts()), generation);
+    }
+    world.stop_agent().await;
+}
+
+#[tokio::test]
+async fn a_rescue_takes_one_new_start_also_when_the_agent_ends_in_the_middle() {
+    let Some(mut world) = World::new().await else {
+        return;
+    };
+    world.node.assign(wanted(Power::On)).unwrap();
+    world.observed(VmState::Running).await;
+    let mut rescue = Assignment {
+        generation: 2,
+        boot_generation: 2,
+        graceful_stop_timeout_s: 60,
+        ..wanted(Power::On)
+    };
+    let spec = rescue.spec.as_mut().unwrap();
+    spec.rescue = spec.image.clone();
+    world.host.deaf_guests(true);
+    world.node.assign(rescue).unwrap();
+    world.observed(VmState::Stopping).await;
+    world.stop_agent().await;
+    // The next agent does not know that the button was pressed.
+    world.host.power_off(&id());
+    for _ in 0..2 {
+        world.restart().await;
+        world.observed(VmState::Running).await;
+        assert!(world.host.running(&id()).unwrap().rescue.is_some());
+        assert_eq!(world.host.starts(), 2);
+    }
+    world.stop_agent().await;
 }

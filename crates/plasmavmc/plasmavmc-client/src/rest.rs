@@ -18,7 +18,7 @@ use tokio_util::io::ReaderStream;
 
 use crate::types::{
     ErrorBody, Image, ImageFormat, ImageList, ImageQuery, NodeList, PageQuery, Vm, VmCreate, VmList,
-    VmMigrate, VmStop, VmUsage, VmUsageList,
+    VmMigrate, VmRescue, VmStop, VmUsage, VmUsageList,
 };
 
 /// Longest a call other than an upload may take.
@@ -408,6 +408,25 @@ impl PlasmaClient {
     pub async fn resume_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
         let url = self.vm_url(project, vm, "/resume");
         self.change("resuming a VM", || self.http.post(&url)).await
+    }
+
+    /// Asks for a VM to be started from another image, with its own disk as a further one.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn rescue_vm(&self, project: &Name, vm: &Name, how: &VmRescue) -> Result<Vm, ClientError> {
+        let url = self.vm_url(project, vm, "/rescue");
+        self.change("rescuing a VM", || self.http.post(&url).json(how))
+            .await
+    }
+
+    /// Asks for a rescued VM to be started from its own disk again.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn unrescue_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
+        let url = self.vm_url(project, vm, "/unrescue");
+        self.change("ending a rescue", || self.http.post(&url)).await
     }
 
     /// All images.

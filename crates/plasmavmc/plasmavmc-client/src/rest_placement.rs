@@ -37,6 +37,14 @@ impl PlasmaClient {
             .await
     }
 
+    /// Forgets a node that is down and has no VMs or volumes.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn delete_node(&self, node: &Name) -> Result<(), ClientError> {
+        self.remove(&self.url(&format!("/v1/nodes/{node}"))).await
+    }
+
     /// What a project may take and what it takes.
     ///
     /// # Errors

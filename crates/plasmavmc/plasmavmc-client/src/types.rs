@@ -62,7 +62,7 @@ pub struct VmCreate {
     /// Only nodes with this network mode: `routed` or `user`. Absent: any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network_mode: Option<String>,
-    /// Hypervisor: `kvm` (QEMU) or `firecracker`. Empty: `kvm`.
+    /// A hypervisor that a node has, such as `kvm` (QEMU), `microvm` or `firecracker`. Empty: `kvm`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub hypervisor: String,
     /// Only nodes of this architecture, such as `x86_64`. Absent: any.
@@ -87,6 +87,9 @@ pub struct VmCreate {
     /// image, and whatever was on its disk is lost.
     #[serde(default, skip_serializing_if = "is_false")]
     pub ha: bool,
+    /// When its node starts it again. Absent: `on-failure`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restart: Option<RestartPolicy>,
     /// Power the VM on at once.
     #[serde(default = "default_true")]
     pub start: bool,
@@ -134,6 +137,7 @@ impl VmCreate {
             network: None,
             security_groups: Vec::new(),
             ha: false,
+            restart: None,
             start: true,
         }
     }
@@ -197,6 +201,34 @@ pub enum Power {
     Off,
 }
 
+/// When a guest that has ended without being asked to is started again on its node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum RestartPolicy {
+    /// When its process or its node has failed.
+    #[default]
+    OnFailure,
+    /// Also when it has switched itself off.
+    Always,
+    /// It stays off until somebody starts it.
+    Never,
+}
+
+impl RestartPolicy {
+    /// All of them.
+    pub const ALL: [Self; 3] = [Self::OnFailure, Self::Always, Self::Never];
+
+    /// The word for it.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::OnFailure => "on-failure",
+            Self::Always => "always",
+            Self::Never => "never",
+        }
+    }
+}
+
 /// A virtual machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Vm {
@@ -240,6 +272,15 @@ pub struct Vm {
     /// image.
     #[serde(default, skip_serializing_if = "is_false")]
     pub ha: bool,
+    /// When its node starts it again.
+    #[serde(default)]
+    pub restart: RestartPolicy,
+    /// What runs it.
+    #[serde(default)]
+    pub hypervisor: String,
+    /// Name of the image that it boots from while it is being rescued.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rescue_image: Option<String>,
     /// Name of the volume that it boots from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub boot_volume: Option<String>,
@@ -347,6 +388,14 @@ pub struct VmMigrate {
     /// Name of the node; absent: the best one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<String>,
+}
+
+/// What a VM is rescued with.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct VmRescue {
+    /// Name of the image that it boots from.
+    pub image: String,
 }
 
 /// How far an operation is.

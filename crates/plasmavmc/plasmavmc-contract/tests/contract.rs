@@ -13,13 +13,15 @@ mod tiny;
 mod toy;
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Arc;
 
 use plasmavmc_hypervisor::fake::{FakeHost, FakeHypervisor};
 use plasmavmc_hypervisor::firecracker::Settings;
 use plasmavmc_hypervisor::{
-    Accelerator, AcceleratorKind, Capabilities, DiskSpec, FirecrackerBackend, Host, Hypervisor,
+    Accelerator, AcceleratorKind, Boot, Capabilities, DiskSpec, FirecrackerBackend, Host, Hypervisor,
     HypervisorRegistry, ImageFormat, KvmBackend, MachineId, MachineSpec, NetBackend, NicSpec, Preference,
 };
 use serde_json::json;
@@ -44,6 +46,7 @@ fn spec(name: &str, image: &Path, format: ImageFormat) -> MachineSpec {
         movable: false,
         volumes: Vec::new(),
         boot_volume: None,
+        rescue: None,
     }
 }
 
@@ -62,22 +65,48 @@ fn raw_image(dir: &Path) -> PathBuf {
 
 #[tokio::test]
 async fn qemu_keeps_the_contract() {
+    qemu("contract-qemu", |_, _| None).await;
+}
+
+#[tokio::test]
+async fn a_microvm_keeps_the_contract() {
+    qemu("contract-microvm", |image, dir| {
+        let unpack = "qemu-img convert \"$0\" raw && mcopy -i raw@@1M ::kernel ::initrd .";
+        let unpacked = Command::new("sh")
+            .args(["-c", unpack])
+            .arg(image)
+            .current_dir(dir)
+            .status();
+        assert!(unpacked.unwrap().success());
+        Some(Boot {
+            kernel: dir.join("kernel"),
+            initrd: Some(dir.join("initrd")),
+            args: "console=ttyS0 quiet mitigations=off no_timer_check".to_owned(),
+        })
+    })
+    .await;
+}
+
+async fn qemu(name: &str, boot: fn(&Path, &Path) -> Option<Boot>) {
     let image = match tiny::image() {
         Ok(image) => image,
         Err(reason) => return println!("SKIPPED: {reason}"),
     };
     let dir = tempfile::tempdir().unwrap();
     let root = long_root(dir.path());
-    let at = root.clone();
+    let (at, boot) = (root.clone(), boot(&image, dir.path()));
     let subject = Subject {
         open: Box::new(move || {
             let accelerator = Accelerator {
                 kind: AcceleratorKind::Tcg,
                 reason: "test".to_owned(),
             };
-            Arc::new(KvmBackend::new(&at, accelerator).unwrap())
+            Arc::new(match &boot {
+                Some(boot) => KvmBackend::microvm(&at, accelerator, boot.clone()).unwrap(),
+                None => KvmBackend::new(&at, accelerator).unwrap(),
+            })
         }),
-        spec: spec("contract-qemu", &image, ImageFormat::Qcow2),
+        spec: spec(name, &image, ImageFormat::Qcow2),
         root: Some(root),
         up: "hearth-tiny: kernel is up",
         ready: "tiny login: ",
@@ -112,18 +141,32 @@ async fn a_backend_in_memory_keeps_the_contract() {
 
 #[tokio::test]
 async fn firecracker_keeps_the_contract_against_a_strict_imitation() {
-    if std::process::Command::new("qemu-img")
-        .arg("--version")
-        .output()
-        .is_err()
-    {
+    imitation("contract-firecracker", None).await;
+}
+
+#[tokio::test]
+async fn firecracker_keeps_the_contract_as_a_user_of_its_own() {
+    if !nix::unistd::geteuid().is_root() {
+        return println!("SKIPPED: a jailer needs root");
+    }
+    imitation(
+        "contract-jail",
+        Some(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/support/jailer")),
+    )
+    .await;
+}
+
+async fn imitation(name: &str, jailer: Option<PathBuf>) {
+    let jailed = jailer.is_some();
+    if Command::new("qemu-img").arg("--version").output().is_err() {
         return println!("SKIPPED: `qemu-img` is not installed (package qemu-utils)");
     }
     let dir = tempfile::tempdir().unwrap();
+    std::fs::set_permissions(&dir, PermissionsExt::from_mode(0o700)).unwrap();
     let (kernel, seed) = (dir.path().join("kernel"), dir.path().join("seed.iso"));
     std::fs::write(&kernel, "kernel").unwrap();
     std::fs::write(&seed, "seed").unwrap();
-    let mut spec = spec("contract-firecracker", &raw_image(dir.path()), ImageFormat::Raw);
+    let mut spec = spec(name, &raw_image(dir.path()), ImageFormat::Raw);
     spec.disk.size_bytes = 8 << 20;
     spec.seed = Some(seed);
     // The imitation opens no device: everything about this one but its existence is checked.
@@ -135,6 +178,7 @@ async fn firecracker_keeps_the_contract_against_a_strict_imitation() {
     });
     let settings = Settings {
         program: env!("CARGO_BIN_EXE_firecracker-imitation").into(),
+        jailer,
         kernel,
         initrd: None,
         boot_args: "console=ttyS0 reboot=k panic=1".to_owned(),
@@ -150,13 +194,17 @@ async fn firecracker_keeps_the_contract_against_a_strict_imitation() {
         typed: Some(("hello\n", "heard: hello")),
         tick: Some("tick "),
         deafen: Box::new(|| {}), // it takes longer to end than the grace
-        vanish: Box::new(kill_process),
+        vanish: Box::new(move |pid| {
+            let user = std::fs::metadata(format!("/proc/{pid}")).unwrap().uid();
+            assert_eq!(user != nix::unistd::geteuid().as_raw(), jailed);
+            kill_process(pid);
+        }),
     };
     suite::run(&subject).await;
 }
 
 /// With a toy kernel of a few instructions: it ticks, and resets itself on Ctrl+Alt+Del. Ordinary kernels
-/// hang under the nested KVM of many test machines; this one runs.
+/// hang under the nested KVM of many test machines; this one runs. With its jailer, if that lies beside it.
 #[tokio::test]
 async fn the_real_firecracker_keeps_the_contract() {
     let Some(program) = std::env::var_os("HEARTH_FIRECRACKER").map(PathBuf::from) else {
@@ -170,6 +218,7 @@ async fn the_real_firecracker_keeps_the_contract() {
     std::fs::write(&kernel, toy::kernel()).unwrap();
     let settings = Settings {
         program: program.canonicalize().unwrap(),
+        jailer: None,
         kernel,
         initrd: None,
         boot_args: "console=ttyS0 reboot=k panic=1".to_owned(),
@@ -225,6 +274,7 @@ async fn capabilities_are_what_they_say() {
     std::fs::write(&kernel, "kernel").unwrap();
     let settings = Settings {
         program: env!("CARGO_BIN_EXE_firecracker-imitation").into(),
+        jailer: None,
         kernel,
         initrd: None,
         boot_args: String::new(),

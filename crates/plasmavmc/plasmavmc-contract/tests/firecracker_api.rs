@@ -9,8 +9,9 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use plasmavmc_hypervisor::Boot;
 use plasmavmc_hypervisor::firecracker::Request;
-use plasmavmc_hypervisor::firecracker::plan::{Boot, requests};
+use plasmavmc_hypervisor::firecracker::plan::requests;
 use plasmavmc_hypervisor::{DiskSpec, ImageFormat, MachineId, MachineSpec, NetBackend, NicSpec};
 use serde_json::{Value, json};
 
@@ -109,6 +110,7 @@ fn backend_s_requests(dir: &Path) -> Vec<Request> {
         movable: false,
         volumes: Vec::new(),
         boot_volume: None,
+        rescue: None,
     };
     let boot = Boot {
         kernel: dir.join("kernel"),

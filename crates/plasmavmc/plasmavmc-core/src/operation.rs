@@ -32,6 +32,10 @@ pub enum OperationKind {
     Resume,
     /// To begin anew.
     Reset,
+    /// To run from another image, with its own disk at hand.
+    Rescue,
+    /// To run from its own disk again.
+    Unrescue,
     /// To go on running on another node.
     Migrate,
     /// A new volume.
@@ -58,6 +62,8 @@ impl OperationKind {
             Self::Pause => "pause",
             Self::Resume => "resume",
             Self::Reset => "reset",
+            Self::Rescue => "rescue",
+            Self::Unrescue => "unrescue",
             Self::Migrate => "migrate",
             Self::CreateVolume => "create_volume",
             Self::AttachVolume => "attach_volume",

@@ -1,5 +1,6 @@
 //! What a valid request for a VM is.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use hearth_types::{Labels, Name, NameError};
@@ -82,24 +83,19 @@ impl std::str::FromStr for NetworkMode {
     }
 }
 
-/// What runs the guest.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Hypervisor {
-    /// QEMU.
-    Kvm,
-    /// Firecracker.
-    Firecracker,
-}
+/// What runs the guest, by its name. Which ones there are is for the nodes to say.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Hypervisor(Cow<'static, str>);
 
 impl Hypervisor {
+    /// QEMU, which every node has.
+    pub const KVM: Self = Self(Cow::Borrowed("kvm"));
+
     /// The text in interfaces.
     #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Kvm => "kvm",
-            Self::Firecracker => "firecracker",
-        }
+    pub fn as_str(&self) -> &str {
+        &self.0
     }
 }
 
@@ -107,10 +103,9 @@ impl std::str::FromStr for Hypervisor {
     type Err = InvalidRequest;
 
     fn from_str(text: &str) -> Result<Self, InvalidRequest> {
-        match text {
-            "kvm" => Ok(Self::Kvm),
-            "firecracker" => Ok(Self::Firecracker),
-            other => Err(InvalidRequest::Hypervisor(other.to_owned())),
+        match text.parse::<Name>() {
+            Ok(name) => Ok(Self(name.to_string().into())),
+            Err(_) => Err(InvalidRequest::Hypervisor(text.to_owned())),
         }
     }
 }
@@ -238,7 +233,7 @@ pub enum InvalidRequest {
     #[error("the network mode `{0}` does not exist; use `routed` or `user`, or leave it out")]
     NetworkMode(String),
     /// An unknown hypervisor.
-    #[error("the hypervisor `{0}` does not exist; use `kvm` or `firecracker`, or leave it out")]
+    #[error("`{0}` is no name of a hypervisor; use one that `hearth node show` lists, or leave it out")]
     Hypervisor(String),
     /// A text that is no architecture or feature.
     #[error("`{0}` is no architecture or feature; use 1 to 63 of a-z, 0-9, -, _ and .")]
@@ -304,7 +299,7 @@ pub fn validate(raw: &RawRequest, limits: &Limits) -> Result<VmRequest, InvalidR
     check_guest_data(raw, limits)?;
     let network_mode = raw.network_mode.as_deref().map(str::parse).transpose()?;
     let hypervisor = match raw.hypervisor.as_str() {
-        "" => Hypervisor::Kvm,
+        "" => Hypervisor::KVM,
         given => given.parse()?,
     };
     let groups = check_groups(raw, limits)?;
@@ -466,8 +461,10 @@ mod tests {
             &expect!["the network mode `bridge` does not exist; use `routed` or `user`, or leave it out"],
         );
         check(
-            |r| r.hypervisor = "xen".to_owned(),
-            &expect!["the hypervisor `xen` does not exist; use `kvm` or `firecracker`, or leave it out"],
+            |r| r.hypervisor = "Xen 4".to_owned(),
+            &expect![
+                "`Xen 4` is no name of a hypervisor; use one that `hearth node show` lists, or leave it out"
+            ],
         );
         check(
             |r| r.features = vec!["AVX 512".to_owned()],

@@ -23,6 +23,8 @@ const SPAWN_LIMIT: Duration = Duration::from_secs(30);
 const SPAWN_POLL: Duration = Duration::from_millis(10);
 /// How long a process that broke its connection may take to be gone.
 const LAST_WORDS_LIMIT: Duration = Duration::from_secs(2);
+/// Neither accounts nor containers have ids from here on (systemd's `UIDS-GIDS.md`).
+const FIRST_USER: u32 = 0x7000_0000;
 
 /// The folder that the process `pid` says to work for, if it is one of the backend's own.
 pub(crate) type Claim = fn(u32) -> Option<PathBuf>;
@@ -79,12 +81,12 @@ impl Folders {
         }
     }
 
-    /// The process whose own command line claims the folder, if it belongs to our user.
+    /// The process whose own command line claims the folder, if it belongs to our user or to the machine's own.
     pub(crate) fn claimant(&self, folder: &Path) -> Option<ProcessIdentity> {
-        let ours = nix::unistd::geteuid().as_raw();
+        let ours = [nix::unistd::geteuid().as_raw(), own_user(folder)];
         let pid = process::all().into_iter().find(|pid| {
             (self.claim)(*pid).as_deref() == Some(folder)
-                && fs::metadata(format!("/proc/{pid}")).is_ok_and(|m| m.uid() == ours)
+                && fs::metadata(format!("/proc/{pid}")).is_ok_and(|m| ours.contains(&m.uid()))
         })?;
         ProcessIdentity::of(pid).filter(ProcessIdentity::is_alive)
     }
@@ -159,11 +161,7 @@ impl Folders {
             let error = io::Error::other(format!("process {} is still alive", process.pid));
             return Err(HypervisorError::io("remove", folder)(error));
         }
-        match fs::remove_dir_all(&folder) {
-            Ok(()) => Ok(()),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            Err(error) => Err(HypervisorError::io("remove", folder)(error)),
-        }
+        remove_folder(&folder)
     }
 
     pub(crate) fn inventory(&self) -> Result<Inventory, HypervisorError> {
@@ -282,6 +280,25 @@ pub(crate) fn remove_file(path: &Path) -> Result<(), HypervisorError> {
         }
         _ => Ok(()),
     }
+}
+
+pub(crate) fn remove_folder(path: &Path) -> Result<(), HypervisorError> {
+    match fs::remove_dir_all(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(HypervisorError::io("remove", path)(error))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The user and group of a machine that does not run as its owner. By a hash of its name (FNV-1a), so that every owner comes to the
+/// same; two machines in 2^27 pairs share one.
+pub(crate) fn own_user(folder: &Path) -> u32 {
+    let name = folder.file_name().unwrap_or_default().as_encoded_bytes();
+    let hash = name.iter().fold(0x811c_9dc5_u32, |hash, byte| {
+        (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193)
+    });
+    FIRST_USER + hash % (1 << 27)
 }
 
 fn make_private(folder: &Path) -> Result<(), HypervisorError> {

@@ -19,6 +19,7 @@
 //! * A base image is only ever opened for reading; guests write to their own overlay.
 //! * The accelerator is decided once and said aloud; there is no silent fall-back.
 
+mod boot;
 mod error;
 #[cfg(feature = "fake")]
 pub mod fake;
@@ -33,6 +34,7 @@ mod registry;
 mod serial;
 mod spec;
 
+pub use boot::Boot;
 pub use error::HypervisorError;
 pub use firecracker::FirecrackerBackend;
 pub use hypervisor::{

@@ -12,7 +12,8 @@ use crate::intent::Intent;
 use crate::{HypervisorError, MachineId, ProcessIdentity, firecracker, host_boot_id, kvm, process, registry};
 
 /// The backends that make processes, with the words by which these claim their folders.
-const BACKENDS: [(&str, Claim); 2] = [
+const BACKENDS: [(&str, Claim); 3] = [
+    ("microvm", kvm::claimed_folder),
     ("kvm", kvm::claimed_folder),
     ("firecracker", firecracker::claimed_folder),
 ];
@@ -103,6 +104,7 @@ mod tests {
             movable,
             volumes: Vec::new(),
             boot_volume: None,
+            rescue: None,
         };
         let mut intent = Intent::new(spec, "tcg", host_boot_id());
         intent.run = Some(Run {

@@ -17,9 +17,9 @@ use crate::{FirecrackerBackend, Hypervisor, HypervisorError, KvmBackend, Prefere
 const DEFAULT: &str = "kvm";
 /// What [`open_backend`] knows.
 #[cfg(not(feature = "fake"))]
-const KNOWN: &[&str] = &["firecracker", "kvm"];
+const KNOWN: &[&str] = &["firecracker", "kvm", "microvm"];
 #[cfg(feature = "fake")]
-const KNOWN: &[&str] = &["firecracker", "imitation", "kvm"];
+const KNOWN: &[&str] = &["firecracker", "imitation", "kvm", "microvm"];
 
 /// What the host offers to every backend.
 #[derive(Debug, Clone)]
@@ -98,12 +98,15 @@ async fn open_backend(
     settings: &Value,
 ) -> Result<Arc<dyn Hypervisor>, HypervisorError> {
     let root = folder_of(&host.data_dir, name);
+    let accelerator = probe::decide(host.accelerator, host.probe_image.as_deref(), &host.verdict_dir);
     match name {
         "kvm" => {
             let NoSettings {} = read(name, settings)?;
-            let image = host.probe_image.as_deref();
-            let accelerator = probe::decide(host.accelerator, image, &host.verdict_dir).await?;
-            Ok(Arc::new(KvmBackend::new(&root, accelerator)?))
+            Ok(Arc::new(KvmBackend::new(&root, accelerator.await?)?))
+        }
+        "microvm" => {
+            let boot = read(name, settings)?;
+            Ok(Arc::new(KvmBackend::microvm(&root, accelerator.await?, boot)?))
         }
         "firecracker" => Ok(Arc::new(FirecrackerBackend::new(&root, read(name, settings)?)?)),
         #[cfg(feature = "fake")]
@@ -193,6 +196,7 @@ mod tests {
         for name in KNOWN {
             let own = match *name {
                 "firecracker" => json!({"program": "/bin/true", "kernel": kernel}),
+                "microvm" => json!({"kernel": kernel}),
                 _ => json!({}),
             };
             let settings = BTreeMap::from([((*name).to_owned(), own)]);

@@ -250,12 +250,26 @@ pub struct MachineSpec {
     /// Volumes that it has from the start on.
     #[serde(default)]
     pub volumes: Vec<VolumeDisk>,
+    /// It boots from a new overlay over this image, for this run only; the disk that it would boot from is its last one.
+    #[serde(default)]
+    pub rescue: Option<DiskSpec>,
 }
 
 impl MachineSpec {
     /// What leads cloud-init to the seed's URL: as the machine's serial number, or on its kernel's command line.
     pub(crate) fn seed_source(&self) -> Option<String> {
         self.seed_url.as_ref().map(|url| format!("ds=nocloud;s={url}"))
+    }
+
+    /// For backends whose machines have their root disk and no other.
+    pub(crate) fn expect_one_disk(&self, hypervisor: &'static str) -> Result<(), HypervisorError> {
+        if self.volumes.is_empty() && self.boot_volume.is_none() && self.rescue.is_none() {
+            return Ok(());
+        }
+        Err(HypervisorError::Unsupported {
+            hypervisor,
+            what: "use volumes or a rescue image; use `kvm`".to_owned(),
+        })
     }
 
     /// Checks the ranges; backends call it before they touch anything.

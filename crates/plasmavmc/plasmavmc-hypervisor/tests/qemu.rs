@@ -61,6 +61,7 @@ fn spec(image: &Path, host: Ipv4Addr) -> MachineSpec {
         movable: false,
         volumes: Vec::new(),
         boot_volume: None,
+        rescue: None,
     }
 }
 

@@ -69,6 +69,7 @@ fn spec(dir: &Path, epoch: u64, volumes: &[VolumeDisk]) -> MachineSpec {
         movable: false,
         volumes: volumes.to_vec(),
         boot_volume: Some(boot),
+        rescue: None,
     }
 }
 

@@ -45,6 +45,7 @@ fn spec(name: &str, image: &Path, volumes: Vec<VolumeDisk>) -> MachineSpec {
         movable: false,
         volumes,
         boot_volume: None,
+        rescue: None,
     }
 }
 

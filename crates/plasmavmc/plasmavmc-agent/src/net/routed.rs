@@ -12,6 +12,8 @@ use std::time::Duration;
 
 use futures::TryStreamExt;
 use hearth_service::tasks::{Kind, Tasks, chain};
+use nix::ifaddrs::{InterfaceAddress, getifaddrs};
+use nix::net::if_::InterfaceFlags;
 use plasmavmc_client::agent::Firewall;
 use plasmavmc_hypervisor::{MachineId, NetBackend, NicSpec};
 use rtnetlink::packet_route::route::RouteScope;
@@ -185,29 +187,42 @@ fn missing(tap: &str) -> NetError {
     }
 }
 
-/// The MAC address of a guest's tap.
-pub(super) fn gateway_mac(id: &MachineId) -> Option<[u8; 6]> {
-    let path = Path::new("/sys/class/net").join(tap_name(id)).join("address");
-    super::parse_mac(std::fs::read_to_string(path).ok()?.trim())
+/// A device of this network namespace. (`/sys/class/net` shows those of whoever mounted it.)
+fn link(name: &str) -> nix::Result<Option<InterfaceAddress>> {
+    let is_link = |entry: &InterfaceAddress| {
+        entry
+            .address
+            .is_some_and(|address| address.as_link_addr().is_some())
+    };
+    Ok(getifaddrs()?.find(|entry| entry.interface_name == name && is_link(entry)))
 }
 
-/// Bytes that a guest has received and sent: what its tap has sent and received.
+/// The MAC address of a guest's tap.
+pub(super) fn gateway_mac(id: &MachineId) -> Option<[u8; 6]> {
+    link(&tap_name(id)).ok()??.address?.as_link_addr()?.addr()
+}
+
+/// Bytes that a guest has received and sent: what its tap has sent and received (`proc_pid_net(5)`).
 pub(super) fn traffic(id: &MachineId) -> (u64, u64) {
-    let folder = Path::new("/sys/class/net").join(tap_name(id)).join("statistics");
-    let count = |name| {
-        std::fs::read_to_string(folder.join(name))
-            .ok()?
-            .trim()
-            .parse()
-            .ok()
-    };
-    (count("tx_bytes").unwrap_or(0), count("rx_bytes").unwrap_or(0))
+    let table = std::fs::read_to_string("/proc/thread-self/net/dev").unwrap_or_default();
+    let label = format!("{}:", tap_name(id));
+    let counters = table
+        .lines()
+        .find_map(|line| line.trim_start().strip_prefix(&label));
+    let count = |column| counters?.split_whitespace().nth(column)?.parse().ok();
+    (count(8).unwrap_or(0), count(0).unwrap_or(0))
 }
 
 /// Whether a process has a tap open: then there is a guest at its other end.
-fn is_in_use(tap: &str) -> bool {
-    let path = Path::new("/sys/class/net").join(tap).join("carrier");
-    std::fs::read_to_string(path).is_ok_and(|carrier| carrier.trim() == "1")
+fn is_in_use(tap: &str) -> Result<bool, NetError> {
+    if nix::net::if_::if_nametoindex(tap).is_err() {
+        return Ok(false);
+    }
+    let link = link(tap).map_err(|errno| NetError::Io {
+        action: "list the network devices",
+        source: errno.into(),
+    })?;
+    Ok(link.is_some_and(|link| link.flags.contains(InterfaceFlags::IFF_LOWER_UP)))
 }
 
 impl Routed {
@@ -396,7 +411,7 @@ impl Routed {
     pub(super) async fn detach(&self, id: &MachineId) -> Result<(), NetError> {
         let mut state = self.state.lock().await;
         let tap = tap_name(id);
-        if !state.attached.contains_key(id) && is_in_use(&tap) {
+        if !state.attached.contains_key(id) && is_in_use(&tap)? {
             // Guests end before their taps: it is one of another agent of this machine.
             return Ok(());
         }
@@ -422,7 +437,7 @@ impl Routed {
 
     async fn index(&self, tap: &str) -> Result<Option<u32>, NetError> {
         // Asking netlink for a name that is not there is an error like any other; this is not.
-        if !Path::new("/sys/class/net").join(tap).exists() && nix::net::if_::if_nametoindex(tap).is_err() {
+        if nix::net::if_::if_nametoindex(tap).is_err() {
             return Ok(None);
         }
         let found = self

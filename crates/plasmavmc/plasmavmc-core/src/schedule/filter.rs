@@ -165,7 +165,7 @@ fn is_suitable(slot: &Slot, wanted: &Placement, listener: &mut impl Listener) ->
         listener.against(|| WhyNot::NetworkMode(node.network_mode))?;
     }
     if !node.hypervisors.contains(&wanted.hypervisor) {
-        listener.against(|| WhyNot::Hypervisor(wanted.hypervisor))?;
+        listener.against(|| WhyNot::Hypervisor(wanted.hypervisor.clone()))?;
     }
     if wanted
         .architecture

@@ -108,7 +108,7 @@ impl From<&VmRequest> for Placement {
             one_cell: request.one_cell,
             node_selector: request.node_selector.clone(),
             network_mode: request.network_mode,
-            hypervisor: request.hypervisor,
+            hypervisor: request.hypervisor.clone(),
             architecture: request.architecture.clone(),
             node: None,
             features: request.features.clone(),

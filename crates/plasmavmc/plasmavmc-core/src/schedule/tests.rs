@@ -37,7 +37,7 @@ fn node(name: &str, claimed_gib: u64) -> NodeView {
         labels: Labels::default(),
         network_mode: NetworkMode::Routed,
         architecture: "x86_64".to_owned(),
-        hypervisors: BTreeSet::from([Hypervisor::Kvm]),
+        hypervisors: BTreeSet::from([Hypervisor::KVM]),
         features: BTreeSet::new(),
         images: BTreeSet::new(),
     }
@@ -54,7 +54,7 @@ fn wanted(gib: u64) -> Placement {
         one_cell: false,
         node_selector: Labels::default(),
         network_mode: None,
-        hypervisor: Hypervisor::Kvm,
+        hypervisor: Hypervisor::KVM,
         architecture: None,
         features: BTreeSet::new(),
         image: None,
@@ -467,9 +467,9 @@ fn any_node() -> impl Strategy<Value = NodeView> {
             NetworkMode::User
         },
         architecture: if has[2] { "x86_64" } else { "aarch64" }.to_owned(),
-        hypervisors: [Hypervisor::Kvm]
+        hypervisors: [Hypervisor::KVM]
             .into_iter()
-            .chain(has[3].then_some(Hypervisor::Firecracker))
+            .chain(has[3].then(|| "firecracker".parse().unwrap()))
             .collect(),
         features: has[4].then(|| "kvm".to_owned()).into_iter().collect(),
         ..node("", 0)
@@ -500,9 +500,9 @@ fn any_request() -> impl Strategy<Value = Placement> {
                 },
                 network_mode: network.then_some(NetworkMode::Routed),
                 hypervisor: if firecracker {
-                    Hypervisor::Firecracker
+                    "firecracker".parse().unwrap()
                 } else {
-                    Hypervisor::Kvm
+                    Hypervisor::KVM
                 },
                 architecture: architecture.then(|| "x86_64".to_owned()),
                 features: feature.then(|| "kvm".to_owned()).into_iter().collect(),
@@ -596,7 +596,7 @@ fn mutant(why: &WhyNot) -> Scheduler {
         WhyNot::NotSchedulable => |c, w, r| blinded(c, w, r, |node| node.schedulable = true),
         WhyNot::Label(_) => |c, w, r| deafened(c, w, r, |wanted| wanted.node_selector = Labels::default()),
         WhyNot::NetworkMode(_) => |c, w, r| deafened(c, w, r, |wanted| wanted.network_mode = None),
-        WhyNot::Hypervisor(_) => |c, w, r| deafened(c, w, r, |wanted| wanted.hypervisor = Hypervisor::Kvm),
+        WhyNot::Hypervisor(_) => |c, w, r| deafened(c, w, r, |wanted| wanted.hypervisor = Hypervisor::KVM),
         WhyNot::Architecture(_) => |c, w, r| deafened(c, w, r, |wanted| wanted.architecture = None),
         WhyNot::Feature(_) => |c, w, r| deafened(c, w, r, |wanted| wanted.features.clear()),
         WhyNot::Volume(_) => |c, w, r| deafened(c, w, r, |wanted| wanted.node = None),
@@ -626,7 +626,7 @@ fn every_planted_mistake_is_found() {
         WhyNot::NotSchedulable,
         WhyNot::Label(text()),
         WhyNot::NetworkMode(NetworkMode::User),
-        WhyNot::Hypervisor(Hypervisor::Kvm),
+        WhyNot::Hypervisor(Hypervisor::KVM),
         WhyNot::Architecture(text()),
         WhyNot::Feature(text()),
         WhyNot::Volume(text()),

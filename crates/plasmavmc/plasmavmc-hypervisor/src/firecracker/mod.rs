@@ -11,6 +11,7 @@
 mod api;
 mod console;
 mod disk;
+mod jail;
 mod machine;
 pub mod plan;
 
@@ -22,15 +23,16 @@ use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 
+use crate::boot::check_file;
 use crate::folders::{Folders, Found, launch, remove_file, wait_for_socket};
 use crate::intent::Intent;
 use crate::{
-    Accelerator, AcceleratorKind, Adopted, Capabilities, Hypervisor, HypervisorError, Inventory, Machine,
-    MachineId, MachineSpec, RunState, host_boot_id, process,
+    Accelerator, AcceleratorKind, Adopted, Boot, Capabilities, Hypervisor, HypervisorError, Inventory,
+    Machine, MachineId, MachineSpec, RunState, host_boot_id, process,
 };
 pub use api::Request;
+use jail::Jail;
 use machine::FirecrackerMachine;
-use plan::Boot;
 
 const NAME: &str = "firecracker";
 /// Its messages from before its log is open.
@@ -43,6 +45,9 @@ const DEFAULT_ARGS: &str = "console=ttyS0 reboot=k panic=1 root=/dev/vda rw";
 pub struct Settings {
     /// The program.
     pub program: PathBuf,
+    /// Its jailer, which needs root. Absent: the file `jailer` beside the program, where there is one and the agent is root.
+    #[serde(default)]
+    pub jailer: Option<PathBuf>,
     /// The guests' kernel.
     pub kernel: PathBuf,
     /// Its initial file system, if it needs one.
@@ -66,19 +71,31 @@ impl Settings {
         }
     }
 
-    /// Every file must be there now: a node that cannot start a guest says so at its own start.
-    fn check(&self) -> Result<(), HypervisorError> {
-        let files = [Some(&self.program), Some(&self.kernel), self.initrd.as_ref()];
-        for file in files.into_iter().flatten() {
-            if !file.is_absolute() {
-                return Err(HypervisorError::Invalid(format!(
-                    "path `{}` of hypervisor `firecracker` is not absolute",
-                    file.display()
-                )));
+    /// Checked, and with the jailer that is at hand.
+    fn resolved(mut self) -> Result<Self, HypervisorError> {
+        check_file(&self.program, NAME)?;
+        self.boot().check(NAME)?;
+        let is_root = nix::unistd::geteuid().is_root();
+        match &self.jailer {
+            Some(jailer) if is_root => check_file(jailer, NAME)?,
+            Some(_) => {
+                return Err(HypervisorError::Invalid(
+                    "`jailer` needs an agent that is root".to_owned(),
+                ));
             }
-            File::open(file).map_err(HypervisorError::io("open", file))?;
+            None => {
+                self.jailer =
+                    Some(self.program.with_file_name("jailer")).filter(|file| is_root && file.is_file())
+            }
         }
-        Ok(())
+        if self.jailer.is_none() {
+            tracing::warn!("Firecracker runs without its jailer, as the agent's user");
+        }
+        self.program = self
+            .program
+            .canonicalize()
+            .map_err(HypervisorError::io("resolve", &self.program))?;
+        Ok(self)
     }
 }
 
@@ -96,9 +113,8 @@ impl FirecrackerBackend {
     /// # Errors
     /// When a file of `settings` cannot be opened, or the folder cannot be made or resolved.
     pub fn new(root: &Path, settings: Settings) -> Result<Self, HypervisorError> {
-        settings.check()?;
         Ok(Self {
-            settings: Arc::new(settings),
+            settings: Arc::new(settings.resolved()?),
             folders: Folders::open(root, claimed_folder)?,
             accelerator: Accelerator {
                 kind: AcceleratorKind::Kvm,
@@ -144,6 +160,9 @@ impl FirecrackerBackend {
                 });
             }
         };
+        if self.settings.jailer.is_some() {
+            Jail::of(&self.settings.program, &folder).take_socket()?;
+        }
         let mut machine = FirecrackerMachine::of(self.settings.clone(), folder.clone(), intent.clone())?;
         if machine.query().await? == RunState::Paused(machine::NOT_STARTED.to_owned()) {
             // Its owner died while it was being configured. It never ran, so nothing is lost by its end.
@@ -184,17 +203,32 @@ async fn launch_machine(
     let errors = folder.join(ERRORS);
     let stderr = File::create(&errors).map_err(HypervisorError::io("make", &errors))?;
     let (stdin, stdout) = console::make(folder)?;
-    let requests = plan::requests(&intent.spec, &settings.boot())?;
+    let (mut spec, mut boot) = (intent.spec.clone(), settings.boot());
     let mut command = Command::new("setsid");
+    command
+        .arg(settings.jailer.as_ref().unwrap_or(&settings.program))
+        .args(["--id", spec.id.as_str()]);
+    let jail = settings
+        .jailer
+        .is_some()
+        .then(|| Jail::of(&settings.program, folder));
+    if let Some(jail) = &jail {
+        jail.furnish(&mut spec, &mut boot)?;
+        command.args(jail.arguments());
+    }
+    let requests = plan::requests(&spec, &boot)?;
     // The socket's path is relative: it has at most 107 bytes.
     command
-        .arg(&settings.program)
-        .args(["--id", intent.spec.id.as_str(), "--api-sock", api::SOCKET])
+        .args(["--api-sock", api::SOCKET])
         .current_dir(folder)
         .stdin(stdin)
         .stdout(stdout)
         .stderr(stderr);
     launch(command, NAME, (folder, &errors), intent, async |intent| {
+        if let Some(jail) = &jail {
+            wait_for_socket(&jail.socket()).await?;
+            jail.take_socket()?;
+        }
         wait_for_socket(&folder.join(api::SOCKET)).await?;
         for request in &requests {
             api::call(folder, request).await?;
@@ -204,12 +238,15 @@ async fn launch_machine(
     .await
 }
 
-/// A Firecracker of ours works in the folder that is named like its id.
+/// A Firecracker of ours writes its errors into the folder that is named like its id. (Its working folder says nothing in a jail.)
 pub(crate) fn claimed_folder(pid: u32) -> Option<PathBuf> {
     let args = process::arguments(pid);
     let value = |name: &str| args.get(args.iter().position(|a| a == name)? + 1);
     (value("--api-sock")? == api::SOCKET).then_some(())?;
-    let folder = std::fs::read_link(format!("/proc/{pid}/cwd")).ok()?;
+    let folder = std::fs::read_link(format!("/proc/{pid}/fd/2"))
+        .ok()?
+        .parent()?
+        .to_owned();
     (folder.file_name()? == value("--id")?.as_str()).then_some(folder)
 }
 

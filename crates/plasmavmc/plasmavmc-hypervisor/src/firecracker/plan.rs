@@ -1,30 +1,17 @@
 //! What Firecracker is told before a guest runs: pure, so that a test can bend it.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::api::Request;
-use crate::{HypervisorError, MachineSpec, NetBackend};
+use crate::{Boot, HypervisorError, MachineSpec, NetBackend};
 
 /// Most virtual CPUs that Firecracker takes.
 pub(super) const MAX_VCPUS: u32 = 32;
 /// File names in a machine's folder.
 pub(super) const DISK: &str = "disk.raw";
 pub(super) const LOG: &str = "firecracker.log";
-
-/// The kernel of all guests: Firecracker has no firmware that could find one on the disk.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Boot {
-    /// The kernel: an ELF `vmlinux`, or a bzImage where the version takes one.
-    pub kernel: PathBuf,
-    /// Its initial file system, if it needs one.
-    pub initrd: Option<PathBuf>,
-    /// Its command line. Must name the root file system and the console `ttyS0`; `reboot=k` lets a
-    /// reboot end the machine.
-    pub args: String,
-}
 
 fn text(path: &Path) -> Result<&str, HypervisorError> {
     path.to_str()
@@ -46,13 +33,7 @@ pub(super) fn check(spec: &MachineSpec) -> Result<(), HypervisorError> {
             what: "use the user-mode network; use `kvm`, or a node whose network is `routed`".to_owned(),
         });
     }
-    if !spec.volumes.is_empty() || spec.boot_volume.is_some() {
-        return Err(HypervisorError::Unsupported {
-            hypervisor: "firecracker",
-            what: "use volumes; use `kvm`".to_owned(),
-        });
-    }
-    Ok(())
+    spec.expect_one_disk("firecracker")
 }
 
 /// The requests that make `spec` run, in their order; the last one starts it.
@@ -66,11 +47,7 @@ pub fn requests(spec: &MachineSpec, boot: &Boot) -> Result<Vec<Request>, Hypervi
         "/machine-config",
         json!({"vcpu_count": spec.vcpus, "mem_size_mib": spec.memory_mib}),
     ));
-    let mut args = boot.args.clone();
-    if let Some(source) = spec.seed_source() {
-        args.push_str(&format!(" {source}"));
-    }
-    let mut source = json!({"kernel_image_path": text(&boot.kernel)?, "boot_args": args});
+    let mut source = json!({"kernel_image_path": text(&boot.kernel)?, "boot_args": boot.command_line(spec)});
     if let (Some(initrd), Value::Object(members)) = (&boot.initrd, &mut source) {
         members.insert("initrd_path".to_owned(), text(initrd)?.into());
     }

@@ -7,10 +7,10 @@ use serde_json::json;
 use super::migration::Guise;
 use super::volumes;
 use crate::serial::CONSOLE_LOG;
-use crate::{AcceleratorKind, HypervisorError, MachineSpec, NetBackend, NicSpec};
+use crate::{AcceleratorKind, Boot, HypervisorError, MachineSpec, NetBackend, NicSpec};
 
 /// Root ports of the machine; what is not used at start is free for hot-plug.
-const ROOT_PORTS: u32 = 16;
+const ROOT_PORTS: usize = 16;
 /// The first root port that is free for volumes: those before it are the root disk's, the seed's, the network card's and
 /// the random numbers'.
 const VOLUME_PORT: usize = 4;
@@ -21,6 +21,7 @@ const TCG_CPU: &str = "qemu64,+cx16,+lahf_lm,+popcnt,+sse3,+ssse3,+sse4.1,+sse4.
 
 /// File names in a machine's folder.
 pub(crate) const DISK: &str = "disk.qcow2";
+pub(crate) const RESCUE_DISK: &str = "rescue.qcow2";
 pub(crate) const PID: &str = "qemu.pid";
 pub(crate) const MONITOR: &str = "qmp.sock";
 pub(crate) const CONSOLE: &str = "console.sock";
@@ -28,14 +29,32 @@ pub(crate) const SCREEN: &str = "vnc.sock";
 /// The block node of the overlay.
 pub(super) const ROOT: &str = "root";
 
+/// The machine type.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Board<'a> {
+    /// With firmware, a screen and ports for hot-plug. With a guise it waits for a guest from another host.
+    Q35(Option<&'a Guise>),
+    /// With none of these; the kernel is the host's.
+    Microvm(&'a Boot),
+}
+
+impl Board<'_> {
+    /// Where the device of that place is plugged in.
+    fn bus(self, port: usize) -> String {
+        match self {
+            Self::Q35(_) => format!("rp{port}"),
+            Self::Microvm(_) => "pcie.0".to_owned(),
+        }
+    }
+}
+
 /// Arguments to start `spec` in `folder`. QEMU is started with `folder` as its working folder: the
-/// sockets are named relatively, because the path of a Unix socket has at most 107 bytes. With a guise it waits for a
-/// guest from another host.
+/// sockets are named relatively, because the path of a Unix socket has at most 107 bytes.
 pub(crate) fn arguments(
     spec: &MachineSpec,
     accelerator: AcceleratorKind,
     folder: &Path,
-    guise: Option<&Guise>,
+    board: Board<'_>,
 ) -> Result<Vec<String>, HypervisorError> {
     let folder = folder
         .to_str()
@@ -59,8 +78,6 @@ pub(crate) fn arguments(
         "-sandbox",
         "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny",
     ]);
-    let board = guise.map_or("q35", |guise| guise.board.as_str());
-    add(&["-machine", &format!("{board},vmport=off"), "-boot", "strict=on"]);
     match accelerator {
         AcceleratorKind::Kvm => add(&["-accel", "kvm", "-cpu", "host"]),
         AcceleratorKind::Tcg => add(&["-accel", &format!("tcg,tb-size={TCG_CACHE_MIB}"), "-cpu", TCG_CPU]),
@@ -74,63 +91,42 @@ pub(crate) fn arguments(
     // A guest that switches off stays as a process until its owner has seen it: so a clean end and a
     // crash can be told apart even by an agent that was not there.
     add(&["-action", "shutdown=pause,reboot=reset"]);
-    for port in 0..ROOT_PORTS {
-        add(&[
-            "-device",
-            &format!(
-                "pcie-root-port,id=rp{port},bus=pcie.0,chassis={},slot={port}",
-                port + 1
-            ),
-        ]);
-    }
-    match &spec.boot_volume {
-        Some(volume) => {
-            let name = volumes::node_name(&volume.id);
-            let mut device = volumes::device(&volume.id, "rp0");
-            device["bootindex"] = 0.into();
-            add(&[
-                "-blockdev",
-                &volumes::blockdev(&name, utf8(&volume.path)?).to_string(),
-            ]);
-            add(&["-device", &device.to_string()]);
-        }
-        None => {
-            add(&[
-                "-blockdev",
-                &blockdev(ROOT, &format!("{folder}/{DISK}"), "qcow2", false),
-            ]);
-            add(&["-device", "virtio-blk-pci,drive=root,bus=rp0,bootindex=0"]);
-        }
-    }
+    add_board(&mut add, spec, accelerator, board)?;
+    add_root(&mut add, spec, folder, board)?;
     if let Some(seed) = &spec.seed {
         let seed = utf8(seed)?;
         add(&[
             "-blockdev",
             &blockdev("seed", seed, "raw", true),
             "-device",
-            "virtio-blk-pci,drive=seed,bus=rp1",
+            // As JSON like the root disk, which it must follow: QEMU makes such devices after all others.
+            &json!({ "driver": "virtio-blk-pci", "drive": "seed", "bus": board.bus(1) }).to_string(),
         ]);
     }
     if let Some(nic) = &spec.nic {
         add(&["-netdev", &netdev(nic)]);
         add(&[
             "-device",
-            &format!("virtio-net-pci,netdev=net0,mac={},bus=rp2,romfile=", nic.mac),
+            &format!(
+                "virtio-net-pci,netdev=net0,mac={},bus={},romfile=",
+                nic.mac,
+                board.bus(2)
+            ),
         ]);
     }
     add(&[
         "-object",
         "rng-random,id=rng0,filename=/dev/urandom",
         "-device",
-        "virtio-rng-pci,rng=rng0,bus=rp3",
+        &format!("virtio-rng-pci,rng=rng0,bus={}", board.bus(3)),
     ]);
     for (index, volume) in spec.volumes.iter().enumerate() {
         let path = utf8(&volume.path)?;
         let name = volumes::node_name(&volume.id);
         add(&["-blockdev", &volumes::blockdev(&name, path).to_string()]);
-        let port = match guise {
-            Some(guise) => guise.port_of(&volume.id)?.to_owned(),
-            None => format!("rp{}", VOLUME_PORT + index),
+        let port = match board {
+            Board::Q35(Some(guise)) => guise.port_of(&volume.id)?.to_owned(),
+            _ => board.bus(VOLUME_PORT + index),
         };
         add(&["-device", &volumes::device(&volume.id, &port).to_string()]);
     }
@@ -149,13 +145,98 @@ pub(crate) fn arguments(
         &format!("socket,id=monitor,path={MONITOR},server=on,wait=off"),
     ]);
     add(&["-mon", "chardev=monitor,mode=control"]);
-    if guise.is_none_or(|guise| guise.screen) {
-        add(&["-device", "VGA,vgamem_mb=8", "-vnc", &format!("unix:{SCREEN}")]);
-    }
-    if guise.is_some() {
-        add(&["-incoming", "defer", "-S"]);
-    }
     Ok(args)
+}
+
+fn add_board(
+    add: &mut impl FnMut(&[&str]),
+    spec: &MachineSpec,
+    accelerator: AcceleratorKind,
+    board: Board<'_>,
+) -> Result<(), HypervisorError> {
+    match board {
+        Board::Q35(guise) => {
+            let name = guise.map_or("q35", |guise| guise.board.as_str());
+            add(&["-machine", &format!("{name},vmport=off"), "-boot", "strict=on"]);
+            for port in 0..ROOT_PORTS + usize::from(spec.rescue.is_some()) {
+                add(&[
+                    "-device",
+                    &format!(
+                        "pcie-root-port,id=rp{port},bus=pcie.0,chassis={},slot={port}",
+                        port + 1
+                    ),
+                ]);
+            }
+            if guise.is_none_or(|guise| guise.screen) {
+                add(&["-device", "VGA,vgamem_mb=8", "-vnc", &format!("unix:{SCREEN}")]);
+            }
+            if guise.is_some() {
+                add(&["-incoming", "defer", "-S"]);
+            }
+        }
+        Board::Microvm(boot) => {
+            let mut line = boot.command_line(spec);
+            if accelerator == AcceleratorKind::Tcg {
+                // Without kvm-clock there is no timer on this board to measure the TSC by, and Linux hangs. TCG's is the host's.
+                line = format!("tsc_early_khz={} tsc=reliable {line}", host_tsc_khz()?);
+            }
+            add(&["-machine", "microvm,acpi=on,pcie=on,rtc=on"]);
+            add(&["-kernel", utf8(&boot.kernel)?, "-append", &line]);
+            if let Some(initrd) = &boot.initrd {
+                add(&["-initrd", utf8(initrd)?]);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// On x86, Linux computes its "bogomips" as twice the frequency of the TSC.
+fn host_tsc_khz() -> Result<u64, HypervisorError> {
+    let text =
+        std::fs::read_to_string("/proc/cpuinfo").map_err(HypervisorError::io("read", "/proc/cpuinfo"))?;
+    let value = text
+        .lines()
+        .find_map(|line| line.strip_prefix("bogomips")?.split_once(':'));
+    let hundredths = value.and_then(|(_, value)| value.trim().replace('.', "").parse::<u64>().ok());
+    hundredths
+        .map(|value| value * 5)
+        .ok_or_else(|| HypervisorError::Unsupported {
+            hypervisor: "microvm",
+            what: "run without KVM on this processor; use `kvm`".to_owned(),
+        })
+}
+
+/// The guest's own root disk, and in a rescue the one that takes its place.
+fn add_root(
+    add: &mut impl FnMut(&[&str]),
+    spec: &MachineSpec,
+    folder: &str,
+    board: Board<'_>,
+) -> Result<(), HypervisorError> {
+    let port = board.bus(if spec.rescue.is_some() { ROOT_PORTS } else { 0 });
+    let (node, mut device) = match &spec.boot_volume {
+        Some(volume) => (
+            volumes::blockdev(&volumes::node_name(&volume.id), utf8(&volume.path)?).to_string(),
+            volumes::device(&volume.id, &port),
+        ),
+        None => (
+            blockdev(ROOT, &format!("{folder}/{DISK}"), "qcow2", false),
+            json!({ "driver": "virtio-blk-pci", "drive": ROOT, "bus": port }),
+        ),
+    };
+    if spec.rescue.is_some() {
+        add(&[
+            "-blockdev",
+            &blockdev("rescue", &format!("{folder}/{RESCUE_DISK}"), "qcow2", false),
+        ]);
+        add(&["-device", "virtio-blk-pci,drive=rescue,bus=rp0,bootindex=0"]);
+        device["serial"] = "rescued".into();
+    } else if matches!(board, Board::Q35(_)) {
+        // In a microvm the kernel has that place.
+        device["bootindex"] = 0.into();
+    }
+    add(&["-blockdev", &node, "-device", &device.to_string()]);
+    Ok(())
 }
 
 fn utf8(path: &Path) -> Result<&str, HypervisorError> {
@@ -225,8 +306,9 @@ mod tests {
             movable: false,
             volumes: Vec::new(),
             boot_volume: None,
+            rescue: None,
         };
-        let args = arguments(&spec, AcceleratorKind::Tcg, Path::new("/v/a"), None).unwrap();
+        let args = arguments(&spec, AcceleratorKind::Tcg, Path::new("/v/a"), Board::Q35(None)).unwrap();
         assert!(args.contains(&"guest=x,,debug-threads=off,debug-threads=on".to_owned()));
         assert!(args.contains(&"user,id=net0,restrict=on,hostfwd=tcp:127.77.0.5:22-:22".to_owned()));
         assert!(args.contains(&"type=1,serial=ds=nocloud;s=http://192.0.2.1/a,,b/".to_owned()));

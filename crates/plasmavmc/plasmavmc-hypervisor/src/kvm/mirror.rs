@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use serde_json::json;
-use tokio::time::{sleep, timeout};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::command::ROOT;
 use super::jobs::POLL;
@@ -23,6 +23,8 @@ const IN: &str = "disk-in.sock";
 pub(super) const MIRROR: &str = "mirror";
 /// So long may the guest stand still for its last writes.
 const LAST_WRITES: Duration = Duration::from_secs(20);
+/// A copy that does not get on for so long never will.
+const STALL: Duration = Duration::from_secs(120);
 
 impl KvmMachine {
     pub(super) const fn has_own_disk(&self) -> bool {
@@ -53,11 +55,20 @@ impl KvmMachine {
         self.ask("blockdev-add", target).await?;
         let job = json!({ "job-id": MIRROR, "device": ROOT, "target": MIRROR, "sync": "top", "auto-dismiss": false });
         self.ask("blockdev-mirror", job).await?;
-        while self.job(MIRROR).await?.is_none_or(|job| job["status"] != "ready") {
+        let (mut copied, mut since) = (Value::Null, Instant::now());
+        loop {
+            let job = self.job(MIRROR).await?.unwrap_or_default();
+            if job["status"] == "ready" {
+                return Ok(());
+            }
             self.job_is_done(MIRROR, MIRROR).await?;
+            if job["current-progress"] != copied {
+                (copied, since) = (job["current-progress"].clone(), Instant::now());
+            } else if since.elapsed() > STALL {
+                return Err(timed_out("copying the next bytes of the disk", STALL));
+            }
             sleep(POLL).await;
         }
-        Ok(())
     }
 
     /// With the guest standing still: the migration goes on only if both disks are the same, and synced.

@@ -1,4 +1,4 @@
-//! QEMU (q35), accelerated by KVM or translated by TCG.
+//! QEMU (q35 or microvm), accelerated by KVM or translated by TCG.
 //!
 //! Each machine has one folder: the intent, the overlay, the sockets, the console's log. QEMU is started
 //! through `setsid` in a session of its own, with no pipe to its parent, so it survives the end of
@@ -27,13 +27,14 @@ use tokio::process::Command;
 use crate::folders::{Folders, Found, launch, remove_file, wait_for_socket};
 use crate::intent::Intent;
 use crate::{
-    Accelerator, Adopted, Awaiting, Capabilities, ConsoleStream, Hypervisor, HypervisorError, Inventory,
-    Machine, MachineId, MachineSpec, Portrait, host_boot_id, process,
+    Accelerator, Adopted, Awaiting, Boot, Capabilities, ConsoleStream, Hypervisor, HypervisorError,
+    Inventory, Machine, MachineId, MachineSpec, Portrait, host_boot_id, process,
 };
-use command::{CONSOLE, DISK, MONITOR, PID, SCREEN};
+use command::{Board, CONSOLE, DISK, MONITOR, PID, RESCUE_DISK, SCREEN};
 use machine::KvmMachine;
 use migration::Guise;
 
+const MICROVM: &str = "microvm";
 const PROGRAM: &str = "qemu-system-x86_64";
 /// Its own messages, for the case that it does not come up.
 const ERRORS: &str = "qemu.log";
@@ -43,6 +44,8 @@ const ERRORS: &str = "qemu.log";
 pub struct KvmBackend {
     folders: Folders,
     accelerator: Accelerator,
+    /// Its machines are microvms with this kernel.
+    microvm: Option<Boot>,
 }
 
 impl KvmBackend {
@@ -52,7 +55,23 @@ impl KvmBackend {
     /// When the folder cannot be made or resolved.
     pub fn new(root: &Path, accelerator: Accelerator) -> Result<Self, HypervisorError> {
         let folders = Folders::open(root, claimed_folder)?;
-        Ok(Self { folders, accelerator })
+        Ok(Self {
+            folders,
+            accelerator,
+            microvm: None,
+        })
+    }
+
+    /// The backend `microvm`: QEMU's smallest machine type, without a screen or hot-plug, started with a kernel of the host.
+    ///
+    /// # Errors
+    /// As [`KvmBackend::new`], and when a file of `boot` cannot be opened.
+    pub fn microvm(root: &Path, accelerator: Accelerator, boot: Boot) -> Result<Self, HypervisorError> {
+        boot.check(MICROVM)?;
+        Ok(Self {
+            microvm: Some(boot),
+            ..Self::new(root, accelerator)?
+        })
     }
 
     /// Folder of a machine. Callers may keep files of their own in it; `delete` removes them too.
@@ -63,8 +82,12 @@ impl KvmBackend {
 
     async fn start_machine(&self, spec: &MachineSpec) -> Result<Box<dyn Machine>, HypervisorError> {
         spec.validate()?;
+        let board = match &self.microvm {
+            Some(boot) => spec.expect_one_disk(MICROVM).map(|()| Board::Microvm(boot))?,
+            None => Board::Q35(None),
+        };
         let folder = self.folders.make_for_start(&spec.id)?;
-        let args = command::arguments(spec, self.accelerator.kind, &folder, None)?;
+        let args = command::arguments(spec, self.accelerator.kind, &folder, board)?;
         Ok(Box::new(self.launch_machine(spec, &folder, &args).await?))
     }
 
@@ -77,8 +100,11 @@ impl KvmBackend {
         if spec.boot_volume.is_none() {
             disk::ensure_overlay(&spec.disk, &folder.join(DISK)).await?;
         }
-        for stale in [MONITOR, CONSOLE, PID, backup::FILE] {
+        for stale in [MONITOR, CONSOLE, PID, RESCUE_DISK, backup::FILE] {
             remove_file(&folder.join(stale))?;
+        }
+        if let Some(rescue) = &spec.rescue {
+            disk::ensure_overlay(rescue, &folder.join(RESCUE_DISK)).await?;
         }
         let mut intent = Intent::new(spec.clone(), self.accelerator.kind.as_str(), host_boot_id());
         intent.write(folder)?;
@@ -95,10 +121,16 @@ impl KvmBackend {
         portrait: &Portrait,
     ) -> Result<Awaiting, HypervisorError> {
         spec.validate()?;
+        if self.microvm.is_some() {
+            return Err(HypervisorError::Unsupported {
+                hypervisor: MICROVM,
+                what: "take over a running guest; use `kvm`".to_owned(),
+            });
+        }
         let guise = Guise::read(portrait)?;
         let spec = &guise.fitted(spec)?;
         let folder = self.folders.make_for_start(&spec.id)?;
-        let args = command::arguments(spec, self.accelerator.kind, &folder, Some(&guise))?;
+        let args = command::arguments(spec, self.accelerator.kind, &folder, Board::Q35(Some(&guise)))?;
         let mut machine = self.launch_machine(spec, &folder, &args).await?;
         match machine.listen_for_guest().await {
             Ok(stream) => Ok((Box::new(machine), stream)),
@@ -171,7 +203,7 @@ pub(crate) fn claimed_folder(pid: u32) -> Option<PathBuf> {
 
 impl Hypervisor for KvmBackend {
     fn name(&self) -> &'static str {
-        "kvm"
+        if self.microvm.is_some() { MICROVM } else { "kvm" }
     }
 
     fn accelerator(&self) -> &Accelerator {
@@ -184,9 +216,9 @@ impl Hypervisor for KvmBackend {
             user_network: true,
             reboot_by_guest: true,
             reset_in_place: true,
-            vnc: true,
-            hot_plug_disks: true,
-            live_migration: true,
+            vnc: self.microvm.is_none(),
+            hot_plug_disks: self.microvm.is_none(),
+            live_migration: self.microvm.is_none(),
         }
     }
 

@@ -23,6 +23,8 @@ impl Drop for Sweep {
 fn works_in(process: &Path, folder: &Path) -> bool {
     let words = fs::read(process.join("cmdline")).unwrap_or_default();
     // A folder that is gone has a mark behind its name.
-    let cwd = fs::read_link(process.join("cwd")).unwrap_or_default();
-    String::from_utf8_lossy(&words).contains(&*folder.to_string_lossy()) || cwd.starts_with(folder)
+    let leads_there = |link| fs::read_link(process.join(link)).is_ok_and(|to| to.starts_with(folder));
+    String::from_utf8_lossy(&words).contains(&*folder.to_string_lossy())
+        || leads_there("cwd")
+        || leads_there("fd/2")
 }

@@ -1,19 +1,21 @@
-//! What is done to a VM that runs: pause, resume, reset. Its node makes it so, as everything that is wanted of a VM.
+//! What is done to a VM: pause, resume, reset, rescue. Its node makes it so, as everything that is wanted of a VM.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
-use plasmavmc_client::types::Vm;
-use plasmavmc_core::{Desired, OperationKind, Phase};
+use plasmavmc_client::types::{Vm, VmRescue};
+use plasmavmc_core::{Desired, Hypervisor, OperationKind, Phase};
 
+use super::create::usable_image;
 use super::once::{Once, RequestKey};
 use super::vm::{Request, find, runs};
 use super::{App, Scope, wire};
-use crate::store::power::Wanted;
+use crate::store::power::{BootFrom, Wanted};
 use crate::store::vm::VmView;
 
 /// What an agent says that it can do.
 const PAUSE: &str = "pause";
 const RESETS: &str = "resets";
+pub(super) const RESCUE: &str = "rescue";
 
 /// Lets a guest's CPUs stand still, also when it is only just starting.
 pub(crate) async fn pause(
@@ -117,6 +119,62 @@ pub(crate) async fn reset(
             Ok(Some(Wanted {
                 resets: 1,
                 ..Wanted::now(&view.record.value)
+            }))
+        })
+        .await
+}
+
+/// Starts a VM from another image, or without one from its own disk again.
+pub(crate) async fn rescue(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    vm: &str,
+    how: Option<&VmRescue>,
+    key: &RequestKey,
+) -> Result<Vm, ApiError> {
+    // Not the right to start and stop: whoever chooses what boots can read the disk.
+    let scope = app.in_project(ctx, "vmc.vm.create", project)?;
+    let once = Once::new(scope.store, Some(scope.project.id), key, "rescue_vm", &(vm, how))?;
+    if let Some(earlier) = once.earlier().await? {
+        return Ok(earlier);
+    }
+    let (kind, image) = match how {
+        Some(how) => (
+            OperationKind::Rescue,
+            Some(usable_image(&scope, &how.image).await?),
+        ),
+        None => (OperationKind::Unrescue, None),
+    };
+    let can = agent_can(&scope, vm, RESCUE).await?;
+    let request = Request {
+        app,
+        ctx,
+        scope: &scope,
+        once: &once,
+        kind,
+        vm,
+    };
+    request
+        .change(|view| {
+            let record = &view.record.value;
+            let same =
+                record.rescue.as_ref().map(|image| image.id) == image.as_ref().map(|image| image.value.id);
+            if same && (image.is_none() || is_on(view, vm).is_ok()) {
+                return Ok(None);
+            }
+            if record.hypervisor != Hypervisor::KVM {
+                let message = format!(
+                    "VM `{vm}` runs on {}, which takes no second disk",
+                    record.hypervisor.as_str()
+                );
+                return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
+                    .hint("stop it, and open its disk on its node"));
+            }
+            can_or_refuse(can, view, "rescue")?;
+            Ok(Some(Wanted {
+                boot: Some(image.as_ref().map_or(BootFrom::OwnDisk, BootFrom::Rescue)),
+                ..Wanted::power(record, Desired::Running, false)
             }))
         })
         .await

@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VmId};
 use iam_client::OpContext;
-use plasmavmc_client::types::{Vm, VmCreate};
+use plasmavmc_client::types::{RestartPolicy, Vm, VmCreate};
 use plasmavmc_core::{
     Decision, Desired, InvalidRequest, Network, NetworkMode, OperationKind, Pick, Placement, RawRequest,
     VmRequest, validate,
@@ -28,6 +28,8 @@ use crate::store::{MAX_CONTENTION, Stored};
 const BLIND_ADDRESSES: u32 = 4;
 /// Most members of a group: its record is written with each of them.
 const MAX_MEMBERS: usize = 1000;
+/// An agent without this feature restarts every guest on failure.
+const RESTART_POLICY: &str = "restart_policy";
 
 /// The validation's text says what to do after its semicolon.
 fn refused(error: &InvalidRequest) -> ApiError {
@@ -237,7 +239,17 @@ impl Placing<'_> {
 
 /// The request, checked.
 pub(crate) fn validated(app: &App, request: &VmCreate, root: &Root) -> Result<VmRequest, ApiError> {
-    validate(&raw_request(request, root.least_bytes), &app.config().limits()).map_err(|error| refused(&error))
+    let restart = request.restart.unwrap_or_default();
+    if request.ha && restart == RestartPolicy::Never {
+        return Err(invalid("a VM that is never restarted cannot be highly available")
+            .hint("leave out one of the two"));
+    }
+    let mut valid = validate(&raw_request(request, root.least_bytes), &app.config().limits())
+        .map_err(|error| refused(&error))?;
+    if restart != RestartPolicy::default() {
+        valid.features.insert(RESTART_POLICY.to_owned());
+    }
+    Ok(valid)
 }
 
 /// What is asked of the scheduler.
@@ -365,7 +377,7 @@ fn new_record(
         labels: request.labels.clone(),
         ssh_keys: request.ssh_keys.clone(),
         user_data: request.user_data.clone(),
-        hypervisor: valid.hypervisor,
+        hypervisor: valid.hypervisor.clone(),
         desired: if request.start {
             Desired::Running
         } else {
@@ -392,6 +404,9 @@ fn new_record(
         network: None,
         security_groups: BTreeSet::new(),
         ha: request.ha,
+        restart: request.restart.unwrap_or_default(),
+        rescue: None,
+        boot_generation: 0,
         volumes: Vec::new(),
         migration: None,
         spent_epoch: 0,

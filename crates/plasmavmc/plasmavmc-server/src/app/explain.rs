@@ -69,7 +69,7 @@ pub(crate) fn placement_of(record: &VmRecord) -> Placement {
         one_cell: wishes.one_cell,
         node_selector: wishes.node_selector.clone(),
         network_mode: wishes.network_mode,
-        hypervisor: record.hypervisor,
+        hypervisor: record.hypervisor.clone(),
         architecture: wishes.architecture.clone(),
         features: record
             .volumes
@@ -78,6 +78,7 @@ pub(crate) fn placement_of(record: &VmRecord) -> Placement {
             .chain(record.boot_volume().map(|_| BOOT_VOLUMES.to_owned()))
             .chain(security::feature(&record.security_groups))
             .chain(record.network.as_ref().map(|_| NETWORKS.to_owned()))
+            .chain(record.rescue.as_ref().map(|_| super::act::RESCUE.to_owned()))
             .chain(wishes.features.iter().cloned())
             .collect(),
         image: Some(record.image.sha256.clone()),

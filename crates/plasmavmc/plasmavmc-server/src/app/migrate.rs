@@ -120,7 +120,13 @@ fn hindrance(vm: &VmRecord, source: &NodeSnapshot) -> Option<(String, &'static s
             "upgrade its agent, which moves only VMs made with `--volume-class shared`",
         ));
     }
-    if vm.hypervisor != Hypervisor::Kvm {
+    if vm.rescue.is_some() {
+        return Some((
+            "it is being rescued".to_owned(),
+            "end that with `hearth vm unrescue`",
+        ));
+    }
+    if vm.hypervisor != Hypervisor::KVM {
         let why = format!("{} does not send guests to other nodes", vm.hypervisor.as_str());
         return Some((why, "use the hypervisor `kvm`"));
     }

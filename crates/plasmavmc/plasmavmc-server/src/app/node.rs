@@ -74,8 +74,39 @@ pub(crate) async fn update(
             return Ok(answer);
         }
     }
+    Err(contended(node))
+}
+
+/// Forgets a node that is down and empty, with its cordon and labels: an agent of that name is a new node then.
+pub(crate) async fn delete(app: &App, ctx: &OpContext, node: &str, key: &RequestKey) -> Result<(), ApiError> {
+    let store = app.in_cluster(ctx, "vmc.node.update")?;
+    let once = Once::new(store, None, key, "delete_node", &node)?;
+    let refused = |why: &str| ApiError::new(ErrorKind::FailedPrecondition, format!("node `{node}` {why}"));
+    for _ in 0..MAX_CONTENTION {
+        if let Some(()) = once.earlier().await? {
+            return Ok(());
+        }
+        let found = find(store, node).await?;
+        let claims = &found.alloc.value.alloc;
+        if claims.vms().next().is_some() || claims.volumes().next().is_some() {
+            return Err(
+                refused("has VMs or volumes").hint("a machine that joins under its name takes them over")
+            );
+        }
+        if found.alive {
+            return Err(refused("is up").hint("stop its agent first"));
+        }
+        if store.delete_node(&found, once.along(&())?).await? {
+            tracing::info!(%node, "node deleted");
+            return Ok(());
+        }
+    }
+    Err(contended(node))
+}
+
+fn contended(node: &str) -> ApiError {
     let message = format!("node `{node}` is being changed by too many at once");
-    Err(ApiError::new(ErrorKind::Unavailable, message).hint("try again"))
+    ApiError::new(ErrorKind::Unavailable, message).hint("try again")
 }
 
 /// The VMs of a node, and why those stay that cannot leave it.

@@ -60,13 +60,7 @@ impl Root {
                 guards: vec![unchanged(&keys::image(image.value.id), image.revision)],
                 writes: Vec::new(),
             },
-            image: ImageUse {
-                id: image.value.id,
-                name: image.value.name,
-                sha256: image.value.sha256,
-                size_bytes: image.value.size_bytes,
-                format: image.value.format,
-            },
+            image: ImageUse::from(&image.value),
             kind,
         })
     }
@@ -187,7 +181,7 @@ impl Root {
     /// Refuses what a volume cannot be for, and what stands in the way of a new one.
     pub(crate) async fn look(&self, scope: &Scope<'_>, valid: &VmRequest) -> Result<(), ApiError> {
         let vm = &valid.name;
-        if self.class().is_some() && valid.hypervisor != Hypervisor::Kvm {
+        if self.class().is_some() && valid.hypervisor != Hypervisor::KVM {
             let text = format!("a VM on {} cannot boot from a volume", valid.hypervisor.as_str());
             return Err(invalid(text).hint("use the hypervisor `kvm`, or leave the volume out"));
         }

@@ -9,7 +9,7 @@ use plasmavmc_core::{Desired, OperationKind, Phase};
 use super::once::{Once, RequestKey};
 use super::{App, Scope, operation, wire};
 use crate::store::operation::{beginning, replacing};
-use crate::store::power::Wanted;
+use crate::store::power::{BootFrom, Wanted};
 use crate::store::vm::VmView;
 use crate::store::{MAX_CONTENTION, keys, unchanged};
 
@@ -179,9 +179,9 @@ pub(super) struct Request<'a> {
 impl Request<'_> {
     /// Changes what is wanted of the VM, if `decide` says that it has to be changed, and begins an operation. A VM that
     /// is being deleted stays so.
-    pub(super) async fn change(
+    pub(super) async fn change<'w>(
         &self,
-        decide: impl Fn(&VmView) -> Result<Option<Wanted>, ApiError>,
+        decide: impl Fn(&VmView) -> Result<Option<Wanted<'w>>, ApiError>,
     ) -> Result<Vm, ApiError> {
         for _ in 0..MAX_CONTENTION {
             if let Some(earlier) = self.once.earlier().await? {
@@ -189,7 +189,7 @@ impl Request<'_> {
             }
             let before = find(self.scope, self.vm).await?;
             let wanted = decide(&before)?;
-            if wanted.is_some_and(|wanted| wanted.desired != Desired::Running)
+            if wanted.is_some_and(|wanted| wanted.desired != Desired::Running || wanted.boot.is_some())
                 && before.record.value.migration.is_some()
             {
                 // Only what runs can go on running elsewhere.
@@ -216,7 +216,7 @@ impl Request<'_> {
     }
 
     /// Writes what is wanted from now on; the operation that is open ends thereby. `None`: read again.
-    async fn write(&self, before: &VmView, wanted: Wanted) -> Result<Option<Vm>, ApiError> {
+    async fn write(&self, before: &VmView, wanted: Wanted<'_>) -> Result<Option<Vm>, ApiError> {
         if before.record.value.desired == Desired::Deleted {
             return Err(ApiError::new(
                 ErrorKind::FailedPrecondition,
@@ -233,6 +233,11 @@ impl Request<'_> {
         if let Some(open) = store.open_operation(&before.record.value).await? {
             let ended = open.value.clone().end(Some(operation::superseded(&begun)), now);
             along = along.and(replacing(&open, &ended)?);
+        }
+        if let Some(BootFrom::Rescue(image)) = wanted.boot {
+            along
+                .guards
+                .push(unchanged(&keys::image(image.value.id), image.revision));
         }
         let written = store.change_wanted(&before.record, &after.record.value, along);
         Ok(written.await?.then_some(answer))

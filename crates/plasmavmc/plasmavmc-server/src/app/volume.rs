@@ -436,7 +436,7 @@ async fn takes_volumes(scope: &Scope<'_>, vm: &VmRecord, record: &VolumeRecord) 
     if vm.volumes.len() >= plasmavmc_core::MAX_VOLUMES_OF_VM {
         return Err(refused(&VolumeRefused::TooMany));
     }
-    if vm.hypervisor != plasmavmc_core::Hypervisor::Kvm {
+    if vm.hypervisor != plasmavmc_core::Hypervisor::KVM {
         let text = format!(
             "VM `{}` runs on {}, which takes no volumes",
             vm.name,

@@ -35,7 +35,7 @@ struct Checked {
 impl Checked {
     /// What the volume was made from in the beginning: a copy is made from what its source was.
     fn image(&self) -> Option<ImageUse> {
-        let own = self.image.as_ref().map(|image| image_use(&image.value));
+        let own = self.image.as_ref().map(|image| ImageUse::from(&image.value));
         own.or_else(|| self.source.as_ref()?.value.image.clone())
     }
 
@@ -256,14 +256,4 @@ fn no_room(node: &NodeSnapshot) -> ApiError {
     let message = format!("node `{}` has not enough disk left", node.name);
     ApiError::new(ErrorKind::ResourceExhausted, message)
         .hint("ask for less, or choose another node; `hearth node list` shows the room")
-}
-
-fn image_use(image: &ImageRecord) -> ImageUse {
-    ImageUse {
-        id: image.id,
-        name: image.name.clone(),
-        sha256: image.sha256.clone(),
-        size_bytes: image.size_bytes,
-        format: image.format,
-    }
 }

@@ -59,6 +59,9 @@ pub(crate) fn vm(view: &VmView, domain: &str) -> Vm {
         network: record.network.as_ref().map(|network| network.name.to_string()),
         security_groups: security_groups(record),
         ha: record.ha,
+        restart: record.restart,
+        hypervisor: record.hypervisor.as_str().to_owned(),
+        rescue_image: record.rescue.as_ref().map(|image| image.name.to_string()),
         boot_volume: record.boot_volume().map(|volume| volume.name.to_string()),
         volumes: record
             .volumes

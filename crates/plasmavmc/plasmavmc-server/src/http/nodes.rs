@@ -2,6 +2,7 @@
 
 use axum::Json;
 use axum::extract::{Path, State};
+use axum::http::StatusCode;
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::types::{ErrorBody, Node, NodeList, NodeUpdate, NodeVmList};
@@ -63,4 +64,20 @@ pub(super) async fn update(
     Body(change): Body<NodeUpdate>,
 ) -> Result<Json<Node>, ApiError> {
     node::update(&app, &ctx, &node, &change, &key).await.map(Json)
+}
+
+/// Forgets a node that is down and has no VMs or volumes, with its cordon and labels.
+#[utoipa::path(
+    delete, path = "/v1/nodes/{node}", operation_id = "delete_node", tag = "nodes",
+    params(("node" = String, Path, description = "Name of the node"), KeyHeader),
+    responses((status = 204, description = "Deleted"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(super) async fn delete(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path(node): Path<String>,
+    key: RequestKey,
+) -> Result<StatusCode, ApiError> {
+    node::delete(&app, &ctx, &node, &key).await?;
+    Ok(StatusCode::NO_CONTENT)
 }

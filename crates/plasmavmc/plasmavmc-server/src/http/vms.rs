@@ -5,7 +5,9 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
-use plasmavmc_client::types::{ErrorBody, PageQuery, Vm, VmCreate, VmList, VmMigrate, VmStop, VmUsageList};
+use plasmavmc_client::types::{
+    ErrorBody, PageQuery, Vm, VmCreate, VmList, VmMigrate, VmRescue, VmStop, VmUsageList,
+};
 
 use super::extract::{Body, KeyHeader, OptionalBody, Params};
 use crate::app::once::RequestKey;
@@ -135,7 +137,7 @@ pub(super) async fn reset(
     ))
 }
 
-/// Asks for a running VM to go on running on another node. Its disks must be shared volumes.
+/// Asks for a running VM to go on running on another node. Its own disk goes along; its volumes must be shared ones.
 #[utoipa::path(
     post, path = "/v1/projects/{project}/vms/{vm}/migrate", operation_id = "migrate_vm", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), KeyHeader),
@@ -204,4 +206,38 @@ pub(super) async fn usage(
     Params(page): Params<PageQuery>,
 ) -> Result<Json<VmUsageList>, ApiError> {
     usage::list(&app, &ctx, &project, &page).await.map(Json)
+}
+
+/// Asks for a VM to be shut down and started from another image, with its own disk as a further one.
+#[utoipa::path(
+    post, path = "/v1/projects/{project}/vms/{vm}/rescue", operation_id = "rescue_vm", tag = "vms",
+    params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), KeyHeader),
+    request_body = VmRescue,
+    responses((status = 202, description = "Being restarted", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(super) async fn rescue(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path((project, vm)): Path<(String, String)>,
+    key: RequestKey,
+    Body(how): Body<VmRescue>,
+) -> Result<(StatusCode, Json<Vm>), ApiError> {
+    let vm = act::rescue(&app, &ctx, &project, &vm, Some(&how), &key).await?;
+    Ok((StatusCode::ACCEPTED, Json(vm)))
+}
+
+/// Asks for a rescued VM to be shut down and started from its own disk again.
+#[utoipa::path(
+    post, path = "/v1/projects/{project}/vms/{vm}/unrescue", operation_id = "unrescue_vm", tag = "vms",
+    params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), KeyHeader),
+    responses((status = 202, description = "Being restarted", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(super) async fn unrescue(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path((project, vm)): Path<(String, String)>,
+    key: RequestKey,
+) -> Result<(StatusCode, Json<Vm>), ApiError> {
+    let vm = act::rescue(&app, &ctx, &project, &vm, None, &key).await?;
+    Ok((StatusCode::ACCEPTED, Json(vm)))
 }

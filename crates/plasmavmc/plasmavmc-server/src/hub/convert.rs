@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use hearth_types::{LabelError, Labels, Name, VmId};
 use plasmavmc_client::agent::{self, Assignment, ImageRef, MigrateIn, MigrateOut, Nic, NodeStatus, VmSpec};
+use plasmavmc_client::types::RestartPolicy;
 use plasmavmc_core::{
     Cell, Desired, InvalidRequest, KeeperOutcome, KeeperReport, Listed, NetworkMode, PassageReport, Phase,
     Reading, Resources,
@@ -63,10 +64,10 @@ pub(crate) fn node_record(
         draining: false,
         own_labels: Labels::default(),
         architecture: status.architecture.clone(),
-        // One that this server does not know is one that it never asks for.
         hypervisors: status
             .hypervisors
             .iter()
+            .take(MAX_FEATURES)
             .filter_map(|name| name.parse().ok())
             .collect(),
         cells: status
@@ -143,6 +144,7 @@ pub(crate) fn assignment(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> A
         paused: vm.paused && vm.desired == Desired::Running,
         resets: vm.resets,
         power_generation: vm.power_generation,
+        boot_generation: vm.boot_generation,
         migrate_out: moving.filter(|_| arriving.is_none()).map(|moving| MigrateOut {
             epoch: moving.way.epoch,
             node: moving.to.to_string(),
@@ -232,6 +234,11 @@ pub(crate) fn firewall_parts(all: agent::Firewall, max_bytes: usize) -> Vec<agen
 }
 
 fn spec(vm: &VmRecord, config: &PlasmaConfig) -> VmSpec {
+    let restart = match vm.restart {
+        RestartPolicy::OnFailure => agent::Restart::OnFailure,
+        RestartPolicy::Always => agent::Restart::Always,
+        RestartPolicy::Never => agent::Restart::Never,
+    };
     VmSpec {
         name: vm.name.to_string(),
         project: vm.project.to_string(),
@@ -245,6 +252,8 @@ fn spec(vm: &VmRecord, config: &PlasmaConfig) -> VmSpec {
         user_data: vm.user_data.clone(),
         boot_volume: vm.boot_volume().map(volume_of_vm),
         movable: vm.ha,
+        restart: restart.into(),
+        rescue: vm.rescue.as_ref().map(image),
         security_groups: groups_of(vm),
         hypervisor: vm.hypervisor.as_str().to_owned(),
         volumes: vm

@@ -110,7 +110,7 @@ impl Store {
         Ok(self.txn("removing an image", txn).await?.succeeded)
     }
 
-    /// A VM that was made from the image, if there is one.
+    /// A VM that was made from the image or is being rescued with it, if there is one.
     pub(crate) async fn user_of_image(&self, image: ImageId) -> Result<Option<VmRecord>, StoreError> {
         let listing = self
             .client()
@@ -119,7 +119,8 @@ impl Store {
             .map_err(while_doing("listing VMs"))?;
         for kv in &listing.kvs {
             let vm: Stored<VmRecord> = decode(kv)?;
-            if vm.value.image.id == image {
+            if vm.value.image.id == image || vm.value.rescue.as_ref().is_some_and(|rescue| rescue.id == image)
+            {
                 return Ok(Some(vm.value));
             }
         }

@@ -42,7 +42,7 @@ fn evicted(vm: &VmRecord, epoch: u64) -> EvictedRecord {
     EvictedRecord {
         version: VERSION,
         epoch,
-        hypervisor: vm.hypervisor,
+        hypervisor: vm.hypervisor.clone(),
     }
 }
 

@@ -38,7 +38,7 @@ impl NodeSnapshot {
             network_mode: self.info.value.network_mode,
             architecture: self.info.value.architecture.clone(),
             hypervisors: if self.info.value.hypervisors.is_empty() {
-                BTreeSet::from([Hypervisor::Kvm])
+                BTreeSet::from([Hypervisor::KVM])
             } else {
                 self.info.value.hypervisors.clone()
             },
@@ -175,6 +175,21 @@ impl Store {
             .then([encode(&key, wanted)?])
             .then(along.writes);
         Ok(self.txn("changing a node", txn).await?.succeeded)
+    }
+
+    /// Forgets a node without claims, if it is as it was read and has no session; false when it is not so.
+    pub(crate) async fn delete_node(&self, node: &NodeSnapshot, along: Along) -> Result<bool, StoreError> {
+        let (info, alloc) = (keys::node_info(&node.name), keys::node_alloc(&node.name));
+        let txn = Txn::new()
+            .when([
+                unchanged(&info, node.info.revision),
+                unchanged(&alloc, node.alloc.revision),
+                unchanged(&keys::session(&node.name), 0),
+            ])
+            .when(along.guards)
+            .then([info, alloc, keys::hub(&node.name)].map(Op::delete))
+            .then(along.writes);
+        Ok(self.txn("deleting a node", txn).await?.succeeded)
     }
 
     /// Keeps what an agent says about its node, if that is news. What people have set stays.

@@ -3,13 +3,13 @@
 use chainfire_client::Txn;
 use plasmavmc_core::Desired;
 
-use super::records::{AssignRecord, VERSION, VmRecord};
+use super::records::{AssignRecord, ImageRecord, VERSION, VmRecord};
 use super::requests::Along;
 use super::{Store, StoreError, Stored, encode, keys, unchanged};
 
 /// What is wanted from now on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Wanted {
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Wanted<'a> {
     pub(crate) desired: Desired,
     pub(crate) forced: bool,
     pub(crate) stop_timeout_s: u32,
@@ -18,6 +18,14 @@ pub(crate) struct Wanted {
     pub(crate) resets: u64,
     /// It is about the VM's power: a guest that has switched itself off is started again if it should run.
     pub(crate) power: bool,
+    /// It is started anew from this.
+    pub(crate) boot: Option<BootFrom<'a>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum BootFrom<'a> {
+    OwnDisk,
+    Rescue(&'a Stored<ImageRecord>),
 }
 
 impl Store {
@@ -64,7 +72,7 @@ impl Store {
     }
 }
 
-impl Wanted {
+impl Wanted<'_> {
     /// As it is wanted now; to be changed.
     pub(crate) const fn now(vm: &VmRecord) -> Self {
         Self {
@@ -74,6 +82,7 @@ impl Wanted {
             paused: vm.paused,
             resets: 0,
             power: false,
+            boot: None,
         }
     }
 
@@ -104,6 +113,12 @@ impl Wanted {
             resets: vm.resets + self.resets,
             generation,
             power_generation,
+            rescue: match self.boot {
+                None => vm.rescue.clone(),
+                Some(BootFrom::OwnDisk) => None,
+                Some(BootFrom::Rescue(image)) => Some((&image.value).into()),
+            },
+            boot_generation: self.boot.map_or(vm.boot_generation, |_| generation),
             ..vm.clone()
         }
     }

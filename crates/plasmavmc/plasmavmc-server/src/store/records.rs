@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use hearth_types::{ImageId, Labels, Name, ProjectId, VmId, VolumeId};
-use plasmavmc_client::types::ImageFormat;
+use plasmavmc_client::types::{ImageFormat, RestartPolicy};
 use plasmavmc_core::Reading;
 use plasmavmc_core::{
     Cell, Desired, Group, GroupRule, Hypervisor, Migration, Network, NetworkMode, Phase, Quota, Resources,
@@ -32,6 +32,18 @@ pub(crate) struct ImageUse {
     pub(crate) sha256: String,
     pub(crate) size_bytes: u64,
     pub(crate) format: ImageFormat,
+}
+
+impl From<&ImageRecord> for ImageUse {
+    fn from(image: &ImageRecord) -> Self {
+        Self {
+            id: image.id,
+            name: image.name.clone(),
+            sha256: image.sha256.clone(),
+            size_bytes: image.size_bytes,
+            format: image.format,
+        }
+    }
 }
 
 /// Where a VM is.
@@ -94,6 +106,14 @@ pub(crate) struct VmRecord {
     /// Restarted on another node, its disk made anew, when its node is lost.
     #[serde(default, skip_serializing_if = "is_false")]
     pub(crate) ha: bool,
+    #[serde(default)]
+    pub(crate) restart: RestartPolicy,
+    /// It boots from this in the place of its own disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) rescue: Option<ImageUse>,
+    /// Generation in which `rescue` has last changed; 0: never.
+    #[serde(default)]
+    pub(crate) boot_generation: u64,
     /// Volumes that it has, in the order in which it got them; they change with the volumes' own records, in the same
     /// transactions.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -171,7 +171,7 @@ impl Store {
         let evicted = EvictedRecord {
             version: VERSION,
             epoch: before.placed.epoch,
-            hypervisor: before.hypervisor,
+            hypervisor: before.hypervisor.clone(),
         };
         let mut writes = vec![
             encode(&vm_key, &after)?,

@@ -1,7 +1,7 @@
 //! Pause, resume and reset through the interface.
 
 use hearth_types::{ErrorKind, Name};
-use plasmavmc_client::types::{Vm, VmCreate, VmState, VmStop};
+use plasmavmc_client::types::{RestartPolicy, Vm, VmCreate, VmRescue, VmState, VmStop};
 use plasmavmc_client::{ClientError, PlasmaClient};
 
 use crate::agent::{SMALL, SimAgent, Size};
@@ -80,6 +80,28 @@ async fn an_older_agent_resets_and_cannot_pause() {
     running(&client, &project).await;
     let text = refused(client.pause_vm(&project, &web).await);
     assert!(text.contains("too old"), "{text}");
+    let text = refused(
+        client
+            .rescue_vm(
+                &project,
+                &web,
+                &VmRescue {
+                    image: "tiny".to_owned(),
+                },
+            )
+            .await,
+    );
+    assert!(text.contains("too old"), "{text}");
+    let always = VmCreate {
+        restart: Some(RestartPolicy::Always),
+        ..VmCreate::new("db", "tiny")
+    };
+    let text = client
+        .create_vm(&project, &always, None)
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(text.contains("restart_policy"), "{text}");
     client.reset_vm(&project, &web).await.unwrap();
     assert_eq!(agent.guests()[0].resets, 1);
     assert!(agent.memory.lock().unwrap().heard.contains(&"action"));

@@ -220,6 +220,36 @@ async fn create_in(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_is_down_and_empty_is_forgotten_with_its_cordon() {
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.ready().await;
+    let agents = nodes(&cluster, &server, &client, 2).await;
+    let (empty, used) = (name("node01"), name("node02"));
+    let cordon = NodeUpdate {
+        schedulable: Some(false),
+        ..NodeUpdate::default()
+    };
+    client.update_node(&empty, &cordon).await.unwrap();
+    let request = VmCreate::new("web", "tiny");
+    client.create_vm(&project, &request, None).await.unwrap();
+    assert!(refusal(&client.delete_node(&empty).await.unwrap_err()).contains("is up"));
+    for agent in &agents {
+        agent.die().await;
+    }
+    assert!(refusal(&client.delete_node(&used).await.unwrap_err()).contains("has VMs"));
+    client.delete_node(&empty).await.unwrap();
+    assert!(client.get_node(&empty).await.unwrap_err().is_not_found());
+
+    let _again = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
+    let request = VmCreate::new("db", "tiny");
+    let vm = until("it takes VMs", async || {
+        client.create_vm(&project, &request, None).await.ok()
+    })
+    .await;
+    assert_eq!(vm.node.as_deref(), Some("node01"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cordoned_node_gets_nothing_and_labels_lead_to_others() {
     let cluster = Cluster::start().await;
     let (server, client, project) = cluster.ready().await;

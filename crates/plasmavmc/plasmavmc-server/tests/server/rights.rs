@@ -23,6 +23,7 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         "attach_volume" => ("", Some(r#"{"vm": "ghost"}"#)),
         "resize_volume" => ("", Some(r#"{"size_bytes": 1048576}"#)),
         "set_quota" | "update_node" => ("", Some("{}")),
+        "rescue_vm" => ("", Some(r#"{"image": "none"}"#)),
         "create_vm" => ("", Some(r#"{"name": "x", "image": "none"}"#)),
         "import_image" => (
             "?format=raw&sha256=ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad",
@@ -40,6 +41,7 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         | "pause_vm"
         | "migrate_vm"
         | "resume_vm"
+        | "unrescue_vm"
         | "open_console"
         | "open_vnc"
         | "back_up_vm"
@@ -48,6 +50,7 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         | "delete_image"
         | "list_nodes"
         | "get_node"
+        | "delete_node"
         | "list_node_vms"
         | "get_quota"
         | "list_operations"
@@ -183,6 +186,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         delete_image     401         401         403         403         403         403         404-image
         list_nodes       401         401         403         403         403         403         200
         get_node         401         401         403         403         403         403         404-node
+        delete_node      401         401         403         403         403         403         404-node
         update_node      401         401         403         403         403         403         404-node
         list_node_vms    401         401         403         403         403         403         404-node
         follow_events    401         401         400         400         400         404-project 400
@@ -214,11 +218,13 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         explain_vm       401         401         403         404-vm      404-vm      404-project 404-vm
         migrate_vm       401         401         403         404-vm      404-vm      404-project 404-vm
         pause_vm         401         401         403         404-vm      404-vm      404-project 404-vm
+        rescue_vm        401         401         403         400         400         404-project 400
         reset_vm         401         401         403         404-vm      404-vm      404-project 404-vm
         resume_vm        401         401         403         404-vm      404-vm      404-project 404-vm
         set_vm_security_groups 401         401         403         404-vm      404-vm      404-project 404-vm
         start_vm         401         401         403         404-vm      404-vm      404-project 404-vm
         stop_vm          401         401         403         404-vm      404-vm      404-project 404-vm
+        unrescue_vm      401         401         403         404-vm      404-vm      404-project 404-vm
         open_vnc         401         401         403         404-vm      404-vm      404-project 404-vm
         list_volumes     401         401         200         200         200         404-project 200
         create_volume    401         401         403         400         400         404-project 400

@@ -1,0 +1,59 @@
+//! The guest `a` destroys its boot sector, and is mended from a rescue system. Its restart policy is `never`.
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::guest::Console;
+use hearth_tests::{Platform, send, wait};
+use nix::sys::signal::Signal;
+
+pub(crate) fn mends_a_guest(platform: &Platform) -> Result<()> {
+    shell(platform, 1)?
+        .run("echo mine >/data/note; sync; dd if=/dev/zero of=/dev/vda bs=440 count=1 conv=fsync")?;
+    let id = platform.vm("a")?["id"].as_str().context("no id")?.to_owned();
+    send(platform.guest(&id)?, Signal::SIGKILL);
+    wait::until_ok("it stays off", 60, || {
+        platform
+            .hearth("vm show a")
+            .ok()?
+            .says(&["stopped", "policy is `never`"])
+            .map(drop)
+    })?;
+
+    platform
+        .hearth("image import --name tools")
+        .arg(platform.image())
+        .ok()?;
+    platform
+        .hearth("vm rescue a --image tools --wait")
+        .ok()?
+        .says(&["running (rescue)"])?;
+    for (command, says) in [
+        ("image delete tools", "`a`"),
+        ("vm migrate a", "hearth vm unrescue"),
+        ("vm rescue a --image ghost", "no image `ghost`"),
+        ("vm create c --image tiny --ha --restart never", "never restarted"),
+        (
+            "vm create c --image tiny --hypervisor xen",
+            "does not have the hypervisor xen",
+        ),
+    ] {
+        platform.hearth(command).refused()?.says(&[says])?;
+    }
+    let mut rescuer = shell(platform, 2)?;
+    let seen = rescuer.run("[ -e /data/note ] || cat /sys/block/vdb/serial")?;
+    ensure!(seen == "rescued", "the rescue system sees `{seen}`");
+    rescuer.run("dd if=/dev/vda of=/dev/vdb bs=440 count=1 conv=fsync")?;
+
+    platform.hearth("vm unrescue a --wait").ok()?;
+    let note = shell(platform, 3)?.run("until [ -e /data/boots ]; do sleep 1; done; cat /data/note")?;
+    ensure!(note == "mine", "the guest reads `{note}`");
+    platform.hearth("image delete tools").ok().map(drop)
+}
+
+fn shell(platform: &Platform, boots: usize) -> Result<Console> {
+    let mut console = Console::open(platform.hearth("vm console a"))?;
+    wait::until("it has booted", 120, || {
+        Ok((console.text().matches("kernel is up").count() == boots).then_some(()))
+    })?;
+    console.log_in("a")?;
+    Ok(console)
+}
