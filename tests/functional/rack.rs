@@ -151,13 +151,15 @@ fn by_themselves(machines: &Machines, first: &Node<'_>, last: &Node<'_>) -> Resu
 }
 
 fn guest(at: &Node<'_>) -> Result<()> {
-    // The file of the image `tiny` has gone with the machine that it was imported on.
-    at.done("hearth image delete tiny; hearth image import /usr/share/hearth/tiny.qcow2 --name tiny")?;
-    at.done(&format!("hearth node label {} has=image", at.name))?;
-    at.done("hearth --idempotency-key web vm create web --image tiny --memory 96MiB --node-label has=image --wait")?;
-    // Emulated twice over, it takes four minutes of a processor until its first process speaks.
-    at.done("renice -n -8 -p $(ls /proc/$(cat /var/lib/hearth/agent-*/vms/*/qemu.pid)/task)")?;
-    at.done("until grep -q 'kernel is up' /var/lib/hearth/agent-*/vms/*/console.log; do sleep 5; done")?;
+    // The emulated processor has SVM. A kernel comes up with it in 20 s, too late for the agent's trial; emulated twice over it takes 240.
+    at.done(
+        "cd /var/lib/hearth && sed -i '/^accelerator/s/auto/kvm/' conf/agent-*.toml && read pid rest <$(ls run/agent-*.pid); \
+         kill $pid && while kill -0 $pid; do sleep 1; done",
+    )?;
+    // The image was imported on the machine that has gone.
+    at.done(&format!("hearth node label {} place=here", at.name))?;
+    at.done("hearth --idempotency-key web vm create web --image tiny --memory 96MiB --node-label place=here --wait")?;
+    at.done("until grep -q 'web login:' /var/lib/hearth/agent-*/vms/*/console.log; do sleep 5; done")?;
     at.done("nslookup -type=a web.default.hearth.internal 127.0.0.1:5300 | grep 10.77.")
         .map(drop)
 }

@@ -23,7 +23,7 @@ const SILENCE: Duration = Duration::from_secs(240);
 /// How long a part of the way may take in all: a machine that fails and tries again says so each time.
 const LIMIT: Duration = Duration::from_secs(900);
 /// A processor that QEMU emulates well, with what the programs are built for.
-const CPU: &str = "qemu64,-svm,+cx16,+lahf_lm,+popcnt,+sse3,+ssse3,+sse4.1,+sse4.2,+rdrand";
+const CPU: &str = "qemu64,+svm,+npt,+cx16,+lahf_lm,+popcnt,+sse3,+ssse3,+sse4.1,+sse4.2,+rdrand";
 
 /// Begins a cluster, and leads machines there as `docs/guides/bare-metal.md` says.
 ///
@@ -33,7 +33,8 @@ pub fn lead_here(first: &Machine, files: &Path, dhcp: &str) -> Result<()> {
     first
         .hearth(&format!("up --no-first-vm --address {}", first.address))
         .ok()?;
-    let kernel = "--kernel-args=console=ttyS0,115200 quiet loglevel=3 no_timer_check mitigations=off";
+    let kernel =
+        "--kernel-args=console=ttyS0,115200 quiet loglevel=3 no_timer_check mitigations=off norandmaps";
     first.hearth("metal publish").arg(files).arg(kernel).ok()?;
     first
         .hearth(&format!("metal dhcp --serve --interface eth0 {dhcp}"))
@@ -96,7 +97,9 @@ impl Metal {
         fs::write(self.folder.join("console"), "")?;
         let firmware = match self.firmware {
             Firmware::Bios => " -boot reboot-timeout=1000",
-            Firmware::Uefi => ",romfile= -device virtio-rng-pci -bios /usr/share/ovmf/OVMF.fd",
+            Firmware::Uefi => {
+                ",romfile= -device virtio-rng-pci -bios /usr/share/ovmf/OVMF.fd -fw_cfg name=opt/org.tianocore/IPv6Support,string=no"
+            }
         };
         let mut qemu = Cmd::new("qemu-system-x86_64")
             .words("-nodefaults -no-user-config -display none -machine q35 -accel tcg,thread=multi")

@@ -1,5 +1,6 @@
 //! The list of checks, in order, and their sum.
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
@@ -7,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 
 use crate::counts::Counts;
-use crate::step;
+use crate::step::{self, Background};
 
 /// What a step runs.
 #[derive(Clone, Copy)]
@@ -29,6 +30,10 @@ enum Kind {
 
 /// Lines of figures that are shown.
 const FIGURE_LINES: usize = 72;
+/// The programs as `./hearth up` builds them. Several emulated nodes at once are too slow with any others.
+const RELEASE: &str = "build --release -p hearth -p hearthd -p kindling-installer --locked";
+/// What the tests with those programs are reckoned to take on a slow machine.
+const RACK_TIME: Duration = Duration::from_secs(25 * 60);
 
 struct Step {
     name: &'static str,
@@ -36,7 +41,9 @@ struct Step {
     args: Vec<String>,
     limit: Duration,
     kind: Kind,
-    env: Vec<(&'static str, &'static str)>,
+    env: Vec<(&'static str, OsString)>,
+    /// It is for the tests with optimised programs, which a run in a hurry skips.
+    optimised: bool,
 }
 
 fn cargo(name: &'static str, args: &str, minutes: u64, kind: Kind) -> Step {
@@ -47,6 +54,7 @@ fn cargo(name: &'static str, args: &str, minutes: u64, kind: Kind) -> Step {
         limit: Duration::from_secs(minutes * 60),
         kind,
         env: vec![],
+        optimised: false,
     }
 }
 
@@ -60,15 +68,15 @@ fn own(name: &'static str, args: &str, minutes: u64, kind: Kind) -> Step {
 /// Every check, in the order of running: cheap ones first.
 fn steps(quick: bool) -> Vec<Step> {
     let mut doc = cargo("doc", "doc --workspace --no-deps --locked", 15, Kind::Whole);
-    doc.env.push(("RUSTDOCFLAGS", "-D warnings"));
+    doc.env.push(("RUSTDOCFLAGS", "-D warnings".into()));
     let mut end_to_end = cargo(
         "e2e",
-        "test -p hearth-tests --locked --no-fail-fast -- --test-threads=1 --show-output",
+        "test -p hearth-tests --locked --no-fail-fast -- --test-threads=1 --show-output --skip rack:: --skip installation::",
         40,
         Kind::Tests,
     );
     if quick {
-        end_to_end.env.push(("HEARTH_TEST_QUICK", "1"));
+        end_to_end.env.push(("HEARTH_TEST_QUICK", "1".into()));
     }
     vec![
         cargo("fmt", "fmt --all --check", 2, Kind::Whole),
@@ -143,17 +151,70 @@ fn steps(quick: bool) -> Vec<Step> {
             Kind::Whole,
         ),
         end_to_end,
+        Step {
+            optimised: true,
+            ..cargo("release", RELEASE, 40, Kind::Whole)
+        },
+        rack(),
     ]
 }
 
-pub(crate) fn run(quick: bool, only: &[String]) -> Result<ExitCode> {
+/// Three blank machines become a cluster; an installation meets wrong disks, a changed byte and power cuts.
+fn rack() -> Step {
+    let args =
+        "test -p hearth-tests --locked --test metal -- --test-threads=1 --show-output rack:: installation::";
+    Step {
+        optimised: true,
+        env: vec![
+            ("HEARTH_TEST_PROGRAMS", target_dir().join("release").into()),
+            ("HEARTH_RACKS", "1".into()),
+            ("HEARTH_POWER_CUTS", "3".into()),
+        ],
+        ..cargo("rack", args, 60, Kind::Tests)
+    }
+}
+
+/// Why the steps for optimised programs are not begun, with so much time left.
+fn hurry(quick: bool, left: Duration) -> Option<String> {
+    if quick {
+        return Some("takes long; run ./test without --quick".to_owned());
+    }
+    let minutes = left.as_secs() / 60;
+    (left < RACK_TIME).then(|| {
+        format!("does not fit into the {minutes} minutes that are left; run ./test without --minutes")
+    })
+}
+
+fn cargo_program() -> OsString {
+    std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into())
+}
+
+/// Tests wait for much of their time: the release is built with what they leave of the processors.
+fn build_release_meanwhile() -> Option<Background> {
+    let mut command = command_for("chrt".into());
+    command
+        .args(["--idle", "0"])
+        .arg(cargo_program())
+        .args(RELEASE.split(' '));
+    // The step `release` builds what is missing, and says what is wrong.
+    Background::start(&mut command).ok()
+}
+
+/// `time`: what the whole run should fit into.
+pub(crate) fn run(quick: bool, only: &[String], time: Duration) -> Result<ExitCode> {
     let started = Instant::now();
     let logs = target_dir().join("ci");
     let mut sum = Counts::default();
     let mut failed_steps = vec![];
+    let _building = (!quick && only.is_empty()).then(build_release_meanwhile);
     for step in steps(quick) {
         if !only.is_empty() && !only.iter().any(|name| name == step.name) {
             println!("== {}: left out by --only", step.name);
+            sum.skipped += 1;
+            continue;
+        }
+        if let Some(why) = hurry(quick, time.saturating_sub(started.elapsed())).filter(|_| step.optimised) {
+            println!("SKIPPED: the step `{}` {why}", step.name);
             sum.skipped += 1;
             continue;
         }
@@ -181,14 +242,9 @@ pub(crate) fn run(quick: bool, only: &[String]) -> Result<ExitCode> {
     })
 }
 
-fn run_step(step: &Step, logs: &Path) -> Result<Counts> {
-    let program = match step.program {
-        Program::Cargo => std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()),
-        Program::Own => std::env::current_exe()?.into_os_string(),
-    };
+fn command_for(program: OsString) -> Command {
     let mut command = Command::new(program);
     command
-        .args(&step.args)
         .current_dir(root())
         // An error says what was being done; its frames would push that out of the lines that are shown.
         .env("RUST_LIB_BACKTRACE", "0")
@@ -197,6 +253,15 @@ fn run_step(step: &Step, logs: &Path) -> Result<Counts> {
     for name in ["CARGO_MANIFEST_DIR", "CARGO_PKG_NAME", "CARGO_PKG_VERSION"] {
         command.env_remove(name);
     }
+    command
+}
+
+fn run_step(step: &Step, logs: &Path) -> Result<Counts> {
+    let mut command = command_for(match step.program {
+        Program::Cargo => cargo_program(),
+        Program::Own => std::env::current_exe()?.into_os_string(),
+    });
+    command.args(&step.args);
     for (name, value) in &step.env {
         command.env(name, value);
     }
@@ -259,8 +324,21 @@ mod tests {
                 "sim-stores",
                 "sim-fence",
                 "build",
-                "e2e"
+                "e2e",
+                "release",
+                "rack"
             ]
         );
+    }
+
+    #[test]
+    fn only_a_run_in_a_hurry_skips_the_rack() {
+        assert_eq!(hurry(false, RACK_TIME), None);
+        assert!(
+            hurry(false, Duration::from_secs(600))
+                .unwrap()
+                .contains("10 minutes")
+        );
+        assert!(hurry(true, Duration::MAX).unwrap().contains("--quick"));
     }
 }

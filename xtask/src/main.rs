@@ -6,6 +6,8 @@
 //! Entry points: `ci::run`, `tidy::run`, `sim::run`.
 //! Invariants: no step of `ci` is left out silently; the last line carries all counts.
 
+use std::time::Duration;
+
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 
@@ -35,6 +37,9 @@ enum Command {
         /// Only the steps of these names (for work on one of them; CI never passes it).
         #[arg(long)]
         only: Vec<String>,
+        /// The tests with optimised programs are skipped, and said to be, unless they fit into a run of so many minutes.
+        #[arg(long)]
+        minutes: Option<u32>,
     },
     /// The consensus simulation: 500 seeds and every planted bug, or one seed with `--seed N`.
     Sim(sim::Args),
@@ -50,7 +55,10 @@ enum Command {
 
 fn main() -> Result<std::process::ExitCode> {
     match Cli::parse().command {
-        Command::Ci { quick, only } => ci::run(quick, &only),
+        Command::Ci { quick, only, minutes } => {
+            let time = minutes.map_or(Duration::MAX, |minutes| Duration::from_secs(60) * minutes);
+            ci::run(quick, &only, time)
+        }
         Command::Sim(args) => sim::run(&args).map(|()| std::process::ExitCode::SUCCESS),
         Command::Bench(args) => bench::run(&args).map(|()| std::process::ExitCode::SUCCESS),
         Command::Mutants => mutants::run().map(|()| std::process::ExitCode::SUCCESS),

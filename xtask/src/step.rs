@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitStatus, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
@@ -41,6 +41,26 @@ pub(crate) fn run(name: &str, command: &mut Command, limit: Duration, logs: &Pat
         show_tail(&output, &log);
     }
     Ok(Outcome { ok, output })
+}
+
+/// A program that nobody waits for or listens to. It ends with the value, and so does what it has started.
+pub(crate) struct Background(Child);
+
+impl Background {
+    pub(crate) fn start(command: &mut Command) -> std::io::Result<Self> {
+        let quiet = command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
+        quiet.process_group(0).spawn().map(Self)
+    }
+}
+
+impl Drop for Background {
+    fn drop(&mut self) {
+        let _ = killpg(Pid::from_raw(self.0.id().cast_signed()), Signal::SIGKILL);
+        let _ = self.0.wait();
+    }
 }
 
 fn run_bounded(command: &mut Command, limit: Duration, log: &PathBuf) -> Result<Option<ExitStatus>> {
