@@ -37,6 +37,9 @@ fn three_machines_are_one_cluster_and_any_may_be_lost() -> Result<()> {
         second
             .hearth(&format!("join {} --token {token}", first.address))
             .ok()?;
+        // As after a `join` that was cut off: `up` goes on with it, and people can sign in there later.
+        fs::remove_file(second.data().with_file_name("config.toml"))?;
+        second.hearth("up").ok()?;
         refusals(first, third, &token).context("tokens that are no good")?;
         let third_data = race(machines, first, third).context("many with one token")?;
         is_one_store(first, third).context("three voters")?;

@@ -54,19 +54,7 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
         note("this machine has its certificates");
         layout
     };
-    start(&layout, options.image.as_deref()).await?;
-    if context.settings().is_err() {
-        context.save(&Settings {
-            aegis: layout.aegis_url(),
-            plasmavmc: layout.plasmavmc_url(),
-            flashdns: Some(layout.flashdns_url()),
-            flaredb: Some(layout.gateway_url()),
-            ca: layout.pki("ca.crt"),
-            project: super::sign_in::PROJECT.to_owned(),
-            session: None,
-        })?;
-    }
-    summary(&layout)
+    start(&layout, options.image.as_deref(), context).await
 }
 
 /// The layout of a machine that has joined already with a token for the same node.
@@ -87,14 +75,26 @@ fn known(data: &Path, token: &Token) -> Result<Layout> {
 }
 
 /// Starts a machine that has its certificates. `hearth up` does the same.
-pub(crate) async fn start(layout: &Layout, image: Option<&Path>) -> Result<()> {
+pub(crate) async fn start(layout: &Layout, image: Option<&Path>, context: &Context) -> Result<()> {
+    if context.settings().is_err() {
+        context.save(&Settings {
+            aegis: layout.aegis_url(),
+            plasmavmc: layout.plasmavmc_url(),
+            flashdns: Some(layout.flashdns_url()),
+            flaredb: Some(layout.gateway_url()),
+            ca: layout.pki("ca.crt"),
+            project: super::sign_in::PROJECT.to_owned(),
+            session: None,
+        })?;
+    }
     if let Some(image) = up::tiny_image(image) {
         up::copy_probe_image(layout, &image)?;
     }
     enter_store(layout).await?;
     up::start_supervisor(layout)?;
     get_vote(layout).await?;
-    up::wait_ready(layout).await
+    up::wait_ready(layout).await?;
+    summary(layout)
 }
 
 /// Name of a process's files on this machine.
@@ -354,7 +354,7 @@ async fn until_done(what: &str, attempt: impl AsyncFn() -> chainfire_client::Res
     }
 }
 
-pub(crate) fn summary(layout: &Layout) -> Result<()> {
+fn summary(layout: &Layout) -> Result<()> {
     let machine = layout
         .choices
         .machine

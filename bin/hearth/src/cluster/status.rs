@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use chainfire_client::{Client, ClientConfig, Member};
-use futures::future::join_all;
+use futures::StreamExt;
 use hearth_service::tls::Identity;
 use hearth_types::ErrorKind;
 use serde::Serialize;
@@ -18,6 +18,9 @@ use crate::processes::Known;
 
 /// Longest a process may take to answer.
 const LIMIT: Duration = Duration::from_secs(3);
+/// Processes asked at a time. On a slow machine all handshakes at once take too long together, and none succeeds.
+const AT_ONCE: usize = 3;
+const SILENT: &str = "does not answer in time";
 
 /// One process as it is now.
 #[derive(Debug, Serialize)]
@@ -109,7 +112,7 @@ impl Asker {
         match self.http.get(url).send().await {
             Ok(answer) if answer.status().is_success() => Ok(()),
             Ok(answer) => Err(answer.text().await.unwrap_or_default().trim().to_owned()),
-            Err(error) if error.is_timeout() => Err("does not answer in time".to_owned()),
+            Err(error) if error.is_timeout() => Err(SILENT.to_owned()),
             Err(error) if error.is_connect() => Err("does not listen".to_owned()),
             Err(error) => Err(hearth_service::tasks::chain(&error)),
         }
@@ -122,9 +125,21 @@ impl Asker {
         Some(value.get("version")?.as_str()?.to_owned())
     }
 
-    pub(crate) async fn part(&self, layout: &Layout, part: &Part) -> PartStatus {
+    /// Every process of this machine, in the order of starting.
+    pub(crate) async fn parts(&self, layout: &Layout) -> Vec<PartStatus> {
+        let parts = layout.parts();
+        let asked = futures::stream::iter(&parts).map(|part| self.part(layout, part));
+        asked.buffered(AT_ONCE).collect().await
+    }
+
+    async fn part(&self, layout: &Layout, part: &Part) -> PartStatus {
         let known = Known::from_file(&layout.pid_file(&part.name));
-        let (readiness, version) = tokio::join!(self.readiness(layout, part), self.version(part));
+        // One after the other, over one connection.
+        let readiness = self.readiness(layout, part).await;
+        let version = match &readiness {
+            Err(why) if why == SILENT => None,
+            _ => self.version(part).await,
+        };
         PartStatus {
             name: part.name.clone(),
             ready: readiness.is_ok() && known.is_some(),
@@ -156,10 +171,9 @@ impl Asker {
         ))
     }
 
-    /// All of them, in the order of starting.
+    /// The same, with what the store says of its members.
     pub(crate) async fn all(&self, layout: &Layout) -> Vec<PartStatus> {
-        let parts = layout.parts();
-        let mut all = join_all(parts.iter().map(|part| self.part(layout, part))).await;
+        let mut all = self.parts(layout).await;
         let members = self.chainfire.status().await;
         let configured = (
             members.iter().filter(|(_, answer)| answer.is_ok()).count(),

@@ -6,7 +6,6 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use futures::future::join_all;
 use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::types::{ImageFormat, NodeState, Vm};
 use plasmavmc_client::{ImageUpload, PlasmaClient};
@@ -44,8 +43,7 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
         note(format!("made a new cluster in {}", layout.data.display()));
     }
     if layout.joined() {
-        join::start(&layout, options.image.as_deref()).await?;
-        return join::summary(&layout);
+        return join::start(&layout, options.image.as_deref(), context).await;
     }
     let tiny = tiny_image(options.image.as_deref());
     if let Some(tiny) = &tiny {
@@ -138,13 +136,12 @@ pub(crate) fn hearthd() -> Result<PathBuf> {
 
 pub(crate) async fn wait_ready(layout: &Layout) -> Result<()> {
     let asker = Asker::new(layout)?;
-    let parts = layout.parts();
     let begin = Instant::now();
     let mut progress = Progress::new();
     let mut reported = vec![];
     loop {
         let round = Instant::now();
-        let all = join_all(parts.iter().map(|part| asker.part(layout, part))).await;
+        let all = asker.parts(layout).await;
         for part in all.iter().filter(|p| p.ready) {
             if !reported.contains(&part.name) {
                 progress.done(format!("  {:<15} ready", part.name));
