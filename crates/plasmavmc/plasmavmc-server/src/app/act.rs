@@ -9,13 +9,13 @@ use super::create::usable_image;
 use super::once::{Once, RequestKey};
 use super::vm::{Request, find, runs};
 use super::{App, Scope, wire};
+use crate::store::node::RESCUE;
 use crate::store::power::{BootFrom, Wanted};
 use crate::store::vm::VmView;
 
 /// What an agent says that it can do.
 const PAUSE: &str = "pause";
 const RESETS: &str = "resets";
-pub(super) const RESCUE: &str = "rescue";
 
 /// Lets a guest's CPUs stand still, also when it is only just starting.
 pub(crate) async fn pause(

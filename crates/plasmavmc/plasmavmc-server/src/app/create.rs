@@ -28,8 +28,6 @@ use crate::store::{MAX_CONTENTION, Stored};
 const BLIND_ADDRESSES: u32 = 4;
 /// Most members of a group: its record is written with each of them.
 const MAX_MEMBERS: usize = 1000;
-/// An agent without this feature restarts every guest on failure.
-const RESTART_POLICY: &str = "restart_policy";
 
 /// The validation's text says what to do after its semicolon.
 fn refused(error: &InvalidRequest) -> ApiError {
@@ -247,7 +245,9 @@ pub(crate) fn validated(app: &App, request: &VmCreate, root: &Root) -> Result<Vm
     let mut valid = validate(&raw_request(request, root.least_bytes), &app.config().limits())
         .map_err(|error| refused(&error))?;
     if restart != RestartPolicy::default() {
-        valid.features.insert(RESTART_POLICY.to_owned());
+        valid
+            .features
+            .insert(crate::store::node::RESTART_POLICY.to_owned());
     }
     Ok(valid)
 }

@@ -78,7 +78,12 @@ pub(crate) fn placement_of(record: &VmRecord) -> Placement {
             .chain(record.boot_volume().map(|_| BOOT_VOLUMES.to_owned()))
             .chain(security::feature(&record.security_groups))
             .chain(record.network.as_ref().map(|_| NETWORKS.to_owned()))
-            .chain(record.rescue.as_ref().map(|_| super::act::RESCUE.to_owned()))
+            .chain(
+                record
+                    .rescue
+                    .as_ref()
+                    .map(|_| crate::store::node::RESCUE.to_owned()),
+            )
             .chain(wishes.features.iter().cloned())
             .collect(),
         image: Some(record.image.sha256.clone()),

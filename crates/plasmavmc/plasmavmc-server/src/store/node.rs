@@ -54,7 +54,15 @@ impl NodeSnapshot {
         let info = &self.info.value;
         let keeps = info.features.contains(VOLUMES);
         let classes = info.storage_classes.iter().filter(|_| keeps);
-        let named = [BOOT_VOLUMES, DISK_MIRROR, MIGRATION, NETWORKS, SECURITY_GROUPS];
+        let named = [
+            BOOT_VOLUMES,
+            DISK_MIRROR,
+            MIGRATION,
+            NETWORKS,
+            RESCUE,
+            RESTART_POLICY,
+            SECURITY_GROUPS,
+        ];
         let said = info
             .features
             .iter()
@@ -74,6 +82,10 @@ pub(crate) const BOOT_VOLUMES: &str = "boot_volumes";
 pub(crate) const MIGRATION: &str = "migration";
 /// It takes a guest's own disk along.
 pub(crate) const DISK_MIRROR: &str = "disk_mirror";
+/// It starts a VM from another image.
+pub(crate) const RESCUE: &str = "rescue";
+/// Without it every guest is restarted on failure.
+pub(crate) const RESTART_POLICY: &str = "restart_policy";
 /// It shows screens and makes backups.
 pub(crate) const TUNNELS: &str = "tunnels";
 
