@@ -32,7 +32,7 @@ enum Kind {
 const FIGURE_LINES: usize = 72;
 /// The programs as `./hearth up` builds them. Several emulated nodes at once are too slow with any others.
 const RELEASE: &str = "build --release -p hearth -p hearthd -p kindling-installer --locked";
-/// What is reckoned for the tests with those programs; on two cores they take about 13 minutes.
+/// What is reckoned for the tests with those programs; on two cores they take about 15 minutes.
 const RACK_TIME: Duration = Duration::from_secs(20 * 60);
 
 struct Step {
