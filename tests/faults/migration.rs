@@ -4,9 +4,6 @@
 //!
 //! `HEARTH_MIGRATIONS` repeats the whole round (each has as many migrations as [`ROUND`], and those of [`OWN_DISK`] again).
 
-#[path = "../functional/tunnels.rs"]
-mod tunnels;
-
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

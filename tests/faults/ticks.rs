@@ -28,7 +28,7 @@ fn no_guest_misses_a_tick() -> Result<()> {
             .hearth(&format!("up --no-first-vm --address {}", first.address))
             .ok()?;
         for number in [2, 3] {
-            let token = crate::token(first, "")?;
+            let token = crate::functional::machines::token(first, "")?;
             machines
                 .get(number)?
                 .hearth(&format!("join {} --token {token}", first.address))

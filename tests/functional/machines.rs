@@ -1,13 +1,5 @@
 //! Three machines become one cluster by the commands of the README, and the cluster outlives the loss of any of them.
 
-#[path = "../faults/cut_off.rs"]
-mod cut_off;
-#[path = "../security/kindling.rs"]
-mod kindling;
-#[path = "../faults/ticks.rs"]
-mod ticks;
-mod upgrade;
-
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -57,7 +49,7 @@ fn three_machines_are_one_cluster_and_any_may_be_lost() -> Result<()> {
 }
 
 /// `hearth node token create` prints one line and nothing else.
-fn token(at: &Machine, words: &str) -> Result<String> {
+pub(crate) fn token(at: &Machine, words: &str) -> Result<String> {
     let output = at.done(&format!("node token create {words}"))?;
     let line = output.stdout.trim();
     ensure!(line.lines().count() == 1 && line.len() < 100, "{output}");

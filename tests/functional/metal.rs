@@ -1,10 +1,6 @@
 //! A machine with blank disks starts from the network, is found, approved and installed, starts from its disk, and is a node
 //! of the cluster.
 
-#[path = "../faults/installation.rs"]
-mod installation;
-mod rack;
-
 use anyhow::{Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::metal::{self, Firmware, Metal};

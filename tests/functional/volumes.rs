@@ -1,8 +1,6 @@
 //! A volume goes from a real guest to another, grows while it is used, and is deleted; agent and server end themselves
 //! on the way. What cannot be is refused and says why.
 
-mod rescue;
-
 use std::fs;
 use std::path::PathBuf;
 

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::{Platform, wait};
 use serde_json::Value;
 
-use crate::{VMS, https, https_with, refused};
+use super::rights::{VMS, https, https_with, refused};
 
 const GATEWAY: &str = "https://127.0.0.1:8448";
 const REGIONS: &str = "https://127.0.0.1:2389/pd/api/v1/regions";

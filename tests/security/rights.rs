@@ -1,13 +1,11 @@
 //! Who may do what, as the command line and plain HTTPS see it.
 
-mod databases;
-
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::{Cmd, Need, Output, Platform, leaks, store, wait};
 
-const VMS: &str = "https://127.0.0.1:8444/v1/projects/default/vms";
+pub(super) const VMS: &str = "https://127.0.0.1:8444/v1/projects/default/vms";
 const BODY: &str = r#"{"name":"sneaked","image":"tiny"}"#;
 /// The shortest lifetime that Aegis can be told to give its tokens, in seconds.
 const LIFETIME_S: u64 = 10;
@@ -72,7 +70,12 @@ fn people(platform: &Platform) -> Result<()> {
 }
 
 /// The HTTP status and body of a request, with a token or without.
-fn https(platform: &Platform, method: &str, url: &str, token: Option<&str>) -> Result<(u16, String)> {
+pub(super) fn https(
+    platform: &Platform,
+    method: &str,
+    url: &str,
+    token: Option<&str>,
+) -> Result<(u16, String)> {
     https_with(
         platform,
         method,
@@ -83,7 +86,7 @@ fn https(platform: &Platform, method: &str, url: &str, token: Option<&str>) -> R
 }
 
 /// The same with more arguments for curl.
-fn https_with(
+pub(super) fn https_with(
     platform: &Platform,
     method: &str,
     url: &str,
@@ -105,7 +108,13 @@ fn https_with(
     Ok((status.parse()?, body.to_owned()))
 }
 
-fn refused(platform: &Platform, status: u16, method: &str, url: &str, token: Option<&str>) -> Result<String> {
+pub(super) fn refused(
+    platform: &Platform,
+    status: u16,
+    method: &str,
+    url: &str,
+    token: Option<&str>,
+) -> Result<String> {
     let (found, body) = https(platform, method, url, token)?;
     ensure!(
         found == status,

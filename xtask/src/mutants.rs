@@ -16,7 +16,7 @@ use crate::ci::root;
 
 const CRATE: &str = "crates/flashdns/flashdns-core";
 /// What its tests are built from beside it.
-const BESIDE: &[&str] = &["crates/base/test-ports"];
+const BESIDE: &[&str] = &["crates/base/test-env"];
 /// What a comparison that found something says.
 const FOUND: &str = "unexplained differences";
 const COMPARED: &str = "answers of";

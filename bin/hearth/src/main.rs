@@ -12,9 +12,6 @@ use std::process::ExitCode;
 use clap::Parser;
 
 mod cli;
-mod cli_chainfire;
-mod cli_iam;
-mod cli_metal;
 mod cluster;
 mod commands;
 mod context;

@@ -30,7 +30,7 @@ pub(super) struct Programs {
 }
 
 pub(super) fn free_ports(count: usize) -> Result<Vec<u16>> {
-    (0..count).map(|_| Ok(test_ports::keep_port()?)).collect()
+    (0..count).map(|_| Ok(test_env::keep_port()?)).collect()
 }
 
 /// Processor time that a process has used so far, with that of its children that have ended.

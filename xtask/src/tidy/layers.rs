@@ -35,8 +35,9 @@ const TABLE: &[(&str, Layer, &str)] = &[
     ("kv-engine", Layer::Frame, ""),
     ("raft-host", Layer::Frame, ""),
     ("hearth-service", Layer::Frame, ""),
-    ("test-ports", Layer::Frame, ""),
+    ("test-env", Layer::Frame, ""),
     ("testkit", Layer::Frame, ""),
+    ("plasmavmc-image", Layer::Frame, "plasmavmc"),
     ("plasmavmc-hypervisor", Layer::Frame, "plasmavmc"),
     // For development only: the suite over the hypervisors, and the imitation of one.
     ("plasmavmc-contract", Layer::Frame, "plasmavmc"),
@@ -65,6 +66,7 @@ const TABLE: &[(&str, Layer, &str)] = &[
     ("hearth", Layer::Top, ""),
     ("hearthd", Layer::Top, ""),
     ("hearth-tests", Layer::Top, ""),
+    ("hearth-ci", Layer::Top, ""),
     ("xtask", Layer::Top, ""),
 ];
 
@@ -76,7 +78,7 @@ const SIMULATIONS: &[(&str, &str)] = &[
 ];
 
 /// What only tests stand on.
-const FOR_TESTS: &[&str] = &["testkit", "test-ports"];
+const FOR_TESTS: &[&str] = &["testkit", "test-env"];
 
 /// What a pure core may not stand on: run time, network, files, clock, randomness.
 const IMPURE: &[&str] = &[

@@ -16,7 +16,7 @@ use sha2::{Digest, Sha256};
 use super::init;
 use super::layout::Layout;
 use super::up;
-use crate::cli_metal::Dhcp;
+use crate::cli::metal::Dhcp;
 use crate::failure::fail;
 use crate::output::note;
 use crate::processes::Known;

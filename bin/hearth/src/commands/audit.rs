@@ -19,7 +19,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use super::Env;
-use crate::cli_iam::{Audit, AuditList};
+use crate::cli::iam::{Audit, AuditList};
 use crate::failure::fail;
 use crate::output::{Row, note, print};
 

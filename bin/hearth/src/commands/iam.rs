@@ -14,7 +14,7 @@ use rand::distr::{Alphanumeric, SampleString};
 use super::rights::{condition, condition_text, place};
 use super::session::aegis_for_credentials;
 use super::{Env, secret_from_stdin};
-use crate::cli_iam::{Binding, Client, Iam, Key, Place, Project, Role, ServiceAccount, Session, User};
+use crate::cli::iam::{Binding, Client, Iam, Key, Place, Project, Role, ServiceAccount, Session, User};
 use crate::output::{Row, note};
 
 const PASSWORD_LENGTH: usize = 20;

@@ -10,7 +10,7 @@ use kindling_client::KindlingClient;
 use kindling_client::metal::{Approval, Disk, LogEntry, Mac, MetalMachine, MetalState, Outcome};
 
 use super::Env;
-use crate::cli_metal::Metal as Command;
+use crate::cli::metal::Metal as Command;
 use crate::cluster::metal;
 use crate::failure::fail;
 use crate::output::{Row, note, print};

@@ -14,7 +14,7 @@ use iam_client::{Condition, Hours};
 use serde::Serialize;
 
 use super::Env;
-use crate::cli_iam::{Boundary, Deny, Folder, Group, Iam, Organisation, Place, When};
+use crate::cli::iam::{Boundary, Deny, Folder, Group, Iam, Organisation, Place, When};
 use crate::failure::fail;
 use crate::output::{Row, note};
 
@@ -153,7 +153,7 @@ pub(super) fn place(env: &Env, place: Place) -> Result<String> {
     }
 }
 
-fn given(given: &crate::cli_iam::Given) -> Given {
+fn given(given: &crate::cli::iam::Given) -> Given {
     Given {
         time_s: given.at,
         source: given.source,

@@ -8,7 +8,7 @@ use iam_client::wire::{self, AuthorityChange, AuthorityStep, NewProvider, Provid
 
 use super::session::aegis_for_credentials;
 use super::{Env, secret_from_stdin};
-use crate::cli_iam::{Authority, Force, Link, Linked, Provider};
+use crate::cli::iam::{Authority, Force, Link, Linked, Provider};
 use crate::output::{Progress, Row, note, print};
 
 /// How long a step waits for processes that are behind.

@@ -1,17 +1,13 @@
 //! The groups of attacks that Aegis is built against, each with the tests that deny it, and the tests that have no better
 //! place. `cargo xtask attacks` shows that each group succeeds where its defence is taken out.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
-
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use crate::common::{As, DOMAIN, PASSWORD, TOKEN, bootstrapped, server};
 use axum::body::{Body, to_bytes};
 use axum::http::Request;
-use common::{As, DOMAIN, PASSWORD, TOKEN, bootstrapped, server};
 use hearth_service::tls::PeerIdentity;
 use serde_json::{Value, json};
 use tower::ServiceExt as _;

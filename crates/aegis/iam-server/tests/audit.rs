@@ -1,15 +1,12 @@
 //! The audit trail: one record for each act, whoever writes at the same time; whatever is done to it in the store is found,
 //! by our own check and by one in another language.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
-
 use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
-use common::{As, PASSWORD, Server, bootstrapped, memory};
+use crate::common;
+use crate::common::{As, PASSWORD, Server, bootstrapped, memory};
 use iam_client::trail::{ExportHeader, LogKey, Tree, verify_export};
 use iam_server::store::{Commit, Store};
 use serde_json::{Value, json};

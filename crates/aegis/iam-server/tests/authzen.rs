@@ -1,10 +1,7 @@
 //! AuthZEN 1.0: evaluation, evaluations, searches, discovery.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
-
-use common::{Server, bootstrapped};
+use crate::common;
+use crate::common::{Server, bootstrapped};
 use serde_json::{Value, json};
 
 async fn ask(server: &Server, token: &str, path: &str, body: Value) -> Value {

@@ -2,17 +2,13 @@
 //!
 //! The browser is 300 MB large, so `./test` does not install it.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
-
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use crate::common::{PASSWORD, tls};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use common::{PASSWORD, tls};
 use hearth_service::tasks::Tasks;
 use serde_json::{Value, json};
 
@@ -35,7 +31,7 @@ impl Drop for Driver {
 
 impl Driver {
     async fn start(dir: &Path, certificate: &str) -> Self {
-        let port = test_ports::keep_port().unwrap();
+        let port = test_env::keep_port().unwrap();
         let process = Command::new("chromedriver")
             .arg(format!("--port={port}"))
             .stdout(Stdio::null())

@@ -1,12 +1,9 @@
 //! Token exchange, and service accounts that sign in with a key of their own.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
-
 use std::process::{Command, Stdio};
 
-use common::{Answer, As, Server, bootstrapped};
+use crate::common;
+use crate::common::{Answer, As, Server, bootstrapped};
 use serde_json::json;
 
 const TYPE: &str = "urn%3Aietf%3Aparams%3Aoauth%3Atoken-type%3Aaccess_token";

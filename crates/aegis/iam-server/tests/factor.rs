@@ -1,14 +1,11 @@
 //! The second factor: what it proves, and that it cannot be left out, used twice or guessed.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
-
 use std::time::SystemTime;
 
+use crate::common;
+use crate::common::browser::{Browser, field, onward};
+use crate::common::{Answer, As, PASSWORD, Server, bootstrapped};
 use axum::http::StatusCode;
-use common::browser::{Browser, field, onward};
-use common::{Answer, As, PASSWORD, Server, bootstrapped};
 use iam_authn::totp;
 use iam_server::store::Commit;
 use serde_json::{Value, json};

@@ -1,15 +1,11 @@
 //! Other issuers, over real TLS: a second Aegis where people sign in, and one that signs whatever a test wants.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
-
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use crate::common::browser::{Browser, field, form, onward, parameter};
+use crate::common::{Answer, As, Server, URL, bootstrapped, tls};
 use axum::response::{IntoResponse as _, Redirect};
-use common::browser::{Browser, field, form, onward, parameter};
-use common::{Answer, As, Server, URL, bootstrapped, tls};
 use hearth_service::pki::Authority;
 use hearth_service::tasks::Tasks;
 use iam_authn::token::PublicKey;
@@ -87,7 +83,7 @@ struct Puppet {
 
 impl Puppet {
     async fn start() -> Self {
-        let address = std::net::SocketAddr::from(([127, 0, 0, 1], test_ports::keep_port().unwrap()));
+        let address = std::net::SocketAddr::from(([127, 0, 0, 1], test_env::keep_port().unwrap()));
         let state = Arc::new(Mutex::new((KeyPair::generate().unwrap(), String::new())));
         let (url, shared) = (format!("https://{address}"), Arc::clone(&state));
         let answer = move |uri: axum::http::Uri| async move {

@@ -1,14 +1,11 @@
 //! Sign-in, tokens, the device flow, the bootstrap; races and thefts.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
-
 use std::time::Duration;
 
+use crate::common;
+use crate::common::browser::{Browser, field, form, onward};
+use crate::common::{As, PASSWORD, Server, TOKEN, bootstrapped, server};
 use axum::http::StatusCode;
-use common::browser::{Browser, field, form, onward};
-use common::{As, PASSWORD, Server, TOKEN, bootstrapped, server};
 use serde_json::json;
 
 #[tokio::test]

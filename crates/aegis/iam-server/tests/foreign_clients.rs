@@ -1,16 +1,13 @@
 //! Foreign programs sign people in with Aegis, unmodified, over TLS.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
-
 use std::io::Write as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use common::browser::{Browser, field, onward, parameter};
-use common::program::Program;
-use common::{PASSWORD, Server, tls};
+use crate::common;
+use crate::common::browser::{Browser, field, onward, parameter};
+use crate::common::program::Program;
+use crate::common::{PASSWORD, Server, tls};
 use hearth_service::tasks::Tasks;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};

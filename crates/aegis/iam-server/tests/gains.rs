@@ -1,11 +1,8 @@
 //! Ways to get, or to edit into being, what one does not hold: over HTTP, each refused, and each let through for whoever
 //! does hold it, so that the refusal is not that of a request which nobody could make.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
-
-use common::{Answer, As, Server, bootstrapped};
+use crate::common;
+use crate::common::{Answer, As, Server, bootstrapped};
 use serde_json::{Value, json};
 
 async fn send(server: &Server, token: &str, method: &str, path: &str, body: Value) -> Answer {

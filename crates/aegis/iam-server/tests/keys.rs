@@ -1,13 +1,9 @@
 //! API keys over HTTP: made, used, listed, revoked; and what a found one cannot do.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
-
 use std::time::{Duration, SystemTime};
 
-use common::browser::Browser;
-use common::{Answer, As, DOMAIN, PASSWORD, Server, URL, bootstrapped, memory};
+use crate::common::browser::Browser;
+use crate::common::{Answer, As, DOMAIN, PASSWORD, Server, URL, bootstrapped, memory};
 use iam_authn::token::TokenError;
 use iam_client::{AuthnError, Authorizer, AuthorizerConfig, Snapshot};
 use iam_server::store::Commit;

@@ -1,13 +1,10 @@
 //! Other programs sign people in here: the flow, and the attacks on it, each denied.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
-
+use crate::common;
+use crate::common::browser::{Browser, encode, field, form, onward, parameter};
+use crate::common::program::{AFTER, CALLBACK, CHALLENGE, Program, VERIFIER};
+use crate::common::{Answer, As, Server, URL, bootstrapped};
 use axum::http::StatusCode;
-use common::browser::{Browser, encode, field, form, onward, parameter};
-use common::program::{AFTER, CALLBACK, CHALLENGE, Program, VERIFIER};
-use common::{Answer, As, Server, URL, bootstrapped};
 use serde_json::{Value, json};
 
 fn claims(token: &str) -> Value {

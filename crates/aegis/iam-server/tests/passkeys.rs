@@ -1,16 +1,12 @@
 //! Passkeys over the pages, with a device of our own: what signs in, and what a thief has tried. A real browser is in
 //! `chromium.rs`.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
-
+use crate::common::browser::{Browser, field, onward};
+use crate::common::{Answer, As, PASSWORD, Server, URL, bootstrapped};
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair as _};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use common::browser::{Browser, field, onward};
-use common::{Answer, As, PASSWORD, Server, URL, bootstrapped};
 
 /// Somebody is there, and the device has checked who.
 const VERIFIED: u8 = 0x05;

@@ -1,17 +1,13 @@
 //! Aegis as a process runs it, over a real store: Debian's etcd with the cluster's certificates stands in for
 //! Chainfire, which speaks the same protocol. Two replicas, a server that embeds the decision, real TLS.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
-
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant, SystemTime};
 
+use crate::common::browser::field;
 use chainfire_client::ClientConfig;
-use common::browser::field;
 use hearth_service::config::{ServiceConfig, TlsConfig};
 use hearth_service::pki::{Authority, LeafRequest};
 use hearth_service::tasks::Tasks;
@@ -34,7 +30,7 @@ const PASSWORD: &str = "correct horse battery";
 const PATIENCE: Duration = Duration::from_secs(60);
 
 fn free_port() -> SocketAddr {
-    SocketAddr::from(([127, 0, 0, 1], test_ports::keep_port().unwrap()))
+    SocketAddr::from(([127, 0, 0, 1], test_env::keep_port().unwrap()))
 }
 
 /// A folder with the cluster's certificates, and the store.

@@ -3,20 +3,17 @@
 //! The store is three members of Chainfire, each a process of its own (this program again). `AEGIS_RACES=20` repeats the
 //! races, with the kill at another moment each time.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
-
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use crate::common;
+use crate::common::browser::{Browser, form};
+use crate::common::members::{Members, PATIENCE};
+use crate::common::program::{CALLBACK, Program, VERIFIER};
+use crate::common::{PASSWORD, Server, TOKEN};
 use axum::body::{Body, to_bytes};
 use axum::http::Request;
 use chainfire_client::Client;
-use common::browser::{Browser, form};
-use common::members::{Members, PATIENCE};
-use common::program::{CALLBACK, Program, VERIFIER};
-use common::{PASSWORD, Server, TOKEN};
 use hearth_service::tasks::Tasks;
 use serde_json::{Value, json};
 use tower::ServiceExt as _;

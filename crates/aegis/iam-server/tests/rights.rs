@@ -1,13 +1,10 @@
 //! No path gives a caller more than its giver holds; every change leaves one record; no secret is stored.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
-
 use std::collections::BTreeSet;
 
+use crate::common;
+use crate::common::{As, PASSWORD, TOKEN, bootstrapped};
 use axum::http::StatusCode;
-use common::{As, PASSWORD, TOKEN, bootstrapped};
 use hearth_service::pki::signing_request;
 use serde_json::json;
 

@@ -1,15 +1,12 @@
 //! The key that signs tokens is replaced while people work; so is the certificate authority; and an old backup brings none back.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use crate::common;
+use crate::common::{Server, bootstrapped, memory};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use common::{Server, bootstrapped, memory};
 use iam_client::records::signing_key_key;
 use iam_server::app::Witness;
 use iam_server::store::trust_records::HOME_KEY;

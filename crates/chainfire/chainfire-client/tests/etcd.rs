@@ -29,7 +29,7 @@ impl Drop for Etcd {
 }
 
 fn free_port() -> u16 {
-    test_ports::keep_port().unwrap()
+    test_env::keep_port().unwrap()
 }
 
 fn spawn(dir: &std::path::Path, port: u16, peer: u16) -> Child {

@@ -1,7 +1,5 @@
 //! Users, roles and permissions: etcd's answers as a table, the merging of ranges against a naive model, and that
 //! nothing a command was checked against slips between check and application.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "tests")]
-
 use bytes::Bytes;
 use chainfire_core::{
     Command, DeleteRange, KeyRange, OpError, Put, Reply, Store,

@@ -1,6 +1,4 @@
 //! The store against a model so simple that it is evidently right: one full copy of all pairs for each revision.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "tests")]
-
 use std::collections::BTreeMap;
 
 use bytes::Bytes;

@@ -10,8 +10,6 @@
 //!   pull                            all that can be sent without storage
 //!   deep                            one page from storage
 //! ```
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
 use std::{collections::BTreeMap, convert::Infallible};
 
 use bytes::Bytes;

@@ -1,8 +1,5 @@
 //! etcd's users and roles, against real members: Debian's etcdctl over TLS, tokens of both kinds, restarts, the loss of
 //! the member that gave a token out, and watches that end when their right does.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
 
 use std::{
     path::{Path, PathBuf},
@@ -10,6 +7,8 @@ use std::{
     time::Duration,
 };
 
+use crate::common;
+use crate::common::{Cluster, PATIENCE};
 use chainfire_client::wire::{
     authpb,
     etcdserverpb::{
@@ -18,7 +17,6 @@ use chainfire_client::wire::{
     },
 };
 use chainfire_client::{Client, ClientConfig, Error, WatchOptions, WatchUpdate};
-use common::{Cluster, PATIENCE};
 use tokio_stream::StreamExt;
 use tonic::{
     Code, Request, Status,

@@ -1,8 +1,5 @@
 //! Clocks of day that jump, member by member (libfaketime): leases neither end early nor live on, and nothing stops. Skipped,
 //! with a line that says so, where libfaketime is not installed.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
 
 use std::{
     path::{Path, PathBuf},
@@ -10,8 +7,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use crate::common::{Cluster, PATIENCE, eventually};
 use chainfire_client::{Client, WatchUpdate};
-use common::{Cluster, PATIENCE, eventually};
 use tokio::time::{Instant, sleep, timeout};
 
 const LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";

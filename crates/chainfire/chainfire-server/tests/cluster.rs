@@ -1,12 +1,10 @@
 //! Three member processes: reads and writes anywhere, kill -9, restarts, rights, leases across a change of leader.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
 
 use std::{collections::BTreeMap, time::Duration};
 
+use crate::common;
+use crate::common::{Cluster, PATIENCE, eventually};
 use chainfire_client::{Compare, Error, Op, Txn, WatchEvent, WatchUpdate};
-use common::{Cluster, PATIENCE, eventually};
 use hearth_service::tasks::Tasks;
 use tokio::time::{sleep, timeout};
 

@@ -1,9 +1,7 @@
 //! etcd's error table, row by row: which call to a real member produces it, which test elsewhere does, or why it cannot
 //! occur. A new row does not compile without an entry here.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
-mod common;
-
+use crate::common::Cluster;
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb::{
     self as pb, cluster_client::ClusterClient, downgrade_request::DowngradeAction as Downgrade,
@@ -11,7 +9,6 @@ use chainfire_client::wire::etcdserverpb::{
     request_op::Request as Op,
 };
 use chainfire_core::{OpError, error::TABLE};
-use common::Cluster;
 use tonic::{
     Request, Status,
     transport::{Channel, Endpoint},
@@ -26,6 +23,7 @@ enum Case {
     /// It cannot occur; why.
     Never(&'static str),
 }
+use crate::common;
 use Case::{Never, Tested};
 
 /// Needs users and roles, which have tests of their own.

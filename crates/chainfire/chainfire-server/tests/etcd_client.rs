@@ -1,9 +1,6 @@
 //! The Rust crate `etcd-client`, unmodified, against three members over TLS with users and roles on: a tour through
 //! everything that it offers (`tests/compat/etcd-client` of the workspace), and the tests that it was published with.
 //! Skipped, with a line that says so, where protoc is not installed, which that crate needs.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
 
 use std::{
     fs,
@@ -12,8 +9,8 @@ use std::{
     sync::Arc,
 };
 
+use crate::common::Cluster;
 use chainfire_client::wire::etcdserverpb::{self as pb, auth_client::AuthClient};
-use common::Cluster;
 use futures::{StreamExt, stream};
 use hearth_service::{config::TlsConfig, tls};
 use tokio::net::{TcpListener, TcpStream};

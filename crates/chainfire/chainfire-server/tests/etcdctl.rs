@@ -1,15 +1,13 @@
 //! Debian's etcdctl, unchanged, against three members: in plain text, and over TLS with users and roles on. Skipped, with a
 //! line that says so, where it is not installed.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
 
 use std::{
     io::{BufRead, BufReader, Write},
     process::{Command, Output, Stdio},
 };
 
-use common::Cluster;
+use crate::common;
+use crate::common::Cluster;
 
 struct Ctl<'a> {
     cluster: &'a Cluster,

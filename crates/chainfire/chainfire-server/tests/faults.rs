@@ -1,7 +1,4 @@
 //! Members that stop, are cut off, fall far behind and come back: no stale read, no lost write, and a snapshot for who is too late.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
 
 use std::{
     sync::{
@@ -11,8 +8,9 @@ use std::{
     time::Duration,
 };
 
+use crate::common;
+use crate::common::{Cluster, PATIENCE, eventually};
 use chainfire_client::{Compare, Error, Op, Txn, WatchUpdate};
-use common::{Cluster, PATIENCE, eventually};
 use hearth_service::tasks::{Kind, Tasks};
 use nix::sys::signal::Signal;
 use testkit::island::Island;

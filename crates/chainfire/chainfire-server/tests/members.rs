@@ -1,7 +1,4 @@
 //! Real processes: members come, learn, are promoted, move, are replaced, lose their disks, and go, under load.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
 
 use std::{
     collections::BTreeMap,
@@ -12,11 +9,12 @@ use std::{
     time::Duration,
 };
 
+use crate::common;
+use crate::common::{Cluster, PATIENCE, disk::FAULT, eventually};
 use chainfire_client::{
     Client, ClientConfig, Error, Op, Txn,
     wire::etcdserverpb::{self as pb, cluster_client::ClusterClient, maintenance_client::MaintenanceClient},
 };
-use common::{Cluster, PATIENCE, disk::FAULT, eventually};
 use hearth_service::tasks::{Kind, Tasks};
 use tokio::time::{Instant, sleep};
 use tonic::{Status, transport::Channel};

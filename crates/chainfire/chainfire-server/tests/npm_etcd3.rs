@@ -1,8 +1,5 @@
 //! npm's package `etcd3`, unmodified, against three members over TLS with users and roles on. Skipped, with a line that says so, where node or
 //! npm are not installed or the package cannot be had.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
 
 use std::{
     path::{Path, PathBuf},
@@ -10,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use common::Cluster;
+use crate::common::Cluster;
 
 /// The tour and what it needs.
 const FILES: [&str; 3] = ["package.json", "package-lock.json", "tour.js"];

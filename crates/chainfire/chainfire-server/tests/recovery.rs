@@ -1,8 +1,5 @@
 //! Backup, restore, and the recovery from a lost majority: nothing acknowledged is lost that could be kept, and nothing
 //! old is ever taken for new.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
 
 use std::{
     collections::BTreeMap,
@@ -15,6 +12,8 @@ use std::{
     time::Duration,
 };
 
+use crate::common;
+use crate::common::{Cluster, PATIENCE, eventually};
 use chainfire_client::{Client, Compare, Op, Txn, WatchUpdate};
 use chainfire_server::{
     Config,
@@ -22,7 +21,6 @@ use chainfire_server::{
         self, BackupInfo, Condition, DEFAULT_BUMP, OfflineError, RecoverOptions, RestoreOptions, check_backup,
     },
 };
-use common::{Cluster, PATIENCE, eventually};
 use hearth_service::tasks::{Kind, Tasks};
 use tokio::time::{sleep, timeout};
 

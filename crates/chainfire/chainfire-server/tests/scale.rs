@@ -3,9 +3,6 @@
 //! By default the sizes are small. `CHAINFIRE_SCALE=full` takes those of SPECIFICATION.md (minutes; use an optimised
 //! build: `CHAINFIRE_SCALE=full cargo test --profile release-lite -p chainfire-server --test scale -- --nocapture
 //! --test-threads=1`).
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -16,12 +13,13 @@ use std::{
     time::Duration,
 };
 
+use crate::common;
+use crate::common::{Cluster, PATIENCE};
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb::{
     self as pb, WatchCreateRequest, WatchRequest, kv_client::KvClient, lease_client::LeaseClient,
     watch_client::WatchClient, watch_request::RequestUnion,
 };
-use common::{Cluster, PATIENCE};
 use futures::{StreamExt, stream};
 use hearth_service::tasks::{Kind, Tasks};
 use nix::sys::signal::Signal;

@@ -1,21 +1,18 @@
 //! Locks, elections, ranges in pieces, the JSON gateway and the probes of a member. Where etcd is installed, the
 //! gateway's answers are compared with its own, byte by byte.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
 
 use std::{
     process::{Child, Command, Stdio},
     time::Duration,
 };
 
+use crate::common::{Cluster, PATIENCE, eventually, free_ports};
 use bytes::Bytes;
 use chainfire_client::wire::{
     etcdserverpb::{self as pb, kv_client::KvClient, lease_client::LeaseClient},
     v3electionpb::{self as epb, election_client::ElectionClient},
     v3lockpb::{LockRequest, UnlockRequest, lock_client::LockClient},
 };
-use common::{Cluster, PATIENCE, eventually, free_ports};
 use tokio::time::timeout;
 use tonic::{
     Code, Status,

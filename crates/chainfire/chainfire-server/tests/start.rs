@@ -1,7 +1,4 @@
 //! Starts that must fail, and say what, why and what to do; and what an idle member costs.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
 
 use std::{
     net::TcpListener,
@@ -9,8 +6,8 @@ use std::{
     time::Duration,
 };
 
+use crate::common::{Cluster, eventually};
 use chainfire_client::Error;
-use common::{Cluster, eventually};
 
 /// Cuts off most of a file below a folder.
 fn damage(dir: &Path, suffix: &str) -> PathBuf {

@@ -1,21 +1,19 @@
 //! What a member stores: space given back through kill -9, the quota and the way back under it, a member whose state has
 //! gone wrong, and (measured on demand) the restart with much live data.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
 
+use crate::common;
+use crate::common::{Cluster, PATIENCE, eventually};
 use chainfire_client::wire::etcdserverpb::{
     AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, HashKvRequest, LeaseGrantRequest,
     PutRequest, RangeRequest, StatusRequest, alarm_request::AlarmAction, kv_client::KvClient,
     lease_client::LeaseClient, maintenance_client::MaintenanceClient,
 };
 use chainfire_client::{Compare, Error, Op, Txn};
-use common::{Cluster, PATIENCE, eventually};
 use kv_engine::{Batch, Engine, EngineConfig};
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;

@@ -1,9 +1,6 @@
 //! Members are stopped and started one by one while the cluster is used: no call fails. The same with an update from an
 //! earlier release, a `hearthd` that `CHAINFIRE_OLD_HEARTHD` names; such a member may cut off what is under way when it
 //! stops, which then has an unknown outcome, as with etcd, and the writer repeats it.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
 
 use std::{
     collections::BTreeSet,
@@ -16,8 +13,8 @@ use std::{
     time::Duration,
 };
 
+use crate::common::{Cluster, PATIENCE, eventually};
 use chainfire_client::{Client, ClientConfig, Error};
-use common::{Cluster, PATIENCE, eventually};
 use hearth_service::tasks::{Kind, Tasks};
 use nix::sys::signal::Signal;
 

@@ -1,20 +1,18 @@
 //! The Watch service, message by message: one script is played to a Chainfire member and, where it is installed, to
 //! Debian's etcd, and the two transcripts must be equal. What only Chainfire promises is tested apart.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-mod common;
 
 use std::{
     process::{Child, Command, Stdio},
     time::Duration,
 };
 
+use crate::common;
+use crate::common::{Cluster, PATIENCE, free_ports};
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb::{
     self as pb, WatchCreateRequest, WatchResponse, kv_client::KvClient, watch_client::WatchClient,
     watch_request::RequestUnion,
 };
-use common::{Cluster, PATIENCE, free_ports};
 use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{

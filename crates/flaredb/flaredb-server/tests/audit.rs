@@ -1,17 +1,10 @@
 //! Aegis's audit trail moves into the keyspace `iam`, and reads as before.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-mod common;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use common::{Cluster, Options, PATIENCE, Server, answered};
+use crate::common;
+use crate::common::{Cluster, Options, PATIENCE, Server, answered};
 use flaredb_client::Raw;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::machines::PeerNames;

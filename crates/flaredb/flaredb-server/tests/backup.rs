@@ -1,20 +1,13 @@
 //! A backup holds one moment of a bank whose clients go on, and fills another database, however often it is interrupted.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-mod common;
 
 use std::collections::BTreeMap;
 use std::io::Cursor;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use common::txn::{Txn, delete, put};
-use common::{Cluster, Options, PATIENCE, answered};
+use crate::common;
+use crate::common::txn::{Txn, delete, put};
+use crate::common::{Cluster, Options, PATIENCE, answered};
 use flaredb_client::backup::{Backup, BackupError, Header, Subject, Totals, save};
 use flaredb_client::wire::own::{CreateRequest, Database, DatabaseState};
 use flaredb_client::{Content, Item, KeyspaceId, Mode, Raw};

@@ -1,17 +1,10 @@
 //! Databases of tenants: made, limited, deleted; each reached by its own certificate only, by every kind of request.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-mod common;
 
 use std::time::{Duration, Instant};
 
+use crate::common;
+use crate::common::{Cluster, Options, PATIENCE, answered};
 use bytes::Bytes;
-use common::{Cluster, Options, PATIENCE, answered};
 use flaredb_client::wire::own::{ChangeRequest, CreateRequest, Database, DatabaseState, HoldRequest};
 use flaredb_client::wire::tikvpb::batch_commands_request::{Request, request::Cmd};
 use flaredb_client::wire::tikvpb::batch_commands_response::response::Cmd as Answer;

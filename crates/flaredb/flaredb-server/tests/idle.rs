@@ -1,17 +1,10 @@
 //! Regions that nobody uses sleep, and are there when they are wanted. `FLAREDB_IDLE_S` watches them for longer,
 //! `FLAREDB_AWAKE=1` keeps them awake, to compare what they cost; `FLAREDB_IDLE_REGIONS=10000` makes so many.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-mod common;
 
 use std::time::{Duration, Instant};
 
-use common::{Cluster, Options, PATIENCE, answered};
+use crate::common;
+use crate::common::{Cluster, Options, PATIENCE, answered};
 use flaredb_client::Raw;
 use flaredb_core::keys::{DEFAULT, Mode, bounds};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

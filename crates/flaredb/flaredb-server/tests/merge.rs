@@ -1,18 +1,11 @@
 //! Regions that hold little become one again, while clients write and stores are killed. `FLAREDB_MERGE_ROUNDS` does it more often.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-mod common;
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use common::writers::{check_writers, covered, regions, write_until};
-use common::{Cluster, Options, PATIENCE, answered};
+use crate::common;
+use crate::common::writers::{check_writers, covered, regions, write_until};
+use crate::common::{Cluster, Options, PATIENCE, answered};
 use flaredb_client::Raw;
 use flaredb_core::keys::{DEFAULT, Mode};
 

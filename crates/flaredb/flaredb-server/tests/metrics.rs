@@ -1,17 +1,10 @@
 //! The recorder: metrics of processes are kept in the reserved keyspace, which nobody else reaches.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-mod common;
 
 use std::fmt::Write;
 use std::time::{Duration, Instant};
 
-use common::{Cluster, Options, PATIENCE};
+use crate::common;
+use crate::common::{Cluster, Options, PATIENCE};
 use flaredb_client::{Error, Raw, metrics};
 use hearth_service::tasks::Tasks;
 

@@ -1,18 +1,11 @@
 //! PyPI's package `tikv-client` 0.0.4, unmodified: raw keys and transactions, of API version 1. Skipped, with a line that says
 //! so, where pip or the package cannot be had.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-mod common;
 
 use std::path::Path;
 use std::process::Command;
 
-use common::{Cluster, Options};
+use crate::common;
+use crate::common::{Cluster, Options};
 
 /// Steps of the tour.
 const STEPS: usize = 6;

@@ -1,19 +1,12 @@
 //! Raw keys and values over three stores: every call, who reaches what, and what survives SIGKILL.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-mod common;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use common::writers::{check_writers, covered, regions, write_until};
-use common::{Cluster, Options, PATIENCE};
+use crate::common;
+use crate::common::writers::{check_writers, covered, regions, write_until};
+use crate::common::{Cluster, Options, PATIENCE};
 use flaredb_client::{Error, Raw};
 use flaredb_core::region::first_flaw;
 
@@ -123,7 +116,7 @@ async fn timestamps(cluster: &mut Cluster) {
 async fn moved(cluster: &mut Cluster) {
     let file = cluster.folder.path().join("store-1.toml");
     let text = std::fs::read_to_string(&file).unwrap();
-    let address = format!("127.0.0.1:{}", test_ports::keep_port().unwrap());
+    let address = format!("127.0.0.1:{}", test_env::keep_port().unwrap());
     cluster.stores[0].kill();
     std::fs::write(&file, text.replace(&cluster.store_addresses[0], &address)).unwrap();
     cluster.stores[0].start();

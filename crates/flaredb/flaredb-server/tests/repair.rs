@@ -1,17 +1,10 @@
 //! Four stores: one dies for good, and its replicas are made elsewhere while writes go on; one was away so long that it
 //! needs snapshots.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-mod common;
 
 use std::time::{Duration, Instant};
 
-use common::{Cluster, Options, PATIENCE};
+use crate::common;
+use crate::common::{Cluster, Options, PATIENCE};
 use flaredb_client::{Error, Raw};
 use flaredb_core::region::Region;
 use prost::Message;

@@ -1,19 +1,12 @@
 //! TiKV's own Rust client (crate `tikv-client` 0.4.0), unmodified, with its own integration tests, against three stores.
 //!
 //! It pins 240 packages, so it is built only when asked for: `FLAREDB_TIKV_CLIENT=1`.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-mod common;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use common::{Cluster, Options};
+use crate::common;
+use crate::common::{Cluster, Options};
 
 /// The role of a child process; nothing when it is run as a test.
 #[test]

@@ -1,17 +1,10 @@
 //! Transactions as clients step through them: commit in one phase, and deadlocks.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-mod common;
 
 use std::time::Instant;
 
-use common::txn::{Txn, put};
-use common::{Cluster, Options, PATIENCE};
+use crate::common;
+use crate::common::txn::{Txn, put};
+use crate::common::{Cluster, Options, PATIENCE};
 
 /// The role of a child process; nothing when it is run as a test.
 #[test]

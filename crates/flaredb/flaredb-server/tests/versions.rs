@@ -1,21 +1,14 @@
 //! Old versions are collected, by nobody's request, and nobody who may still read misses one.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-mod common;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use crate::common;
+use crate::common::txn::{Txn, delete, put};
+use crate::common::{Cluster, Options, PATIENCE, answered};
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb::RangeRequest;
 use chainfire_client::wire::etcdserverpb::kv_client::KvClient;
-use common::txn::{Txn, delete, put};
-use common::{Cluster, Options, PATIENCE, answered};
 use flaredb_client::Error;
 use flaredb_client::wire::own::{KeyspaceStatus, RegionStatus};
 use flaredb_client::wire::pdpb::{self, pd_client::PdClient};

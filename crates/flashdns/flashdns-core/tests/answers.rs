@@ -1,16 +1,8 @@
 //! Answers as pictures: question, flags, sections. `=` answer, `@` authority, `+` additional.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-mod common;
 
 use std::cell::OnceCell;
 
-use common::{Edns, ask, load, query, show, zone};
+use crate::common::{Edns, ask, load, query, show, zone};
 use expect_test::{Expect, expect};
 use flashdns_core::{
     Addresses, Ask, Catalog, Elsewhere, Outcome, Rtype, Snapshot, Transport, answer, answer_to,

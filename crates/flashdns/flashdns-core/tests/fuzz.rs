@@ -12,10 +12,6 @@
     reason = "in tests a failure is a panic; the generator of zones has more than is used here"
 )]
 
-mod common;
-#[path = "differential/zones.rs"]
-mod zones;
-
 use std::{
     collections::{BTreeMap, HashSet},
     hash::{DefaultHasher, Hash, Hasher},
@@ -23,7 +19,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use common::{Edns, query, show};
+use crate::common;
+use crate::common::{Edns, query, show};
+use crate::differential::zones::{Random, question, zone_text};
 use domain::base::Message;
 use flashdns_core::{
     Ask, DnsName, Elsewhere, Outcome, Snapshot, Transport, answer_to,
@@ -36,7 +34,6 @@ use flashdns_core::{
     update::Update,
     zonefile::ZoneFile,
 };
-use zones::{Random, question, zone_text};
 
 /// Seconds for all targets together.
 const SECONDS: u64 = 4;

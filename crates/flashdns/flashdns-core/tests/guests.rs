@@ -1,16 +1,9 @@
 //! What guests see, and that they see nothing of other tenants.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-mod common;
 
 use std::sync::Arc;
 
-use common::{load, show};
+use crate::common;
+use crate::common::{load, show};
 use flashdns_core::{
     Ask, Catalog, DnsName, Elsewhere, Guest, Host, Snapshot, Transport, answer_to,
     dnssec::{self, ZoneKey, keys},

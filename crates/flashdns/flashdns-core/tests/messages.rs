@@ -1,16 +1,9 @@
 //! Messages that are more than a question: signatures, transfers, updates; and whatever else somebody may send.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-mod common;
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use common::{load, query, show};
+use crate::common;
+use crate::common::{load, query, show};
 use flashdns_core::{
     Catalog, CopyRows, DnsName, Host, RrSet, Rtype, Snapshot, Transport, answer,
     forward::{Answer, Asked as Forwarded, Cache, NoAnswer},

@@ -1,17 +1,9 @@
 //! What a large zone costs. `NAMES=1000000` measures the aim (250 MiB; under a CPU-second when optimised);
 //! without it a tenth is loaded, and only memory and shape are held to a limit: time is printed.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-mod common;
 
 use std::time::Instant;
 
-use common::{ask, load};
+use crate::common::{ask, load};
 use flashdns_core::{Catalog, DnsName, RrSet, Rtype};
 
 /// 250 MiB for a million records.

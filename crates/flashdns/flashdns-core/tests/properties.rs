@@ -1,16 +1,9 @@
 //! Properties over random zones, packets and edits.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-mod common;
 
 use std::collections::BTreeMap;
 
-use common::{Edns, query, show, zone};
+use crate::common;
+use crate::common::{Edns, query, show, zone};
 use flashdns_core::{Catalog, DnsName, Host, Outcome, RrSet, Rtype, Snapshot, Transport, answer, text};
 use proptest::{collection::vec, prelude::*};
 

@@ -1,11 +1,4 @@
 //! The lives of keys against every validator there can be: one that holds what it learnt as long as it may.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
 use std::collections::BTreeSet;
 
 use flashdns_core::dnssec::{

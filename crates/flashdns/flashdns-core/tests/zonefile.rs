@@ -1,14 +1,6 @@
 //! Zone files: what is read, what is refused and where, and that what is written reads back.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
 
-mod common;
-
-use common::ask;
+use crate::common::ask;
 use expect_test::{Expect, expect};
 use flashdns_core::{Catalog, DnsName, Rtype, zonefile::ZoneFile};
 use proptest::{collection::vec, prelude::*};

@@ -1,12 +1,4 @@
 //! The REST interface: who may do what, what is refused, what is served then.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-mod common;
 
 use std::{
     collections::BTreeSet,
@@ -14,7 +6,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use common::{Bed, Dice, Running, dig_until, setting};
+use crate::common::{Bed, Dice, Running, dig_until, setting};
 use iam_client::{Node, Role, testing::TestWorld};
 use serde_json::{Value, json};
 

@@ -1,19 +1,11 @@
 //! DNS cookies that all servers know, and the rate of replies to those who have none.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-mod common;
 
 use std::{
     net::UdpSocket,
     time::{Duration, Instant},
 };
 
-use common::{Bed, PATIENCE, Running, dig_until};
+use crate::common::{Bed, PATIENCE, Running, dig_until};
 use flashdns_server::Config;
 
 /// Longest silence that is taken for the end of the replies.

@@ -1,13 +1,4 @@
 //! Signed zones, judged by dnspython, delv and ldns-verify-zone; keys that roll under a clock set apart.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-mod common;
-mod signed;
 
 use std::{
     collections::BTreeMap,
@@ -15,7 +6,8 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-use common::{Answer, Bed, PATIENCE, Running, dig, dig_until, installed};
+use crate::common::{Answer, Bed, PATIENCE, Running, dig, dig_until, installed};
+use crate::signed;
 use flashdns_server::{Clock, Config, Server};
 use iam_client::{Authorizer, Node, Role, testing::TestWorld};
 use serde_json::{Value, json};

@@ -1,12 +1,4 @@
 //! DNS in TLS and over HTTPS, asked by `kdig`.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-mod common;
 
 use std::{
     io::{Read, Write},
@@ -15,7 +7,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use common::{Bed, Running, dig_until, installed, skip};
+use crate::common;
+use crate::common::{Bed, Running, dig_until, installed, skip};
 use flashdns_server::Server;
 
 struct World {

@@ -1,16 +1,8 @@
 //! Zone files through the API: what goes in comes out, other programs accept it, bad input changes nothing.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-mod common;
 
 use std::{fmt::Write, process::Command};
 
-use common::{Bed, Running, dig_until, installed, skip};
+use crate::common::{Bed, Running, dig_until, installed, skip};
 use iam_client::{Node, Role, testing::TestWorld};
 use serde_json::Value;
 

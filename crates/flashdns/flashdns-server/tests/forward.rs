@@ -1,19 +1,10 @@
 //! Questions of guests about names that are kept elsewhere.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
 
-mod common;
-mod primaries;
-mod secondaries;
-
-use common::{Bed, dig_until};
+use crate::common::{Bed, dig_until};
+use crate::primaries::{Primary, zones};
+use crate::secondaries;
+use crate::secondaries::Kind;
 use flashdns_server::config::{ForwardConfig, ForwardZoneConfig};
-use primaries::{Primary, zones};
-use secondaries::Kind;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn names_of_others_are_asked_for_and_kept() {

@@ -1,13 +1,5 @@
 //! Guests as their nodes ask for them: what they see, and that one does not take the places of the others. All of it is watched by
 //! a dnstap listener.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-mod common;
 
 use std::{
     io::{Read, Write},
@@ -19,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use common::{Bed, PATIENCE, Running, dig_until, installed, skip};
+use crate::common::{Bed, PATIENCE, Running, dig_until, installed, skip};
 use flashdns_core::{Rtype, forward::Asked};
 use flashdns_server::config::{ForwardConfig, ForwardZoneConfig};
 use plasmavmc_client::{names::PublishedName, relay::Origin};

@@ -1,12 +1,4 @@
 //! What a server costs that nobody asks: memory, and how often it wakes.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-mod common;
 
 use std::{
     fs,
@@ -15,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use common::{Bed, PATIENCE, dig_until};
+use crate::common::{Bed, PATIENCE, dig_until};
 use flashdns_server::{Config, Server};
 use hearth_service::tasks::Tasks;
 

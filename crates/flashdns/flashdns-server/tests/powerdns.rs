@@ -1,19 +1,11 @@
 //! PowerDNS's API: a client of its own, and octoDNS with its unmodified provider.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-mod common;
 
 use std::{
     path::{Path, PathBuf},
     process::{Command, Output},
 };
 
-use common::{Bed, Running, dig_until, skip};
+use crate::common::{Bed, Running, dig_until, skip};
 use iam_client::{Node, Role, testing::TestWorld};
 use plasmavmc_client::names::PublishedName;
 use serde_json::{Value, json};

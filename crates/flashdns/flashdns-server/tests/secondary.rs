@@ -1,14 +1,4 @@
 //! FlashDNS as a secondary of NSD, Knot and BIND: their zones, their changes, their end.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-mod common;
-mod primaries;
-mod secondaries;
 
 use std::{
     io::{Read, Write},
@@ -16,7 +6,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use common::{Bed, PATIENCE, Running, dig, dig_until, installed, skip};
+use crate::common;
+use crate::common::{Bed, PATIENCE, Running, dig, dig_until, installed, skip};
+use crate::primaries::{KNOT_CATALOG, Primary, zones};
+use crate::secondaries;
+use crate::secondaries::{Kind, records};
 use flashdns_core::{
     Catalog, Snapshot, Transport, answer,
     transfer::{self, Transfer},
@@ -24,8 +18,6 @@ use flashdns_core::{
 };
 use flashdns_server::Config;
 use iam_client::{Node, Role, testing::TestWorld};
-use primaries::{KNOT_CATALOG, Primary, zones};
-use secondaries::{Kind, records};
 use serde_json::{Value, json};
 
 const KEY: &str = "shared.example.";

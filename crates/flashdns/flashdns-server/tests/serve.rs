@@ -1,13 +1,4 @@
 //! The running server: names of VMs come and go, restarts, outages, counters.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-mod common;
-mod members;
 
 use std::{
     io::{Read, Write},
@@ -16,8 +7,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use common::{Bed, Proxy, Running, dig_until, installed, setting, skip};
-use members::Members;
+use crate::common;
+use crate::common::{Bed, Proxy, Running, dig_until, installed, setting, skip};
+use crate::members::Members;
 
 /// Time in which a change must be visible, by DESIGN.md.
 const VISIBLE: Duration = Duration::from_millis(100);

@@ -1,12 +1,4 @@
 //! TCP as hostile and slow clients speak it.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-mod common;
 
 use std::{
     io::{Read, Write},
@@ -14,7 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use common::{Bed, dig_until};
+use crate::common;
+use crate::common::{Bed, dig_until};
 
 /// A SOA query for the internal zone.
 fn query() -> Vec<u8> {

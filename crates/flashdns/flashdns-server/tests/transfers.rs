@@ -1,14 +1,4 @@
 //! Zones to other servers: signatures, rights, and NSD, Knot and BIND as real secondaries.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-mod common;
-mod members;
-mod secondaries;
 
 use std::{
     net::{SocketAddr, UdpSocket},
@@ -16,13 +6,15 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
+use crate::common;
+use crate::common::{Answer, Bed, Dice, PATIENCE, Running, dig_until, setting};
+use crate::members::Members;
+use crate::secondaries;
+use crate::secondaries::{Kind, Primary, Secondary, records};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use common::{Answer, Bed, Dice, PATIENCE, Running, dig_until, setting};
 use flashdns_core::tsig::{Algorithm, Key, Signer};
 use flashdns_server::Config;
 use iam_client::{Authorizer, Node, Role, testing::TestWorld};
-use members::Members;
-use secondaries::{Kind, Primary, Secondary, records};
 use serde_json::{Value, json};
 
 const DOMAIN: &str = "hearth.internal.";

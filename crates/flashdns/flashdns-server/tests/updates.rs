@@ -1,12 +1,4 @@
 //! Dynamic updates by `nsupdate`: rights of the key's principal, prerequisites, error codes, nothing done twice.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-mod common;
 
 use std::{
     io::{Read, Write},
@@ -15,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use common::{Bed, Running, dig_until, installed, skip};
+use crate::common::{Bed, Running, dig_until, installed, skip};
 use iam_client::{Node, Role, testing::TestWorld};
 use serde_json::{Value, json};
 

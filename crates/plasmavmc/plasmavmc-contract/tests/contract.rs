@@ -1,23 +1,16 @@
 //! The contract suite over every backend: QEMU, Firecracker's imitation, the real Firecracker where one is
 //! named, and the backend that lives in memory only.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-#[path = "support/suite.rs"]
-mod suite;
-#[path = "../../plasmavmc-hypervisor/tests/support/sweep.rs"]
-mod sweep;
-#[path = "../../plasmavmc-hypervisor/tests/support/tiny.rs"]
-mod tiny;
-#[path = "support/toy.rs"]
-mod toy;
-
 use std::collections::BTreeMap;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
+use crate::suite;
+use crate::suite::{Subject, kill_process};
+use crate::tiny;
+use crate::toy;
 use plasmavmc_hypervisor::fake::{FakeHost, FakeHypervisor};
 use plasmavmc_hypervisor::firecracker::Settings;
 use plasmavmc_hypervisor::{
@@ -25,7 +18,6 @@ use plasmavmc_hypervisor::{
     HypervisorRegistry, ImageFormat, KvmBackend, MachineId, MachineSpec, NetBackend, NicSpec, Preference,
 };
 use serde_json::json;
-use suite::{Subject, kill_process};
 
 fn spec(name: &str, image: &Path, format: ImageFormat) -> MachineSpec {
     MachineSpec {

@@ -1,8 +1,6 @@
 //! The imitation is strict, and what the backend sends is right: its own requests are accepted, every planted
 //! deviation from them is refused.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;

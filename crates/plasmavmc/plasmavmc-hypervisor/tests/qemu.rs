@@ -1,16 +1,11 @@
 //! One real guest from its first start to its last trace: QEMU, TCG, the tiny image.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
-
-#[path = "support/sweep.rs"]
-mod sweep;
-#[path = "support/tiny.rs"]
-mod tiny;
-
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use crate::sweep;
+use crate::tiny;
 use plasmavmc_hypervisor::kvm::probe::decide;
 use plasmavmc_hypervisor::{
     Accelerator, AcceleratorKind, Adopted, ConsoleStream, DiskSpec, Ended, Forward, Hypervisor,

@@ -1,29 +1,19 @@
 //! Real QEMUs with the tiny image's real kernel: a guest goes from one to another while it counts and writes to its disk,
 //! and stays where it is when something comes between.
-#![allow(
-    clippy::unwrap_used,
-    clippy::panic,
-    reason = "tests: a panic is the report of a failure"
-)]
-
-#[path = "support/shell.rs"]
-mod shell;
-#[path = "support/sweep.rs"]
-mod sweep;
-#[path = "support/tiny.rs"]
-mod tiny;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use crate::shell::{LIMIT, Shell};
+use crate::sweep;
+use crate::tiny;
 use plasmavmc_hypervisor::kvm::volume_file;
 use plasmavmc_hypervisor::{
     Accelerator, AcceleratorKind, DiskId, DiskSpec, Hypervisor, ImageFormat, KvmBackend, Machine, MachineId,
     MachineSpec, Passage, RunState, VolumeDisk,
 };
-use shell::{LIMIT, Shell};
 use tokio::time::sleep;
 
 const MIB: u64 = 1 << 20;

@@ -1,27 +1,17 @@
 //! Volumes of a real QEMU with the tiny image's real kernel: given to a running guest, taken back, given to another,
 //! made larger while they are used.
-#![allow(
-    clippy::unwrap_used,
-    clippy::panic,
-    reason = "tests: a panic is the report of a failure"
-)]
-
-#[path = "support/shell.rs"]
-mod shell;
-#[path = "support/sweep.rs"]
-mod sweep;
-#[path = "support/tiny.rs"]
-mod tiny;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use crate::shell::{LIMIT, Shell};
+use crate::sweep;
+use crate::tiny;
 use plasmavmc_hypervisor::kvm::volume_file;
 use plasmavmc_hypervisor::{
     Accelerator, AcceleratorKind, DiskId, DiskSpec, Hypervisor, ImageFormat, KvmBackend, MachineId,
     MachineSpec, VolumeDisk,
 };
-use shell::{LIMIT, Shell};
 use tokio::time::sleep;
 
 const MIB: u64 = 1 << 20;

@@ -78,7 +78,7 @@ impl Place {
     pub(super) fn new(store: &Cluster, programs: &Programs, sizes: &[usize]) -> Result<Self> {
         let folder = store.folder().canonicalize()?;
         fs::create_dir_all(folder.join("knot"))?;
-        let ports = Product::ALL.map(|product| Ok((product, test_ports::keep_port()?)));
+        let ports = Product::ALL.map(|product| Ok((product, test_env::keep_port()?)));
         let place = Self {
             folder,
             hearthd: programs.hearthd.clone(),
@@ -168,7 +168,7 @@ impl Place {
 
     /// With everything on that can be on; the rate limit is one that is never reached.
     fn flashdns(&self) -> Result<String> {
-        let (folder, api) = (self.folder.display(), test_ports::keep_port()?);
+        let (folder, api) = (self.folder.display(), test_env::keep_port()?);
         Ok(format!(
             "[service]\nname = \"flashdns\"\ndata_dir = \"{folder}/flashdns\"\nlog_level = \"warn\"\n\
              [tls]\nca = \"{folder}/ca\"\ncert = \"{folder}/flashdns.crt\"\nkey = \"{folder}/flashdns.key\"\n\

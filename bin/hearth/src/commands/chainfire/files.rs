@@ -8,7 +8,7 @@ use hearth_types::ErrorKind;
 use serde::{Deserialize, Serialize};
 
 use super::{Access, members};
-use crate::cli_chainfire::{Recover, Restore};
+use crate::cli::chainfire::{Recover, Restore};
 use crate::cluster::up::hearthd;
 use crate::failure::fail;
 use crate::output::{Output, Progress, Row, note};

@@ -13,7 +13,7 @@ use hearth_service::tls::Identity;
 use hearth_types::ErrorKind;
 
 use super::{Env, data_dir};
-use crate::cli_chainfire::{Alarm, Chainfire, Command, Member};
+use crate::cli::chainfire::{Alarm, Chainfire, Command, Member};
 use crate::cluster::init::tls_files;
 use crate::cluster::layout::Layout;
 use crate::failure::fail;

@@ -33,7 +33,7 @@ impl Members {
         let authority = Authority::create(DOMAIN, SystemTime::now()).unwrap();
         std::fs::write(dir.path().join("ca.crt"), authority.cert_pem()).unwrap();
         let ports: Vec<(u16, u16)> = (0..3)
-            .map(|_| (test_ports::keep_port().unwrap(), test_ports::keep_port().unwrap()))
+            .map(|_| (test_env::keep_port().unwrap(), test_env::keep_port().unwrap()))
             .collect();
         let members = Self {
             dir,

@@ -16,7 +16,7 @@ use super::{DOMAIN, Server};
 
 /// Aegis behind a port, reached as `host`, with a certificate of an authority that is in `ca.crt`.
 pub(crate) async fn serve(dir: &Path, host: &str, tasks: &Tasks) -> (Server, String) {
-    let address = std::net::SocketAddr::from(([127, 0, 0, 1], test_ports::keep_port().unwrap()));
+    let address = std::net::SocketAddr::from(([127, 0, 0, 1], test_env::keep_port().unwrap()));
     let url = format!("https://{host}:{}", address.port());
     let server = super::server_at(&url).await;
     let authority = Authority::load(&server.ca_cert, &server.ca_key).unwrap();

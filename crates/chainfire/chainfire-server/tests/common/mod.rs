@@ -462,7 +462,7 @@ pub fn fed(mut command: Command, input: &str) -> std::process::Output {
 
 /// Ports that were free a moment ago, all different.
 pub fn free_ports(count: usize) -> Vec<u16> {
-    (0..count).map(|_| test_ports::keep_port().unwrap()).collect()
+    (0..count).map(|_| test_env::keep_port().unwrap()).collect()
 }
 
 /// Waits until `check` holds.

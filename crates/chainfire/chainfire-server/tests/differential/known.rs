@@ -9,7 +9,7 @@ use chainfire_client::wire::{
 
 use chainfire_core::OpError;
 
-use crate::{
+use super::{
     server::{Answer, Step},
     users::Outcome,
 };

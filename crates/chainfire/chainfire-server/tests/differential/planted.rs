@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::Pair;
+use super::Pair;
 
 /// Requests within which every bug must be found.
 const WITHIN: usize = 6000;

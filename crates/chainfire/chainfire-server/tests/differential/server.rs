@@ -17,7 +17,7 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-use crate::{
+use super::{
     common::free_ports,
     random::{DEEPEST, Random},
 };

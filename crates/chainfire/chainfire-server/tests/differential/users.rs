@@ -8,7 +8,7 @@ use chainfire_client::wire::{
     etcdserverpb::{self as pb, auth_client::AuthClient},
 };
 
-use crate::{
+use super::{
     Pair, known,
     random::Random,
     server::{Server, Step, Token},
@@ -154,7 +154,7 @@ impl Act {
             ($method:ident, $message:expr) => {
                 stub.$method($message).await.map(|reply| {
                     let mut reply = reply.into_inner();
-                    crate::server::plain(&mut reply.header);
+                    super::server::plain(&mut reply.header);
                     Outcome::Done(format!("{reply:?}"))
                 })
             };
@@ -176,7 +176,7 @@ impl Act {
             Act::RoleAdd(message) => call!(role_add, message),
             Act::RoleGet(message) => stub.role_get(message).await.map(|reply| {
                 let mut reply = reply.into_inner();
-                crate::server::plain(&mut reply.header);
+                super::server::plain(&mut reply.header);
                 // etcd has those that begin with the same key in any order, and some twice.
                 reply
                     .perm
@@ -294,7 +294,7 @@ impl Pair {
                     step.clone().run(&mut self.theirs)
                 );
                 if ours != theirs && known::explained(self.version, &step, &ours, &theirs).is_none() {
-                    return Err(failed(format!("{step:#?}"), crate::difference(&ours, &theirs)));
+                    return Err(failed(format!("{step:#?}"), super::difference(&ours, &theirs)));
                 }
                 if !by_root {
                     seen.allowed += usize::from(!theirs.is_refusal());

@@ -16,7 +16,7 @@ use chainfire_client::wire::{
 use tokio::{sync::mpsc, task::JoinHandle, time::Instant};
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::{known, server::Server};
+use super::{known, server::Server};
 
 /// Id of the watcher that opens a stream: etcd sends its headers with its first answer only.
 const OPENER: i64 = 1_000_000;

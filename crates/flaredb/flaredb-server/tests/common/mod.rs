@@ -244,7 +244,7 @@ pub struct Cluster {
 }
 
 fn port() -> u16 {
-    test_ports::keep_port().unwrap()
+    test_env::keep_port().unwrap()
 }
 
 impl Cluster {

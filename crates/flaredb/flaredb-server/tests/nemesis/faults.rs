@@ -9,8 +9,8 @@ use testkit::island::{Disk, Island};
 use testkit::sim::SimRng;
 use tokio::time::sleep;
 
+use super::replace_driver;
 use crate::common::{Cluster, Server, answered, until};
-use crate::replace_driver;
 
 pub(crate) const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 const DISK_MIB: u32 = 400;

@@ -116,10 +116,10 @@ async fn no_write_fails_while_stores_restart_come_and_go() {
     let (written, ()) = tokio::join!(writing, changing);
 
     // The drain is remembered by the next driver, and the store's removal too.
-    crate::replace_driver(&mut cluster).await;
+    super::replace_driver(&mut cluster).await;
     assert!(store(&pd, "store-1").await.unwrap().draining);
     pd.change_store("store-1", StoreChange::Remove).await.unwrap();
-    crate::replace_driver(&mut cluster).await;
+    super::replace_driver(&mut cluster).await;
     assert_eq!(store(&pd, "store-1").await, None);
     cluster.stores[..2]
         .iter_mut()

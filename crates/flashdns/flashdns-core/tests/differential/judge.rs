@@ -52,7 +52,7 @@ impl Drop for Judge {
 }
 
 fn free_address() -> SocketAddr {
-    SocketAddr::from(([127, 0, 0, 1], test_ports::keep_port().unwrap()))
+    SocketAddr::from(([127, 0, 0, 1], test_env::keep_port().unwrap()))
 }
 
 impl Judge {

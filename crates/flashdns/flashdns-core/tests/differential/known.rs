@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::{
+use super::{
     judge::Kind,
     reply::{Record, Reply, show_name},
 };

@@ -46,7 +46,7 @@ pub fn installed(program: &str) -> bool {
 }
 
 pub fn free_port() -> u16 {
-    test_ports::keep_port().unwrap()
+    test_env::keep_port().unwrap()
 }
 
 /// A number from the environment: the size of a run.

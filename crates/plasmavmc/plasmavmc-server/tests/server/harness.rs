@@ -60,7 +60,7 @@ impl Drop for Store {
 }
 
 fn free_port() -> u16 {
-    test_ports::keep_port().unwrap()
+    test_env::keep_port().unwrap()
 }
 
 impl Store {

@@ -3,14 +3,6 @@
 //! A port that the kernel hands out is taken by the next outgoing connection of anybody as soon as it is given back.
 //! These are below that range, and each is leased: an abstract Unix socket of its number is bound, which other
 //! processes that use this crate see, and which the kernel closes when the process ends, however it ends.
-//!
-//! What it does not know: who listens, and on what else than loopback.
-//!
-//! Entry points: [`keep_port`], [`free_port`].
-//!
-//! Invariants:
-//! - no two leases at one time are of the same port;
-//! - a lease leaves nothing behind.
 
 use std::{
     io, mem,

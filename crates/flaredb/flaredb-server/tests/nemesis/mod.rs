@@ -1,15 +1,6 @@
 //! Real processes that are killed, paused, cut off, added and drained, whose disks fill and whose clocks jump, under
 //! the clients and checks of the simulation.
 //! `FLAREDB_FAULTS` and `FLAREDB_DRIVER_KILLS` say how many; `SEED` repeats the choice of faults.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "in tests a failure is a panic"
-)]
-
-#[path = "../common/mod.rs"]
-mod common;
 mod faults;
 mod kvproto;
 mod stores;
@@ -17,8 +8,9 @@ mod stores;
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
 
-use common::txn::Txn;
-use common::{Cluster, Options, answered, until, writers};
+use crate::common;
+use crate::common::txn::Txn;
+use crate::common::{Cluster, Options, answered, until, writers};
 use faults::{FAKETIME, FAULTS, Nemesis, clock};
 use flaredb_client::{Pair, Pd, Raw};
 use flaredb_sim::bank::{Call, Client, Database, History};

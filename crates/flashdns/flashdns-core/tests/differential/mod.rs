@@ -12,8 +12,6 @@
     reason = "in tests a failure is a panic"
 )]
 
-#[path = "../common/mod.rs"]
-mod common;
 mod judge;
 mod known;
 mod reply;
@@ -21,7 +19,7 @@ mod zones;
 
 use std::{collections::BTreeMap, fmt::Write};
 
-use common::load;
+use crate::common::load;
 use flashdns_core::{Catalog, DnsName, Outcome, Rtype, Transport, answer, zonefile::ZoneFile};
 use judge::{Judge, Kind};
 use reply::Reply;

@@ -24,8 +24,6 @@
     reason = "tests"
 )]
 
-#[path = "../common/mod.rs"]
-mod common;
 mod known;
 mod planted;
 mod random;
@@ -39,7 +37,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use common::{Cluster, PATIENCE};
+use crate::common;
+use crate::common::{Cluster, PATIENCE};
 use known::Version;
 use random::Random;
 use server::{Answer, Server, Step, start_etcd};

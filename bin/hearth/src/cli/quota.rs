@@ -1,0 +1,70 @@
+//! Arguments of `hearth quota`.
+
+use clap::{Args, Subcommand};
+
+use super::values::size;
+
+#[derive(Subcommand)]
+pub(crate) enum Quota {
+    /// Shows what the project may take and what it takes
+    Show,
+    /// Sets limits; those that are left out stay, `none` lifts one
+    Set(QuotaSet),
+}
+
+#[derive(Args)]
+#[group(required = true, multiple = true)]
+pub(crate) struct QuotaSet {
+    /// Number of VMs, or none
+    #[arg(long, value_parser = count_limit)]
+    pub(crate) vms: Option<Limit>,
+    /// Virtual CPUs, or none
+    #[arg(long, value_parser = count_limit)]
+    pub(crate) cpus: Option<Limit>,
+    /// Memory such as 64GiB, or none
+    #[arg(long, value_parser = size_limit)]
+    pub(crate) memory: Option<Limit>,
+    /// Disk such as 1TiB, or none
+    #[arg(long, value_parser = size_limit)]
+    pub(crate) disk: Option<Limit>,
+    /// Number of volumes, or none
+    #[arg(long, value_parser = count_limit)]
+    pub(crate) volumes: Option<Limit>,
+    /// Size of all volumes such as 1TiB, or none
+    #[arg(long, value_parser = size_limit)]
+    pub(crate) volume_size: Option<Limit>,
+}
+
+/// A limit of a quota, or that there is none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Limit(pub(crate) Option<u64>);
+
+fn count_limit(text: &str) -> Result<Limit, String> {
+    match text {
+        "none" => Ok(Limit(None)),
+        _ => text
+            .parse::<u32>()
+            .map(|n| Limit(Some(n.into())))
+            .map_err(|_| "give a number, or none".to_owned()),
+    }
+}
+
+fn size_limit(text: &str) -> Result<Limit, String> {
+    match text {
+        "none" => Ok(Limit(None)),
+        _ => size(text).map(|n| Limit(Some(n))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limits_are_parsed() {
+        assert_eq!(size_limit("none"), Ok(Limit(None)));
+        assert_eq!(size_limit("1GiB"), Ok(Limit(Some(1 << 30))));
+        assert_eq!(count_limit("7"), Ok(Limit(Some(7))));
+        assert!(count_limit("1GiB").is_err());
+    }
+}

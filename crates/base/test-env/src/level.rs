@@ -1,0 +1,84 @@
+//! The test level (`HEARTH_TEST_LEVEL`) and the lines by which a test reports a skip to `./test`.
+
+use std::fmt::Display;
+
+const VARIABLE: &str = "HEARTH_TEST_LEVEL";
+
+/// How much the tests do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Level {
+    /// `./test --quick`: fewer tests are selected; those run at the standard size.
+    Quick,
+    /// `./test`, and a plain `cargo test`: every feature at a small size.
+    Standard,
+    /// `./test --full`: full sizes, foreign test suites, real cloud images.
+    Full,
+}
+
+impl Level {
+    /// The level of this run.
+    ///
+    /// # Panics
+    /// When the variable names no level: a typo must not run the small sizes unnoticed.
+    #[must_use]
+    pub fn current() -> Level {
+        let text = std::env::var(VARIABLE).unwrap_or_default();
+        let level = Level::parse(&text);
+        assert!(
+            level.is_some(),
+            "{VARIABLE} is `{text}`; use quick, standard or full"
+        );
+        level.unwrap_or(Level::Standard)
+    }
+
+    fn parse(text: &str) -> Option<Level> {
+        match text {
+            "quick" => Some(Level::Quick),
+            "" | "standard" => Some(Level::Standard),
+            "full" => Some(Level::Full),
+            _ => None,
+        }
+    }
+}
+
+/// `full` under `./test --full`, otherwise `standard`.
+#[must_use]
+pub fn size<T>(standard: T, full: T) -> T {
+    if Level::current() == Level::Full {
+        full
+    } else {
+        standard
+    }
+}
+
+/// Returns true, and reports the skip, unless this is `./test --full`. The test then returns at once.
+#[must_use]
+pub fn requires_full(what: &str) -> bool {
+    let skipped = Level::current() != Level::Full;
+    if skipped {
+        skip(format_args!("{what} runs in ./test --full"));
+    }
+    skipped
+}
+
+/// Reports a skip that can be avoided, such as a missing package. `./test --full` counts it as a failure.
+pub fn skip(reason: impl Display) {
+    println!("SKIPPED: {reason}");
+}
+
+/// Reports a skip that no installation step avoids (hardware, kernel, privileges). No level counts it as a failure.
+pub fn unsupported(reason: impl Display) {
+    println!("SKIPPED: not supported on this machine: {reason}");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Level;
+
+    #[test]
+    fn an_unknown_level_is_not_the_default() {
+        assert_eq!(Level::parse(""), Some(Level::Standard));
+        assert_eq!(Level::parse("full"), Some(Level::Full));
+        assert_eq!(Level::parse("ful"), None);
+    }
+}

@@ -1,0 +1,7 @@
+//! The integration tests of chainfire-core, linked as one binary.
+
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
+
+mod auth;
+mod model;
+mod watch_stream;

@@ -1,0 +1,18 @@
+//! The integration tests of flaredb-server, linked as one binary.
+
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
+
+mod audit;
+mod backup;
+mod common;
+mod databases;
+mod idle;
+mod merge;
+mod metrics;
+mod nemesis;
+mod python;
+mod raw;
+mod repair;
+mod tikv_client;
+mod transactions;
+mod versions;

@@ -1,0 +1,14 @@
+//! The integration tests of plasmavmc-contract, linked as one binary.
+
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
+
+mod contract;
+mod firecracker_api;
+#[path = "support/suite.rs"]
+mod suite;
+#[path = "../../plasmavmc-hypervisor/tests/support/sweep.rs"]
+mod sweep;
+#[path = "../../plasmavmc-hypervisor/tests/support/tiny.rs"]
+mod tiny;
+#[path = "support/toy.rs"]
+mod toy;

@@ -1,0 +1,13 @@
+//! The integration tests of plasmavmc-hypervisor, linked as one binary.
+
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
+
+mod qemu;
+mod qemu_migration;
+mod qemu_volumes;
+#[path = "support/shell.rs"]
+mod shell;
+#[path = "support/sweep.rs"]
+mod sweep;
+#[path = "support/tiny.rs"]
+mod tiny;

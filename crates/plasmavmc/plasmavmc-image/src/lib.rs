@@ -1,0 +1,1 @@
+//! Recognises, unpacks and converts disk images.

@@ -1,0 +1,9 @@
+//! Crashes, partitions and power cuts.
+
+pub(crate) mod cut_off;
+pub(crate) mod fail_points;
+pub(crate) mod fencing;
+pub(crate) mod installation;
+pub(crate) mod kill_nine;
+pub(crate) mod migration;
+pub(crate) mod ticks;

@@ -1,0 +1,17 @@
+//! Features, used as the documentation describes them.
+
+pub(crate) mod bad_input;
+pub(crate) mod chainfire;
+pub(crate) mod cloud_image;
+pub(crate) mod etcd_tools;
+pub(crate) mod first_start;
+pub(crate) mod machines;
+pub(crate) mod main_job;
+pub(crate) mod metal;
+pub(crate) mod nixos;
+pub(crate) mod package;
+pub(crate) mod rack;
+pub(crate) mod rescue;
+pub(crate) mod tunnels;
+pub(crate) mod upgrade;
+pub(crate) mod volumes;

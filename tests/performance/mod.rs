@@ -1,0 +1,3 @@
+//! Resource use of an idle cluster.
+
+pub(crate) mod idle;

@@ -1,0 +1,3 @@
+//! The test driver.
+
+fn main() {}
