@@ -5,7 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Platform, is_left_out, leaks, repeat, store};
+use hearth_tests::{Platform, leaks, repeat, store};
 
 const AGENT: &str = "agent-node01";
 const SERVER: &str = "plasmavmc";
@@ -32,9 +32,6 @@ const CYCLES: [(Points, Points); 4] = [
 
 #[test]
 fn a_crash_at_any_point_makes_no_second_vm_and_leaves_nothing() -> Result<()> {
-    if is_left_out("crashes at fail points") {
-        return Ok(());
-    }
     Platform::scenario(&[store::NEED], |platform| {
         // A process looks for the folder when it starts.
         platform.hearth("cluster init --nodes 1").ok()?;

@@ -1,8 +1,7 @@
 //! A node is cut off under a guest with high availability: seen from outside, it never runs twice, and it is back in
 //! time; what is on the node's own disk does not notice. A store without quorum touches nobody.
 //!
-//! `HEARTH_FENCE_RUNS` repeats the partition (the full size is 20); `HEARTH_OUTAGE_S` says for how long the store, and then the servers,
-//! are away (300), and has a whole node stand still as well.
+//! `./test --full` repeats the partition 20 times, keeps the store and then the servers away for 300 s, and freezes a whole node.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,8 +15,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::Console;
-use hearth_tests::{Platform, is_left_out, send, size, wait};
+use hearth_tests::{Platform, send, wait};
 use nix::sys::signal::Signal;
+use test_env::size;
 
 /// The lease, and 30 s, as it is promised.
 const BACK_BY: Duration = Duration::from_secs(45);
@@ -175,9 +175,6 @@ fn create_on(platform: &Platform, vm: &str, node: &str, more: &str) -> Result<St
 
 #[test]
 fn a_cut_off_node_never_runs_a_guest_twice() -> Result<()> {
-    if is_left_out("cutting a node off") {
-        return Ok(());
-    }
     Platform::scenario(&[], |platform| {
         platform
             .hearth("cluster init --data-dir")
@@ -187,14 +184,14 @@ fn a_cut_off_node_never_runs_a_guest_twice() -> Result<()> {
         platform.up("--no-first-vm")?;
         let own = create_on(platform, "own", "node01", "")?;
         let own_pid = platform.guest(&own)?;
-        for run in 1..=size("HEARTH_FENCE_RUNS", 1) {
+        for run in 1..=size(1, 20) {
             partition(platform, &wire, run)?;
             ensure!(
                 platform.guest(&own)? == own_pid,
                 "the guest on the node's own disk was touched"
             );
         }
-        let outage_s = size("HEARTH_OUTAGE_S", 0);
+        let outage_s = size(0_u32, 300);
         if outage_s > 0 {
             frozen(platform)?;
         }

@@ -1,5 +1,4 @@
-//! What can go wrong while a machine is installed, beside a DHCP server that is somebody else's. `HEARTH_POWER_CUTS` says how often the
-//! power goes (the full size is 20).
+//! What can go wrong while a machine is installed, beside a DHCP server that is somebody else's.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -9,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::metal::{self, Firmware, Metal};
-use hearth_tests::{metal_image, send, size};
+use hearth_tests::{metal_image, send};
 use nix::sys::signal::Signal;
 
 /// What the console says before a cut, and how many milliseconds later that comes at most.
@@ -27,13 +26,10 @@ const MOMENTS: [(&str, u32); 9] = [
 
 #[test]
 fn nothing_that_goes_wrong_touches_another_disk_or_keeps_a_machine_out() -> Result<()> {
-    let cuts = size("HEARTH_POWER_CUTS", 0);
-    if cuts == 0 {
-        println!(
-            "SKIPPED: each start of an emulated machine takes half a minute; HEARTH_POWER_CUTS=20 runs it"
-        );
+    if test_env::requires_full("installing through 20 power cuts") {
         return Ok(());
     }
+    let cuts = 20_u32;
     let files = metal_image()?;
     Machines::scenario(2, &[metal::NEED], |machines| {
         let first = machines.get(1)?;

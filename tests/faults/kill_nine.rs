@@ -6,14 +6,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::{self, Console};
-use hearth_tests::{Platform, is_left_out, leaks, repeat, send, store, wait};
+use hearth_tests::{Platform, leaks, repeat, send, store, wait};
 use nix::sys::signal::Signal;
 
 #[test]
 fn no_kill_touches_a_guest_and_everything_converges() -> Result<()> {
-    if is_left_out("killing every service") {
-        return Ok(());
-    }
     Platform::scenario(&[store::NEED], |platform| {
         platform.up("--no-first-vm")?;
         platform

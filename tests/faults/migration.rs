@@ -2,7 +2,7 @@
 //! named points on its way, and hypervisors are killed. Seen from outside: no disk is ever open for writing twice, one copy
 //! runs in the end, the guest has not noticed more than it must, and nothing is left.
 //!
-//! `HEARTH_MIGRATIONS` repeats the whole round (each has as many migrations as [`ROUND`], and those of [`OWN_DISK`] again).
+//! `./test --full` makes four rounds (each has as many migrations as [`ROUND`], and those of [`OWN_DISK`] again).
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,8 +13,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::{Console, answers_echo, dig};
-use hearth_tests::{Platform, is_left_out, is_running, leaks, repeat, send, size, store, wait};
+use hearth_tests::{Platform, is_running, leaks, repeat, send, store, wait};
 use nix::sys::signal::Signal;
+use test_env::size;
 
 /// How often the observer looks at all processes.
 const LOOK: Duration = Duration::from_millis(15);
@@ -59,9 +60,6 @@ const OWN_DISK: [&[(Who, &str)]; 4] = [ROUND[0], ROUND[4], ROUND[1], ROUND[3]];
 
 #[test]
 fn a_guest_goes_to_and_fro_and_is_on_one_node_whatever_dies() -> Result<()> {
-    if is_left_out("migrations with crashes") {
-        return Ok(());
-    }
     Platform::scenario(&[store::NEED], |platform| {
         platform.hearth("cluster init --nodes 2").ok()?;
         for service in ["agent-node01", "agent-node02", SERVER] {
@@ -103,7 +101,7 @@ fn a_guest_goes_to_and_fro_and_is_on_one_node_whatever_dies() -> Result<()> {
 
 fn rounds(platform: &Platform, id: &str, round: &[&[(Who, &str)]]) -> Result<()> {
     begin_to_count(platform)?;
-    let all = round.repeat(size("HEARTH_MIGRATIONS", 1) as usize);
+    let all = round.repeat(size(1, 4));
     all.iter().enumerate().try_for_each(|(number, points)| {
         migrate(platform, id, number, points).with_context(|| format!("{number}: {points:?}"))
     })

@@ -1,12 +1,12 @@
 //! Guests on three machines count on their serial consoles while all servers and agents of PlasmaVMC are killed, in one order after the
-//! other. `HEARTH_GUESTS` says how many (the full size is 20), `HEARTH_ORDERS` how many of the 720 orders.
+//! other. It takes 20 guests and 24 of the 720 orders.
 
 use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::machines::Machines;
-use hearth_tests::{send, size, wait};
+use hearth_tests::{send, wait};
 use nix::sys::signal::Signal;
 
 const COUNT: &str = "#!/bin/sh\ni=0\nwhile sleep 2; do i=$((i+1)); echo \"<$i>\" >/dev/ttyS0; done &\n";
@@ -15,13 +15,10 @@ const STRIDE: usize = 277;
 
 #[test]
 fn no_guest_misses_a_tick() -> Result<()> {
-    let guests = size("HEARTH_GUESTS", 0) as usize;
-    if guests == 0 {
-        println!(
-            "SKIPPED: twenty guests take minutes to boot where they are emulated; HEARTH_GUESTS=20 runs it"
-        );
+    if test_env::requires_full("booting twenty guests") {
         return Ok(());
     }
+    let guests = 20;
     Machines::scenario(3, &[], |machines| {
         let first = machines.get(1)?;
         first
@@ -47,7 +44,7 @@ fn no_guest_misses_a_tick() -> Result<()> {
         }
         let before = ticks(machines)?;
         ensure!(before.len() == guests, "{before:?}");
-        for order in 0..size("HEARTH_ORDERS", 24) as usize {
+        for order in 0..24 {
             kill_all(machines, order * STRIDE)?;
         }
         let after = ticks(machines)?;

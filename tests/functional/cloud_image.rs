@@ -8,8 +8,6 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::Console;
 use hearth_tests::{Cmd, Need, Platform, cloud_image, wait};
 
-/// An emulated guest takes minutes for its first boot, and the image as long to build.
-const SWITCH: &str = "HEARTH_CLOUD_IMAGE";
 /// Longest wait for a boot, in seconds.
 const BOOT_S: u64 = 600;
 
@@ -44,8 +42,7 @@ impl Web {
 
 #[test]
 fn a_debian_cloud_image_from_the_web_to_its_second_boot() -> Result<()> {
-    if std::env::var_os(SWITCH).is_none() {
-        println!("SKIPPED: takes minutes where guests are emulated; {SWITCH}=1 runs it");
+    if test_env::requires_full("booting a cloud image") {
         return Ok(());
     }
     let needs = [

@@ -210,7 +210,7 @@ fn guest_elsewhere(first: &Machine) -> Result<()> {
     hearth_tests::guest::Console::open(first.hearth("vm console web"))?.log_in("web")?;
     let address = vm["address"].as_str().context("no address")?;
     if !address.starts_with("10.77.") {
-        println!("SKIPPED: guests have a user network here, which ends at their machine");
+        test_env::unsupported("guests have a user network here, which ends at their machine");
         return Ok(());
     }
     wait::until_ok("the guest is reached from the first machine", 240, || {

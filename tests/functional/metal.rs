@@ -4,14 +4,11 @@
 use anyhow::{Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::metal::{self, Firmware, Metal};
-use hearth_tests::{Cmd, is_left_out, metal_image, send};
+use hearth_tests::{Cmd, metal_image, send};
 use nix::sys::signal::Signal;
 
 #[test]
 fn a_blank_machine_becomes_a_node() -> Result<()> {
-    if is_left_out("installing a machine") {
-        return Ok(());
-    }
     // First: it fetches packages, and the sandbox has no way out.
     let files = metal_image()?;
     Machines::scenario(1, &[metal::NEED], |machines| {

@@ -351,7 +351,7 @@ fn installing(folder: &Path, card: &str, disk: &str, command_line: &str) -> Resu
 #[test]
 fn the_installer_writes_to_no_disk_but_the_right_one() -> Result<()> {
     if !nix::unistd::Uid::effective().is_root() {
-        println!("SKIPPED: needs root, to make device files");
+        test_env::unsupported("needs root, to make device files");
         return Ok(());
     }
     let folder = tempfile::tempdir()?;
@@ -392,7 +392,7 @@ fn modules_and_machines_evaluate() -> Result<()> {
         return Ok(());
     }
     let Some(nixpkgs) = std::env::var_os("HEARTH_NIXPKGS") else {
-        println!("SKIPPED: modules are not evaluated: HEARTH_NIXPKGS names no checkout of nixpkgs");
+        test_env::unsupported("modules are not evaluated: HEARTH_NIXPKGS names no checkout of nixpkgs");
         return Ok(());
     };
     let made = instantiate("--eval --strict --json tests/modules.nix --arg nixpkgs")
@@ -412,8 +412,8 @@ fn modules_and_machines_evaluate() -> Result<()> {
     }
     let Some(disko) = std::env::var_os("HEARTH_DISKO").filter(|_| Path::new(&nixpkgs).join("nixos").is_dir())
     else {
-        println!(
-            "SKIPPED: machines are not evaluated: HEARTH_NIXPKGS has no `nixos`, or HEARTH_DISKO names no checkout"
+        test_env::unsupported(
+            "machines are not evaluated: HEARTH_NIXPKGS has no `nixos`, or HEARTH_DISKO names no checkout",
         );
         return Ok(());
     };

@@ -1,7 +1,7 @@
 //! Three machines with blank disks are switched on together. They become a cluster that does without the machine that installed them,
-//! and runs a guest. `HEARTH_RACKS` says how often; the last time one has UEFI, and one is wiped and installed again.
+//! and runs a guest. Of ten runs, in the last one has UEFI, and one is wiped and installed again.
 //!
-//! Emulated, three nodes need optimised programs: `HEARTH_TEST_PROGRAMS=target/release`.
+//! Emulated, three nodes need optimised programs: `./test --full` builds them.
 
 use std::path::Path;
 use std::time::Instant;
@@ -9,20 +9,17 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::metal::{self, Firmware, Metal};
-use hearth_tests::{Cmd, Output, metal_image_with_guests, size, wait};
+use hearth_tests::{Cmd, Output, metal_image_with_guests, wait};
 
 /// Longest that a cluster of emulated machines may refuse a command, in seconds.
 const PATIENCE_S: u64 = 1200;
 
 #[test]
 fn three_blank_machines_become_a_cluster() -> Result<()> {
-    let runs = size("HEARTH_RACKS", 0);
-    if runs == 0 {
-        println!(
-            "SKIPPED: three emulated nodes need a release build; docs/guides/bare-metal.md says how to run it"
-        );
+    if test_env::requires_full("installing a rack of three machines") {
         return Ok(());
     }
+    let runs = 10;
     let (files, key) = metal_image_with_guests()?;
     for run in 1..=runs {
         let begin = Instant::now();

@@ -5,7 +5,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Platform, is_left_out};
+use hearth_tests::Platform;
 
 /// The promise (SPECIFICATION.md): three members, three agents, all services, no guest; what the machine gives up for
 /// them. All processes are one program, and its pages are there once (`Pss` in Linux's terms).
@@ -14,9 +14,6 @@ const WATCHED: Duration = Duration::from_secs(20);
 
 #[test]
 fn the_idle_platform_is_small() -> Result<()> {
-    if is_left_out("watching the idle platform") {
-        return Ok(());
-    }
     Platform::scenario(&[], |platform| {
         platform.up("--no-first-vm")?;
         let begin = of_all(platform)?;

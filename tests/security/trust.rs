@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use hearth_tests::guest::{Console, answers_echo, dig};
-use hearth_tests::{Cmd, Need, Platform, is_left_out, send, wait};
+use hearth_tests::{Cmd, Need, Platform, send, wait};
 use nix::sys::signal::Signal;
 
 const WHOAMI: &str = "https://127.0.0.1:8443/v1/whoami";
@@ -16,9 +16,6 @@ const IMAGES: &str = "https://127.0.0.1:8444/v1/images";
 
 #[test]
 fn what_was_retired_stays_so() -> Result<()> {
-    if is_left_out("replacing the authority") {
-        return Ok(());
-    }
     Platform::scenario(&[Need::Program("curl", "curl")], |platform| {
         platform.up("--no-first-vm")?;
         let key = platform.json("iam key create ci")?["secret"]
@@ -85,7 +82,7 @@ fn curl(platform: &Platform, url: &str) -> Cmd {
 fn guest_acts_as_an_account(platform: &Platform) -> Result<()> {
     const ROBOT: &str = "service-account/default/robot";
     if platform.address("web")?.is_loopback() {
-        println!("SKIPPED: guests have a user network here, without a metadata service");
+        test_env::unsupported("guests have a user network here, without a metadata service");
         return Ok(());
     }
     let mut console = Console::open(platform.hearth("vm console web"))?;

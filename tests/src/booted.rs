@@ -31,7 +31,7 @@ impl Booted {
         let mounted = Cmd::new("mount").words("-t cgroup2 cgroup2").arg(&groups).run()?;
         if mounted.code != Some(0) {
             println!(
-                "SKIPPED: needs control groups, version 2 ({})",
+                "SKIPPED: not supported on this machine: needs control groups, version 2 ({})",
                 mounted.stderr.trim()
             );
             return Ok(None);

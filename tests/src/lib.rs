@@ -11,8 +11,7 @@
 //! mount namespace, data folder and sign-in file; whatever was started is killed when the sandbox is dropped, also
 //! after a failure; what a machine cannot do is printed as `SKIPPED: reason`, never passed over in silence.
 //!
-//! `HEARTH_TEST_KEEP=1` keeps the data folder of a test. Tests run one at a time (`--test-threads=1`): two platforms
-//! at once would be slow, not wrong.
+//! `HEARTH_TEST_KEEP=1` keeps the data folder of a test. Tests run side by side (`.config/nextest.toml`).
 
 pub mod booted;
 mod cmd;
@@ -37,16 +36,6 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 
-/// True, with a line that says so, for a test that `./test --quick` leaves out.
-#[must_use]
-pub fn is_left_out(what: &str) -> bool {
-    let quick = std::env::var_os("HEARTH_TEST_QUICK").is_some();
-    if quick {
-        println!("SKIPPED: {what} takes long; run ./test without --quick");
-    }
-    quick
-}
-
 /// A program of this workspace as cargo has built it in the profile of the tests, or in the folder `HEARTH_TEST_PROGRAMS`.
 ///
 /// # Errors
@@ -66,15 +55,6 @@ fn programs() -> Result<PathBuf> {
         Some(folder) => Ok(root().join(folder)),
         None => target_dir(),
     }
-}
-
-/// The number in a variable of the environment, by which a test is run at its full size; `usual` without.
-#[must_use]
-pub fn size(variable: &str, usual: u32) -> u32 {
-    std::env::var(variable)
-        .ok()
-        .and_then(|n| n.parse().ok())
-        .unwrap_or(usual)
 }
 
 /// The folder of built programs: the test's own program lies in its `deps`.

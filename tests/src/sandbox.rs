@@ -39,8 +39,7 @@ impl Sandbox {
     /// # Errors
     /// When namespaces are to be had but cannot be set up.
     pub fn enter(needs: &[Need]) -> Result<Option<Sandbox>> {
-        if let Some(reason) = hindrance(needs) {
-            println!("SKIPPED: {reason}");
+        if !enter_namespaces(needs) {
             return Ok(None);
         }
         let private = MsFlags::MS_REC | MsFlags::MS_PRIVATE;
@@ -182,19 +181,22 @@ pub fn is_running(pid: u32) -> bool {
     })
 }
 
-fn hindrance(needs: &[Need]) -> Option<String> {
+/// Returns false, and reports the skip, when the test cannot run.
+fn enter_namespaces(needs: &[Need]) -> bool {
     if !Uid::effective().is_root() {
-        return Some("needs root, for network namespaces".to_owned());
+        test_env::unsupported("needs root, for network namespaces");
+        return false;
     }
     for Need::Program(program, package) in needs {
         let path = std::env::var_os("PATH").unwrap_or_default();
         if !std::env::split_paths(&path).any(|dir| dir.join(program).is_file()) {
-            return Some(format!("needs `{program}` (apt-get install {package})"));
+            test_env::skip(format_args!("needs `{program}` (apt-get install {package})"));
+            return false;
         }
     }
     unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS)
-        .err()
-        .map(|error| format!("this machine gives no namespaces ({error})"))
+        .inspect_err(|error| test_env::unsupported(format_args!("no namespaces ({error})")))
+        .is_ok()
 }
 
 fn network_of(process: &str) -> Option<u64> {

@@ -3,7 +3,6 @@
 //! A copy of Aegis's crates below `target/attacks` gets a switch at each defence of `xtask/defences.toml`, and is built once. Each
 //! test must pass there as it is, and fail with its switch. It is not a part of `ci`: what it checks are the tests.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
@@ -26,7 +25,7 @@ struct Defences {
 #[derive(Deserialize)]
 struct Defence {
     group: u32,
-    /// The test's program and function.
+    /// The test's module and function.
     test: (String, String),
     file: String,
     code: String,
@@ -63,24 +62,20 @@ impl Defence {
 pub(crate) fn run() -> Result<()> {
     let (folder, defences) = (root().join("target/attacks"), defences()?);
     prepare(&folder, &defences)?;
-    let programs: BTreeSet<String> = defences
-        .iter()
-        .map(|one| format!("--test={}", one.test.0))
-        .collect();
     ensure!(
-        cargo(&folder).arg("--no-run").args(programs).status()?.success(),
+        cargo(&folder).arg("--no-run").status()?.success(),
         "the copy does not build"
     );
     let mut missed = Vec::new();
     for Defence {
         group,
-        test: (program, function),
+        test: (module, function),
         ..
     } in &defences
     {
         let said = |switch: u32| {
             let mut test = cargo(&folder);
-            test.args(["--test", program, "--", "--exact", function])
+            test.args(["--", "--exact", &format!("{module}::{function}")])
                 .env(SWITCH, switch.to_string());
             test.stderr(Stdio::null())
                 .output()
@@ -112,11 +107,11 @@ pub(crate) fn run() -> Result<()> {
     Ok(())
 }
 
-/// For the whole workspace, so that dependencies have the features that they were built with.
 fn cargo(folder: &Path) -> Command {
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo
-        .args(["test", "--offline", "--workspace", "--exclude", "hearth-tests"])
+        .args(["test", "--offline", "--test", "integration"])
+        .args(["-p", "iam-authn", "-p", "iam-client", "-p", "iam-server"])
         .current_dir(folder);
     cargo
         .env("CARGO_TARGET_DIR", root().join("target"))

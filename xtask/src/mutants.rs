@@ -117,14 +117,15 @@ fn compare(folder: &Path, bug: Option<&Bug>) -> Result<(bool, String)> {
             "-p",
             "flashdns-core",
             "--test",
-            "differential",
+            "integration",
             "--",
+            "differential::",
             "--nocapture",
         ])
         .current_dir(folder)
         .env("CARGO_TARGET_DIR", root().join("target"))
         .env("SEED", "1")
-        .env("FLASHDNS_ZONES", "400")
+        .env("HEARTH_TEST_LEVEL", "standard")
         .output()
         .context("starting cargo")?;
     let said = [output.stdout, output.stderr].concat();
@@ -144,7 +145,7 @@ fn prepare(folder: &Path, bug: Option<&Bug>) -> Result<()> {
         copy(&root().join(path), &to)?;
     }
     let manifest = fs::read_to_string(root().join("Cargo.toml"))?;
-    let members = "members = [\"crates/*/*\", \"bin/*\", \"tests\", \"xtask\"]";
+    let members = "members = [\"crates/*/*\", \"bin/*\", \"tests\", \"xtask\", \"xtask/ci\"]";
     ensure!(
         manifest.contains(members),
         "the root manifest names its members otherwise"

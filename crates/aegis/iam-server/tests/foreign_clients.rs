@@ -146,10 +146,7 @@ fn run(script: &str, given: &Value) -> Value {
 /// The Rust crate `openidconnect`: the workspace `tests/compat/openidconnect`. It has no call for token exchange.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_openidconnect_crate_signs_people_in() {
-    if std::env::var_os("AEGIS_OPENIDCONNECT").is_none() {
-        println!(
-            "SKIPPED: the openidconnect crate brings 200 packages; AEGIS_OPENIDCONNECT=1 builds and runs it"
-        );
+    if test_env::requires_full("the openidconnect crate, which builds 200 packages,") {
         return;
     }
     let program = tokio::task::spawn_blocking(build).await.unwrap();

@@ -1,6 +1,6 @@
 //! What works once, tried 64 times at the same moment at three servers, while the store's leader is killed.
 //!
-//! The store is three members of Chainfire, each a process of its own (this program again). `AEGIS_RACES=20` repeats the
+//! The store is three members of Chainfire, each a process of its own (this program again). `./test --full` repeats the
 //! races, with the kill at another moment each time.
 
 use std::process::{Child, Command, Stdio};
@@ -24,6 +24,7 @@ const TRIES: usize = 64;
 
 /// What a child process does instead of testing.
 #[test]
+#[ignore = "entry point of a child process"]
 fn child() {
     let Ok(path) = std::env::var(MEMBER) else { return };
     let config: chainfire_server::Config = toml::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
@@ -65,7 +66,13 @@ impl Running {
 
     fn run(&mut self, n: usize) {
         let child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "child", "--nocapture", "--test-threads=1"])
+            .args([
+                "--exact",
+                "races::child",
+                "--ignored",
+                "--nocapture",
+                "--test-threads=1",
+            ])
             .env(MEMBER, self.members.config(n))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -194,7 +201,7 @@ async fn what_works_once_does_so_while_the_leader_dies() {
     };
     assert_eq!(users, 1);
 
-    let rounds = std::env::var("AEGIS_RACES").map_or(1, |rounds| rounds.parse().unwrap());
+    let rounds = test_env::size(1, 20);
     let root = servers[0].sign_in("root").await;
     let program = Program::new(&servers[0], &root, "wiki", true).await;
     let mut won = 0;

@@ -23,7 +23,7 @@ impl Island {
             if !available() {
                 io::Write::write_all(
                     &mut io::stdout(),
-                    b"\nSKIPPED: partitions and full disks need root, iproute2 and nftables\n",
+                    b"\nSKIPPED: not supported on this machine: partitions and full disks need root, iproute2 and nftables\n",
                 )?;
                 test(None);
                 return Ok(());

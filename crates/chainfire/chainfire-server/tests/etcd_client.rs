@@ -26,9 +26,6 @@ use tokio_rustls::{
 /// Steps of the tour with `all`.
 const STEPS: usize = 19;
 
-/// Asks for the tests that take a minute or more.
-const LONG: &str = "CHAINFIRE_LONG";
-
 /// The address that the crate's own tests know.
 const THEIR_ADDRESS: &str = "localhost:2379";
 
@@ -59,8 +56,7 @@ async fn the_whole_tour() {
 /// and the certificate's name is the user. Those about signing in switch auth on and off by themselves.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_tests_of_the_crate_itself() {
-    if std::env::var_os(LONG).is_none() {
-        println!("SKIPPED: the etcd-client crate's own tests take two minutes; set {LONG}=1");
+    if test_env::requires_full("the etcd-client crate's own test suite") {
         return;
     }
     if build().is_none() {

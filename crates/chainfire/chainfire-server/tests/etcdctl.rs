@@ -111,9 +111,6 @@ impl<'a> Ctl<'a> {
     }
 }
 
-/// Asks for the tests that take a minute or more.
-const LONG: &str = "CHAINFIRE_LONG";
-
 /// Header fields of a JSON answer, which etcdctl prints on one line.
 fn number_after(text: &str, name: &str) -> i64 {
     let rest = text
@@ -180,8 +177,7 @@ async fn tour(ctl: &Ctl<'_>) {
 /// Etcdctl's own measurement: 150 writes a second for a minute, or it says `FAIL`.
 #[tokio::test(flavor = "multi_thread")]
 async fn check_perf() {
-    if std::env::var_os(LONG).is_none() {
-        println!("SKIPPED: `etcdctl check perf` takes a minute; set {LONG}=1");
+    if test_env::requires_full("`etcdctl check perf`") {
         return;
     }
     let cluster = Cluster::start(3).await;

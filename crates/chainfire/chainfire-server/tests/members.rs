@@ -542,7 +542,7 @@ fn folder_bytes(dir: &std::path::Path) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_large_snapshot_survives_kills_at_both_ends_in_little_memory() {
-    let mib: u64 = std::env::var("CHAINFIRE_TEST_SNAPSHOT_MIB").map_or(96, |text| text.parse().unwrap());
+    let mib: u64 = test_env::size(96, 1024);
     let mut cluster = Cluster::start_with(1, "keep_log_entries = 20").await;
     let spare = cluster.spare();
     published(&cluster, 0).await;

@@ -480,6 +480,7 @@ const RECOVER: &str = "CHAINFIRE_TEST_RECOVER";
 
 /// Not a test: the body of a process that recovers and is killed. Does nothing when the tests run.
 #[test]
+#[ignore = "entry point of a child process"]
 fn recovering_process() {
     let Some(paths) = std::env::var_os(RECOVER) else {
         return;
@@ -515,7 +516,12 @@ async fn a_recovery_killed_at_any_moment_is_completed_by_the_next() {
     let program = std::env::current_exe().unwrap();
     let start = || {
         Command::new(&program)
-            .args(["--exact", "recovering_process", "--nocapture"])
+            .args([
+                "--exact",
+                "recovery::recovering_process",
+                "--ignored",
+                "--nocapture",
+            ])
             .env(RECOVER, paths.join(":"))
             .stdout(Stdio::null())
             .spawn()

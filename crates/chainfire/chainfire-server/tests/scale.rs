@@ -1,8 +1,6 @@
 //! Many watchers and many leases against real members. What must hold at any size is asserted; figures are printed.
 //!
-//! By default the sizes are small. `CHAINFIRE_SCALE=full` takes those of SPECIFICATION.md (minutes; use an optimised
-//! build: `CHAINFIRE_SCALE=full cargo test --profile release-lite -p chainfire-server --test scale -- --nocapture
-//! --test-threads=1`).
+//! By default the sizes are small. `./test --full` takes those of SPECIFICATION.md.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -34,7 +32,7 @@ use tonic::{
 };
 
 fn full() -> bool {
-    std::env::var("CHAINFIRE_SCALE").is_ok_and(|scale| scale == "full")
+    test_env::Level::current() == test_env::Level::Full
 }
 
 fn sized(small: usize, large: usize) -> usize {

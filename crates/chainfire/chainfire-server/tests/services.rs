@@ -540,7 +540,7 @@ async fn the_gateway_speaks_etcds_json() {
     let dir = tempfile::tempdir().unwrap();
     let etcd = start_etcd(dir.path());
     match &etcd {
-        None => println!("SKIPPED in part: etcd is not installed (apt install etcd-server)"),
+        None => println!("SKIPPED: the comparison, etcd is not installed (apt install etcd-server)"),
         Some((_, theirs)) => {
             eventually("etcd serves", async || {
                 curl(theirs, "/v3/kv/range", r#"{"key":"YQ=="}"#).0 == 200

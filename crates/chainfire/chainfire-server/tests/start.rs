@@ -148,7 +148,7 @@ async fn a_disk_that_fills_up_refuses_writes_and_recovers() {
     )
     .is_err()
     {
-        println!("SKIPPED: only root may mount the small disk of this test");
+        test_env::unsupported("only root may mount the small disk of this test");
         return;
     }
     let _disk = SmallDisk(data.clone());

@@ -349,12 +349,10 @@ async fn a_member_whose_state_went_wrong_stops_and_no_other() {
     }
 }
 
-/// MiB of live data (1 KiB values) with which the restart of a member is measured; use a release build.
-const RESTART_MIB: &str = "CHAINFIRE_RESTART_MIB";
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restart_reads_the_keys_only() {
-    let mib: usize = std::env::var(RESTART_MIB).map_or(1, |mib| mib.parse().unwrap());
+    // Live data, in values of 1 KiB.
+    let mib: usize = test_env::size(1, 5120);
     let mut cluster = Cluster::start_with(1, "quota_bytes = 100000000000").await;
     let kv = kv(&cluster, 0).await;
     let count = mib * 1024;

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use crate::common;
 use crate::common::{Cluster, Options, PATIENCE, Server, answered};
 use flaredb_client::Raw;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -18,12 +17,6 @@ use iam_server::store::{MemoryStore, Store};
 
 const DOMAIN: &str = "hearth.internal";
 const URL: &str = "https://aegis.test";
-
-/// The role of a child process; nothing when it is run as a test.
-#[test]
-fn child() {
-    common::child();
-}
 
 struct Audited {
     aegis: Aegis,

@@ -5,7 +5,6 @@ use std::io::Cursor;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::common;
 use crate::common::txn::{Txn, delete, put};
 use crate::common::{Cluster, Options, PATIENCE, answered};
 use flaredb_client::backup::{Backup, BackupError, Header, Subject, Totals, save};
@@ -17,12 +16,6 @@ const CLIENTS: usize = 4;
 /// Accounts of one client; nobody else moves what they hold.
 const ACCOUNTS: usize = 30;
 const BALANCE: i64 = 100;
-
-/// The role of a child process; nothing when it is run as a test.
-#[test]
-fn child() {
-    common::child();
-}
 
 /// Accounts of one client lie far from each other: in different regions.
 fn account(client: usize, number: usize) -> String {

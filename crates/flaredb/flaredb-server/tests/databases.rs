@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use crate::common;
 use crate::common::{Cluster, Options, PATIENCE, answered};
 use bytes::Bytes;
 use flaredb_client::wire::own::{ChangeRequest, CreateRequest, Database, DatabaseState, HoldRequest};
@@ -15,12 +14,6 @@ use flaredb_client::{Error, Pd, Raw, Route, gateway};
 use flaredb_core::keys::{KeyspaceId, Mode, bounds};
 use hearth_service::client::{ChannelOptions, channel};
 use tonic::transport::Channel;
-
-/// The role of a child process; nothing when it is run as a test.
-#[test]
-fn child() {
-    common::child();
-}
 
 fn wanted(name: &str, quota_bytes: u64, quota_rps: u64) -> CreateRequest {
     CreateRequest {

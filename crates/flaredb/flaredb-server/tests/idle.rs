@@ -1,5 +1,4 @@
-//! Regions that nobody uses sleep, and are there when they are wanted. `FLAREDB_IDLE_S` watches them for longer,
-//! `FLAREDB_AWAKE=1` keeps them awake, to compare what they cost; `FLAREDB_IDLE_REGIONS=10000` makes so many.
+//! Regions that nobody uses sleep, and are there when they are wanted. `./test --full` watches 10 000 of them for a minute.
 
 use std::time::{Duration, Instant};
 
@@ -9,12 +8,6 @@ use flaredb_client::Raw;
 use flaredb_core::keys::{DEFAULT, Mode, bounds};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-
-/// The role of a child process; nothing when it is run as a test.
-#[test]
-fn child() {
-    common::child();
-}
 
 /// How many regions sleep on a store, as its metrics say.
 async fn sleeping(address: &str) -> Option<u64> {
@@ -52,7 +45,7 @@ async fn all_asleep(cluster: &mut Cluster) {
 
 /// Prints what the stores use while nobody asks for anything.
 async fn watch(cluster: &Cluster) {
-    let seconds = std::env::var("FLAREDB_IDLE_S").map_or(2, |text| text.parse().unwrap());
+    let seconds = test_env::size(2, 60);
     let used = || cluster.stores.iter().map(common::Server::used).sum::<Duration>();
     let before = used();
     tokio::time::sleep(Duration::from_secs(seconds)).await;
@@ -87,23 +80,18 @@ async fn grow(cluster: &mut Cluster, db: &Raw, wanted: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_regions_sleep_until_they_are_wanted() {
-    let awake = std::env::var_os("FLAREDB_AWAKE").is_some();
-    let many = std::env::var("FLAREDB_IDLE_REGIONS").map(|text| text.parse().unwrap());
+    let many = test_env::size(None, Some(10_000));
     let options = Options {
-        sweep_ms: if many.is_ok() { 60_000 } else { 1_000 },
-        region_max_keys: if many.is_ok() { 1 } else { 1_000_000 },
-        sleep_after_ms: if awake { 0 } else { 1_000 },
+        sweep_ms: if many.is_some() { 60_000 } else { 1_000 },
+        region_max_keys: if many.is_some() { 1 } else { 1_000_000 },
+        sleep_after_ms: 1_000,
         ..Options::default()
     };
     let mut cluster = Cluster::start(&options);
     let db = cluster.raw("tenant/a", "DEFAULT").await;
     answered(|| db.put(b"k", b"1", 0)).await.unwrap();
-    if let Ok(many) = many {
+    if let Some(many) = many {
         grow(&mut cluster, &db, many).await;
-    }
-    if awake {
-        tokio::time::sleep(Duration::from_secs(10)).await;
-        return watch(&cluster).await;
     }
     all_asleep(&mut cluster).await;
     watch(&cluster).await;

@@ -1,19 +1,12 @@
-//! Regions that hold little become one again, while clients write and stores are killed. `FLAREDB_MERGE_ROUNDS` does it more often.
+//! Regions that hold little become one again, while clients write and stores are killed.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::common;
 use crate::common::writers::{check_writers, covered, regions, write_until};
 use crate::common::{Cluster, Options, PATIENCE, answered};
 use flaredb_client::Raw;
 use flaredb_core::keys::{DEFAULT, Mode};
-
-/// The role of a child process; nothing when it is run as a test.
-#[test]
-fn child() {
-    common::child();
-}
 
 /// Regions of the raw half of DEFAULT.
 async fn count(cluster: &Cluster) -> usize {
@@ -62,7 +55,7 @@ async fn clear(db: &Raw, keys: u32) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn small_regions_become_one_while_clients_write() {
     const KEYS: u32 = 500;
-    let rounds = std::env::var("FLAREDB_MERGE_ROUNDS").map_or(1, |text| text.parse().unwrap());
+    let rounds = test_env::size(1, 10);
     let options = Options {
         region_max_keys: 100,
         keep_log_entries: 50,

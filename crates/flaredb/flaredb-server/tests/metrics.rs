@@ -3,19 +3,12 @@
 use std::fmt::Write;
 use std::time::{Duration, Instant};
 
-use crate::common;
 use crate::common::{Cluster, Options, PATIENCE};
 use flaredb_client::{Error, Raw, metrics};
 use hearth_service::tasks::Tasks;
 
 /// Every store shows it.
 const METRIC: &str = "flaredb_sleeping_regions";
-
-/// The role of a child process; nothing when it is run as a test.
-#[test]
-fn child() {
-    common::child();
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn metrics_are_kept_where_nobody_else_reaches_them() {

@@ -4,17 +4,10 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::common;
 use crate::common::{Cluster, Options};
 
 /// Steps of the tour.
 const STEPS: usize = 6;
-
-/// The role of a child process; nothing when it is run as a test.
-#[test]
-fn child() {
-    common::child();
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_raw_and_a_transactional_tour() {

@@ -10,12 +10,6 @@ use crate::common::{Cluster, Options, PATIENCE};
 use flaredb_client::{Error, Raw};
 use flaredb_core::region::first_flaw;
 
-/// The role of a child process; nothing when it is run as a test.
-#[test]
-fn child() {
-    common::child();
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raw_keys_and_who_reaches_them() {
     let mut cluster = Cluster::start(&Options::default());

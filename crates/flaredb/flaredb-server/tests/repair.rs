@@ -3,17 +3,10 @@
 
 use std::time::{Duration, Instant};
 
-use crate::common;
 use crate::common::{Cluster, Options, PATIENCE};
 use flaredb_client::{Error, Raw};
 use flaredb_core::region::Region;
 use prost::Message;
-
-/// The role of a child process; nothing when it is run as a test.
-#[test]
-fn child() {
-    common::child();
-}
 
 /// Waits until every region has exactly three voters, none of them on `without`, and all are led.
 async fn repaired(cluster: &mut Cluster, without: u64) -> Vec<Region> {

@@ -1,25 +1,15 @@
 //! TiKV's own Rust client (crate `tikv-client` 0.4.0), unmodified, with its own integration tests, against three stores.
 //!
-//! It pins 240 packages, so it is built only when asked for: `FLAREDB_TIKV_CLIENT=1`.
+//! It pins 240 packages, so it is built only in `./test --full`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::common;
 use crate::common::{Cluster, Options};
-
-/// The role of a child process; nothing when it is run as a test.
-#[test]
-fn child() {
-    common::child();
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn its_own_integration_tests_pass() {
-    if std::env::var_os("FLAREDB_TIKV_CLIENT").is_none() {
-        println!(
-            "SKIPPED: the tikv-client crate pins 240 packages; FLAREDB_TIKV_CLIENT=1 builds and runs its tests"
-        );
+    if test_env::requires_full("the tikv-client crate's own test suite") {
         return;
     }
     let program = build();

@@ -6,12 +6,6 @@ use crate::common;
 use crate::common::txn::{Txn, put};
 use crate::common::{Cluster, Options, PATIENCE};
 
-/// The role of a child process; nothing when it is run as a test.
-#[test]
-fn child() {
-    common::child();
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_phase_is_enough_and_circles_are_found() {
     let mut cluster = Cluster::start(&Options::default());

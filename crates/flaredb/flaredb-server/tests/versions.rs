@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::common;
 use crate::common::txn::{Txn, delete, put};
 use crate::common::{Cluster, Options, PATIENCE, answered};
 use bytes::Bytes;
@@ -20,12 +19,6 @@ use prost::Message;
 
 const KEYS: usize = 12;
 const VERSIONS: usize = 12;
-
-/// The role of a child process; nothing when it is run as a test.
-#[test]
-fn child() {
-    common::child();
-}
 
 /// What was committed: key, timestamp, value.
 type History = BTreeMap<String, BTreeMap<u64, Option<Bytes>>>;

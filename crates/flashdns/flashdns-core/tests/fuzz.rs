@@ -1,6 +1,6 @@
 //! Everything that strangers send or upload, bent at random for a while: no panic, and memory stays where it was.
 //!
-//! `FLASHDNS_FUZZ_S=600` takes ten minutes instead of some seconds, `SEED=n` begins like another run. An input of which something new
+//! `./test --full` takes ten minutes instead of some seconds, `SEED=n` begins like another run. An input of which something new
 //! came is kept and bent further, so that the search gets behind the first checks.
 #![allow(
     clippy::unwrap_used,
@@ -93,7 +93,7 @@ fn bend(random: &mut Random, input: &mut Vec<u8>, other: &[u8]) {
 
 /// Bends inputs until the time is up. What a run returns says what came of it, roughly.
 fn search(name: &'static str, random: &mut Random, mut kept: Vec<Vec<u8>>, run: impl Fn(&[u8]) -> u64) {
-    let seconds = std::env::var("FLASHDNS_FUZZ_S").map_or(SECONDS, |text| text.parse().unwrap());
+    let seconds = test_env::size(SECONDS, 600);
     let end = Instant::now() + Duration::from_secs(seconds) / 6;
     let mut known: HashSet<u64> = kept.iter().map(|input| run(input)).collect();
     let (before, mut runs) = (resident(), 0);

@@ -1,5 +1,5 @@
-//! What a large zone costs. `NAMES=1000000` measures the aim (250 MiB; under a CPU-second when optimised);
-//! without it a tenth is loaded, and only memory and shape are held to a limit: time is printed.
+//! What a large zone costs. `./test --full` measures the aim (250 MiB; under a CPU-second when optimised);
+//! otherwise a tenth is loaded, and only memory and shape are held to a limit: time is printed.
 
 use std::time::Instant;
 
@@ -18,7 +18,7 @@ fn resident() -> usize {
 
 #[test]
 fn memory_of_a_large_zone_and_of_its_edits() {
-    let names: u32 = std::env::var("NAMES").map_or(100_000, |names| names.parse().unwrap());
+    let names: u32 = test_env::size(100_000, 1_000_000);
     let mut catalog = Catalog::new();
     let serial = load(
         &mut catalog,

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use crate::common::{Bed, Dice, Running, dig_until, setting};
+use crate::common::{Bed, Dice, Running, dig_until};
 use iam_client::{Node, Role, testing::TestWorld};
 use serde_json::{Value, json};
 
@@ -542,7 +542,6 @@ const PIECES: [&str; 12] = [
     "&",
 ];
 
-/// `FLASHDNS_FUZZ_S=600` for ten minutes.
 #[tokio::test(flavor = "multi_thread")]
 async fn bent_requests_are_answered_and_end_nothing() {
     let Some((bed, server, callers)) = api_bed().await else {
@@ -575,7 +574,7 @@ async fn bent_requests_are_answered_and_end_nothing() {
         )
         .collect();
     let mut dice = Dice::new();
-    let end = std::time::Instant::now() + Duration::from_secs(setting("FLASHDNS_FUZZ_S", 3) as u64);
+    let end = std::time::Instant::now() + Duration::from_secs(test_env::size(3, 120));
     let mut statuses = std::collections::BTreeMap::<u16, usize>::new();
     while std::time::Instant::now() < end {
         let (endpoint, zone) = dice.pick(&endpoints);

@@ -15,10 +15,6 @@ use serde_json::{Value, json};
 const ZONE: &str = "hearth.internal.";
 const REVERSE: &str = "77.10.in-addr.arpa.";
 
-/// Random zones; more by this variable.
-const ZONES: &str = "FLASHDNS_DNSSEC_ZONES";
-const DEFAULT_ZONES: u64 = 4;
-
 struct World {
     bed: Bed,
     server: Running,
@@ -380,7 +376,7 @@ async fn random_zones_validate() {
     let Some(world) = World::new().await else { return };
     let made = world.sign(ZONE).await;
     let folder = tempfile::tempdir().unwrap();
-    let zones = std::env::var(ZONES).map_or(DEFAULT_ZONES, |text| text.parse().unwrap());
+    let zones = test_env::size(4_u64, 200);
     let mut kinds: BTreeMap<String, usize> = BTreeMap::new();
     for number in 0..zones {
         let mut random = Random(number + 1);

@@ -18,6 +18,7 @@ const CONFIG: &str = "FLASHDNS_IDLE_CONFIG";
 
 /// Not a test: the process that the test below looks at. It is this program again, with a configuration.
 #[tokio::test]
+#[ignore = "entry point of a child process"]
 async fn child() {
     let Ok(path) = std::env::var(CONFIG) else { return };
     let config: Config = hearth_service::config::load(path.as_ref()).unwrap();
@@ -72,7 +73,14 @@ async fn an_idle_server_is_small_and_sleeps() {
     let file = bed.data.path().join("flashdns.toml");
     fs::write(&file, toml::to_string(&config).unwrap()).unwrap();
     let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["child", "--exact", "--nocapture", "--test-threads", "1"])
+        .args([
+            "idle::child",
+            "--exact",
+            "--ignored",
+            "--nocapture",
+            "--test-threads",
+            "1",
+        ])
         .env(CONFIG, &file)
         .stdout(Stdio::piped())
         .spawn()

@@ -8,7 +8,7 @@ use std::{
 };
 
 use crate::common;
-use crate::common::{Bed, Proxy, Running, dig_until, installed, setting, skip};
+use crate::common::{Bed, Proxy, Running, dig_until, installed, skip};
 use crate::members::Members;
 
 /// Time in which a change must be visible, by DESIGN.md.
@@ -97,7 +97,7 @@ async fn names_of_vms_appear_and_vanish() {
     server.stop().await;
 }
 
-/// `FLASHDNS_WRITES=1000` for a p99 that means something.
+/// `./test --full` makes enough writes for a meaningful p99.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_change_is_visible_on_every_server_within_100_ms() {
     let Some(mut bed) = Bed::new() else { return };
@@ -119,7 +119,7 @@ async fn a_change_is_visible_on_every_server_within_100_ms() {
         servers.push(server);
     }
     let mut delays = Vec::new();
-    for round in 0..setting("FLASHDNS_WRITES", 20) {
+    for round in 0..test_env::size(20_usize, 1000) {
         let name = format!("vm{round}");
         bed.publish(&name, &["10.77.1.1"]).await;
         let written = Instant::now();

@@ -7,7 +7,7 @@ use std::{
 };
 
 use crate::common;
-use crate::common::{Answer, Bed, Dice, PATIENCE, Running, dig_until, setting};
+use crate::common::{Answer, Bed, Dice, PATIENCE, Running, dig_until};
 use crate::members::Members;
 use crate::secondaries;
 use crate::secondaries::{Kind, Primary, Secondary, records};
@@ -19,9 +19,6 @@ use serde_json::{Value, json};
 
 const DOMAIN: &str = "hearth.internal.";
 const REVERSE: &str = "77.10.in-addr.arpa.";
-/// Random edits; more by this variable.
-const EDITS: &str = "FLASHDNS_TRANSFER_EDITS";
-const DEFAULT_EDITS: usize = 60;
 /// Every how manieth edit meets a store whose leader was just killed.
 const KILL_EVERY: usize = 30;
 
@@ -517,7 +514,7 @@ async fn other_servers_follow_random_edits_by_changes() {
         servers.push(Secondary::start(*kind, *address, folder.path(), &primary));
     }
     same(&world, &servers);
-    let (edits, mut kept) = (setting(EDITS, DEFAULT_EDITS), Vec::new());
+    let (edits, mut kept) = (test_env::size(60_usize, 1000), Vec::new());
     for round in 0..edits {
         if round % KILL_EVERY == KILL_EVERY / 2 {
             members.kill_leader(&world.bed.store).await;

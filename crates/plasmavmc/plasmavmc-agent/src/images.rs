@@ -438,7 +438,7 @@ mod tests {
                 assert!(String::from_utf8_lossy(&output.stdout).contains("1 passed"));
             }
             Ok(output) if String::from_utf8_lossy(&output.stderr).contains("not permitted") => {
-                println!("SKIPPED: no privilege for mount namespaces");
+                test_env::unsupported("no privilege for mount namespaces");
             }
             Ok(output) => panic!("{}", String::from_utf8_lossy(&output.stdout)),
             Err(error) => println!("SKIPPED: cannot start `unshare`: {error}"),

@@ -428,7 +428,9 @@ async fn user_mode() {
     let low = std::process::id().to_be_bytes();
     let address = Ipv4Addr::new(127, 77, low[2], low[3] | 1);
     if std::net::TcpListener::bind((address, 7)).is_err() {
-        return println!("SKIPPED: port 7 of {address} cannot be bound (not root, or taken)");
+        return test_env::unsupported(format_args!(
+            "port 7 of {address} cannot be bound (not root, or taken)"
+        ));
     }
     let mut world = World::new(&image, "user", "127.0.0.1:9".to_owned()).await;
     let nic = Nic {
@@ -451,7 +453,7 @@ fn routed_mode() {
         .args(["--net", "nft", "list", "tables"])
         .output();
     if !possible.is_ok_and(|o| o.status.success()) || !Path::new("/dev/net/tun").exists() {
-        return println!("SKIPPED: no privilege for network namespaces, no nft, or no /dev/net/tun");
+        return test_env::unsupported("no privilege for network namespaces, no nft, or no /dev/net/tun");
     }
     let script = "ip link set lo up && exec \"$0\" --exact routed_mode_inside --ignored --nocapture";
     let output = Command::new("unshare")

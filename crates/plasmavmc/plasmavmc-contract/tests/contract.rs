@@ -139,7 +139,7 @@ async fn firecracker_keeps_the_contract_against_a_strict_imitation() {
 #[tokio::test]
 async fn firecracker_keeps_the_contract_as_a_user_of_its_own() {
     if !nix::unistd::geteuid().is_root() {
-        return println!("SKIPPED: a jailer needs root");
+        return test_env::unsupported("a jailer needs root");
     }
     imitation(
         "contract-jail",
@@ -200,10 +200,10 @@ async fn imitation(name: &str, jailer: Option<PathBuf>) {
 #[tokio::test]
 async fn the_real_firecracker_keeps_the_contract() {
     let Some(program) = std::env::var_os("HEARTH_FIRECRACKER").map(PathBuf::from) else {
-        return println!("SKIPPED: HEARTH_FIRECRACKER names no firecracker binary");
+        return test_env::unsupported("HEARTH_FIRECRACKER names no firecracker binary");
     };
     if let Err(error) = std::fs::File::options().read(true).write(true).open("/dev/kvm") {
-        return println!("SKIPPED: /dev/kvm cannot be opened: {error}");
+        return test_env::unsupported(format_args!("/dev/kvm cannot be opened: {error}"));
     }
     let dir = tempfile::tempdir().unwrap();
     let kernel = dir.path().join("kernel");

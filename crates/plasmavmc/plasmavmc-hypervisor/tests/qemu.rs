@@ -299,7 +299,7 @@ async fn kvm_is_tried_once_with_a_real_kernel() {
         Err(reason) => return println!("SKIPPED: {reason}"),
     };
     if !Path::new("/dev/kvm").exists() {
-        return println!("SKIPPED: this machine has no /dev/kvm");
+        return test_env::unsupported("this machine has no /dev/kvm");
     }
     let dir = tempfile::tempdir().unwrap();
     let before = sum(&image);

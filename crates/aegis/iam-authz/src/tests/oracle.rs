@@ -5,7 +5,6 @@ use std::collections::{BTreeSet, HashSet};
 use cedar_policy::{Entities, Entity, EntityUid, Policy, PolicyId, PolicySet};
 
 use super::random::{self, Rng};
-use super::setting;
 use crate::engine::{ENGINE, Target, cap_text};
 use crate::world::subject_of;
 use crate::*;
@@ -224,8 +223,8 @@ fn compare(
 
 #[test]
 fn a_slice_decides_as_everything_does() {
-    let cases = setting("HEARTH_IAM_CASES", 1000);
-    let seed = setting("HEARTH_IAM_SEED", 1) << 32;
+    let cases = super::cases();
+    let seed = super::seed(1) << 32;
     let begun = std::time::Instant::now();
     let (seen, wrong) = compare(cases, seed, |world, _, question| decide(world, question));
     println!("{seen:?} in {:?}", begun.elapsed());

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use super::random::{self, Rng};
-use super::setting;
 use crate::world::subject_of;
 use crate::*;
 
@@ -37,8 +36,8 @@ fn may(world: &World, subject: &Subject, action: &str, resource: &ResourceRef, c
 
 #[test]
 fn searches_equal_brute_force() {
-    let mut rng = Rng::new(setting("HEARTH_IAM_SEED", 3));
-    for _ in 0..setting("HEARTH_IAM_CASES", 1000) / 100 {
+    let mut rng = Rng::new(super::seed(3));
+    for _ in 0..super::cases() / 100 {
         let world = random::world(&mut rng);
         let context = random::context(&mut rng);
         let nothing = Attributes::default();
@@ -80,10 +79,10 @@ fn searches_equal_brute_force() {
 
 #[test]
 fn taking_away_exactly_what_decided_flips_the_answer() {
-    let mut rng = Rng::new(setting("HEARTH_IAM_SEED", 5));
+    let mut rng = Rng::new(super::seed(5));
     let tags = random::all_tags();
     let (mut to_no, mut to_yes) = (0, 0);
-    for _ in 0..setting("HEARTH_IAM_CASES", 1000) {
+    for _ in 0..super::cases() {
         let world = random::world(&mut rng);
         let (subject, resource) = (random::asking(&mut rng), random::target(&mut rng));
         let question = Question {
@@ -133,9 +132,9 @@ fn taking_away_exactly_what_decided_flips_the_answer() {
 
 #[test]
 fn a_dry_run_shows_every_difference() {
-    let mut rng = Rng::new(setting("HEARTH_IAM_SEED", 7));
+    let mut rng = Rng::new(super::seed(7));
     let mut differing = 0;
-    for _ in 0..setting("HEARTH_IAM_CASES", 1000) / 250 {
+    for _ in 0..super::cases() / 250 {
         let before = random::world(&mut rng);
         let change = random::change(&mut rng);
         let mut after = before.clone();

@@ -9,7 +9,6 @@ use std::mem::discriminant;
 use super::random::{
     self, Rng, binding_id, deny_id, folder_id, group_id, organisation_id, principal_id, project_id, role_id,
 };
-use super::setting;
 use crate::*;
 
 const ANNA: u64 = 0;
@@ -632,9 +631,9 @@ fn walk(
 
 #[test]
 fn a_limited_administrator_gains_nothing() {
-    let steps = setting("HEARTH_IAM_STEPS", 500);
+    let steps = test_env::size(500, 100_000);
     let begun = std::time::Instant::now();
-    let (accepted, gain) = walk(steps, setting("HEARTH_IAM_SEED", 1) << 32, &|_, _| false, true);
+    let (accepted, gain) = walk(steps, super::seed(1) << 32, &|_, _| false, true);
     println!(
         "{steps} steps, {accepted} of them taken, in {:?}",
         begun.elapsed()

@@ -413,13 +413,14 @@ const MEMBER_BUG: &str = "CHAINFIRE_TEST_MEMBER_BUG";
 fn program(config: &Path) -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command
-        .args(["--exact", "common::member_process", "--nocapture"])
+        .args(["--exact", "common::member_process", "--ignored", "--nocapture"])
         .env(MEMBER_CONFIG, config);
     command
 }
 
 /// Not a test: the body of a member's process. Does nothing when the tests run.
 #[test]
+#[ignore = "entry point of a child process"]
 fn member_process() {
     let Some(path) = std::env::var_os(MEMBER_CONFIG) else {
         return;

@@ -1,8 +1,8 @@
 //! The same random requests to etcd and to a Chainfire member; replies, revisions, error codes and texts, and what
 //! watchers are told must be equal. Skipped, with a line that says so, where etcd is not installed.
 //!
-//! - `CHAINFIRE_FUZZ_SEEDS=1,2,3` chooses the seeds, `CHAINFIRE_FUZZ_STEPS=N` the requests for each;
-//! - `CHAINFIRE_FUZZ_OPS=1000000` goes on with new seeds, several pairs of servers at a time, until so many are made;
+//! - `./test --full` makes a million requests, on two pairs of servers at a time;
+//! - `SEED=N` replays one seed (at the level at which it failed);
 //! - `CHAINFIRE_FUZZ_ETCD=/path/to/etcd` compares with another etcd than the installed one.
 //!
 //! Data folders lie in memory where there is `/dev/shm`: what is compared does not depend on the disk.
@@ -196,9 +196,9 @@ fn difference(ours: &Answer, theirs: &Answer) -> String {
     format!("ours   {}\ntheirs {}", show(ours), show(theirs))
 }
 
-fn variable(name: &str) -> Option<u64> {
-    let text = std::env::var(name).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{name} is no number")))
+/// The seed to replay, if one is named.
+fn chosen_seed() -> Option<u64> {
+    std::env::var("SEED").ok().map(|text| text.parse().unwrap())
 }
 
 async fn run_seed(seed: u64, steps: usize) -> bool {
@@ -207,9 +207,10 @@ async fn run_seed(seed: u64, steps: usize) -> bool {
         println!("SKIPPED: etcd is not installed (apt install etcd-server)");
         return false;
     };
-    let run = pair.play(seed, steps).await.unwrap_or_else(|difference| {
-        panic!("{difference}\n\nplay it again: CHAINFIRE_FUZZ_SEEDS={seed} CHAINFIRE_FUZZ_STEPS={steps}")
-    });
+    let run = pair
+        .play(seed, steps)
+        .await
+        .unwrap_or_else(|difference| panic!("{difference}\n\nplay it again: SEED={seed}"));
     let Run {
         refused,
         revision,
@@ -231,13 +232,12 @@ async fn run_seed(seed: u64, steps: usize) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_same_requests_get_the_same_answers() {
-    let steps = variable("CHAINFIRE_FUZZ_STEPS").map(|steps| usize::try_from(steps).unwrap());
-    if let Some(ops) = variable("CHAINFIRE_FUZZ_OPS") {
-        return long_run(ops, steps.unwrap_or(LONG_STEPS)).await;
+    let steps = test_env::size(STEPS, LONG_STEPS);
+    if test_env::Level::current() == test_env::Level::Full && chosen_seed().is_none() {
+        return long_run(1_000_000, steps).await;
     }
-    let seeds = std::env::var("CHAINFIRE_FUZZ_SEEDS").unwrap_or_else(|_| "1,2".to_owned());
-    for seed in seeds.split(',') {
-        if !run_seed(seed.parse().unwrap(), steps.unwrap_or(STEPS)).await {
+    for seed in chosen_seed().map_or(1..=2, |seed| seed..=seed) {
+        if !run_seed(seed, steps).await {
             return;
         }
     }
@@ -245,8 +245,7 @@ async fn the_same_requests_get_the_same_answers() {
 
 /// Plays new seeds on several pairs at once until `ops` requests are made.
 async fn long_run(ops: u64, steps: usize) {
-    let pairs = variable("CHAINFIRE_FUZZ_PAIRS").unwrap_or(2);
-    let first = variable("CHAINFIRE_FUZZ_FIRST_SEED").unwrap_or(1000);
+    let (pairs, first) = (2, 1000);
     let seeds = ops.div_ceil(steps as u64);
     let next = AtomicU64::new(0);
     let worker = || async {

@@ -9,10 +9,9 @@ use chainfire_client::wire::{
 };
 
 use super::{
-    Pair, known,
+    Pair, chosen_seed, known,
     random::Random,
     server::{Server, Step, Token},
-    variable,
 };
 
 /// Requests for each seed.
@@ -346,15 +345,14 @@ impl Pair {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_same_users_may_do_the_same() {
-    let steps = variable("CHAINFIRE_FUZZ_STEPS").map_or(STEPS, |steps| usize::try_from(steps).unwrap());
-    let seeds = std::env::var("CHAINFIRE_FUZZ_SEEDS").unwrap_or_else(|_| "1,2".to_owned());
-    for seed in seeds.split(',') {
+    let steps = STEPS;
+    for seed in chosen_seed().map_or(1..=test_env::size(2, 13), |seed| seed..=seed) {
         let began = Instant::now();
         let Some(mut pair) = Pair::start(None).await else {
             println!("SKIPPED: etcd is not installed (apt install etcd-server)");
             return;
         };
-        let seen = pair.play_users(seed.parse().unwrap(), steps).await;
+        let seen = pair.play_users(seed, steps).await;
         let seen = seen.unwrap_or_else(|difference| panic!("{difference}"));
         println!(
             "seed {seed}, etcd {}: {steps} requests about and by users, {seen:?}, {} s: no difference",

@@ -35,8 +35,10 @@ const HEARTHD: &str = "HEARTH_TEST_HEARTHD";
 const ROLE: &str = "FLAREDB_TEST_ROLE";
 const CONFIG: &str = "FLAREDB_TEST_CONFIG";
 
-/// What a child process does instead of testing. Every test file has a test `child` that calls this.
-pub fn child() {
+/// What a child process does instead of testing.
+#[test]
+#[ignore = "entry point of a child process"]
+fn child() {
     let (Ok(role), Ok(path)) = (std::env::var(ROLE), std::env::var(CONFIG)) else {
         return;
     };
@@ -93,7 +95,13 @@ impl Server {
         let hearthd = std::env::var_os(HEARTHD);
         let arguments = match hearthd {
             Some(_) => vec![self.role, "--config", self.config.to_str().unwrap()],
-            None => vec!["--exact", "child", "--nocapture", "--test-threads=1"],
+            None => vec![
+                "--exact",
+                "common::child",
+                "--ignored",
+                "--nocapture",
+                "--test-threads=1",
+            ],
         };
         let child = Command::new(hearthd.unwrap_or_else(|| std::env::current_exe().unwrap().into()))
             .args(arguments)

@@ -1,6 +1,6 @@
 //! Real processes that are killed, paused, cut off, added and drained, whose disks fill and whose clocks jump, under
 //! the clients and checks of the simulation.
-//! `FLAREDB_FAULTS` and `FLAREDB_DRIVER_KILLS` say how many; `SEED` repeats the choice of faults.
+//! `SEED` repeats the choice of faults.
 mod faults;
 mod kvproto;
 mod stores;
@@ -19,16 +19,6 @@ use testkit::island::Island;
 use testkit::sim::SimRng;
 use testkit::sim::registers::history::{self, Op, Record};
 use tokio::time::sleep;
-
-/// The role of a child process; nothing when it is run as a test.
-#[test]
-fn child() {
-    common::child();
-}
-
-fn setting(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |text| text.parse().unwrap())
-}
 
 /// Kills the placement driver and starts it again, without the wait for the end of its lease.
 async fn replace_driver(cluster: &mut Cluster) {
@@ -50,7 +40,7 @@ async fn timestamps_rise_whatever_the_next_driver_s_clock_says() {
         stores: 0,
         ..Options::default()
     });
-    let (pd, kills) = (cluster.pd(), setting("FLAREDB_DRIVER_KILLS", 10));
+    let (pd, kills) = (cluster.pd(), test_env::size(10_u64, 100));
     let first = answered(|| pd.timestamp()).await.unwrap();
     let mut last = first;
     for (_, offset) in (0..kills).zip([0, 1800, 0, 60].into_iter().cycle()) {
@@ -135,7 +125,7 @@ fn registers_are_linearizable_and_transactions_isolated_through_faults() {
 }
 
 async fn work_through_faults(island: Option<&Island>) {
-    let seed = setting("SEED", rand::random());
+    let seed = std::env::var("SEED").map_or_else(|_| rand::random(), |text| text.parse::<u64>().unwrap());
     println!("SEED={seed}");
     let options = Options {
         stores: 4,
@@ -160,8 +150,7 @@ async fn work_through_faults(island: Option<&Island>) {
     let merged = Cell::new(0);
     let churning = churn(&raw, cluster.pd(), &merged, &over);
     let faults = async {
-        for (_, fault) in (0..setting("FLAREDB_FAULTS", FAULTS.len() as u64)).zip(FAULTS.into_iter().cycle())
-        {
+        for (_, fault) in (0..test_env::size(FAULTS.len(), 40)).zip(FAULTS.into_iter().cycle()) {
             println!("{:.1?}: {fault:?}", began.elapsed());
             nemesis.strike(&mut cluster, fault).await;
             let enough = bank.borrow().ended() + 20;

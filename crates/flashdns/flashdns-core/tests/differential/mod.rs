@@ -2,7 +2,7 @@
 //!
 //! Response code, AA, TC, answer, authority and additional section are compared as sets with each server. A
 //! difference fails the test unless [`known`] gives its reason. `SEED=n` repeats a run;
-//! `FLASHDNS_ZONES=10000 FLASHDNS_QUESTIONS=200` is the full size.
+//! `./test --full` compares 10 000 zones.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -25,15 +25,11 @@ use judge::{Judge, Kind};
 use reply::Reply;
 use zones::{Random, question, zone_text};
 
-/// Zones that a run of `./test` compares.
-const ZONES: usize = 120;
+/// Zones that a run of `./test` compares: enough to find every bug of `cargo xtask mutants`.
+const ZONES: usize = 400;
 const QUESTIONS: usize = 100;
 /// Kinds of differences that are shown, each with its first example.
 const MOST_SHOWN: usize = 20;
-
-fn setting(name: &str) -> Option<usize> {
-    std::env::var(name).ok().map(|value| value.parse().unwrap())
-}
 
 fn seed() -> u64 {
     let clock = || {
@@ -53,7 +49,7 @@ fn equal_to_nsd_knot_and_bind() {
     let mut catalog = Catalog::new();
     let mut zones = Vec::new();
     let mut texts = Vec::new();
-    for number in 0..setting("FLASHDNS_ZONES").unwrap_or(ZONES) {
+    for number in 0..test_env::size(ZONES, 10_000) {
         // Some zones lie deeper, so that an apex is not always one label.
         let origin = if number % 3 == 0 {
             format!("d.z{number}.")
@@ -84,7 +80,7 @@ fn equal_to_nsd_knot_and_bind() {
     if judges.is_empty() {
         return;
     }
-    let questions = setting("FLASHDNS_QUESTIONS").unwrap_or(QUESTIONS);
+    let questions = test_env::size(QUESTIONS, 200);
     let mut compared = 0;
     let mut reasons: BTreeMap<(Kind, &str), usize> = BTreeMap::new();
     let mut kinds: BTreeMap<(u16, bool, bool), usize> = BTreeMap::new();

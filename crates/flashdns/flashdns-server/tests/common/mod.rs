@@ -49,18 +49,14 @@ pub fn free_port() -> u16 {
     test_env::keep_port().unwrap()
 }
 
-/// A number from the environment: the size of a run.
-pub fn setting(name: &str, default: usize) -> usize {
-    std::env::var(name).map_or(default, |text| text.parse().unwrap())
-}
-
 /// A small generator whose seed is printed when something goes wrong.
 pub struct Dice(u64);
 
 impl Dice {
     /// One that rolls otherwise each time, unless `SEED` is set.
     pub fn new() -> Self {
-        let seed = setting("SEED", std::process::id() as usize) | 1;
+        let seed =
+            std::env::var("SEED").map_or(std::process::id() as usize, |text| text.parse().unwrap()) | 1;
         println!("SEED={seed}");
         Self(seed as u64)
     }

@@ -22,6 +22,7 @@ const COUNT: usize = 3;
 
 /// Not a test: the body of a member's process.
 #[test]
+#[ignore = "entry point of a child process"]
 fn process() {
     let Ok(path) = std::env::var(CONFIG) else { return };
     let config: chainfire_server::Config = hearth_service::config::load(path.as_ref()).unwrap();
@@ -120,7 +121,7 @@ fn spawn(folder: &Path, n: usize) -> Child {
         .open(folder.join(format!("m{n}.log")))
         .unwrap();
     Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "members::process", "--nocapture"])
+        .args(["--exact", "members::process", "--ignored", "--nocapture"])
         .env(CONFIG, config(folder, n))
         .stdin(Stdio::null())
         .stdout(log.try_clone().unwrap())

@@ -261,7 +261,7 @@ fn in_namespace(inner: &str) {
         .args(["--net", "nft", "list", "tables"])
         .output();
     if !possible.is_ok_and(|o| o.status.success()) || !Path::new("/dev/net/tun").exists() {
-        return println!("SKIPPED: no privilege for network namespaces, no nft, or no /dev/net/tun");
+        return test_env::unsupported("no privilege for network namespaces, no nft, or no /dev/net/tun");
     }
     let script = "ip link set lo up && exec \"$0\" --exact \"$1\" --ignored --nocapture";
     let output = Command::new("unshare")

@@ -105,7 +105,7 @@ mod tests {
         let taken = TcpListener::bind((guest.address, 0)).unwrap();
         let port = taken.local_addr().unwrap().port();
         if port.checked_add(SHIFT).is_none() {
-            return println!("SKIPPED: the free port {port} cannot be shifted");
+            return test_env::unsupported(format_args!("the free port {port} cannot be shifted"));
         }
         let network = UserNetwork::new(Path::new("/nowhere"), &[port], false);
         let forwards = network.forwards(&guest);

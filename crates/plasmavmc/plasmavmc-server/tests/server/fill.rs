@@ -1,7 +1,7 @@
 //! Three schedulers fill many nodes through a real Chainfire, to the last slot and not one further.
 //!
 //! The nodes are simulated: their records and sessions stand in the store, no agent is behind them. By default a
-//! fraction of the size; `HEARTH_TEST_FILL=full` takes 5000 creates for 4000 slots on 200 nodes.
+//! fraction of the size; `./test --full` takes 5000 creates for 4000 slots on 200 nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -29,8 +29,8 @@ struct Size {
 }
 
 fn size() -> Size {
-    match std::env::var("HEARTH_TEST_FILL") {
-        Ok(full) if full == "full" => Size {
+    match test_env::Level::current() {
+        test_env::Level::Full => Size {
             nodes: 200,
             creates: 5000,
         },

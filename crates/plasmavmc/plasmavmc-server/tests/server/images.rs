@@ -241,7 +241,7 @@ impl Drop for SmallDisk {
 async fn a_full_disk_is_said_and_nothing_half_made_stays() {
     let cluster = Cluster::start().await;
     let Some(_disk) = SmallDisk::mount(&cluster.data_dir(), "1m") else {
-        eprintln!("SKIPPED: mounting a small disk needs privileges");
+        test_env::unsupported("mounting a small disk needs privileges");
         return;
     };
     let (_server, client, _) = cluster.ready().await;

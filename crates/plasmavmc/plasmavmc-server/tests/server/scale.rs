@@ -1,7 +1,7 @@
 //! Many agents, many VMs, and servers that are killed all the time.
 //!
 //! The agents are simulated and speak the real protocol, the store is a real Chainfire member. By default a small fraction of the size;
-//! `HEARTH_TEST_SCALE=full` takes 1000 agents and 20 000 VMs.
+//! `./test --full` takes 1000 agents and 20 000 VMs.
 
 use std::time::{Duration, Instant};
 
@@ -32,8 +32,8 @@ struct Scale {
 }
 
 fn scale() -> Scale {
-    match std::env::var("HEARTH_TEST_SCALE") {
-        Ok(full) if full == "full" => Scale {
+    match test_env::Level::current() {
+        test_env::Level::Full => Scale {
             agents: 1000,
             vms: 20_000,
             kill_every: Duration::from_secs(30),

@@ -1,0 +1,3 @@
+//! The integration tests of iam-client, linked as one binary.
+
+mod authorizer;
