@@ -12,14 +12,10 @@ use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
 
+mod allocator;
 mod chainfire_tool;
 mod roles;
 mod supervise;
-
-/// Requests are allocated on one thread and freed on another, which the C library's allocator is slow at (decision 0014). The settings
-/// stand in `.cargo/config.toml`.
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 #[derive(Parser)]
 #[command(

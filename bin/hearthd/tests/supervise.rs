@@ -231,3 +231,14 @@ fn refused(data: &Path) -> String {
     assert!(!output.status.success());
     String::from_utf8(output.stderr).unwrap()
 }
+
+#[test]
+fn the_allocator_finds_its_settings() {
+    let output = Command::new(env!("CARGO_BIN_EXE_hearthd"))
+        .arg("--version")
+        .env("_RJEM_MALLOC_CONF", "confirm_conf:true")
+        .output()
+        .unwrap();
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(said.contains("Set conf value: dirty_decay_ms:2000"), "{said}");
+}
