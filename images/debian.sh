@@ -56,7 +56,7 @@ pack() { # folder, file
 readonly MBR=/usr/lib/SYSLINUX/mbr.bin
 
 need_boot_disk() {
-  need mformat mtools "it makes the FAT boot partition"
+  need mformat "mtools syslinux" "it makes the FAT boot partition"
   need mcopy mtools "it fills the FAT boot partition"
   need syslinux "syslinux mtools" "it makes the disk bootable"
   need qemu-img qemu-utils "it writes the qcow2 file"

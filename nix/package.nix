@@ -19,6 +19,7 @@ rustPlatform.buildRustPackage {
       ../bin
       ../crates
       ../docs/dependencies.md
+      ../images
       ../openapi
       ../packaging
       ../proto
@@ -29,6 +30,7 @@ rustPlatform.buildRustPackage {
   };
   cargoLock.lockFile = ../Cargo.lock;
 
+  buildType = "dist";
   cargoBuildFlags = [
     "--package=hearth"
     "--package=hearthd"

@@ -20,7 +20,7 @@ readonly SSH_PACKAGES=(dropbear-bin libc6 libcrypt1 libtomcrypt1 libtommath1 lib
 check_tools() {
   need apt-get apt "it fetches the guest's packages; this script needs Debian or a derivative"
   need dpkg-deb dpkg "it unpacks the packages"
-  need cpio cpio "it packs the initramfs"
+  need cpio "cpio syslinux mtools" "it packs the initramfs"
   need gzip gzip "it compresses the initramfs"
   need_boot_disk
 }

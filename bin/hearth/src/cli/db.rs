@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use hearth_types::Name;
 
+use super::quota::{Limit, count_limit, size_limit};
+
 use super::values::{seconds, size};
 
 #[derive(Subcommand)]

@@ -39,7 +39,7 @@ pub(crate) struct QuotaSet {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Limit(pub(crate) Option<u64>);
 
-fn count_limit(text: &str) -> Result<Limit, String> {
+pub(super) fn count_limit(text: &str) -> Result<Limit, String> {
     match text {
         "none" => Ok(Limit(None)),
         _ => text
@@ -49,7 +49,7 @@ fn count_limit(text: &str) -> Result<Limit, String> {
     }
 }
 
-fn size_limit(text: &str) -> Result<Limit, String> {
+pub(super) fn size_limit(text: &str) -> Result<Limit, String> {
     match text {
         "none" => Ok(Limit(None)),
         _ => size(text).map(|n| Limit(Some(n))),

@@ -87,9 +87,7 @@ pub(crate) async fn start(layout: &Layout, image: Option<&Path>, context: &Conte
             session: None,
         })?;
     }
-    if let Some(image) = up::tiny_image(image) {
-        up::copy_probe_image(layout, &image)?;
-    }
+    super::tiny_image::provide(layout, image)?;
     enter_store(layout).await?;
     up::start_supervisor(layout)?;
     get_vote(layout).await?;

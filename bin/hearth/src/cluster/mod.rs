@@ -11,4 +11,5 @@ pub(crate) mod layout;
 pub(crate) mod metal;
 pub(crate) mod sign_in;
 pub(crate) mod status;
+mod tiny_image;
 pub(crate) mod up;

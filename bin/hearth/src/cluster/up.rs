@@ -45,10 +45,7 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
     if layout.joined() {
         return join::start(&layout, options.image.as_deref(), context).await;
     }
-    let tiny = tiny_image(options.image.as_deref());
-    if let Some(tiny) = &tiny {
-        copy_probe_image(&layout, tiny)?;
-    }
+    let tiny = super::tiny_image::provide(&layout, options.image.as_deref())?;
     start_supervisor(&layout)?;
     wait_ready(&layout).await?;
     note(format!(
@@ -130,7 +127,7 @@ pub(crate) fn hearthd() -> Result<PathBuf> {
     Err(fail(
         ErrorKind::FailedPrecondition,
         format!("the server program `{}` is not there", program.display()),
-        "`./hearth up` builds both programs",
+        "`./hearth up` builds both programs; with `cargo install`, name both packages: `hearth hearthd`",
     ))
 }
 
@@ -229,35 +226,6 @@ async fn wait_nodes(layout: &Layout, client: &PlasmaClient) -> Result<()> {
     }
 }
 
-/// The file named, else the one that `./hearth` makes beside the built programs.
-pub(crate) fn tiny_image(given: Option<&Path>) -> Option<PathBuf> {
-    let beside = || {
-        Some(
-            std::env::current_exe()
-                .ok()?
-                .parent()?
-                .parent()?
-                .join("images/tiny.qcow2"),
-        )
-    };
-    given
-        .map(Path::to_path_buf)
-        .or_else(beside)
-        .filter(|path| path.exists())
-}
-
-/// The agents' own copy: the clone with the build may go away.
-pub(crate) fn copy_probe_image(layout: &Layout, tiny: &Path) -> Result<()> {
-    let path = layout.probe_image();
-    if path.exists() {
-        return Ok(());
-    }
-    let new = path.with_extension("new");
-    std::fs::copy(tiny, &new)
-        .and_then(|_| std::fs::rename(&new, &path))
-        .with_context(|| format!("cannot copy the tiny image to `{}`", path.display()))
-}
-
 /// Registers the tiny image when it is absent; false when there is no file to register.
 async fn register_image(client: &PlasmaClient, tiny: Option<PathBuf>) -> Result<bool> {
     let name: Name = "tiny".parse().context("the image's name")?;
@@ -268,7 +236,7 @@ async fn register_image(client: &PlasmaClient, tiny: Option<PathBuf>) -> Result<
     }
     let Some(path) = tiny else {
         note(
-            "there is no file of the tiny image: make it with images/tiny/build.sh and import it with `hearth image import FILE --name tiny`",
+            "no first VM was created, because the tiny image is missing; add an image with `hearth image import`",
         );
         return Ok(false);
     };

@@ -1,0 +1,32 @@
+//! Lists the sources of the tiny guest image, which `hearth up` carries so that it can build the image outside a checkout.
+
+use std::fmt::Write;
+use std::path::{Path, PathBuf};
+
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let images = Path::new("../../images");
+    let mut files = vec![];
+    for source in ["debian.sh", "tiny"] {
+        println!("cargo::rerun-if-changed={}", images.join(source).display());
+        collect(&images.join(source), &mut files)?;
+    }
+    files.sort();
+    let mut list = String::from("&[\n");
+    for file in &files {
+        let (name, path) = (file.strip_prefix(images)?, Path::new("/").join(file));
+        writeln!(
+            list,
+            "({name:?}, include_bytes!(concat!(env!(\"CARGO_MANIFEST_DIR\"), {path:?}))),"
+        )?;
+    }
+    let out = PathBuf::from(std::env::var_os("OUT_DIR").ok_or("no OUT_DIR")?);
+    Ok(std::fs::write(out.join("tiny_sources.rs"), list + "]")?)
+}
+
+fn collect(path: &Path, files: &mut Vec<PathBuf>) -> std::io::Result<()> {
+    if !path.is_dir() {
+        files.push(path.to_owned());
+        return Ok(());
+    }
+    std::fs::read_dir(path)?.try_for_each(|entry| collect(&entry?.path(), files))
+}

@@ -1,0 +1,85 @@
+//! Provides the tiny guest image: the first VM boots it, and agents test KVM with it.
+
+use std::fs;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context as _, Result, ensure};
+
+use super::layout::Layout;
+use crate::output::note;
+
+/// The image's build script and the files that it needs, by their paths below `images/`.
+const SOURCES: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/tiny_sources.rs"));
+
+/// Returns the image's file, and makes sure that the agents have their own copy: a checkout may go away.
+///
+/// Without a `given` file and without one beside the programs (as after `cargo install`), the image is built from Debian
+/// packages. The cluster also works without it, so a failed build is only a warning.
+pub(crate) fn provide(layout: &Layout, given: Option<&Path>) -> Result<Option<PathBuf>> {
+    let copy = layout.probe_image();
+    let found = given.map(Path::to_path_buf).or_else(beside_programs);
+    if let Some(found) = found.filter(|path| path.exists()) {
+        if !copy.exists() {
+            let new = copy.with_extension("new");
+            fs::copy(&found, &new)
+                .and_then(|_| fs::rename(&new, &copy))
+                .with_context(|| format!("cannot copy the tiny image to `{}`", copy.display()))?;
+        }
+        return Ok(Some(found));
+    }
+    if !copy.exists() && given.is_none() {
+        note("building the tiny guest image from Debian packages (under a minute)");
+        if let Err(error) = build(&copy) {
+            note(format!("warning: cannot build the tiny image: {error:#}"));
+            note(
+                "Without it there is no first VM, and guests are emulated. Fix this, then run `hearth down` and `hearth up`.",
+            );
+        }
+    }
+    Ok(copy.exists().then_some(copy))
+}
+
+/// Where `./hearth` and the Debian package put it.
+fn beside_programs() -> Option<PathBuf> {
+    let own = std::env::current_exe().ok()?;
+    Some(own.parent()?.parent()?.join("images/tiny.qcow2"))
+}
+
+fn build(image: &Path) -> Result<()> {
+    let sources = image.with_extension("sources");
+    // Left by an interrupted run, if it exists.
+    let _ = fs::remove_dir_all(&sources);
+    let built = unpack(&sources).and_then(|()| {
+        let output = Command::new("bash")
+            .arg(sources.join("tiny/build.sh"))
+            .arg(image)
+            .stdin(Stdio::null())
+            .output()
+            .context("cannot run bash")?;
+        let said = String::from_utf8_lossy(&output.stderr);
+        ensure!(
+            output.status.success(),
+            "{}",
+            said.trim().trim_start_matches("build.sh: ")
+        );
+        Ok(())
+    });
+    let _ = fs::remove_dir_all(&sources);
+    built
+}
+
+fn unpack(directory: &Path) -> Result<()> {
+    fs::DirBuilder::new()
+        .mode(0o700)
+        .create(directory)
+        .with_context(|| format!("cannot create `{}`", directory.display()))?;
+    for (name, content) in SOURCES {
+        let path = directory.join(name);
+        fs::create_dir_all(path.parent().unwrap_or(directory))
+            .and_then(|()| fs::write(&path, content))
+            .with_context(|| format!("cannot write `{}`", path.display()))?;
+    }
+    Ok(())
+}
