@@ -237,8 +237,8 @@ fn with_its_own_disk(platform: &Platform) -> Result<String> {
         .ok()?;
     let id = platform.vm("web")?["id"].as_str().context("no id")?.to_owned();
     rounds(platform, &id, &OWN_DISK)?;
-    tunnels::screen(platform).context("its screen")?;
-    tunnels::backups(platform, &id).context("backups")?;
+    crate::functional::tunnels::screen(platform).context("its screen")?;
+    crate::functional::tunnels::backups(platform, &id).context("backups")?;
 
     let node = platform.vm("web")?["node"]
         .as_str()

@@ -38,7 +38,7 @@ fn a_volume_goes_from_guest_to_guest_through_crashes() -> Result<()> {
         refusals(platform)?;
         first_guest(platform).context("the first guest")?;
         second_guest(platform).context("the second guest")?;
-        rescue::mends_a_guest(platform).context("a rescue")?;
+        super::rescue::mends_a_guest(platform).context("a rescue")?;
         through_crashes(
             platform,
             "volume delete data --wait",

@@ -26,7 +26,7 @@ fn rights_are_those_of_the_role_and_the_project() -> Result<()> {
         without_a_valid_token(platform).context("no valid token")?;
         viewer(platform).context("the viewer")?;
         operator_of_another_project(platform).context("the other project's operator")?;
-        databases::belong_to_their_project(platform).context("databases")?;
+        super::databases::belong_to_their_project(platform).context("databases")?;
         disabled(platform).context("a disabled user")?;
         api_key(platform).context("an API key")?;
         trail(platform).context("the audit trail")?;

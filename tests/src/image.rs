@@ -1,7 +1,8 @@
 //! Images, built once for each state of their sources.
 
 use std::ffi::OsStr;
-use std::path::PathBuf;
+use std::fs::File;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
@@ -37,8 +38,8 @@ fn built(name: &str) -> Result<PathBuf> {
     let target = profile_dir.parent().context("the target folder has no parent")?;
     let folder = target.join("test-images");
     let file = folder.join(format!("{name}-{}.qcow2", sources.stdout.trim()));
+    let _lock = lock(&file)?;
     if !file.is_file() {
-        std::fs::create_dir_all(&folder)?;
         // The builder writes to a second name and renames: a killed build leaves no half image here.
         Cmd::new(root().join(format!("images/{name}/build.sh")))
             .arg(&file)
@@ -62,6 +63,7 @@ pub fn metal_image() -> Result<PathBuf> {
 /// As [`metal_image`].
 pub fn metal_image_with_guests() -> Result<(PathBuf, PathBuf)> {
     let key = programs()?.join("metal-key");
+    let _lock = lock(&key)?;
     if !key.exists() {
         Cmd::new("ssh-keygen")
             .words("-q -t ed25519 -N")
@@ -82,6 +84,7 @@ pub fn metal_image_with_guests() -> Result<(PathBuf, PathBuf)> {
 
 fn metal(name: &str, options: &[&OsStr]) -> Result<PathBuf> {
     let folder = programs()?.join(name);
+    let _lock = lock(&folder)?;
     let made = folder.join("system.tar.gz");
     let mut newer = Cmd::new("find")
         .words("images/metal images/debian.sh")
@@ -100,4 +103,12 @@ fn metal(name: &str, options: &[&OsStr]) -> Result<PathBuf> {
             .ok()?;
     }
     Ok(folder)
+}
+
+/// Tests run side by side: the first one builds `path`, and the others wait for it.
+fn lock(path: &Path) -> Result<File> {
+    std::fs::create_dir_all(path.parent().context("the image has no directory")?)?;
+    let file = File::create(path.with_extension("lock"))?;
+    file.lock()?;
+    Ok(file)
 }

@@ -11,8 +11,8 @@ use std::process::{Command, Stdio};
 use anyhow::{Result, ensure};
 use serde::Deserialize;
 
-use crate::ci::root;
 use crate::mutants::copy;
+use crate::root;
 
 const AEGIS: &str = "crates/aegis";
 const SWITCH: &str = "AEGIS_WITHOUT";

@@ -1,23 +1,21 @@
 //! The project's own tools: `cargo xtask ci|tidy|sim|bench|mutants|attacks`.
 //!
-//! What it is: the one place that knows how the project is checked. `./test` installs what the
-//! tests need and calls `ci`; CI calls `./test`; nothing else describes a check.
-//! Does not know: how any part works. It runs programs and counts what they report.
-//! Entry points: `ci::run`, `tidy::run`, `sim::run`.
-//! Invariants: no step of `ci` is left out silently; the last line carries all counts.
+//! What it is: the checks and measurements that need more than `cargo test`. `./test` runs most of them.
+//! Does not know: which of them make up a test level; that is `hearth-ci` (`xtask/ci`).
+//! Entry points: `tidy::run`, `sim::run`, `bench::run`.
+//! Invariants: a check that fails exits with a non-zero status.
 
-use std::time::Duration;
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 
 mod attacks;
 mod bench;
-mod ci;
-mod counts;
 mod mutants;
 mod sim;
-mod step;
 mod tidy;
 
 #[derive(Parser)]
@@ -29,17 +27,11 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Every check that CI runs; closes with `N passed, N failed, N skipped`.
+    /// The same as `./test`, with the same arguments.
+    #[command(disable_help_flag = true)]
     Ci {
-        /// Fewer simulation seeds and no full-cluster fault run.
-        #[arg(long)]
-        quick: bool,
-        /// Only the steps of these names (for work on one of them; CI never passes it).
-        #[arg(long)]
-        only: Vec<String>,
-        /// The tests with optimised programs are skipped, and said to be, unless they fit into a run of so many minutes.
-        #[arg(long)]
-        minutes: Option<u32>,
+        #[arg(allow_hyphen_values = true)]
+        args: Vec<OsString>,
     },
     /// The consensus simulation: 500 seeds and every planted bug, or one seed with `--seed N`.
     Sim(sim::Args),
@@ -55,14 +47,20 @@ enum Command {
 
 fn main() -> Result<std::process::ExitCode> {
     match Cli::parse().command {
-        Command::Ci { quick, only, minutes } => {
-            let time = minutes.map_or(Duration::MAX, |minutes| Duration::from_secs(60) * minutes);
-            ci::run(quick, &only, time)
-        }
+        Command::Ci { args } => Err(std::process::Command::new(root().join("test"))
+            .args(args)
+            .exec()
+            .into()),
         Command::Sim(args) => sim::run(&args).map(|()| std::process::ExitCode::SUCCESS),
         Command::Bench(args) => bench::run(&args).map(|()| std::process::ExitCode::SUCCESS),
         Command::Mutants => mutants::run().map(|()| std::process::ExitCode::SUCCESS),
         Command::Attacks => attacks::run().map(|()| std::process::ExitCode::SUCCESS),
         Command::Tidy => tidy::run(),
     }
+}
+
+/// The workspace's root directory.
+fn root() -> PathBuf {
+    let here = Path::new(env!("CARGO_MANIFEST_DIR"));
+    here.parent().unwrap_or(here).to_path_buf()
 }

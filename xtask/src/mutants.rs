@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::ci::root;
+use crate::root;
 
 const CRATE: &str = "crates/flashdns/flashdns-core";
 /// What its tests are built from beside it.

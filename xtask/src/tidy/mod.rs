@@ -9,7 +9,7 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result, bail};
 
-use crate::ci::root;
+use crate::root;
 
 mod layers;
 mod manifests;

@@ -15,7 +15,7 @@
 mod judge;
 mod known;
 mod reply;
-mod zones;
+pub(crate) mod zones;
 
 use std::{collections::BTreeMap, fmt::Write};
 

@@ -1,0 +1,95 @@
+//! The arguments of `./test`. Parsed by hand: clap would take longer to compile than the rest of this crate.
+
+use anyhow::{Context, Result, bail, ensure};
+
+pub(crate) const USAGE: &str = "\
+Usage: ./test [--quick | --full] [--only STEP]... [--filter EXPRESSION]
+
+  (default)            what CI runs: every feature at a small size
+  --quick              formatting, lints, unit tests and the README's first VM
+  --full               full sizes, cloud images, the rack, foreign test suites; takes hours
+  --only STEP          run only this step and the build; may be repeated
+  --filter EXPRESSION  run only the tests that this nextest filter selects, as in 'test(cloud_image)'";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub(crate) enum Level {
+    Quick,
+    #[default]
+    Standard,
+    Full,
+}
+
+impl Level {
+    /// The value of `HEARTH_TEST_LEVEL`, and the name of the nextest profile.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Level::Quick => "quick",
+            Level::Standard => "standard",
+            Level::Full => "full",
+        }
+    }
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Options {
+    pub(crate) level: Level,
+    pub(crate) only: Vec<String>,
+    pub(crate) filter: Option<String>,
+}
+
+impl Options {
+    /// `None` when help was requested.
+    pub(crate) fn parse(mut args: impl Iterator<Item = String>) -> Result<Option<Options>> {
+        let mut options = Options::default();
+        while let Some(arg) = args.next() {
+            let (flag, inline) = arg
+                .split_once('=')
+                .map_or((arg.as_str(), None), |(f, v)| (f, Some(v)));
+            let mut value = || {
+                let value = inline.map(str::to_owned).or_else(|| args.next());
+                value.with_context(|| format!("`{flag}` needs a value"))
+            };
+            match flag {
+                "--quick" | "--full" => {
+                    ensure!(options.level == Level::Standard, "give either --quick or --full");
+                    options.level = if flag == "--quick" {
+                        Level::Quick
+                    } else {
+                        Level::Full
+                    };
+                }
+                "--only" => options.only.push(value()?),
+                "--filter" => options.filter = Some(value()?),
+                // Still accepted; no step depends on the time that is left.
+                "--minutes" => drop(value()?),
+                "--help" | "-h" => return Ok(None),
+                _ => bail!("unknown argument `{arg}`"),
+            }
+        }
+        Ok(Some(options))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(line: &str) -> Result<Option<Options>> {
+        Options::parse(line.split_whitespace().map(str::to_owned))
+    }
+
+    #[test]
+    fn arguments_are_parsed_or_refused() {
+        let expected = Options {
+            level: Level::Full,
+            only: vec!["test".into(), "sim".into()],
+            filter: Some("test(=a)".into()),
+        };
+        let line = "--full --only test --only=sim --minutes 83 --filter=test(=a)";
+        assert_eq!(parse(line).unwrap(), Some(expected));
+        assert_eq!(parse("--help").unwrap(), None);
+        for bad in ["--ful", "--only", "--quick --full"] {
+            assert!(parse(bad).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,227 @@
+//! Counts passed, failed and skipped checks, from nextest's JUnit report or from a step's exit status.
+
+use std::fmt::Write;
+
+use anyhow::{Context, Result};
+
+use crate::options::Level;
+
+/// A test that returns early prints this; the runner sees a pass.
+const SKIPPED: &str = "SKIPPED: ";
+/// The reason of a skip that no installation step avoids (`test_env::unsupported`).
+const UNSUPPORTED: &str = "not supported on this machine: ";
+/// Lines of a failed check's output that are shown.
+const TAIL_LINES: usize = 80;
+/// Slowest tests that every run shows.
+const SLOWEST: usize = 25;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Counts {
+    pub(crate) passed: u64,
+    pub(crate) failed: u64,
+    pub(crate) skipped: u64,
+}
+
+impl Counts {
+    const PASSED: Counts = Counts::new(1, 0, 0);
+    const FAILED: Counts = Counts::new(0, 1, 0);
+    pub(crate) const SKIPPED: Counts = Counts::new(0, 0, 1);
+
+    const fn new(passed: u64, failed: u64, skipped: u64) -> Counts {
+        Counts {
+            passed,
+            failed,
+            skipped,
+        }
+    }
+}
+
+impl std::iter::Sum for Counts {
+    fn sum<I: Iterator<Item = Counts>>(counts: I) -> Counts {
+        counts.fold(Counts::default(), |a, b| {
+            Counts::new(a.passed + b.passed, a.failed + b.failed, a.skipped + b.skipped)
+        })
+    }
+}
+
+impl std::fmt::Display for Counts {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(
+            f,
+            "{} passed, {} failed, {} skipped",
+            self.passed, self.failed, self.skipped
+        )
+    }
+}
+
+/// One test, or one step that counts as a whole.
+struct Check {
+    name: String,
+    seconds: f64,
+    ok: bool,
+    output: String,
+}
+
+impl Check {
+    fn skips(&self) -> impl Iterator<Item = &str> {
+        // libtest may have written `test NAME ... ` on the same line.
+        self.output
+            .lines()
+            .filter_map(|line| Some(line.split_once(SKIPPED)?.1))
+    }
+
+    fn count(&self, level: Level) -> Counts {
+        let avoidable = self.skips().any(|reason| !reason.starts_with(UNSUPPORTED));
+        if !self.ok || (avoidable && level == Level::Full) {
+            Counts::FAILED
+        } else if self.skips().next().is_some() {
+            Counts::SKIPPED
+        } else {
+            Counts::PASSED
+        }
+    }
+}
+
+pub(crate) struct Results(Vec<Check>);
+
+impl Results {
+    pub(crate) fn of_step(name: &str, ok: bool, output: &str) -> Results {
+        Results(vec![Check {
+            name: name.to_owned(),
+            seconds: 0.0,
+            ok,
+            output: output.to_owned(),
+        }])
+    }
+
+    /// Ignored tests, which are the entry points of child processes, are not in the report.
+    pub(crate) fn from_junit(xml: &str) -> Result<Results> {
+        let document = roxmltree::Document::parse(xml).context("cannot parse nextest's report")?;
+        let cases = document
+            .descendants()
+            .filter(|node| node.has_tag_name("testcase"));
+        let checks = cases.map(|case| {
+            let attribute = |name| case.attribute(name).unwrap_or_default();
+            let children = |tags: [&'static str; 2]| {
+                case.children()
+                    .filter(move |child| tags.contains(&child.tag_name().name()))
+            };
+            let output = children(["system-out", "system-err"]).filter_map(|node| node.text());
+            Check {
+                name: format!("{} {}", attribute("classname"), attribute("name")),
+                seconds: attribute("time").parse().unwrap_or_default(),
+                ok: children(["failure", "error"]).next().is_none(),
+                output: output.collect::<Vec<_>>().join("\n"),
+            }
+        });
+        let mut checks: Vec<Check> = checks.collect();
+        checks.sort_by(|a, b| b.seconds.total_cmp(&a.seconds));
+        Ok(Results(checks))
+    }
+
+    pub(crate) fn counts(&self, level: Level) -> Counts {
+        self.0.iter().map(|check| check.count(level)).sum()
+    }
+
+    /// The slowest tests, one a line.
+    pub(crate) fn times(&self, count: usize) -> String {
+        self.0.iter().take(count).fold(String::new(), |mut text, check| {
+            let _ = writeln!(text, "   {:>7.1} s  {}", check.seconds, check.name);
+            text
+        })
+    }
+
+    /// Every skip with its reason, and every failure with the end of its output.
+    pub(crate) fn problems(&self, level: Level) -> String {
+        let mut text = String::new();
+        for check in &self.0 {
+            for reason in check.skips() {
+                let _ = writeln!(text, "   {SKIPPED}{}: {reason}", check.name);
+            }
+        }
+        for check in self.0.iter().filter(|check| check.count(level) == Counts::FAILED) {
+            let _ = if check.ok {
+                writeln!(text, "   FAILED: {}: --full allows no avoidable skip", check.name)
+            } else {
+                write!(
+                    text,
+                    "   FAILED: {}\n{}",
+                    check.name,
+                    tail(&check.output, TAIL_LINES)
+                )
+            };
+        }
+        text
+    }
+
+    pub(crate) fn details(&self, level: Level) -> String {
+        format!(
+            "   slowest tests:\n{}{}",
+            self.times(SLOWEST),
+            self.problems(level)
+        )
+    }
+}
+
+/// The last lines of a program's output, marked as quoted.
+pub(crate) fn tail(output: &str, count: usize) -> String {
+    let skipped = output.lines().count().saturating_sub(count);
+    output
+        .lines()
+        .skip(skipped)
+        .fold(String::new(), |mut text, line| {
+            let _ = writeln!(text, "   | {line}");
+            text
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const REPORT: &str = r#"<testsuites><testsuite name="a">
+<testcase name="passes" classname="a" time="0.5"><system-out>noise</system-out></testcase>
+<testcase name="fails" classname="a" time="2.0"><failure type="test failure"/><system-err>why it failed</system-err></testcase>
+<testcase name="two_skips" classname="a" time="0.1"><system-out>test two_skips ... SKIPPED: no etcd
+SKIPPED: not supported on this machine: no KVM</system-out></testcase>
+<testcase name="no_kvm" classname="a" time="1.0"><system-err>SKIPPED: not supported on this machine: no KVM</system-err></testcase>
+</testsuite></testsuites>"#;
+
+    #[test]
+    fn each_test_counts_once_and_full_fails_avoidable_skips() {
+        let results = Results::from_junit(REPORT).unwrap();
+        assert_eq!(
+            results.counts(Level::Standard).to_string(),
+            "1 passed, 1 failed, 2 skipped"
+        );
+        assert_eq!(
+            results.counts(Level::Full).to_string(),
+            "1 passed, 2 failed, 1 skipped"
+        );
+    }
+
+    #[test]
+    fn shows_what_failed_tests_printed_and_not_what_others_did() {
+        let results = Results::from_junit(REPORT).unwrap();
+        let shown = results.problems(Level::Standard);
+        assert!(shown.contains("FAILED: a fails\n   | why it failed"), "{shown}");
+        assert!(
+            shown.contains("a two_skips: no etcd") && !shown.contains("noise"),
+            "{shown}"
+        );
+        assert_eq!(
+            results.times(2),
+            "       2.0 s  a fails\n       1.0 s  a no_kvm\n"
+        );
+        assert_eq!(
+            tail(&"line\n".repeat(1000), TAIL_LINES).lines().count(),
+            TAIL_LINES
+        );
+    }
+
+    #[test]
+    fn a_step_that_counted_nothing_but_failed_is_a_failure() {
+        let results = Results::of_step("build", false, "error[E0308]: mismatched types");
+        assert_eq!(results.counts(Level::Standard), Counts::FAILED);
+    }
+}

@@ -1,0 +1,187 @@
+//! The steps of each level.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+
+use crate::options::{Level, Options};
+
+/// The step that every later one needs.
+pub(crate) const BUILD: &str = "build";
+/// The first release, from which `--full` upgrades a live cluster.
+const BASELINE: &str = "9542c81";
+
+/// The simulated systems, with their numbers of seeds at the standard and at the full level.
+const SIMULATIONS: [(&str, &str, u32, u32); 5] = [
+    ("sim", "registers", 500, 10_000),
+    ("sim-chainfire", "chainfire", 100, 10_000),
+    ("sim-flaredb", "flaredb", 100, 2000),
+    ("sim-stores", "stores", 30, 2000),
+    ("sim-fence", "fence", 400, 5000),
+];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Lane {
+    /// Before everything else.
+    First,
+    Tests,
+    /// Beside the tests, at idle priority.
+    Background,
+}
+
+/// How a step is counted.
+#[derive(Debug)]
+pub(crate) enum Kind {
+    /// As one check.
+    Whole,
+    /// As one check whose last lines are shown.
+    Figures,
+    /// Each test of this JUnit report.
+    Tests(PathBuf),
+}
+
+#[derive(Debug)]
+pub(crate) struct Step {
+    pub(crate) name: &'static str,
+    /// A shell command, run in the workspace's root directory.
+    pub(crate) script: String,
+    pub(crate) lane: Lane,
+    pub(crate) kind: Kind,
+    pub(crate) limit: Duration,
+}
+
+/// The steps of a level, each lane's in the order of running.
+pub(crate) fn all(options: &Options, target: &Path) -> Vec<Step> {
+    let (level, full) = (options.level, options.level == Level::Full);
+    // Only a hang reaches the limit: a background step may wait for the whole of the tests.
+    let limit = Duration::from_secs(if full { 24 * 3600 } else { 75 * 60 });
+    let step = |name, lane, script: &str| Step {
+        name,
+        script: script.to_owned(),
+        lane,
+        kind: Kind::Whole,
+        limit,
+    };
+    let path = |name: &str| quoted(&target.join(name).to_string_lossy());
+    let (profile, xtask) = if full {
+        ("test-full", path("test-full/xtask"))
+    } else {
+        ("dev", path("debug/xtask"))
+    };
+    // Programs and tests are built together, so that cargo resolves features once. nextest is then given the list of
+    // binaries and runs no cargo, which leaves the build directory's lock to the lints.
+    let (binaries, metadata) = (path("ci/binaries.json"), path("ci/metadata.json"));
+    let build = format!(
+        "cargo build --locked --workspace --bins --tests --profile {profile} --timings; \
+         cargo nextest list --locked --workspace --cargo-profile {profile} --list-type binaries-only -T json >{binaries}; \
+         cargo metadata --locked --format-version 1 >{metadata}"
+    );
+    let threads = std::thread::available_parallelism().map_or(2, usize::from) * if full { 1 } else { 2 };
+    let mut test = format!(
+        "cargo nextest run --binaries-metadata {binaries} --cargo-metadata {metadata} --profile {} --test-threads {threads}",
+        level.name()
+    );
+    if let Some(filter) = &options.filter {
+        test += &format!(" --ignore-default-filter -E {}", quoted(filter));
+    }
+    let mut steps = vec![
+        step("fmt", Lane::First, "cargo fmt --all --check"),
+        step(BUILD, Lane::First, &build),
+        step("tidy", Lane::First, &format!("{xtask} tidy")),
+    ];
+    if full {
+        let baseline = path("baseline");
+        let script = format!("scripts/build-commit {BASELINE} {baseline}");
+        steps.push(step("baseline", Lane::First, &script));
+        test = format!("HEARTH_BASELINE_PROGRAMS={baseline} {test}");
+    }
+    steps.push(Step {
+        // nextest keeps its reports here whatever the target directory is.
+        kind: Kind::Tests(Path::new("target/nextest").join(level.name()).join("junit.xml")),
+        ..step("test", Lane::Tests, &test)
+    });
+    let clippy = "cargo clippy --locked --workspace --all-targets -- -D warnings";
+    steps.push(step("clippy", Lane::Background, clippy));
+    if level >= Level::Standard {
+        let doc = "RUSTDOCFLAGS='-D warnings' cargo doc --locked --workspace --no-deps";
+        let deny = "cargo deny --locked --log-level error check bans licenses sources";
+        steps.push(step("doc", Lane::Background, doc));
+        steps.push(step("deny", Lane::Background, deny));
+        steps.push(step("lint", Lane::Background, "scripts/lint"));
+        steps.extend(SIMULATIONS.map(|(name, system, standard, many)| {
+            let seeds = if full { many } else { standard };
+            Step {
+                kind: Kind::Figures,
+                ..step(
+                    name,
+                    Lane::Background,
+                    &format!("{xtask} sim {system} --seeds {seeds}"),
+                )
+            }
+        }));
+    }
+    if full {
+        steps.push(step("advisories", Lane::Background, "scripts/check-advisories"));
+        steps.push(step("attacks", Lane::Background, &format!("{xtask} attacks")));
+        steps.push(step("mutants", Lane::Background, &format!("{xtask} mutants")));
+    }
+    steps
+}
+
+/// The steps that `--only` keeps, and the names of the others.
+pub(crate) fn select(steps: Vec<Step>, only: &[String]) -> Result<(Vec<Step>, Vec<&'static str>)> {
+    let names: Vec<&str> = steps.iter().map(|step| step.name).collect();
+    for name in only {
+        ensure!(
+            names.contains(&name.as_str()),
+            "this level has no step `{name}`; its steps are {}",
+            names.join(", ")
+        );
+    }
+    let (kept, left_out): (Vec<Step>, Vec<Step>) = steps
+        .into_iter()
+        .partition(|step| only.is_empty() || step.name == BUILD || only.iter().any(|name| name == step.name));
+    Ok((kept, left_out.iter().map(|step| step.name).collect()))
+}
+
+fn quoted(word: &str) -> String {
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn steps(level: Level) -> Vec<Step> {
+        let options = Options {
+            level,
+            ..Options::default()
+        };
+        all(&options, Path::new("/target"))
+    }
+
+    fn names(steps: &[Step]) -> String {
+        steps.iter().map(|step| step.name).collect::<Vec<_>>().join(" ")
+    }
+
+    /// A step that is taken out of a level shows up here.
+    #[test]
+    fn each_level_has_its_steps() {
+        let checks = "test clippy doc deny lint sim sim-chainfire sim-flaredb sim-stores sim-fence";
+        assert_eq!(names(&steps(Level::Quick)), "fmt build tidy test clippy");
+        assert_eq!(names(&steps(Level::Standard)), format!("fmt build tidy {checks}"));
+        assert_eq!(
+            names(&steps(Level::Full)),
+            format!("fmt build tidy baseline {checks} advisories attacks mutants")
+        );
+    }
+
+    #[test]
+    fn only_keeps_the_build_and_refuses_unknown_steps() {
+        let (kept, left_out) = select(steps(Level::Quick), &["test".into()]).unwrap();
+        assert_eq!(names(&kept), "build test");
+        assert_eq!(left_out, ["fmt", "tidy", "clippy"]);
+        assert!(select(steps(Level::Quick), &["tset".into()]).is_err());
+    }
+}
