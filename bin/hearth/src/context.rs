@@ -14,6 +14,7 @@ use flaredb_client::gateway::GatewayClient;
 use flashdns_client::DnsClient;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use hearth_service::format::{self, Format};
 use hearth_types::{ErrorKind, Name};
 use iam_client::wire::SIGN_IN_TOO_OLD;
 use iam_client::{AegisClient, Session};
@@ -24,6 +25,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::layout::{GATEWAY_PORT, KINDLING_PORT};
 use crate::failure::fail;
+
+const FORMAT: Format = Format::new("the context file", 1);
 
 /// The whole file.
 #[derive(Default, Serialize, Deserialize)]
@@ -82,12 +85,15 @@ impl Context {
 
     fn read(&self) -> Result<Contexts> {
         match fs::read_to_string(&self.path) {
-            Ok(text) => toml::from_str(&text).with_context(|| {
-                format!(
-                    "the file `{}` is not valid; correct it or move it away",
-                    self.path.display()
-                )
-            }),
+            Ok(text) => {
+                FORMAT.check_toml(&self.path, &text)?;
+                format::parse_toml(&text).with_context(|| {
+                    format!(
+                        "the file `{}` is not valid; correct it or move it away",
+                        self.path.display()
+                    )
+                })
+            }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Contexts::default()),
             Err(error) => Err(error).with_context(|| format!("cannot read `{}`", self.path.display())),
         }

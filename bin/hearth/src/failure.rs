@@ -71,6 +71,9 @@ pub(crate) fn kind(error: &anyhow::Error) -> Option<ErrorKind> {
         if let Some(failure) = cause.downcast_ref::<Failure>() {
             return Some(failure.kind);
         }
+        if cause.is::<hearth_service::format::VersionError>() {
+            return Some(ErrorKind::FailedPrecondition);
+        }
         if let Some(store) = cause.downcast_ref::<chainfire_client::Error>() {
             return Some(store.kind());
         }

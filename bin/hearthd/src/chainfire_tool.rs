@@ -12,6 +12,7 @@ use chainfire_server::offline::{
     self, BackupError, DEFAULT_BUMP, OfflineError, RecoverOptions, RestoreOptions,
 };
 use clap::Subcommand;
+use hearth_service::format::VersionError;
 use serde::Serialize;
 
 #[derive(Subcommand)]
@@ -59,6 +60,7 @@ fn kind(error: &anyhow::Error) -> &'static str {
         Some(OfflineError::Backup(error)) => backup_kind(error),
         Some(OfflineError::Folder(_)) | None => match error.downcast_ref::<BackupError>() {
             Some(error) => backup_kind(error),
+            None if error.is::<VersionError>() => "failed_precondition",
             None => "internal",
         },
         Some(OfflineError::State { .. } | OfflineError::Log { .. }) => "data_loss",
@@ -136,7 +138,11 @@ fn answer(tool: Tool) -> Result<String> {
 fn load(paths: &[PathBuf]) -> Result<Vec<Config>> {
     paths
         .iter()
-        .map(|path| Ok(hearth_service::config::load(path)?))
+        .map(|path| {
+            let config: Config = hearth_service::config::load(path)?;
+            crate::data_format::CHAINFIRE.check_directory(&config.service.data_dir)?;
+            Ok(config)
+        })
         .collect()
 }
 

@@ -14,6 +14,7 @@ use clap::{Args, Parser, Subcommand};
 
 mod allocator;
 mod chainfire_tool;
+mod data_format;
 mod roles;
 mod supervise;
 

@@ -5,16 +5,18 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use hearth_service::config::{self, ServiceConfig, TlsConfig};
+use hearth_service::format::Format;
 use hearth_service::tasks::{Kind, Tasks};
 use hearth_service::tls::Identity;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::RoleArgs;
+use crate::{RoleArgs, data_format};
 
 pub(crate) fn chainfire(args: &RoleArgs) -> Result<()> {
     serve(
         args,
+        data_format::CHAINFIRE,
         |c: &chainfire_server::Config| (&c.service, &c.tls),
         chainfire_server::run,
     )
@@ -23,6 +25,7 @@ pub(crate) fn chainfire(args: &RoleArgs) -> Result<()> {
 pub(crate) fn aegis(args: &RoleArgs) -> Result<()> {
     serve(
         args,
+        data_format::AEGIS,
         |c: &iam_server::Config| (&c.service, &c.tls),
         iam_server::run,
     )
@@ -31,6 +34,7 @@ pub(crate) fn aegis(args: &RoleArgs) -> Result<()> {
 pub(crate) fn flashdns(args: &RoleArgs) -> Result<()> {
     serve(
         args,
+        data_format::FLASHDNS,
         |c: &flashdns_server::Config| (&c.service, &c.tls),
         flashdns_server::run,
     )
@@ -39,6 +43,7 @@ pub(crate) fn flashdns(args: &RoleArgs) -> Result<()> {
 pub(crate) fn flaredb_pd(args: &RoleArgs) -> Result<()> {
     serve(
         args,
+        data_format::STATELESS,
         |c: &flaredb_pd::Config| (&c.service, &c.tls),
         flaredb_pd::run,
     )
@@ -47,6 +52,7 @@ pub(crate) fn flaredb_pd(args: &RoleArgs) -> Result<()> {
 pub(crate) fn flaredb_server(args: &RoleArgs) -> Result<()> {
     serve(
         args,
+        data_format::FLAREDB,
         |c: &flaredb_server::Config| (&c.service, &c.tls),
         flaredb_server::run,
     )
@@ -55,6 +61,7 @@ pub(crate) fn flaredb_server(args: &RoleArgs) -> Result<()> {
 pub(crate) fn flaredb_gateway(args: &RoleArgs) -> Result<()> {
     serve(
         args,
+        data_format::STATELESS,
         |c: &flaredb_gateway::Config| (&c.service, &c.tls),
         flaredb_gateway::run,
     )
@@ -63,6 +70,7 @@ pub(crate) fn flaredb_gateway(args: &RoleArgs) -> Result<()> {
 pub(crate) fn metrics(args: &RoleArgs) -> Result<()> {
     serve(
         args,
+        data_format::STATELESS,
         |c: &flaredb_metrics::Config| (&c.service, &c.tls),
         flaredb_metrics::run,
     )
@@ -71,6 +79,7 @@ pub(crate) fn metrics(args: &RoleArgs) -> Result<()> {
 pub(crate) fn kindling(args: &RoleArgs) -> Result<()> {
     serve(
         args,
+        data_format::KINDLING,
         |c: &kindling_server::Config| (&c.service, &c.tls),
         kindling_server::run,
     )
@@ -79,6 +88,7 @@ pub(crate) fn kindling(args: &RoleArgs) -> Result<()> {
 pub(crate) fn plasmavmc(args: &RoleArgs) -> Result<()> {
     serve(
         args,
+        data_format::PLASMAVMC,
         |c: &plasmavmc_server::Config| (&c.service, &c.tls),
         plasmavmc_server::run,
     )
@@ -87,6 +97,7 @@ pub(crate) fn plasmavmc(args: &RoleArgs) -> Result<()> {
 pub(crate) fn agent(args: &RoleArgs) -> Result<()> {
     serve(
         args,
+        data_format::AGENT,
         |c: &plasmavmc_agent::Config| (&c.service, &c.tls),
         plasmavmc_agent::run,
     )
@@ -95,13 +106,19 @@ pub(crate) fn agent(args: &RoleArgs) -> Result<()> {
 pub(crate) fn guard(args: &RoleArgs) -> Result<()> {
     serve(
         args,
+        data_format::GUARD,
         |c: &plasmavmc_guard::Config| (&c.service, &c.tls),
         plasmavmc_guard::run,
     )
 }
 
 /// Reads the configuration, then runs the role until a signal or the failure of a critical task.
-fn serve<C, R, F, E>(args: &RoleArgs, frame: fn(&C) -> (&ServiceConfig, &TlsConfig), run: R) -> Result<()>
+fn serve<C, R, F, E>(
+    args: &RoleArgs,
+    format: Format,
+    frame: fn(&C) -> (&ServiceConfig, &TlsConfig),
+    run: R,
+) -> Result<()>
 where
     C: DeserializeOwned + Serialize + Send + 'static,
     R: FnOnce(C, Tasks) -> F + Send + 'static,
@@ -125,6 +142,7 @@ where
     }
     let (frame, tls) = frame(&config);
     let (frame, tls) = (frame.clone(), tls.clone());
+    format.check_directory(&frame.data_dir)?;
     hearth_service::telemetry::init(&frame);
     std::fs::create_dir_all(&frame.data_dir)
         .with_context(|| format!("cannot make the data folder {}", frame.data_dir.display()))?;

@@ -169,6 +169,7 @@ pub(crate) fn ports_are_free(layout: &Layout) -> Result<()> {
 
 /// Makes whatever is missing of the folders, certificates and configuration files.
 pub(crate) fn complete(layout: &Layout) -> Result<()> {
+    layout.check_config_versions()?;
     folders(layout)?;
     // A machine that joined has its certificates from the others, and they renew themselves.
     if !layout.joined() {

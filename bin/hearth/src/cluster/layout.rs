@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use hearth_service::{config, format};
 use hearth_types::{ErrorKind, Name};
 use serde::{Deserialize, Serialize};
 
@@ -109,11 +110,26 @@ impl Layout {
             }
             Err(error) => return Err(error).with_context(|| format!("cannot read `{}`", path.display())),
         };
-        let choices = toml::from_str(&text).with_context(|| format!("`{}` is not valid", path.display()))?;
+        config::FORMAT.check_toml(&path, &text)?;
+        let choices =
+            format::parse_toml(&text).with_context(|| format!("`{}` is not valid", path.display()))?;
         Ok(Layout {
             data: data.into(),
             choices,
         })
+    }
+
+    /// Refuses when a newer build wrote one of the configuration files. Call it before changing any of them.
+    pub(crate) fn check_config_versions(&self) -> Result<()> {
+        let names = self.parts().into_iter().map(|part| part.name);
+        for name in names.chain(["processes".to_owned()]) {
+            let path = self.conf(&name);
+            // A missing or unreadable file is reported by the code that needs it.
+            if let Ok(text) = fs::read_to_string(&path) {
+                config::FORMAT.check_toml(&path, &text)?;
+            }
+        }
+        Ok(())
     }
 
     pub(crate) fn exists(data: &Path) -> bool {

@@ -33,6 +33,7 @@ const PIECE: usize = 1 << 20;
 /// Takes the files over, signs the list of them, and has Kindling serve them.
 pub(crate) async fn publish(data: &Path, from: &Path, kernel_args: &str) -> Result<()> {
     let layout = Layout::load(data)?;
+    layout.check_config_versions()?;
     let address = address(&layout)?;
     if kernel_args.contains(['"', '\\', '\n']) {
         return Err(fail(
@@ -110,6 +111,7 @@ pub(crate) async fn serve_dhcp(data: &Path, wanted: &Dhcp) -> Result<()> {
             "apt-get install dnsmasq-base ipxe",
         ));
     }
+    layout.check_config_versions()?;
     let (conf, list) = (
         layout.conf("dhcp").with_extension("conf"),
         layout.conf("processes"),

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
+use hearth_service::format::Format;
 use hearth_types::ErrorKind;
 use iam_client::trail::{
     Checkpoint, ExportHeader, LogKey, TrailError, Tree, Verified, Verifier, verify_export,
@@ -23,6 +24,7 @@ use crate::cli::iam::{Audit, AuditList};
 use crate::failure::fail;
 use crate::output::{Row, note, print};
 
+const SEEN_FORMAT: Format = Format::new("the saved audit checkpoint", 1);
 /// Times that a check begins anew because old records were forgotten meanwhile.
 const MAX_TRIES: usize = 3;
 /// So long a token is used before it is looked at again. One that is given out has 30 s left at least, and a long trail
@@ -64,12 +66,20 @@ struct Seen {
 }
 
 impl Seen {
-    /// The key on the first line, the checkpoint after it.
+    /// The key on the first line, the checkpoint after it. From version 2 on, a line `version N` comes first.
     fn read(path: &Path) -> Result<Option<Self>> {
         let text = match fs::read_to_string(path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             other => other.with_context(|| format!("cannot read `{}`", path.display()))?,
         };
+        let mut text = text.as_str();
+        if let Some((version, rest)) = text
+            .strip_prefix("version ")
+            .and_then(|rest| rest.split_once('\n'))
+        {
+            SEEN_FORMAT.check_text(path.display(), version.as_bytes())?;
+            text = rest;
+        }
         let (key, checkpoint) = text.split_once('\n').unwrap_or_default();
         let key = key.parse().with_context(|| {
             format!(
@@ -131,6 +141,10 @@ pub(crate) async fn run(env: &Env, command: Audit) -> Result<()> {
 }
 
 fn damaged(error: TrailError) -> anyhow::Error {
+    if matches!(error, TrailError::Newer(_)) {
+        let hint = "verify it with the newer build that wrote it";
+        return fail(ErrorKind::FailedPrecondition, error.to_string(), hint);
+    }
     let hint = "export it (`hearth audit export FILE`) and keep the store as it is; docs/guides/audit.md says how to go on";
     fail(
         ErrorKind::DataLoss,
@@ -296,4 +310,17 @@ async fn export(env: &Env, path: &Path) -> Result<()> {
         path.display()
     ));
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_newer_format_is_refused() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(file.path(), "version 2\nanything\n").unwrap();
+        let error = Seen::read(file.path()).err().unwrap().to_string();
+        assert!(error.contains("has format version 2"), "{error}");
+    }
 }

@@ -5,6 +5,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use hearth_service::format::Format;
 use hearth_service::pki::write_private;
 use kindling_client::release::{FOLDER, Release, SOCKET};
 use serde::{Deserialize, Serialize};
@@ -13,6 +14,7 @@ use tokio::net::UnixListener;
 /// The process that takes releases in, and its folder.
 pub(super) const KINDLING: &str = "kindling";
 const CHOICE: &str = "choice.json";
+const CHOICE_FORMAT: Format = Format::new("the release selection", 1);
 
 /// What outlives a power cut.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -41,7 +43,9 @@ impl Shelf {
         let mut choice = match fs::read(&path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Choice::default(),
             text => {
-                serde_json::from_slice(&text?).with_context(|| format!("cannot read {}", path.display()))?
+                let text = text?;
+                CHOICE_FORMAT.check_json(path.display(), "version", &text)?;
+                serde_json::from_slice(&text).with_context(|| format!("cannot read {}", path.display()))?
             }
         };
         if choice.installed != stamp {
@@ -96,5 +100,20 @@ impl Shelf {
                 let _ = fs::remove_file(entry.path());
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_newer_format_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let folder = dir.path().join(KINDLING).join(FOLDER);
+        fs::create_dir_all(&folder).unwrap();
+        fs::write(folder.join(CHOICE), r#"{"version":2}"#).unwrap();
+        let error = Shelf::open(dir.path()).err().unwrap().to_string();
+        assert!(error.contains("choice.json` has format version 2"), "{error}");
     }
 }

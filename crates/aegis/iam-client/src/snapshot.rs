@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use hearth_service::format::Format;
 use hearth_types::DenyId;
 use iam_authn::token::KeySet;
 use iam_authz::{
@@ -14,8 +15,10 @@ use uuid::Uuid;
 
 use crate::records::{
     ApiKeyRecord, BindingRecord, DenyRecord, FolderRecord, GroupRecord, OrganisationRecord, PUBLIC_PREFIX,
-    PrincipalRecord, ProjectRecord, RoleRecord, SigningKeyRecord,
+    PrincipalRecord, ProjectRecord, RoleRecord, SigningKeyRecord, VERSION,
 };
+
+const FORMAT: Format = Format::new("the Aegis record", VERSION);
 
 /// Policy, principals and signing keys at one revision.
 #[derive(Clone, Debug, Default)]
@@ -89,6 +92,14 @@ impl Snapshot {
         else {
             return;
         };
+        let version = value.map_or(Ok(()), |value| FORMAT.check_json(key, "v", value));
+        // Deny policies reach principals through groups and projects through folders: dropping one of those would allow.
+        if let ("groups" | "folders" | "organisations", Some(id)) = (kind, parse_id::<DenyId>(id)) {
+            self.world.remove_deny(id);
+            if version.is_err() {
+                self.deny_everything(id);
+            }
+        }
         let known = match kind {
             "principals" => self.apply_principal(id, value),
             "groups" => self.apply_group(id, value),
@@ -103,7 +114,9 @@ impl Snapshot {
             "api-keys" => self.apply_api_key(id, value),
             _ => Some(()),
         };
-        if known.is_none() {
+        if let Err(error) = version {
+            tracing::error!(%error, "a record of Aegis is refused and grants nothing");
+        } else if known.is_none() {
             tracing::error!(
                 key,
                 "a record of Aegis cannot be read and grants nothing; is this server too old?"
@@ -231,14 +244,7 @@ impl Snapshot {
         self.world.remove_deny(id);
         let Some(value) = value else { return Some(()) };
         let Some(record) = read::<DenyRecord>(value) else {
-            self.world.put_deny(Deny {
-                id,
-                node: Node::Root,
-                actions: vec!["*".to_owned()],
-                subjects: Vec::new(),
-                except: Vec::new(),
-                unless: None,
-            });
+            self.deny_everything(id);
             return None;
         };
         let readable = record.unless.is_none();
@@ -254,6 +260,17 @@ impl Snapshot {
             unless,
         });
         known.then_some(())
+    }
+
+    fn deny_everything(&mut self, id: DenyId) {
+        self.world.put_deny(Deny {
+            id,
+            node: Node::Root,
+            actions: vec!["*".to_owned()],
+            subjects: Vec::new(),
+            except: Vec::new(),
+            unless: None,
+        });
     }
 
     fn apply_api_key(&mut self, id: &str, value: Option<&[u8]>) -> Option<()> {
@@ -280,6 +297,7 @@ fn parse_id<T: FromStr>(text: &str) -> Option<T> {
 }
 
 fn read<T: DeserializeOwned>(value: &[u8]) -> Option<T> {
+    FORMAT.check_json("", "v", value).ok()?;
     serde_json::from_slice(value).ok()
 }
 
@@ -369,7 +387,7 @@ mod tests {
     fn newer_fields_and_foreign_keys_do_no_harm() {
         let mut snapshot = Snapshot::empty();
         let key = format!("{PUBLIC_PREFIX}organisations/{ID}");
-        snapshot.apply(&key, Some(br#"{"v":2,"name":"default","colour":"red"}"#));
+        snapshot.apply(&key, Some(br#"{"v":1,"name":"default","colour":"red"}"#));
         assert_eq!(snapshot.world().organisations().count(), 1);
         for key in [
             "/other/x",
@@ -381,5 +399,25 @@ mod tests {
         }
         snapshot.apply(&key, None);
         assert_eq!(snapshot.world().organisations().count(), 0);
+    }
+
+    #[test]
+    fn a_newer_format_grants_nothing_and_lifts_no_deny_policy() {
+        let mut snapshot = Snapshot::empty();
+        let user = br#"{"v":2,"kind":"user","name":"ada","disabled":false,"epoch":1}"#;
+        snapshot.apply(&format!("{PUBLIC_PREFIX}principals/{ID}"), Some(user));
+        assert!(snapshot.world().principal(ID.parse().unwrap()).is_none());
+
+        let key = format!("{PUBLIC_PREFIX}groups/{ID}");
+        snapshot.apply(&key, Some(br#"{"v":2,"name":"staff","members":[]}"#));
+        assert!(
+            snapshot
+                .world()
+                .deny(ID.parse().unwrap())
+                .unwrap()
+                .covers("vmc.vm.get")
+        );
+        snapshot.apply(&key, Some(br#"{"v":1,"name":"staff","members":[]}"#));
+        assert_eq!(snapshot.world().denies().count(), 0);
     }
 }

@@ -6,6 +6,11 @@ use std::path::{Path, PathBuf};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::format::{self, Format, VersionError};
+
+/// The format of the files in `conf/`.
+pub const FORMAT: Format = Format::new("the configuration file", 1);
+
 /// The `[service]` table that every configuration file begins with.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -62,6 +67,9 @@ pub enum ConfigError {
         /// Line, column and reason.
         message: String,
     },
+    /// The file was written for a newer build.
+    #[error(transparent)]
+    Version(#[from] VersionError),
 }
 
 fn default_log_level() -> String {
@@ -75,13 +83,14 @@ const fn default_grace_s() -> u64 {
 /// Reads a configuration file. Unknown keys are refused where the type says `deny_unknown_fields`, as all of ours do.
 ///
 /// # Errors
-/// [`ConfigError`] when the file cannot be read or does not fit `T`.
+/// [`ConfigError`] when the file cannot be read, has a newer version or does not fit `T`.
 pub fn load<T: DeserializeOwned>(path: &Path) -> Result<T, ConfigError> {
     let text = std::fs::read_to_string(path).map_err(|source| ConfigError::Read {
         path: path.to_owned(),
         source,
     })?;
-    toml::from_str(&text).map_err(|error| ConfigError::Parse {
+    FORMAT.check_toml(path, &text)?;
+    format::parse_toml(&text).map_err(|error| ConfigError::Parse {
         path: path.to_owned(),
         message: error.to_string().trim_end().to_owned(),
     })
@@ -119,5 +128,19 @@ mod tests {
             .unwrap_err()
             .to_string();
         assert!(error.contains("colour") && error.contains("line 4"), "{error}");
+    }
+
+    #[test]
+    fn a_newer_version_is_reported_before_its_unknown_keys() {
+        let service = "[service]\nname = \"a\"\ndata_dir = \"/d\"\n";
+        assert_eq!(
+            parse(&format!("version = 1\n{service}")).unwrap().service.name,
+            "a"
+        );
+        let error = parse(&format!("version = 2\n{service}colour = 1\n")).unwrap_err();
+        assert!(
+            error.to_string().contains("x.toml` has format version 2"),
+            "{error}"
+        );
     }
 }

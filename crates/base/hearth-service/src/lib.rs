@@ -6,7 +6,8 @@
 //! what that peer may do is the service's business.
 //!
 //! Entry points: [`config::load`], [`telemetry::init`], [`tasks::Tasks`], [`tls::Identity`], [`server::serve`],
-//! [`client::channel`], [`rest::RestClient`], [`error::ApiError`], [`health::router`], [`pki::Authority`].
+//! [`client::channel`], [`rest::RestClient`], [`error::ApiError`], [`health::router`], [`pki::Authority`],
+//! [`format::Format`].
 //!
 //! Invariants: no task runs without a name and a kind; no connection is accepted beyond a named limit; a request that
 //! came over TLS with a client certificate carries its verified `PeerIdentity` and [`machines::PeerNames`], one that came
@@ -17,6 +18,7 @@ pub mod client;
 pub mod config;
 pub mod error;
 pub mod fail_points;
+pub mod format;
 pub mod health;
 pub mod machines;
 pub mod pki;

@@ -104,3 +104,23 @@ fn finish(
     tables.engine.persist()?;
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_newer_format_is_refused() {
+        let tables = Tables::open(kv_engine::Engine::memory(&kv_engine::MemoryDisk::default())).unwrap();
+        let meta = MetaRecord {
+            layout: LAYOUT + 1,
+            ..MetaRecord::default()
+        };
+        let mut batch = Batch::new();
+        batch.put(&tables.meta, META_KEY, meta.encode_to_vec());
+        tables.engine.write(batch).unwrap();
+        let error = migrate(&tables).unwrap_err();
+        assert!(matches!(error, StorageError::Layout { .. }), "{error}");
+        assert!(tables.meta().unwrap() == Some(meta));
+    }
+}

@@ -1,5 +1,5 @@
 //! Members are stopped and started one by one while the cluster is used: no call fails. The same with an update from an
-//! earlier release, a `hearthd` that `CHAINFIRE_OLD_HEARTHD` names; such a member may cut off what is under way when it
+//! earlier release, the `hearthd` in `HEARTH_BASELINE_PROGRAMS`; such a member may cut off what is under way when it
 //! stops, which then has an unknown outcome, as with etcd, and the writer repeats it.
 
 use std::{
@@ -18,8 +18,8 @@ use chainfire_client::{Client, ClientConfig, Error};
 use hearth_service::tasks::{Kind, Tasks};
 use nix::sys::signal::Signal;
 
-/// Names the earlier release's `hearthd`.
-const OLD: &str = "CHAINFIRE_OLD_HEARTHD";
+/// Names the directory with the baseline release's programs.
+const BASELINE: &str = "HEARTH_BASELINE_PROGRAMS";
 
 /// What the writer has done.
 #[derive(Default)]
@@ -202,9 +202,11 @@ async fn members_restart_one_by_one_and_no_call_fails() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_are_updated_one_by_one_without_a_lost_write() {
-    let Some(old) = std::env::var_os(OLD).map(PathBuf::from) else {
-        println!("SKIPPED: no earlier release is at hand ({OLD}=FILE names its hearthd)");
+    if test_env::requires_full("the upgrade from the baseline release") {
         return;
+    }
+    let Some(old) = std::env::var_os(BASELINE).map(|dir| PathBuf::from(dir).join("hearthd")) else {
+        return test_env::skip(format_args!("{BASELINE} is not set; ./test --full sets it"));
     };
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start_release(dir, 3, "", None, Some(old)).await;

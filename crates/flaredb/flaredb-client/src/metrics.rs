@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use hearth_service::format::Format;
 use prost::Message;
 
 use crate::{Error, Pair, Raw, Result};
@@ -19,6 +20,15 @@ pub const KEYSPACE: &str = "metrics";
 pub const BLOCK_MS: u64 = 300_000;
 /// Blocks of one answer, at most: three machines for a month.
 const MAX_BLOCKS: usize = 30_000;
+
+const FORMAT: Format = Format::new("a stored metric", 1);
+
+/// Field 15 of every stored value is reserved for its format version. Version 1 leaves it out.
+#[derive(Message)]
+struct Versioned {
+    #[prost(uint64, tag = "15")]
+    version: u64,
+}
 
 /// What a metric is. Fields are only added, with new numbers.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -97,6 +107,10 @@ fn block_key(metric: &str, begin_ms: u64) -> Vec<u8> {
 }
 
 fn decode<T: Message + Default>(value: Bytes) -> Result<T> {
+    let version = Versioned::decode(value.clone()).map_or(1, |stored| stored.version);
+    FORMAT
+        .check("", version)
+        .map_err(|error| Error::Invalid(error.to_string()))?;
     T::decode(value).map_err(|_| Error::Invalid("a kept metric cannot be read".to_owned()))
 }
 
@@ -146,5 +160,11 @@ mod tests {
         // All blocks of a metric lie together, in the order of time.
         let key = |metric, at| block.pair(metric, at, "").key;
         assert!(key("m", 1) < key("m", 256) && key("m", u64::MAX) < key("m_total", 0));
+    }
+
+    #[test]
+    fn a_newer_format_is_refused() {
+        let error = decode::<Block>(Versioned { version: 2 }.encode_to_vec().into()).unwrap_err();
+        assert!(error.to_string().contains("has format version 2"), "{error}");
     }
 }

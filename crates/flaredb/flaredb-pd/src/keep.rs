@@ -4,11 +4,15 @@ use bytes::Bytes;
 use chainfire_client::{Client, Compare, Error, Leadership, Op, Txn};
 use flaredb_core::keys::KeyspaceId;
 use flaredb_core::region::Region;
+use hearth_service::format::{Format, VersionError};
 use prost::Message;
 
 use crate::cluster::{BarrierRecord, Cluster, ClusterRecord, DatabaseRecord, Store, StoreRecord};
 
 pub(crate) const LEADER: &str = "/flaredb/v1/leader";
+/// The version of all records below, as a decimal number. Version 1 does not write the key.
+const FORMAT_KEY: &str = "/flaredb/v1/format";
+const FORMAT: Format = Format::new("the placement driver's state", 1);
 const CLUSTER: &str = "/flaredb/v1/cluster";
 const TSO: &str = "/flaredb/v1/tso";
 const IDS: &str = "/flaredb/v1/ids";
@@ -30,6 +34,8 @@ pub(crate) enum KeepError {
     Deposed,
     #[error("the kept {0} is damaged")]
     Damaged(&'static str),
+    #[error(transparent)]
+    Version(#[from] VersionError),
 }
 
 /// Writes on behalf of one leadership.
@@ -68,6 +74,9 @@ impl Keep {
     }
 
     pub(crate) async fn load(&self) -> Result<Kept, KeepError> {
+        if let Some(kv) = self.client.get(FORMAT_KEY).await? {
+            FORMAT.check_text(FORMAT_KEY, &kv.value)?;
+        }
         let mut cluster = Cluster::default();
         if let Some(kv) = self.client.get(CLUSTER).await? {
             cluster.record = ClusterRecord::decode(kv.value).map_err(|_| KeepError::Damaged("cluster"))?;

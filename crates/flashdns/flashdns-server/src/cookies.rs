@@ -14,6 +14,7 @@ use arc_swap::ArcSwap;
 use aws_lc_rs::rand;
 use chainfire_client::{Client, Compare, Op, Txn};
 use flashdns_core::cookie::Secret;
+use hearth_service::format::{Format, VersionError};
 use hearth_service::tasks::{TaskError, Tasks, chain};
 use serde::{Deserialize, Serialize};
 
@@ -26,6 +27,7 @@ use crate::{
 /// Where the secrets stand.
 pub(crate) const KEY: &str = "/flashdns/v1/cookies";
 const VERSION: u32 = 1;
+const FORMAT: Format = Format::new("the DNS cookie secret", VERSION);
 const PURPOSE: &str = "flashdns cookies";
 /// A secret is used this long after it was made: by then every server has it.
 const SPREAD_S: u64 = 300;
@@ -62,8 +64,8 @@ pub(crate) struct Secrets(Vec<(u64, Secret)>);
 pub(crate) enum SecretsError {
     #[error("the value does not hold cookie secrets")]
     Json(#[from] serde_json::Error),
-    #[error("the value has version {0}, newer than this program")]
-    Version(u32),
+    #[error(transparent)]
+    Version(#[from] VersionError),
     #[error(transparent)]
     Record(#[from] RecordError),
     #[error("there is no seal key; set `seal_key_file`")]
@@ -81,10 +83,8 @@ impl Secrets {
     }
 
     pub(crate) fn parse(sealer: Option<&Sealer>, value: &[u8]) -> Result<Self, SecretsError> {
+        FORMAT.check_json("", "version", value)?;
         let stored: StoredSecrets = serde_json::from_slice(value)?;
-        if stored.version != VERSION {
-            return Err(SecretsError::Version(stored.version));
-        }
         let sealer = sealer.ok_or(SecretsError::NoSealKey)?;
         let mut secrets = Vec::with_capacity(stored.secrets.len());
         for stored in stored.secrets {
@@ -129,7 +129,12 @@ pub(crate) async fn keep(client: Client, sealer: Arc<Sealer>, tasks: Tasks) -> R
 /// Adds a secret when the newest one is old.
 async fn roll(client: &Client, sealer: &Sealer, now_s: u64) -> Result<(), TaskError> {
     let found = client.get(KEY).await?;
-    // What cannot be read is replaced: a cookie that is not known any more costs its client one question.
+    if let Some(kv) = &found
+        && let Err(newer @ VersionError::Newer { .. }) = FORMAT.check_json(KEY, "version", &kv.value)
+    {
+        return Err(newer.into());
+    }
+    // Anything else that cannot be read is replaced: a cookie that is not known any more costs its client one question.
     let usable = found
         .as_ref()
         .filter(|kv| Secrets::parse(Some(sealer), &kv.value).is_ok());
@@ -183,5 +188,11 @@ mod tests {
             [1, 1, 1, 1, 2, 2, 3]
         );
         assert_eq!(secrets.at(1300).1, [[1; 16], [3; 16]]);
+    }
+
+    #[test]
+    fn a_newer_format_is_refused() {
+        let error = Secrets::parse(None, br#"{"version":2}"#).err().unwrap();
+        assert!(error.to_string().contains("has format version 2"), "{error}");
     }
 }

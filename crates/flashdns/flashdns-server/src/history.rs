@@ -16,6 +16,7 @@ use chainfire_client::{
     },
 };
 use flashdns_core::{DnsName, RrSet};
+use hearth_service::format::{Format, VersionError};
 use hearth_service::tasks::{TaskError, Tasks, chain};
 use serde::{Deserialize, Serialize};
 
@@ -26,6 +27,7 @@ use crate::{
 
 const PREFIX: &str = "/flashdns/history/v1/";
 const VERSION: u32 = 1;
+const FORMAT: Format = Format::new("the zone history entry", VERSION);
 /// Changes of one zone that are kept; older ones go.
 const KEPT: usize = 1000;
 /// Longest entry, in bytes; a larger change is kept without what stood there, and cannot be undone.
@@ -100,8 +102,8 @@ pub(crate) struct Change {
 pub(crate) enum HistoryError {
     #[error("the entry is not a change")]
     Json(#[from] serde_json::Error),
-    #[error("the entry has version {0}, newer than this program")]
-    Version(u32),
+    #[error(transparent)]
+    Version(#[from] VersionError),
     #[error(transparent)]
     Record(#[from] RecordError),
     #[error("the entry holds something that is no name")]
@@ -171,10 +173,8 @@ pub(crate) fn note(
 fn read(zone: &DnsName, key: &[u8], value: &[u8]) -> Result<Change, HistoryError> {
     let id = key.strip_prefix(prefix(zone).as_bytes());
     let id = id.and_then(|id| std::str::from_utf8(id).ok());
+    FORMAT.check_json("", "version", value)?;
     let stored: StoredChange = serde_json::from_slice(value)?;
-    if stored.version != VERSION {
-        return Err(HistoryError::Version(stored.version));
-    }
     let mut edits = Vec::with_capacity(stored.edits.len());
     for edit in &stored.edits {
         edits.push(Edit {
@@ -322,5 +322,13 @@ mod tests {
         assert_eq!(change.edits, Some(vec![edit.clone()]));
         let ops = note(BTreeMap::from([(zone, vec![edit])]), &author).unwrap();
         assert_eq!((ops.len(), ops[0].1.len()), (1, 20));
+    }
+
+    #[test]
+    fn a_newer_format_is_refused() {
+        let error = read(&"a.test.".parse().unwrap(), b"", br#"{"version":2}"#)
+            .err()
+            .unwrap();
+        assert!(error.to_string().contains("has format version 2"), "{error}");
     }
 }

@@ -13,6 +13,7 @@ use aws_lc_rs::{
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use flashdns_core::{DnsName, tsig};
+use hearth_service::format::{Format, VersionError};
 use iam_client::Subject;
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +28,7 @@ pub(crate) const PREFIX: &str = "/flashdns/v1/keys/";
 pub(crate) const CALL_DEADLINE: Duration = Duration::from_secs(30);
 /// Version of [`StoredKey`] that is written. A reader refuses a newer one.
 const VERSION: u32 = 1;
+const FORMAT: Format = Format::new("the TSIG key", VERSION);
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -74,8 +76,8 @@ pub(crate) enum KeyError {
     Record(#[from] RecordError),
     #[error("the value is not a stored key")]
     Json(#[from] serde_json::Error),
-    #[error("the value has version {0}, newer than this program")]
-    Version(u32),
+    #[error(transparent)]
+    Version(#[from] VersionError),
     #[error("the algorithm `{0}` is not known")]
     Algorithm(String),
     #[error("there is no seal key; set `seal_key_file`")]
@@ -130,10 +132,8 @@ pub(crate) fn value(
 
 /// Reads a stored key.
 pub(crate) fn parse(sealer: Option<&Sealer>, name: &DnsName, value: &[u8]) -> Result<KnownKey, KeyError> {
+    FORMAT.check_json("", "version", value)?;
     let stored: StoredKey = serde_json::from_slice(value)?;
-    if stored.version != VERSION {
-        return Err(KeyError::Version(stored.version));
-    }
     let algorithm = tsig::Algorithm::named(&stored.algorithm);
     let algorithm = algorithm.ok_or_else(|| KeyError::Algorithm(stored.algorithm.clone()))?;
     let sealed = record::unhex(&stored.secret).ok_or(RecordError::Hex)?;
@@ -148,4 +148,17 @@ pub(crate) fn parse(sealer: Option<&Sealer>, name: &DnsName, value: &[u8]) -> Re
         owner_name: stored.owner_name,
         may_transfer: stored.transfer,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_newer_format_is_refused() {
+        let error = parse(None, &"a.".parse().unwrap(), br#"{"version":2}"#)
+            .err()
+            .unwrap();
+        assert!(error.to_string().contains("has format version 2"), "{error}");
+    }
 }

@@ -15,6 +15,7 @@
 //! one compare-and-swap.
 
 use flashdns_core::{DnsName, RrSet, Rtype, name::NameError, rr::RrSetError};
+use hearth_service::format::{Format, VersionError};
 use serde::{Deserialize, Serialize};
 
 /// Everything below it belongs to FlashDNS.
@@ -29,6 +30,7 @@ pub(crate) const SERVED_KEY: &str = "/flashdns/v1/served";
 pub(crate) const ZONES: &str = "/flashdns/v1/zones/";
 /// Version of [`StoredName`] that is written. A reader refuses a newer one.
 const VERSION: u32 = 1;
+const FORMAT: Format = Format::new("the DNS record", VERSION);
 
 /// The key of a name's records.
 pub(crate) fn key(zone: &DnsName, name: &DnsName) -> String {
@@ -49,8 +51,8 @@ pub(crate) enum RecordError {
     Name(#[from] NameError),
     #[error("the value is not a stored name")]
     Json(#[from] serde_json::Error),
-    #[error("the value has version {0}, newer than this program")]
-    Version(u32),
+    #[error(transparent)]
+    Version(#[from] VersionError),
     #[error("the value holds something other than hexadecimal digits")]
     Hex,
     #[error("the value holds records that do not go together")]
@@ -98,10 +100,8 @@ fn is_spelling(text: &str, name: &DnsName) -> bool {
 
 /// The sets in a value.
 pub(crate) fn parse_value(value: &[u8]) -> Result<Vec<RrSet>, RecordError> {
+    FORMAT.check_json("", "version", value)?;
     let stored: StoredName = serde_json::from_slice(value)?;
-    if stored.version != VERSION {
-        return Err(RecordError::Version(stored.version));
-    }
     let mut sets: Vec<RrSet> = Vec::with_capacity(stored.sets.len());
     for set in stored.sets {
         let data: Option<Vec<Box<[u8]>>> = set.data.iter().map(|text| unhex(text)).collect();
@@ -179,8 +179,8 @@ mod tests {
         let refused = |text: &str| parse_value(text.as_bytes()).unwrap_err();
         assert!(matches!(refused("{"), RecordError::Json(_)));
         assert!(matches!(
-            refused(r#"{"version":2,"sets":[]}"#),
-            RecordError::Version(2)
+            refused(r#"{"version":2,"sets":[],"added":1}"#),
+            RecordError::Version(VersionError::Newer { found: 2, .. })
         ));
         let set = |data: &str| format!(r#"{{"version":1,"sets":[{data}]}}"#);
         let a = r#"{"type":1,"ttl_s":1,"data":["01020304"]}"#;

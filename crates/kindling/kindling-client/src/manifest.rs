@@ -51,7 +51,10 @@ pub enum ManifestError {
     )]
     Signature,
     /// Signed, but of a later version.
-    #[error("the manifest has a form that this version does not know")]
+    #[error(
+        "the manifest is not in format version {VERSION}, the only one that this build reads; \
+         publish an installer from the build that wrote it (`hearth metal publish`)"
+    )]
     Form,
 }
 
@@ -153,5 +156,15 @@ mod tests {
             Err(ManifestError::Key)
         );
         assert!(ManifestKey::from_seed(&[7; 31]).is_err());
+    }
+
+    #[test]
+    fn a_newer_format_is_refused() {
+        let key = ManifestKey::from_seed(&[7; 32]).unwrap();
+        let text = br#"{"v":2,"artifacts":[]}"#;
+        assert_eq!(
+            Manifest::verified(text, &key.sign(text), &key.public()),
+            Err(ManifestError::Form)
+        );
     }
 }

@@ -4,11 +4,14 @@ use std::collections::BTreeMap;
 
 use chainfire_client::{Client, Compare, Op, Txn};
 use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::format::Format;
 use hearth_types::Name;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::record::{MachineRecord, VERSION};
 
+const FORMAT: Format = Format::new("the Kindling record", VERSION);
 const MACHINES: &str = "/kindling/v1/machines/";
 /// Machines that were removed, by the name in their certificates.
 pub(crate) const REFUSED: &str = "/kindling/v1/refused/";
@@ -49,11 +52,18 @@ pub(crate) fn json(value: &impl Serialize) -> Result<Vec<u8>, ApiError> {
     serde_json::to_vec(value).map_err(|error| ApiError::internal("writing a record", error))
 }
 
+/// Parses a record, unless a newer build wrote it.
+pub(crate) fn read<T: DeserializeOwned>(kv: &chainfire_client::KeyValue) -> Result<T, ApiError> {
+    FORMAT
+        .check_json(kv.key_text(), "v", &kv.value)
+        .map_err(|error| ApiError::new(ErrorKind::FailedPrecondition, error.to_string()))?;
+    serde_json::from_slice(&kv.value)
+        .map_err(|error| ApiError::internal("reading the record of a machine", error))
+}
+
 fn record(kv: &chainfire_client::KeyValue) -> Result<Kept, ApiError> {
-    let record = serde_json::from_slice(&kv.value)
-        .map_err(|error| ApiError::internal("reading the record of a machine", error))?;
     Ok(Kept {
-        record,
+        record: read(kv)?,
         revision: kv.mod_revision,
     })
 }
@@ -121,5 +131,24 @@ impl Store {
             Err(chainfire_client::Error::UnknownOutcome { .. }) => Ok(false),
             Err(error) => Err(failed(error)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_newer_format_is_refused() {
+        let kv = chainfire_client::KeyValue {
+            key: "/k".into(),
+            value: r#"{"v":2}"#.into(),
+            create_revision: 1,
+            mod_revision: 1,
+            version: 1,
+            lease: 0,
+        };
+        let error = record(&kv).unwrap_err();
+        assert!(error.to_string().contains("`/k` has format version 2"), "{error}");
     }
 }

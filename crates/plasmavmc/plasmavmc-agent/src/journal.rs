@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use hearth_service::format::Format;
 use plasmavmc_client::agent::Assignment;
 use plasmavmc_hypervisor::MachineId;
 use prost::Message;
@@ -171,11 +172,9 @@ fn invalid(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
 }
 
 fn read_entry(path: &Path) -> io::Result<Entry> {
-    let stored: StoredEntry = serde_json::from_slice(&fs::read(path)?).map_err(invalid)?;
-    if stored.format > FORMAT {
-        let text = format!("format {} is newer than this program", stored.format);
-        return Err(io::Error::new(io::ErrorKind::InvalidData, text));
-    }
+    let bytes = fs::read(path)?;
+    Format::new("the journal entry", FORMAT).check_json("", "format", &bytes)?;
+    let stored: StoredEntry = serde_json::from_slice(&bytes).map_err(invalid)?;
     let assignment = match stored.assignment {
         Some(text) => {
             let bytes = hex::decode(text).map_err(invalid)?;
@@ -315,6 +314,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let text = br#"{"format":2,"highest_epoch":1,"assignment":null,"guest_off":null,"gone":false}"#;
         fs::write(dir.path().join("vm-1.vm"), text).unwrap();
-        assert!(Journal::open(dir.path()).is_err());
+        let error = Journal::open(dir.path()).err().unwrap().source;
+        assert!(error.to_string().contains("has format version 2"), "{error}");
     }
 }

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hearth_service::fail_points::FailPoints;
+use hearth_service::format::Format;
 use nix::fcntl::{Flock, FlockArg};
 use plasmavmc_client::agent::Volume;
 use plasmavmc_core::fence::{OpenRefused, Owner, may_open};
@@ -265,6 +266,9 @@ fn read_note(folder: &Path) -> Result<Option<Owner>, VolumeError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(VolumeError::io("read", &path)(error)),
     };
+    Format::new("the volume's owner record", 1)
+        .check_json("", "version", &bytes)
+        .map_err(|error| VolumeError::io("read", &path)(error.into()))?;
     serde_json::from_slice(&bytes)
         .map(Some)
         .map_err(|error| VolumeError::io("read", &path)(io::Error::new(io::ErrorKind::InvalidData, error)))
@@ -368,5 +372,13 @@ mod tests {
         assert!(a.claim(&hostile).await.is_err());
         assert!(a.claim(&volume(1, "../x", 1 << 20)).await.is_err());
         assert!(!dir.path().join("a").exists());
+    }
+
+    #[test]
+    fn a_newer_format_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(NOTE), r#"{"version":2,"epoch":1,"node":"a"}"#).unwrap();
+        let error = hearth_service::tasks::chain(&read_note(dir.path()).unwrap_err());
+        assert!(error.contains("has format version 2"), "{error}");
     }
 }

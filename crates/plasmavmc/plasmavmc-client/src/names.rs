@@ -108,6 +108,20 @@ pub fn parse_key(key: &[u8]) -> Result<(Name, Name), NameError> {
     ))
 }
 
+/// Version 1 leaves the field `version` out.
+fn check_version(value: &[u8]) -> serde_json::Result<()> {
+    #[derive(Deserialize)]
+    struct Versioned {
+        version: Option<u64>,
+    }
+    match serde_json::from_slice::<Versioned>(value)?.version {
+        Some(found @ 2..) => Err(serde::de::Error::custom(format!(
+            "it has format version {found}, but this build of Hearth reads only up to version 1; upgrade this machine"
+        ))),
+        _ => Ok(()),
+    }
+}
+
 /// Reads one published name back; the key must belong to the value.
 ///
 /// # Errors
@@ -115,8 +129,9 @@ pub fn parse_key(key: &[u8]) -> Result<(Name, Name), NameError> {
 pub fn parse(key: &[u8], value: &[u8]) -> Result<PublishedName, NameError> {
     let (project, name) = parse_key(key)?;
     let text = || String::from_utf8_lossy(key).into_owned();
-    let published: PublishedName =
-        serde_json::from_slice(value).map_err(|source| NameError::Value { key: text(), source })?;
+    let published: PublishedName = check_version(value)
+        .and_then(|()| serde_json::from_slice(value))
+        .map_err(|source| NameError::Value { key: text(), source })?;
     if published.project != project || published.name != name {
         return Err(NameError::Mismatch {
             key: text(),
@@ -173,5 +188,11 @@ mod tests {
             parse(b"/plasmavmc/v1/names/default/db", &value),
             Err(NameError::Mismatch { .. })
         ));
+    }
+
+    #[test]
+    fn a_newer_format_is_refused() {
+        let error = parse(format!("{PREFIX}a/b").as_bytes(), br#"{"version":2}"#).unwrap_err();
+        assert!(format!("{error:?}").contains("has format version 2"), "{error:?}");
     }
 }

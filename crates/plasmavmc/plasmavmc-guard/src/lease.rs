@@ -144,8 +144,9 @@ impl Holder {
         self.known = found.map_or(0, |kv| kv.mod_revision);
         // What cannot be read is taken for a fence: then nothing movable lives before it is replaced.
         self.fenced = found.is_some_and(|kv| {
-            serde_json::from_slice::<GuardRecord>(&kv.value)
-                .map_or(true, |record| record.fenced_at_ms.is_some())
+            serde_json::from_slice::<GuardRecord>(&kv.value).map_or(true, |record| {
+                record.version > guard::FORMAT || record.fenced_at_ms.is_some()
+            })
         });
         // Nothing hangs on the lease; if this fails it runs out.
         let _ = client.lease_revoke(lease).await;

@@ -50,6 +50,12 @@ pub(crate) struct Intent {
     pub(crate) ended: Option<Ended>,
 }
 
+/// What is read of a record before the rest.
+#[derive(Deserialize)]
+struct Versioned {
+    format: u32,
+}
+
 impl Intent {
     pub(crate) fn new(spec: MachineSpec, accelerator: &str, boot_id: String) -> Self {
         Self {
@@ -72,14 +78,16 @@ impl Intent {
         };
         let bad =
             |why: String| HypervisorError::io("read", &path)(io::Error::new(io::ErrorKind::InvalidData, why));
-        let intent: Self = serde_json::from_slice(&bytes).map_err(|e| bad(e.to_string()))?;
-        if intent.format > FORMAT {
+        let Versioned { format } = serde_json::from_slice(&bytes).map_err(|e| bad(e.to_string()))?;
+        if format > FORMAT {
             return Err(bad(format!(
-                "format {} is newer than this program",
-                intent.format
+                "it has format version {format}, but this build of Hearth reads only up to version {FORMAT}; \
+                 run the newer build that wrote it"
             )));
         }
-        Ok(Some(intent))
+        serde_json::from_slice(&bytes)
+            .map(Some)
+            .map_err(|e| bad(e.to_string()))
     }
 
     /// Writes the record so that it survives a power cut, whole or not at all.
@@ -106,4 +114,17 @@ pub(crate) fn write_durably(folder: &Path, name: &str, bytes: &[u8]) -> io::Resu
         let _ = fs::remove_file(&part);
     }
     written
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_newer_format_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(FILE), r#"{"format":2}"#).unwrap();
+        let error = format!("{:?}", Intent::read(dir.path()).unwrap_err());
+        assert!(error.contains("has format version 2"), "{error}");
+    }
 }

@@ -117,6 +117,11 @@ pub enum TrailError {
     /// The checkpoint.
     #[error(transparent)]
     Checkpoint(#[from] CheckpointError),
+    /// An export that a newer build wrote, with its version.
+    #[error(
+        "the audit export has format version {0}, but this build of Hearth reads only up to version {EXPORT_VERSION}"
+    )]
+    Newer(u64),
     /// Not an exported trail.
     #[error("this is not a trail as `hearth audit export` writes it")]
     Format,
@@ -244,6 +249,11 @@ pub fn verify_export(
 ) -> Result<Verified, TrailError> {
     let mut line = String::new();
     export.read_line(&mut line)?;
+    let untyped: serde_json::Value = serde_json::from_str(&line).map_err(|_| TrailError::Format)?;
+    let version = untyped.get("hearth_audit").and_then(serde_json::Value::as_u64);
+    if let Some(newer) = version.filter(|version| *version > EXPORT_VERSION.into()) {
+        return Err(TrailError::Newer(newer));
+    }
     let header: ExportHeader = serde_json::from_str(&line).map_err(|_| TrailError::Format)?;
     if header.hearth_audit != EXPORT_VERSION {
         return Err(TrailError::Format);
@@ -390,5 +400,12 @@ mod tests {
         for nonsense in ["", "{}", "{\"hearth_audit\":2}\n", &text[..text.len() / 2]] {
             assert!(verify_export(nonsense.as_bytes(), key.public(), Vec::new()).is_err());
         }
+    }
+
+    #[test]
+    fn a_newer_format_is_refused() {
+        let (_, _, key) = trail(0);
+        let error = verify_export(b"{\"hearth_audit\":2}\n".as_slice(), key.public(), vec![]).unwrap_err();
+        assert!(matches!(error, TrailError::Newer(2)), "{error}");
     }
 }

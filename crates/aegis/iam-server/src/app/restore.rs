@@ -29,7 +29,7 @@ use crate::store::records::{
 use crate::store::trust_records::{
     AUTHORITIES_KEY, AuthoritiesRecord, HOME_KEY, HomeRecord, LINKS, PROVIDERS,
 };
-use crate::store::{Commit, StoreError};
+use crate::store::{Commit, FORMAT, StoreError};
 
 /// What says who somebody is and what they may do. A record of that kind under a new prefix belongs here.
 const LASTING: [&str; 12] = [
@@ -138,6 +138,11 @@ impl Aegis {
             bytes => bytes.map_err(|error| ApiError::internal("reading the witness", error))?,
         };
         let opened = self.inner.sealer.open_bytes(SEALED_FOR.as_bytes(), &bytes);
+        if let Some(opened) = &opened {
+            FORMAT
+                .check_json(file.display(), "v", opened)
+                .map_err(StoreError::from)?;
+        }
         let testimony = opened.and_then(|opened| serde_json::from_slice(&opened).ok());
         if testimony.is_none() {
             tracing::warn!(file = %file.display(), "the witness cannot be read, and is passed over");

@@ -7,12 +7,15 @@ pub mod records;
 pub mod trust_records;
 
 use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::format::{Format, VersionError};
 
 pub use chainfire::ChainfireStore;
 pub use memory::MemoryStore;
 
 /// Most records that one listing reads.
 pub const MAX_LISTED: usize = 1000;
+
+pub(crate) const FORMAT: Format = Format::new("the Aegis record", records::VERSION);
 
 /// A store. `Memory` loses everything at the end and serves one process: it is for tests.
 #[derive(Clone, Debug)]
@@ -67,6 +70,9 @@ pub enum StoreError {
     /// A record is not what this version can read.
     #[error("the record `{0}` cannot be read; was it written by a newer version?")]
     Record(String),
+    /// A newer build wrote the record.
+    #[error(transparent)]
+    Version(#[from] VersionError),
     /// A secret that this seal key does not open, or that could not be sealed.
     #[error(
         "the secret `{0}` cannot be sealed or opened; is the seal key the one that this cluster began with?"
@@ -108,7 +114,9 @@ impl From<StoreError> for ApiError {
             StoreError::FlareDb(_) => Self::new(ErrorKind::Unavailable, error.to_string())
                 .hint("`hearth db status` shows whether FlareDB serves; the newest 256 are read without it")
                 .source(error),
-            StoreError::NoArchive => Self::new(ErrorKind::FailedPrecondition, error.to_string()),
+            StoreError::NoArchive | StoreError::Version(_) => {
+                Self::new(ErrorKind::FailedPrecondition, error.to_string())
+            }
             StoreError::LostBlock(_) => {
                 Self::new(ErrorKind::DataLoss, error.to_string()).hint("see docs/guides/audit.md")
             }
@@ -256,8 +264,25 @@ impl Stored {
     /// The record in it.
     ///
     /// # Errors
-    /// [`StoreError::Record`] when this version cannot read it.
+    /// [`StoreError::Version`] or [`StoreError::Record`] when this version cannot read it.
     pub fn read<T: serde::de::DeserializeOwned>(&self) -> Result<T, StoreError> {
+        FORMAT.check_json(&self.key, "v", &self.value)?;
         serde_json::from_slice(&self.value).map_err(|_| StoreError::Record(self.key.clone()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_newer_format_is_refused() {
+        let stored = Stored {
+            key: "/k".to_owned(),
+            value: br#"{"v":2}"#.to_vec(),
+            mod_revision: 1,
+        };
+        let error = ApiError::from(stored.read::<serde_json::Value>().unwrap_err());
+        assert!(error.to_string().contains("`/k` has format version 2"), "{error}");
     }
 }

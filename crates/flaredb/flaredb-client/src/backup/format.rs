@@ -22,7 +22,7 @@ use super::BackupError;
 use crate::Item;
 
 const MAGIC: &[u8; 16] = b"FLAREDB-BACKUP\0\0";
-const FORMAT: u32 = 1;
+pub(super) const FORMAT: u32 = 1;
 /// A longer header is damage.
 const MAX_HEADER_BYTES: usize = 1 << 20;
 /// A longer value is damage: stores take none.

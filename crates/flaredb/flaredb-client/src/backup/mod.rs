@@ -40,7 +40,7 @@ pub enum BackupError {
     #[error("the file is no backup of a FlareDB database")]
     Foreign,
     /// A later release wrote it.
-    #[error("the file has format {0}, which this release does not know")]
+    #[error("the backup has format version {0}, but this build of Hearth reads only version {supported}", supported = format::FORMAT)]
     Format(u32),
     /// A part is missing at the end.
     #[error("the file is not whole: it ends early")]

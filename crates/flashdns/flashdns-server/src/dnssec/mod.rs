@@ -22,6 +22,7 @@ use flashdns_core::{
     },
     rr::RrSetError,
 };
+use hearth_service::format::{Format, VersionError};
 use serde::{Deserialize, Serialize};
 
 use crate::{record, seal::Sealer};
@@ -32,6 +33,7 @@ pub(crate) use signer::Cache;
 pub(crate) const PREFIX: &str = "/flashdns/v1/dnssec/";
 /// Version of [`StoredZone`] that is written. A reader refuses a newer one.
 const VERSION: u32 = 1;
+const FORMAT: Format = Format::new("the DNSSEC key set", VERSION);
 /// Keys made until one has a tag of its own.
 const ATTEMPTS: usize = 16;
 
@@ -42,8 +44,8 @@ pub(crate) enum DnssecError {
     Zone,
     #[error("the value is not a signed zone's")]
     Json(#[from] serde_json::Error),
-    #[error("the value has version {0}, newer than this program")]
-    Version(u32),
+    #[error(transparent)]
+    Version(#[from] VersionError),
     #[error("there is no seal key; set `seal_key_file` to the file that the other servers have")]
     NoSealKey,
     #[error("the key {0} cannot be unsealed: the seal key is another one, or the entry is damaged")]
@@ -220,14 +222,7 @@ impl StoredZone {
     }
 
     pub(crate) fn parse(value: &[u8]) -> Result<Self, DnssecError> {
-        #[derive(Deserialize)]
-        struct Versioned {
-            version: u32,
-        }
-        let Versioned { version } = serde_json::from_slice(value)?;
-        if version != VERSION {
-            return Err(DnssecError::Version(version));
-        }
+        FORMAT.check_json("", "version", value)?;
         let stored: Self = serde_json::from_slice(value)?;
         if stored.keys().is_sound() {
             Ok(stored)
@@ -315,5 +310,16 @@ impl StoredZone {
             }
         };
         Ok(dnssec::Zone::new(zone.clone(), keys, self.made_s, &wanted)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_newer_format_is_refused() {
+        let error = StoredZone::parse(br#"{"version":2}"#).err().unwrap();
+        assert!(error.to_string().contains("has format version 2"), "{error}");
     }
 }

@@ -31,6 +31,7 @@ use flashdns_core::{
     incoming::{self, Timers},
     transfer,
 };
+use hearth_service::format::{Format, VersionError};
 use hearth_service::tasks::{Kind, TaskError, Tasks, chain};
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -50,6 +51,7 @@ use crate::{
 pub(crate) const PREFIX: &str = "/flashdns/v1/secondary/";
 /// Version of [`StoredSecondary`] that is written. A reader refuses a newer one.
 const VERSION: u32 = 1;
+const FORMAT: Format = Format::new("the secondary zone", VERSION);
 const FOLDER: &str = "copies";
 const MAGIC: &str = "flashdns-copy 2";
 /// Port of a primary that is given without one.
@@ -106,8 +108,8 @@ pub(crate) enum SecondaryError {
     Name,
     #[error("the value does not say where a zone is kept")]
     Json(#[from] serde_json::Error),
-    #[error("the value has version {0}, newer than this program")]
-    Version(u32),
+    #[error(transparent)]
+    Version(#[from] VersionError),
     #[error("the name of the key is not one")]
     Key(#[from] flashdns_core::name::NameError),
     #[error("the zone is within one that is kept here, or around it")]
@@ -149,10 +151,8 @@ impl Definition {
     }
 
     pub(crate) fn parse(value: &[u8], since: i64) -> Result<Self, SecondaryError> {
+        FORMAT.check_json("", "version", value)?;
         let stored: StoredSecondary = serde_json::from_slice(value)?;
-        if stored.version != VERSION {
-            return Err(SecondaryError::Version(stored.version));
-        }
         Ok(Self {
             since,
             primaries: stored.primaries,
@@ -614,5 +614,11 @@ mod tests {
         let zone: DnsName = "a\\/b.example".parse().unwrap();
         assert_eq!(parse_key(key(&zone).as_bytes()), Some(zone));
         assert_eq!(parse_key(b"/flashdns/v1/secondary/A.example."), None);
+    }
+
+    #[test]
+    fn a_newer_format_is_refused() {
+        let error = Definition::parse(br#"{"version":2}"#, 1).err().unwrap();
+        assert!(error.to_string().contains("has format version 2"), "{error}");
     }
 }

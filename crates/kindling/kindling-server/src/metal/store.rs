@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 use chainfire_client::{Compare, KeyValue, Op, Txn};
 use hearth_service::error::ApiError;
 use kindling_client::metal::{LogEntry, Mac};
-use serde::de::DeserializeOwned;
 
 use super::record::MetalRecord;
-use crate::store::{Store, failed, json};
+use crate::store::{Store, failed, json, read};
 
 const METAL: &str = "/kindling/v1/metal/";
 /// Their reports, by machine and number.
@@ -30,11 +29,6 @@ fn key(machine: &Mac) -> String {
 /// Numbers sort as text.
 fn log_key(machine: &Mac, number: u64) -> String {
     format!("{LOGS}{machine}/{number:010}")
-}
-
-fn read<T: DeserializeOwned>(kv: &KeyValue) -> Result<T, ApiError> {
-    serde_json::from_slice(&kv.value)
-        .map_err(|error| ApiError::internal("reading the record of a machine", error))
 }
 
 fn kept(kv: &KeyValue) -> Result<Kept, ApiError> {

@@ -30,6 +30,7 @@ use chainfire_client::wire::etcdserverpb::RangeRequest;
 use chainfire_client::{Client, Compare, KeyValue, Op, OpOutcome, Txn, TxnOutcome, prefix_end};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::fail_points::FailPoints;
+use hearth_service::format::{Format, VersionError};
 use hearth_types::{ProjectId, VmId};
 use records::{Record, VERSION};
 
@@ -37,6 +38,8 @@ use crate::turns::Turns;
 
 /// Attempts of a change that loses against others before it is given up.
 pub(crate) const MAX_CONTENTION: u32 = 64;
+
+const FORMAT: Format = Format::new("the PlasmaVMC record", VERSION);
 
 /// Why the store could not do it.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -49,6 +52,8 @@ pub(crate) enum StoreError {
     },
     #[error("the record at `{key}` cannot be read: {why}")]
     Damaged { key: String, why: String },
+    #[error(transparent)]
+    Version(#[from] VersionError),
     #[error("{doing} lost against other changes too many times")]
     Contended { doing: &'static str },
 }
@@ -74,6 +79,7 @@ impl From<StoreError> for ApiError {
             StoreError::Damaged { .. } => {
                 Self::new(ErrorKind::DataLoss, "a stored record is damaged").source(error)
             }
+            StoreError::Version(_) => Self::new(ErrorKind::FailedPrecondition, error.to_string()),
             StoreError::Contended { .. } => Self::new(ErrorKind::Unavailable, "too many changes at once")
                 .hint("try again")
                 .source(error),
@@ -170,13 +176,8 @@ pub(crate) fn decode<T: Record>(kv: &KeyValue) -> Result<Stored<T>, StoreError> 
         key: kv.key_text().into_owned(),
         why,
     };
+    FORMAT.check_json(kv.key_text(), "version", &kv.value)?;
     let value: T = serde_json::from_slice(&kv.value).map_err(|error| damaged(error.to_string()))?;
-    if value.version() > VERSION {
-        return Err(damaged(format!(
-            "it is of version {}, this server knows {VERSION}",
-            value.version()
-        )));
-    }
     Ok(Stored {
         value,
         revision: kv.mod_revision,
@@ -185,6 +186,7 @@ pub(crate) fn decode<T: Record>(kv: &KeyValue) -> Result<Stored<T>, StoreError> 
 
 /// Writes a record.
 pub(crate) fn encode<T: Record>(key: &str, value: &T) -> Result<Op, StoreError> {
+    assert!(value.version() <= VERSION, "a build reads what it writes");
     let bytes = serde_json::to_vec(value).map_err(|error| StoreError::Damaged {
         key: key.to_owned(),
         why: error.to_string(),
@@ -202,5 +204,27 @@ pub(crate) fn pairs(outcome: &TxnOutcome, index: usize) -> &[KeyValue] {
     match outcome.responses.get(index) {
         Some(OpOutcome::Get { kvs }) => kvs,
         _ => &[],
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_newer_format_is_refused() {
+        let kv = KeyValue {
+            key: "/k".into(),
+            value: r#"{"version":99}"#.into(),
+            create_revision: 1,
+            mod_revision: 1,
+            version: 1,
+            lease: 0,
+        };
+        let error = ApiError::from(decode::<records::VmRecord>(&kv).unwrap_err());
+        assert!(
+            error.to_string().contains("`/k` has format version 99"),
+            "{error}"
+        );
     }
 }

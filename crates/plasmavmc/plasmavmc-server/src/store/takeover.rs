@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use chainfire_client::{Compare, Op, Txn};
+use hearth_service::format::Format;
 use hearth_types::{Name, VmId};
 use plasmavmc_client::guard::{self, GuardRecord};
 use plasmavmc_core::StorageClass;
@@ -15,6 +16,8 @@ use super::node::NodeSnapshot;
 use super::records::{AllocRecord, AssignRecord, EvictedRecord, VERSION, VmRecord};
 use super::vm::{VmView, alloc_op};
 use super::{Store, StoreError, Stored, decode, encode, keys, pairs, power, unchanged};
+
+const GUARD_FORMAT: Format = Format::new("the guard record", guard::FORMAT);
 
 /// One node's guard, as the store has it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -68,10 +71,12 @@ impl Store {
             let Some(node) = keys::last(&kv.key) else { continue };
             // A record that cannot be read may be a fence: it is left alone, and nothing is moved by it.
             let fenced = serde_json::from_slice(&kv.value).map(|r: GuardRecord| r.fenced_at_ms.is_some());
-            guards.entry(node).or_default().record = fenced.ok().map(|fenced| GuardSeen {
-                revision: kv.mod_revision,
-                fenced,
-            });
+            let is_known = GUARD_FORMAT.check_json("", "version", &kv.value).is_ok();
+            guards.entry(node).or_default().record =
+                fenced.ok().filter(|_| is_known).map(|fenced| GuardSeen {
+                    revision: kv.mod_revision,
+                    fenced,
+                });
         }
         for kv in pairs(&outcome, 1) {
             let Some(node) = keys::last(&kv.key) else { continue };
@@ -109,6 +114,7 @@ impl Store {
         let Some(found) = found.filter(|kv| kv.mod_revision == revision) else {
             return Ok(false);
         };
+        GUARD_FORMAT.check_json(&key, "version", &found.value)?;
         let mut record: GuardRecord =
             serde_json::from_slice(&found.value).map_err(|error| damaged(error.to_string()))?;
         record.fenced_at_ms = Some(now_ms);

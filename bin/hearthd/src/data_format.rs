@@ -1,0 +1,26 @@
+//! The version of each role's data directory.
+//!
+//! The file `FORMAT` in a data directory versions everything in it that has no version of its own. It is checked before the
+//! role opens anything, because opening a Raft log or a storage engine already writes to it.
+//! docs/guides/compatibility.md says how to introduce a new version.
+
+use hearth_service::format::Format;
+
+/// `member`, `incarnation`, `REBUILT`, and the Raft log with its `MARK` and `DISK`.
+pub(crate) const CHAINFIRE: Format = Format::new("the Chainfire data directory", 1);
+/// The local revocation snapshot.
+pub(crate) const AEGIS: Format = Format::new("the Aegis data directory", 1);
+/// The cached state and secondary zones.
+pub(crate) const FLASHDNS: Format = Format::new("the FlashDNS data directory", 1);
+/// `store`, `rules`, the tables, and the Raft log with its `MARK`.
+pub(crate) const FLAREDB: Format = Format::new("the FlareDB store's data directory", 1);
+/// Staged releases.
+pub(crate) const KINDLING: Format = Format::new("the Kindling data directory", 1);
+/// Image files and partial uploads.
+pub(crate) const PLASMAVMC: Format = Format::new("the PlasmaVMC data directory", 1);
+/// Disks, local volumes, the image cache, action results and firewall rules.
+pub(crate) const AGENT: Format = Format::new("the agent's data directory", 1);
+/// The lease state.
+pub(crate) const GUARD: Format = Format::new("the guard's data directory", 1);
+/// Of the roles that store nothing locally yet.
+pub(crate) const STATELESS: Format = Format::new("the data directory", 1);
