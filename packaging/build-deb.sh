@@ -1,22 +1,26 @@
 #!/usr/bin/env bash
 # Makes the Debian package of the built programs: packaging/build-deb.sh [FILE]
 #
-#   HEARTH_PROGRAMS     folder of `hearth` and `hearthd`; target/release when absent
-#   HEARTH_TINY_IMAGE   the image `tiny`, with which agents try KVM; target/images/tiny.qcow2 when absent
-#   HEARTH_COMPRESSION  as dpkg-deb's -Z: xz when absent, none for a quick one
+#   HEARTH_PROGRAMS     directory of `hearth` and `hearthd` (default: built here with the profile `dist`)
+#   HEARTH_TINY_IMAGE   the image `tiny`, with which agents try KVM (default: built here)
+#   HEARTH_COMPRESSION  as dpkg-deb's -Z: xz (default), or none for a quick one
 #
 # Needs dpkg-deb and binutils, as every Debian machine that has built the programs.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
-programs=${HEARTH_PROGRAMS:-$here/target/release}
-image=${HEARTH_TINY_IMAGE:-$here/target/images/tiny.qcow2}
+target=${CARGO_TARGET_DIR:-$here/target}
+programs=${HEARTH_PROGRAMS:-$target/dist}
+image=${HEARTH_TINY_IMAGE:-$target/images/tiny.qcow2}
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' "$here/Cargo.toml" | head -1)
 architecture=$(dpkg --print-architecture)
-package=${1:-$here/target/hearth_${version}_$architecture.deb}
+package=${1:-$target/hearth_${version}_$architecture.deb}
 
+if [ -z "${HEARTH_PROGRAMS:-}" ]; then
+  HEARTH_PROFILE=dist "$here/hearth" build
+fi
 for file in "$programs/hearth" "$programs/hearthd" "$image"; do
   if [ ! -s "$file" ]; then
-    echo "error: $file is not there. \`./hearth up\` builds it; HEARTH_PROGRAMS and HEARTH_TINY_IMAGE name other places." >&2
+    echo "error: $file is not there. \`./hearth build\` builds it; HEARTH_PROGRAMS and HEARTH_TINY_IMAGE name other places." >&2
     exit 1
   fi
 done

@@ -40,21 +40,41 @@ impl Web {
     }
 }
 
+/// Debian 12 has cloud-init 22, which reads its settings differently from later versions.
 #[test]
-fn a_debian_cloud_image_from_the_web_to_its_second_boot() -> Result<()> {
+fn debian_12_packed_with_xz() -> Result<()> {
+    from_the_web_to_its_second_boot("bookworm", "debian.qcow2.xz", r#"xz -0 -T0 -c "$0" >"$1""#)
+}
+
+#[test]
+fn debian_13_as_vmdk() -> Result<()> {
+    from_the_web_to_its_second_boot("trixie", "debian.vmdk", r#"qemu-img convert -O vmdk "$0" "$1""#)
+}
+
+/// `publish` is a shell command that makes the published `file` (`$1`) from the qcow2 image (`$0`).
+fn from_the_web_to_its_second_boot(suite: &str, file: &str, publish: &str) -> Result<()> {
     if test_env::requires_full("booting a cloud image") {
         return Ok(());
     }
     let needs = [
         Need::Program("ssh", "openssh-client"),
+        Need::Program("xz", "xz-utils"),
         Need::Program("busybox", "busybox-static"),
     ];
     // Before the sandbox: its packages come over the machine's network.
-    let image = cloud_image()?;
+    let image = cloud_image(suite)?;
     Platform::scenario(&needs, |platform| {
         platform.up("--no-first-vm")?;
-        import(platform, &image).context("import")?;
         let folder = platform.sandbox().path();
+        let published = folder.join(file);
+        Cmd::new("sh")
+            .words("-c")
+            .arg(publish)
+            .arg(&image)
+            .arg(&published)
+            .limit_s(BOOT_S)
+            .ok()?;
+        import(platform, &published).context("import")?;
         let (key, data) = (folder.join("key"), folder.join("user-data"));
         Cmd::new("ssh-keygen")
             .words("-q -t ed25519 -N")
@@ -93,7 +113,11 @@ fn import(platform: &Platform, image: &Path) -> Result<()> {
     let name = image.file_name().unwrap_or_default().to_string_lossy();
     let url = format!("http://127.0.0.1:8000/{name}");
     let wrong = "0".repeat(128);
-    let import = |sum: &str| platform.hearth(&format!("image import {url} --name debian --sha512 {sum}"));
+    let import = |sum: &str| {
+        platform
+            .hearth(&format!("image import {url} --name debian --sha512 {sum}"))
+            .limit_s(BOOT_S)
+    };
     import(&wrong).refused()?.says(&["sha-512", sum])?;
     import(sum).ok().map(drop)
 }

@@ -13,20 +13,20 @@ use crate::{Cmd, program, programs, root, target_dir};
 /// # Errors
 /// When it cannot be built; the error has the builder's own words.
 pub fn tiny_image() -> Result<PathBuf> {
-    built("tiny")
+    built("tiny", "")
 }
 
-/// A Debian cloud image's file. To build it takes root and a few minutes.
+/// The file of a cloud image of this Debian suite. To build it takes root and a few minutes.
 ///
 /// # Errors
 /// When it cannot be built; the error has the builder's own words.
-pub fn cloud_image() -> Result<PathBuf> {
-    built("cloud")
+pub fn cloud_image(suite: &str) -> Result<PathBuf> {
+    built("cloud", suite)
 }
 
 /// The image that `images/NAME/build.sh` makes. It is kept under the target folder by the hash of what it is made from, the list
 /// of its packages with it.
-fn built(name: &str) -> Result<PathBuf> {
+fn built(name: &str, suite: &str) -> Result<PathBuf> {
     let sources = Cmd::new("sh")
         .words("-c")
         .arg(format!(
@@ -37,11 +37,12 @@ fn built(name: &str) -> Result<PathBuf> {
     let profile_dir = target_dir()?;
     let target = profile_dir.parent().context("the target folder has no parent")?;
     let folder = target.join("test-images");
-    let file = folder.join(format!("{name}-{}.qcow2", sources.stdout.trim()));
+    let file = folder.join(format!("{name}{suite}-{}.qcow2", sources.stdout.trim()));
     let _lock = lock(&file)?;
     if !file.is_file() {
         // The builder writes to a second name and renames: a killed build leaves no half image here.
         Cmd::new(root().join(format!("images/{name}/build.sh")))
+            .env("HEARTH_DEBIAN_SUITE", suite)
             .arg(&file)
             .limit_s(900)
             .ok()?;

@@ -55,8 +55,8 @@ pub(crate) struct BenchArgs {
     /// Only zones of these numbers of records.
     #[arg(long)]
     records: Vec<usize>,
-    /// The release build of hearthd.
-    #[arg(long, default_value = "target/release/hearthd")]
+    /// The hearthd to measure; `HEARTH_PROFILE=dist ./hearth build` builds the default.
+    #[arg(long, default_value = "target/dist/hearthd")]
     hearthd: PathBuf,
     /// The command line of the platform that runs, for `vm`.
     #[arg(long, default_value = "target/release/hearth")]
