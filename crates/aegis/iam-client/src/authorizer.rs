@@ -6,6 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
 use chainfire_client::Client;
+use hearth_service::SyncArc;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::Tasks;
 use hearth_service::tls::PeerIdentity;
@@ -84,7 +85,7 @@ pub(crate) struct Reach {
 /// Knows who asks and what they may. Clones share the snapshot.
 #[derive(Clone, Debug)]
 pub struct Authorizer {
-    pub(crate) inner: Arc<Inner>,
+    pub(crate) inner: SyncArc<Inner>,
 }
 
 #[derive(Debug)]
@@ -235,7 +236,7 @@ impl Authorizer {
             verified: snapshot.revision(),
         };
         Self {
-            inner: Arc::new(Inner {
+            inner: SyncArc::new(Inner {
                 config,
                 snapshot: ArcSwap::from_pointee(snapshot),
                 reach: tokio::sync::watch::Sender::new(reach),

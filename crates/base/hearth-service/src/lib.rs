@@ -25,9 +25,12 @@ pub mod pki;
 pub mod rest;
 pub mod server;
 pub mod socket;
+mod sync_arc;
 pub mod tasks;
 pub mod telemetry;
 pub mod tls;
+
+pub use sync_arc::SyncArc;
 
 /// The version of this build, as `/version` and `--version` say it.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use hearth_service::{client::ChannelOptions, tls::Identity};
+use hearth_service::{SyncArc, client::ChannelOptions, tls::Identity};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::{Request, Status, metadata::MetadataValue, transport::Channel};
 
@@ -43,7 +43,7 @@ const MAX_REPLY_BYTES: usize = 512 * 1024 * 1024;
 /// A handle on a Chainfire cluster. Cloning is cheap and shares the connections.
 #[derive(Clone, Debug)]
 pub struct Client {
-    shared: Arc<Shared>,
+    shared: SyncArc<Shared>,
     deadline: Duration,
 }
 
@@ -104,7 +104,7 @@ impl Client {
             login,
         };
         Ok(Client {
-            shared: Arc::new(shared),
+            shared: SyncArc::new(shared),
             deadline: DEFAULT_DEADLINE,
         })
     }

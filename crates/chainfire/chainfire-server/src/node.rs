@@ -13,6 +13,7 @@ use chainfire_client::wire::etcdserverpb as pb;
 use chainfire_core::{
     Alarm, AlarmKind, Code, OpError, Range, RangeOutcome, auth::By, storage::RevisionReader,
 };
+use hearth_service::SyncArc;
 use hearth_service::tasks::Tasks;
 use prost::Message;
 use raft_host::{GroupId, HostHandle, LeaderInfo, Membership, NodeId, ProposeError, ReadError, Role};
@@ -53,7 +54,7 @@ const SPACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// A member. Clones share it.
 #[derive(Clone)]
-pub(crate) struct Node(Arc<Inner>);
+pub(crate) struct Node(SyncArc<Inner>);
 
 pub(crate) struct Inner {
     pub(crate) id: NodeId,
@@ -105,7 +106,7 @@ pub(crate) fn wants_leader(metadata: &MetadataMap) -> bool {
 
 impl Node {
     pub(crate) fn new(inner: Inner) -> Node {
-        Node(Arc::new(inner))
+        Node(SyncArc::new(inner))
     }
 
     /// The leader as known now.

@@ -1,11 +1,12 @@
 //! The way to a key: its region, the region's leader, and again where that has changed.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use flaredb_core::region::Region;
+use hearth_service::SyncArc;
 use hearth_service::client::{ChannelOptions, channel};
 use hearth_service::tls::Identity;
 use tokio::time::{Instant, sleep, timeout};
@@ -32,7 +33,7 @@ const MAX_ANSWER_BYTES: usize = 65 << 20;
 
 /// Clones share connections and what is known of regions.
 #[derive(Clone)]
-pub(crate) struct Router(Arc<Inner>);
+pub(crate) struct Router(SyncArc<Inner>);
 
 struct Inner {
     pd: Pd,
@@ -73,7 +74,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Router {
     pub(crate) fn new(pd: Pd, identity: Option<Identity>) -> Router {
-        Router(Arc::new(Inner {
+        Router(SyncArc::new(Inner {
             pd,
             identity,
             routes: Mutex::default(),

@@ -11,6 +11,7 @@ use flaredb_client::{Fates, Pd};
 use flaredb_core::access::Access;
 use flaredb_core::keys::Mode;
 use flaredb_core::region::Region;
+use hearth_service::SyncArc;
 use kv_engine::Snapshot;
 use prost::Message;
 use raft_host::{HostHandle, ProposeError, ReadError, Role};
@@ -68,7 +69,7 @@ impl From<kv_engine::EngineError> for Refusal {
 
 /// A store. Clones share it.
 #[derive(Clone, Debug)]
-pub(crate) struct Store(Arc<Inner>);
+pub(crate) struct Store(SyncArc<Inner>);
 
 #[derive(Debug)]
 pub(crate) struct Inner {
@@ -108,7 +109,7 @@ pub(crate) fn now_s() -> u64 {
 
 impl Store {
     pub(crate) fn new(inner: Inner) -> Store {
-        Store(Arc::new(inner))
+        Store(SyncArc::new(inner))
     }
 
     /// Whether this store leads the region, as far as it knows; else who does.

@@ -2,7 +2,7 @@
 //!
 //! A reply is fresh as long as its records are (RFC 8484, 5.1). Zones are not transferred and not changed here.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::net::SocketAddr;
 
 use axum::{
     Router,
@@ -18,6 +18,7 @@ use axum::{
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use flashdns_core::{Outcome, Transport, transfer, update::is_update};
 use hearth_service::{
+    SyncArc,
     server::{Listener, ServeOptions, serve},
     tasks::{TaskError, Tasks},
     tls::{ClientAuth, Identity},
@@ -40,7 +41,7 @@ const REFUSED: u16 = 5;
 pub(crate) async fn run(
     listener: Listener,
     identity: Identity,
-    shared: Arc<Shared>,
+    shared: SyncArc<Shared>,
     tasks: Tasks,
 ) -> Result<(), TaskError> {
     let router = Router::new()
@@ -57,7 +58,7 @@ struct Asked {
 }
 
 async fn by_get(
-    State(shared): State<Arc<Shared>>,
+    State(shared): State<SyncArc<Shared>>,
     ConnectInfo(remote): ConnectInfo<SocketAddr>,
     Query(asked): Query<Asked>,
 ) -> Response {
@@ -75,7 +76,7 @@ async fn by_get(
 }
 
 async fn by_post(
-    State(shared): State<Arc<Shared>>,
+    State(shared): State<SyncArc<Shared>>,
     ConnectInfo(remote): ConnectInfo<SocketAddr>,
     headers: HeaderMap,
     query: Bytes,

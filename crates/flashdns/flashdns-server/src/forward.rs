@@ -26,6 +26,7 @@ use flashdns_core::{
     forward::{Answer, Asked, Cache, NoAnswer, may_lead_on},
     limits::MAX_UDP_REPLY,
 };
+use hearth_service::SyncArc;
 use hearth_service::tasks::{Kind, TaskError, Tasks};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -543,7 +544,7 @@ fn random_id() -> io::Result<[u8; 2]> {
 
 /// Finds the answers that nobody knows yet, until the stop.
 pub(crate) async fn run(
-    shared: Arc<Shared>,
+    shared: SyncArc<Shared>,
     mut jobs: mpsc::Receiver<Job>,
     tasks: Tasks,
 ) -> Result<(), TaskError> {

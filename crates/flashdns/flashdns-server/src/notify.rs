@@ -6,11 +6,11 @@
 use std::{
     collections::BTreeSet,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
-    sync::Arc,
     time::Duration,
 };
 
 use flashdns_core::{DnsName, transfer};
+use hearth_service::SyncArc;
 use hearth_service::tasks::{TaskError, Tasks};
 use tokio::{
     net::UdpSocket,
@@ -34,7 +34,7 @@ pub(crate) async fn run(
     zones: Vec<DnsName>,
     mut serial: watch::Receiver<u32>,
     mut again: watch::Receiver<u64>,
-    shared: Arc<Shared>,
+    shared: SyncArc<Shared>,
     tasks: Tasks,
 ) -> Result<(), TaskError> {
     let local: SocketAddr = match target {

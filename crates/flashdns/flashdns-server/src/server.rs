@@ -10,6 +10,7 @@ use arc_swap::ArcSwap;
 use chainfire_client::Client;
 use flashdns_core::{DnsName, Snapshot, dnssec::roll::Timing, journal::Journal, rrl::Limits};
 use hearth_service::{
+    SyncArc,
     health::{self, Health},
     server::{BindError, Listener, ServeOptions, serve},
     tasks::{Kind, TaskError, Tasks, chain},
@@ -143,7 +144,7 @@ pub struct Server {
     zones: Arc<Zones>,
     policy: AuthorizerConfig,
     folder: std::path::PathBuf,
-    shared: Arc<Shared>,
+    shared: SyncArc<Shared>,
     health: Health,
     sealer: Option<Arc<Sealer>>,
     jobs: mpsc::Receiver<updates::Job>,
@@ -231,7 +232,7 @@ impl Server {
             Tap::new(socket, identity, metrics.dnstap_dropped.clone())
         });
         let (tap, told) = tap.unzip();
-        let shared = Arc::new(Shared {
+        let shared = SyncArc::new(Shared {
             tap,
             forwarder,
             domain: zones.domain.clone(),
@@ -434,7 +435,7 @@ struct Api {
     published: Arc<ArcSwap<Snapshot>>,
     keys: Arc<ArcSwap<Keyring>>,
     sealer: Option<Arc<Sealer>>,
-    shared: Arc<Shared>,
+    shared: SyncArc<Shared>,
     jobs: mpsc::Receiver<updates::Job>,
     authorizer: Option<Authorizer>,
     policy: AuthorizerConfig,

@@ -4,6 +4,7 @@
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use flashdns_core::{Outcome, Transport, tsig::may_be_signed, update::is_update};
+use hearth_service::SyncArc;
 use hearth_service::tasks::{Kind, TaskError, Tasks};
 use hearth_service::tls::{ClientAuth, Identity};
 use plasmavmc_client::relay::{HeaderError, Origin};
@@ -45,7 +46,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 pub(crate) async fn run(
     listener: TcpListener,
     identity: Option<Identity>,
-    shared: Arc<Shared>,
+    shared: SyncArc<Shared>,
     tasks: Tasks,
 ) -> Result<(), TaskError> {
     let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));

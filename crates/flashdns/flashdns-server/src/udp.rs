@@ -23,6 +23,7 @@ use flashdns_core::{
     truncated,
     update::is_update,
 };
+use hearth_service::SyncArc;
 use hearth_service::tasks::{TaskError, Tasks};
 use nix::{
     errno::Errno,
@@ -61,7 +62,7 @@ pub(crate) fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
 }
 
 /// Answers on `socket` from a thread of its own until the stop.
-pub(crate) async fn run(socket: UdpSocket, shared: Arc<Shared>, tasks: Tasks) -> Result<(), TaskError> {
+pub(crate) async fn run(socket: UdpSocket, shared: SyncArc<Shared>, tasks: Tasks) -> Result<(), TaskError> {
     let socket = Arc::new(socket);
     let stop = Arc::new(AtomicBool::new(false));
     let (ended, end) = oneshot::channel();

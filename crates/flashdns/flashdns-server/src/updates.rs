@@ -18,6 +18,7 @@ use flashdns_core::{
     tsig::Signer,
     update::{Update, is_update, rcode},
 };
+use hearth_service::SyncArc;
 use hearth_service::tasks::{Kind, TaskError, Tasks, chain};
 use iam_client::ResourceRef;
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -191,7 +192,7 @@ impl Seen {
 /// Works on updates until the stop.
 pub(crate) async fn run(
     app: App,
-    shared: Arc<Shared>,
+    shared: SyncArc<Shared>,
     mut jobs: mpsc::Receiver<Job>,
     tasks: Tasks,
 ) -> Result<(), TaskError> {

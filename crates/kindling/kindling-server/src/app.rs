@@ -2,12 +2,12 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::SystemTime;
 
 use axum::extract::FromRef;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use hearth_service::SyncArc;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::pki::requested_key;
 use hearth_service::tls::Identity;
@@ -39,7 +39,7 @@ const NEW_TOKEN: &str = "make a new one with `hearth node token create`";
 
 /// What the handlers work with. Clones share it.
 #[derive(Clone)]
-pub(crate) struct App(Arc<Inner>);
+pub(crate) struct App(SyncArc<Inner>);
 
 pub(crate) struct Inner {
     pub(crate) store: Store,
@@ -131,7 +131,7 @@ fn csr_of<'a>(process: &str, requests: &'a [SigningRequest]) -> Result<&'a str, 
 
 impl App {
     pub(crate) fn new(inner: Inner) -> Self {
-        Self(Arc::new(inner))
+        Self(SyncArc::new(inner))
     }
 
     /// The certificates of the authorities that count now: PEM, and what tokens name the hash of.

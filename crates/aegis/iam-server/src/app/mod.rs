@@ -35,6 +35,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use hearth_service::SyncArc;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::server::RequestId;
 use iam_client::{Allowed, Authorizer, OpContext};
@@ -75,7 +76,7 @@ pub struct Settings {
 /// The application. Clones share everything; what must survive is in the store, so that any number of replicas serve.
 #[derive(Clone)]
 pub struct Aegis {
-    inner: Arc<Inner>,
+    inner: SyncArc<Inner>,
 }
 
 struct Inner {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use std::time::Instant;
 
+use hearth_service::SyncArc;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::pki::{Authority, PkiError};
 use hearth_types::{BindingId, Name, OrganisationId, PrincipalId, ProjectId};
@@ -113,7 +114,7 @@ impl Aegis {
             Err(other) => return Err(other),
         };
         Ok(Self {
-            inner: Arc::new(Inner {
+            inner: SyncArc::new(Inner {
                 archive: Archive::new(store.clone(), settings.audit_database.clone()),
                 store,
                 authorizer,

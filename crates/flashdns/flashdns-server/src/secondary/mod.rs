@@ -31,6 +31,7 @@ use flashdns_core::{
     incoming::{self, Timers},
     transfer,
 };
+use hearth_service::SyncArc;
 use hearth_service::format::{Format, VersionError};
 use hearth_service::tasks::{Kind, TaskError, Tasks, chain};
 use serde::{Deserialize, Serialize};
@@ -213,7 +214,7 @@ pub(crate) type Copies = BTreeMap<DnsName, Arc<Copied>>;
 /// What looking after copies takes.
 #[derive(Clone)]
 pub(crate) struct Context {
-    shared: Arc<Shared>,
+    shared: SyncArc<Shared>,
     keeper: mpsc::Sender<Event>,
     folder: PathBuf,
     places: Arc<Semaphore>,
@@ -221,7 +222,12 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    pub(crate) fn new(shared: Arc<Shared>, keeper: mpsc::Sender<Event>, data: &Path, tasks: Tasks) -> Self {
+    pub(crate) fn new(
+        shared: SyncArc<Shared>,
+        keeper: mpsc::Sender<Event>,
+        data: &Path,
+        tasks: Tasks,
+    ) -> Self {
         Self {
             shared,
             keeper,

@@ -23,6 +23,7 @@ mod wire;
 use std::sync::Arc;
 
 use axum::extract::FromRef;
+use hearth_service::SyncArc;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::Tasks;
 use hearth_types::Name;
@@ -39,7 +40,7 @@ use crate::turns::Turns;
 
 /// The server's parts. Clones share them.
 #[derive(Clone)]
-pub(crate) struct App(Arc<Inner>);
+pub(crate) struct App(SyncArc<Inner>);
 
 struct Inner {
     store: Store,
@@ -77,7 +78,7 @@ impl App {
         tasks: Tasks,
     ) -> Self {
         let metrics = hub.metrics().clone();
-        Self(Arc::new(Inner {
+        Self(SyncArc::new(Inner {
             store,
             authorizer,
             images,

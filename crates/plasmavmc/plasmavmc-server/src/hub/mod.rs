@@ -12,9 +12,10 @@ mod session;
 pub(crate) use console::carry;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use hearth_service::SyncArc;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::Tasks;
 use hearth_types::Name;
@@ -45,7 +46,7 @@ type ToAgent = mpsc::Sender<Result<HubMessage, Status>>;
 
 /// The hub. Clones share it.
 #[derive(Clone)]
-pub(crate) struct Hub(Arc<Inner>);
+pub(crate) struct Hub(SyncArc<Inner>);
 
 struct Inner {
     store: Store,
@@ -104,7 +105,7 @@ impl Hub {
         reach: Reach,
         tasks: Tasks,
     ) -> Self {
-        Self(Arc::new(Inner {
+        Self(SyncArc::new(Inner {
             store,
             authorizer,
             images,
