@@ -10,7 +10,7 @@ readonly MAX_IMAGE_MIB=40
 export SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-1700000000} LC_ALL=C TZ=UTC
 
 # What the guest needs of the kernel's modules; their dependencies are found.
-readonly MODULES=(virtio_pci virtio_blk virtio_net virtio-rng button evdev isofs nls_iso8859-1)
+readonly MODULES=(virtio_pci virtio_blk virtio_net virtio-rng virtio_scsi sr_mod button evdev isofs nls_iso8859-1)
 # What the SSH server needs, libraries included.
 readonly SSH_PACKAGES=(dropbear-bin libc6 libcrypt1 libtomcrypt1 libtommath1 libgmp10 zlib1g)
 

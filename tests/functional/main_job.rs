@@ -58,10 +58,19 @@ fn login_name_and_network(platform: &Platform, name: &str) -> Result<()> {
     console.log_in(name)?;
     ensure!(console.run("echo $((6 * 7)) from $(hostname)")? == format!("42 from {name}"));
     // As cloud-init in a distribution's image finds its settings: the firmware's tables say where they are.
-    let settings = console.run("wget -qO- $(cut -d= -f3 /sys/class/dmi/id/product_serial)meta-data")?;
+    let settings = console.run("wget -qO- $(cut -d= -f4 /sys/class/dmi/id/product_serial)meta-data")?;
     ensure!(
         settings.contains(&format!("local-hostname: \"{name}\"")),
         "{settings}"
+    );
+    // As CirrOS and FreeBSD find theirs: on a drive labelled `cidata`, which takes no name from volumes.
+    let drive = console.run(
+        "until [ -e /dev/sr0 ]; do sleep 0.1; done; mount -t iso9660 -o ro /dev/sr0 /run/seed; \
+         cat /run/seed/meta-data; ls /sys/block",
+    )?;
+    ensure!(
+        drive.contains(&format!("\"local-hostname\": \"{name}\"")) && !drive.contains("vdb"),
+        "{drive}"
     );
     let address = platform.address(name)?;
     names_resolve(name, address)?;

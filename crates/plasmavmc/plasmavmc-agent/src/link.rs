@@ -63,6 +63,10 @@ pub(crate) enum Broken {
     Machine(#[from] HypervisorError),
     #[error("the other node: {0}")]
     Refused(String),
+    #[error(
+        "the other node runs an older version of Hearth that cannot give the guest its NoCloud drive; upgrade that node first"
+    )]
+    OlderAgent,
     #[error("the hypervisor gave it up: {0}")]
     GivenUp(String),
     #[error("something else was wanted of the VM meanwhile")]
@@ -99,6 +103,10 @@ pub(crate) struct Greeting {
 struct Answer {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     refused: Option<String>,
+    /// The target recreates a guest's NoCloud CD-ROM. Older agents do not say so, and their QEMU would reject the guest's state
+    /// only after all of its memory was sent.
+    #[serde(default)]
+    seed_cdrom: bool,
 }
 
 /// A guest that has been sent.
@@ -141,9 +149,28 @@ async fn read_message<T: DeserializeOwned>(from: &mut (impl AsyncRead + Unpin)) 
     Ok(serde_json::from_slice(&bytes)?)
 }
 
-async fn hear(from: &mut (impl AsyncRead + Unpin)) -> Result<(), Broken> {
-    let answer: Answer = read_message(from).await?;
-    answer.refused.map_or(Ok(()), |why| Err(Broken::Refused(why)))
+async fn hear(from: &mut (impl AsyncRead + Unpin)) -> Result<Answer, Broken> {
+    let mut answer: Answer = read_message(from).await?;
+    answer
+        .refused
+        .take()
+        .map_or(Ok(answer), |why| Err(Broken::Refused(why)))
+}
+
+impl Answer {
+    fn new(refused: Option<String>) -> Self {
+        Self {
+            refused,
+            seed_cdrom: true,
+        }
+    }
+
+    fn check_devices(&self, portrait: &Portrait) -> Result<(), Broken> {
+        if portrait.has_seed_cdrom() && !self.seed_cdrom {
+            return Err(Broken::OlderAgent);
+        }
+        Ok(())
+    }
 }
 
 /// Sends a guest, which runs on meanwhile. In the end it stands still here, as it does there.
@@ -168,7 +195,8 @@ pub(crate) async fn send(
         Ok::<_, Broken>(stream)
     };
     let mut stream = greeted().await?;
-    in_time(MACHINE_LIMIT, "the other node's start", hear(&mut stream)).await?;
+    let answer = in_time(MACHINE_LIMIT, "the other node's start", hear(&mut stream)).await?;
+    answer.check_devices(&greeting.portrait)?;
     let Some(outlet) = machine.disk_outlet()? else {
         return send_over(node, machine, stream, tell).await;
     };
@@ -332,7 +360,7 @@ async fn own_address(config: &AgentConfig) -> io::Result<IpAddr> {
 impl Source {
     /// Says that it goes on, or why not.
     pub(crate) async fn answer(&mut self, refused: Option<String>) -> Result<(), Broken> {
-        let answer = Answer { refused };
+        let answer = Answer::new(refused);
         in_time(HELLO_LIMIT, "an answer", write_message(&mut self.0, &answer)).await
     }
 
@@ -414,11 +442,21 @@ mod tests {
         }
     }
 
+    #[test]
+    fn only_a_guest_with_a_seed_cdrom_is_kept_from_an_older_agent() {
+        let older: Answer = serde_json::from_str("{}").unwrap();
+        let with: Portrait = serde_json::from_str(r#"{"board": "q35", "seed_cdrom": true}"#).unwrap();
+        let without: Portrait = serde_json::from_str(r#"{"board": "q35"}"#).unwrap();
+        assert!(matches!(older.check_devices(&with), Err(Broken::OlderAgent)));
+        older.check_devices(&without).unwrap();
+        Answer::new(None).check_devices(&with).unwrap();
+    }
+
     #[tokio::test]
     async fn a_message_that_is_too_long_or_cut_off_is_none() {
         let mut wire = Vec::new();
         let refused = Some("no room".to_owned());
-        write_message(&mut wire, &Answer { refused }).await.unwrap();
+        write_message(&mut wire, &Answer::new(refused)).await.unwrap();
         let heard = hear(&mut &wire[..]).await.unwrap_err().to_string();
         assert_eq!(heard, "the other node: no room");
         assert!(hear(&mut &wire[..wire.len() - 1]).await.is_err());

@@ -1,4 +1,4 @@
-//! NoCloud seeds: how a guest learns its name and keys. In a user network they are drives.
+//! NoCloud seeds: how a guest learns its name, keys and user data. Every guest gets one as a drive labelled `cidata`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,6 +11,17 @@ use tokio::process::Command;
 use crate::net::Guest;
 
 const LIMIT: Duration = Duration::from_secs(20);
+/// For a guest without user data: cloud-init takes an empty file for a mistake.
+pub(crate) const EMPTY_USER_DATA: &str = "#cloud-config\n";
+
+/// How the `meta-data` file of a drive is written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Syntax {
+    /// Block-style YAML, for drives that are virtio disks: tiny images that are already imported look there and read nothing else.
+    Yaml,
+    /// JSON, which is YAML too, and the only form that CirrOS reads.
+    Json,
+}
 
 /// Why there is no seed drive.
 #[derive(Debug, thiserror::Error)]
@@ -21,35 +32,67 @@ pub(crate) enum SeedError {
     Tool(String),
 }
 
+/// Where an agent keeps its guests' drives.
+pub(crate) fn directory(data_dir: &Path) -> PathBuf {
+    data_dir.join("seeds")
+}
+
 fn path(folder: &Path, id: &MachineId) -> PathBuf {
     folder.join(format!("{id}.iso"))
 }
 
-/// The `meta-data` file. Values are JSON strings, which are YAML strings too. Cloud-init takes another `instance-id` for another
+/// A JSON string, which is a YAML string too.
+fn quote(text: &str) -> String {
+    serde_json::Value::from(text).to_string()
+}
+
+/// The `meta-data` file. Cloud-init takes another `instance-id` for another
 /// machine, and sets it up anew: it has to stay the same on every node.
 pub(crate) fn meta_data(guest: &Guest) -> String {
-    let quote = |text: &str| serde_json::Value::from(text).to_string();
     let mut text = format!(
         "instance-id: {}\nlocal-hostname: {}\n",
         quote(guest.instance.as_str()),
         quote(&guest.hostname)
     );
-    if !guest.ssh_keys.is_empty() {
-        text.push_str("public-keys:\n");
-        for key in &guest.ssh_keys {
-            text.push_str(&format!("  - {}\n", quote(key.trim())));
-        }
-    }
+    text.push_str(&key_list("public-keys", guest));
     text
 }
 
-/// The `user-data` file. An empty one would be a mistake to cloud-init.
-pub(crate) fn user_data(guest: &Guest) -> &str {
-    if guest.user_data.is_empty() {
-        "#cloud-config\n"
-    } else {
-        &guest.user_data
+fn key_list(name: &str, guest: &Guest) -> String {
+    if guest.ssh_keys.is_empty() {
+        return String::new();
     }
+    let items = guest
+        .ssh_keys
+        .iter()
+        .map(|key| format!("  - {}\n", quote(key.trim())));
+    format!("{name}:\n{}", items.collect::<String>())
+}
+
+/// On one line and with a space after each colon, which FreeBSD 14's YAML parser needs. Keys end with a newline because
+/// CirrOS concatenates them.
+fn meta_data_json(guest: &Guest) -> String {
+    let keys = guest
+        .ssh_keys
+        .iter()
+        .map(|key| quote(&format!("{}\n", key.trim())));
+    format!(
+        "{{\"instance-id\": {}, \"local-hostname\": {}, \"public-keys\": [{}]}}\n",
+        quote(guest.instance.as_str()),
+        quote(&guest.hostname),
+        keys.collect::<Vec<_>>().join(", ")
+    )
+}
+
+/// The user's own user data, if there is any.
+pub(crate) fn user_data(guest: &Guest) -> Option<Vec<u8>> {
+    (!guest.user_data.is_empty()).then(|| guest.user_data.clone().into_bytes())
+}
+
+/// The `user-data` file of a drive. FreeBSD 14 takes keys from there only, so they are repeated where the user gave no user data.
+fn drive_user_data(guest: &Guest) -> Vec<u8> {
+    user_data(guest)
+        .unwrap_or_else(|| format!("{EMPTY_USER_DATA}{}", key_list("ssh_authorized_keys", guest)).into())
 }
 
 /// The `network-config` file: what cloud-init does by itself where it is given none.
@@ -59,14 +102,18 @@ pub(crate) fn network_config(guest: &Guest) -> String {
 }
 
 /// Makes the drive, labelled `cidata`. Whole or not at all.
-pub(crate) async fn make(folder: &Path, guest: &Guest) -> Result<PathBuf, SeedError> {
+pub(crate) async fn make(folder: &Path, guest: &Guest, syntax: Syntax) -> Result<PathBuf, SeedError> {
     fs::create_dir_all(folder)?;
     let target = path(folder, &guest.id);
     let (files, part) = (target.with_extension("files"), target.with_extension("part"));
     fs::create_dir_all(&files)?;
     let made = async {
-        fs::write(files.join("meta-data"), meta_data(guest))?;
-        fs::write(files.join("user-data"), user_data(guest))?;
+        let meta_data = match syntax {
+            Syntax::Yaml => meta_data(guest),
+            Syntax::Json => meta_data_json(guest),
+        };
+        fs::write(files.join("meta-data"), meta_data)?;
+        fs::write(files.join("user-data"), drive_user_data(guest))?;
         let run = Command::new("genisoimage")
             .args(["-quiet", "-volid", "cidata", "-joliet", "-rock", "-output"])
             .arg(&part)
@@ -109,6 +156,38 @@ pub(crate) fn remove(folder: &Path, id: &MachineId) -> std::io::Result<()> {
 mod tests {
     use super::*;
     use crate::net::tests::guest;
+
+    #[test]
+    fn json_meta_data_is_one_line_with_terminated_keys() {
+        let mut guest = guest("vm-1");
+        guest.ssh_keys = vec![
+            "ssh-ed25519 AAAA a".to_owned(),
+            r#"from="::1" ssh-rsa BBBB"#.to_owned(),
+        ];
+        let text = meta_data_json(&guest);
+        assert_eq!(text.lines().count(), 1);
+        assert_eq!(
+            serde_json::from_str::<serde_json::Value>(&text).unwrap(),
+            serde_json::json!({
+                "instance-id": "vm-1",
+                "local-hostname": "web",
+                "public-keys": ["ssh-ed25519 AAAA a\n", "from=\"::1\" ssh-rsa BBBB\n"],
+            })
+        );
+    }
+
+    #[test]
+    fn a_drive_repeats_the_keys_only_where_there_is_no_user_data() {
+        let mut guest = guest("vm-1");
+        assert_eq!(drive_user_data(&guest), b"#cloud-config\n");
+        guest.ssh_keys = vec!["ssh-ed25519 AAAA a".to_owned()];
+        assert_eq!(
+            drive_user_data(&guest),
+            b"#cloud-config\nssh_authorized_keys:\n  - \"ssh-ed25519 AAAA a\"\n"
+        );
+        guest.user_data = "#!/bin/sh\n".to_owned();
+        assert_eq!(drive_user_data(&guest), b"#!/bin/sh\n");
+    }
 
     #[test]
     fn a_hostile_key_stays_one_string() {

@@ -234,9 +234,9 @@ pub struct MachineSpec {
     pub memory_mib: u64,
     /// Root disk.
     pub disk: DiskSpec,
-    /// Read-only second drive (NoCloud seed), if any.
+    /// Read-only drive with a NoCloud seed, if any.
     pub seed: Option<PathBuf>,
-    /// Or the URL at which a guest finds the files of a NoCloud seed, with a `/` at its end.
+    /// The URL at which a guest finds the files of a NoCloud seed, with a `/` at its end.
     #[serde(default)]
     pub seed_url: Option<String>,
     /// Network card, if any.
@@ -257,8 +257,20 @@ pub struct MachineSpec {
 
 impl MachineSpec {
     /// What leads cloud-init to the seed's URL: as the machine's serial number, or on its kernel's command line.
+    ///
+    /// Without `dsmode=net`, cloud-init 22 fetches the seed and then skips keys and user data. `ds=nocloud-net` would cure that
+    /// too, but is deprecated since 24.1. The URL is named even when there is a drive: an image that has no driver for the drive
+    /// when `ds-identify` runs would otherwise switch cloud-init off.
     pub(crate) fn seed_source(&self) -> Option<String> {
-        self.seed_url.as_ref().map(|url| format!("ds=nocloud;s={url}"))
+        self.seed_url
+            .as_ref()
+            .map(|url| format!("ds=nocloud;dsmode=net;s={url}"))
+    }
+
+    /// Whether the seed drive of a q35 machine is a CD-ROM, which takes none of the names `/dev/vdX` from volumes. A drive that
+    /// is the guest's only source of settings is the second virtio disk, where guests already expect it.
+    pub(crate) fn has_seed_cdrom(&self) -> bool {
+        self.seed.is_some() && self.seed_url.is_some()
     }
 
     /// For backends whose machines have their root disk and no other.

@@ -41,6 +41,7 @@ fn spec(dir: &Path, epoch: u64, volumes: &[VolumeDisk]) -> MachineSpec {
         id: DiskId::try_from("0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d".to_owned()).unwrap(),
         path: dir.join("boot.qcow2"),
     };
+    fs::write(dir.join("seed.iso"), b"seed".repeat(16 << 10)).unwrap();
     MachineSpec {
         id: MachineId::try_from(format!("qemu-mig-{}", std::process::id())).unwrap(),
         epoch,
@@ -53,8 +54,8 @@ fn spec(dir: &Path, epoch: u64, volumes: &[VolumeDisk]) -> MachineSpec {
             format: ImageFormat::Qcow2,
             size_bytes: 0,
         },
-        seed: None,
-        seed_url: None,
+        seed: Some(dir.join("seed.iso")),
+        seed_url: Some("http://seed.invalid/".to_owned()),
         nic: None,
         movable: false,
         volumes: volumes.to_vec(),
@@ -172,6 +173,9 @@ async fn a_guest_goes_to_another_host_and_back_and_writes_all_the_time() {
     let console = machine.console().await.unwrap();
     let mut shell = Shell::of(machine, console, 100);
     assert_eq!(shell.run("echo $x").await, "carried");
+    // The NoCloud drive has come along, and the volume has the name that it would have without it.
+    assert_eq!(shell.run("head -c 4 /dev/sr0").await, "seed");
+    assert_eq!(shell.run("echo /dev/vd?").await, "/dev/vda /dev/vdb");
     goes_on(&mut shell, before).await;
     let there = shell.machine.disks().await.unwrap();
     assert!(

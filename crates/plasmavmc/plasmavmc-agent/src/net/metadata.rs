@@ -1,80 +1,275 @@
-//! The metadata service of one guest. Who asks is known by the tap that the question came in by.
+//! The metadata service of one guest, which is identified by the tap that the request arrives on.
+//!
+//! It serves the same settings in three layouts: NoCloud, EC2 and OpenStack. Each layout is a table of files; directory
+//! listings are derived from the table, so a client that walks them never meets a 404.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::State;
-use axum::http::StatusCode;
+use axum::http::header::CONTENT_TYPE;
+use axum::http::{StatusCode, Uri};
+use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use std::sync::Arc;
+use serde_json::json;
 
 use super::Guest;
 use crate::seed;
 
-/// Where a guest finds the files of its NoCloud seed: cloud-init needs no drive then.
+/// Where a guest finds the files of its NoCloud seed.
 pub(super) const SEED_URL: &str = "http://169.254.169.254/nocloud/";
 
-type Shared = State<Arc<Guest>>;
+/// The versions that are listed: those that cloud-init and CirrOS ask for. Any other date is served too.
+const EC2_VERSIONS: &str = "1.0\n2009-04-04\n2016-09-02\n2018-09-24\n2021-03-23\nlatest\n";
+const OPENSTACK_VERSIONS: &str = "2012-08-10\n2013-04-04\n2013-10-17\n2015-10-15\n2018-08-27\nlatest\n";
 
-/// Paths as EC2 has them; a path without a value is 404, as there. Beside them the files of a NoCloud seed, all of them:
-/// cloud-init asks ten times for one that is missing.
+/// Contents by path.
+type Files = BTreeMap<String, Vec<u8>>;
+
 pub(super) fn router(guest: Guest) -> Router {
-    let names = "hostname\ninstance-id\nlocal-hostname\nlocal-ipv4\npublic-keys/";
     Router::new()
-        .route("/", get(|| async { "latest\n" }))
-        .route("/latest/", get(|| async { "meta-data\nuser-data\n" }))
-        .route("/latest/meta-data/", get(move || async move { names }))
-        .route("/latest/meta-data/hostname", get(hostname))
-        .route("/latest/meta-data/local-hostname", get(hostname))
-        .route(
-            "/latest/meta-data/instance-id",
-            get(|State(g): Shared| async move { g.instance.to_string() }),
-        )
-        .route(
-            "/latest/meta-data/local-ipv4",
-            get(|State(g): Shared| async move { g.address.to_string() }),
-        )
-        .route("/latest/meta-data/public-keys/", get(key_list))
-        .route("/latest/meta-data/public-keys/0/openssh-key", get(keys))
-        .route("/latest/user-data", get(user_data))
-        .route(
-            "/nocloud/meta-data",
-            get(|State(g): Shared| async move { seed::meta_data(&g) }),
-        )
-        .route(
-            "/nocloud/user-data",
-            get(|State(g): Shared| async move { seed::user_data(&g).to_owned() }),
-        )
-        .route("/nocloud/vendor-data", get(|| async { "" }))
-        .route(
-            "/nocloud/network-config",
-            get(|State(g): Shared| async move { seed::network_config(&g) }),
-        )
+        .route("/", get(serve))
+        .route("/{*path}", get(serve))
         .with_state(Arc::new(guest))
 }
 
-async fn hostname(State(guest): Shared) -> String {
-    guest.hostname.clone()
+async fn serve(State(guest): State<Arc<Guest>>, uri: Uri) -> Response {
+    let Some(body) = lookup(&guest, uri.path()) else {
+        return StatusCode::NOT_FOUND.into_response();
+    };
+    let content_type = if uri.path().ends_with(".json") {
+        "application/json"
+    } else if str::from_utf8(&body).is_ok() {
+        "text/plain; charset=utf-8"
+    } else {
+        "application/octet-stream"
+    };
+    ([(CONTENT_TYPE, content_type)], body).into_response()
 }
 
-async fn key_list(State(guest): Shared) -> Result<&'static str, StatusCode> {
-    if guest.ssh_keys.is_empty() {
-        Err(StatusCode::NOT_FOUND)
-    } else {
-        Ok("0=hearth")
+/// Trailing and repeated slashes make no difference, as on EC2.
+fn lookup(guest: &Guest, path: &str) -> Option<Vec<u8>> {
+    let segments: Vec<&str> = path.split('/').filter(|segment| !segment.is_empty()).collect();
+    match segments.as_slice() {
+        [] => Some(EC2_VERSIONS.into()),
+        ["nocloud", rest @ ..] => read(nocloud(guest), rest),
+        ["openstack"] => Some(OPENSTACK_VERSIONS.into()),
+        ["openstack", version, rest @ ..] if is_version(version) => read(openstack(guest), rest),
+        // EC2's two irregular listings.
+        [version] if is_version(version) => Some(if guest.user_data.is_empty() {
+            "meta-data\n".into()
+        } else {
+            "meta-data\nuser-data\n".into()
+        }),
+        [version, "meta-data", "public-keys"] if is_version(version) => {
+            (!guest.ssh_keys.is_empty()).then(|| "0=hearth".into())
+        }
+        [version, rest @ ..] if is_version(version) => read(ec2(guest), rest),
+        _ => None,
     }
 }
 
-/// All keys, one per line.
-async fn keys(State(guest): Shared) -> Result<String, StatusCode> {
-    if guest.ssh_keys.is_empty() {
-        return Err(StatusCode::NOT_FOUND);
-    }
-    Ok(guest.ssh_keys.iter().map(|k| format!("{}\n", k.trim())).collect())
+fn is_version(text: &str) -> bool {
+    let shape = text.bytes().map(|b| if b.is_ascii_digit() { b'0' } else { b });
+    matches!(text, "latest" | "1.0") || shape.eq(*b"0000-00-00")
 }
 
-async fn user_data(State(guest): Shared) -> Result<String, StatusCode> {
-    if guest.user_data.is_empty() {
-        Err(StatusCode::NOT_FOUND)
-    } else {
-        Ok(guest.user_data.clone())
+/// A file, or the listing of a directory, in which the names of directories end with a slash.
+fn read(mut files: Files, segments: &[&str]) -> Option<Vec<u8>> {
+    if let Some(content) = files.remove(&segments.join("/")) {
+        return Some(content);
+    }
+    let directory: String = segments.iter().flat_map(|segment| [*segment, "/"]).collect();
+    let entries: BTreeSet<&str> = files
+        .keys()
+        .filter_map(|path| path.strip_prefix(&directory)?.split_inclusive('/').next())
+        .collect();
+    (!entries.is_empty()).then(|| Vec::from_iter(entries).join("\n").into())
+}
+
+/// All four files are always there: cloud-init asks ten times for one that is missing.
+fn nocloud(guest: &Guest) -> Files {
+    let user_data = seed::user_data(guest).unwrap_or_else(|| seed::EMPTY_USER_DATA.into());
+    Files::from([
+        ("meta-data".into(), seed::meta_data(guest).into()),
+        ("user-data".into(), user_data),
+        ("vendor-data".into(), Vec::new()),
+        ("network-config".into(), seed::network_config(guest).into()),
+    ])
+}
+
+fn ec2(guest: &Guest) -> Files {
+    let (mac, address) = (guest.mac_text(), guest.address.to_string());
+    let (network, prefix) = guest.subnet();
+    let nic = format!("network/interfaces/macs/{mac}");
+    let mut values = vec![
+        ("ami-launch-index".to_owned(), "0".to_owned()),
+        ("hostname".to_owned(), guest.hostname.clone()),
+        ("instance-id".to_owned(), guest.instance.to_string()),
+        ("local-hostname".to_owned(), guest.hostname.clone()),
+        ("local-ipv4".to_owned(), address.clone()),
+        ("mac".to_owned(), mac.clone()),
+        (format!("{nic}/device-number"), "0".to_owned()),
+        (format!("{nic}/local-ipv4s"), address),
+        (format!("{nic}/mac"), mac),
+        (
+            format!("{nic}/subnet-ipv4-cidr-block"),
+            format!("{network}/{prefix}"),
+        ),
+    ];
+    if !guest.ssh_keys.is_empty() {
+        // All keys are in entry 0, one per line: many clients read no other.
+        let keys = guest.ssh_keys.iter().flat_map(|key| [key.trim(), "\n"]);
+        values.push(("public-keys/0/openssh-key".to_owned(), keys.collect()));
+    }
+    values
+        .into_iter()
+        .map(|(path, value)| (format!("meta-data/{path}"), value.into()))
+        .chain(seed::user_data(guest).map(|data| ("user-data".to_owned(), data)))
+        .collect()
+}
+
+fn openstack(guest: &Guest) -> Files {
+    let keys = (0..)
+        .zip(&guest.ssh_keys)
+        .map(|(index, key)| (format!("key-{index}"), key.trim()));
+    let meta_data = json!({
+        "uuid": guest.instance.as_str(),
+        "name": guest.hostname,
+        "hostname": guest.hostname,
+        "launch_index": 0,
+        "public_keys": keys.collect::<BTreeMap<_, _>>(),
+    });
+    let network_data = json!({
+        "links": [{ "id": "net0", "type": "phy", "ethernet_mac_address": guest.mac_text() }],
+        "networks": [{ "id": "network0", "link": "net0", "type": "ipv4_dhcp" }],
+        "services": [],
+    });
+    let mut files = Files::from([
+        ("meta_data.json".into(), meta_data.to_string().into()),
+        ("network_data.json".into(), network_data.to_string().into()),
+        ("vendor_data.json".into(), "{}".into()),
+    ]);
+    files.extend(seed::user_data(guest).map(|data| ("user_data".to_owned(), data)));
+    files
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::body::{Body, to_bytes};
+    use axum::http::Request;
+    use expect_test::expect;
+    use tower::ServiceExt;
+
+    use super::*;
+    use crate::net::identity;
+    use crate::net::tests::guest;
+
+    fn configured() -> Guest {
+        Guest {
+            ssh_keys: vec!["ssh-ed25519 AAAA a".to_owned(), "ssh-rsa BBBB b".to_owned()],
+            user_data: "#!/bin/sh\n".to_owned(),
+            ..guest("vm-1")
+        }
+    }
+
+    /// Through the router as the agent builds it. `None`: 404.
+    async fn fetch(guest: &Guest, path: &str) -> Option<String> {
+        let router = router(guest.clone()).merge(identity::router(guest, None));
+        let request = Request::get(path).body(Body::empty()).unwrap();
+        let response = router.oneshot(request).await.unwrap();
+        if response.status() == StatusCode::NOT_FOUND {
+            return None;
+        }
+        assert_eq!(response.status(), StatusCode::OK, "{path}");
+        let body = to_bytes(response.into_body(), usize::MAX).await.unwrap();
+        Some(String::from_utf8(body.into()).unwrap())
+    }
+
+    /// Walks the listings as cloud-init's EC2 client does.
+    async fn crawl(guest: &Guest, root: &str) -> String {
+        let (mut pending, mut found) = (vec![String::new()], BTreeSet::new());
+        while let Some(path) = pending.pop() {
+            let url = format!("{root}{path}");
+            let body = fetch(guest, &url).await.expect(&url);
+            assert_eq!(fetch(guest, url.trim_end_matches('/')).await.unwrap(), body);
+            assert_eq!(fetch(guest, &format!("{url}/")).await.unwrap(), body);
+            if !url.ends_with('/') {
+                found.insert(format!("{path} = {}\n", body.replace('\n', "|")));
+                continue;
+            }
+            pending.extend(body.lines().map(|entry| match entry.split_once('=') {
+                Some((index, _)) => format!("{path}{index}/openssh-key"),
+                None => format!("{path}{entry}"),
+            }));
+        }
+        found.into_iter().collect()
+    }
+
+    #[tokio::test]
+    async fn every_ec2_version_serves_the_same_tree() {
+        let guest = configured();
+        let latest = crawl(&guest, "/latest/meta-data/").await;
+        expect![[r"
+            ami-launch-index = 0
+            hostname = web
+            instance-id = vm-1
+            local-hostname = web
+            local-ipv4 = 10.77.0.9
+            mac = 02:00:00:00:00:09
+            network/interfaces/macs/02:00:00:00:00:09/device-number = 0
+            network/interfaces/macs/02:00:00:00:00:09/local-ipv4s = 10.77.0.9
+            network/interfaces/macs/02:00:00:00:00:09/mac = 02:00:00:00:00:09
+            network/interfaces/macs/02:00:00:00:00:09/subnet-ipv4-cidr-block = 10.77.0.0/16
+            public-keys/0/openssh-key = ssh-ed25519 AAAA a|ssh-rsa BBBB b|
+        "]]
+        .assert_eq(&latest);
+        for version in fetch(&guest, "/").await.unwrap().lines().chain(["2019-10-01"]) {
+            assert_eq!(crawl(&guest, &format!("/{version}/meta-data/")).await, latest);
+            let user_data = fetch(&guest, &format!("/{version}/user-data")).await;
+            assert_eq!(user_data.unwrap(), "#!/bin/sh\n");
+        }
+        let key = fetch(&guest, "/latest/meta-data/public-keys/0").await;
+        assert_eq!(key.unwrap(), "openssh-key");
+    }
+
+    #[tokio::test]
+    async fn openstack_versions_are_listed_and_served() {
+        let guest = configured();
+        for version in fetch(&guest, "/openstack").await.unwrap().lines() {
+            let tree = crawl(&guest, &format!("/openstack/{version}/")).await;
+            assert!(tree.contains("user_data = #!/bin/sh|\n"), "{tree}");
+            let text = fetch(&guest, &format!("/openstack/{version}/meta_data.json")).await;
+            let meta_data: serde_json::Value = serde_json::from_str(&text.unwrap()).unwrap();
+            assert_eq!(meta_data["uuid"], "vm-1");
+            assert_eq!(meta_data["hostname"], "web");
+            assert_eq!(
+                meta_data["public_keys"],
+                json!({ "key-0": "ssh-ed25519 AAAA a", "key-1": "ssh-rsa BBBB b" })
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn missing_values_are_neither_listed_nor_served() {
+        let guest = guest("vm-1");
+        assert!(!crawl(&guest, "/latest/meta-data/").await.contains("public-keys"));
+        assert_eq!(fetch(&guest, "/latest").await.unwrap(), "meta-data\n");
+        for path in [
+            "/latest/user-data",
+            "/latest/meta-data/public-keys/",
+            "/latest/meta-data/local",
+            "/latest/meta-data/hostname/more",
+            "/openstack/latest/user_data",
+            "/openstack/content/0000",
+            "/2009-04/meta-data/",
+            "/computeMetadata/v1/",
+        ] {
+            assert_eq!(fetch(&guest, path).await, None, "{path}");
+        }
+        let seed = crawl(&guest, "/nocloud/").await;
+        assert_eq!(seed.lines().count(), 4, "{seed}");
+        assert!(seed.contains("user-data = #cloud-config|\n"), "{seed}");
     }
 }

@@ -27,7 +27,7 @@ use plasmavmc_client::agent::{Firewall, VmSpec};
 use plasmavmc_hypervisor::{MachineId, NicSpec};
 
 use crate::config::{AgentConfig, NetworkPreference};
-use crate::seed::SeedError;
+use crate::seed::{self, SeedError, Syntax};
 use routed::Routed;
 use user::UserNetwork;
 
@@ -72,6 +72,8 @@ pub(crate) struct Guest {
     pub(crate) project: String,
     pub(crate) ssh_keys: Vec<String>,
     pub(crate) user_data: String,
+    /// Of the seed drive that it gets on a routed network.
+    pub(crate) seed_syntax: Syntax,
     pub(crate) mac: [u8; 6],
     pub(crate) address: Ipv4Addr,
     pub(crate) prefix: u8,
@@ -128,6 +130,11 @@ impl Guest {
             project: spec.project.clone(),
             ssh_keys: spec.ssh_keys.clone(),
             user_data: spec.user_data.clone(),
+            // QEMU's q35 gets a CD-ROM, the other machine types a virtio disk.
+            seed_syntax: match spec.hypervisor.as_str() {
+                "" | "kvm" => Syntax::Json,
+                _ => Syntax::Yaml,
+            },
             mac: parse_mac(&nic.mac).ok_or_else(|| invalid("MAC address", &nic.mac))?,
             address,
             prefix: prefix.ok_or_else(|| invalid("prefix length", &nic.prefix_length.to_string()))?,
@@ -238,7 +245,17 @@ impl Network {
                 if guest.network > 0 && !running {
                     own::check_addresses(guest.subnet())?;
                 }
-                routed.attach(guest, groups).await
+                let mut attachment = routed.attach(guest, groups).await?;
+                if !running {
+                    // cloud-init needs only the metadata service, so a guest is not kept from starting for lack of the drive.
+                    match seed::make(&routed.seeds, guest, guest.seed_syntax).await {
+                        Ok(drive) => attachment.seed = Some(drive),
+                        Err(error) => {
+                            tracing::warn!(vm = %guest.instance, error = %chain(&error), "the guest gets no NoCloud drive");
+                        }
+                    }
+                }
+                Ok(attachment)
             }
             Self::User(user) => user.attach(guest, running).await,
         }
@@ -300,7 +317,13 @@ impl Network {
     /// Removes it all; nothing of it need be there.
     pub(crate) async fn detach(&self, id: &MachineId) -> Result<(), NetError> {
         match self {
-            Self::Routed(routed) => routed.detach(id).await,
+            Self::Routed(routed) => {
+                routed.detach(id).await?;
+                seed::remove(&routed.seeds, id).map_err(|source| NetError::Io {
+                    action: "remove the seed drive",
+                    source,
+                })
+            }
             Self::User(user) => user.detach(id),
         }
     }
@@ -321,6 +344,7 @@ pub(crate) mod tests {
             hostname: "web".to_owned(),
             ssh_keys: Vec::new(),
             user_data: String::new(),
+            seed_syntax: Syntax::Json,
             mac: [2, 0, 0, 0, 0, 9],
             address: Ipv4Addr::new(10, 77, 0, 9),
             prefix: 16,

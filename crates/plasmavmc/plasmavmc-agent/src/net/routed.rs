@@ -143,6 +143,8 @@ pub(crate) struct Routed {
     pub(super) hub: Option<crate::hub::CurrentHub>,
     netlink: Handle,
     resolver: SocketAddr,
+    /// Directory of the guests' seed drives.
+    pub(super) seeds: std::path::PathBuf,
     tasks: Tasks,
     /// Held across the work on a tap: the tables are made from all of them.
     state: Arc<Mutex<State>>,
@@ -264,6 +266,7 @@ impl Routed {
             hub: None,
             netlink,
             resolver,
+            seeds: crate::seed::directory(data_dir),
             tasks: tasks.clone(),
             state: Arc::new(Mutex::new(state)),
             drops: Arc::default(),

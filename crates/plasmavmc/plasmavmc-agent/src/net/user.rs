@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use plasmavmc_hypervisor::{Forward, MachineId, NetBackend, NicSpec};
 
 use super::{Attachment, Guest, NetError};
-use crate::seed;
+use crate::seed::{self, Syntax};
 
 /// Added to a port that cannot be had (22 where this machine's own SSH server has it on every
 /// address, or where ports below 1024 take a privilege).
@@ -23,7 +23,7 @@ pub(crate) struct UserNetwork {
 impl UserNetwork {
     pub(crate) fn new(data_dir: &Path, ports: &[u16], outbound: bool) -> Self {
         Self {
-            seeds: data_dir.join("seeds"),
+            seeds: seed::directory(data_dir),
             ports: ports.to_vec(),
             outbound,
         }
@@ -39,7 +39,7 @@ impl UserNetwork {
         }
         // A running guest has its forwards and its drive; a look at its ports would find them taken.
         let forwards = if running { Vec::new() } else { self.forwards(guest) };
-        let seed = seed::make(&self.seeds, guest).await?;
+        let seed = seed::make(&self.seeds, guest, Syntax::Yaml).await?;
         let backend = NetBackend::User {
             forwards,
             outbound: self.outbound,

@@ -93,16 +93,7 @@ pub(crate) fn arguments(
     add(&["-action", "shutdown=pause,reboot=reset"]);
     add_board(&mut add, spec, accelerator, board)?;
     add_root(&mut add, spec, folder, board)?;
-    if let Some(seed) = &spec.seed {
-        let seed = utf8(seed)?;
-        add(&[
-            "-blockdev",
-            &blockdev("seed", seed, "raw", true),
-            "-device",
-            // As JSON like the root disk, which it must follow: QEMU makes such devices after all others.
-            &json!({ "driver": "virtio-blk-pci", "drive": "seed", "bus": board.bus(1) }).to_string(),
-        ]);
-    }
+    add_seed(&mut add, spec, board)?;
     if let Some(nic) = &spec.nic {
         add(&["-netdev", &netdev(nic)]);
         add(&[
@@ -239,6 +230,30 @@ fn add_root(
     Ok(())
 }
 
+/// The NoCloud drive.
+fn add_seed(
+    add: &mut impl FnMut(&[&str]),
+    spec: &MachineSpec,
+    board: Board<'_>,
+) -> Result<(), HypervisorError> {
+    let Some(seed) = &spec.seed else { return Ok(()) };
+    add(&["-blockdev", &blockdev("seed", utf8(seed)?, "raw", true)]);
+    if spec.has_seed_cdrom() && matches!(board, Board::Q35(_)) {
+        // SCSI and not the board's SATA controller, for which Debian's cloud kernel has no driver.
+        add(&[
+            "-device",
+            &format!("virtio-scsi-pci,id=seed-scsi,bus={}", board.bus(1)),
+            "-device",
+            "scsi-cd,bus=seed-scsi.0,drive=seed",
+        ]);
+    } else {
+        // As JSON like the root disk, which it must follow: QEMU makes such devices after all others.
+        let disk = json!({ "driver": "virtio-blk-pci", "drive": "seed", "bus": board.bus(1) });
+        add(&["-device", &disk.to_string()]);
+    }
+    Ok(())
+}
+
 fn utf8(path: &Path) -> Result<&str, HypervisorError> {
     path.to_str()
         .ok_or_else(|| HypervisorError::Invalid(format!("path `{}` is not UTF-8", path.display())))
@@ -311,11 +326,33 @@ mod tests {
         let args = arguments(&spec, AcceleratorKind::Tcg, Path::new("/v/a"), Board::Q35(None)).unwrap();
         assert!(args.contains(&"guest=x,,debug-threads=off,debug-threads=on".to_owned()));
         assert!(args.contains(&"user,id=net0,restrict=on,hostfwd=tcp:127.77.0.5:22-:22".to_owned()));
-        assert!(args.contains(&"type=1,serial=ds=nocloud;s=http://192.0.2.1/a,,b/".to_owned()));
+        assert!(args.contains(&"type=1,serial=ds=nocloud;dsmode=net;s=http://192.0.2.1/a,,b/".to_owned()));
         assert!(args.iter().any(|a| a.contains("tb-size=128")));
         assert_eq!(
             args.iter().filter(|a| a.starts_with("pcie-root-port")).count(),
             16
         );
+
+        let seed_devices = |spec: &MachineSpec, board| {
+            let args = arguments(spec, AcceleratorKind::Kvm, Path::new("/v/a"), board).unwrap();
+            let count = |driver| {
+                args.iter()
+                    .filter(|a| a.contains(driver) && a.contains("seed"))
+                    .count()
+            };
+            (count("scsi-cd"), count("virtio-blk-pci"))
+        };
+        let boot = Boot {
+            kernel: "/k".into(),
+            initrd: None,
+            args: String::new(),
+        };
+        assert_eq!(seed_devices(&spec, Board::Q35(None)), (0, 0));
+        let mut spec = spec;
+        spec.seed = Some("/seed.iso".into());
+        assert_eq!(seed_devices(&spec, Board::Q35(None)), (1, 0));
+        assert_eq!(seed_devices(&spec, Board::Microvm(&boot)), (0, 1));
+        spec.seed_url = None;
+        assert_eq!(seed_devices(&spec, Board::Q35(None)), (0, 1));
     }
 }

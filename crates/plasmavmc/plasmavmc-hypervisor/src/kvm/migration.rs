@@ -46,6 +46,17 @@ pub(super) struct Guise {
     /// It has a graphics card; guests that an earlier version has started have none.
     #[serde(default)]
     pub(super) screen: bool,
+    /// It has a NoCloud CD-ROM; guests that an earlier version has started have none.
+    #[serde(default)]
+    seed_cdrom: bool,
+}
+
+impl Portrait {
+    /// Whether the guest has a NoCloud CD-ROM, which the target must recreate.
+    #[must_use]
+    pub fn has_seed_cdrom(&self) -> bool {
+        self.0["seed_cdrom"] == true
+    }
 }
 
 impl Guise {
@@ -81,7 +92,15 @@ impl Guise {
             let text = format!("volume {id} is just being detached from the guest; try again");
             return Err(HypervisorError::Invalid(text));
         }
+        if self.seed_cdrom && !spec.has_seed_cdrom() {
+            let text =
+                "the guest's NoCloud drive cannot be made on this node; install the package genisoimage";
+            return Err(HypervisorError::Invalid(text.to_owned()));
+        }
         let mut fitted = spec.clone();
+        if spec.has_seed_cdrom() && !self.seed_cdrom {
+            fitted.seed = None;
+        }
         fitted.volumes.retain(|volume| self.port_of(&volume.id).is_ok());
         Ok(fitted)
     }
@@ -106,6 +125,7 @@ impl KvmMachine {
             board: board.trim_end_matches("-machine").to_owned(),
             disks,
             screen: self.ask("query-vnc", json!({})).await?["enabled"] == true,
+            seed_cdrom: self.spec().has_seed_cdrom(),
         };
         let drawn = serde_json::to_value(guise);
         Ok(Portrait(
@@ -235,6 +255,31 @@ mod tests {
             assert!(read(board, port).is_err(), "{board} {port}");
         }
         assert!(Guise::read(&Portrait(json!({}))).is_err());
+    }
+
+    #[test]
+    fn a_guest_keeps_the_seed_drive_that_it_was_started_with() {
+        let spec = |seed: Option<&str>| -> MachineSpec {
+            serde_json::from_value(json!({
+                "id": "a", "epoch": 1, "generation": 1, "name": "a", "vcpus": 1, "memory_mib": 64,
+                "disk": { "image": "/i", "format": "raw", "size_bytes": 0 },
+                "seed": seed, "seed_url": "http://seed.invalid/",
+            }))
+            .unwrap()
+        };
+        let (with, without) = (spec(Some("/seed.iso")), spec(None));
+        let older = Guise::read(&Portrait(json!({ "board": "q35", "disks": [] }))).unwrap();
+        assert_eq!(older.fitted(&with).unwrap(), without);
+        let newer = Portrait(json!({ "board": "q35", "disks": [], "seed_cdrom": true }));
+        let newer = Guise::read(&newer).unwrap();
+        assert_eq!(newer.fitted(&with).unwrap(), with);
+        assert!(
+            newer
+                .fitted(&without)
+                .unwrap_err()
+                .to_string()
+                .contains("genisoimage")
+        );
     }
 
     #[test]
