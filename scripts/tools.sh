@@ -2,26 +2,36 @@
 # shellcheck shell=bash
 
 readonly TOOLS=${XDG_CACHE_HOME:-$HOME/.cache}/hearth/tools
-readonly RUST_TOOLS=(cargo-nextest=0.9.132 cargo-deny=0.19.0)
+readonly VERSIONS=(cargo-nextest=0.9.132 cargo-deny=0.19.0 ruff=0.16.9 go=1.26.3)
 
-# install_rust_tool NAME VERSION PREFIX : conda-forge's build where micromamba is at hand, else from source (minutes).
-install_rust_tool() {
-  if command -v micromamba >/dev/null && micromamba create --quiet --yes --prefix "$3" -c conda-forge "$1=$2" >&2; then
+# install_tool NAME VERSION PREFIX : conda-forge's build where micromamba is at hand, else from the tool's own registry.
+install_tool() {
+  local package=$1
+  [ "$1" != go ] || package=go-nocgo
+  if command -v micromamba >/dev/null && micromamba create --quiet --yes --prefix "$3" -c conda-forge "$package=$2" >&2; then
     return 0
   fi
-  echo "building $1 from source; this happens once" >&2
-  CARGO_PROFILE_DEV_DEBUG=0 cargo install --locked --debug --root "$3" "$1@$2" >&2
+  case "$1" in
+  cargo-*)
+    echo "building $1 from source; this takes minutes, once" >&2
+    CARGO_PROFILE_DEV_DEBUG=0 cargo install --locked --debug --root "$3" "$1@$2" >&2
+    ;;
+  ruff) python3 -m venv "$3/venv" && "$3/venv/bin/pip" install --quiet "ruff==$2" && install -D "$3/venv/bin/ruff" "$3/bin/ruff" ;;
+  *) return 1 ;;
+  esac
 }
 
-# Installs what is missing and puts it on PATH.
+# Installs what is missing and puts it on PATH. A check whose tool is missing is skipped by name, or fails.
 install_tools() {
   local tool name version prefix
-  for tool in "${RUST_TOOLS[@]}"; do
+  for tool in "${VERSIONS[@]}"; do
     name=${tool%=*} version=${tool#*=} prefix=$TOOLS/${tool/=/-}
+    # Go 1.21 and later fetch the toolchain that a module asks for.
+    if [ "$name" = go ] && go env GOTOOLCHAIN 2>/dev/null | grep -q .; then continue; fi
     if [ ! -x "$prefix/bin/$name" ]; then
       echo "installing $name $version into $prefix" >&2
       rm -rf "$prefix"
-      install_rust_tool "$name" "$version" "$prefix"
+      install_tool "$name" "$version" "$prefix" || echo "warning: $name could not be installed; install it yourself, or install micromamba" >&2
     fi
     PATH=$prefix/bin:$PATH
   done
