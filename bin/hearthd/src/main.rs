@@ -123,3 +123,14 @@ fn main() -> ExitCode {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_command_line_keeps_the_baseline() {
+        let current = api_baseline::command_line::describe(<Cli as clap::CommandFactory>::command());
+        api_baseline::assert_compatible(&api_baseline::baseline("hearthd").unwrap().breaks(&current));
+    }
+}

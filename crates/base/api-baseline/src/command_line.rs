@@ -1,0 +1,106 @@
+//! Commands, aliases, flags, environment variables and positional arguments, including hidden ones.
+//!
+//! `generate.sh` compiles this file and `facts.rs` into the baseline's programs, so both use only clap and std.
+
+use clap::error::{ContextKind, ContextValue};
+use clap::{Arg, ArgAction, Command};
+
+use crate::facts::Facts;
+
+/// Describes a program's command tree.
+#[must_use]
+pub fn describe(mut program: Command) -> Facts {
+    program.build();
+    let mut facts = Facts::default();
+    describe_command(&program, program.get_name(), &mut facts);
+    facts
+}
+
+fn describe_command(command: &Command, path: &str, facts: &mut Facts) {
+    facts.add_item(path);
+    if command.is_subcommand_required_set() {
+        facts.require(path, &["subcommand".to_owned()]);
+    }
+    for arg in command.get_arguments().filter(|arg| arg.get_id() != "help") {
+        describe_argument(arg, path, facts);
+    }
+    for longs in missing_flags(command) {
+        let args = command.get_arguments().map(names);
+        let args = args.filter(|names| names.iter().any(|name| longs.contains(name)));
+        facts.require(path, &args.flatten().collect::<Vec<_>>());
+    }
+    for child in command
+        .get_subcommands()
+        .filter(|child| child.get_name() != "help")
+    {
+        for name in child.get_all_aliases().chain([child.get_name()]) {
+            describe_command(child, &format!("{path} {name}"), facts);
+        }
+    }
+}
+
+fn describe_argument(arg: &Arg, path: &str, facts: &mut Facts) {
+    let takes_value = arg.get_action().takes_values();
+    for name in names(arg) {
+        facts.add(
+            path,
+            if takes_value {
+                format!("{name} VALUE")
+            } else {
+                name.clone()
+            },
+        );
+        if matches!(arg.get_action(), ArgAction::Append | ArgAction::Count) {
+            facts.add(path, format!("{name} repeats"));
+        }
+        if let Some(variable) = arg.get_env() {
+            facts.add(path, format!("{name} from ${}", variable.to_string_lossy()));
+        }
+        for value in arg.get_possible_values() {
+            for value in value.get_name_and_aliases() {
+                facts.add(path, format!("{name} = {value}"));
+            }
+        }
+    }
+    if arg.is_required_set() {
+        facts.require(path, &names(arg));
+    }
+}
+
+/// Every spelling of an argument. Positional arguments are named by position: `#1`.
+fn names(arg: &Arg) -> Vec<String> {
+    let longs = arg
+        .get_long()
+        .into_iter()
+        .chain(arg.get_all_aliases().unwrap_or_default());
+    let shorts = arg
+        .get_short()
+        .into_iter()
+        .chain(arg.get_all_short_aliases().unwrap_or_default());
+    longs
+        .map(|long| format!("--{long}"))
+        .chain(shorts.map(|short| format!("-{short}")))
+        .chain(arg.get_index().map(|index| format!("#{index}")))
+        .collect()
+}
+
+/// The flags that clap asks for when given none, each with its alternatives. Conditional requirements have no getter.
+fn missing_flags(command: &Command) -> Vec<Vec<String>> {
+    let Err(error) = command.clone().try_get_matches_from(["program"]) else {
+        return vec![];
+    };
+    let Some(ContextValue::Strings(missing)) = error.get(ContextKind::InvalidArg) else {
+        return vec![];
+    };
+    let flags = |usage: &String| {
+        let words = usage
+            .split([' ', '<', '>', '|'])
+            .filter(|word| word.starts_with('-'));
+        words.map(str::to_owned).collect::<Vec<_>>()
+    };
+    missing
+        .iter()
+        .map(flags)
+        .filter(|flags| !flags.is_empty())
+        .collect()
+}

@@ -1,0 +1,180 @@
+//! Configuration keys and their enum values, found by giving the built programs variations of a complete file.
+
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use toml::{Table, Value};
+
+use crate::Facts;
+
+/// Every key of the baseline. `generate.sh` checks that none is missing.
+const SAMPLES: &str = include_str!("../baseline/config-samples.toml");
+const UNKNOWN: &str = "no-such-name";
+
+/// The roles of `hearthd`, with their own table and whether they have `[chainfire_client]`.
+pub const ROLES: [(&str, &str, bool); 11] = [
+    ("chainfire", "chainfire", false),
+    ("aegis", "aegis", true),
+    ("flashdns", "flashdns", true),
+    ("flaredb-pd", "flaredb_pd", true),
+    ("flaredb-server", "flaredb", false),
+    ("flaredb-gateway", "flaredb_gateway", true),
+    ("metrics", "metrics", false),
+    ("kindling", "kindling", true),
+    ("plasmavmc", "plasmavmc", true),
+    ("agent", "agent", true),
+    ("guard", "guard", true),
+];
+
+/// Describes what the `hearth` and `hearthd` in a directory accept.
+///
+/// # Errors
+/// When a program refuses a complete file of the baseline: a key is gone, has another type, or a new one is required.
+pub fn describe(programs: &Path) -> Result<Facts> {
+    let samples: Table = SAMPLES.parse()?;
+    let mut facts = Facts::default();
+    for (role, own, has_client) in ROLES {
+        let mut sample = samples.clone();
+        sample.retain(|table, _| {
+            ["service", "tls", own].contains(&table) || has_client && table == "chainfire_client"
+        });
+        let command = ["hearthd", role, "--check-config", "--config", "role.toml"];
+        describe_file(
+            role,
+            &sample,
+            &|text| run(programs, &command, "role.toml", text),
+            &mut facts,
+        )?;
+    }
+    // Each of these commands reads the file and then fails on its argument, before it does anything.
+    let files: [(&str, &str, &[&str]); 3] = [
+        (
+            "cluster",
+            "conf/cluster.toml",
+            &["hearth", "--data-dir", ".", "metal", "publish", UNKNOWN],
+        ),
+        (
+            "processes",
+            "conf/processes.toml",
+            &["hearthd", "process", UNKNOWN, "--data-dir", "."],
+        ),
+        (
+            "context",
+            "context.toml",
+            &["hearth", "--context", UNKNOWN, "whoami"],
+        ),
+    ];
+    for (name, file, command) in files {
+        let sample = samples
+            .get(name)
+            .and_then(Value::as_table)
+            .context("a sample is missing")?;
+        describe_file(
+            name,
+            sample,
+            &|text| run(programs, command, file, text),
+            &mut facts,
+        )?;
+    }
+    Ok(facts)
+}
+
+/// Parses a file's text; `Some` is the message with which it was refused.
+pub type Parser<'a> = &'a dyn Fn(&str) -> Result<Option<String>>;
+
+fn run(programs: &Path, command: &[&str], file: &str, text: &str) -> Result<Option<String>> {
+    let directory = tempfile::tempdir()?;
+    std::fs::create_dir(directory.path().join("conf"))?;
+    std::fs::write(directory.path().join(file), text)?;
+    let (program, args) = command.split_first().context("no program")?;
+    let output = Command::new(std::path::absolute(programs.join(program))?)
+        .args(args)
+        .current_dir(directory.path())
+        .env("HEARTH_CONFIG", directory.path().join("context.toml"))
+        .output()
+        .with_context(|| format!("cannot run {program} in {}", programs.display()))?;
+    let message = String::from_utf8_lossy(&output.stderr).into_owned();
+    ensure!(
+        output.status.code().is_some_and(|code| code != 2),
+        "{command:?}: {message}"
+    );
+    Ok(message.contains("is not valid").then_some(message))
+}
+
+/// Describes one kind of file, given a sample with every key.
+///
+/// # Errors
+/// When the sample itself is refused.
+pub fn describe_file(name: &str, sample: &Table, parser: Parser, facts: &mut Facts) -> Result<()> {
+    if let Some(message) = parser(&toml::to_string(sample)?)? {
+        return Err(anyhow!("a `{name}` file of the baseline is refused: {message}"));
+    }
+    Prober { name, sample, parser }.table(&[], sample, facts)
+}
+
+struct Prober<'a> {
+    name: &'a str,
+    sample: &'a Table,
+    parser: Parser<'a>,
+}
+
+impl Prober<'_> {
+    fn table(&self, path: &[&str], table: &Table, facts: &mut Facts) -> Result<()> {
+        let item = format!("{} [{}]", self.name, path.join("."));
+        let known = expected_names(self.try_with(path, UNKNOWN, Some(0.into()))?, "unknown field");
+        for key in &known {
+            // A key of the baseline that the sample lacks would go untested: the generator looks for this word.
+            facts.add(
+                &item,
+                if table.contains_key(key) {
+                    key.clone()
+                } else {
+                    format!("{key} unsampled")
+                },
+            );
+        }
+        for (key, value) in table {
+            if self.try_with(path, key, None)?.is_none() {
+                facts.add(&item, format!("{key} is optional"));
+            }
+            if value.is_str() {
+                for variant in
+                    expected_names(self.try_with(path, key, Some(UNKNOWN.into()))?, "unknown variant")
+                {
+                    facts.add(&item, format!("{key} = {variant}"));
+                }
+            }
+            if let Some(inner) = value.get(0).unwrap_or(value).as_table() {
+                self.table(&[path, &[key]].concat(), inner, facts)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Parses the sample with one key set or removed. In an array of tables, `path` leads to the first.
+    fn try_with(&self, path: &[&str], key: &str, value: Option<Value>) -> Result<Option<String>> {
+        let mut file = self.sample.clone();
+        let mut table = &mut file;
+        for step in path {
+            let inner = match table.get_mut(*step) {
+                Some(Value::Array(tables)) => tables.first_mut(),
+                other => other,
+            };
+            table = inner.and_then(Value::as_table_mut).context("not a table")?;
+        }
+        match value {
+            Some(value) => table.insert(key.to_owned(), value),
+            None => table.remove(key),
+        };
+        (self.parser)(&toml::to_string(&file)?)
+    }
+}
+
+/// The names in serde's message "unknown field `x`, expected one of `a`, `b`".
+fn expected_names(message: Option<String>, problem: &str) -> Vec<String> {
+    let message = message.unwrap_or_default();
+    let list = message.split_once(&format!("{problem} `{UNKNOWN}`, expected"));
+    let line = list.and_then(|(_, rest)| rest.lines().next()).unwrap_or_default();
+    line.split('`').skip(1).step_by(2).map(str::to_owned).collect()
+}

@@ -1,0 +1,91 @@
+//! An interface as a set of one-line facts about each of its items, and the comparison of two such sets.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+const REQUIRED: &str = "required ";
+
+/// Items (a command, a message, a type) with their facts (a flag, a field, a method).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Facts(BTreeMap<String, BTreeSet<String>>);
+
+impl Facts {
+    /// Reads what `Display` writes: each item on a line, its facts indented below it.
+    #[must_use]
+    pub fn parse(text: &str) -> Self {
+        let (mut facts, mut item) = (Self::default(), "");
+        for line in text.lines() {
+            if let Some(fact) = line.strip_prefix("  ") {
+                facts.add(item, fact);
+            } else {
+                item = line;
+                facts.add_item(item);
+            }
+        }
+        facts
+    }
+
+    /// Records that an item exists.
+    pub fn add_item(&mut self, item: &str) {
+        self.0.entry(item.to_owned()).or_default();
+    }
+
+    /// Records something that callers may rely on.
+    pub fn add(&mut self, item: &str, fact: impl Into<String>) {
+        self.0.entry(item.to_owned()).or_default().insert(fact.into());
+    }
+
+    /// Records that callers must supply something, under one of these names.
+    pub fn require(&mut self, item: &str, names: &[String]) {
+        self.add(item, format!("{REQUIRED}{}", names.join("|")));
+    }
+
+    /// What `current` has removed from this baseline, or newly requires.
+    #[must_use]
+    pub fn breaks(&self, current: &Self) -> Vec<String> {
+        let mut breaks = vec![];
+        for (item, old) in &self.0 {
+            let Some(new) = current.0.get(item) else {
+                breaks.push(format!("`{item}` is gone"));
+                continue;
+            };
+            let removed = old.difference(new).filter(|fact| !fact.starts_with(REQUIRED));
+            breaks.extend(removed.map(|fact| format!("{item}: `{fact}` is gone")));
+            for names in requirements(new) {
+                // Callers already supply it if every way to meet some old requirement also meets this one.
+                if !requirements(old).any(|old| old.is_subset(&names)) {
+                    let names = Vec::from_iter(names).join("|");
+                    breaks.push(format!("{item}: `{names}` is now required"));
+                }
+            }
+        }
+        breaks
+    }
+
+    /// Like [`Facts::breaks`] for items whose names are private: any one item of `current` may supply an item's facts.
+    #[must_use]
+    pub fn breaks_ignoring_names(&self, current: &Self) -> Vec<String> {
+        let missing = |(item, old): (&String, &BTreeSet<String>)| {
+            let each = current.0.values().map(|new| Vec::from_iter(old.difference(new)));
+            let fewest = each.min_by_key(Vec::len).unwrap_or_else(|| Vec::from_iter(old));
+            Vec::from_iter(fewest.into_iter().map(|fact| format!("{item}: `{fact}` is gone")))
+        };
+        self.0.iter().flat_map(missing).collect()
+    }
+}
+
+fn requirements(facts: &BTreeSet<String>) -> impl Iterator<Item = BTreeSet<&str>> {
+    facts
+        .iter()
+        .filter_map(|fact| Some(fact.strip_prefix(REQUIRED)?.split('|').collect()))
+}
+
+impl fmt::Display for Facts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (item, facts) in &self.0 {
+            writeln!(f, "{item}")?;
+            facts.iter().try_for_each(|fact| writeln!(f, "  {fact}"))?;
+        }
+        Ok(())
+    }
+}

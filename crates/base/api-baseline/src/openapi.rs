@@ -1,0 +1,232 @@
+//! Routes, parameters, JSON fields and enum values, by comparing two OpenAPI documents.
+
+use std::path::Path;
+
+use anyhow::Result;
+use serde_json::Value;
+
+/// The services that have a document in `openapi/`.
+pub const SERVICES: [&str; 5] = ["aegis", "flaredb", "flashdns", "kindling", "plasmavmc"];
+
+/// Reads a service's document from a directory, without its prose.
+///
+/// # Errors
+/// When it cannot be read or is not JSON.
+pub fn load(directory: &Path, service: &str) -> Result<Value> {
+    let mut document = serde_json::from_str(&crate::read(&directory.join(format!("{service}.json")))?)?;
+    remove_prose(&mut document);
+    Ok(document)
+}
+
+fn remove_prose(value: &mut Value) {
+    match value {
+        Value::Object(object) => {
+            object.retain(|key, value| {
+                !(matches!(key.as_str(), "description" | "summary") && value.is_string())
+            });
+            object.values_mut().for_each(remove_prose);
+        }
+        Value::Array(items) => items.iter_mut().for_each(remove_prose),
+        _ => {}
+    }
+}
+
+/// What `new` has removed from `old`, or newly requires of clients.
+#[must_use]
+pub fn breaks(old: &Value, new: &Value) -> Vec<String> {
+    let documents = Documents { old, new };
+    let mut breaks = vec![];
+    // Generated clients name their types after the schemas.
+    for (name, _) in entries(&old["components"]["schemas"]) {
+        if new["components"]["schemas"][name].is_null() {
+            breaks.push(format!("schema `{name}` is gone"));
+        }
+    }
+    for (path, methods) in entries(&old["paths"]) {
+        for (method, operation) in entries(methods) {
+            let at = format!("{} {path}", method.to_uppercase());
+            match &new["paths"][path][method] {
+                Value::Null => breaks.push(format!("{at} is gone")),
+                current => breaks.extend(documents.operation(&at, operation, current)),
+            }
+        }
+    }
+    breaks
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Direction {
+    Request,
+    Response,
+}
+
+struct Documents<'a> {
+    old: &'a Value,
+    new: &'a Value,
+}
+
+impl Documents<'_> {
+    fn operation(&self, at: &str, old: &Value, new: &Value) -> Vec<String> {
+        let mut breaks = vec![];
+        if old["operationId"] != new["operationId"] {
+            breaks.push(format!("{at}: operation id {} is gone", old["operationId"]));
+        }
+        for parameter in items(&old["parameters"]) {
+            let at = format!("{at} parameter {}", parameter["name"]);
+            match same_parameter(new, parameter) {
+                Some(current) => {
+                    breaks.extend(self.schema(
+                        &at,
+                        &parameter["schema"],
+                        &current["schema"],
+                        Direction::Request,
+                        &[],
+                    ));
+                }
+                None => breaks.push(format!("{at} is gone")),
+            }
+        }
+        for parameter in items(&new["parameters"]).filter(|parameter| parameter["required"] == true) {
+            if same_parameter(old, parameter).is_none_or(|old| old["required"] != true) {
+                breaks.push(format!("{at} parameter {} is now required", parameter["name"]));
+            }
+        }
+        let (old_body, new_body) = (&old["requestBody"], &new["requestBody"]);
+        if new_body["required"] == true && old_body["required"] != true {
+            breaks.push(format!("{at} request is now required"));
+        }
+        breaks.extend(self.body(&format!("{at} request"), old_body, new_body, Direction::Request));
+        for (status, response) in entries(&old["responses"]) {
+            let at = format!("{at} response {status}");
+            match &new["responses"][status] {
+                Value::Null => breaks.push(format!("{at} is gone")),
+                current => breaks.extend(self.body(&at, response, current, Direction::Response)),
+            }
+        }
+        breaks
+    }
+
+    fn body(&self, at: &str, old: &Value, new: &Value, direction: Direction) -> Vec<String> {
+        let mut breaks = vec![];
+        for (header, _) in entries(&old["headers"]).filter(|(header, _)| new["headers"][header].is_null()) {
+            breaks.push(format!("{at} header {header} is gone"));
+        }
+        for (media_type, content) in entries(&old["content"]) {
+            match &new["content"][media_type] {
+                Value::Null => breaks.push(format!("{at} as {media_type} is gone")),
+                current => {
+                    breaks.extend(self.schema(at, &content["schema"], &current["schema"], direction, &[]))
+                }
+            }
+        }
+        breaks
+    }
+
+    /// `open` lists the references being compared further up, which ends the recursion in recursive types.
+    fn schema(
+        &self,
+        at: &str,
+        old: &Value,
+        new: &Value,
+        direction: Direction,
+        open: &[&Value],
+    ) -> Vec<String> {
+        if old.is_null() || open.contains(&old) {
+            return vec![];
+        }
+        if old["$ref"].is_string() {
+            return self.schema(
+                at,
+                resolve(self.old, old),
+                new,
+                direction,
+                &[open, &[old]].concat(),
+            );
+        }
+        let new = resolve(self.new, new);
+        if old["oneOf"].is_array() {
+            let variants = items(&old["oneOf"]);
+            return variants
+                .flat_map(|variant| self.schema(at, variant, new, direction, open))
+                .collect();
+        }
+        if new["oneOf"].is_array() {
+            let each = items(&new["oneOf"]).map(|variant| self.schema(at, old, variant, direction, open));
+            return each.min_by_key(Vec::len).unwrap_or_default();
+        }
+        let mut breaks = constraints(at, old, new, direction);
+        for (name, field) in entries(&old["properties"]) {
+            let at = format!("{at} .{name}");
+            match &new["properties"][name] {
+                Value::Null => breaks.push(format!("{at} is gone")),
+                current => breaks.extend(self.schema(&at, field, current, direction, open)),
+            }
+        }
+        for inner in ["items", "additionalProperties"] {
+            if old[inner].is_object() {
+                breaks.extend(self.schema(&format!("{at}[]"), &old[inner], &new[inner], direction, open));
+            }
+        }
+        breaks
+    }
+}
+
+/// Compares type, enum values and required fields of two schemas.
+fn constraints(at: &str, old: &Value, new: &Value, direction: Direction) -> Vec<String> {
+    let mut breaks = vec![];
+    // The reader must accept every type that the writer may send, and get every field that it relies on.
+    let (writer, reader, verdict) = match direction {
+        Direction::Request => (old, new, "is now required"),
+        Direction::Response => (new, old, "may now be missing"),
+    };
+    let accepted = types(reader);
+    let is_null_variant = types(old) == ["null"] && types(new).contains(&"null");
+    if !accepted.is_empty() && !is_null_variant && !types(writer).iter().all(|kind| accepted.contains(kind)) {
+        breaks.push(format!(
+            "{at} changed its type from {} to {}",
+            old["type"], new["type"]
+        ));
+    }
+    for name in missing(&reader["required"], &writer["required"]).filter_map(Value::as_str) {
+        if !new["properties"][name].is_null() {
+            breaks.push(format!("{at} .{name} {verdict}"));
+        }
+    }
+    if new["enum"].is_array() {
+        breaks.extend(missing(&old["enum"], &new["enum"]).map(|value| format!("{at} value {value} is gone")));
+    }
+    breaks
+}
+
+fn same_parameter<'a>(operation: &'a Value, like: &Value) -> Option<&'a Value> {
+    items(&operation["parameters"]).find(|other| other["name"] == like["name"] && other["in"] == like["in"])
+}
+
+fn resolve<'a>(document: &'a Value, schema: &'a Value) -> &'a Value {
+    let pointer = schema["$ref"]
+        .as_str()
+        .and_then(|target| target.strip_prefix('#'));
+    pointer.map_or(schema, |pointer| {
+        document.pointer(pointer).unwrap_or(&Value::Null)
+    })
+}
+
+fn types(schema: &Value) -> Vec<&str> {
+    items(&schema["type"])
+        .chain([&schema["type"]])
+        .filter_map(Value::as_str)
+        .collect()
+}
+
+/// The items of the array `all` that the array `present` lacks.
+fn missing<'a>(all: &'a Value, present: &'a Value) -> impl Iterator<Item = &'a Value> {
+    items(all).filter(move |item| !items(present).any(|other| other == *item))
+}
+
+fn items(array: &Value) -> impl Iterator<Item = &Value> {
+    array.as_array().into_iter().flatten()
+}
+
+fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    object.as_object().into_iter().flatten()
+}

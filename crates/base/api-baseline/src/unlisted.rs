@@ -1,0 +1,174 @@
+//! Interfaces that no schema lists, read from the sources: the CLI's own JSON output, routes and JSON outside OpenAPI,
+//! and hypervisor settings.
+//!
+//! The Rust names of these types are private, so compare with [`Facts::breaks_ignoring_names`].
+
+use std::path::Path;
+
+use anyhow::Result;
+use syn::visit::{self, Visit};
+use syn::{Attribute, Expr, ExprMethodCall, ItemEnum, ItemMod, ItemStruct, Macro};
+
+use crate::Facts;
+use crate::rust_api::{arguments, is_test, parse, text};
+
+/// The name of each baseline file, with the sources that it describes.
+pub const AREAS: [(&str, &[&str]); 5] = [
+    ("cli-json", &["bin/hearth/src"]),
+    (
+        "powerdns",
+        &[
+            "crates/flashdns/flashdns-server/src/api",
+            "crates/flashdns/flashdns-server/src/doh.rs",
+        ],
+    ),
+    (
+        "health",
+        &[
+            "crates/base/hearth-service/src/health.rs",
+            "crates/flaredb/flaredb-pd/src/http.rs",
+        ],
+    ),
+    (
+        "etcd-http",
+        &[
+            "crates/chainfire/chainfire-server/src/probes.rs",
+            "crates/chainfire/chainfire-server/src/gateway",
+        ],
+    ),
+    (
+        "hosts",
+        &[
+            "crates/kindling/kindling-server/src/metal/netboot.rs",
+            "crates/plasmavmc/plasmavmc-agent/src/net/identity.rs",
+            "crates/plasmavmc/plasmavmc-hypervisor/src/boot.rs",
+            "crates/plasmavmc/plasmavmc-hypervisor/src/firecracker/mod.rs",
+        ],
+    ),
+];
+
+/// Describes the serde types, `json!` objects and `.route` calls in these files and directories below `root`.
+///
+/// # Errors
+/// When a source file cannot be read or parsed.
+pub fn describe(root: &Path, sources: &[&str]) -> Result<Facts> {
+    let mut scanner = Scanner::default();
+    for source in sources {
+        for file in crate::files(&root.join(source), "rs")? {
+            scanner.file = file.strip_prefix(root)?.display().to_string();
+            scanner.objects = 0;
+            scanner.visit_file(&parse(&file)?);
+        }
+    }
+    Ok(scanner.facts)
+}
+
+#[derive(Default)]
+struct Scanner {
+    facts: Facts,
+    file: String,
+    /// The `json!` objects seen in this file.
+    objects: usize,
+}
+
+fn is_serde(attributes: &[Attribute]) -> bool {
+    arguments(attributes, "derive")
+        .iter()
+        .any(|name| name == "Serialize" || name == "Deserialize")
+}
+
+/// The value of `#[serde(KEY = "VALUE")]`.
+fn serde_option(attributes: &[Attribute], key: &str) -> Option<String> {
+    let value = |option: &String| {
+        Some(
+            option
+                .strip_prefix(key)?
+                .strip_prefix(" = ")?
+                .trim_matches('"')
+                .to_owned(),
+        )
+    };
+    arguments(attributes, "serde").iter().find_map(value)
+}
+
+impl Scanner {
+    fn member(
+        &mut self,
+        owner: &syn::Ident,
+        container: &[Attribute],
+        name: String,
+        attributes: &[Attribute],
+    ) {
+        if arguments(attributes, "serde")
+            .iter()
+            .any(|option| option == "skip" || option == "skip_serializing")
+        {
+            return;
+        }
+        let style = serde_option(container, "rename_all").map(|style| format!("{name} in {style}"));
+        let name = serde_option(attributes, "rename").or(style).unwrap_or(name);
+        self.facts.add(&format!("{} {owner}", self.file), name);
+    }
+}
+
+impl Visit<'_> for Scanner {
+    fn visit_item_mod(&mut self, module: &ItemMod) {
+        if !is_test(&module.attrs) {
+            visit::visit_item_mod(self, module);
+        }
+    }
+
+    fn visit_item_struct(&mut self, item: &ItemStruct) {
+        for field in item.fields.iter().filter(|_| is_serde(&item.attrs)) {
+            if let Some(name) = &field.ident {
+                self.member(&item.ident, &item.attrs, name.to_string(), &field.attrs);
+            }
+        }
+    }
+
+    fn visit_item_enum(&mut self, item: &ItemEnum) {
+        for variant in item.variants.iter().filter(|_| is_serde(&item.attrs)) {
+            self.member(
+                &item.ident,
+                &item.attrs,
+                variant.ident.to_string(),
+                &variant.attrs,
+            );
+        }
+    }
+
+    fn visit_macro(&mut self, call: &Macro) {
+        if call.path.segments.last().is_none_or(|name| name.ident != "json") {
+            return;
+        }
+        self.objects += 1;
+        let item = format!("{} json! {}", self.file, self.objects);
+        let body = call.tokens.to_string().replace("\" :", "\":");
+        let mut pieces = body.split("\":").collect::<Vec<_>>();
+        pieces.pop();
+        for key in pieces.iter().filter_map(|before| before.rsplit('"').next()) {
+            self.facts.add(&item, key);
+        }
+    }
+
+    fn visit_expr_method_call(&mut self, call: &ExprMethodCall) {
+        if let (true, Some(Expr::Lit(path)), Some(handler)) =
+            (call.method == "route", call.args.get(0), call.args.get(1))
+        {
+            for method in http_methods(handler) {
+                let route = format!("{} {}", method.to_uppercase(), text(path).trim_matches('"'));
+                self.facts.add(&route, route.clone());
+            }
+        }
+        visit::visit_expr_method_call(self, call);
+    }
+}
+
+/// `get` and `post` for `get(a).post(b)`.
+fn http_methods(handler: &Expr) -> Vec<String> {
+    match handler {
+        Expr::Call(call) => vec![text(&call.func)],
+        Expr::MethodCall(call) => [http_methods(&call.receiver), vec![call.method.to_string()]].concat(),
+        _ => vec![],
+    }
+}

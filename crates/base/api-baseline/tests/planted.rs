@@ -1,0 +1,285 @@
+//! Each check gets a small interface, one change at a time, and must name the break.
+
+use std::fs;
+use std::path::Path;
+
+use api_baseline::{Facts, command_line, config, grpc, openapi, rust_api, unlisted};
+use clap::{Arg, ArgAction, Command};
+use serde_json::{Value, json};
+
+/// `expected` is part of a break; empty means that the change is compatible.
+#[track_caller]
+fn check(breaks: &[String], expected: &str) {
+    assert_eq!(
+        breaks.is_empty(),
+        expected.is_empty(),
+        "expected `{expected}`, got {breaks:?}"
+    );
+    assert!(
+        expected.is_empty() || breaks.iter().any(|found| found.contains(expected)),
+        "expected `{expected}`, got {breaks:?}"
+    );
+}
+
+/// Applies each `(from, to, expected)` to a source file.
+fn check_edits(
+    file: &str,
+    source: &str,
+    describe: impl Fn(&Path) -> Facts,
+    compare: fn(&Facts, &Facts) -> Vec<String>,
+    edits: &[(&str, &str, &str)],
+) {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join(file);
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(&path, source).unwrap();
+    let old = Facts::parse(&describe(dir.path()).to_string());
+    for (from, to, expected) in edits {
+        assert!(source.contains(from), "{from}");
+        fs::write(&path, source.replace(from, to)).unwrap();
+        check(&compare(&old, &describe(dir.path())), expected);
+    }
+}
+
+#[test]
+fn command_line_breaks_are_found() {
+    let create = || {
+        Command::new("create")
+            .alias("new")
+            .arg(Arg::new("name").required(true))
+            .arg(
+                Arg::new("size")
+                    .long("size")
+                    .short('s')
+                    .env("PLANTED_SIZE")
+                    .hide(true),
+            )
+            .arg(
+                Arg::new("kind")
+                    .long("kind")
+                    .value_parser(["a", "b"])
+                    .action(ArgAction::Append),
+            )
+    };
+    let describe = |command: Command| command_line::describe(Command::new("p").subcommand(command));
+    let size = |change: fn(Arg) -> Arg| create().mut_arg("size", change);
+    let added = || Arg::new("zone").long("zone");
+    for (changed, expected) in [
+        (create().arg(added()), ""),
+        (create().name("make").alias("create"), ""),
+        (size(|arg| arg.long("bytes").alias("size")), ""),
+        (create().mut_arg("name", |arg| arg.required(false)), ""),
+        (create().name("make"), "`p create` is gone"),
+        (create().alias(None), "`p new` is gone"),
+        (size(|arg| arg.long("bytes")), "`--size VALUE` is gone"),
+        (size(|arg| arg.short(None)), "`-s VALUE` is gone"),
+        (size(|arg| arg.env(None)), "$PLANTED_SIZE` is gone"),
+        (
+            size(|arg| arg.action(ArgAction::SetTrue)),
+            "`--size VALUE` is gone",
+        ),
+        (
+            create().mut_arg("name", |arg| arg.long("name")),
+            "`#1 VALUE` is gone",
+        ),
+        (
+            create().mut_arg("kind", |arg| arg.value_parser(["a"])),
+            "`--kind = b` is gone",
+        ),
+        (
+            create().mut_arg("kind", |arg| arg.action(ArgAction::Set)),
+            "`--kind repeats` is gone",
+        ),
+        (create().arg(added().required(true)), "`--zone` is now required"),
+        (
+            create().arg(added().required_unless_present("size")),
+            "`--zone` is now required",
+        ),
+        (
+            create().arg(Arg::new("second").required(true)),
+            "`#2` is now required",
+        ),
+    ] {
+        check(&describe(create()).breaks(&describe(changed)), expected);
+    }
+}
+
+#[test]
+fn rest_breaks_are_found() {
+    let old = openapi::load(&api_baseline::directory().join("openapi"), "plasmavmc").unwrap();
+    let vms = "/paths/~1v1~1projects~1{project}~1vms";
+    let schemas = "/components/schemas";
+    let parameter = |required: bool| json!({"name": "zone", "in": "query", "required": required});
+    // Null removes the key; an array grows by the value.
+    for (pointer, key, value, expected) in [
+        (format!("{vms}/get"), "parameters", parameter(false), ""),
+        (
+            format!("{schemas}/Vm/properties"),
+            "zone",
+            json!({"type": "string"}),
+            "",
+        ),
+        (
+            vms.to_owned(),
+            "post",
+            Value::Null,
+            "POST /v1/projects/{project}/vms is gone",
+        ),
+        (
+            format!("{vms}/get"),
+            "parameters",
+            Value::Null,
+            "parameter \"project\" is gone",
+        ),
+        (
+            format!("{vms}/get"),
+            "parameters",
+            parameter(true),
+            "\"zone\" is now required",
+        ),
+        (
+            format!("{schemas}/Vm/properties"),
+            "address",
+            Value::Null,
+            ".address is gone",
+        ),
+        (
+            format!("{schemas}/Vm"),
+            "required",
+            Value::Null,
+            ".name may now be missing",
+        ),
+        (
+            format!("{schemas}/Vm/properties"),
+            "name",
+            json!({"type": "integer"}),
+            ".name changed its type",
+        ),
+        (
+            format!("{schemas}/VmCreate/properties"),
+            "user_data",
+            Value::Null,
+            "request .user_data is gone",
+        ),
+        (
+            format!("{schemas}/VmCreate"),
+            "required",
+            json!("user_data"),
+            ".user_data is now required",
+        ),
+        (
+            schemas.to_owned(),
+            "VmState",
+            json!({"type": "string", "enum": ["running"]}),
+            "value \"stopped\" is gone",
+        ),
+    ] {
+        let mut new = old.clone();
+        let object = new.pointer_mut(&pointer).unwrap().as_object_mut().unwrap();
+        match (object.get_mut(key), value) {
+            (_, Value::Null) => assert!(object.remove(key).is_some()),
+            (Some(Value::Array(items)), value) => items.push(value),
+            (_, value) => drop(object.insert(key.to_owned(), value)),
+        }
+        check(&openapi::breaks(&old, &new), expected);
+    }
+}
+
+#[test]
+fn grpc_breaks_are_found() {
+    let source = "syntax = \"proto3\"; service S { rpc Get(M) returns (M); } message M { string a = 1; } enum E { X = 0; Y = 1; }";
+    let edits = [
+        ("a = 1;", "a = 1; bool b = 2;", ""),
+        ("rpc Get", "rpc Read", "`Get(M) -> M` is gone"),
+        ("returns (M)", "returns (stream M)", "`Get(M) -> M` is gone"),
+        ("string a = 1;", "", "`string a = 1` is gone"),
+        ("a = 1", "a = 2", "`string a = 1` is gone"),
+        ("Y = 1;", "", "`Y = 1` is gone"),
+    ];
+    check_edits(
+        "a.proto",
+        source,
+        |dir| grpc::describe(dir).unwrap(),
+        Facts::breaks,
+        &edits,
+    );
+}
+
+#[test]
+fn client_crate_breaks_are_found() {
+    let source =
+        "pub struct S { pub a: u8 } pub enum E { X, Y } impl S { pub fn get(&self, n: u8) {} } pub fn f() {}";
+    let edits = [
+        ("n: u8", "count: u8", ""),
+        ("pub fn f() {}", "mod m { pub fn f() {} } pub use m::f;", ""),
+        ("pub fn f() {}", "mod m { pub fn f() {} }", "`f` is gone"),
+        ("n: u8", "n: u8, m: u8", "`fn get(&Self, u8)` is gone"),
+        ("pub a: u8", "pub a: u8, pub b: u8", "`b` is now required"),
+        ("pub a: u8", "pub a: u8, b: u8", "`struct literal` is gone"),
+        (", Y", "", "`c E::Y` is gone"),
+    ];
+    let describe = |dir: &Path| rust_api::describe(dir, &["c"]).unwrap();
+    check_edits("c/src/lib.rs", source, describe, Facts::breaks, &edits);
+}
+
+#[test]
+fn breaks_in_json_and_routes_without_a_schema_are_found() {
+    let source = r#"#[derive(Serialize)] struct Row { id: u8, size: u8 }
+        fn f() { json!({"event": 1, "at": 2}); router.route("/a", get(a).post(b)); }"#;
+    let edits = [
+        ("Row", "Line", ""),
+        ("size: u8", r#"#[serde(rename = "size")] bytes: u8, more: u8"#, ""),
+        ("size: u8", "bytes: u8", "`size` is gone"),
+        ("size: u8", "#[serde(skip)] size: u8", "`size` is gone"),
+        (r#", "at": 2"#, "", "`at` is gone"),
+        (".post(b)", "", "`POST /a` is gone"),
+    ];
+    let describe = |dir: &Path| unlisted::describe(dir, &["a.rs"]).unwrap();
+    check_edits("a.rs", source, describe, Facts::breaks_ignoring_names, &edits);
+}
+
+#[test]
+#[expect(dead_code, reason = "the fields are only parsed")]
+fn configuration_breaks_are_found() {
+    use serde::Deserialize;
+
+    fn describe<T: serde::de::DeserializeOwned>() -> anyhow::Result<Facts> {
+        let parser = |text: &str| Ok(toml::from_str::<T>(text).err().map(|error| error.to_string()));
+        let mut facts = Facts::default();
+        config::describe_file("f", &"mode = 'A'".parse()?, &parser, &mut facts)?;
+        Ok(facts)
+    }
+    #[derive(Deserialize)]
+    enum Two {
+        A,
+        B,
+    }
+    #[derive(Deserialize)]
+    enum One {
+        A,
+    }
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct File<T> {
+        mode: T,
+    }
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Renamed {
+        kind: Option<Two>,
+    }
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Extended<T> {
+        mode: Option<Two>,
+        added: T,
+    }
+    let old = describe::<File<Option<Two>>>().unwrap();
+    let breaks =
+        |new: anyhow::Result<Facts>| new.map_or_else(|error| vec![error.to_string()], |new| old.breaks(&new));
+    check(&breaks(describe::<Extended<Option<u8>>>()), "");
+    check(&breaks(describe::<Extended<u8>>()), "missing field `added`");
+    check(&breaks(describe::<Renamed>()), "unknown field `mode`");
+    check(&breaks(describe::<File<Two>>()), "`mode is optional` is gone");
+    check(&breaks(describe::<File<Option<One>>>()), "`mode = B` is gone");
+}
