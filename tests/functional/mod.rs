@@ -1,6 +1,7 @@
 //! Features, used as the documentation describes them.
 
 pub(crate) mod bad_input;
+pub(crate) mod baseline;
 pub(crate) mod chainfire;
 pub(crate) mod cloud_image;
 pub(crate) mod etcd_tools;
@@ -9,6 +10,7 @@ pub(crate) mod machines;
 pub(crate) mod main_job;
 pub(crate) mod metal;
 pub(crate) mod nixos;
+pub(crate) mod old_data;
 pub(crate) mod package;
 pub(crate) mod rack;
 pub(crate) mod rescue;

@@ -1,0 +1,216 @@
+//! Against the baseline commit 9542c81: its configuration files are accepted, and a live cluster upgrades from it.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::guest::Console;
+use hearth_tests::machines::{Machine, Machines};
+use hearth_tests::{Cmd, Need, program, store, tiny_image, wait};
+
+/// Names the directory with the baseline's `hearth` and `hearthd`.
+const BASELINE: &str = "HEARTH_BASELINE_PROGRAMS";
+const ZONE: &str = "default.hearth.internal";
+
+#[test]
+fn configuration_keys_keep_the_baseline() -> Result<()> {
+    let current = api_baseline::config::describe(&program("hearthd")?.with_file_name(""))?;
+    api_baseline::assert_compatible(&api_baseline::baseline("config")?.breaks(&current));
+    Ok(())
+}
+
+#[test]
+fn a_live_cluster_upgrades_from_the_baseline_and_rolls_back() -> Result<()> {
+    if test_env::requires_full("the upgrade from the baseline release") {
+        return Ok(());
+    }
+    let Some(programs) = std::env::var_os(BASELINE).map(PathBuf::from) else {
+        test_env::skip(format_args!("{BASELINE} is not set; ./test --full sets it"));
+        return Ok(());
+    };
+    let image = tiny_image()?;
+    let needs = [
+        store::NEED,
+        Need::Program("dig", "bind9-dnsutils"),
+        Need::Program("curl", "curl"),
+    ];
+    Machines::scenario(3, &needs, |machines| {
+        let cluster = Cluster {
+            machines,
+            programs,
+            image,
+        };
+        cluster.form().context("forming the baseline cluster")?;
+        let (first, second) = (machines.get(1)?, machines.get(2)?);
+        let key = cluster
+            .old(first, "-o json iam key create upgrade")
+            .ok()?
+            .json()?;
+        let key = key["secret"].as_str().context("no API key")?;
+        cluster
+            .write("before", key)
+            .context("writing with the baseline")?;
+        let create = "vm create web --image tiny --memory 96MiB --node-label place=second --wait";
+        cluster.old(first, create).ok()?;
+        let mut console = Console::open(cluster.old(second, "vm console web"))?;
+        console.log_in("web")?;
+        console.run("echo kept >/tmp/mark")?;
+        drop(console);
+        let guest = cluster.guest()?;
+
+        let upgrade = cluster.old(first, "cluster upgrade").arg(program("hearthd")?);
+        upgrade.limit_s(1200).ok()?;
+        cluster.all_run(&program("hearthd")?)?;
+        cluster
+            .check(&["before"], key, guest)
+            .context("after the upgrade")?;
+        cluster.write("after", key).context("writing after the upgrade")?;
+        first.done("vm create second --image tiny --memory 96MiB --wait")?;
+        Console::open(first.hearth("vm console second"))?.log_in("second")?;
+
+        first.hearth("cluster rollback").limit_s(1200).ok()?;
+        cluster.all_run(&cluster.programs.join("hearthd"))?;
+        cluster
+            .check(&["before", "after"], key, guest)
+            .context("after the rollback")?;
+        let vm = cluster.old(first, "-o json vm show second").ok()?.json()?;
+        ensure!(vm["state"] == "running", "{vm}");
+        Ok(())
+    })
+}
+
+struct Cluster<'a> {
+    machines: &'a Machines,
+    programs: PathBuf,
+    image: PathBuf,
+}
+
+impl Cluster<'_> {
+    /// The baseline's `hearth` on a machine.
+    fn old(&self, machine: &Machine, words: &str) -> Cmd {
+        machine
+            .run(self.programs.join("hearth"))
+            .env("HEARTH_CONFIG", machine.data().with_file_name("config.toml"))
+            .env("HEARTH_DATA_DIR", machine.data())
+            .env("HEARTH_TINY_IMAGE", &self.image)
+            .words(words)
+            .limit_s(240)
+    }
+
+    fn form(&self) -> Result<()> {
+        let first = self.machines.get(1)?;
+        self.old(first, "up --no-first-vm --address")
+            .arg(&first.address)
+            .ok()?;
+        for number in 2..=3 {
+            let token = self.old(first, "node token create").ok()?.stdout;
+            let join = format!("join {} --token {token}", first.address);
+            self.old(self.machines.get(number)?, &join).ok()?;
+        }
+        wait::until_ok("the second machine is a node", 120, || {
+            self.old(first, "node label node02 place=second").ok().map(drop)
+        })?;
+        wait::until_ok("every region has three replicas", 300, || {
+            let status = self.old(first, "-o json db status").ok()?.json()?;
+            let regions = status["regions"].as_array().context("no regions")?;
+            let is_full = |region: &serde_json::Value| region["stores"].get(2).is_some();
+            ensure!(!regions.is_empty() && regions.iter().all(is_full), "{status}");
+            Ok(())
+        })
+    }
+
+    /// Stores something called `name` in every service, through the baseline's CLI.
+    fn write(&self, name: &str, key: &str) -> Result<()> {
+        let first = self.machines.get(1)?;
+        first
+            .run("etcdctl")
+            .words(&format!("put /app/{name} value-{name}"))
+            .ok()?;
+        self.old(first, &format!("iam project create {name}")).ok()?;
+        self.old(first, &format!("security-group create {name} --ingress tcp:8001"))
+            .ok()?;
+        let zone = self.old(first, &format!("dns export {ZONE}")).ok()?.stdout;
+        let file = self.machines.path().join("zone");
+        fs::write(&file, format!("{zone}{name}.{ZONE}. 60 IN TXT value-{name}\n"))?;
+        self.old(first, &format!("dns import {ZONE}")).arg(file).ok()?;
+        self.old(first, &format!("db create {name} --project default"))
+            .ok()?;
+        wait::until_ok("the database takes a key", 120, || {
+            database(first, name, key)
+                .words(&format!("-X PUT -d value-{name}"))
+                .ok()
+                .map(drop)
+        })
+    }
+
+    /// Every machine has what was written, and the guest has run on.
+    fn check(&self, names: &[&str], key: &str, guest: u32) -> Result<()> {
+        let first = self.machines.get(1)?;
+        for name in names {
+            let value = format!("value-{name}");
+            for number in 1..=3 {
+                let machine = self.machines.get(number)?;
+                wait::until_ok(&format!("machine {number} has `{name}`"), 120, || {
+                    machine
+                        .run("etcdctl")
+                        .words(&format!("get /app/{name}"))
+                        .ok()?
+                        .says(&[&value])?;
+                    let query = format!("@127.0.0.1 -p 5300 +short {name}.{ZONE} TXT");
+                    machine.run("dig").words(&query).ok()?.says(&[&value])?;
+                    database(machine, name, key).ok()?.says(&[&value]).map(drop)
+                })?;
+            }
+            first.done("iam project list")?.says(&[name])?;
+            self.old(first, &format!("security-group show {name}"))
+                .ok()?
+                .says(&["8001"])?;
+        }
+        first.done("audit verify")?;
+        ensure!(self.guest()? == guest, "the guest was restarted");
+        wait::until_ok("the guest has its file", 120, || {
+            let mut console = Console::open(first.hearth("vm console web"))?;
+            let mark = console.run("cat /tmp/mark")?;
+            ensure!(mark.contains("kept"), "{mark}");
+            Ok(())
+        })
+    }
+
+    /// The QEMU process of `web`.
+    fn guest(&self) -> Result<u32> {
+        let vm = self
+            .old(self.machines.get(1)?, "-o json vm show web")
+            .ok()?
+            .json()?;
+        let id = vm["id"].as_str().context("no id")?;
+        let mut processes = self.machines.processes().into_iter();
+        let found = processes.find(|(_, line)| line.contains("qemu-system") && line.contains(id));
+        Ok(found.context("the guest does not run")?.0)
+    }
+
+    /// Every server of every machine runs a copy of this program.
+    fn all_run(&self, hearthd: &Path) -> Result<()> {
+        let size = fs::metadata(hearthd)?.len();
+        let mut servers = self.machines.processes();
+        servers.retain(|(_, line)| line.contains("--own-session"));
+        ensure!(servers.len() >= 3 * 11, "only {} servers run", servers.len());
+        for (pid, line) in servers {
+            ensure!(
+                fs::metadata(format!("/proc/{pid}/exe"))?.len() == size,
+                "another build runs `{line}`"
+            );
+        }
+        Ok(())
+    }
+}
+
+/// A request for the key `k` of a database, at a machine's own gateway.
+fn database(machine: &Machine, name: &str, key: &str) -> Cmd {
+    machine
+        .run("curl")
+        .words("-sS --fail-with-body --noproxy * --cacert")
+        .arg(machine.data().join("pki/ca.crt"))
+        .arg("-H")
+        .arg(format!("Authorization: Bearer {key}"))
+        .arg(format!("https://127.0.0.1:8448/v1/databases/{name}/keys/k"))
+}

@@ -1,0 +1,233 @@
+//! The data directory that 9542c81 wrote (`fixtures/9542c81`) opens whole and takes writes, and the same data marked
+//! with a newer format version is refused unchanged.
+
+use std::fs;
+use std::path::Path;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::{Cmd, Need, Sandbox, program, store, wait};
+use nix::mount::{MntFlags, umount2};
+use serde_json::{Value, json};
+
+/// Where the archive was written; configuration files and qcow2 headers name this path.
+const ROOT: &str = "/run/hearth";
+const NEEDS: [Need; 7] = [
+    store::NEED,
+    Need::Program("qemu-system-x86_64", "qemu-system-x86"),
+    Need::Program("faketime", "faketime"),
+    Need::Program("kdig", "knot-dnsutils"),
+    Need::Program("curl", "curl"),
+    Need::Program("jq", "jq"),
+    Need::Program("xz", "xz-utils"),
+];
+
+/// A write to each service, and what must be read back.
+const WRITES: [(&str, &str); 6] = [
+    ("etcdctl put /app/new written; etcdctl get /app/new", "written"),
+    ("hearth iam group set added user/ada; hearth iam group list", "added"),
+    ("db orders/keys/new -X PUT -d written; db orders/keys/new", "written"),
+    (
+        "{ hearth dns export default.hearth.internal; echo 'new.default.hearth.internal. 60 IN A 192.0.2.77'; } >zone
+         hearth dns import default.hearth.internal zone; dns +short new.default.hearth.internal",
+        "192.0.2.77",
+    ),
+    ("hearth vm show new || hearth vm create new --image counter --memory 64MiB --wait; boots new", "boots=1"),
+    ("hearth node token create --name node03 || true; hearth node machines", "node03"),
+];
+
+#[test]
+fn data_of_9542c81_opens_whole_and_newer_formats_are_refused() -> Result<()> {
+    let Some(fixture) = Fixture::unpack()? else {
+        return Ok(());
+    };
+    newer_files_are_refused(&fixture).context("files with a newer format version")?;
+    let outcome = opens(&fixture);
+    if outcome.is_err() {
+        println!("{}", fixture.shell("tail -n 15 ../data/log/*").run()?);
+    }
+    outcome
+}
+
+fn opens(fixture: &Fixture) -> Result<()> {
+    fixture.shell("hearth up").ok()?;
+    let checks = fixture.expected["checks"].as_array().context("no checks")?;
+    ensure!(!checks.is_empty(), "no checks");
+    for check in checks {
+        let command = check["run"].as_str().context("no command")?;
+        // Guests boot and names spread after `up` has returned.
+        wait::until_ok(command, 90, || {
+            let output = fixture.shell(command).ok()?;
+            let (expected, found) = match check.get("json") {
+                Some(expected) => (expected, output.json()?),
+                None => (&check["lines"], json!(output.stdout.lines().collect::<Vec<_>>())),
+            };
+            ensure!(
+                includes(&found, expected),
+                "expected {expected}\n   found {found}"
+            );
+            Ok(())
+        })?;
+    }
+    for (script, expected) in WRITES {
+        wait::until_ok(script, 90, || {
+            fixture.shell(script).ok()?.says(&[expected]).map(drop)
+        })?;
+    }
+    newer_placement_state_is_refused(fixture)?;
+    // Last, because from here on etcd's tools need a password.
+    let as_reader = "etcdctl auth enable; etcdctl --user reader:throwaway-password get /app/config";
+    fixture.shell(as_reader).ok()?.says(&["second"]).map(drop)
+}
+
+/// Whether `found` has everything of `expected`. Later builds may add fields and list items.
+fn includes(found: &Value, expected: &Value) -> bool {
+    match (found, expected) {
+        (Value::Object(found), Value::Object(expected)) => expected
+            .iter()
+            .all(|(key, value)| found.get(key).is_some_and(|found| includes(found, value))),
+        (Value::Array(found), Value::Array(expected)) => expected
+            .iter()
+            .all(|value| found.iter().any(|found| includes(found, value))),
+        _ => found == expected,
+    }
+}
+
+fn newer_files_are_refused(fixture: &Fixture) -> Result<()> {
+    let refuses = |file: &Path, change: &dyn Fn(Vec<u8>) -> Vec<u8>, command: &str| {
+        let original = fs::read(file).ok();
+        fs::write(file, change(original.clone().unwrap_or_default()))?;
+        let before = listing()?;
+        fixture
+            .shell(command)
+            .limit_s(60)
+            .refused()?
+            .says(&["has format", " 99", "read"])?;
+        ensure!(listing()? == before, "`{command}` changed files");
+        anyhow::Ok(original.map_or_else(|| fs::remove_file(file), |bytes| fs::write(file, bytes))?)
+    };
+    let newer_toml = |text| [b"version = 99\nadded = true\n".to_vec(), text].concat();
+    let (data, client) = (Path::new(ROOT).join("data"), Path::new(ROOT).join("client"));
+    let plan: toml::Table = fs::read_to_string(data.join("conf/processes.toml"))?.parse()?;
+    for process in plan["process"].as_array().context("no processes")? {
+        let name = process["name"].as_str().context("no name")?;
+        let role = process["args"][0].as_str().context("no role")?;
+        let config = data.join(format!("conf/{name}.toml"));
+        let start = format!("hearthd {role} --config {}", config.display());
+        refuses(&data.join(name).join("FORMAT"), &|_| b"99\n".to_vec(), &start)?;
+        refuses(&config, &newer_toml, &start)?;
+    }
+    let recover = "hearth chainfire recover --force --yes";
+    refuses(
+        &data.join("chainfire-node01/FORMAT"),
+        &|_| b"99\n".to_vec(),
+        recover,
+    )?;
+    for file in ["cluster", "processes", "aegis"] {
+        refuses(&data.join(format!("conf/{file}.toml")), &newer_toml, "hearth up")?;
+    }
+    refuses(
+        &data.join("conf/processes.toml"),
+        &newer_toml,
+        "hearthd process aegis --data-dir ../data",
+    )?;
+    refuses(&client.join("admin.toml"), &newer_toml, "hearth whoami")?;
+    // Both kinds of backup have their version after 16 bytes of magic.
+    let newer_backup = |bytes: Vec<u8>| [&bytes[..16], &99_u32.to_le_bytes(), &bytes[20..]].concat();
+    refuses(
+        &client.join("chainfire.backup"),
+        &newer_backup,
+        "hearth chainfire backup-status chainfire.backup",
+    )?;
+    refuses(
+        &client.join("orders.backup"),
+        &newer_backup,
+        "hearth db backup-status orders.backup",
+    )?;
+    let verify = r#"hearth audit verify audit.export --key "$(cat audit-key)""#;
+    refuses(
+        &client.join("audit.export"),
+        &|_| b"{\"hearth_audit\":99}\n".to_vec(),
+        verify,
+    )
+}
+
+/// Path, size and modification time of every file.
+fn listing() -> Result<String> {
+    let find = Cmd::new("find")
+        .arg(ROOT)
+        .words("-type f -printf")
+        .arg("%p %s %T@\n");
+    Ok(find.ok()?.stdout)
+}
+
+fn newer_placement_state_is_refused(fixture: &Fixture) -> Result<()> {
+    let script = r#"https --cert ../data/pki/root.crt --key ../data/pki/root.key https://127.0.0.1:2379/v3/kv/put \
+            -d "$(jq -n '{key: ("/flaredb/v1/format" | @base64), value: ("99" | @base64)}')"
+        kill "$(cut -d' ' -f1 ../data/run/flaredb-pd.pid)""#;
+    fixture.shell(script).ok()?;
+    wait::until("the placement driver refuses its state", 90, || {
+        let log = fs::read_to_string(Path::new(ROOT).join("data/log/flaredb-pd.log"))?;
+        Ok(log
+            .contains("`/flaredb/v1/format` has format version 99")
+            .then_some(()))
+    })
+}
+
+/// The unpacked archive in a sandbox, with the clock that it is opened at.
+struct Fixture {
+    expected: Value,
+    clock_offset_s: i64,
+    _sandbox: Sandbox,
+}
+
+impl Drop for Fixture {
+    fn drop(&mut self) {
+        // The sandbox cannot remove its directory while this second view of it has mounts.
+        let _ = umount2("/run", MntFlags::MNT_DETACH);
+    }
+}
+
+impl Fixture {
+    fn unpack() -> Result<Option<Self>> {
+        let source = hearth_tests::root().join("tests/fixtures/9542c81");
+        let expected: Value = serde_json::from_slice(&fs::read(source.join("expected.json"))?)?;
+        let archive = fs::read(source.join("data.tar.xz"))?;
+        let programs = program("hearthd")?.with_file_name("");
+        let Some(sandbox) = Sandbox::enter(&NEEDS)? else {
+            return Ok(None);
+        };
+        // The programs are mounted before /run is covered, as the checkout may be below it. libfaketime leaves files in
+        // /dev/shm.
+        let setup = format!(
+            r#"mkdir programs hearth; tar -xJ -C hearth
+            for name in hearth hearthd; do touch programs/$name; mount --bind -o ro "$0/$name" programs/$name; done
+            mount --rbind . /run; mount -t tmpfs tmpfs /dev/shm; {}"#,
+            expected["network"].as_str().context("no network")?
+        );
+        Cmd::new("bash")
+            .arg("-euc")
+            .arg(setup)
+            .arg(programs)
+            .dir(sandbox.path())
+            .stdin(archive)
+            .ok()?;
+        let now = i64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs())?;
+        Ok(Some(Self {
+            clock_offset_s: expected["opened_at"].as_i64().context("no time")? - now,
+            expected,
+            _sandbox: sandbox,
+        }))
+    }
+
+    fn shell(&self, script: &str) -> Cmd {
+        let prelude = self.expected["prelude"].as_str().unwrap_or_default();
+        let path = format!("/run/programs:{}", std::env::var("PATH").unwrap_or_default());
+        Cmd::new("bash")
+            .arg("-c")
+            .arg(format!("{prelude}{script}"))
+            .env("PATH", path)
+            .env("FAKETIME", format!("{:+}", self.clock_offset_s))
+            .limit_s(300)
+    }
+}
