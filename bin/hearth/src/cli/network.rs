@@ -54,7 +54,7 @@ pub(crate) enum SecurityGroup {
 /// Rules of a security group: each traffic with each other side.
 #[derive(Args)]
 pub(crate) struct Rules {
-    /// What others may begin with its VMs: tcp:22, udp:8000-8100, tcp, udp, icmp or any (may be given more than once)
+    /// What others may begin with its VMs: tcp:22, 22/tcp, tcp:80,443, udp:8000-8100, tcp, udp, icmp or any (may be given more than once)
     #[arg(long, value_name = "TRAFFIC")]
     pub(crate) ingress: Vec<String>,
     /// Who those are: a network such as 192.0.2.0/24, a security group, outside (whoever is no VM) or anyone

@@ -44,29 +44,42 @@ pub(crate) fn seconds(text: &str) -> Result<u64, String> {
     number.checked_mul(unit).ok_or_else(wrong)
 }
 
-/// `256MiB`, `2GiB`, `2G` or a number of bytes.
+/// `256MiB`, `1.5GiB`, `2GB`, `2Gi`, `2G` or a number of bytes.
+///
+/// Every unit is a power of 1024, GB too, as in QEMU, Proxmox and Docker. Memory and volumes come in whole MiB, so a fraction
+/// of a larger unit is rounded up to that.
 pub(crate) fn size(text: &str) -> Result<u64, String> {
+    const MAX_DECIMALS: usize = 9;
+    let text = text.trim();
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let unit = text.get(digits.len()..).unwrap_or_default();
     let shift = match unit.to_ascii_lowercase().as_str() {
         "" | "b" => 0,
-        "k" | "kib" => 10,
-        "m" | "mib" => 20,
-        "g" | "gib" => 30,
-        "t" | "tib" => 40,
+        "k" | "kb" | "ki" | "kib" => 10,
+        "m" | "mb" | "mi" | "mib" => 20,
+        "g" | "gb" | "gi" | "gib" => 30,
+        "t" | "tb" | "ti" | "tib" => 40,
         _ => {
             return Err(format!(
                 "`{unit}` is not a unit; use KiB, MiB, GiB or TiB, as in 256MiB"
             ));
         }
     };
-    let number: u64 = digits
-        .trim()
-        .parse()
-        .map_err(|_| "give a size such as 256MiB or 2GiB".to_owned())?;
-    number
-        .checked_mul(1 << shift)
-        .ok_or_else(|| "the size is too large".to_owned())
+    if digits.contains(',') {
+        return Err("a comma is ambiguous; write 1.5GiB or 1536MiB".to_owned());
+    }
+    let (whole, fraction) = digits.trim().split_once('.').unwrap_or((digits.trim(), ""));
+    if shift == 0 && !fraction.is_empty() {
+        return Err("a fraction needs a unit, as in 1.5GiB".to_owned());
+    }
+    let scaled: u64 = Some(format!("{whole}{fraction}"))
+        .filter(|_| fraction.len() <= MAX_DECIMALS && fraction.bytes().all(|b| b.is_ascii_digit()))
+        .and_then(|number| number.parse().ok())
+        .ok_or_else(|| "give a size such as 256MiB or 2GiB".to_owned())?;
+    let divisor = fraction.bytes().fold(1_u128, |divisor, _| divisor * 10);
+    let bytes = (u128::from(scaled) << shift).div_ceil(divisor);
+    let step = if shift > 20 { 1 << 20 } else { 1 };
+    u64::try_from(bytes.next_multiple_of(step)).map_err(|_| "the size is too large".to_owned())
 }
 
 #[cfg(test)]
@@ -78,7 +91,37 @@ mod tests {
         assert_eq!(size("256MiB"), Ok(256 << 20));
         assert_eq!(size("2G"), Ok(2 << 30));
         assert_eq!(size("4096"), Ok(4096));
-        for bad in ["", "MiB", "2 XB", "-1GiB", "99999999999TiB"] {
+        for text in [
+            "2GB",
+            "2gb",
+            "2 GB",
+            "2Gi",
+            "2048MB",
+            "2048Mi",
+            "2097152kB",
+            "2.0GiB",
+            " 2GiB ",
+        ] {
+            assert_eq!(size(text), Ok(2 << 30), "{text}");
+        }
+        assert_eq!(size("1.5GiB"), Ok(1536 << 20));
+        assert_eq!(size(".5TB"), Ok(512 << 30));
+        assert_eq!(size("1.2GB"), Ok(1229 << 20));
+        assert_eq!(size("1.5KiB"), Ok(1536));
+        for bad in [
+            "",
+            "MiB",
+            "2 XB",
+            "-1GiB",
+            "99999999999TiB",
+            "1.5",
+            "1,5GiB",
+            "2,048MB",
+            "1.2.3G",
+            ".G",
+            "1e3M",
+            "1 2G",
+        ] {
             assert!(size(bad).is_err(), "{bad}");
         }
     }

@@ -10,7 +10,8 @@ const MAX_KEY_LENGTH: usize = 63;
 const MAX_VALUE_LENGTH: usize = 255;
 
 /// Key and value pairs by which people select resources. At most [`MAX_LABELS`]; keys of 1 to 63 of
-/// `a-z 0-9 - _ . /`, values of at most 255 bytes without control characters.
+/// `a-z 0-9 - _ . /`, values of at most 255 bytes without control characters. Upper-case letters in keys are converted
+/// to lower case.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "BTreeMap<String, String>", into = "BTreeMap<String, String>")]
 pub struct Labels(BTreeMap<String, String>);
@@ -24,6 +25,9 @@ pub enum LabelError {
     /// A key that is empty, too long or has other characters.
     #[error("the label key `{0}` is not allowed; use 1 to 63 of a-z, 0-9, -, _, . and /")]
     Key(String),
+    /// Two keys that differ only in case.
+    #[error("the label key `{0}` is given twice; keys are not case-sensitive")]
+    Duplicate(String),
     /// A value that is too long or has control characters.
     #[error("the value of label `{0}` is not allowed; use at most 255 bytes without control characters")]
     Value(String),
@@ -61,19 +65,23 @@ impl TryFrom<BTreeMap<String, String>> for Labels {
         if pairs.len() > MAX_LABELS {
             return Err(LabelError::TooMany(pairs.len()));
         }
-        for (key, value) in &pairs {
+        let mut labels = BTreeMap::new();
+        for (key, value) in pairs {
             let key_fits = (1..=MAX_KEY_LENGTH).contains(&key.len())
-                && key
-                    .bytes()
-                    .all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'/'));
+                && key.bytes().all(
+                    |b| matches!(b, b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'/'),
+                );
             if !key_fits {
-                return Err(LabelError::Key(key.clone()));
+                return Err(LabelError::Key(key));
             }
             if value.len() > MAX_VALUE_LENGTH || value.chars().any(char::is_control) {
-                return Err(LabelError::Value(key.clone()));
+                return Err(LabelError::Value(key));
+            }
+            if labels.insert(key.to_ascii_lowercase(), value).is_some() {
+                return Err(LabelError::Duplicate(key));
             }
         }
-        Ok(Self(pairs))
+        Ok(Self(labels))
     }
 }
 
@@ -100,6 +108,8 @@ mod tests {
     fn selects_by_every_pair() {
         let node = labels(&[("rack", "a"), ("disk", "nvme")]).unwrap();
         assert!(node.matches(&labels(&[("rack", "a")]).unwrap()));
+        assert!(node.matches(&labels(&[("Rack", "a")]).unwrap()));
+        assert!(!node.matches(&labels(&[("rack", "A")]).unwrap()));
         assert!(node.matches(&Labels::default()));
         assert!(!node.matches(&labels(&[("rack", "a"), ("gpu", "yes")]).unwrap()));
     }
@@ -107,7 +117,11 @@ mod tests {
     #[test]
     fn refuses_bad_keys_and_values() {
         assert!(matches!(labels(&[("", "x")]), Err(LabelError::Key(_))));
-        assert!(matches!(labels(&[("A", "x")]), Err(LabelError::Key(_))));
+        assert!(matches!(labels(&[("a b", "x")]), Err(LabelError::Key(_))));
+        assert!(matches!(
+            labels(&[("Env", "x"), ("env", "y")]),
+            Err(LabelError::Duplicate(_))
+        ));
         assert!(matches!(labels(&[("a", "x\n")]), Err(LabelError::Value(_))));
         let many: BTreeMap<_, _> = (0..65).map(|i| (format!("k{i}"), String::new())).collect();
         assert_eq!(Labels::try_from(many), Err(LabelError::TooMany(65)));

@@ -105,36 +105,75 @@ impl FromStr for Direction {
     }
 }
 
+impl Traffic {
+    /// Reads a comma-separated list, such as `tcp:80,443`, `80,443/tcp` or `tcp:53,udp:53`.
+    ///
+    /// # Errors
+    /// When an item is not traffic, or a port has no protocol.
+    pub fn parse_list(text: &str) -> Result<Vec<Self>, InvalidRule> {
+        let mut items: Vec<_> = text.split(',').map(split_traffic).collect();
+        // A bare port takes the protocol before it in `tcp:80,443`, and the one after it in `80,443/tcp`.
+        if !text.trim_start().starts_with(char::is_alphabetic) {
+            items.reverse();
+        }
+        let (mut list, mut inherited) = (Vec::new(), None);
+        for (protocol, ports) in items {
+            let protocol = protocol.or(inherited);
+            inherited = ports.and(protocol);
+            let traffic = protocol.and_then(|protocol| Self::from_parts(protocol, ports));
+            list.push(traffic.ok_or_else(|| InvalidRule::Traffic(text.to_owned()))?);
+        }
+        list.sort_unstable();
+        Ok(list)
+    }
+
+    fn from_parts(protocol: &str, ports: Option<&str>) -> Option<Self> {
+        let (first, last) = match ports {
+            None => (1, u16::MAX),
+            Some(ports) => {
+                let (first, last) = ports.split_once(['-', ':']).unwrap_or((ports, ports));
+                // Port 0 is not usable, but ranges are often written from it.
+                (
+                    first.trim().parse::<u16>().ok()?.max(1),
+                    last.trim().parse().ok()?,
+                )
+            }
+        };
+        match (protocol.to_ascii_lowercase().as_str(), ports) {
+            _ if first > last => None,
+            ("tcp", _) => Some(Self::Tcp(first, last)),
+            ("udp", _) => Some(Self::Udp(first, last)),
+            ("icmp", None) => Some(Self::Icmp),
+            ("any" | "all", None) => Some(Self::Any),
+            _ => None,
+        }
+    }
+}
+
+/// Protocol and ports of `tcp:22`, `tcp/22`, `22/tcp`, `tcp` or `22`.
+fn split_traffic(text: &str) -> (Option<&str>, Option<&str>) {
+    let text = text.trim();
+    if text.starts_with(char::is_alphabetic) {
+        let parts = text.split_once([':', '/']);
+        parts.map_or((Some(text), None), |(protocol, ports)| {
+            (Some(protocol), Some(ports))
+        })
+    } else {
+        let parts = text.split_once('/');
+        parts.map_or((None, Some(text)), |(ports, protocol)| {
+            (Some(protocol), Some(ports))
+        })
+    }
+}
+
 impl FromStr for Traffic {
     type Err = InvalidRule;
 
     fn from_str(text: &str) -> Result<Self, InvalidRule> {
-        let wrong = || InvalidRule::Traffic(text.to_owned());
-        let (protocol, ports) = match text.split_once(':') {
-            Some((protocol, ports)) => (protocol, Some(ports)),
-            None => (text, None),
-        };
-        let range = match ports {
-            None => (1, u16::MAX),
-            Some(ports) => {
-                let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
-                let port = |text: &str| {
-                    text.parse::<u16>()
-                        .ok()
-                        .filter(|port| *port > 0)
-                        .ok_or_else(wrong)
-                };
-                (port(first)?, port(last)?)
-            }
-        };
-        match (protocol, ports) {
-            _ if range.0 > range.1 => Err(wrong()),
-            ("tcp", _) => Ok(Self::Tcp(range.0, range.1)),
-            ("udp", _) => Ok(Self::Udp(range.0, range.1)),
-            ("icmp", None) => Ok(Self::Icmp),
-            ("any", None) => Ok(Self::Any),
-            _ => Err(wrong()),
-        }
+        let (protocol, ports) = split_traffic(text);
+        protocol
+            .and_then(|protocol| Self::from_parts(protocol, ports))
+            .ok_or_else(|| InvalidRule::Traffic(text.to_owned()))
     }
 }
 
@@ -246,6 +285,30 @@ mod tests {
     }
 
     #[test]
+    fn the_notations_of_other_firewalls_are_understood() {
+        for (text, expected) in [
+            ("TCP:22", "tcp:22"),
+            ("TCP", "tcp"),
+            ("22/tcp", "tcp:22"),
+            ("tcp/22", "tcp:22"),
+            ("8000:8100/UDP", "udp:8000-8100"),
+            ("tcp:0-65535", "tcp"),
+            ("udp:0-1023", "udp:1-1023"),
+            ("ALL", "any"),
+            ("tcp:80,443", "tcp:80 tcp:443"),
+            ("tcp:80, 8000-8100", "tcp:80 tcp:8000-8100"),
+            ("80,443/tcp,53,123/udp", "tcp:80 tcp:443 udp:53 udp:123"),
+            ("tcp:22,udp:53,123,icmp", "icmp tcp:22 udp:53 udp:123"),
+        ] {
+            let list = Traffic::parse_list(text).unwrap();
+            assert_eq!(
+                Vec::from_iter(list.iter().map(Traffic::to_string)).join(" "),
+                expected
+            );
+        }
+    }
+
+    #[test]
     fn what_is_no_rule_is_refused() {
         for bad in [
             "",
@@ -256,9 +319,16 @@ mod tests {
             "tcp:9-8",
             "icmp:8",
             "any:1",
-            "TCP",
+            "22",
+            "22/icmp",
+            "tcp:80,",
+            "tcp,80",
+            "80,tcp",
+            "80,443",
+            "tcp:80 443",
         ] {
             assert!(bad.parse::<Traffic>().is_err(), "{bad}");
+            assert!(Traffic::parse_list(bad).is_err(), "{bad}");
         }
         for bad in [
             "",

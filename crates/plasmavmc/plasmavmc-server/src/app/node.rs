@@ -52,9 +52,10 @@ pub(crate) async fn update(
         }
         let mut labels: BTreeMap<String, String> = wanted.own_labels.clone().into();
         for (key, value) in &change.labels {
+            let key = key.to_ascii_lowercase();
             match value {
-                Some(value) => drop(labels.insert(key.clone(), value.clone())),
-                None => drop(labels.remove(key)),
+                Some(value) => drop(labels.insert(key, value.clone())),
+                None => drop(labels.remove(&key)),
             }
         }
         wanted.own_labels = Labels::try_from(labels).map_err(|error| invalid(error.to_string()))?;

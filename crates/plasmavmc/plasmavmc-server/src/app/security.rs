@@ -11,7 +11,7 @@ use plasmavmc_client::types::{
 };
 use plasmavmc_core::{
     DEFAULT_GROUP, Desired, Direction, InvalidRule, MAX_RULES, MAX_SECURITY_GROUPS, NetworkMode, Peer,
-    Placement, SecurityRule, free_egress, is_reserved,
+    Placement, SecurityRule, Traffic, free_egress, is_reserved,
 };
 
 use super::once::{Once, RequestKey};
@@ -84,23 +84,30 @@ async fn find(scope: &Scope<'_>, group: &str) -> Result<Stored<SecurityGroupReco
 }
 
 fn read(rules: &[Wire]) -> Result<BTreeSet<SecurityRule>, ApiError> {
-    let read = |rule: &Wire| -> Result<SecurityRule, InvalidRule> {
-        Ok(SecurityRule {
-            direction: rule.direction.parse()?,
-            traffic: rule.traffic.parse()?,
-            peer: rule.peer.parse()?,
-        })
+    let mut all = BTreeSet::new();
+    let mut read = |rule: &Wire| -> Result<(), InvalidRule> {
+        let (direction, peer): (_, Peer) = (rule.direction.parse()?, rule.peer.parse()?);
+        all.extend(
+            Traffic::parse_list(&rule.traffic)?
+                .into_iter()
+                .map(|traffic| SecurityRule {
+                    direction,
+                    traffic,
+                    peer: peer.clone(),
+                }),
+        );
+        Ok(())
     };
-    let rules = rules.iter().map(|rule| {
+    for rule in rules {
         read(rule).map_err(|error| {
             let text = error.to_string();
             match text.split_once("; ") {
                 Some((what, hint)) => invalid(what).hint(hint),
                 None => invalid(text),
             }
-        })
-    });
-    rules.collect()
+        })?;
+    }
+    Ok(all)
 }
 
 /// Refuses rules that name groups that are not there; their own group may still be to come.

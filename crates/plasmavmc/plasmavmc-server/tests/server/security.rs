@@ -186,10 +186,11 @@ async fn what_cannot_be_is_refused_and_says_why() {
         let refused = client.set_vm_security_groups(&project, &bob.name, &groups).await;
         texts.push(refused.unwrap_err().to_string());
     }
-    client
-        .create_security_group(&project, &group("web", &[]))
-        .await
-        .unwrap();
+    let web = group("web", &["ingress TCP:80,443 anyone", "ingress 22/tcp anyone"]);
+    let web = client.create_security_group(&project, &web).await.unwrap();
+    let ingress = web.rules.iter().filter(|rule| rule.direction == "ingress");
+    let ingress: Vec<_> = ingress.map(|rule| rule.traffic.as_str()).collect();
+    assert_eq!(ingress, ["tcp:22", "tcp:80", "tcp:443"]);
     client
         .create_security_group(&project, &group("db", &["ingress any web"]))
         .await
