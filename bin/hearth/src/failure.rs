@@ -6,6 +6,8 @@ use std::process::ExitCode;
 use hearth_service::rest::RestError;
 use hearth_types::ErrorKind;
 
+use crate::output::{escape, escape_lines};
+
 /// A failure that the program itself found, with what to do about it.
 #[derive(Debug)]
 pub(crate) struct Failure {
@@ -122,11 +124,17 @@ pub(crate) fn report(error: &anyhow::Error) -> ExitCode {
         eprintln!("\n{error}");
         return ExitCode::from(130);
     }
-    eprintln!("error: {error:#}");
     let (hint, request_id) = details(error);
+    // A server's message is one line. A local one may have several, such as an excerpt of a configuration file.
+    let escaped = if request_id.is_some() {
+        escape
+    } else {
+        escape_lines
+    };
+    eprintln!("error: {}", escaped(&format!("{error:#}")));
     let kind = kind(error);
     match (hint, kind) {
-        (Some(hint), _) => eprintln!("hint: {hint}"),
+        (Some(hint), _) => eprintln!("hint: {}", escaped(&hint)),
         (None, Some(ErrorKind::Unauthenticated)) => eprintln!("hint: sign in with `hearth login`"),
         (None, Some(ErrorKind::Unavailable)) => {
             eprintln!("hint: `hearth status` shows what runs; `hearth up` starts what does not");
@@ -134,7 +142,7 @@ pub(crate) fn report(error: &anyhow::Error) -> ExitCode {
         _ => {}
     }
     if let Some(id) = request_id {
-        eprintln!("request id: {id}");
+        eprintln!("request id: {}", escape(&id));
     }
     ExitCode::from(kind.map_or(1, exit_code))
 }

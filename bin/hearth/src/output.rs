@@ -1,4 +1,6 @@
 //! Data to standard output (table, JSON or YAML), messages and progress to standard error.
+//!
+//! Text for people passes through [`escape`], because much of it was written by other users. JSON and YAML stay exact.
 
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
@@ -45,12 +47,7 @@ impl Output {
         if self.format != Format::Table {
             return self.value(item);
         }
-        let width = people.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
-        let mut text = String::new();
-        for (name, value) in people.iter().filter(|(_, value)| !value.is_empty()) {
-            text.push_str(&format!("{name:<width$}  {value}\n"));
-        }
-        print(text.trim_end())
+        print(&details(people))
     }
 
     /// A value for programs.
@@ -58,15 +55,45 @@ impl Output {
         match self.format {
             Format::Yaml => {
                 let text = serde_saphyr::to_string(&value).context("cannot write YAML")?;
-                print(text.trim_end())
+                print_exact(text.strip_suffix('\n').unwrap_or(&text))
             }
-            _ => print(&serde_json::to_string_pretty(value)?),
+            _ => print_exact(&serde_json::to_string_pretty(value)?),
         }
     }
 }
 
-/// A line of data. A reader that went away (`hearth vm list | head -1`) is not an error.
+/// Makes text safe to show as part of one line: characters that move the cursor, start a terminal command, break the line or
+/// reorder it are written as `\n`, `\r`, `\t` or `\u{1b}`.
+pub(crate) fn escape(text: &str) -> String {
+    escape_except(text, &[])
+}
+
+fn escape_except(text: &str, kept: &[char]) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for c in text.chars() {
+        // Line and paragraph separators, and Unicode's Bidi_Control characters.
+        let reorders = matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        if (c.is_control() || reorders) && !kept.contains(&c) {
+            escaped.extend(c.escape_default());
+        } else {
+            escaped.push(c);
+        }
+    }
+    escaped
+}
+
+/// For a message that may have several lines: each further one is marked as a continuation, so it cannot pass for another message.
+pub(crate) fn escape_lines(text: &str) -> String {
+    Vec::from_iter(text.trim_end_matches('\n').split('\n').map(escape)).join("\n  | ")
+}
+
+/// Lines of data: a table or a document. Newlines and tabs stay, so [`escape`] the values that are put into a line.
 pub(crate) fn print(text: &str) -> Result<()> {
+    print_exact(&escape_except(text, &['\n', '\t']))
+}
+
+/// A reader that went away (`hearth vm list | head -1`) is not an error.
+fn print_exact(text: &str) -> Result<()> {
     let mut out = std::io::stdout().lock();
     match writeln!(out, "{text}").and_then(|()| out.flush()) {
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
@@ -74,10 +101,25 @@ pub(crate) fn print(text: &str) -> Result<()> {
     }
 }
 
+/// Names and values below one another; empty values are left out.
+fn details(fields: &[(&str, String)]) -> String {
+    let width = fields.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
+    let lines = fields
+        .iter()
+        .filter(|(_, value)| !value.is_empty())
+        .map(|(name, value)| escape(&format!("{name:<width$}  {value}")));
+    Vec::from_iter(lines).join("\n").trim_end().to_owned()
+}
+
 /// Aligned columns without lines: easy to read, easy to cut.
 pub(crate) fn table(header: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
-    let mut all = vec![header.iter().map(|h| h.to_uppercase()).collect::<Vec<_>>()];
-    all.extend(rows);
+    let mut all = vec![
+        header
+            .iter()
+            .map(|h| escape(&h.to_uppercase()))
+            .collect::<Vec<_>>(),
+    ];
+    all.extend(rows.map(|row| row.iter().map(|cell| escape(cell)).collect()));
     let width = |column: usize| {
         all.iter()
             .filter_map(|row| row.get(column))
@@ -96,9 +138,9 @@ pub(crate) fn table(header: &[&str], rows: impl Iterator<Item = Vec<String>>) ->
     all.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
-/// A message for people.
+/// A message for people, on one line.
 pub(crate) fn note(text: impl AsRef<str>) {
-    eprintln!("{}", text.as_ref());
+    eprintln!("{}", escape(text.as_ref()));
 }
 
 /// Shows what is being waited for: a spinner on a terminal, a line per change elsewhere.
@@ -131,7 +173,7 @@ impl Progress {
             return;
         }
         match &self.bar {
-            Some(bar) => bar.set_message(text.clone()),
+            Some(bar) => bar.set_message(escape(&text)),
             None => note(&text),
         }
         self.last = text;
@@ -140,7 +182,7 @@ impl Progress {
     /// A line that stays.
     pub(crate) fn done(&self, text: impl AsRef<str>) {
         match &self.bar {
-            Some(bar) => bar.println(text.as_ref()),
+            Some(bar) => bar.println(escape(text.as_ref())),
             None => note(text),
         }
     }
@@ -180,6 +222,26 @@ mod tests {
         assert_eq!(bytes(2 << 30), "2 GiB");
         assert_eq!(bytes(100), "100 B");
         assert_eq!(bytes((15 << 20) + 7), "15 MiB");
+    }
+
+    const HOSTILE: &str = "x\n999  admin\r\t\u{1b}[2J\u{7f}\u{85}\u{9b}\u{202e}\u{2066}\u{2028}\0";
+    const ESCAPED: &str = r"x\n999  admin\r\t\u{1b}[2J\u{7f}\u{85}\u{9b}\u{202e}\u{2066}\u{2028}\u{0}";
+
+    #[test]
+    fn control_characters_forge_no_rows() {
+        let rows = [vec![HOSTILE.to_owned(), "1".to_owned()]];
+        assert_eq!(
+            table(&["who", "n"], rows.into_iter()),
+            format!("{:<1$}  N\n{ESCAPED}  1", "WHO", ESCAPED.len())
+        );
+        assert_eq!(details(&[("who", HOSTILE.to_owned())]), format!("who  {ESCAPED}"));
+        assert_eq!(escape_lines("a\nhint: b\u{1b}\n"), "a\n  | hint: b\\u{1b}");
+    }
+
+    #[test]
+    fn ordinary_text_is_not_escaped() {
+        let text = "Jörg 田中 שלום می\u{200c}خواهم 👩\u{200d}💻 \"a\\032b\" it's";
+        assert_eq!(escape(text), text);
     }
 
     #[test]

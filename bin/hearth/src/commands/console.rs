@@ -72,7 +72,8 @@ async fn follow(console: &mut Console, terminal: bool) -> Result<()> {
             }
             received = console.recv() => {
                 let Some(bytes) = received? else {
-                    note("\r\nthe console has ended");
+                    eprint!("\r\n");
+                    note("the console has ended");
                     return Ok(());
                 };
                 let mut out = std::io::stdout().lock();

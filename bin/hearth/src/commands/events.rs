@@ -11,7 +11,7 @@ use time::OffsetDateTime;
 use time::macros::format_description;
 
 use super::Env;
-use crate::output::{Format, note};
+use crate::output::{Format, escape, note};
 
 /// Prints until somebody ends it, or nobody reads any more.
 pub(crate) async fn run(env: &Env, after: Option<String>) -> Result<()> {
@@ -35,7 +35,7 @@ pub(crate) async fn run(env: &Env, after: Option<String>) -> Result<()> {
                 let now =
                     OffsetDateTime::now_utc().format(format_description!("[hour]:[minute]:[second]Z"))?;
                 let name = |id: &VmId| names.get(id).map_or_else(|| id.to_string(), ToString::to_string);
-                format!("{now}  {}", shown(&event, name))
+                format!("{now}  {}", escape(&shown(&event, name)))
             }
             _ => json!({"id": events.position(), "event": event}).to_string(),
         };

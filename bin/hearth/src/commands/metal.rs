@@ -13,7 +13,7 @@ use super::Env;
 use crate::cli::metal::Metal as Command;
 use crate::cluster::metal;
 use crate::failure::fail;
-use crate::output::{Row, note, print};
+use crate::output::{Row, escape_lines, note, print};
 
 /// Pause between two looks at machines that install.
 const LOOK: Duration = Duration::from_secs(1);
@@ -132,11 +132,16 @@ async fn watch(kindling: &KindlingClient, only: Option<&Mac>) -> Result<()> {
                         Outcome::Failed => entry.log.as_str(),
                         _ => "",
                     };
-                    print(format!("{}  {} {} {why}", machine.machine, entry.step, entry.outcome).trim_end())?;
+                    let line = format!("{}  {} {} {why}", machine.machine, entry.step, entry.outcome);
+                    print(&escape_lines(line.trim_end()))?;
                 }
             }
             if before.is_none_or(|(state, _)| state != machine.state) {
-                print(&format!("{}  {}", machine.machine, state(machine.state)))?;
+                print(&escape_lines(&format!(
+                    "{}  {}",
+                    machine.machine,
+                    state(machine.state)
+                )))?;
             }
             states.insert(machine.machine.clone(), (machine.state, shown));
         }

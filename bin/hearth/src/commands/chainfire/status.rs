@@ -186,7 +186,8 @@ fn histogram(row: &MemberRow) {
     if most == 0 {
         return;
     }
-    note(format!("\nlog syncs of {} since its start:", row.name));
+    note("");
+    note(format!("log syncs of {} since its start:", row.name));
     for (end, count) in classes.iter().filter(|(_, count)| *count > 0) {
         let end = end.map_or_else(|| "     more".to_owned(), |ms| format!("{ms:>8.3} ms"));
         let bar = usize::try_from((count * BAR).div_ceil(most)).unwrap_or(0);
