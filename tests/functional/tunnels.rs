@@ -54,18 +54,24 @@ pub(crate) fn backups(platform: &Platform, id: &str) -> Result<()> {
     fs::remove_file(backup("the changes since")?)?;
     platform.hearth("vm pause web --wait").ok()?;
     let last = backup("the changes since")?;
-    let sizes = (fs::metadata(first)?.len(), fs::metadata(&last)?.len());
+    let sizes = (fs::metadata(&first)?.len(), fs::metadata(&last)?.len());
     ensure!(sizes.1 * 4 < sizes.0, "{sizes:?}");
     let node = platform.vm("web")?["node"]
         .as_str()
         .context("no node")?
         .to_owned();
     let disk = platform.data().join(format!("agent-{node}/vms/{id}/disk.qcow2"));
-    Cmd::new("qemu-img")
-        .words("compare -U")
-        .arg(last)
-        .arg(disk)
-        .ok()?;
+    let is_the_disk = |backup: &str| {
+        Cmd::new("qemu-img")
+            .words("compare -U")
+            .arg(backup)
+            .arg(&disk)
+            .ok()
+    };
+    is_the_disk(&last)?;
+    // A retention job removes the oldest file: the next backup must not depend on it.
+    fs::remove_file(first)?;
+    is_the_disk(&backup("is missing")?)?;
     platform.hearth("vm resume web --wait").ok()?;
     platform
         .hearth("vm backup web --volume ghost")

@@ -23,7 +23,7 @@ use self::chainfire::Chainfire;
 pub(crate) use self::cluster::*;
 pub(crate) use self::db::*;
 pub(crate) use self::dns::*;
-use self::iam::{Audit, Iam};
+use self::iam::{Audit, Iam, Project};
 pub(crate) use self::image::*;
 use self::metal::Metal;
 pub(crate) use self::network::*;
@@ -138,6 +138,9 @@ pub(crate) enum Command {
     /// Users, projects and rights
     #[command(subcommand)]
     Iam(Iam),
+    /// Manage projects (the same as `hearth iam project`)
+    #[command(subcommand)]
+    Project(Project),
     /// The audit trail: checks that it is whole, exports it
     #[command(subcommand)]
     Audit(Audit),
@@ -156,5 +159,11 @@ mod tests {
     #[test]
     fn the_command_line_is_consistent() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn the_command_that_hints_name_lists_projects() {
+        let cli = Cli::try_parse_from(["hearth", "project", "list"]).unwrap();
+        assert!(matches!(cli.command, Command::Project(Project::List)));
     }
 }

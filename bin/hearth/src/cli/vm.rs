@@ -162,16 +162,16 @@ pub(crate) struct VmCreate {
     /// Virtual CPUs
     #[arg(long, default_value_t = 1)]
     pub(crate) cpus: u32,
-    /// Memory, such as 256MiB or 2GiB
+    /// Memory, such as 256MiB, 1.5GiB or 2GB (GB means GiB)
     #[arg(long, default_value = "256MiB", value_parser = size)]
     pub(crate) memory: u64,
     /// Size of the disk; the image's own when absent
     #[arg(long, value_parser = size)]
     pub(crate) disk: Option<u64>,
-    /// File with public SSH keys that may sign in (may be given more than once)
+    /// File with public SSH keys, in authorized_keys or RFC 4716 format (may be given more than once)
     #[arg(long)]
     pub(crate) ssh_key: Vec<PathBuf>,
-    /// File with cloud-init user data
+    /// File with cloud-init user data, plain or compressed with gzip
     #[arg(long)]
     pub(crate) user_data: Option<PathBuf>,
     /// Label of the VM (may be given more than once)

@@ -1,6 +1,7 @@
 //! One file per subject of the command line.
 
 mod audit;
+mod backup_chain;
 mod backups;
 mod chainfire;
 mod console;
@@ -10,6 +11,7 @@ mod dns;
 mod events;
 mod fetch;
 mod group;
+mod guest_data;
 mod iam;
 mod image;
 mod metal;
@@ -25,6 +27,7 @@ mod trust;
 mod tunnels;
 mod upgrade;
 pub(crate) mod vm;
+mod vm_backup;
 mod volume;
 
 use std::ffi::OsString;
@@ -112,6 +115,7 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         Command::Db(command) => db::run(&env, command).await,
         Command::Dns(command) => dns::run(&env, command).await,
         Command::Iam(command) => iam::run(&env, command).await,
+        Command::Project(command) => iam::run(&env, crate::cli::iam::Iam::Project(command)).await,
         Command::Audit(command) => audit::run(&env, command).await,
         Command::Completion { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "hearth", &mut std::io::stdout());

@@ -1,10 +1,9 @@
 //! Virtual machines.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use hearth_types::{ErrorKind, Labels, Name};
 use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::types::{
@@ -12,7 +11,7 @@ use plasmavmc_client::types::{
     VmUsage,
 };
 
-use super::{Env, console, op, tunnels};
+use super::{Env, console, guest_data, op, tunnels, vm_backup};
 use crate::cli::{Vm as Command, VmCreate as CreateArgs, Wait};
 use crate::failure::fail;
 use crate::output::{Format, Progress, Row, bytes, note};
@@ -122,7 +121,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             volume,
             full,
         } => {
-            tunnels::backup(
+            vm_backup::run(
                 &client,
                 &project,
                 &existing(&name)?,
@@ -215,17 +214,9 @@ async fn create(env: &Env, client: &PlasmaClient, project: &Name, args: CreateAr
     request.vcpus = args.cpus;
     request.memory_bytes = args.memory;
     request.disk_bytes = args.disk.unwrap_or(0);
-    for file in &args.ssh_key {
-        let keys = read(file)?;
-        request.ssh_keys.extend(
-            keys.lines()
-                .map(str::trim)
-                .filter(|k| !k.is_empty())
-                .map(str::to_owned),
-        );
-    }
+    request.ssh_keys = guest_data::ssh_keys(&args.ssh_key)?;
     if let Some(file) = &args.user_data {
-        request.user_data = read(file)?;
+        request.user_data = guest_data::user_data(file)?;
     }
     request.labels = labels(args.label)?;
     request.node_selector = labels(args.node_label)?;
@@ -300,10 +291,6 @@ fn explained(env: &Env, explanation: &Explanation) -> Result<()> {
         note(format!("restart on another node: {restart}"));
     }
     env.out.list(&explanation.nodes)
-}
-
-fn read(file: &PathBuf) -> Result<String> {
-    std::fs::read_to_string(file).with_context(|| format!("cannot read `{}`", file.display()))
 }
 
 /// Waits when asked to, then shows the VM.

@@ -86,7 +86,7 @@ fn meta_data_json(guest: &Guest) -> String {
 
 /// The user's own user data, if there is any.
 pub(crate) fn user_data(guest: &Guest) -> Option<Vec<u8>> {
-    (!guest.user_data.is_empty()).then(|| guest.user_data.clone().into_bytes())
+    (!guest.user_data.is_empty()).then(|| plasmavmc_core::user_data_for_guest(&guest.user_data))
 }
 
 /// The `user-data` file of a drive. FreeBSD 14 takes keys from there only, so they are repeated where the user gave no user data.

@@ -4,7 +4,7 @@
 //! It does not know time, randomness, storage, network or any wire format: all of these are inputs or belong to
 //! the server, which turns the answers into one transaction.
 //!
-//! Entry points: [`validate`], [`Cluster`] (where a VM goes, and why not), [`Quota`], [`accept`] (a report arrives), [`progress`] (how an operation stands), [`next_step`] (what is left to do),
+//! Entry points: [`validate`], [`parse_ssh_keys`], [`UserData`], [`Cluster`] (where a VM goes, and why not), [`Quota`], [`accept`] (a report arrives), [`progress`] (how an operation stands), [`next_step`] (what is left to do),
 //! [`Volume`] (who may open a disk that outlives its VM), [`shown_state`] (what people see), [`Alloc`] (claims on a node), [`Network::choose`] (an address), [`SecurityRule`] (who may speak with whom), [`Account`] (what a VM has taken, for a bill), [`fence`] (that no disk is open twice), [`judge_passage`] (how a VM changes its node while it runs).
 //!
 //! Invariants: [`Cluster::decide`] never chooses a node whose claims would then exceed its capacity times the overcommit;
@@ -21,6 +21,9 @@ mod operation;
 mod quota;
 mod request;
 mod schedule;
+mod ssh_keys;
+mod text;
+mod user_data;
 mod volume;
 
 pub use account::{Account, Reading, Taken};
@@ -42,6 +45,9 @@ pub use schedule::{
     BEST, Cell, Cluster, Decision, Group, GroupRule, NoPlace, NodeVerdict, NodeView, Pick, Placement, Policy,
     Verdict, Weigher, Weight, WhyNot,
 };
+pub use ssh_keys::{AuthorizedKey, KeyProblem, SshKeyError, parse_ssh_keys};
+pub use text::{EncodingError, decode_text};
+pub use user_data::{UserData, UserDataError, for_guest as user_data_for_guest};
 pub use volume::{
     Holder, KeeperOutcome, KeeperReport, Listed, MAX_VOLUME_BYTES, MAX_VOLUMES_OF_VM, MIN_VOLUME_BYTES,
     Outcome, StorageClass, VmSight, Volume, VolumeGoal, VolumeRefused, check_volume_size, volume_progress,

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use hearth_types::{Labels, Name, NameError};
 use serde::{Deserialize, Serialize};
 
-use crate::Resources;
+use crate::{Resources, UserData, UserDataError, parse_ssh_keys};
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
@@ -164,6 +164,10 @@ pub struct VmRequest {
     pub one_cell: bool,
     /// Names of the groups that it will be a member of.
     pub groups: BTreeSet<Name>,
+    /// SSH keys, one `authorized_keys` line each.
+    pub ssh_keys: Vec<String>,
+    /// cloud-init user data, as it is stored.
+    pub user_data: String,
 }
 
 /// What is wrong with a request. The text says what, why and what to do.
@@ -203,13 +207,13 @@ pub enum InvalidRequest {
         /// The most, in bytes.
         max: u64,
     },
-    /// Too many keys, or one that is none.
-    #[error("SSH key number {number} is not usable: {why}; give the content of a .pub file")]
+    /// An entry that is not a public key.
+    #[error("SSH key number {number} is not usable: {why}")]
     SshKey {
         /// Which, from 1.
         number: usize,
         /// What is wrong with it.
-        why: &'static str,
+        why: String,
     },
     /// Too many keys.
     #[error("{count} SSH keys are too many; give at most {max}")]
@@ -219,16 +223,9 @@ pub enum InvalidRequest {
         /// The most.
         max: usize,
     },
-    /// User data too long.
-    #[error(
-        "user data of {bytes} bytes is too long; the limit is {max}: let it fetch the rest from somewhere"
-    )]
-    UserData {
-        /// How long it is.
-        bytes: usize,
-        /// The most.
-        max: usize,
-    },
+    /// User data that is too long or cannot be read.
+    #[error(transparent)]
+    UserData(#[from] UserDataError),
     /// An unknown network mode.
     #[error("the network mode `{0}` does not exist; use `routed` or `user`, or leave it out")]
     NetworkMode(String),
@@ -296,7 +293,8 @@ pub fn validate(raw: &RawRequest, limits: &Limits) -> Result<VmRequest, InvalidR
             max: limits.max_disk_bytes,
         });
     }
-    check_guest_data(raw, limits)?;
+    let ssh_keys = check_ssh_keys(&raw.ssh_keys, limits)?;
+    let user_data = UserData::from_text(&raw.user_data, limits.max_user_data_bytes)?.into_stored();
     let network_mode = raw.network_mode.as_deref().map(str::parse).transpose()?;
     let hypervisor = match raw.hypervisor.as_str() {
         "" => Hypervisor::KVM,
@@ -322,6 +320,8 @@ pub fn validate(raw: &RawRequest, limits: &Limits) -> Result<VmRequest, InvalidR
         features: raw.features.iter().cloned().collect(),
         one_cell: raw.one_cell,
         groups,
+        ssh_keys,
+        user_data,
     })
 }
 
@@ -350,38 +350,36 @@ fn check_groups(raw: &RawRequest, limits: &Limits) -> Result<BTreeSet<Name>, Inv
         .collect::<Result<_, _>>()?)
 }
 
-fn check_guest_data(raw: &RawRequest, limits: &Limits) -> Result<(), InvalidRequest> {
-    if raw.ssh_keys.len() > limits.max_ssh_keys {
+/// An entry may have several lines, or only a comment: older command lines send each line of a file as an entry.
+fn check_ssh_keys(entries: &[String], limits: &Limits) -> Result<Vec<String>, InvalidRequest> {
+    let bad = |number, why: &str| InvalidRequest::SshKey {
+        number,
+        why: why.to_owned(),
+    };
+    let mut lines = Vec::new();
+    for (number, entry) in (1..).zip(entries) {
+        if entry.len() > limits.max_ssh_key_bytes {
+            return Err(bad(number, "it is too long; give the content of a .pub file"));
+        }
+        if entry.trim().is_empty() {
+            return Err(bad(number, "it is empty; give the content of a .pub file"));
+        }
+        let keys = parse_ssh_keys(entry).map_err(|error| bad(number, &error.to_string()))?;
+        lines.extend(keys.into_iter().map(|key| key.line));
+    }
+    if lines.is_empty() && !entries.is_empty() {
+        return Err(bad(
+            1,
+            "it has comments and no key; give the content of a .pub file",
+        ));
+    }
+    if lines.len() > limits.max_ssh_keys {
         return Err(InvalidRequest::SshKeys {
-            count: raw.ssh_keys.len(),
+            count: lines.len(),
             max: limits.max_ssh_keys,
         });
     }
-    for (index, key) in raw.ssh_keys.iter().enumerate() {
-        let bad = |why| InvalidRequest::SshKey {
-            number: index + 1,
-            why,
-        };
-        if key.len() > limits.max_ssh_key_bytes {
-            return Err(bad("it is too long"));
-        }
-        if key.chars().any(char::is_control) {
-            return Err(bad("it has line breaks or other control characters"));
-        }
-        if key.contains("PRIVATE KEY") {
-            return Err(bad("it is a private key, which must stay where it is"));
-        }
-        if key.split_whitespace().nth(1).is_none() {
-            return Err(bad("it is not of the form `ssh-ed25519 AAAA... comment`"));
-        }
-    }
-    if raw.user_data.len() > limits.max_user_data_bytes {
-        return Err(InvalidRequest::UserData {
-            bytes: raw.user_data.len(),
-            max: limits.max_user_data_bytes,
-        });
-    }
-    Ok(())
+    Ok(lines)
 }
 
 #[cfg(test)]
@@ -397,7 +395,10 @@ mod tests {
             memory_bytes: 256 * MIB,
             disk_bytes: 0,
             image_disk_bytes: GIB,
-            ssh_keys: vec!["ssh-ed25519 AAAA me@here".to_owned()],
+            ssh_keys: vec![
+                "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIGCSLepQd+6TnlADzy7nZI9VNQmvkSViPRrMFuj5UiRP ada@laptop"
+                    .to_owned(),
+            ],
             user_data: String::new(),
             node_selector: Labels::default(),
             network_mode: None,
@@ -453,7 +454,7 @@ mod tests {
         check(
             |r| r.ssh_keys = vec!["-----BEGIN OPENSSH PRIVATE KEY-----".to_owned()],
             &expect![
-                "SSH key number 1 is not usable: it is a private key, which must stay where it is; give the content of a .pub file"
+                "SSH key number 1 is not usable: line 1 starts a private key, which must stay secret; give the .pub file (`ssh-keygen -y -f FILE` prints it)"
             ],
         );
         check(

@@ -30,7 +30,7 @@ const BLIND_ADDRESSES: u32 = 4;
 const MAX_MEMBERS: usize = 1000;
 
 /// The validation's text says what to do after its semicolon.
-fn refused(error: &InvalidRequest) -> ApiError {
+pub(crate) fn refused(error: &InvalidRequest) -> ApiError {
     let text = error.to_string();
     match text.split_once("; ") {
         Some((what, hint)) => invalid(what).hint(hint),
@@ -375,8 +375,8 @@ fn new_record(
         image: image.clone(),
         resources: valid.resources,
         labels: request.labels.clone(),
-        ssh_keys: request.ssh_keys.clone(),
-        user_data: request.user_data.clone(),
+        ssh_keys: valid.ssh_keys.clone(),
+        user_data: valid.user_data.clone(),
         hypervisor: valid.hypervisor.clone(),
         desired: if request.start {
             Desired::Running

@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 
 use crate::app::once::RequestKey;
 
-fn unreadable(what: &str, why: &str) -> ApiError {
+pub(super) fn unreadable(what: &str, why: &str) -> ApiError {
     ApiError::new(
         ErrorKind::InvalidArgument,
         format!("the {what} cannot be read: {why}"),

@@ -9,6 +9,7 @@ mod nodes;
 mod operations;
 mod projects;
 mod security;
+mod vm_create;
 mod vms;
 mod volumes;
 
@@ -114,6 +115,7 @@ pub(crate) fn router(app: App, others: Router) -> Router {
 /// # Errors
 /// Never in practice: every part of it has a JSON form.
 pub fn openapi_json() -> Result<String, serde_json::Error> {
-    let (_, openapi) = api();
+    let (_, mut openapi) = api();
+    vm_create::describe(&mut openapi);
     Ok(openapi.to_pretty_json()? + "\n")
 }

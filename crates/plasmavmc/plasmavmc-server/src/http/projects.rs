@@ -10,6 +10,7 @@ use plasmavmc_client::types::{
 };
 
 use super::extract::{Body, KeyHeader};
+use super::vm_create::VmCreateBody;
 use crate::app::once::RequestKey;
 use crate::app::{App, explain, group, quota};
 
@@ -119,7 +120,7 @@ pub(super) async fn explain_creation(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
-    Body(request): Body<VmCreate>,
+    VmCreateBody(request): VmCreateBody,
 ) -> Result<Json<Explanation>, ApiError> {
     explain::creation(&app, &ctx, &project, &request).await.map(Json)
 }

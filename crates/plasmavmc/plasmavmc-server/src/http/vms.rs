@@ -10,6 +10,7 @@ use plasmavmc_client::types::{
 };
 
 use super::extract::{Body, KeyHeader, OptionalBody, Params};
+use super::vm_create::VmCreateBody;
 use crate::app::once::RequestKey;
 use crate::app::{App, act, create, migrate, usage, vm};
 
@@ -28,7 +29,7 @@ pub(super) async fn create(
     State(app): State<App>,
     Path(project): Path<String>,
     key: RequestKey,
-    Body(request): Body<VmCreate>,
+    VmCreateBody(request): VmCreateBody,
 ) -> Result<(StatusCode, Json<Vm>), ApiError> {
     let vm = create::create(&app, &ctx, &project, &request, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))

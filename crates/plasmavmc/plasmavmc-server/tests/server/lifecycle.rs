@@ -9,6 +9,9 @@ use hearth_types::{ErrorKind, Name};
 use crate::agent::{SMALL, SimAgent, Size};
 use crate::harness::{Cluster, name, until};
 
+pub(crate) const SSH_KEY: &str =
+    "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIGCSLepQd+6TnlADzy7nZI9VNQmvkSViPRrMFuj5UiRP ada@laptop";
+
 pub(crate) async fn settled(client: &PlasmaClient, project: &Name, vm: &str) -> Vm {
     until(&format!("{vm} settles"), async || {
         let vm = client.get_vm(project, &name(vm)).await.unwrap();
@@ -49,7 +52,7 @@ async fn a_vm_is_created_stopped_started_and_deleted_and_nothing_is_left() {
     .await;
 
     let mut request = VmCreate::new("web", "tiny");
-    request.ssh_keys = vec!["ssh-ed25519 AAAA me".to_owned()];
+    request.ssh_keys = vec![SSH_KEY.to_owned()];
     let vm = client.create_vm(&project, &request, None).await.unwrap();
     assert_eq!(
         (vm.state, vm.generation, vm.observed_generation),

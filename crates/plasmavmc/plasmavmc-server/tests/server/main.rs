@@ -13,6 +13,7 @@ mod boot_volumes;
 mod crash;
 mod events;
 mod fill;
+mod guest_data;
 mod harness;
 mod idempotency;
 mod images;

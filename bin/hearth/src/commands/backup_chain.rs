@@ -1,0 +1,307 @@
+//! Chains of VM backups in a directory, and whether one can be continued.
+//!
+//! A backup `DISK.TIME.qcow2` names the one before it as its qcow2 backing file. Beside it, `DISK.TIME.qcow2.sha256` lists the
+//! checksums of it and of every backup that it depends on, in the format of `sha256sum`.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::path::Path;
+
+use sha2::{Digest, Sha256};
+use time::OffsetDateTime;
+
+const QCOW2_MAGIC: [u8; 4] = *b"QFI\xfb";
+/// The qcow2 specification's limit for the name of a backing file.
+const MAX_BACKING_NAME: u32 = 1023;
+/// Enough for a chain of 80 000 backups.
+const MAX_CHECKSUM_FILE_BYTES: u64 = 16 << 20;
+/// `TIME` in a name, with a 0 for each digit.
+const TIME_SHAPE: &[u8] = b"0000-00-00T000000-000000";
+
+/// Why a chain cannot be continued.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ChainError {
+    #[error("`{0}` is missing")]
+    Missing(String),
+    #[error("`{0}` has no checksum to verify it by")]
+    NoChecksum(String),
+    #[error("`{0}` does not match its checksum: it was truncated, changed or replaced")]
+    Changed(String),
+    #[error("`{0}` is not a backup of this chain")]
+    Foreign(String),
+    #[error("`{0}` cannot be read: {1}")]
+    Unreadable(String, io::Error),
+}
+
+/// A verified chain, newest backup first. The default is the empty one, which a full backup starts from.
+#[derive(Debug, Default)]
+pub(super) struct Chain(Vec<Link>);
+
+#[derive(Debug)]
+struct Link {
+    name: String,
+    sha256: String,
+    /// Inode, size and modification time when it was verified.
+    identity: [i128; 4],
+}
+
+/// The name of a backup of `disk`. Names sort by age.
+pub(super) fn file_name(disk: &str, now: OffsetDateTime) -> String {
+    let (hour, minute, second, micro) = now.to_hms_micro();
+    format!(
+        "{disk}.{}T{hour:02}{minute:02}{second:02}-{micro:06}.qcow2",
+        now.date()
+    )
+}
+
+fn is_backup_of(disk: &str, name: &str) -> bool {
+    let time = || name.strip_prefix(disk)?.strip_prefix('.')?.strip_suffix(".qcow2");
+    time().is_some_and(|time| {
+        let shape = time.bytes().map(|b| if b.is_ascii_digit() { b'0' } else { b });
+        shape.eq(TIME_SHAPE.iter().copied())
+    })
+}
+
+/// The newest backup of `disk` in a directory.
+pub(super) fn newest(directory: &Path, disk: &str) -> io::Result<Option<String>> {
+    let names = fs::read_dir(directory)?.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+    Ok(names.filter(|name| is_backup_of(disk, name)).max())
+}
+
+/// The name of the backing file of a qcow2 file.
+pub(super) fn backing_file(file: &File) -> io::Result<Option<String>> {
+    let (mut magic, mut offset, mut length) = ([0; 4], [0; 8], [0; 4]);
+    file.read_exact_at(&mut magic, 0)?;
+    file.read_exact_at(&mut offset, 8)?;
+    file.read_exact_at(&mut length, 16)?;
+    let (offset, length) = (u64::from_be_bytes(offset), u32::from_be_bytes(length));
+    if magic != QCOW2_MAGIC || length > MAX_BACKING_NAME {
+        return Err(io::Error::other("it is not a qcow2 file"));
+    }
+    if offset == 0 {
+        return Ok(None);
+    }
+    let mut name = vec![0; length as usize];
+    file.read_exact_at(&mut name, offset)?;
+    Ok(Some(String::from_utf8_lossy(&name).into_owned()))
+}
+
+impl Chain {
+    /// Follows the backing files from `newest` down to the full backup, and reads each file to check its checksum.
+    pub(super) fn verify(directory: &Path, newest: &str) -> Result<Self, ChainError> {
+        let mut checksums = read_checksums(directory, newest)?;
+        // Missing files are found before anything long is read.
+        for name in checksums.keys() {
+            identity(directory, name)?;
+        }
+        let (mut links, mut next) = (Vec::new(), Some(newest.to_owned()));
+        while let Some(name) = next {
+            // Each entry is used once, so a loop of backing files ends here too.
+            let Some(sha256) = checksums.remove(&name) else {
+                return Err(ChainError::NoChecksum(name));
+            };
+            let identity = identity(directory, &name)?;
+            let unreadable = |error| ChainError::Unreadable(name.clone(), error);
+            let file = File::open(directory.join(&name)).map_err(unreadable)?;
+            if sha256_of(&file).map_err(unreadable)? != sha256 {
+                return Err(ChainError::Changed(name));
+            }
+            next = backing_file(&file).map_err(unreadable)?;
+            links.push(Link {
+                name,
+                sha256,
+                identity,
+            });
+        }
+        Ok(Self(links))
+    }
+
+    /// The backup that the next one builds on.
+    pub(super) fn newest(&self) -> Option<&str> {
+        self.0.first().map(|link| link.name.as_str())
+    }
+
+    /// Checks that no file was removed or written to since the chain was verified.
+    pub(super) fn check_untouched(&self, directory: &Path) -> Result<(), ChainError> {
+        for link in &self.0 {
+            if identity(directory, &link.name)? != link.identity {
+                return Err(ChainError::Changed(link.name.clone()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the checksum file of a new backup on top of this chain.
+    pub(super) fn write_checksums(&self, directory: &Path, name: &str, sha256: &str) -> io::Result<()> {
+        let earlier = self
+            .0
+            .iter()
+            .rev()
+            .map(|link| (link.sha256.as_str(), link.name.as_str()));
+        let lines = earlier
+            .chain([(sha256, name)])
+            .map(|(sha256, name)| format!("{sha256}  {name}\n"));
+        let mut file = File::options()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(directory.join(format!("{name}.sha256")))?;
+        file.write_all(lines.collect::<String>().as_bytes())?;
+        file.sync_all()
+    }
+}
+
+fn read_checksums(directory: &Path, backup: &str) -> Result<BTreeMap<String, String>, ChainError> {
+    let name = format!("{backup}.sha256");
+    if !directory.join(&name).is_file() {
+        return Err(ChainError::NoChecksum(backup.to_owned()));
+    }
+    let mut text = String::new();
+    File::open(directory.join(&name))
+        .and_then(|file| file.take(MAX_CHECKSUM_FILE_BYTES).read_to_string(&mut text))
+        .map_err(|error| ChainError::Unreadable(name, error))?;
+    let entries = text.lines().filter_map(|line| line.split_once("  "));
+    // A chain never leaves its directory.
+    let entries = entries.filter(|(_, name)| !name.contains('/'));
+    Ok(entries
+        .map(|(sha256, name)| (name.to_owned(), sha256.to_owned()))
+        .collect())
+}
+
+fn identity(directory: &Path, name: &str) -> Result<[i128; 4], ChainError> {
+    match fs::metadata(directory.join(name)) {
+        Ok(file) if file.is_file() => Ok([
+            file.ino().into(),
+            file.len().into(),
+            file.mtime().into(),
+            file.mtime_nsec().into(),
+        ]),
+        Ok(_) => Err(ChainError::Foreign(name.to_owned())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Err(ChainError::Missing(name.to_owned())),
+        Err(error) => Err(ChainError::Unreadable(name.to_owned(), error)),
+    }
+}
+
+fn sha256_of(mut file: &File) -> io::Result<String> {
+    let (mut digest, mut buffer) = (Sha256::new(), vec![0; 1 << 20]);
+    loop {
+        match file.read(&mut buffer)? {
+            0 => return Ok(hex::encode(digest.finalize())),
+            read => digest.update(&buffer[..read]),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    /// Three backups, oldest first. Only their headers are qcow2.
+    fn chain_of_three() -> (tempfile::TempDir, Vec<String>) {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut names, mut chain) = (Vec::new(), Chain::default());
+        for day in 0..3 {
+            let name = file_name("web", OffsetDateTime::UNIX_EPOCH + time::Duration::days(day));
+            let backing = chain.newest().unwrap_or_default();
+            let mut bytes = [QCOW2_MAGIC, 3_u32.to_be_bytes()].concat();
+            bytes.extend(if backing.is_empty() { 0_u64 } else { 20 }.to_be_bytes());
+            bytes.extend(u32::try_from(backing.len()).unwrap().to_be_bytes());
+            bytes.extend(backing.bytes().chain([7; 100]));
+            fs::write(dir.path().join(&name), &bytes).unwrap();
+            let sha256 = hex::encode(Sha256::digest(&bytes));
+            chain.write_checksums(dir.path(), &name, &sha256).unwrap();
+            chain = Chain::verify(dir.path(), &name).unwrap();
+            names.push(name);
+        }
+        (dir, names)
+    }
+
+    #[test]
+    fn a_whole_chain_is_continued_and_sha256sum_agrees() {
+        let (dir, names) = chain_of_three();
+        for other in [
+            "web.restored.qcow2",
+            "web.data.2030-01-01T000000-000000.qcow2",
+            "web2.qcow2",
+        ] {
+            fs::write(dir.path().join(other), "").unwrap();
+        }
+        assert_eq!(newest(dir.path(), "web").unwrap().as_ref(), names.last());
+        let chain = Chain::verify(dir.path(), &names[2]).unwrap();
+        assert_eq!(chain.0.len(), 3);
+        chain.check_untouched(dir.path()).unwrap();
+        let mut check = Command::new("sha256sum");
+        let output = check
+            .arg("-c")
+            .arg(format!("{}.sha256", names[2]))
+            .current_dir(&dir)
+            .output();
+        assert_eq!(
+            String::from_utf8(output.unwrap().stdout)
+                .unwrap()
+                .matches(": OK")
+                .count(),
+            3
+        );
+    }
+
+    #[test]
+    fn damage_to_any_link_is_found_and_named() {
+        type Damage = fn(&Path, Vec<u8>) -> io::Result<()>;
+        let damages: [(Damage, &str); 5] = [
+            (|path, _| fs::remove_file(path), "is missing"),
+            (
+                |path, bytes| fs::write(path, &bytes[..bytes.len() - 1]),
+                "truncated",
+            ),
+            (|path, _| fs::write(path, ""), "truncated"),
+            (
+                |path, bytes| fs::write(path, [&bytes[..bytes.len() - 1], &[8]].concat()),
+                "changed",
+            ),
+            (
+                |path, _| fs::remove_file(path).and_then(|()| fs::create_dir(path)),
+                "not a backup",
+            ),
+        ];
+        for (damage, expected) in damages {
+            for link in 0..3 {
+                let (dir, names) = chain_of_three();
+                let path = dir.path().join(&names[link]);
+                damage(&path, fs::read(&path).unwrap()).unwrap();
+                let error = Chain::verify(dir.path(), &names[2]).unwrap_err().to_string();
+                assert!(
+                    error.contains(expected) && error.contains(&names[link]),
+                    "{error}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn a_link_without_a_checksum_is_not_trusted() {
+        let (dir, names) = chain_of_three();
+        let list = dir.path().join(format!("{}.sha256", names[2]));
+        let text = fs::read_to_string(&list).unwrap();
+        fs::write(&list, text.split_once('\n').unwrap().1).unwrap();
+        let verify = || Chain::verify(dir.path(), &names[2]).unwrap_err();
+        assert!(matches!(verify(), ChainError::NoChecksum(name) if name == names[0]));
+        fs::remove_file(&list).unwrap();
+        assert!(matches!(verify(), ChainError::NoChecksum(name) if name == names[2]));
+    }
+
+    #[test]
+    fn a_link_that_goes_during_a_backup_is_noticed() {
+        let (dir, names) = chain_of_three();
+        let chain = Chain::verify(dir.path(), &names[2]).unwrap();
+        fs::remove_file(dir.path().join(&names[0])).unwrap();
+        assert!(matches!(
+            chain.check_untouched(dir.path()),
+            Err(ChainError::Missing(_))
+        ));
+    }
+}

@@ -1,0 +1,118 @@
+//! The files of `vm create --ssh-key` and `--user-data`.
+
+use std::fmt::Display;
+use std::fs::File;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+use hearth_types::ErrorKind;
+use plasmavmc_core::{Limits, UserData, decode_text, parse_ssh_keys};
+
+use crate::failure::fail;
+use crate::output::note;
+
+/// More than any valid file has, even in UTF-16.
+const MAX_FILE_BYTES: u64 = 2 << 20;
+
+/// The keys of all files, one `authorized_keys` line each.
+pub(super) fn ssh_keys(files: &[PathBuf]) -> Result<Vec<String>> {
+    const WHAT: &str = "SSH key file";
+    let mut lines = Vec::new();
+    for file in files {
+        // The argument may be a secret, so it is not repeated.
+        if !file.exists() && file.to_string_lossy().contains(" AAAA") {
+            return Err(fail(
+                ErrorKind::InvalidArgument,
+                "--ssh-key takes the name of a file, not the key itself",
+                "as in --ssh-key ~/.ssh/id_ed25519.pub",
+            ));
+        }
+        let text = decode_text(&read(WHAT, file)?).map_err(|error| refused(WHAT, file, error))?;
+        let keys = parse_ssh_keys(&text).map_err(|error| refused(WHAT, file, error))?;
+        if keys.is_empty() {
+            return Err(refused(
+                WHAT,
+                file,
+                "it has no key; give a .pub file, such as ~/.ssh/id_ed25519.pub",
+            ));
+        }
+        for (number, key) in (1..).zip(keys) {
+            if let Some(warning) = key.warning {
+                note(format!("warning: key {number} of `{}` {warning}", file.display()));
+            }
+            if !lines.contains(&key.line) {
+                lines.push(key.line);
+            }
+        }
+    }
+    Ok(lines)
+}
+
+/// The value for the request's `user_data`.
+pub(super) fn user_data(file: &Path) -> Result<String> {
+    const WHAT: &str = "user data file";
+    let data = UserData::from_bytes(&read(WHAT, file)?, Limits::default().max_user_data_bytes)
+        .map_err(|error| refused(WHAT, file, error))?;
+    if let Some(warning) = data.warning() {
+        note(format!("warning: user data `{}`: {warning}", file.display()));
+    }
+    Ok(data.into_stored())
+}
+
+fn read(what: &str, file: &Path) -> Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    File::open(file)
+        .and_then(|opened| opened.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
+        .with_context(|| format!("cannot read `{}`", file.display()))?;
+    if bytes.len() as u64 > MAX_FILE_BYTES {
+        return Err(refused(
+            what,
+            file,
+            "it is larger than 2 MiB; check that it is the right file",
+        ));
+    }
+    Ok(bytes)
+}
+
+/// The text after the semicolon of `why` is the hint.
+fn refused(what: &str, file: &Path, why: impl Display) -> anyhow::Error {
+    let why = why.to_string();
+    let (why, hint) = why.split_once("; ").unwrap_or((&why, ""));
+    let message = format!("cannot use the {what} `{}`: {why}", file.display());
+    fail(ErrorKind::InvalidArgument, message, hint)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KEY: &str =
+        "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIGCSLepQd+6TnlADzy7nZI9VNQmvkSViPRrMFuj5UiRP ada@laptop";
+
+    #[test]
+    fn key_files_are_decoded_merged_and_refused_by_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = |name: &str, bytes: &[u8]| {
+            std::fs::write(dir.path().join(name), bytes).unwrap();
+            dir.path().join(name)
+        };
+        let windows = format!("\u{feff}{KEY}\r\n");
+        let utf16: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let both = [file("a.pub", windows.as_bytes()), file("b.pub", &utf16)];
+        assert_eq!(ssh_keys(&both).unwrap(), [KEY]);
+        for (file, expected) in [
+            (file("empty.pub", b""), "empty.pub`: it has no key"),
+            (
+                file("page.pub", b"\n404: Not Found"),
+                "page.pub`: line 2 is not an SSH public key",
+            ),
+            ("/dev/zero".into(), "larger than 2 MiB"),
+            (KEY.into(), "not the key itself"),
+        ] {
+            let error = ssh_keys(&[file]).unwrap_err();
+            assert_eq!(crate::failure::kind(&error), Some(ErrorKind::InvalidArgument));
+            assert!(error.to_string().contains(expected), "{error}");
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! `hearth vm backup`: a backup is incremental only on top of a chain that was verified.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+use hearth_types::{ErrorKind, Name};
+use plasmavmc_client::{Console, PlasmaClient};
+use sha2::{Digest, Sha256};
+
+use super::backup_chain::{self, Chain};
+use crate::failure::fail;
+use crate::output::{Progress, bytes, note, print};
+
+pub(super) async fn run(
+    client: &PlasmaClient,
+    project: &Name,
+    vm: &Name,
+    volume: Option<&Name>,
+    directory: &Path,
+    full: bool,
+) -> Result<()> {
+    fs::create_dir_all(directory)
+        .with_context(|| format!("cannot create the directory `{}`", directory.display()))?;
+    let disk = volume.map_or_else(|| vm.to_string(), |volume| format!("{vm}.{volume}"));
+    let chain = if full {
+        Chain::default()
+    } else {
+        base(directory, &disk).await?
+    };
+    let name = backup_chain::file_name(&disk, time::OffsetDateTime::now_utc());
+    let since = chain.newest().unwrap_or_default();
+    let stream = client.backup(project, vm, volume, &name, since).await?;
+    let (path, part) = (directory.join(&name), directory.join(format!("{name}.part")));
+    let saved = async {
+        let (file, sha256) = receive(stream, &part).await?;
+        let summary = seal(&chain, directory, &name, &file, &sha256)?;
+        fs::rename(&part, &path)?;
+        File::open(directory)?.sync_all()?;
+        anyhow::Ok(format!("{}: {summary}", bytes(file.metadata()?.len())))
+    };
+    let saved = saved.await.inspect_err(|_| drop(fs::remove_file(&part)));
+    note(saved.with_context(|| format!("no backup of `{disk}` was made"))?);
+    print(&path.display().to_string())
+}
+
+/// The chain to build on; the empty one if there is none or it is broken.
+async fn base(directory: &Path, disk: &str) -> Result<Chain> {
+    let newest = backup_chain::newest(directory, disk)
+        .with_context(|| format!("cannot list `{}`", directory.display()))?;
+    let Some(newest) = newest else {
+        return Ok(Chain::default());
+    };
+    let mut progress = Progress::new();
+    progress.show("verifying the earlier backups");
+    let (directory, name) = (directory.to_owned(), newest.clone());
+    let verified = tokio::task::spawn_blocking(move || Chain::verify(&directory, &name)).await?;
+    drop(progress);
+    Ok(verified.unwrap_or_else(|error| {
+        note(format!(
+            "warning: taking a full backup, because the chain of `{newest}` cannot be relied on: {error}"
+        ));
+        Chain::default()
+    }))
+}
+
+/// Checks what a received backup depends on, and writes its checksum file. Returns what it holds.
+fn seal(chain: &Chain, directory: &Path, name: &str, file: &File, sha256: &str) -> Result<String> {
+    let Some(backing) = backup_chain::backing_file(file)? else {
+        Chain::default().write_checksums(directory, name, sha256)?;
+        return Ok(match chain.newest() {
+            None => "everything".to_owned(),
+            Some(since) => format!(
+                "everything, because the node has no record of the changes after {since} (the VM was restarted, migrated or backed up elsewhere)"
+            ),
+        });
+    };
+    anyhow::ensure!(
+        chain.newest() == Some(&backing),
+        "the node sent the changes since `{backing}`, which were not asked for"
+    );
+    chain.check_untouched(directory).map_err(|error| {
+        fail(
+            ErrorKind::Conflict,
+            format!("the earlier backups changed meanwhile: {error}"),
+            "run the command again; it will take a full backup",
+        )
+    })?;
+    chain.write_checksums(directory, name, sha256)?;
+    Ok(format!("the changes since {backing}, which it needs"))
+}
+
+/// Returns the file and its SHA-256.
+async fn receive(mut stream: Console, part: &Path) -> Result<(File, String)> {
+    let mut file = File::options()
+        .read(true)
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(part)?;
+    let mut digest = Sha256::new();
+    let mut next = async || stream.recv().await?.context("it was cut off");
+    let mut left = u64::from_be_bytes(next().await?.as_ref().try_into()?);
+    while left > 0 {
+        let piece = next().await?;
+        left = left
+            .checked_sub(piece.len() as u64)
+            .context("more came than was announced")?;
+        digest.update(&piece);
+        file.write_all(&piece)?;
+    }
+    file.sync_all()?;
+    Ok((file, hex::encode(digest.finalize())))
+}

@@ -1,0 +1,306 @@
+//! SSH public keys, from an `authorized_keys` or `.pub` file (sshd(8)) or in the format of RFC 4716.
+//!
+//! Errors never quote the input: it may be a private key.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use ssh_key::public::{KeyData, RsaPublicKey};
+use ssh_key::{Algorithm, Certificate, PublicKey};
+
+use crate::text::BOM;
+
+const RFC4716_BEGIN: &str = "---- BEGIN SSH2 PUBLIC KEY ----";
+const RFC4716_END: &str = "---- END SSH2 PUBLIC KEY ----";
+/// The sizes that OpenSSH accepts.
+const RSA_BITS: std::ops::RangeInclusive<u32> = 1024..=16384;
+/// Options of sshd(8) that may also be written with `no-`.
+const SWITCHES: [&str; 7] = [
+    "agent-forwarding",
+    "port-forwarding",
+    "pty",
+    "touch-required",
+    "user-rc",
+    "verify-required",
+    "x11-forwarding",
+];
+const OPTIONS_WITH_VALUE: [&str; 8] = [
+    "command",
+    "environment",
+    "expiry-time",
+    "from",
+    "permitlisten",
+    "permitopen",
+    "principals",
+    "tunnel",
+];
+
+/// A valid public key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AuthorizedKey {
+    /// One line for `authorized_keys`: options, type, key and comment, separated by single spaces.
+    pub line: String,
+    /// Why it will probably let nobody in, although OpenSSH reads it.
+    pub warning: Option<&'static str>,
+}
+
+/// A line that is not a public key.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("line {line} {problem}")]
+pub struct SshKeyError {
+    /// The line, from 1.
+    pub line: usize,
+    /// What is wrong with it.
+    pub problem: KeyProblem,
+}
+
+/// What is wrong with a line. The text after the semicolon says what to do.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum KeyProblem {
+    #[error(
+        "starts a private key, which must stay secret; give the .pub file (`ssh-keygen -y -f FILE` prints it)"
+    )]
+    Private,
+    #[error(
+        "starts a PEM block, which sshd does not read; convert a public key with `ssh-keygen -i -m PKCS8 -f FILE`"
+    )]
+    Pem,
+    #[error("is a fingerprint, not a key; give the content of the .pub file")]
+    Fingerprint,
+    #[error("is enclosed in quotes; remove them")]
+    Quoted,
+    #[error("lacks the key type; put `{0}` and a space in front of the key")]
+    MissingType(String),
+    #[error("names another type than that of its key, `{0}`; copy the whole line from the .pub file")]
+    WrongType(String),
+    #[error("has a key that is wrapped onto the next line; join the lines without a space")]
+    Wrapped,
+    #[error("has a key that is truncated or damaged; copy the whole line from the .pub file")]
+    Damaged,
+    #[error("has two keys; put each on a line of its own")]
+    TwoKeys,
+    #[error("has an RSA key of {0} bits, which OpenSSH rejects; make a new one with `ssh-keygen -t ed25519`")]
+    RsaSize(u32),
+    #[error(
+        "has text in front of the key that is not a list of sshd options, such as the host name of a known_hosts line; remove or correct it"
+    )]
+    Options,
+    #[error("has control characters; remove them")]
+    Control,
+    #[error("starts an RFC 4716 key without an END line; copy the whole file")]
+    Unterminated,
+    #[error("is not an SSH public key; a key looks like `ssh-ed25519 AAAA... comment`")]
+    NotAKey,
+}
+
+/// Reads all keys of a text. Blank lines and comment lines are skipped, so there may be none.
+///
+/// # Errors
+/// The first line that is something else.
+pub fn parse_ssh_keys(text: &str) -> Result<Vec<AuthorizedKey>, SshKeyError> {
+    let text = text.replace("\r\n", "\n");
+    // Files that were concatenated have a byte order mark each.
+    let lines = text
+        .split(['\n', '\r'])
+        .map(|line| line.trim_start_matches(BOM).trim());
+    let mut lines = (1..).zip(lines);
+    let mut keys = Vec::new();
+    while let Some((number, line)) = lines.next() {
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        let mut following = lines.by_ref().map(|(_, line)| line);
+        let key = if line == RFC4716_BEGIN {
+            rfc4716(&mut following)
+        } else {
+            openssh(line).map_err(|problem| match problem {
+                KeyProblem::Damaged if is_wrapped(line, &mut following) => KeyProblem::Wrapped,
+                other => other,
+            })
+        };
+        keys.push(key.map_err(|problem| SshKeyError {
+            line: number,
+            problem,
+        })?);
+    }
+    Ok(keys)
+}
+
+/// `[options] type key [comment]`.
+fn openssh(line: &str) -> Result<AuthorizedKey, KeyProblem> {
+    if line.starts_with("PuTTY-User-Key-File") {
+        return Err(KeyProblem::Private);
+    }
+    let (options, rest) = match line.split_whitespace().next() {
+        Some(first) if is_key_type(first) => ("", line),
+        _ => line.split_at(unquoted(line, char::is_whitespace).next().unwrap_or(line.len())),
+    };
+    let mut words = rest.split_whitespace();
+    let Some(named) = words.next().filter(|word| is_key_type(word)) else {
+        return Err(diagnose(line));
+    };
+    let encoded = words.next().ok_or(KeyProblem::Damaged)?;
+    let (kind, warning) = decode(encoded)?;
+    // RSA keys may be named by their signature algorithms.
+    if named != kind && !(named.starts_with("rsa-sha2-") && kind.starts_with("ssh-rsa")) {
+        return Err(KeyProblem::WrongType(kind));
+    }
+    if !options.is_empty() && !are_options(options) {
+        return Err(KeyProblem::Options);
+    }
+    // OpenSSH would take the second key for a part of the comment.
+    if words.clone().any(|word| decode(word).is_ok()) {
+        return Err(KeyProblem::TwoKeys);
+    }
+    assemble([options, &kind, encoded].into_iter().chain(words), warning)
+}
+
+fn assemble<'a>(
+    fields: impl Iterator<Item = &'a str>,
+    warning: Option<&'static str>,
+) -> Result<AuthorizedKey, KeyProblem> {
+    let line = Vec::from_iter(fields.filter(|field| !field.is_empty())).join(" ");
+    if line.contains(char::is_control) {
+        return Err(KeyProblem::Control);
+    }
+    Ok(AuthorizedKey { line, warning })
+}
+
+/// The lines after the BEGIN line (RFC 4716 section 3).
+fn rfc4716<'a>(lines: &mut impl Iterator<Item = &'a str>) -> Result<AuthorizedKey, KeyProblem> {
+    let (mut encoded, mut comment) = (String::new(), String::new());
+    loop {
+        let mut line = lines.next().ok_or(KeyProblem::Unterminated)?.to_owned();
+        if line == RFC4716_END {
+            break;
+        }
+        while line.ends_with('\\') {
+            line.pop();
+            line.push_str(lines.next().ok_or(KeyProblem::Unterminated)?);
+        }
+        match line.split_once(':') {
+            Some((tag, value)) if tag.eq_ignore_ascii_case("comment") => {
+                value.trim().trim_matches('"').clone_into(&mut comment);
+            }
+            Some(_) => {}
+            None => encoded.push_str(&line),
+        }
+    }
+    let (kind, warning) = decode(&encoded)?;
+    let fields = [kind.as_str(), &encoded].into_iter();
+    assemble(fields.chain(comment.split_whitespace()), warning)
+}
+
+fn is_key_type(word: &str) -> bool {
+    let algorithm = Algorithm::new(word)
+        .into_iter()
+        .chain(Algorithm::new_certificate(word));
+    algorithm
+        .into_iter()
+        .any(|known| !matches!(known, Algorithm::Other(_)))
+}
+
+/// Checks the Base64 field of a key. Returns its type and [`AuthorizedKey::warning`].
+fn decode(encoded: &str) -> Result<(String, Option<&'static str>), KeyProblem> {
+    let blob = STANDARD.decode(encoded).map_err(|_| KeyProblem::Damaged)?;
+    let certificate = Certificate::from_bytes(&blob).ok();
+    let key = match &certificate {
+        Some(certificate) => certificate.public_key().clone(),
+        None => PublicKey::from_bytes(&blob)
+            .map_err(|_| KeyProblem::Damaged)?
+            .into(),
+    };
+    match (&key, certificate) {
+        (KeyData::Other(_), _) => Err(KeyProblem::Damaged),
+        (KeyData::Rsa(rsa), _) if !RSA_BITS.contains(&rsa_bits(rsa)) => {
+            Err(KeyProblem::RsaSize(rsa_bits(rsa)))
+        }
+        (_, Some(_)) => Ok((
+            key.algorithm().to_certificate_type(),
+            Some(
+                "is a certificate, which sshd ignores in authorized_keys; give the plain public key, or the CA's key with the option `cert-authority`",
+            ),
+        )),
+        (KeyData::Dsa(_), None) => Ok((
+            key.algorithm().to_string(),
+            Some("is a DSA key, which OpenSSH 7.0 and later do not accept by default"),
+        )),
+        (_, None) => Ok((key.algorithm().to_string(), None)),
+    }
+}
+
+/// `key_size` counts whole bytes, and older versions of PuTTY made keys of 1023 bits.
+fn rsa_bits(key: &RsaPublicKey) -> u32 {
+    let bytes = key.n().as_bytes().iter().skip_while(|byte| **byte == 0);
+    bytes.fold(0, |bits, byte| {
+        if bits == 0 {
+            8 - byte.leading_zeros()
+        } else {
+            bits + 8
+        }
+    })
+}
+
+/// Positions of the separators that are outside double quotes.
+fn unquoted(text: &str, is_separator: fn(char) -> bool) -> impl Iterator<Item = usize> {
+    let (mut quoted, mut previous) = (false, ' ');
+    text.char_indices().filter_map(move |(at, c)| {
+        quoted ^= c == '"' && previous != '\\';
+        previous = c;
+        (!quoted && is_separator(c)).then_some(at)
+    })
+}
+
+/// sshd skips a key that has an option it does not know.
+fn are_options(list: &str) -> bool {
+    let mut start = 0;
+    unquoted(list, |c| c == ',').chain([list.len()]).all(|end| {
+        let option = list.get(start..end).unwrap_or_default().to_ascii_lowercase();
+        start = end + 1;
+        match option.split_once('=') {
+            Some((name, value)) => {
+                OPTIONS_WITH_VALUE.contains(&name) && value.starts_with('"') && value.ends_with('"')
+            }
+            None => {
+                matches!(option.as_str(), "restrict" | "cert-authority")
+                    || SWITCHES.contains(&option.strip_prefix("no-").unwrap_or(&option))
+            }
+        }
+    })
+}
+
+/// Whether the damaged key of a line is completed by the lines that follow.
+fn is_wrapped<'a>(line: &str, following: impl Iterator<Item = &'a str>) -> bool {
+    /// An RSA key of 16384 bits has 44 lines of 64 characters.
+    const MAX_LINES: usize = 64;
+    let last = line.split_whitespace().next_back();
+    let mut joined = last
+        .filter(|word| !is_key_type(word))
+        .unwrap_or_default()
+        .to_owned();
+    following.take(MAX_LINES).any(|next| {
+        joined.extend(next.split_whitespace().next());
+        decode(&joined).is_ok()
+    })
+}
+
+/// Names what a line without a key type is instead.
+fn diagnose(line: &str) -> KeyProblem {
+    let mut words = line.split_whitespace();
+    let first = words.next().unwrap_or_default();
+    if line.contains("PRIVATE KEY") {
+        KeyProblem::Private
+    } else if line.starts_with("-----BEGIN") {
+        KeyProblem::Pem
+    } else if line.contains("SHA256:") || line.contains("MD5:") {
+        KeyProblem::Fingerprint
+    } else if is_key_type(first.trim_start_matches(['"', '\'', '`', '“', '„', '‘'])) {
+        KeyProblem::Quoted
+    } else if let Ok((kind, _)) = decode(first) {
+        KeyProblem::MissingType(kind)
+    } else if words.any(is_key_type) {
+        KeyProblem::Options
+    } else {
+        KeyProblem::NotAKey
+    }
+}

@@ -1,0 +1,397 @@
+//! cloud-init user data: its accepted forms, the form in which it is stored, and the mistakes that are worth a warning.
+//!
+//! User data is stored as text. Compressed data is unpacked if it then fits the limit, so that guests without cloud-init can
+//! read it. Otherwise it is stored as a MIME message with a gzip body: an agent hands the guest the gzip data itself, and an
+//! older agent the message, which cloud-init reads too.
+
+use std::fmt;
+use std::io::{Read, Write};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use flate2::Compression;
+use flate2::read::MultiGzDecoder;
+use flate2::write::GzEncoder;
+use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
+
+use crate::text::{BOM, EncodingError, decode_text};
+
+/// Largest size of user data once it is decompressed.
+const MAX_UNPACKED_BYTES: usize = 1 << 20;
+
+const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
+const ENVELOPE: &str = "MIME-Version: 1.0\nContent-Type: application/gzip\nContent-Transfer-Encoding: base64\n\
+                        Content-Disposition: attachment; filename=\"hearth-user-data\"\n\n";
+/// RFC 2045 section 6.8: 76 characters of Base64.
+const BYTES_PER_LINE: usize = 57;
+/// Headers whose content is not checked (cloud-init's `INCLUSION_TYPES_MAP`). `#include` covers `#include-once`.
+const OTHER_HEADERS: [&str; 5] = [
+    "#include",
+    "#part-handler",
+    "#cloud-boothook",
+    "#cloud-config-jsonp",
+    "## template: jinja",
+];
+/// How far cloud-init looks for `MIME-Version:`.
+const MIME_WINDOW: usize = 4096;
+
+/// Why user data is refused. The text after the semicolon says what to do.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UserDataError {
+    /// Over the limit as it is.
+    #[error(
+        "user data of {bytes} bytes is too long; the limit is {max}: compress it with gzip, or let it fetch the rest with `#include`"
+    )]
+    TooLong {
+        /// Its size.
+        bytes: usize,
+        /// The limit.
+        max: usize,
+    },
+    /// Over the limit although it is compressed.
+    #[error(
+        "compressed user data of {bytes} bytes is too long; the limit is {max}: let it fetch the rest with `#include`"
+    )]
+    TooLongCompressed {
+        /// Its size.
+        bytes: usize,
+        /// The limit.
+        max: usize,
+    },
+    /// Over 1 MiB once it is decompressed.
+    #[error("user data is larger than 1 MiB when decompressed; let it fetch the rest with `#include`")]
+    TooLongUnpacked,
+    /// Not valid gzip.
+    #[error("the gzip data is truncated or damaged; compress the file again")]
+    Gzip,
+    /// Not text.
+    #[error(transparent)]
+    Encoding(#[from] EncodingError),
+}
+
+/// Accepted user data.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UserData {
+    /// As it was given, but decoded.
+    text: String,
+    stored: String,
+}
+
+impl UserData {
+    /// Reads the content of a file: text in UTF-8 or UTF-16, plain or compressed with gzip.
+    ///
+    /// # Errors
+    /// When it is none of these, or longer than `max` bytes.
+    pub fn from_bytes(bytes: &[u8], max: usize) -> Result<Self, UserDataError> {
+        if !bytes.starts_with(GZIP_MAGIC) {
+            return Self::from_text(&decode_text(bytes)?, max);
+        }
+        let mut unpacked = Vec::new();
+        MultiGzDecoder::new(bytes)
+            .take(MAX_UNPACKED_BYTES as u64 + 1)
+            .read_to_end(&mut unpacked)
+            .map_err(|_| UserDataError::Gzip)?;
+        if unpacked.len() > MAX_UNPACKED_BYTES {
+            return Err(UserDataError::TooLongUnpacked);
+        }
+        let text = decode_text(&unpacked)?;
+        let mut stored = normalise(&text);
+        if stored.len() > max {
+            let packed = if stored.as_bytes() == unpacked {
+                bytes.to_vec()
+            } else {
+                gzip(stored.as_bytes()).map_err(|_| UserDataError::Gzip)?
+            };
+            if packed.len() > max {
+                return Err(UserDataError::TooLongCompressed {
+                    bytes: packed.len(),
+                    max,
+                });
+            }
+            let lines = packed
+                .chunks(BYTES_PER_LINE)
+                .map(|line| STANDARD.encode(line) + "\n");
+            stored = ENVELOPE.to_owned() + &lines.collect::<String>();
+        }
+        Ok(Self { text, stored })
+    }
+
+    /// Reads text, which may be the stored form.
+    ///
+    /// # Errors
+    /// When the guest would get more than `max` bytes.
+    pub fn from_text(text: &str, max: usize) -> Result<Self, UserDataError> {
+        let text = text.trim_start_matches(BOM).to_owned();
+        let stored = normalise(&text);
+        let bytes = for_guest(&stored).len();
+        if bytes > max {
+            return Err(UserDataError::TooLong { bytes, max });
+        }
+        Ok(Self { text, stored })
+    }
+
+    /// The form for requests and records.
+    #[must_use]
+    pub fn into_stored(self) -> String {
+        self.stored
+    }
+
+    /// Why cloud-init would ignore it or fail on it. The parts of MIME messages and the output of templates are not checked.
+    #[must_use]
+    pub fn warning(&self) -> Option<String> {
+        let text = self.text.as_str();
+        let head = text
+            .trim_start()
+            .chars()
+            .take(MIME_WINDOW)
+            .collect::<String>()
+            .to_lowercase();
+        let warning = if head.is_empty() {
+            "it is empty"
+        } else if head.starts_with("#!") && !text.starts_with("#!") {
+            "the script will not run: remove the blank space in front of `#!`"
+        } else if head.starts_with("#!") {
+            if !has_crlf(text) {
+                return None;
+            }
+            "the script has Windows line endings (CRLF), with which it would not run; the guest gets it with LF"
+        } else if OTHER_HEADERS.iter().any(|header| head.starts_with(header)) {
+            return None;
+        } else if head.starts_with("#cloud-config-archive") {
+            return yaml_warning(text, Shape::List);
+        } else if head.starts_with("#cloud-config") {
+            return yaml_warning(text, Shape::Mapping);
+        } else if head.contains("mime-version:") {
+            return None;
+        } else {
+            "cloud-init will ignore it: its first line must be `#cloud-config`, `#!/bin/sh` or another header that cloud-init knows"
+        };
+        Some(warning.to_owned())
+    }
+}
+
+/// The bytes that a guest gets for stored user data.
+#[must_use]
+pub fn for_guest(stored: &str) -> Vec<u8> {
+    let unwrap = || {
+        let body = stored.strip_prefix(ENVELOPE)?;
+        let packed = STANDARD.decode(body.replace('\n', "")).ok()?;
+        // Only the exact layout that `from_bytes` writes, so that the stored size follows from the limit.
+        (body.matches('\n').count() == packed.len().div_ceil(BYTES_PER_LINE)).then_some(packed)
+    };
+    unwrap().unwrap_or_else(|| stored.into())
+}
+
+fn gzip(bytes: &[u8]) -> std::io::Result<Vec<u8>> {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
+    encoder.write_all(bytes)?;
+    encoder.finish()
+}
+
+fn has_crlf(text: &str) -> bool {
+    text.split_once('\n')
+        .is_some_and(|(first, _)| first.ends_with('\r'))
+}
+
+/// cloud-init converts the line endings of scripts and YAML itself; CirrOS, FreeBSD and the tiny image do not.
+fn normalise(text: &str) -> String {
+    if has_crlf(text) && (text.starts_with("#!") || text.starts_with("#cloud-config")) {
+        text.replace("\r\n", "\n")
+    } else {
+        text.to_owned()
+    }
+}
+
+fn yaml_warning(text: &str, expected: Shape) -> Option<String> {
+    let options = serde_saphyr::options! {
+        non_finite_float_policy: serde_saphyr::NonFiniteFloatPolicy::AsString,
+        ignore_binary_tag_for_string: true,
+    };
+    match serde_saphyr::from_str_with_options::<Option<Shape>>(text, options) {
+        Ok(None) => None,
+        Ok(Some(shape)) if shape == expected => None,
+        Ok(Some(_)) => Some(format!(
+            "cloud-init will ignore it: its top level must be {expected}"
+        )),
+        Err(error) => Some(format!(
+            "cloud-init will ignore all or part of it: invalid YAML: {}",
+            error.without_snippet()
+        )),
+    }
+}
+
+/// The top level of a YAML document.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Shape {
+    Mapping,
+    List,
+    Text,
+}
+
+impl fmt::Display for Shape {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Mapping => "a YAML mapping (`key: value`)",
+            Self::List => "a YAML list",
+            Self::Text => "text",
+        })
+    }
+}
+
+impl<'de> Deserialize<'de> for Shape {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(ShapeVisitor)
+    }
+}
+
+struct ShapeVisitor;
+
+impl<'de> Visitor<'de> for ShapeVisitor {
+    type Value = Shape;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a mapping or a list")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Shape, A::Error> {
+        IgnoredAny.visit_map(map).map(|_| Shape::Mapping)
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, list: A) -> Result<Shape, A::Error> {
+        IgnoredAny.visit_seq(list).map(|_| Shape::List)
+    }
+
+    fn visit_str<E>(self, _: &str) -> Result<Shape, E> {
+        Ok(Shape::Text)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MAX: usize = 32 << 10;
+    const CONFIG: &str = "#cloud-config\nwrite_files:\n- path: /etc/mark\n  content: \"grüß\"\n";
+
+    fn delivered(bytes: &[u8]) -> Vec<u8> {
+        let stored = UserData::from_bytes(bytes, MAX).unwrap().into_stored();
+        // The command line sends the stored form, and the server reads it again.
+        assert_eq!(UserData::from_text(&stored, MAX).unwrap().into_stored(), stored);
+        for_guest(&stored)
+    }
+
+    fn warning(text: &str) -> Option<String> {
+        UserData::from_bytes(text.as_bytes(), MAX).unwrap().warning()
+    }
+
+    #[test]
+    fn every_saved_form_reaches_the_guest_as_the_clean_one() {
+        for clean in [CONFIG, "#!/bin/sh\necho ran\n"] {
+            let windows = format!("{BOM}{}", clean.replace('\n', "\r\n"));
+            let utf16: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+            for form in [clean.as_bytes(), windows.as_bytes(), &utf16] {
+                assert_eq!(delivered(form), clean.as_bytes());
+                assert_eq!(delivered(&gzip(form).unwrap()), clean.as_bytes());
+            }
+        }
+        let powershell = b"#ps1\r\nWrite-Host hi\r\n";
+        assert_eq!(delivered(powershell), powershell);
+    }
+
+    #[test]
+    fn data_that_fits_only_compressed_reaches_the_guest_compressed() {
+        let long = CONFIG.to_owned() + &"# filler\n".repeat(10_000);
+        assert_eq!(
+            UserData::from_bytes(long.as_bytes(), MAX),
+            Err(UserDataError::TooLong {
+                bytes: long.len(),
+                max: MAX
+            })
+        );
+        let packed = gzip(long.as_bytes()).unwrap();
+        assert_eq!(delivered(&packed), packed);
+        let marked = gzip(format!("{BOM}{long}").as_bytes()).unwrap();
+        assert_eq!(delivered(&marked), packed);
+        assert_eq!(
+            UserData::from_bytes(&packed, 100),
+            Err(UserDataError::TooLongCompressed {
+                bytes: packed.len(),
+                max: 100
+            })
+        );
+    }
+
+    #[test]
+    fn damaged_and_oversized_input_is_refused() {
+        let packed = gzip(CONFIG.as_bytes()).unwrap();
+        for length in 2..packed.len() {
+            assert_eq!(
+                UserData::from_bytes(&packed[..length], MAX),
+                Err(UserDataError::Gzip)
+            );
+        }
+        let bomb = gzip(&[b'#'; 4096]).unwrap().repeat(100_000);
+        assert_eq!(
+            UserData::from_bytes(&bomb, MAX),
+            Err(UserDataError::TooLongUnpacked)
+        );
+        let padded = ENVELOPE.to_owned() + &"\n".repeat(MAX);
+        assert!(matches!(
+            UserData::from_text(&padded, MAX),
+            Err(UserDataError::TooLong { .. })
+        ));
+    }
+
+    #[test]
+    fn what_cloud_init_reads_gets_no_warning() {
+        for text in [
+            CONFIG,
+            "#cloud-config",
+            "#cloud-config\r\na: 1\r\n",
+            "\n#Cloud-Config\n---\na: 1\n",
+            "#cloud-config\n{\"runcmd\": [[\"ls\", \"/\"]]}",
+            "#cloud-config\nruncmd: [\n  ls\n]\nx: \"a\nb\"\n",
+            "#cloud-config\na: &x {b: 0644}\nc:\n  <<: *x\n  b: .inf\nd: !!binary |\n  H4sIAIDb/U8=\n",
+            "#cloud-config-archive\n- type: text/cloud-config\n  content: x\n",
+            "#cloud-config-jsonp\n[{\"op\": \"add\", \"path\": \"/a\", \"value\": 1}]",
+            "#!/usr/bin/env python3\nprint(1)\n",
+            "#include\nhttps://example.org/a\n",
+            "#include-once\nhttps://example.org/a\n",
+            "#cloud-boothook\n#!/bin/sh\n",
+            "#part-handler\ndef list_types(): pass\n",
+            "## template: jinja\n#cloud-config\n{% if x %}\na: {{ x }}\n{% endif %}\n",
+            "Content-Type: multipart/mixed; boundary=\"b\"\r\nMIME-Version: 1.0\r\n\r\n--b--\r\n",
+        ] {
+            assert_eq!(warning(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn what_cloud_init_would_ignore_gets_a_warning() {
+        for (text, expected) in [
+            ("", "empty"),
+            ("write_files: []\n", "first line"),
+            ("# cloud-config\na: 1\n", "first line"),
+            ("---\n#cloud-config\na: 1\n", "first line"),
+            (
+                "Content-Type: multipart/mixed; boundary=b\n\n--b--\n",
+                "first line",
+            ),
+            ("#cloud-config\nusers:\n\t- name: a\n", "line 3"),
+            ("#cloud-config\na: [1\n", "invalid YAML"),
+            ("#cloud-config\nruncmd: [a]\nruncmd: [b]\n", "duplicate"),
+            ("#cloud-config\na: 1\n---\nb: 2\n", "invalid YAML"),
+            ("#cloud-config\n- a\n", "mapping"),
+            ("#cloud-config\napt-get update\n", "mapping"),
+            ("#cloud-config-archive\na: 1\n", "list"),
+            ("#!/bin/sh\r\necho ran\r\n", "CRLF"),
+            ("\n#!/bin/sh\n", "in front of"),
+        ] {
+            let warning = warning(text).unwrap_or_default();
+            assert!(
+                warning.contains(expected) && !warning.contains('\n'),
+                "{text}: {warning}"
+            );
+        }
+    }
+}

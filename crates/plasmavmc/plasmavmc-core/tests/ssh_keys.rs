@@ -1,0 +1,218 @@
+//! SSH keys are read as OpenSSH reads them: `ssh-keygen` makes the keys and judges the files.
+
+#![expect(clippy::unwrap_used, clippy::panic, reason = "a test")]
+
+use std::fs;
+use std::process::Command;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use plasmavmc_core::{KeyProblem, SshKeyError, parse_ssh_keys};
+use tempfile::TempDir;
+
+struct OpenSsh(TempDir);
+
+impl OpenSsh {
+    fn new() -> Option<Self> {
+        if Command::new("ssh-keygen").arg("-?").output().is_err() {
+            test_env::skip("`ssh-keygen` is not installed (package openssh-client)");
+            return None;
+        }
+        Some(Self(tempfile::tempdir().unwrap()))
+    }
+
+    fn run(&self, args: &[&str]) -> String {
+        let output = Command::new("ssh-keygen")
+            .args(args)
+            .current_dir(&self.0)
+            .output();
+        String::from_utf8(output.unwrap().stdout).unwrap()
+    }
+
+    fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.0.path().join(name))
+            .unwrap()
+            .trim()
+            .to_owned()
+    }
+
+    /// Makes the key pair `KIND-BITS`, and returns its public half.
+    fn generate(&self, kind: &str, bits: &str) -> String {
+        let name = format!("{kind}-{bits}");
+        self.run(&[
+            "-q",
+            "-t",
+            kind,
+            "-b",
+            bits,
+            "-N",
+            "",
+            "-C",
+            "ada@laptop",
+            "-f",
+            &name,
+        ]);
+        self.read(&format!("{name}.pub"))
+    }
+
+    /// Size and fingerprint of each key that OpenSSH finds in a text.
+    fn fingerprints(&self, text: &str) -> Vec<String> {
+        fs::write(self.0.path().join("input"), text).unwrap();
+        let listed = self.run(&["-l", "-f", "input"]);
+        listed
+            .lines()
+            .map(|line| line.split(' ').take(2).collect())
+            .collect()
+    }
+}
+
+fn lines(text: &str) -> Vec<String> {
+    let keys = parse_ssh_keys(text).unwrap_or_else(|error| panic!("{text}: {error}"));
+    keys.into_iter().map(|key| key.line).collect()
+}
+
+fn blob(key: &str) -> &str {
+    key.split(' ').nth(1).unwrap()
+}
+
+/// A key in SSH's wire format, for those that `ssh-keygen` does not make without hardware or at all.
+fn wire(kind: &str, fields: &[&[u8]]) -> String {
+    let mut bytes = Vec::new();
+    for field in [kind.as_bytes()].iter().chain(fields) {
+        bytes.extend(u32::try_from(field.len()).unwrap().to_be_bytes());
+        bytes.extend(*field);
+    }
+    format!("{kind} {} ada@laptop", STANDARD.encode(bytes))
+}
+
+/// The last field of a key.
+fn tail(key: &str, length: usize) -> Vec<u8> {
+    let bytes = STANDARD.decode(blob(key)).unwrap();
+    bytes[bytes.len() - length..].to_vec()
+}
+
+#[test]
+fn every_key_type_is_read_in_every_layout() {
+    let Some(ssh) = OpenSsh::new() else { return };
+    let kinds = [
+        ("ed25519", "256"),
+        ("ecdsa", "256"),
+        ("ecdsa", "384"),
+        ("ecdsa", "521"),
+        ("rsa", "1024"),
+    ];
+    let mut keys = kinds.map(|(kind, bits)| ssh.generate(kind, bits)).to_vec();
+    keys.push(wire(
+        "sk-ssh-ed25519@openssh.com",
+        &[&tail(&keys[0], 32), b"ssh:"],
+    ));
+    keys.push(wire(
+        "sk-ecdsa-sha2-nistp256@openssh.com",
+        &[b"nistp256", &tail(&keys[1], 65), b"ssh:"],
+    ));
+    let plain = keys.len();
+    for index in 0..plain {
+        let name = format!("user{index}.pub");
+        fs::write(ssh.0.path().join(&name), &keys[index]).unwrap();
+        ssh.run(&["-q", "-s", "ed25519-256", "-I", "ada", "-n", "ada", &name]);
+        keys.push(ssh.read(&format!("user{index}-cert.pub")));
+    }
+    for (index, key) in keys.iter().enumerate() {
+        let warning = parse_ssh_keys(key).unwrap()[0].warning;
+        assert_eq!(warning.is_some(), index >= plain, "{key}");
+    }
+
+    let options = r#"restrict,no-X11-forwarding,command="echo \"a, b\"",from="10.0.0.0/8" "#;
+    for prefix in ["", "cert-authority ", options] {
+        let clean: Vec<String> = keys.iter().map(|key| format!("{prefix}{key}")).collect();
+        let tabs = keys
+            .iter()
+            .map(|key| format!("  {prefix}{}\n", key.replace(' ', "\t")));
+        let expected = ssh.fingerprints(&clean.join("\n"));
+        assert_eq!(expected.len(), keys.len());
+        for text in [
+            clean.join("\n"),
+            clean.join("\r\n"),
+            format!("# team keys\n\n{}\n", clean.join("\n\n#bob\n")),
+            tabs.collect(),
+        ] {
+            assert_eq!(ssh.fingerprints(&text), expected);
+            assert_eq!(lines(&text), clean);
+        }
+        // Beyond OpenSSH: files with byte order marks, concatenated.
+        assert_eq!(lines(&format!("\u{feff}{}", clean.join("\r\n\u{feff}"))), clean);
+    }
+}
+
+#[test]
+fn rfc_4716_keys_are_converted() {
+    let Some(ssh) = OpenSsh::new() else { return };
+    let key = ssh.generate("rsa", "1024");
+    let exported = ssh.run(&["-e", "-f", "rsa-1024.pub"]);
+    let read = lines(&format!("{exported}{key}\n{}", exported.replace('\n', "\r\n")));
+    assert_eq!(
+        read.iter().map(|line| blob(line)).collect::<Vec<_>>(),
+        [blob(&key); 3]
+    );
+    assert_eq!(ssh.fingerprints(&read[0]), ssh.fingerprints(&key));
+    let continued = format!(
+        "---- BEGIN SSH2 PUBLIC KEY ----\nSubject: ada\nComment: \"ada@\\\nlaptop\"\n{}\n---- END SSH2 PUBLIC KEY ----",
+        blob(&key)
+    );
+    assert_eq!(lines(&continued), [key]);
+}
+
+#[test]
+fn everything_else_is_refused_with_its_cause_and_line() {
+    let Some(ssh) = OpenSsh::new() else { return };
+    let (key, rsa) = (ssh.generate("ed25519", "256"), ssh.generate("rsa", "1024"));
+    let kind = || "ssh-ed25519".to_owned();
+    let check = |text: &str, problem| {
+        let refused = parse_ssh_keys(&format!("# keys\r\n{key}\r\n{text}\r\n"));
+        assert_eq!(refused, Err(SshKeyError { line: 3, problem }), "{text}");
+    };
+    for (text, problem) in [
+        ("404: Not Found".to_owned(), KeyProblem::NotAKey),
+        ("<!DOCTYPE html>".to_owned(), KeyProblem::NotAKey),
+        ("ssh-ed25519 AAAA me".to_owned(), KeyProblem::Damaged),
+        (
+            "PuTTY-User-Key-File-3: ssh-ed25519".to_owned(),
+            KeyProblem::Private,
+        ),
+        (ssh.run(&["-l", "-f", "ed25519-256.pub"]), KeyProblem::Fingerprint),
+        (
+            ssh.run(&["-e", "-m", "PKCS8", "-f", "rsa-1024.pub"]),
+            KeyProblem::Pem,
+        ),
+        (format!("\"{key}\""), KeyProblem::Quoted),
+        (format!("{} ada", blob(&key)), KeyProblem::MissingType(kind())),
+        (format!("ssh-rsa {}", blob(&key)), KeyProblem::WrongType(kind())),
+        (format!("ssh-ed25519 {}AAAA", blob(&key)), KeyProblem::Damaged),
+        (
+            format!("{}\n{}\n{}", &rsa[..72], &rsa[72..144], &rsa[144..]),
+            KeyProblem::Wrapped,
+        ),
+        (rsa.replacen(' ', "\n", 1), KeyProblem::Wrapped),
+        (
+            wire("ssh-rsa", &[&[1, 0, 1], &[0x7f; 128]]),
+            KeyProblem::RsaSize(1023),
+        ),
+        (
+            format!("---- BEGIN SSH2 PUBLIC KEY ----\n{}", blob(&key)),
+            KeyProblem::Unterminated,
+        ),
+    ] {
+        assert_eq!(ssh.fingerprints(&text), [""; 0], "{text}");
+        check(&text, problem);
+    }
+    for length in "ssh-rsa ".len()..rsa.rfind(' ').unwrap() {
+        check(&rsa[..length], KeyProblem::Damaged);
+    }
+    // `ssh-keygen -l` lists these, but as lines of authorized_keys they would not let their owners in.
+    check(&ssh.read("ed25519-256"), KeyProblem::Private);
+    check(&format!("example.org {key}"), KeyProblem::Options);
+    check(&format!("no-ptty {key}"), KeyProblem::Options);
+    check(&format!("from=10.0.0.1 {key}"), KeyProblem::Options);
+    check(&format!("{key}{rsa}"), KeyProblem::TwoKeys);
+    check(&format!("{key}\u{1b}[2J"), KeyProblem::Control);
+}

@@ -1,0 +1,78 @@
+//! SSH keys and user data, from the request to the agent.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use iam_client::{Node, Role};
+use serde_json::{Value, json};
+
+use crate::agent::{SMALL, SimAgent};
+use crate::harness::{Cluster, until};
+use crate::lifecycle::{SSH_KEY, settled};
+
+/// `#!/bin/sh\n`, compressed with gzip.
+const GZIP: &str = "H4sIAAAAAAAAA1NW1E/KzNMvzuACAB2d+wQKAAAA";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_and_user_data_are_checked_and_reach_the_agent_clean() {
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.ready().await;
+    let agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
+    until("the node registers", async || {
+        client.list_nodes().await.unwrap().items.pop()
+    })
+    .await;
+    let tls = plasmavmc_client::tls_from_ca(cluster.ca_pem().as_bytes()).unwrap();
+    let http = reqwest::Client::builder()
+        .tls_backend_preconfigured(rustls::ClientConfig::clone(&tls))
+        .build()
+        .unwrap();
+    let token = cluster.user("creator", Role::Admin, Node::Root);
+    let post = async |mut body: Value| {
+        (body["name"], body["image"]) = ("web".into(), "tiny".into());
+        let url = format!("https://{}/v1/projects/{project}/vms", server.address);
+        let response = http
+            .post(url)
+            .bearer_auth(&token)
+            .json(&body)
+            .send()
+            .await
+            .unwrap();
+        (response.status().as_u16(), response.text().await.unwrap())
+    };
+
+    for (body, expected) in [
+        (json!({ "ssh_keys": [SSH_KEY, "404: Not Found"] }), "number 2"),
+        (json!({ "ssh_keys": ["# nobody"] }), "no key"),
+        (json!({ "user_data_base64": "#cloud-config" }), "not valid Base64"),
+        (json!({ "user_data_base64": &GZIP[..20] }), "truncated"),
+        (
+            json!({ "user_data_base64": STANDARD.encode("#".repeat(40_000)) }),
+            "too long",
+        ),
+        (
+            json!({ "user_data_base64": GZIP, "user_data": "x" }),
+            "give one of them",
+        ),
+        (json!({ "userdata": "x" }), "unknown field"),
+        (json!({ "vcpus": "two" }), "vcpus"),
+    ] {
+        let (status, text) = post(body).await;
+        assert!(
+            status == 400 && text.contains(expected),
+            "{expected}: {status} {text}"
+        );
+    }
+
+    // An older command line sends comment lines as entries.
+    let keys = [
+        "# team keys".to_owned(),
+        format!("\u{feff}{}\r\n", SSH_KEY.replace(' ', "\t")),
+    ];
+    let body = json!({ "ssh_keys": keys, "user_data_base64": GZIP });
+    let (status, text) = post(body).await;
+    assert_eq!(status, 202, "{text}");
+    settled(&client, &project, "web").await;
+    let spec = agent.guests().pop().unwrap().assignment.spec.unwrap();
+    assert_eq!(spec.ssh_keys, [SSH_KEY]);
+    assert_eq!(spec.user_data, "#!/bin/sh\n");
+}
