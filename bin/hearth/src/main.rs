@@ -41,3 +41,14 @@ fn main() -> ExitCode {
         Err(error) => failure::report(&error),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_command_line_keeps_the_baseline() {
+        let current = api_baseline::command_line::describe(<cli::Cli as clap::CommandFactory>::command());
+        api_baseline::assert_compatible(&api_baseline::baseline("hearth").unwrap().breaks(&current));
+    }
+}
