@@ -1,4 +1,4 @@
-//! Liveness, readiness, metrics and version over HTTP.
+//! Liveness, readiness, metrics and version over HTTP, and the gRPC health service.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -7,6 +7,11 @@ use axum::extract::State;
 use axum::routing::get;
 use http::{StatusCode, header};
 use prometheus_client::registry::Registry;
+use tonic_health::ServingStatus;
+use tonic_health::pb::health_server::HealthServer;
+use tonic_health::server::{HealthReporter, HealthService};
+
+use crate::tasks::{Kind, Tasks};
 
 /// Whether the server can do its work now, and its metrics. Clones share the state.
 #[derive(Clone, Debug)]
@@ -82,6 +87,28 @@ pub fn router(health: Health) -> Router {
 /// `/metrics` alone, for a server whose other probes are its own.
 pub fn metrics_router(health: Health) -> Router {
     Router::new().route("/metrics", get(metrics)).with_state(health)
+}
+
+/// `grpc.health.v1.Health` for the whole server (the empty name) and for `service`: SERVING until the group stops. Watchers
+/// then get NOT_SERVING, and their streams end so that they do not delay the shutdown.
+pub async fn grpc(service: &'static str, tasks: &Tasks) -> HealthServer<HealthService> {
+    let names = ["", service];
+    let mut reporter = HealthReporter::new();
+    for name in names {
+        reporter.set_service_status(name, ServingStatus::Serving).await;
+    }
+    let server = HealthServer::new(HealthService::from_health_reporter(reporter.clone()));
+    let stop = tasks.clone();
+    tasks.spawn("grpc health", Kind::Background, async move {
+        stop.stopping().await;
+        for name in names {
+            reporter.set_service_status(name, ServingStatus::NotServing).await;
+            reporter.clear_service_status(name).await;
+            reporter.set_service_status(name, ServingStatus::NotServing).await;
+        }
+        Ok(())
+    });
+    server
 }
 
 async fn readyz(State(health): State<Health>) -> (StatusCode, String) {

@@ -3,8 +3,13 @@
 //! A connection's first byte tells TLS from plain text: 0x16 opens a TLS handshake record (RFC 8446 section 5.1) and
 //! is no beginning of an HTTP request.
 
+mod loopback_user;
+mod socket_owner;
+mod unknown_path;
+
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
@@ -28,6 +33,7 @@ use tokio_rustls::TlsAcceptor;
 use tower::ServiceExt;
 use tracing::Instrument;
 
+pub use self::loopback_user::LoopbackUser;
 use crate::error::{ApiError, ErrorBody, ErrorDetail, ErrorKind};
 use crate::machines::PeerNames;
 use crate::tasks::{Kind, Tasks, chain};
@@ -69,6 +75,8 @@ pub struct Listener {
     address: SocketAddr,
     /// The same port at the address for other machines.
     outside: Option<TcpListener>,
+    /// The server's data directory, if plain-text clients are identified.
+    data_dir: Option<PathBuf>,
 }
 
 /// A port that could not be bound.
@@ -110,6 +118,7 @@ impl Listener {
             socket: listener,
             address: local,
             outside: None,
+            data_dir: None,
         })
     }
 
@@ -126,6 +135,13 @@ impl Listener {
             listener.outside = Some(bound.map_err(|source| BindError { address, source })?);
         }
         Ok(listener)
+    }
+
+    /// Identifies the user behind each plain-text connection: its requests carry a [`LoopbackUser`].
+    #[must_use]
+    pub fn identify_users(mut self, data_dir: &Path) -> Self {
+        self.data_dir = Some(data_dir.to_owned());
+        self
     }
 
     async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
@@ -161,6 +177,7 @@ impl ServeOptions {
 
 /// Serves `router` until the group stops, then gives open connections a moment to end. Requests carry
 /// [`RequestId`], [`ConnectInfo`]`<SocketAddr>`, and [`PeerIdentity`], [`CommonName`] or [`Plaintext`] in their extensions.
+/// An unknown path is a 404 for an HTTP client and UNIMPLEMENTED for a gRPC client, whatever the router's fallback is.
 ///
 /// # Errors
 /// None today; the result lets it be a critical task.
@@ -188,10 +205,11 @@ pub async fn serve(
             () = tasks.stopping() => return Ok(()),
         };
         let (router, options, stop) = (router.clone(), options.clone(), tasks.clone());
+        let data_dir = listener.data_dir.clone();
         tasks.spawn("connection", Kind::Background, async move {
             let _slot = slot;
             // How a connection ends is the client's doing and worth no more than a debug line.
-            if let Err(error) = accept(stream, remote, router, &options, &stop).await {
+            if let Err(error) = accept(stream, remote, router, &options, data_dir, &stop).await {
                 tracing::debug!(%remote, error = %chain(error.as_ref()), "connection ended");
             }
             Ok(())
@@ -206,10 +224,11 @@ async fn accept(
     remote: SocketAddr,
     router: Router,
     options: &ServeOptions,
+    data_dir: Option<PathBuf>,
     stop: &Tasks,
 ) -> Result<(), ConnectionError> {
     stream.set_nodelay(true)?;
-    let plaintext_allowed = options.plaintext_loopback && remote.ip().is_loopback();
+    let plaintext_allowed = options.plaintext_loopback && remote.ip().to_canonical().is_loopback();
     let encrypted = match (&options.tls, plaintext_allowed) {
         (Some(_), false) => true,
         (None, true) => false,
@@ -221,10 +240,14 @@ async fn accept(
         }
     };
     if !encrypted {
+        let user = match data_dir {
+            Some(data_dir) => Some(loopback_user::identify(&stream, data_dir).await),
+            None => None,
+        };
         return drive(
             stream,
             remote,
-            Peer::Plaintext,
+            Peer::Plaintext(user),
             router,
             options.drain,
             stop.stopping(),
@@ -295,7 +318,7 @@ async fn removal(identity: &Identity, peer: &PeerNames) {
 
 #[derive(Clone, Debug)]
 enum Peer {
-    Plaintext,
+    Plaintext(Option<LoopbackUser>),
     Anonymous,
     Certificate(PeerIdentity, PeerNames),
     Named(CommonName),
@@ -357,7 +380,7 @@ async fn answer(router: Router, request: Request<Incoming>, remote: SocketAddr, 
         reading: None,
     });
     let mut request = Request::from_parts(parts, body);
-    let grpc = is_grpc(&request);
+    let grpc = unknown_path::is_grpc(request.headers());
     let given = request_id(&request);
     let asked = given.is_some();
     let id = given.unwrap_or_else(next_id);
@@ -367,7 +390,7 @@ async fn answer(router: Router, request: Request<Incoming>, remote: SocketAddr, 
     } else {
         tracing::info_span!("request", id = %id, method = %request.method(), path = %request.uri().path())
     };
-    let Ok(mut response) = router.oneshot(request).instrument(span.clone()).await;
+    let mut response = route(router, request, grpc).instrument(span.clone()).await;
     drain(unread).await;
     if let Some(error) = response.extensions_mut().remove::<ApiError>() {
         response = span.in_scope(|| finish_error(response, error, &id));
@@ -382,9 +405,17 @@ async fn answer(router: Router, request: Request<Incoming>, remote: SocketAddr, 
     response
 }
 
-fn is_grpc<B>(request: &Request<B>) -> bool {
-    let content_type = request.headers().get(http::header::CONTENT_TYPE);
-    content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
+async fn route(router: Router, request: Request<Body>, grpc: bool) -> Response {
+    if grpc {
+        let Ok(response) = router.oneshot(request).await;
+        return unknown_path::for_grpc(response);
+    }
+    let (method, uri) = (request.method().clone(), request.uri().clone());
+    if unknown_path::is_grpc_method(uri.path()) {
+        return unknown_path::not_found(&method, &uri);
+    }
+    let Ok(response) = router.oneshot(request).await;
+    unknown_path::for_http(&method, &uri, response)
 }
 
 /// Says in the request's extensions who asks, and the request's id.
@@ -393,7 +424,12 @@ fn note_origin(request: &mut Request<Body>, id: &str, remote: SocketAddr, peer: 
     extensions.insert(ConnectInfo(remote));
     extensions.insert(RequestId(id.to_owned()));
     match peer {
-        Peer::Plaintext => drop(extensions.insert(Plaintext)),
+        Peer::Plaintext(user) => {
+            extensions.insert(Plaintext);
+            if let Some(user) = user {
+                extensions.insert(user);
+            }
+        }
         Peer::Certificate(identity, names) => {
             extensions.insert(identity);
             extensions.insert(names);

@@ -233,3 +233,55 @@ async fn a_body_that_nobody_reads_does_not_cost_the_answer() {
     tasks.stop("test over");
     assert!(tasks.finished(Duration::from_secs(10)).await);
 }
+
+#[tokio::test]
+async fn an_unknown_path_is_an_error_in_the_clients_protocol() {
+    let tasks = Tasks::new();
+    let health = hearth_service::health::grpc("test.Service", &tasks).await;
+    let with_grpc = tonic::service::Routes::new(health).into_axum_router();
+    let with_rest_fallback = with_grpc
+        .clone()
+        .fallback(async || ApiError::new(ErrorKind::NotFound, "no such page"));
+    for router in [with_grpc, with_rest_fallback, Router::new()] {
+        let listener = Listener::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
+        let (address, group) = (listener.local_addr(), tasks.clone());
+        let options = ServeOptions {
+            tls: None,
+            plaintext_loopback: true,
+            common_names: false,
+            max_connections: 16,
+            drain: Duration::ZERO,
+        };
+        tasks.spawn("server", Kind::Critical, async move {
+            Ok(serve(listener, router, options, group).await?)
+        });
+        for path in [
+            "/",
+            "/healthz",
+            "/v2/keys/a",
+            "/no.Such/Method",
+            "/grpc.health.v1.Health/Check",
+            "/grpc.health.v1.Health/x",
+        ] {
+            let (status, headers, body) = ask(address, path, None, None).await.unwrap();
+            assert_eq!(status, http::StatusCode::NOT_FOUND, "{path}");
+            assert!(!headers.contains_key("grpc-status"), "{path}");
+            let error = serde_json::from_str::<ErrorBody>(&body).unwrap().error;
+            assert!(
+                error.message.contains(path) || error.message == "no such page",
+                "{body}"
+            );
+        }
+        let channel = channel(&address.to_string(), None, &ChannelOptions::default()).unwrap();
+        for path in ["/no.Such/Method", "/grpc.health.v1.Health/Nothing"] {
+            let request = http::Request::post(format!("http://{address}{path}"))
+                .header("content-type", "application/grpc")
+                .body(tonic::body::Body::empty());
+            let response = channel.clone().oneshot(request.unwrap()).await.unwrap();
+            assert_eq!(response.status(), http::StatusCode::OK, "{path}");
+            assert_eq!(response.headers()["grpc-status"], "12", "{path}");
+        }
+    }
+    tasks.stop("test over");
+    assert!(tasks.finished(Duration::from_secs(10)).await);
+}

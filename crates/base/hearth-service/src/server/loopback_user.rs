@@ -1,0 +1,154 @@
+//! Whether a plain-text client on loopback is the cluster's owner or another user of the machine.
+
+use std::fs;
+use std::io;
+use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use tokio::net::TcpStream;
+
+use super::socket_owner::{self, SocketOwner};
+
+/// Who sent a plain-text request. In the extensions of requests to a listener with [`super::Listener::identify_users`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LoopbackUser {
+    /// Root, the user that runs the server, or the owner of its data directory. They can read the data anyway.
+    Owner,
+    /// Any other user, a guest behind a user-mode network, or a client that cannot be identified.
+    Other,
+}
+
+/// Identifies the client of a connection that was just accepted.
+pub(super) async fn identify(stream: &TcpStream, data_dir: PathBuf) -> LoopbackUser {
+    let lookup = async {
+        let (client, server) = (stream.peer_addr()?, stream.local_addr()?);
+        let is_owner = tokio::task::spawn_blocking(move || is_owner(client, server, &data_dir)).await??;
+        // After a reset the client's port is free, and the socket that was found may be a newer connection's.
+        io::Result::Ok(is_owner && stream.peer_addr().is_ok())
+    };
+    match lookup.await {
+        Ok(true) => LoopbackUser::Owner,
+        Ok(false) => LoopbackUser::Other,
+        Err(error) if error.kind() == io::ErrorKind::NotConnected => LoopbackUser::Other,
+        Err(error) => {
+            tracing::warn!(%error, "cannot identify a loopback client; it does not get the owner's access");
+            LoopbackUser::Other
+        }
+    }
+}
+
+fn is_owner(client: SocketAddr, server: SocketAddr, data_dir: &Path) -> io::Result<bool> {
+    let Some(socket) = socket_owner::find(client, server)? else {
+        return Ok(false);
+    };
+    let is_privileged = socket.uid == 0
+        || socket.uid == nix::unistd::geteuid().as_raw()
+        || fs::metadata(data_dir).is_ok_and(|dir| dir.uid() == socket.uid);
+    if !is_privileged || is_unmapped(socket.uid)? {
+        return Ok(false);
+    }
+    Ok(!may_be_a_guests(socket)?)
+}
+
+/// In a user namespace, every user without a mapping appears as the same overflow uid.
+fn is_unmapped(uid: u32) -> io::Result<bool> {
+    if fs::read_to_string("/proc/sys/kernel/overflowuid").map_or(Ok(65_534), |text| text.trim().parse())
+        != Ok(uid)
+    {
+        return Ok(false);
+    }
+    let map = fs::read_to_string("/proc/self/uid_map")?;
+    Ok(!map.split_ascii_whitespace().eq(["0", "0", "4294967295"]))
+}
+
+/// QEMU opens the connections of a guest on an unrestricted user-mode network, loopback included, and it runs as the owner.
+/// While there is such a QEMU, a socket counts as the owner's only if another process is seen to hold it. Looking for it
+/// among QEMU's descriptors would miss one that QEMU has just closed.
+fn may_be_a_guests(socket: SocketOwner) -> io::Result<bool> {
+    let mut processes = Vec::new();
+    for entry in fs::read_dir("/proc")? {
+        let entry = entry?;
+        if entry
+            .file_name()
+            .to_str()
+            .is_some_and(|name| name.parse::<u32>().is_ok())
+        {
+            processes.push(entry.path());
+        }
+    }
+    let (relays, others): (Vec<_>, Vec<_>) = processes
+        .iter()
+        .partition(|process| relays_for_a_guest(process, socket.uid));
+    // The newest first: the client has usually just started.
+    Ok(!relays.is_empty() && !others.iter().rev().any(|process| holds(process, socket)))
+}
+
+fn relays_for_a_guest(process: &Path, uid: u32) -> bool {
+    let read = |file: &str| fs::read(process.join(file)).unwrap_or_default();
+    if !read("comm").starts_with(b"qemu") {
+        return false;
+    }
+    let status = read("status");
+    let status = String::from_utf8_lossy(&status);
+    let field = |name: &str| {
+        status
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.split_whitespace().next())
+    };
+    if field("Uid:") != Some(&uid.to_string()) || field("State:") == Some("Z") {
+        return false;
+    }
+    let arguments = read("cmdline");
+    // A process that is exiting loses its arguments before its sockets.
+    arguments.is_empty()
+        || String::from_utf8_lossy(&arguments)
+            .split('\0')
+            .any(is_unrestricted_netdev)
+}
+
+/// Whether a QEMU argument describes a user-mode network from which the guest may open connections.
+fn is_unrestricted_netdev(argument: &str) -> bool {
+    argument.starts_with("user,") && argument.split(',').any(|option| option == "restrict=off")
+}
+
+fn holds(process: &Path, socket: SocketOwner) -> bool {
+    let target = PathBuf::from(format!("socket:[{}]", socket.inode));
+    let mut descriptors = fs::read_dir(process.join("fd")).into_iter().flatten().flatten();
+    descriptors.any(|descriptor| fs::read_link(descriptor.path()).is_ok_and(|link| link == target))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, TcpStream};
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    fn next_client_is_owner(listener: &TcpListener) -> bool {
+        let (accepted, client) = listener.accept().unwrap();
+        is_owner(client, accepted.local_addr().unwrap(), Path::new("/nonexistent")).unwrap()
+    }
+
+    #[test]
+    fn a_connection_from_a_qemu_with_an_open_user_network_is_not_the_owners() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        // A character device's connection is a socket of QEMU like a guest's, and needs no guest.
+        let qemu = Command::new("qemu-system-x86_64")
+            .args(["-M", "none", "-nodefaults", "-display", "none"])
+            .args(["-netdev", "user,id=net0,restrict=off", "-chardev"])
+            .arg(format!("socket,id=c,host=127.0.0.1,port={}", address.port()))
+            .stdin(Stdio::null())
+            .spawn();
+        let Ok(mut qemu) = qemu else {
+            return test_env::skip("QEMU is not installed (apt install qemu-system-x86)");
+        };
+        let from_qemu = next_client_is_owner(&listener);
+        let _own = TcpStream::connect(address).unwrap();
+        let from_here = next_client_is_owner(&listener);
+        qemu.kill().unwrap();
+        qemu.wait().unwrap();
+        assert_eq!((from_qemu, from_here), (false, true));
+    }
+}

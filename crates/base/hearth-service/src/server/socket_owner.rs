@@ -1,0 +1,215 @@
+//! Which user holds the client's end of a TCP connection within this machine.
+//!
+//! TCP has no `SO_PEERCRED`, but the kernel lists every socket with its user: through sock_diag(7), which looks up one
+//! connection, or in `/proc/net/tcp`, for kernels built without it.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader};
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsRawFd;
+
+use nix::libc;
+use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket};
+
+/// `SOCK_DIAG_BY_FAMILY` of `linux/sock_diag.h`.
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
+/// `nlmsghdr` and `inet_diag_req_v2`.
+const REQUEST_BYTES: u32 = 16 + 56;
+/// Index of `lo`, in every network namespace. With it, sockets that are bound to that device are found too.
+const LOOPBACK_INDEX: u32 = 1;
+/// ESTABLISHED, FIN_WAIT1 and FIN_WAIT2: a client that can still read a response.
+const CONNECTED_STATES: [u8; 3] = [1, 4, 5];
+
+/// A socket that a process holds open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct SocketOwner {
+    pub(super) uid: u32,
+    pub(super) inode: u32,
+}
+
+impl SocketOwner {
+    /// A socket that its process has closed lingers without an inode, and the kernel reports uid 0 for it. A lookup that
+    /// finds no connection returns the listener on the client's port, if there is one. Neither says who the client is.
+    fn if_connected(self, state: u8) -> Option<Self> {
+        (self.inode != 0 && CONNECTED_STATES.contains(&state)).then_some(self)
+    }
+}
+
+/// The owner of the socket that is connected from `client` to `server`; `None` when no process holds one.
+pub(super) fn find(client: SocketAddr, server: SocketAddr) -> io::Result<Option<SocketOwner>> {
+    let (client, server) = (canonical(client), canonical(server));
+    // A kernel without TCP's part of sock_diag gives the same error as for a socket that is gone.
+    from_sock_diag(client, server).or_else(|_| from_proc(client, server))
+}
+
+/// An IPv4-mapped address as IPv4, and without the scope and flow label that the kernel's tables do not have.
+fn canonical(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip().to_canonical(), address.port())
+}
+
+fn from_sock_diag(client: SocketAddr, server: SocketAddr) -> io::Result<Option<SocketOwner>> {
+    let netlink = socket(
+        AddressFamily::Netlink,
+        SockType::Datagram,
+        SockFlag::SOCK_CLOEXEC,
+        SockProtocol::NetlinkSockDiag,
+    )?;
+    send(netlink.as_raw_fd(), &request(client, server), MsgFlags::empty())?;
+    // The kernel has queued its reply when `send` returns.
+    let mut reply = [0_u8; 1024];
+    let length = recv(netlink.as_raw_fd(), &mut reply, MsgFlags::MSG_DONTWAIT)?;
+    let (header, message) = reply.split_at(16);
+    if length < 16 + 72 || header[4..6] != SOCK_DIAG_BY_FAMILY.to_ne_bytes() {
+        return Err(io::ErrorKind::NotFound.into());
+    }
+    // `inet_diag_msg`: the state is its second byte, and it ends with the uid and the inode.
+    let word =
+        |at: usize| u32::from_ne_bytes([message[at], message[at + 1], message[at + 2], message[at + 3]]);
+    let owner = SocketOwner {
+        uid: word(64),
+        inode: word(68),
+    };
+    Ok(owner.if_connected(message[1]))
+}
+
+/// A request for exactly one socket. An IPv4 lookup also finds IPv6 sockets that are connected to a mapped address.
+fn request(client: SocketAddr, server: SocketAddr) -> Vec<u8> {
+    let family = if client.is_ipv4() {
+        libc::AF_INET
+    } else {
+        libc::AF_INET6
+    };
+    let octets = |address: SocketAddr| match address.ip() {
+        IpAddr::V4(ip) => (u128::from(ip.to_bits()) << 96).to_be_bytes(),
+        IpAddr::V6(ip) => ip.octets(),
+    };
+    let mut bytes = Vec::new();
+    // nlmsghdr: length, type, flags, sequence number, port id.
+    bytes.extend(REQUEST_BYTES.to_ne_bytes());
+    bytes.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
+    bytes.extend((libc::NLM_F_REQUEST as u16).to_ne_bytes());
+    bytes.extend([0; 8]);
+    // inet_diag_req_v2: family, protocol, no extensions, padding, any state.
+    bytes.extend([family as u8, libc::IPPROTO_TCP as u8, 0, 0]);
+    bytes.extend(u32::MAX.to_ne_bytes());
+    // inet_diag_sockid: ports, addresses, interface, INET_DIAG_NOCOOKIE.
+    bytes.extend(client.port().to_be_bytes());
+    bytes.extend(server.port().to_be_bytes());
+    bytes.extend(octets(client));
+    bytes.extend(octets(server));
+    bytes.extend(LOOPBACK_INDEX.to_ne_bytes());
+    bytes.extend([0xff; 8]);
+    bytes
+}
+
+fn from_proc(client: SocketAddr, server: SocketAddr) -> io::Result<Option<SocketOwner>> {
+    for table in ["/proc/thread-self/net/tcp", "/proc/thread-self/net/tcp6"] {
+        let file = match File::open(table) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            opened => opened?,
+        };
+        for line in BufReader::new(file).lines() {
+            if let Some(owner) = owner_in_line(&line?, client, server) {
+                return Ok(Some(owner));
+            }
+        }
+    }
+    Ok(None)
+}
+
+fn owner_in_line(line: &str, client: SocketAddr, server: SocketAddr) -> Option<SocketOwner> {
+    let fields: Vec<&str> = line.split_ascii_whitespace().collect();
+    let [_, local, remote, state, _, _, _, uid, _, inode, ..] = fields[..] else {
+        return None;
+    };
+    if parse_address(local)? != client || parse_address(remote)? != server {
+        return None;
+    }
+    let owner = SocketOwner {
+        uid: uid.parse().ok()?,
+        inode: inode.parse().ok()?,
+    };
+    owner.if_connected(u8::from_str_radix(state, 16).ok()?)
+}
+
+/// `0100007F:094B`: the address as 32-bit words in the machine's byte order, and the port.
+fn parse_address(text: &str) -> Option<SocketAddr> {
+    let (words, port) = text.split_once(':')?;
+    let mut octets = Vec::new();
+    for at in (0..words.len()).step_by(8) {
+        octets.extend(
+            u32::from_str_radix(words.get(at..at + 8)?, 16)
+                .ok()?
+                .to_ne_bytes(),
+        );
+    }
+    let ip = match <[u8; 4]>::try_from(octets.as_slice()) {
+        Ok(octets) => IpAddr::from(octets),
+        Err(_) => IpAddr::from(<[u8; 16]>::try_from(octets).ok()?),
+    };
+    Some(SocketAddr::new(
+        ip.to_canonical(),
+        u16::from_str_radix(port, 16).ok()?,
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Shutdown, TcpListener, TcpStream};
+
+    use super::*;
+
+    /// Asserts what the lookup and each of its two sources say about the client of `accepted`.
+    fn check(accepted: &TcpStream, expected: Option<SocketOwner>) {
+        let (client, server) = (accepted.peer_addr().unwrap(), accepted.local_addr().unwrap());
+        assert_eq!(find(client, server).unwrap(), expected, "{client} to {server}");
+        let (client, server) = (canonical(client), canonical(server));
+        assert_eq!(from_proc(client, server).unwrap(), expected, "/proc: {client}");
+        match from_sock_diag(client, server) {
+            Ok(found) => assert_eq!(found, expected, "sock_diag: {client}"),
+            Err(error) => test_env::unsupported(format_args!("sock_diag: {error}")),
+        }
+    }
+
+    #[test]
+    fn the_client_is_known_until_it_closes_its_socket() {
+        for (listen, connect) in [
+            ("127.0.0.1:0", "127.0.0.1"),
+            ("127.0.0.9:0", "127.0.0.9"),
+            ("127.0.0.1:0", "::ffff:127.0.0.1"),
+            ("[::ffff:127.0.0.1]:0", "127.0.0.1"),
+            ("[::1]:0", "::1"),
+        ] {
+            let connected = TcpListener::bind(listen).and_then(|listener| {
+                let client = TcpStream::connect((connect, listener.local_addr()?.port()))?;
+                Ok((client, listener.accept()?.0))
+            });
+            let Ok((client, accepted)) = connected else {
+                assert!(listen.starts_with('[') || connect.contains(':'), "{connected:?}");
+                test_env::unsupported("IPv6 on loopback");
+                continue;
+            };
+            let owner = SocketOwner {
+                uid: nix::unistd::geteuid().as_raw(),
+                inode: nix::sys::stat::fstat(&client).unwrap().st_ino.try_into().unwrap(),
+            };
+            check(&accepted, Some(owner));
+            client.shutdown(Shutdown::Write).unwrap();
+            check(&accepted, Some(owner));
+            drop(client);
+            check(&accepted, None);
+        }
+    }
+
+    #[test]
+    fn a_listener_on_the_clients_port_is_not_the_client() {
+        let (one, other) = (
+            TcpListener::bind("127.0.0.1:0").unwrap(),
+            TcpListener::bind("127.0.0.1:0").unwrap(),
+        );
+        assert_eq!(
+            find(one.local_addr().unwrap(), other.local_addr().unwrap()).unwrap(),
+            None
+        );
+    }
+}
