@@ -83,7 +83,7 @@ listToAttrs [
         cluster = "hearth";
         listen_client = loopback 2379;
         listen_peer = loopback 2380;
-        # etcd's tools may read without a certificate from this machine (never the services' own keys).
+        # Plain text from this machine: the cluster's owner reads all keys, other users none of Hearth's.
         plaintext_loopback = true;
         members = [ (member node) ] ++ (if begins then [ ] else map member (attrNames others));
       }

@@ -88,7 +88,7 @@ fn chainfire(layout: &Layout, part: &Part) -> String {
     let mut text = format!(
         "[chainfire]\nmember = \"{}\"\ncluster = \"hearth\"\nlisten_client = \"127.0.0.1:{client}\"\n\
          listen_peer = \"127.0.0.1:{peer}\"\n\
-         # etcd's tools may read without a certificate from this machine (never the services' own keys).\n\
+         # Plain text from this machine: the cluster's owner reads all keys, other users none of Hearth's.\n\
          plaintext_loopback = true\n",
         part.name
     );

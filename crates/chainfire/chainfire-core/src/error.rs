@@ -112,6 +112,16 @@ errors! {
     NoInflightDowngrade = FailedPrecondition, "etcdserver: no inflight downgrade job";
     RequestCanceled = Canceled, "etcdserver: request canceled";
     DeadlineExceeded = DeadlineExceeded, "etcdserver: context deadline exceeded";
+    // Hearth's own, for plain-text clients that are not the cluster's owner. They begin with etcd's text for the same code.
+    KeyReserved = PermissionDenied, "etcdserver: permission denied: only the cluster's owner reaches keys under /aegis/, \
+        /flaredb/, /flashdns/, /kindling/ and /plasmavmc/; use a key or range outside them, or run this as root, as the user \
+        that runs Hearth, or with a client certificate";
+    LeaseReserved = PermissionDenied, "etcdserver: permission denied: this lease belongs to one of Hearth's services; grant \
+        a lease of your own";
+    OwnerRequired = PermissionDenied, "etcdserver: permission denied: only the cluster's owner administers the store; run \
+        this as root, as the user that runs Hearth, or with a client certificate";
+    SpaceReserved = ResourceExhausted, "etcdserver: mvcc: database space exceeded: the rest of the quota is reserved for the \
+        cluster's owner; delete keys and wait for the next compaction, or have quota_bytes raised";
 }
 
 impl fmt::Display for OpError {

@@ -12,7 +12,7 @@
 //! 2. the revision starts at 1 and grows by exactly one with each command that changes a key, and by none otherwise
 //!    (a batch of expired leases counts as one command for each lease that had keys);
 //! 3. a command either has all of its effect or none: whatever can fail is checked before the first change;
-//! 4. no error is an accident: each is a row of [`error::TABLE`], with etcd's code and text.
+//! 4. no error is an accident: each is a row of [`error::TABLE`], with etcd's code and text where etcd has it.
 
 mod alarm;
 pub mod auth;

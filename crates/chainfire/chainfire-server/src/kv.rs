@@ -4,11 +4,12 @@ use std::pin::Pin;
 
 use chainfire_client::wire::etcdserverpb::{self as pb, kv_server::Kv};
 use chainfire_core::{Failure, KeyRange, Op, OpError, Txn, check};
+use prost::Message;
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
 use crate::{
-    auth::Credential,
+    auth::{Credential, leases_in},
     convert,
     node::{Node, status, storage_status},
     range_stream,
@@ -113,7 +114,13 @@ impl Kv for KvService {
         caller
             .propose_write(&KeyRange::single(message.key.clone()))
             .map_err(status)?;
-        self.node.check_space().map_err(status)?;
+        self.node
+            .check_leases(&credential, &[message.lease])
+            .await
+            .map_err(status)?;
+        self.node
+            .check_space_for(&credential, message.encoded_len())
+            .map_err(status)?;
         let command = LogBody::Put(message);
         let reply = self.node.propose_for(&caller, command).await.map_err(status)?;
         let ReplyBody::Put(mut reply) = reply else {
@@ -171,7 +178,13 @@ impl Kv for KvService {
             let caller = self.node.caller(&credential).await.map_err(status)?;
             caller.propose_txn(&txn).map_err(status)?;
             if writes_data(&txn) {
-                self.node.check_space().map_err(status)?;
+                self.node
+                    .check_leases(&credential, &leases_in(&txn))
+                    .await
+                    .map_err(status)?;
+                self.node
+                    .check_space_for(&credential, message.encoded_len())
+                    .map_err(status)?;
             }
             let command = LogBody::Txn(message);
             let reply = self.node.propose_for(&caller, command).await.map_err(status)?;

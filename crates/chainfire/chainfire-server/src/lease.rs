@@ -86,6 +86,7 @@ impl LeaseService {
 
 /// Whether whoever opened the stream may renew a lease now: rights and tokens end while streams live on.
 async fn may_renew(node: &Node, credential: &Credential, id: i64) -> Result<(), OpError> {
+    node.check_leases(credential, &[id]).await?;
     let caller = node.caller(credential).await?;
     caller.renew_lease(node.shared.store().leases(), id)
 }
@@ -100,15 +101,15 @@ impl Lease for LeaseService {
         let credential = Credential::of(&request);
         let caller = self.node.caller(&credential).await.map_err(status)?;
         caller.known().map_err(status)?;
-        self.node.check_space().map_err(status)?;
+        self.node.check_space_for(&credential, 0).map_err(status)?;
         let mut message = request.into_inner();
         if message.ttl > chainfire_core::MAX_LEASE_TTL_S {
             return Err(status(OpError::LeaseTtlTooLarge));
         }
         let chosen_here = message.id == 0;
         loop {
-            while chosen_here && message.id == 0 {
-                message.id = (rand::random::<u64>() >> 1).cast_signed();
+            if chosen_here {
+                message.id = credential.rights().new_lease_id();
             }
             match self.node.propose_for(&caller, LogBody::Grant(message)).await {
                 Ok(ReplyBody::Granted(mut reply)) => {
@@ -116,8 +117,8 @@ impl Lease for LeaseService {
                     return Ok(Response::new(reply));
                 }
                 Ok(_) => return Err(Status::internal("the state machine answered another question")),
-                // One chance in 2^63 for each lease; the caller did not ask for this id.
-                Err(OpError::LeaseExists) if chosen_here => message.id = 0,
+                // The random id was taken, and the caller did not ask for it.
+                Err(OpError::LeaseExists) if chosen_here => {}
                 Err(error) => return Err(status(error)),
             }
         }
@@ -132,6 +133,10 @@ impl Lease for LeaseService {
         let caller = self.node.caller(&credential).await.map_err(status)?;
         caller.known().map_err(status)?;
         let message = request.into_inner();
+        self.node
+            .check_leases(&credential, &[message.id])
+            .await
+            .map_err(status)?;
         // Ending a lease deletes its keys: only for who may delete them.
         for key in self.keys_of(message.id).unwrap_or_default() {
             caller.propose_write(&KeyRange::single(key)).map_err(status)?;
@@ -183,6 +188,10 @@ impl Lease for LeaseService {
         let caller = self.node.caller(&credential).await.map_err(status)?;
         caller.known().map_err(status)?;
         let message = request.into_inner();
+        self.node
+            .check_leases(&credential, &[message.id])
+            .await
+            .map_err(status)?;
         let ttl = self.lessor.remaining(message.id).await.map_err(status)?;
         // The leader's answer is newer than this member's state may be.
         self.node.read_barrier().await.map_err(status)?;
@@ -230,7 +239,8 @@ impl Lease for LeaseService {
             // etcd's rule: who may not read some key of some lease gets no list at all.
             caller.see_leases(store.leases()).map_err(status)?;
             if caller.unchanged() {
-                let ids = store.leases().iter();
+                let all = store.leases().iter();
+                let ids = all.filter(|(id, lease)| credential.rights().lists_lease(*id, lease));
                 break ids.map(|(id, _)| pb::LeaseStatus { id }).collect();
             }
         };

@@ -194,6 +194,7 @@ impl Maintenance for MaintenanceService {
         let credential = Credential::of(&request);
         let caller = self.node.caller(&credential).await.map_err(status)?;
         caller.known().map_err(status)?;
+        credential.rights().not_local_user().map_err(status)?;
         let hashed = self.node.hash(hash_all).await?;
         Ok(Response::new(pb::HashResponse {
             header: self.node.header_at(hashed.revision),

@@ -177,6 +177,7 @@ where
     let tokens = TokenProvider::new(&TokenConfig::parse(&config.chainfire.auth_token)?)?;
     // Ports first: a second process of the same member ends here, before it touches a file.
     let client_port = Listener::bind_with(config.chainfire.listen_client, config.service.address).await?;
+    let client_port = client_port.identify_users(&config.service.data_dir);
     let peer_port = Listener::bind_with(config.chainfire.listen_peer, config.service.address).await?;
 
     // All ids from here on are those of the cluster's present life.

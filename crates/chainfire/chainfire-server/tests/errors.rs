@@ -164,6 +164,9 @@ impl Calls {
                 })
                 .await
             }
+            E::KeyReserved | E::LeaseReserved | E::OwnerRequired | E::SpaceReserved => {
+                Tested("local_users.rs")
+            }
             E::PermissionDenied => self.put(put("/aegis/v1/secret")).await,
             E::BadLeaderTransferee => {
                 let target = pb::MoveLeaderRequest { target_id: 12345 };

@@ -12,6 +12,7 @@
 //! ([`crate::node::Node::propose_for`]).
 
 mod jwt;
+mod local_user;
 mod password;
 pub(crate) mod record;
 mod service;
@@ -31,6 +32,7 @@ use hearth_service::tls::CommonName;
 use http::Extensions;
 use tonic::{Request, metadata::MetadataMap};
 
+pub(crate) use local_user::leases_in;
 pub(crate) use password::{COSTS, DEFAULT_COST, Hasher};
 pub(crate) use service::AuthService;
 pub(crate) use state::AuthState;

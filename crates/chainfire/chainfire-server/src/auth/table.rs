@@ -4,7 +4,10 @@
 //! on anything that starts later.
 
 use chainfire_core::{KeyRange, Op, OpError, Txn};
-use hearth_service::tls::{CommonName, PeerIdentity, Plaintext};
+use hearth_service::{
+    server::LoopbackUser,
+    tls::{CommonName, PeerIdentity, Plaintext},
+};
 use http::Extensions;
 
 /// What a service may touch.
@@ -51,8 +54,9 @@ const SERVICES: &[Service] = &[
 const UNLIMITED: &[&str] = &["service/chainfire", "operator/root"];
 /// Who removes the members of machines that leave the cluster.
 const CHANGES_MEMBERS: &str = "service/kindling";
-/// What tools without a certificate may read but not write.
-const CLOSED_TO_TOOLS: &[&str] = &["/aegis/", "/plasmavmc/", "/flashdns/", "/flaredb/", "/kindling/"];
+/// The keys of Hearth's services: tools may read them but not write them, local users neither.
+pub(super) const HEARTH_PREFIXES: &[&str] =
+    &["/aegis/", "/plasmavmc/", "/flashdns/", "/flaredb/", "/kindling/"];
 /// A node has the keys with its name: its agent's session, and its guard's record and lease.
 const NODE: &str = "node/";
 const NODE_KEYS: [&str; 3] = [
@@ -74,8 +78,10 @@ pub(crate) enum Rights {
     Node {
         keys: [String; NODE_KEYS.len()],
     },
-    /// Plain text from a loopback address, or a certificate with a common name only.
+    /// Plain text from the cluster's owner on loopback, or a certificate with a common name only.
     Tool,
+    /// Plain text from any other user of the machine: keys outside Hearth's prefixes, and no administration.
+    LocalUser,
     /// TLS without a certificate: a tool once it says whose it is, nobody until then.
     Anonymous,
     Nobody,
@@ -87,7 +93,13 @@ impl Rights {
         if let Some(identity) = extensions.get::<PeerIdentity>() {
             return Rights::identity(&identity.path);
         }
-        if extensions.get::<Plaintext>().is_some() || extensions.get::<CommonName>().is_some() {
+        if extensions.get::<Plaintext>().is_some() {
+            return match extensions.get::<LoopbackUser>() {
+                Some(LoopbackUser::Owner) => Rights::Tool,
+                Some(LoopbackUser::Other) | None => Rights::LocalUser,
+            };
+        }
+        if extensions.get::<CommonName>().is_some() {
             return Rights::Tool;
         }
         Rights::Anonymous
@@ -124,6 +136,7 @@ impl Rights {
     pub(crate) fn read(&self, keys: &KeyRange) -> Result<(), OpError> {
         allow(match self {
             Rights::Unlimited | Rights::Tool | Rights::Anonymous => true,
+            Rights::LocalUser => return outside_hearth(keys),
             Rights::Service { read_write, read, .. } => within(read_write, keys) || within(read, keys),
             Rights::Node { keys: own } => own.iter().any(|key| is_key(key, keys)),
             Rights::Nobody => false,
@@ -134,9 +147,8 @@ impl Rights {
     pub(crate) fn write(&self, keys: &KeyRange) -> Result<(), OpError> {
         allow(match self {
             Rights::Unlimited => true,
-            Rights::Tool | Rights::Anonymous => !CLOSED_TO_TOOLS
-                .iter()
-                .any(|prefix| keys.touches_prefix(prefix.as_bytes())),
+            Rights::Tool | Rights::Anonymous => outside_hearth(keys).is_ok(),
+            Rights::LocalUser => return outside_hearth(keys),
             Rights::Service { read_write, .. } => within(read_write, keys),
             Rights::Node { keys: own } => own.iter().any(|key| is_key(key, keys)),
             Rights::Nobody => false,
@@ -162,10 +174,19 @@ impl Rights {
 
     /// Whether it may do what concerns everybody: compact, move the leader.
     pub(crate) fn administer(&self) -> Result<(), OpError> {
+        self.not_local_user()?;
         allow(matches!(
             self,
             Rights::Unlimited | Rights::Tool | Rights::Anonymous
         ))
+    }
+
+    /// Refuses local users, and nobody else.
+    pub(crate) fn not_local_user(&self) -> Result<(), OpError> {
+        match self {
+            Rights::LocalUser => Err(OpError::OwnerRequired),
+            _ => Ok(()),
+        }
     }
 
     /// Whether it may add and remove members.
@@ -191,6 +212,16 @@ fn allow(allowed: bool) -> Result<(), OpError> {
     } else {
         Err(OpError::PermissionDenied)
     }
+}
+
+fn outside_hearth(keys: &KeyRange) -> Result<(), OpError> {
+    if HEARTH_PREFIXES
+        .iter()
+        .any(|prefix| keys.touches_prefix(prefix.as_bytes()))
+    {
+        return Err(OpError::KeyReserved);
+    }
+    Ok(())
 }
 
 fn within(prefixes: &[&str], keys: &KeyRange) -> bool {
@@ -273,6 +304,40 @@ mod tests {
                 .collect();
             assert_eq!(found.join(" "), expected, "{range}");
         }
+    }
+
+    #[test]
+    fn a_local_user_reaches_no_key_of_any_service() {
+        for service in SERVICES.iter().flat_map(|service| service.read_write) {
+            assert!(HEARTH_PREFIXES.contains(service), "{service}");
+            assert!(OpError::KeyReserved.text().contains(service), "{service}");
+        }
+        let refused = Err(OpError::KeyReserved);
+        for (range, expected) in [
+            ("/aegis/", refused),
+            ("/kindling/v1/x", refused),
+            ("/..0", refused),
+            ("\0..*", refused),
+            ("/aegis../aegis/\0", refused),
+            ("/b../g", refused),
+            ("/plasmavmc/z..*", refused),
+            ("/aegis", Ok(())),
+            ("/a../aegis/", Ok(())),
+            ("/aegis0../flaredb/", Ok(())),
+            ("/plasmavmc0..*", Ok(())),
+        ] {
+            assert_eq!(Rights::LocalUser.read(&keys(range)), expected, "{range}");
+            assert_eq!(Rights::LocalUser.write(&keys(range)), expected, "{range}");
+        }
+    }
+
+    #[test]
+    fn plain_text_from_an_unidentified_user_is_not_the_owner() {
+        let mut extensions = Extensions::new();
+        extensions.insert(Plaintext);
+        assert_eq!(Rights::of(&extensions), Rights::LocalUser);
+        extensions.insert(LoopbackUser::Owner);
+        assert_eq!(Rights::of(&extensions), Rights::Tool);
     }
 
     #[test]

@@ -63,11 +63,13 @@ pub(crate) fn router(routes: &Routes, tasks: &Tasks) -> Result<Router, Descripto
     };
     Ok(Router::new()
         .route("/v3/{*path}", any(answer))
+        // etcd still serves the prefix of its 3.3 release.
+        .route("/v3beta/{*path}", any(answer))
         .with_state(Arc::new(gateway)))
 }
 
 async fn answer(State(gateway): State<Arc<Gateway>>, request: Request) -> Response {
-    let path = request.uri().path().strip_prefix("/v3/").unwrap_or_default();
+    let path = request.uri().path().splitn(3, '/').nth(2).unwrap_or_default();
     let Some(call) = gateway.calls.get(path) else {
         return refusal(&Status::not_found("Not Found"));
     };

@@ -1,0 +1,93 @@
+//! What a [`Rights::LocalUser`] may do with leases and with the quota. Both are shared with Hearth's services, and neither
+//! has a key prefix to go by.
+//!
+//! A service's lease decides who leads and whether a node is alive, so a local user must not revoke or renew it. Such a
+//! lease is known by its keys. Between its grant and its first key it has none; then its random id protects it, because
+//! local users are not shown that id.
+
+use chainfire_core::{Lease, Op, OpError, Txn};
+
+use super::{Credential, Rights, table::HEARTH_PREFIXES};
+use crate::node::Node;
+
+/// The lowest 16 bits of the lease ids that the server chooses for local users, and for nobody else.
+const LOCAL_USER_TAG: i64 = 0x10ca;
+const TAG_MASK: i64 = 0xffff;
+/// Local users cannot write into the last fifth of the quota, so they cannot raise the NOSPACE alarm for everybody.
+const RESERVED_QUOTA_DIVISOR: u64 = 5;
+
+fn has_tag(id: i64) -> bool {
+    id & TAG_MASK == LOCAL_USER_TAG
+}
+
+fn holds_hearth_keys(lease: &Lease) -> bool {
+    HEARTH_PREFIXES.iter().any(|prefix| {
+        let mut from_prefix = lease.keys.range(bytes::Bytes::from_static(prefix.as_bytes())..);
+        from_prefix
+            .next()
+            .is_some_and(|key| key.starts_with(prefix.as_bytes()))
+    })
+}
+
+/// The leases that a transaction attaches keys to, on both branches.
+pub(crate) fn leases_in(txn: &Txn) -> Vec<i64> {
+    let ops = txn.success.iter().chain(&txn.failure);
+    ops.flat_map(|op| match op {
+        Op::Put(put) => vec![put.lease],
+        Op::Txn(txn) => leases_in(txn),
+        Op::Range(_) | Op::Delete(_) | Op::Nothing => Vec::new(),
+    })
+    .collect()
+}
+
+impl Rights {
+    /// A random id for a new lease of this caller.
+    pub(crate) fn new_lease_id(&self) -> i64 {
+        loop {
+            let id = (rand::random::<u64>() >> 1).cast_signed();
+            if *self == Rights::LocalUser {
+                return id & !TAG_MASK | LOCAL_USER_TAG;
+            }
+            if id != 0 && !has_tag(id) {
+                return id;
+            }
+        }
+    }
+
+    /// Whether the list of leases shows this one to the caller.
+    pub(crate) fn lists_lease(&self, id: i64, lease: &Lease) -> bool {
+        *self != Rights::LocalUser || (!holds_hearth_keys(lease) && (has_tag(id) || !lease.keys.is_empty()))
+    }
+}
+
+impl Node {
+    /// Refuses a local user the leases that hold Hearth's keys. 0 stands for no lease.
+    pub(crate) async fn check_leases(&self, credential: &Credential, ids: &[i64]) -> Result<(), OpError> {
+        if credential.rights != Rights::LocalUser || ids.iter().all(|id| *id == 0) {
+            return Ok(());
+        }
+        // A member that lags may not know the lease's keys yet.
+        self.read_barrier().await?;
+        let store = self.shared.store();
+        if ids
+            .iter()
+            .filter_map(|id| store.leases().get(*id))
+            .any(holds_hearth_keys)
+        {
+            return Err(OpError::LeaseReserved);
+        }
+        Ok(())
+    }
+
+    /// [`Node::check_space`] before a write of `bytes`, with a lower limit for local users.
+    pub(crate) fn check_space_for(&self, credential: &Credential, bytes: usize) -> Result<(), OpError> {
+        self.check_space()?;
+        let quota = self.config.quota_bytes;
+        if credential.rights == Rights::LocalUser
+            && self.shared.live_bytes() + bytes as u64 > quota - quota / RESERVED_QUOTA_DIVISOR
+        {
+            return Err(OpError::SpaceReserved);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,326 @@
+//! Plain text on loopback: the cluster's owner has full access, and other users of the machine have only the keys outside
+//! Hearth's prefixes. The clients are real programs that run under another uid.
+
+use std::{
+    collections::BTreeSet,
+    os::unix::process::CommandExt,
+    process::{Command, Output},
+};
+
+use chainfire_core::OpError::{self, KeyReserved, LeaseReserved, OwnerRequired, SpaceReserved};
+use prost::Message;
+use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor};
+use serde_json::{Value, json};
+
+use crate::common::{Cluster, fed};
+
+const OTHER_UID: u32 = 54_321;
+const SECRET: &str = "/aegis/v1/secret/key";
+
+/// A user of the machine, and the member that its programs call.
+struct User {
+    uid: u32,
+    endpoint: String,
+}
+
+impl User {
+    fn new(uid: u32, cluster: &Cluster) -> User {
+        let endpoint = cluster.members[0].client.clone();
+        User { uid, endpoint }
+    }
+
+    fn command(&self, program: &str) -> Command {
+        let mut command = Command::new(program);
+        command
+            .uid(self.uid)
+            .gid(self.uid)
+            .current_dir("/")
+            .env("NO_PROXY", "*");
+        command
+    }
+
+    fn etcdctl_command(&self, line: &str) -> Command {
+        let mut command = self.command("etcdctl");
+        command
+            .env("ETCDCTL_API", "3")
+            .args(["--command-timeout=60s", "--dial-timeout=60s"]);
+        command
+            .args(["--endpoints", &self.endpoint])
+            .args(line.split(' '));
+        command
+    }
+
+    fn ok(&self, line: &str) -> String {
+        let output = self.etcdctl_command(line).output().unwrap();
+        assert!(output.status.success(), "etcdctl {line}: {}", text(&output));
+        text(&output)
+    }
+
+    fn refused(&self, line: &str, error: OpError) {
+        let output = text(&self.etcdctl_command(line).output().unwrap());
+        assert!(output.contains(error.text()), "etcdctl {line}: {output}");
+    }
+
+    /// Posts a body; the headers, the body and the trailers of the response.
+    fn post(&self, path: &str, options: &[&str], body: &[u8]) -> String {
+        let file = tempfile::tempfile().unwrap();
+        std::os::unix::fs::FileExt::write_all_at(&file, body, 0).unwrap();
+        let mut curl = self.command("curl");
+        curl.args(["-sS", "--max-time", "60", "-D-", "--data-binary", "@-"])
+            .args(options);
+        text(
+            &curl
+                .arg(format!("http://{}{path}", self.endpoint))
+                .stdin(file)
+                .output()
+                .unwrap(),
+        )
+    }
+
+    /// Calls a gRPC method; the error message, or the empty string.
+    fn grpc(&self, method: &MethodDescriptor, request: &Value) -> String {
+        let message = DynamicMessage::deserialize(method.input(), request)
+            .unwrap()
+            .encode_to_vec();
+        let frame = [
+            &[0],
+            &u32::try_from(message.len()).unwrap().to_be_bytes()[..],
+            &message,
+        ]
+        .concat();
+        let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
+        let options = [
+            "--http2-prior-knowledge",
+            "-Hcontent-type: application/grpc",
+            "-o/dev/null",
+        ];
+        let response = self.post(&path, &options, &frame);
+        let fields = response
+            .lines()
+            .filter_map(|line| line.trim_end().split_once(": "));
+        let headers = fields.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
+        let status = tonic::Status::from_header_map(&headers.collect());
+        status
+            .unwrap_or_else(|| panic!("{path}: {response}"))
+            .message()
+            .to_owned()
+    }
+}
+
+fn text(output: &Output) -> String {
+    String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned()
+}
+
+fn base64(text: &str) -> String {
+    base64::Engine::encode(&base64::engine::general_purpose::STANDARD, text)
+}
+
+/// A member with a secret, and a key on a service's lease, whose id is returned.
+async fn start(config: &str) -> Option<(Cluster, i64)> {
+    if Command::new("true").uid(OTHER_UID).status().is_err() {
+        test_env::unsupported("running a program as another user needs root");
+        return None;
+    }
+    if Command::new("etcdctl").arg("help").output().is_err() {
+        test_env::skip("etcdctl is not installed (apt install etcd-client)");
+        return None;
+    }
+    let cluster = Cluster::start_with(1, config).await;
+    let aegis = cluster.client("service/aegis");
+    aegis.put(SECRET, "sealed").await.unwrap();
+    let lease = aegis.lease_grant(3_600).await.unwrap().id();
+    aegis
+        .put_with_lease("/aegis/v1/leader", "a", lease)
+        .await
+        .unwrap();
+    Some((cluster, lease))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn etcdctl_as_the_owner_and_as_another_user() {
+    let Some((cluster, held)) = start("bcrypt_cost = 4").await else {
+        return;
+    };
+    let (root, other) = (User::new(0, &cluster), User::new(OTHER_UID, &cluster));
+
+    other.ok("put /app/a 1");
+    assert_eq!(other.ok("get --prefix /app/"), "/app/a\n1\n");
+    other.ok("lock /app/lock true");
+    other.ok("endpoint health");
+    other.refused("member add x --peer-urls https://127.0.0.1:1", OwnerRequired);
+    other.refused("user add root:secret", OwnerRequired);
+    other.refused("compact 2", OwnerRequired);
+    for line in [
+        &format!("get {SECRET}"),
+        "get --prefix /",
+        "get --from-key /a",
+        "del --prefix /",
+        "watch --rev 1 --prefix /",
+    ] {
+        other.refused(line, KeyReserved);
+    }
+    let compare = format!("value(\"{SECRET}\") > \"a\"\n\n\n\n");
+    assert!(text(&fed(other.etcdctl_command("txn"), &compare)).contains(KeyReserved.text()));
+    let files = tempfile::tempdir().unwrap();
+    std::os::unix::fs::chown(files.path(), Some(OTHER_UID), None).unwrap();
+    let save = format!("snapshot save {}/backup", files.path().display());
+    other.refused(&save, OwnerRequired);
+
+    // It sees and uses its own leases, and not a service's, even before that has a key.
+    let unused = cluster
+        .client("service/aegis")
+        .lease_grant(3_600)
+        .await
+        .unwrap()
+        .id();
+    let own = other.ok("lease grant 3600").split(' ').nth(1).unwrap().to_owned();
+    assert_eq!(other.ok("lease list"), format!("found 1 leases\n{own}\n"));
+    other.ok(&format!("put --lease {own} /app/b 1"));
+    other.ok(&format!("lease keep-alive --once {own}"));
+    other.ok(&format!("lease revoke {own}"));
+    other.refused(&format!("lease revoke {held:x}"), LeaseReserved);
+    let all = root.ok("lease list");
+    assert!(
+        all.contains(&format!("{held:x}")) && all.contains(&format!("{unused:x}")),
+        "{all}"
+    );
+
+    // Root and the owner of the data directory keep everything.
+    let owner = User::new(OTHER_UID + 1, &cluster);
+    owner.refused(&format!("get {SECRET}"), KeyReserved);
+    std::os::unix::fs::chown(cluster.members[0].dir.join("data"), Some(owner.uid), None).unwrap();
+    for user in [&root, &owner] {
+        assert!(user.ok("get --prefix /").contains("sealed"));
+    }
+    root.ok(&save);
+    assert_eq!(root.ok("member list").lines().count(), 1);
+    for line in [
+        "compact 2",
+        "user add root:secret",
+        "user grant-role root root",
+        "auth enable",
+    ] {
+        owner.ok(line);
+    }
+
+    // etcd's roles narrow what a way in allows; they never widen it.
+    other.ok("--user root:secret put /app/a 2");
+    other.refused(&format!("--user root:secret get {SECRET}"), KeyReserved);
+    other.refused("--user root:secret auth disable", OwnerRequired);
+}
+
+/// Each method with a request, and the refusal that another user gets for it. Watch is tested with etcdctl.
+fn requests(held: i64) -> Vec<(&'static str, Value, Option<OpError>)> {
+    let (secret, own, name) = (base64(SECRET), base64("/app/a"), base64("/aegis/v1"));
+    let all = json!({"key": base64("\0"), "range_end": base64("\0")});
+    let nested = |op: Value| json!({"failure": [{"request_txn": {"success": [op]}}]});
+    let leader = json!({"leader": {"name": name, "key": secret, "rev": 2}});
+    let url = json!({"peerURLs": ["https://127.0.0.1:1"]});
+    let mut table = vec![
+        ("Range", json!({"key": own}), None),
+        (
+            "Range",
+            json!({"key": secret, "count_only": true, "serializable": true}),
+            Some(KeyReserved),
+        ),
+        ("RangeStream", all.clone(), Some(KeyReserved)),
+        ("Put", json!({"key": secret}), Some(KeyReserved)),
+        ("Put", json!({"key": own, "lease": held}), Some(LeaseReserved)),
+        ("DeleteRange", all.clone(), Some(KeyReserved)),
+        ("Txn", nested(json!({"request_range": all})), Some(KeyReserved)),
+        (
+            "Txn",
+            nested(json!({"request_put": {"key": own, "lease": held}})),
+            Some(LeaseReserved),
+        ),
+        ("Txn", nested(json!({"request_put": {"key": own}})), None),
+        ("LeaseGrant", json!({"TTL": 60}), None),
+        ("LeaseLeases", json!({}), None),
+        ("LeaseRevoke", json!({"ID": held}), Some(LeaseReserved)),
+        ("LeaseKeepAlive", json!({"ID": held}), Some(LeaseReserved)),
+        ("LeaseTimeToLive", json!({"ID": held}), Some(LeaseReserved)),
+        ("Lock", json!({"name": name}), Some(KeyReserved)),
+        ("Lock", json!({"name": own, "lease": held}), Some(LeaseReserved)),
+        ("Unlock", json!({"key": secret}), Some(KeyReserved)),
+        ("Campaign", json!({"name": name}), Some(KeyReserved)),
+        ("Leader", json!({"name": name}), Some(KeyReserved)),
+        ("Observe", json!({"name": name}), Some(KeyReserved)),
+        ("Proclaim", leader.clone(), Some(KeyReserved)),
+        ("Resign", leader, Some(KeyReserved)),
+        ("MemberList", json!({}), None),
+        ("MemberAdd", url.clone(), Some(OwnerRequired)),
+        ("MemberUpdate", url, Some(OwnerRequired)),
+        ("Status", json!({}), None),
+        ("Alarm", json!({"action": "GET"}), None),
+        (
+            "Alarm",
+            json!({"action": "ACTIVATE", "alarm": "NOSPACE"}),
+            Some(OwnerRequired),
+        ),
+        ("AuthStatus", json!({}), None),
+        ("Authenticate", json!({}), Some(OpError::AuthNotEnabled)),
+    ];
+    let administration = "Compact MemberRemove MemberPromote Defragment Hash HashKV Snapshot MoveLeader Downgrade \
+        AuthEnable AuthDisable UserAdd UserGet UserList UserDelete UserChangePassword UserGrantRole UserRevokeRole \
+        RoleAdd RoleGet RoleList RoleDelete RoleGrantPermission RoleRevokePermission";
+    table.extend(
+        administration
+            .split(' ')
+            .map(|method| (method, json!({}), Some(OwnerRequired))),
+    );
+    table
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_method_and_the_gateway_as_another_user() {
+    let Some((cluster, held)) = start("").await else {
+        return;
+    };
+    let other = User::new(OTHER_UID, &cluster);
+    let pool = DescriptorPool::decode(chainfire_client::wire::DESCRIPTORS).unwrap();
+    let methods: Vec<MethodDescriptor> = pool
+        .services()
+        .flat_map(|service| service.methods().collect::<Vec<_>>())
+        .collect();
+    let mut tested = BTreeSet::from(["Watch"]);
+    for (name, request, refusal) in requests(held) {
+        let method = methods.iter().find(|method| method.name() == name).unwrap();
+        assert_eq!(
+            other.grpc(method, &request),
+            refusal.map_or("", OpError::text),
+            "{name} {request}"
+        );
+        tested.insert(name);
+    }
+    assert_eq!(tested, methods.iter().map(MethodDescriptor::name).collect());
+
+    let read = json!({"key": base64(SECRET)}).to_string();
+    for (path, body, expected) in [
+        ("/v3/kv/range", read.as_str(), KeyReserved.text()),
+        ("/v3beta/kv/range", &read, KeyReserved.text()),
+        ("/v3/maintenance/snapshot", "{}", OwnerRequired.text()),
+        ("/v3/auth/user/add", r#"{"name": "root"}"#, OwnerRequired.text()),
+        ("/v3beta/kv/put", r#"{"key": "YQ=="}"#, "\"revision\""),
+        ("/v2/keys/a", "", "404 Not Found"),
+    ] {
+        let response = other.post(path, &[], body.as_bytes());
+        assert!(response.contains(expected), "{path}: {response}");
+    }
+    let response = User::new(0, &cluster).post("/v3/kv/range", &[], read.as_bytes());
+    assert!(response.contains(&base64("sealed")), "{response}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_user_cannot_use_up_the_quota() {
+    const QUOTA: usize = 1 << 20;
+    let Some((cluster, _)) = start(&format!("quota_bytes = {QUOTA}")).await else {
+        return;
+    };
+    let other = User::new(OTHER_UID, &cluster);
+    let output = fed(other.etcdctl_command("put /app/big"), &"x".repeat(QUOTA / 2));
+    assert!(output.status.success(), "{}", text(&output));
+    // The owner's write of this size would be accepted, and end above the quota.
+    let output = fed(other.etcdctl_command("put /app/more"), &"x".repeat(QUOTA * 2 / 3));
+    assert!(text(&output).contains(SpaceReserved.text()), "{}", text(&output));
+    cluster.client("service/aegis").put(SECRET, "new").await.unwrap();
+}
