@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
+use crate::keys;
+
 /// A client that waits asks again within this time.
 pub const REMEMBERED_MS: u64 = 3_000;
 /// Waits remembered; beyond that no new ones are, and those circles end when patience does.
@@ -39,7 +41,7 @@ pub struct Waits {
 impl Waits {
     /// Notes a wait, unless it closes a circle: then that is returned, beginning with it.
     pub fn add(&mut self, wait: Wait, now_ms: u64) -> Option<Vec<Wait>> {
-        if let Some(mut circle) = self.path(wait.holder, wait.waiter, now_ms) {
+        if let Some(mut circle) = self.path(&wait, now_ms) {
             circle.insert(0, wait);
             return Some(circle);
         }
@@ -70,15 +72,19 @@ impl Waits {
         self.count = self.of.values().map(BTreeMap::len).sum();
     }
 
-    /// How `from` waits, over others, for `to`.
-    fn path(&self, from: u64, to: u64, now_ms: u64) -> Option<Vec<Wait>> {
+    /// How the holder waits, over others, for the waiter. Only waits in the same keyspace count: clients choose their
+    /// timestamps, so those of another keyspace could otherwise abort these transactions and learn their keys.
+    fn path(&self, closing: &Wait, now_ms: u64) -> Option<Vec<Wait>> {
+        let (from, to) = (closing.holder, closing.waiter);
+        let keyspace = |key: &[u8]| keys::keyspace_of(key).ok();
+        let counts = |fact: &Fact| fact.until_ms > now_ms && keyspace(&fact.key) == keyspace(&closing.key);
         // Each transaction with the one that waits for it.
         let mut reached: BTreeMap<u64, Wait> = BTreeMap::new();
         let mut seen = BTreeSet::from([from]);
         let mut next = vec![from];
         while let Some(waiter) = next.pop() {
             let facts = self.of.get(&waiter).into_iter().flatten();
-            for (holder, fact) in facts.filter(|(_, fact)| fact.until_ms > now_ms) {
+            for (holder, fact) in facts.filter(|(_, fact)| counts(fact)) {
                 if !seen.insert(*holder) {
                     continue;
                 }
@@ -139,6 +145,18 @@ mod tests {
         // Nobody has said it again.
         assert!(waits.add(wait(1, 5), 10).is_some());
         assert_eq!(waits.add(wait(1, 5), REMEMBERED_MS + 10), None);
+    }
+
+    #[test]
+    fn waits_in_different_keyspaces_make_no_circle() {
+        let at = |key: &'static [u8], waiter, holder| Wait {
+            key: Bytes::from_static(key),
+            ..wait(waiter, holder)
+        };
+        let mut waits = Waits::default();
+        assert_eq!(waits.add(at(b"x\0\0\x10salary", 1, 2), 0), None);
+        assert_eq!(waits.add(at(b"x\0\0\0other", 2, 1), 0), None);
+        assert!(waits.add(at(b"x\0\0\x10bonus", 2, 1), 0).is_some());
     }
 
     proptest! {

@@ -11,7 +11,8 @@ use crate::cluster::{BarrierRecord, Cluster};
 use crate::keep::KeepError;
 use crate::leader::{Owner, now_ms};
 
-/// Barriers at once; each is a record in Chainfire.
+/// Barriers at once for one set of keyspaces; each is a record in Chainfire. A limit for all together would let the clients
+/// of one keyspace prevent the backups of the others.
 const MAX_BARRIERS: usize = 1_024;
 /// Longest name of a service, bytes.
 const MAX_SERVICE_BYTES: usize = 128;
@@ -48,6 +49,13 @@ pub(crate) fn reached(access: Access) -> Option<Vec<KeyspaceId>> {
 pub(crate) fn safe_point(cluster: &Cluster, of: Option<&[KeyspaceId]>) -> u64 {
     let own = of.unwrap_or_default().iter().map(|id| cluster.safe_point(*id));
     own.min().unwrap_or(cluster.gc_safe_point)
+}
+
+/// Whether the barrier `name` (`SCOPE/SERVICE`) can be set or renewed beside the existing ones.
+fn has_room<'a>(existing: impl Iterator<Item = &'a String>, name: &str) -> bool {
+    let scope = name.split('/').next();
+    let others = existing.filter(|other| *other != name && other.split('/').next() == scope);
+    others.count() < MAX_BARRIERS
 }
 
 impl Owner {
@@ -125,7 +133,7 @@ impl Owner {
         if wish.ts < reached {
             return Ok(Ok(reached));
         }
-        if self.term.cluster().barriers.len() >= MAX_BARRIERS {
+        if !has_room(self.term.cluster().barriers.keys(), &name) {
             let why = "too many services hold safe points back; remove one, or wait until one ends";
             return Ok(Err(Status::resource_exhausted(why)));
         }
@@ -201,5 +209,23 @@ impl Owner {
         Ok(Ok(SettleReply {
             keyspaces: points.collect(),
         }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn barriers_of_one_keyspace_leave_room_for_the_others() {
+        let full: Vec<String> = (0..MAX_BARRIERS).map(|number| format!("0/{number}")).collect();
+        for (name, expected) in [
+            ("0/new", false),
+            ("0/7", true),
+            ("16/new", true),
+            ("all/new", true),
+        ] {
+            assert_eq!(has_room(full.iter(), name), expected, "{name}");
+        }
     }
 }
