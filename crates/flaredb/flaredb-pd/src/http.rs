@@ -15,7 +15,7 @@ use serde_json::json;
 use crate::leader::Shared;
 use crate::pd::reach;
 
-/// `/pd/api/v1/regions` and `/pd/api/v1/regions/count`. Regions of keyspaces that the caller does not reach are left
+/// `/pd/api/v1/regions`. Regions of keyspaces that the caller does not reach are left
 /// out of the list; they are counted, as they say nothing.
 pub(crate) fn router(shared: Shared, grants: Arc<Grants>) -> Router {
     Router::new()

@@ -132,6 +132,7 @@ pub async fn run(config: Config, tasks: Tasks) -> Result<(), ServerError> {
         .add_service(KeyspaceServer::new(service))
         .add_service(DatabasesServer::new(databases))
         .add_service(KvServer::new(etcd))
+        .add_service(health::grpc("pdpb.PD", &tasks).await)
         .add_service(PlacementServer::new(placement).max_decoding_message_size(MAX_MESSAGE_BYTES));
     let router = routes
         .into_axum_router()

@@ -204,7 +204,7 @@ pub async fn run(config: Config, tasks: Tasks) -> Result<(), ServerError> {
     tasks.spawn("sweep", Kind::Critical, async move {
         Ok(sweep::run(sweeper, period, stop).await?)
     });
-    serve_in(&foundation, port, &config, identity, store, own, health);
+    serve_in(&foundation, port, &config, identity, store, own, health).await;
     tracing::info!(store = file.store, name = config.flaredb.store, "flaredb serves");
     Ok(())
 }
@@ -356,7 +356,7 @@ fn work(tasks: &Tasks, router: Router, groups: Groups, heart: Heart, ends: Ends)
     );
 }
 
-fn serve_in(
+async fn serve_in(
     tasks: &Tasks,
     port: Listener,
     config: &Config,
@@ -375,6 +375,8 @@ fn serve_in(
         TikvServer::new(Version1(TikvService { store })).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let routes = Routes::new(clients)
         .add_service(ContentServer::new(content))
+        // After a failed request client-go does not use a store again until this says SERVING.
+        .add_service(health::grpc("tikvpb.Tikv", tasks).await)
         .add_service(PeerServer::new(peers).max_decoding_message_size(MAX_FRAME_BYTES));
     health.ready();
     let router = routes.into_axum_router().merge(health::router(health));

@@ -4,12 +4,14 @@
 
 mod audit;
 mod backup;
+mod client_go;
 mod common;
 mod databases;
 mod idle;
 mod merge;
 mod metrics;
 mod nemesis;
+mod ports;
 mod python;
 mod raw;
 mod repair;

@@ -1,0 +1,119 @@
+//! What the ports of the placement driver and the stores serve beside keys: the health service, 404s, and no administration
+//! in plain text.
+
+use std::process::Command;
+
+use flaredb_client::wire::own::databases_client::DatabasesClient;
+use flaredb_client::wire::own::peer_client::PeerClient;
+use flaredb_client::wire::own::placement_client::PlacementClient;
+use flaredb_client::wire::own::{self, HoldRequest};
+use flaredb_client::wire::pdpb::{AllocIdRequest, pd_client::PdClient};
+use flaredb_core::keys::IAM;
+use hearth_service::client::{ChannelOptions, channel};
+use tonic::Code;
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::health_client::HealthClient;
+
+use crate::common::{Cluster, Options};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn health_unknown_paths_and_plain_text_administration() {
+    let mut cluster = Cluster::start(&Options::default());
+    drop(cluster.raw("tenant/a", "DEFAULT").await);
+    no_administration_in_plain_text(&cluster).await;
+
+    let tenant = cluster.identity("database/project/shop/1");
+    let servers = [
+        (&mut cluster.stores[0], &cluster.store_addresses[0]),
+        (&mut cluster.pd, &cluster.pd_address),
+    ];
+    for (server, address) in servers {
+        let mut watches = Vec::new();
+        for identity in [None, Some(&tenant)] {
+            let mut health =
+                HealthClient::new(channel(address, identity, &ChannelOptions::default()).unwrap());
+            crate::common::until("it serves", async || {
+                let reply = health.check(HealthCheckRequest::default()).await;
+                reply.is_ok_and(|reply| reply.get_ref().status() == ServingStatus::Serving)
+            })
+            .await;
+            let mut watch = health
+                .watch(HealthCheckRequest::default())
+                .await
+                .unwrap()
+                .into_inner();
+            assert_eq!(
+                watch.message().await.unwrap().unwrap().status(),
+                ServingStatus::Serving
+            );
+            watches.push(watch);
+        }
+
+        let mut curl = Command::new("curl");
+        curl.args([
+            "-sSi",
+            "--noproxy",
+            "*",
+            &format!("http://{address}/pd/api/v1/nothing"),
+        ]);
+        let response = String::from_utf8(curl.output().unwrap().stdout).unwrap();
+        assert!(
+            response.starts_with("HTTP/1.1 404") && response.contains("GET /pd/api/v1/nothing"),
+            "{response}"
+        );
+
+        server.stop().await;
+        for mut watch in watches {
+            assert_eq!(
+                watch.message().await.unwrap().unwrap().status(),
+                ServingStatus::NotServing
+            );
+            assert_eq!(watch.message().await.unwrap(), None);
+        }
+    }
+}
+
+/// Plain text has the same permissions for every user of the machine, so this one stands for all.
+async fn no_administration_in_plain_text(cluster: &Cluster) {
+    let plain = |address: &str| channel(address, None, &ChannelOptions::default()).unwrap();
+    let mut placement = PlacementClient::new(plain(&cluster.pd_address));
+    let mut databases = DatabasesClient::new(plain(&cluster.pd_address));
+    let mut peer = PeerClient::new(plain(&cluster.store_addresses[0]));
+    let refusals = [
+        placement.join(own::JoinRequest::default()).await.err(),
+        placement.heartbeat(own::HeartbeatRequest::default()).await.err(),
+        placement.settle(own::SettleRequest::default()).await.err(),
+        placement.wait(own::WaitRequest::default()).await.err(),
+        placement.status(own::StatusRequest::default()).await.err(),
+        placement.cancel(own::CancelRequest::default()).await.err(),
+        placement
+            .change_store(own::ChangeStoreRequest::default())
+            .await
+            .err(),
+        databases.create(own::CreateRequest::default()).await.err(),
+        databases.list(own::ListRequest::default()).await.err(),
+        databases.change(own::ChangeRequest::default()).await.err(),
+        databases.delete(own::DeleteRequest::default()).await.err(),
+        PdClient::new(plain(&cluster.pd_address))
+            .alloc_id(AllocIdRequest::default())
+            .await
+            .err(),
+        peer.look(own::LookRequest::default()).await.err(),
+        peer.deliver(tokio_stream::empty()).await.err(),
+    ];
+    for (index, refusal) in refusals.into_iter().enumerate() {
+        assert_eq!(
+            refusal.map(|status| status.code()),
+            Some(Code::PermissionDenied),
+            "call {index}"
+        );
+    }
+    let hold = HoldRequest {
+        keyspace: IAM.0,
+        ts: 1,
+        service: "backup".to_owned(),
+        ttl_s: 60,
+    };
+    assert_eq!(databases.hold(hold).await.unwrap_err().code(), Code::NotFound);
+}
