@@ -5,10 +5,7 @@
 //! ```
 //! Signatures are checked before ([`crate::tsig::Replies`]). Nothing here decides when to ask.
 
-use std::{
-    cmp::Ordering,
-    collections::{BTreeMap, BTreeSet},
-};
+use std::{cmp::Ordering, collections::BTreeMap};
 
 use crate::{
     copy::NameRows,
@@ -17,7 +14,7 @@ use crate::{
     limits::{MAX_COPY_BYTES, MAX_COPY_RECORDS},
     message::{self, Flags},
     name::DnsName,
-    rr::{RrSet, RrSetError, Rtype},
+    rr::{RrSet, RrSetError, Rtype, comparison_key},
     serial,
     tree::Snapshot,
     wire::{self, Reader, u32_at},
@@ -399,8 +396,8 @@ impl Incoming {
     }
 }
 
-/// Time to live and data by type.
-type Sets = BTreeMap<Rtype, (u32, BTreeSet<Box<[u8]>>)>;
+/// Time to live and data by type; each record under its [`comparison_key`].
+type Sets = BTreeMap<Rtype, (u32, BTreeMap<Vec<u8>, Box<[u8]>>)>;
 
 /// A name's records but the SOA, by type.
 fn held(snapshot: &Snapshot, name: &DnsName) -> Vec<RrSet> {
@@ -417,20 +414,25 @@ fn edited(
     edits: &[Edited],
     bytes: &[u8],
 ) -> Result<Vec<RrSet>, IncomingError> {
-    let open = |set: &RrSet| (set.rtype(), (set.ttl_s(), set.rdatas().iter().cloned().collect()));
+    let open = |set: &RrSet| {
+        let rdatas = set.rdatas().iter();
+        let keyed = rdatas.map(|rdata| (comparison_key(set.rtype(), rdata), rdata.clone()));
+        (set.rtype(), (set.ttl_s(), keyed.collect()))
+    };
     let mut sets: Sets = before.iter().map(open).collect();
     for edited in edits {
         let (ttl_s, rdatas) = sets.entry(edited.rtype).or_default();
+        let key = comparison_key(edited.rtype, edited.rdata(bytes));
         if edited.edit == Edit::Add {
             *ttl_s = edited.ttl_s;
-            rdatas.insert(edited.rdata(bytes).into());
-        } else if !rdatas.remove(edited.rdata(bytes)) {
+            rdatas.insert(key, edited.rdata(bytes).into());
+        } else if rdatas.remove(&key).is_none() {
             return Err(IncomingError::Diverged);
         }
     }
     let sets = sets.into_iter().filter(|(_, (_, rdatas))| !rdatas.is_empty());
     sets.map(|(rtype, (ttl_s, rdatas))| {
-        RrSet::new(rtype, ttl_s, rdatas.into_iter().collect()).map_err(|source| IncomingError::Records {
+        RrSet::new(rtype, ttl_s, rdatas.into_values().collect()).map_err(|source| IncomingError::Records {
             name: name.clone(),
             rtype,
             source,
@@ -498,4 +500,39 @@ pub fn members(apex: &DnsName, catalog: &ZoneCopy) -> Result<BTreeMap<DnsName, D
         }
     }
     Ok(members)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A primary that compresses names may spell a record's name otherwise when it removes the record.
+    #[test]
+    fn a_removal_matches_names_in_any_case_and_numbers_exactly() {
+        let name: DnsName = "example.".parse().unwrap();
+        let mx = |rdatas: &[&[u8]]| {
+            vec![
+                RrSet::new(
+                    Rtype::MX,
+                    60,
+                    rdatas.iter().map(|rdata| (*rdata).into()).collect(),
+                )
+                .unwrap(),
+            ]
+        };
+        let remove = |before: &[RrSet], rdata: &[u8]| {
+            let edit = Edited {
+                edit: Edit::Remove,
+                rtype: Rtype::MX,
+                ttl_s: 60,
+                start: 0,
+                owner_bytes: 0,
+                rdata_bytes: rdata.len().try_into().unwrap(),
+            };
+            edited(&name, before, &[edit], rdata)
+        };
+        let left = remove(&mx(&[b"\0F\x01M\0", b"\0f\x01M\0"]), b"\0F\x01m\0").unwrap();
+        assert_eq!(left, mx(&[b"\0f\x01M\0"]));
+        assert_eq!(remove(&left, b"\0F\x01M\0"), Err(IncomingError::Diverged));
+    }
 }

@@ -1,8 +1,8 @@
 //! Record sets in wire form.
 
-use std::fmt;
+use std::{collections::BTreeSet, fmt};
 
-use crate::{limits::MAX_RRSET_BYTES, name};
+use crate::{dnssec::canonical, limits::MAX_RRSET_BYTES, name};
 
 /// A record type's number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -51,6 +51,10 @@ impl Rtype {
     pub const AXFR: Self = Self(252);
     /// Any type.
     pub const ANY: Self = Self(255);
+    /// Service binding (RFC 9460).
+    pub const SVCB: Self = Self(64);
+    /// Service binding for HTTPS (RFC 9460).
+    pub const HTTPS: Self = Self(65);
     /// Addresses of another name (PowerDNS's number for it, of those for private use).
     pub const ALIAS: Self = Self(65_401);
 
@@ -93,7 +97,7 @@ pub enum RrSetError {
 }
 
 impl RrSet {
-    /// Makes a record set; equal records are kept once, order is canonical.
+    /// Makes a record set, sorted by bytes. Of records that are the [`same_record`], the first is kept.
     ///
     /// # Errors
     /// [`RrSetError`].
@@ -104,8 +108,11 @@ impl RrSet {
         if ttl_s > i32::MAX.unsigned_abs() {
             return Err(RrSetError::Ttl);
         }
-        rdatas.sort_unstable();
-        rdatas.dedup();
+        if rdatas.len() > 1 {
+            let mut seen = BTreeSet::new();
+            rdatas.retain(|rdata| seen.insert(comparison_key(rtype, rdata)));
+            rdatas.sort_unstable();
+        }
         if rdatas.is_empty() {
             return Err(RrSetError::Empty);
         }
@@ -139,6 +146,37 @@ impl RrSet {
     pub fn rdatas(&self) -> &[Box<[u8]>] {
         &self.rdatas
     }
+
+    /// Whether `rdatas` are the same records as this set's, in any order.
+    #[must_use]
+    pub fn has_same_records(&self, rdatas: &[Box<[u8]>]) -> bool {
+        let keys = |rdatas: &[Box<[u8]>]| -> BTreeSet<Vec<u8>> {
+            rdatas
+                .iter()
+                .map(|rdata| comparison_key(self.rtype, rdata))
+                .collect()
+        };
+        keys(&self.rdatas) == keys(rdatas)
+    }
+}
+
+/// Whether two records of a type have the same data: domain names in it compare without regard to case, and all other fields
+/// exactly (RFC 2136, 1.1.1 and 1.1.2; RFC 4343, 3).
+#[must_use]
+pub fn same_record(rtype: Rtype, a: &[u8], b: &[u8]) -> bool {
+    // The first comparison only saves the copies.
+    a.eq_ignore_ascii_case(b) && comparison_key(rtype, a) == comparison_key(rtype, b)
+}
+
+/// The data with its domain names in lower case.
+pub(crate) fn comparison_key(rtype: Rtype, rdata: &[u8]) -> Vec<u8> {
+    // DNSSEC's canonical form covers a closed list of types. These newer ones have their name where an older one has it.
+    let layout = match rtype {
+        Rtype::ALIAS => Rtype::CNAME,
+        Rtype::SVCB | Rtype::HTTPS => Rtype::MX,
+        other => other,
+    };
+    canonical::rdata(layout, rdata)
 }
 
 impl fmt::Debug for RrSet {
@@ -216,6 +254,59 @@ mod tests {
             kept.rdatas(),
             [Box::from([1u8, 0, 0, 1]), Box::from([2u8, 0, 0, 1])]
         );
+    }
+
+    /// The numbers of each pair differ as an upper-case letter does from its lower case.
+    #[test]
+    fn only_names_compare_without_case() {
+        let table: [(u16, &[u8], &[u8], bool); 16] = [
+            (1, b"\xc0\0\x02A", b"\xc0\0\x02a", false),
+            (2, b"\x01A\0", b"\x01a\0", true),
+            (15, b"\0F\x01a\0", b"\0f\x01a\0", false),
+            (15, b"\0F\x01A\0", b"\0F\x01a\0", true),
+            (16, b"\x01A", b"\x01a", false),
+            (17, b"\x01A\0\x01B\0", b"\x01a\0\x01b\0", true),
+            (33, b"\0\0\0\0\x1fA\x01a\0", b"\0\0\0\0\x1fa\x01a\0", false),
+            (33, b"\0\0\0\0\x1fA\x01A\0", b"\0\0\0\0\x1fA\x01a\0", true),
+            (
+                35,
+                b"\0\0\0\0\0\0\x01X\x01a\0",
+                b"\0\0\0\0\0\0\x01x\x01a\0",
+                false,
+            ),
+            (35, b"\0\0\0\0\0\0\x01X\x01A\0", b"\0\0\0\0\0\0\x01X\x01a\0", true),
+            (36, b"\0F\x01A\0", b"\0F\x01a\0", true),
+            (
+                65,
+                b"\0\x01\x01A\0\0\x03\0\x02\x1fA",
+                b"\0\x01\x01a\0\0\x03\0\x02\x1fA",
+                true,
+            ),
+            (
+                65,
+                b"\0\x01\x01a\0\0\x03\0\x02\x1fA",
+                b"\0\x01\x01a\0\0\x03\0\x02\x1fa",
+                false,
+            ),
+            (257, b"\0\x05issueA", b"\0\x05issuea", false),
+            (65_280, b"\x01A\0", b"\x01a\0", false),
+            (65_401, b"\x01A\0", b"\x01a\0", true),
+        ];
+        for (rtype, a, b, is_same) in table {
+            let rtype = Rtype(rtype);
+            assert_eq!(same_record(rtype, a, b), is_same, "{rtype:?} {a:?}");
+            assert_eq!(
+                set(rtype, &[a]).unwrap().has_same_records(&[b.into()]),
+                is_same,
+                "{rtype:?} {a:?}"
+            );
+            let expected: &[Box<[u8]>] = if is_same {
+                &[b.into()]
+            } else {
+                &[a.into(), b.into()]
+            };
+            assert_eq!(set(rtype, &[b, a]).unwrap().rdatas(), expected, "{rtype:?}");
+        }
     }
 
     #[test]

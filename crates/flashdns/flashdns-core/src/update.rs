@@ -11,7 +11,7 @@ use crate::{
     limits::{MAX_UPDATE_NAMES, MAX_UPDATE_RECORDS},
     message,
     name::DnsName,
-    rr::{RrSet, Rtype},
+    rr::{RrSet, Rtype, same_record},
     wire::{self, Reader, Record},
 };
 
@@ -51,7 +51,7 @@ enum Prerequisite {
     NameNotInUse(DnsName),
     SetExists(DnsName, Rtype),
     SetDoesNotExist(DnsName, Rtype),
-    /// With exactly this data, in order.
+    /// With exactly these records.
     SetIs(DnsName, Rtype, Vec<Box<[u8]>>),
 }
 
@@ -188,9 +188,7 @@ impl Update {
                     _ => None,
                 });
                 if let Some(rdatas) = known {
-                    if let Err(place) = rdatas.binary_search(&rdata) {
-                        rdatas.insert(place, rdata);
-                    }
+                    rdatas.push(rdata);
                     return Ok(());
                 }
                 Prerequisite::SetIs(name, rtype, vec![rdata])
@@ -272,7 +270,7 @@ impl Update {
                 Prerequisite::SetExists(name, rtype) => (set(name, *rtype).is_some(), rcode::NXRRSET),
                 Prerequisite::SetDoesNotExist(name, rtype) => (set(name, *rtype).is_none(), rcode::YXRRSET),
                 Prerequisite::SetIs(name, rtype, rdatas) => (
-                    set(name, *rtype).is_some_and(|set| same_data(*rtype, set.rdatas(), rdatas)),
+                    set(name, *rtype).is_some_and(|set| set.has_same_records(rdatas)),
                     rcode::NXRRSET,
                 ),
             };
@@ -314,20 +312,6 @@ fn data(message: &[u8], record: &Record<'_>) -> Result<Box<[u8]>, u16> {
     // Proves that the data has its type's form.
     RrSet::new(record.rtype, 0, vec![data.clone()]).map_err(|_| rcode::FORMERR)?;
     Ok(data)
-}
-
-/// Data compares without regard to case where it is a name (RFC 2136, 1.1.1).
-fn same_record(rtype: Rtype, a: &[u8], b: &[u8]) -> bool {
-    match rtype {
-        Rtype::NS | Rtype::CNAME | Rtype::PTR | Rtype::DNAME | Rtype::MX | Rtype::SRV => {
-            a.eq_ignore_ascii_case(b)
-        }
-        _ => a == b,
-    }
-}
-
-fn same_data(rtype: Rtype, a: &[Box<[u8]>], b: &[Box<[u8]>]) -> bool {
-    a.len() == b.len() && a.iter().all(|a| b.iter().any(|b| same_record(rtype, a, b)))
 }
 
 fn add(sets: &mut Vec<RrSet>, rtype: Rtype, ttl_s: u32, rdata: &[u8]) -> Result<(), u16> {

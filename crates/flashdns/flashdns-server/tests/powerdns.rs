@@ -150,6 +150,7 @@ async fn a_patch_is_made_wholly_or_not_at_all() {
         assert!(status == 422 && text.contains(why), "{why}: {status} {error}");
         assert_eq!(world.short("good", "A"), "");
     }
+    absent_records_are_not_empty_records(&world).await;
     // From other types to CNAME in one request, in either order.
     let swap = [
         set("www", "CNAME", &["x.example."]),
@@ -191,6 +192,72 @@ async fn a_patch_is_made_wholly_or_not_at_all() {
     assert_eq!(world.patch(other).await.0, 422);
     rest(&world, &zone).await;
     world.server.stop().await;
+}
+
+async fn absent_records_are_not_empty_records(world: &World) {
+    let comments = json!([{"content": "ticket 7", "account": "ops"}]);
+    let other = json!([{"content": "192.0.2.9"}]);
+    let (kept, no_change) = ("192.0.2.7\n", "No change for RRset kept.p.hearth.internal. IN A");
+    // Change type and further fields; the status, the error, and what the name resolves to afterwards.
+    for (changetype, mut rrset, status, error, left) in [
+        ("REPLACE", json!({"comments": comments}), 204, "", kept),
+        ("REPLACE", json!({"comments": []}), 204, "", kept),
+        (
+            "REPLACE",
+            json!({"comments": comments, "records": null, "ttl": 5}),
+            204,
+            "",
+            kept,
+        ),
+        ("REPLACE", json!({}), 422, no_change, kept),
+        ("REPLACE", json!({"ttl": 5}), 422, no_change, kept),
+        (
+            "REPLACE",
+            json!({"ttl": 5, "record": other}),
+            422,
+            no_change,
+            kept,
+        ),
+        (
+            "REPLACE",
+            json!({"ttl": 5, "records": null, "comments": null}),
+            422,
+            no_change,
+            kept,
+        ),
+        ("REPLACE", json!({"ttl": 5, "records": {}}), 422, "records", kept),
+        (
+            "REPLACE",
+            json!({"ttl": 5, "records": [{"contents": "192.0.2.9"}]}),
+            422,
+            "content",
+            kept,
+        ),
+        ("REPLACE", json!({"ttl": 5, "records": []}), 204, "", ""),
+        ("DELETE", json!({}), 204, "", ""),
+        (
+            "DELETE",
+            json!({"records": null, "comments": null, "ttl": null}),
+            204,
+            "",
+            "",
+        ),
+    ] {
+        assert_eq!(
+            world.patch(json!([set("kept", "A", &["192.0.2.7"])])).await.0,
+            204
+        );
+        rrset["name"] = json!(format!("kept.{ZONE}"));
+        rrset["type"] = json!("A");
+        rrset["changetype"] = json!(changetype);
+        let (found, body) = world.patch(json!([rrset])).await;
+        assert_eq!(found, status, "{rrset}: {body}");
+        assert!(
+            body["error"].as_str().unwrap_or_default().contains(error),
+            "{rrset}: {body}"
+        );
+        assert_eq!(world.short("kept", "A"), left, "{rrset}");
+    }
 }
 
 async fn rest(world: &World, zone: &str) {

@@ -383,3 +383,87 @@ async fn hostile_messages_change_nothing_and_end_nothing() {
     assert_eq!(world.answers(&["a.hearth.internal", "A"]).len(), 1);
     world.server.stop().await;
 }
+
+/// 8001 and 8033, and 70 and 102, differ on the wire as an upper-case letter does from its lower case.
+#[tokio::test(flavor = "multi_thread")]
+async fn names_in_record_data_compare_without_case_and_numbers_exactly() {
+    let Some(world) = World::new().await else { return };
+    let key = world.key(&world.operator, "operator.").await;
+    let name = "app.p.hearth.internal.";
+    let update = |lines: &str| {
+        let script = format!("zone p.hearth.internal\n{}", lines.replace('@', name));
+        world.update(Some(&key), true, &script)
+    };
+    let records = |rtype: &str| {
+        let text = world.server.dig(&[name, rtype, "+short", "+tcp"]).text;
+        let mut lines: Vec<String> = text.lines().map(str::to_lowercase).collect();
+        lines.sort();
+        lines
+    };
+
+    let mut services: Vec<String> = (8000..8100)
+        .map(|port| format!("0 0 {port} h.example."))
+        .collect();
+    let adds: Vec<String> = services
+        .iter()
+        .map(|data| format!("add @ 60 SRV {data}"))
+        .collect();
+    assert_eq!(update(&adds.join("\n")), "");
+    assert_eq!(records("SRV"), services);
+    assert_eq!(update("delete @ SRV 0 0 8001 H.Example."), "");
+    services.remove(1);
+    assert_eq!(records("SRV"), services);
+
+    assert_eq!(update("add @ 60 MX 70 Mail.Example."), "");
+    assert_eq!(
+        update("prereq yxrrset @ MX 102 Mail.Example."),
+        "update failed: NXRRSET"
+    );
+    assert_eq!(
+        update("prereq yxrrset @ MX 70 mail.example.\nprereq yxrrset @ MX 70 MAIL.example."),
+        ""
+    );
+    assert_eq!(
+        update("delete @ MX 102 Mail.Example.\nadd @ 60 MX 70 MAIL.EXAMPLE."),
+        ""
+    );
+    assert_eq!(records("MX"), ["70 mail.example."]);
+
+    assert_eq!(
+        update("add @ 60 TXT a\nadd @ 60 TXT A\nadd @ 60 KX 1 A.example.\nadd @ 60 KX 1 a.example."),
+        ""
+    );
+    assert_eq!((records("TXT").len(), records("KX").len()), (2, 1));
+
+    // The REST API finds a record in whatever case an update has spelled it.
+    let path = "/v1/zones/p.hearth.internal/records";
+    let call = async |method: &str, path: &str, body: Option<Value>| {
+        world
+            .server
+            .call(&world.bed.pki, method, path, Some(&world.operator), body)
+            .await
+            .0
+    };
+    let again = json!({"name": name, "type": "MX", "data": "70 mail.example."});
+    assert_eq!(call("POST", path, Some(again)).await, 409);
+    assert_eq!(
+        call(
+            "DELETE",
+            &format!("{path}/{name}/MX?data=102%20mail.example."),
+            None
+        )
+        .await,
+        404
+    );
+    assert_eq!(
+        call(
+            "DELETE",
+            &format!("{path}/{name}/MX?data=70%20mail.example."),
+            None
+        )
+        .await,
+        204
+    );
+    assert_eq!(records("MX"), [""; 0]);
+    world.server.stop().await;
+}

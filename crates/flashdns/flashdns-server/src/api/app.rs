@@ -6,7 +6,7 @@ use arc_swap::ArcSwap;
 use axum::extract::FromRef;
 use chainfire_client::Client;
 use flashdns_client::types::{Zone, ZoneKind, ZoneList};
-use flashdns_core::{DnsName, RrSet, Rtype, Snapshot, dnssec::roll::Timing, text};
+use flashdns_core::{DnsName, RrSet, Rtype, Snapshot, dnssec::roll::Timing, rr::same_record, text};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PageToken;
 use iam_client::{Authorizer, Denied, OpContext, ResourceRef};
@@ -330,7 +330,7 @@ fn add(
     let mut rdatas = at
         .and_then(|at| sets.get(at))
         .map_or_else(Vec::new, |set| set.rdatas().to_vec());
-    if rdatas.contains(&rdata) {
+    if rdatas.iter().any(|known| same_record(rtype, known, &rdata)) {
         return Err(ApiError::new(
             ErrorKind::AlreadyExists,
             format!("`{name}` has this {shown} record already"),
@@ -378,7 +378,7 @@ fn remove(sets: &mut Vec<RrSet>, name: &DnsName, rtype: Rtype, rdata: Option<&[u
     let mut rdatas = old.rdatas().to_vec();
     let found = rdatas
         .iter()
-        .position(|known| **known == *rdata)
+        .position(|known| same_record(rtype, known, rdata))
         .ok_or_else(missing)?;
     rdatas.swap_remove(found);
     if !rdatas.is_empty() {

@@ -12,7 +12,7 @@ use std::{
 
 use axum::{
     Json, Router,
-    extract::{DefaultBodyLimit, FromRequestParts, Path, State},
+    extract::{DefaultBodyLimit, FromRequestParts, Path, State, rejection::JsonRejection},
     http::{HeaderName, StatusCode, header::CONTENT_TYPE, request::Parts},
     response::{IntoResponse, Response},
     routing::{get, put},
@@ -30,7 +30,7 @@ use serde_json::{Value, json};
 use super::{
     app::{App, invalid},
     change::{Names, author},
-    pdns_wire::{ChangeType, Patch, RrSetPatch},
+    pdns_wire::{ChangeType, Patch, RecordPatch, RrSetPatch},
 };
 use crate::keys;
 
@@ -270,8 +270,14 @@ async fn patch(
     Caller(ctx): Caller,
     State(app): State<App>,
     Path((server, zone)): Path<(String, String)>,
-    Json(patch): Json<Patch>,
-) -> Result<StatusCode, Failed> {
+    body: Result<Json<Patch>, JsonRejection>,
+) -> Result<Response, Failed> {
+    let patch = match body {
+        Ok(Json(patch)) => patch,
+        Err(error) => {
+            return Ok((error.status(), Json(json!({ "error": error.body_text() }))).into_response());
+        }
+    };
     only_localhost(&server)?;
     let zone = app.zone(&ctx, "dns.record.create", &zone)?;
     app.zone(&ctx, "dns.record.delete", &zone.to_string())?;
@@ -288,7 +294,7 @@ async fn patch(
         );
         app.served(done.revision).await;
     }
-    Ok(StatusCode::NO_CONTENT)
+    Ok(StatusCode::NO_CONTENT.into_response())
 }
 
 /// A set that is to be another one, or to go.
@@ -308,10 +314,20 @@ async fn read(app: &App, zone: &DnsName, patch: &Patch) -> Result<Vec<SetChange>
             .parse()
             .map_err(|error| invalid(format!("`{}` is not a name: {error}", rrset.name)))?;
         let rtype = text::parse_type(&rrset.rtype).map_err(|error| invalid(error.to_string()))?;
-        let set = match rrset.changetype {
-            ChangeType::Delete => None,
-            ChangeType::Replace if rrset.records.is_empty() => None,
-            ChangeType::Replace => Some(new_set(&name, rtype, rrset)?),
+        let set = match (rrset.changetype, rrset.records.as_deref()) {
+            (ChangeType::Delete, _) | (ChangeType::Replace, Some([])) => None,
+            (ChangeType::Replace, Some(records)) => Some(new_set(&name, rtype, rrset, records)?),
+            (ChangeType::Replace, None) if rrset.comments.is_some() => {
+                if !whole.is_made(&name, rtype) {
+                    app.name_in(zone, &rrset.name)?;
+                }
+                continue;
+            }
+            // PowerDNS's words, which clients look for.
+            (ChangeType::Replace, None) => {
+                return Err(invalid(format!("No change for RRset {name} IN {}", rrset.rtype))
+                    .hint("REPLACE needs `records`, also to change only the TTL; to remove the RRset, use DELETE"));
+            }
         };
         if whole.is_made(&name, rtype) {
             // What stands there already may be sent along with the rest.
@@ -342,10 +358,15 @@ async fn read(app: &App, zone: &DnsName, patch: &Patch) -> Result<Vec<SetChange>
     Ok(changes)
 }
 
-fn new_set(name: &DnsName, rtype: Rtype, rrset: &RrSetPatch) -> Result<RrSet, ApiError> {
-    let mut rdatas = Vec::with_capacity(rrset.records.len());
-    for record in &rrset.records {
-        if record.disabled {
+fn new_set(
+    name: &DnsName,
+    rtype: Rtype,
+    rrset: &RrSetPatch,
+    records: &[RecordPatch],
+) -> Result<RrSet, ApiError> {
+    let mut rdatas = Vec::with_capacity(records.len());
+    for record in records {
+        if record.disabled == Some(true) {
             return Err(
                 invalid(format!("a record of `{name}` is disabled; such are not kept")).hint("leave it out"),
             );
@@ -463,7 +484,7 @@ impl WholeZone {
         match set {
             None => false,
             Some(_) if rtype == Rtype::SOA => true,
-            Some(set) => known.is_some_and(|known| known.rdatas() == set.rdatas()),
+            Some(set) => known.is_some_and(|known| known.has_same_records(set.rdatas())),
         }
     }
 }

@@ -1,12 +1,12 @@
 //! Bodies of PowerDNS's API. Fields that tools send and that mean nothing here are passed over.
 
-use serde::Deserialize;
+use serde::{Deserialize, de::IgnoredAny};
 
 /// What becomes of a set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub(super) enum ChangeType {
-    /// It becomes the given one; without records it goes.
+    /// Its records become the given ones; an empty list deletes it.
     Replace,
     /// It goes.
     Delete,
@@ -25,13 +25,17 @@ pub(super) struct RrSetPatch {
     pub(super) changetype: ChangeType,
     #[serde(default)]
     pub(super) ttl: Option<u32>,
+    /// Absent or `null`: the records stay as they are. That is not the same as an empty list.
     #[serde(default)]
-    pub(super) records: Vec<RecordPatch>,
+    pub(super) records: Option<Vec<RecordPatch>>,
+    /// Comments are not stored, but a REPLACE with only comments is valid.
+    #[serde(default)]
+    pub(super) comments: Option<Vec<IgnoredAny>>,
 }
 
 #[derive(Debug, Deserialize)]
 pub(super) struct RecordPatch {
     pub(super) content: String,
     #[serde(default)]
-    pub(super) disabled: bool,
+    pub(super) disabled: Option<bool>,
 }
