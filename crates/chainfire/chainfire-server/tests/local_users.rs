@@ -145,7 +145,6 @@ async fn etcdctl_as_the_owner_and_as_another_user() {
 
     other.ok("put /app/a 1");
     assert_eq!(other.ok("get --prefix /app/"), "/app/a\n1\n");
-    other.ok("lock /app/lock true");
     other.ok("endpoint health");
     other.refused("member add x --peer-urls https://127.0.0.1:1", OwnerRequired);
     other.refused("user add root:secret", OwnerRequired);
@@ -178,6 +177,7 @@ async fn etcdctl_as_the_owner_and_as_another_user() {
     other.ok(&format!("put --lease {own} /app/b 1"));
     other.ok(&format!("lease keep-alive --once {own}"));
     other.ok(&format!("lease revoke {own}"));
+    other.ok("lock /app/lock true");
     other.refused(&format!("lease revoke {held:x}"), LeaseReserved);
     let all = root.ok("lease list");
     assert!(
