@@ -215,7 +215,11 @@ fn yaml_warning(text: &str, expected: Shape) -> Option<String> {
         )),
         Err(error) => Some(format!(
             "cloud-init will ignore all or part of it: invalid YAML: {}",
-            error.without_snippet()
+            // The library's advice is for programmers.
+            error
+                .without_snippet()
+                .to_string()
+                .replace(", set DuplicateKeyPolicy in Options if acceptable", "")
         )),
     }
 }
@@ -379,7 +383,10 @@ mod tests {
             ),
             ("#cloud-config\nusers:\n\t- name: a\n", "line 3"),
             ("#cloud-config\na: [1\n", "invalid YAML"),
-            ("#cloud-config\nruncmd: [a]\nruncmd: [b]\n", "duplicate"),
+            (
+                "#cloud-config\nruncmd: [a]\nruncmd: [b]\n",
+                "duplicate mapping key: runcmd at line 3",
+            ),
             ("#cloud-config\na: 1\n---\nb: 2\n", "invalid YAML"),
             ("#cloud-config\n- a\n", "mapping"),
             ("#cloud-config\napt-get update\n", "mapping"),
