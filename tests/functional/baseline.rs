@@ -41,7 +41,7 @@ fn a_live_cluster_upgrades_from_the_baseline_and_rolls_back() -> Result<()> {
             image,
         };
         cluster.form().context("forming the baseline cluster")?;
-        let (first, second) = (machines.get(1)?, machines.get(2)?);
+        let first = machines.get(1)?;
         let key = cluster
             .old(first, "-o json iam key create upgrade")
             .ok()?
@@ -52,7 +52,7 @@ fn a_live_cluster_upgrades_from_the_baseline_and_rolls_back() -> Result<()> {
             .context("writing with the baseline")?;
         let create = "vm create web --image tiny --memory 96MiB --node-label place=second --wait";
         cluster.old(first, create).ok()?;
-        let mut console = Console::open(cluster.old(second, "vm console web"))?;
+        let mut console = Console::open(cluster.old(first, "vm console web"))?;
         console.log_in("web")?;
         console.run("echo kept >/tmp/mark")?;
         drop(console);
