@@ -1,0 +1,178 @@
+//! Extracts the regular files of tar and zip archives. Links and devices are ignored, and names are only shown.
+
+use std::cell::Cell;
+use std::fs::File;
+use std::io::{self, BufReader, Read, Seek, SeekFrom};
+use std::path::PathBuf;
+
+use crate::ImportError;
+use crate::bytes::{SECTOR, printable};
+use crate::job::{Job, Output};
+
+/// The libraries keep an archive's directory, long names and sparse maps in memory; this is how much they may read.
+const MAX_METADATA_BYTES: u64 = 16 << 20;
+
+/// An extracted file.
+pub(crate) struct Member {
+    pub(crate) name: String,
+    pub(crate) path: PathBuf,
+}
+
+/// A reader that fails when its allowance is used up.
+struct Metered<'a> {
+    source: BufReader<File>,
+    allowance: &'a Cell<u64>,
+}
+
+impl Read for Metered<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.source.read(buffer)?;
+        let left = self.allowance.get().checked_sub(count as u64);
+        let left = left.ok_or_else(|| io::Error::other("its index is missing or larger than 16 MiB"))?;
+        self.allowance.set(left);
+        Ok(count)
+    }
+}
+
+impl Seek for Metered<'_> {
+    fn seek(&mut self, position: SeekFrom) -> io::Result<u64> {
+        self.source.seek(position)
+    }
+}
+
+pub(crate) fn zip(job: &Job<'_>, source: BufReader<File>, depth: usize) -> Result<Vec<Member>, ImportError> {
+    let damaged = |error| ImportError::damaged("zip", error);
+    let allowance = &Cell::new(MAX_METADATA_BYTES);
+    let mut archive = zip::ZipArchive::new(Metered { source, allowance }).map_err(damaged)?;
+    allowance.set(u64::MAX);
+    let mut members = Vec::new();
+    for index in 0..archive.len() {
+        job.count_entry()?;
+        if archive.by_index_raw(index).map_err(damaged)?.encrypted() {
+            return Err(ImportError::Encrypted("zip"));
+        }
+        let mut entry = archive.by_index(index).map_err(|error| match error {
+            zip::result::ZipError::Io(_) | zip::result::ZipError::InvalidArchive(_) => damaged(error),
+            other => ImportError::Archive(format!("the zip file cannot be unpacked here: {other}")),
+        })?;
+        if !entry.is_file() {
+            continue;
+        }
+        let name = printable(&entry.name().map_err(damaged)?);
+        let (size, mut output) = (entry.size(), job.output("zip", depth)?);
+        output.append_exact(&mut entry, size)?;
+        // The CRC is compared when the reader reaches the end.
+        if output.append(&mut entry)? > 0 {
+            return Err(ImportError::damaged(
+                "zip",
+                "a member is longer than its header says",
+            ));
+        }
+        let path = output.finish()?;
+        members.push(Member { name, path });
+    }
+    Ok(members)
+}
+
+fn bad_tar(detail: impl ToString) -> ImportError {
+    ImportError::damaged("tar", detail)
+}
+
+pub(crate) fn tar(job: &Job<'_>, source: BufReader<File>, depth: usize) -> Result<Vec<Member>, ImportError> {
+    let allowance = &Cell::new(MAX_METADATA_BYTES);
+    let mut archive = tar::Archive::new(Metered { source, allowance });
+    let mut members = Vec::new();
+    for entry in archive.entries().map_err(bad_tar)? {
+        let mut entry = entry.map_err(bad_tar)?;
+        job.count_entry()?;
+        let kind = entry.header().entry_type();
+        if !(kind.is_file() || kind.is_contiguous() || kind.is_gnu_sparse()) {
+            continue;
+        }
+        let sparse = PaxSparse::of(&mut entry)?;
+        let name = printable(&String::from_utf8_lossy(&entry.path_bytes()));
+        let (size, mut output) = (entry.size(), job.output("tar", depth)?);
+        allowance.set(u64::MAX);
+        match sparse {
+            Some(sparse) => sparse.extract(&mut entry, &mut output)?,
+            // The library fills the holes of GNU's older sparse format with zeros.
+            None => output.append_exact(&mut entry, size)?,
+        }
+        allowance.set(MAX_METADATA_BYTES);
+        let path = output.finish()?;
+        members.push(Member { name, path });
+    }
+    Ok(members)
+}
+
+/// A sparse member in the pax format, as bsdtar and `tar --format=posix --sparse` write it, which the library would
+/// return with its pieces run together. See the GNU tar manual, "Storing Sparse Files".
+struct PaxSparse {
+    size: u64,
+    /// Offsets and lengths in turn. `None` in version 1.0, where they precede the data.
+    map: Option<Vec<u64>>,
+}
+
+impl PaxSparse {
+    fn of(entry: &mut tar::Entry<'_, Metered<'_>>) -> Result<Option<Self>, ImportError> {
+        let Some(extensions) = entry.pax_extensions().map_err(bad_tar)? else {
+            return Ok(None);
+        };
+        let (mut size, mut map, mut map_in_data) = (None, Vec::new(), false);
+        // The library cannot split records whose binary value (an extended attribute) holds a line break.
+        for extension in extensions.flatten() {
+            let value = extension.value_bytes();
+            match extension.key_bytes() {
+                b"GNU.sparse.size" | b"GNU.sparse.realsize" => size = Some(decimal(value)?),
+                b"GNU.sparse.major" => map_in_data = decimal(value)? >= 1,
+                b"GNU.sparse.offset" | b"GNU.sparse.numbytes" | b"GNU.sparse.map" => {
+                    for number in value.split(|byte| *byte == b',') {
+                        map.push(decimal(number)?);
+                    }
+                }
+                _ => {}
+            }
+        }
+        let map = (!map_in_data).then_some(map);
+        Ok(size.map(|size| Self { size, map }))
+    }
+
+    fn extract(self, data: &mut dyn Read, output: &mut Output<'_>) -> Result<(), ImportError> {
+        let map = self.map.map_or_else(|| read_sparse_map(data), Ok)?;
+        for [offset, length] in map.as_chunks().0 {
+            output.skip_to(*offset)?;
+            output.append_exact(data, *length)?;
+        }
+        if output.append(data)? > 0 {
+            return Err(bad_tar("a sparse member has more data than its map"));
+        }
+        output.skip_to(self.size)
+    }
+}
+
+/// Lines of decimal numbers, padded to a whole block: the count of pieces, then offset and length of each.
+fn read_sparse_map(data: &mut dyn Read) -> Result<Vec<u64>, ImportError> {
+    let (mut numbers, mut digits) = (Vec::<u64>::new(), Vec::new());
+    for _ in 0..MAX_METADATA_BYTES / SECTOR {
+        let mut block = [0; SECTOR as usize];
+        data.read_exact(&mut block).map_err(bad_tar)?;
+        for byte in block {
+            if byte != b'\n' {
+                digits.push(byte);
+                continue;
+            }
+            numbers.push(decimal(&std::mem::take(&mut digits))?);
+            if let Some((count, map)) = numbers.split_first()
+                && count.checked_mul(2) == Some(map.len() as u64)
+            {
+                return Ok(map.to_vec());
+            }
+        }
+    }
+    Err(bad_tar("the map of a sparse member is larger than 16 MiB"))
+}
+
+fn decimal(digits: &[u8]) -> Result<u64, ImportError> {
+    let number = str::from_utf8(digits).ok().and_then(|text| text.parse().ok());
+    number.ok_or_else(|| bad_tar("the map of a sparse member is not readable"))
+}

@@ -1,0 +1,53 @@
+//! Reading fields of on-disk structures.
+
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
+
+pub(crate) const SECTOR: u64 = 512;
+
+/// Up to `length` bytes from `offset` on; fewer where the file ends.
+pub(crate) fn read_at(mut file: &File, offset: u64, length: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if offset < file.metadata()?.len() {
+        file.seek(SeekFrom::Start(offset))?;
+        file.take(length).read_to_end(&mut bytes)?;
+    }
+    Ok(bytes)
+}
+
+pub(crate) fn has(bytes: &[u8], at: usize, magic: &[u8]) -> bool {
+    bytes.get(at..).is_some_and(|rest| rest.starts_with(magic))
+}
+
+pub(crate) fn array<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
+    bytes.get(at..)?.first_chunk().copied()
+}
+
+pub(crate) fn le32(bytes: &[u8], at: usize) -> Option<u64> {
+    array(bytes, at).map(u32::from_le_bytes).map(u64::from)
+}
+
+pub(crate) fn le64(bytes: &[u8], at: usize) -> Option<u64> {
+    array(bytes, at).map(u64::from_le_bytes)
+}
+
+pub(crate) fn be32(bytes: &[u8], at: usize) -> Option<u64> {
+    array(bytes, at).map(u32::from_be_bytes).map(u64::from)
+}
+
+pub(crate) fn be64(bytes: &[u8], at: usize) -> Option<u64> {
+    array(bytes, at).map(u64::from_be_bytes)
+}
+
+/// Compares block by block, which is fast in unoptimised builds too.
+pub(crate) fn is_zero(bytes: &[u8]) -> bool {
+    static ZEROS: [u8; 4096] = [0; 4096];
+    bytes.chunks(ZEROS.len()).all(|chunk| ZEROS.starts_with(chunk))
+}
+
+/// Text from an upload, made fit for a message: one short line.
+pub(crate) fn printable(text: &str) -> String {
+    const MAX_CHARS: usize = 200;
+    let visible = |c: char| if c.is_control() { ' ' } else { c };
+    text.trim().chars().take(MAX_CHARS).map(visible).collect()
+}

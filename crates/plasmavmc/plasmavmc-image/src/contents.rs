@@ -1,0 +1,173 @@
+//! What the first sectors of a disk say: its partitions, its file system, and whether a BIOS can boot it.
+
+use crate::ImportError;
+use crate::bytes::{SECTOR, array, be32, be64, has, is_zero, le32, le64};
+
+/// Enough for a GPT with 128 entries and for the superblock of Btrfs.
+pub(crate) const HEAD_BYTES: u64 = 128 << 10;
+
+/// The part of the MBR that holds boot code (UEFI specification, section 5.2.1).
+const BOOT_CODE_BYTES: usize = 440;
+const MBR_ENTRIES_AT: usize = 446;
+const MBR_PROTECTIVE: u8 = 0xee;
+const MBR_EFI_SYSTEM: u8 = 0xef;
+/// C12A7328-F81F-11D2-BA4B-00A0C93EC93B, as it is stored.
+const GPT_EFI_SYSTEM: &[u8] = b"\x28\x73\x2a\xc1\x1f\xf8\xd2\x11\xba\x4b\x00\xa0\xc9\x3e\xc9\x3b";
+const ISO_DESCRIPTOR_AT: usize = 0x8000;
+const EXT_SUPERBLOCK_AT: usize = 1024;
+
+struct Partition {
+    end_bytes: u64,
+    is_efi_system: bool,
+}
+
+pub(crate) fn has_boot_signature(head: &[u8]) -> bool {
+    has(head, 510, b"\x55\xaa")
+}
+
+pub(crate) fn is_iso(head: &[u8]) -> bool {
+    has(head, ISO_DESCRIPTOR_AT + 1, b"CD001")
+}
+
+/// The file system or volume that fills a disk without partitions, and its size where that is easy to read.
+pub(crate) fn file_system(head: &[u8]) -> Option<(&'static str, Option<u64>)> {
+    if has(head, EXT_SUPERBLOCK_AT + 0x38, b"\x53\xef") {
+        return Some(("ext2/3/4 file system", ext_size(head)));
+    }
+    if has(head, 0, b"XFSB") {
+        return Some(("XFS file system", be32(head, 4)?.checked_mul(be64(head, 8)?)));
+    }
+    if has(head, 0, b"hsqs") {
+        return Some(("SquashFS file system", le64(head, 40)));
+    }
+    let others: [(usize, &[u8], &str); 5] = [
+        (0x1_0040, b"_BHRfS_M", "Btrfs file system"),
+        (3, b"NTFS    ", "NTFS file system"),
+        (1024, b"\xe2\xe1\xf5\xe0", "EROFS file system"),
+        (0, b"LUKS\xba\xbe", "LUKS volume"),
+        (512, b"LABELONE", "LVM physical volume"),
+    ];
+    let found = others.into_iter().find(|(at, magic, _)| has(head, *at, magic));
+    found.map(|(.., name)| (name, None))
+}
+
+fn ext_size(head: &[u8]) -> Option<u64> {
+    let blocks = le32(head, EXT_SUPERBLOCK_AT + 4)?;
+    let shift = le32(head, EXT_SUPERBLOCK_AT + 0x18).filter(|shift| *shift <= 6)?;
+    Some(blocks * (1024 << shift))
+}
+
+fn iso_size(head: &[u8]) -> Option<u64> {
+    let block_bytes = array(head, ISO_DESCRIPTOR_AT + 128).map(u16::from_le_bytes)?;
+    Some(le32(head, ISO_DESCRIPTOR_AT + 80)? * u64::from(block_bytes))
+}
+
+fn mbr_partitions(head: &[u8]) -> Option<Vec<Partition>> {
+    let mut partitions = Vec::new();
+    for index in 0..4 {
+        let entry: [u8; 16] = array(head, MBR_ENTRIES_AT + 16 * index)?;
+        let [status, _, _, _, kind, ..] = entry;
+        // The boot sector of a file system has code or text here.
+        if !matches!(status, 0 | 0x80) {
+            return None;
+        }
+        if kind != 0 && kind != MBR_PROTECTIVE {
+            partitions.push(Partition {
+                end_bytes: (le32(&entry, 8)? + le32(&entry, 12)?) * SECTOR,
+                is_efi_system: kind == MBR_EFI_SYSTEM,
+            });
+        }
+    }
+    Some(partitions)
+}
+
+/// UEFI specification, section 5.3.
+fn gpt_partitions(head: &[u8]) -> Option<Vec<Partition>> {
+    let header = head.get(512..).filter(|header| header.starts_with(b"EFI PART"))?;
+    let table_at = le64(header, 72)?.checked_mul(SECTOR)?;
+    let (count, entry_bytes) = (le32(header, 80)?, le32(header, 84).filter(|size| *size >= 128)?);
+    let table = head.get(usize::try_from(table_at).ok()?..).unwrap_or_default();
+    let entries = table.chunks_exact(usize::try_from(entry_bytes).ok()?);
+    let used = entries
+        .take(usize::try_from(count).ok()?)
+        .filter(|entry| !has(entry, 0, &[0; 16]));
+    let mut partitions: Vec<_> = used
+        .filter_map(|entry| {
+            Some(Partition {
+                end_bytes: le64(entry, 40)?.saturating_add(1).saturating_mul(SECTOR),
+                is_efi_system: entry.starts_with(GPT_EFI_SYSTEM),
+            })
+        })
+        .collect();
+    // The table itself counts too, for a file that ends inside it.
+    partitions.push(Partition {
+        end_bytes: table_at.saturating_add(count * entry_bytes),
+        is_efi_system: false,
+    });
+    Some(partitions)
+}
+
+fn partitions(head: &[u8]) -> Vec<Partition> {
+    if !has_boot_signature(head) {
+        return Vec::new();
+    }
+    gpt_partitions(head)
+        .or_else(|| mbr_partitions(head))
+        .unwrap_or_default()
+}
+
+fn check_length(head: &[u8], size: u64) -> Result<(), ImportError> {
+    let table = partitions(head).iter().map(|partition| partition.end_bytes).max();
+    let (structure, needed) = match (table, file_system(head)) {
+        // Hybrid images round their partitions up past the end of the file.
+        _ if is_iso(head) => ("ISO 9660 file system", iso_size(head)),
+        (Some(end), _) => ("partition table", Some(end)),
+        (None, Some(file_system)) => file_system,
+        (None, None) => return Ok(()),
+    };
+    match needed {
+        Some(needed) if needed > size => Err(ImportError::ShortDisk {
+            structure,
+            needed,
+            size,
+        }),
+        _ => Ok(()),
+    }
+}
+
+/// Rejects a raw disk that is shorter than its contents say: nothing else shows that such a file was cut.
+pub(crate) fn check_raw(head: &[u8], size: u64) -> Result<Option<String>, ImportError> {
+    check_length(head, size)?;
+    Ok(warning(head, size))
+}
+
+/// Why a VM may not boot from this disk. It is still good for a volume, so this is no error.
+pub(crate) fn warning(head: &[u8], size: u64) -> Option<String> {
+    if let Err(ImportError::ShortDisk {
+        structure, needed, ..
+    }) = check_length(head, size)
+    {
+        return Some(format!(
+            "the disk has {size} bytes, but its {structure} needs {needed}: it was probably made from a truncated file"
+        ));
+    }
+    let has_boot_code =
+        has_boot_signature(head) && head.get(..BOOT_CODE_BYTES).is_some_and(|code| !is_zero(code));
+    let has_efi = partitions(head).iter().any(|partition| partition.is_efi_system);
+    let warning = match (has_boot_code, is_iso(head)) {
+        (true, false) => return None,
+        (true, true) => {
+            "this is a hybrid ISO image: VMs have no CD drive, so it boots as the VM's own disk, and an installer \
+             needs an attached volume to install to"
+        }
+        (false, _) if has_efi => {
+            "the disk has an EFI system partition but no BIOS boot code: QEMU VMs start with a BIOS, not UEFI, and will \
+             not boot from it; use the publisher's BIOS or hybrid image"
+        }
+        (false, _) => {
+            "the disk has no BIOS boot code, so a QEMU VM will not boot from it; it can serve as a volume, or as a root \
+             file system under Firecracker"
+        }
+    };
+    Some(warning.to_owned())
+}

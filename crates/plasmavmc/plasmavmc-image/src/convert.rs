@@ -1,0 +1,96 @@
+//! What `qemu-img` is asked to do. The format is always named, and backing files are switched off.
+
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader};
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+
+use crate::detect::DiskFormat;
+use crate::job::Job;
+use crate::sandbox::{INPUT, OUTPUT, qemu_img};
+use crate::{ImportError, contents};
+
+#[derive(Deserialize)]
+struct Info {
+    #[serde(rename = "virtual-size")]
+    virtual_size: u64,
+    #[serde(rename = "backing-filename")]
+    backing_filename: Option<String>,
+}
+
+/// A line of `qemu-img map`.
+#[derive(Deserialize)]
+struct Extent {
+    length: u64,
+    /// Where the data is in the file; absent for holes and compressed data.
+    offset: Option<u64>,
+}
+
+fn source(format: DiskFormat) -> String {
+    let file = serde_json::json!({ "driver": "file", "filename": INPUT, "locking": "off" });
+    let options = serde_json::json!({ "driver": format.driver(), "backing": null, "file": file });
+    format!("json:{options}")
+}
+
+/// Checks that an image is complete, and returns the size of its disk.
+pub(crate) fn check(job: &Job<'_>, image: &Path, format: DiskFormat) -> Result<u64, ImportError> {
+    let unreadable = |error| ImportError::damaged(format.name(), error);
+    let report = |command| -> Result<_, ImportError> {
+        let output = qemu_img(job, image, format, &[command, "--output=json", &source(format)])?;
+        Ok(BufReader::new(File::open(output)?))
+    };
+    let info: Info = serde_json::from_reader(report("info")?).map_err(unreadable)?;
+    if info.backing_filename.is_some() {
+        return Err(ImportError::NotSelfContained {
+            format: format.name(),
+            reference: "names a backing file",
+        });
+    }
+    if info.virtual_size == 0 {
+        return Err(ImportError::damaged(format.name(), "its disk has a size of zero"));
+    }
+    job.check_disk_size(info.virtual_size)?;
+    // QEMU reads zeros past the end of a file, so a conversion alone would hide that data is missing.
+    let size = fs::metadata(image)?.len();
+    for line in report("map")?.lines() {
+        let line = line?;
+        let extent: Extent = serde_json::from_str(line.trim_matches(['[', ']', ','])).map_err(unreadable)?;
+        if extent
+            .offset
+            .is_some_and(|offset| offset.saturating_add(extent.length) > size)
+        {
+            let detail = format!("it refers to data past its end at byte {size}");
+            return Err(ImportError::damaged(format.name(), detail));
+        }
+    }
+    Ok(info.virtual_size)
+}
+
+pub(crate) fn to_qcow2(job: &Job<'_>, image: &Path, format: DiskFormat) -> Result<PathBuf, ImportError> {
+    let converted = qemu_img(
+        job,
+        image,
+        format,
+        &["convert", "-O", "qcow2", &source(format), OUTPUT],
+    )?;
+    // The converter ran on untrusted input, so its output is checked like an upload.
+    crate::qcow2::check(&File::open(&converted)?)?;
+    Ok(converted)
+}
+
+/// The first bytes of the disk in a qcow2 file that has been checked.
+pub(crate) fn qcow2_head(job: &Job<'_>, image: &Path) -> Result<Vec<u8>, ImportError> {
+    let (input, output) = (
+        format!("if={}", source(DiskFormat::Qcow2)),
+        format!("of={OUTPUT}"),
+    );
+    let block = format!("bs={}", contents::HEAD_BYTES);
+    let arguments = ["dd", "-O", "raw", &block, "count=1", &input, &output];
+    let head = qemu_img(job, image, DiskFormat::Qcow2, &arguments)?;
+    Ok(crate::bytes::read_at(
+        &File::open(head)?,
+        0,
+        contents::HEAD_BYTES,
+    )?)
+}

@@ -1,0 +1,279 @@
+//! Recognises a file by its magic numbers.
+
+use std::fs::File;
+use std::io;
+
+use crate::bytes::{SECTOR, has, is_zero, read_at};
+use crate::contents;
+
+/// A format of disk images that can be imported.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DiskFormat {
+    Qcow2,
+    Raw,
+    Vmdk,
+    Vhd,
+    Vhdx,
+    Vdi,
+    Qed,
+}
+
+impl DiskFormat {
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Qcow2 => "qcow2",
+            Self::Raw => "raw",
+            Self::Vmdk => "vmdk",
+            Self::Vhd => "vhd",
+            Self::Vhdx => "vhdx",
+            Self::Vdi => "vdi",
+            Self::Qed => "qed",
+        }
+    }
+
+    /// The name of QEMU's block driver.
+    pub(crate) const fn driver(self) -> &'static str {
+        match self {
+            Self::Vhd => "vpc",
+            other => other.name(),
+        }
+    }
+}
+
+/// A compression or archive format that is unpacked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Packing {
+    Gzip,
+    Xz,
+    Zstd,
+    Bzip2,
+    Tar,
+    Zip,
+}
+
+impl Packing {
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Gzip => "gzip",
+            Self::Xz => "xz",
+            Self::Zstd => "zstd",
+            Self::Bzip2 => "bzip2",
+            Self::Tar => "tar",
+            Self::Zip => "zip",
+        }
+    }
+}
+
+/// What a file is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Content {
+    Disk(DiskFormat),
+    /// A CD image with a boot sector, which also works as a disk.
+    HybridIso,
+    Packed(Packing),
+    /// Not recognisable as a disk, but taken as one when the uploader declares it raw.
+    Data(Description),
+    /// Never a disk.
+    Other(Description),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Description {
+    what: &'static str,
+    hint: &'static str,
+}
+
+impl Content {
+    pub(crate) const fn description(self) -> &'static str {
+        match self {
+            Self::Disk(format) => format.name(),
+            Self::HybridIso => "an ISO 9660 CD image",
+            Self::Packed(packing) => packing.name(),
+            Self::Data(description) | Self::Other(description) => description.what,
+        }
+    }
+
+    pub(crate) const fn hint(self) -> &'static str {
+        match self {
+            Self::Data(description) | Self::Other(description) => description.hint,
+            _ => WRONG_FILE,
+        }
+    }
+}
+
+const WRONG_FILE: &str = "import a qcow2, raw, vmdk, vhd, vhdx, vdi, qed or ova file, packed or not";
+const DOWNLOAD: &str =
+    "a download probably failed, or saved a web page in place of the image; check the address";
+const UNPACK: &str = "unpack it yourself and import the disk in it";
+const CONVERT: &str = "convert it with `qemu-img convert -O qcow2 OLD NEW` and import the result";
+const DECLARE_RAW: &str = "if it really is the content of a disk, import it with `--format raw`";
+const NO_CD_DRIVE: &str = "VMs have no CD drive, and this image cannot boot as a disk: import the publisher's cloud \
+                           image instead, or use `--format raw` to make a data volume of it";
+
+const fn other(what: &'static str, hint: &'static str) -> Content {
+    Content::Other(Description { what, hint })
+}
+
+const fn data(what: &'static str, hint: &'static str) -> Content {
+    Content::Data(Description { what, hint })
+}
+
+pub(crate) const VHD_COOKIE: &[u8] = b"conectix";
+
+/// Offset, magic number, and what it means. The first match wins.
+const MAGICS: &[(usize, &[u8], Content)] = &[
+    // First, because a tar file begins with a member's name, which could look like any other magic number.
+    (257, b"ustar\x0000", Content::Packed(Packing::Tar)),
+    (257, b"ustar  \0", Content::Packed(Packing::Tar)),
+    (0, b"QFI\xfb", Content::Disk(DiskFormat::Qcow2)),
+    (0, b"KDMV", Content::Disk(DiskFormat::Vmdk)),
+    // ESXi's snapshot deltas: vmfsSparse and SESparse.
+    (0, b"COWD", Content::Disk(DiskFormat::Vmdk)),
+    (0, b"\xbe\xba\xfe\xca\0\0\0\0", Content::Disk(DiskFormat::Vmdk)),
+    (0, VHD_COOKIE, Content::Disk(DiskFormat::Vhd)),
+    (0, b"vhdxfile", Content::Disk(DiskFormat::Vhdx)),
+    (0x40, b"\x7f\x10\xda\xbe", Content::Disk(DiskFormat::Vdi)),
+    (0, b"QED\0", Content::Disk(DiskFormat::Qed)),
+    (0, b"\x1f\x8b\x08", Content::Packed(Packing::Gzip)),
+    (0, b"\xfd7zXZ\0", Content::Packed(Packing::Xz)),
+    (0, b"\x28\xb5\x2f\xfd", Content::Packed(Packing::Zstd)),
+    // A skippable frame, with which pzstd begins.
+    (0, b"\x50\x2a\x4d\x18", Content::Packed(Packing::Zstd)),
+    (0, b"BZh", Content::Packed(Packing::Bzip2)),
+    (0, b"PK\x03\x04", Content::Packed(Packing::Zip)),
+    (0, b"PK\x05\x06", Content::Packed(Packing::Zip)),
+    (0, b"PK\x07\x08", other("a part of a split zip archive", UNPACK)),
+    (0, b"7z\xbc\xaf\x27\x1c", other("a 7z archive", UNPACK)),
+    (0, b"Rar!\x1a\x07", other("a RAR archive", UNPACK)),
+    (0, b"\x04\x22\x4d\x18", other("LZ4-compressed data", UNPACK)),
+    (0, b"LZIP", other("lzip-compressed data", UNPACK)),
+    (0, b"\x89LZO\0", other("lzop-compressed data", UNPACK)),
+    (0, b"\x5d\0\0", data("LZMA-compressed data", UNPACK)),
+    (
+        0,
+        b"VMA\0",
+        other(
+            "a Proxmox backup (VMA)",
+            "extract its disks with `vma extract` and import those",
+        ),
+    ),
+    (0, b"WithoutFreeSpace", other("a Parallels image", CONVERT)),
+    (0, b"WithouFreSpacExt", other("a Parallels image", CONVERT)),
+    (
+        0,
+        b"MSWIM\0",
+        other("a Windows installation archive (WIM)", WRONG_FILE),
+    ),
+    (
+        0,
+        b"!<arch>\n",
+        other("a Debian package or ar archive", WRONG_FILE),
+    ),
+    (0, b"\xed\xab\xee\xdb", other("an RPM package", WRONG_FILE)),
+    (
+        0,
+        b"07070",
+        other("a cpio archive, such as an initramfs", WRONG_FILE),
+    ),
+    (0x202, b"HdrS", other("a Linux kernel", WRONG_FILE)),
+    (0, b"\x7fELF", other("an ELF program", WRONG_FILE)),
+    (0, b"%PDF-", other("a PDF document", WRONG_FILE)),
+    (0, b"\x89PNG", other("a PNG picture", WRONG_FILE)),
+    (0, b"\xff\xd8\xff", other("a JPEG picture", WRONG_FILE)),
+    (
+        0,
+        b"d8:announce",
+        other("a torrent file", "download the image with it first"),
+    ),
+];
+
+/// The footer of a VHD file. Virtual PC before 2004 wrote 511 bytes in place of 512.
+pub(crate) fn vhd_footer(file: &File) -> io::Result<Option<Vec<u8>>> {
+    let tail = read_at(file, file.metadata()?.len().saturating_sub(SECTOR), SECTOR)?;
+    let start = [0, 1].into_iter().find(|at| has(&tail, *at, VHD_COOKIE));
+    Ok(start.and_then(|at| tail.get(at..)).map(<[u8]>::to_vec))
+}
+
+pub(crate) fn detect(file: &File) -> io::Result<Content> {
+    let head = read_at(file, 0, contents::HEAD_BYTES)?;
+    if head.is_empty() {
+        return Ok(other(
+            "empty",
+            "a download or copy probably failed; fetch the file again",
+        ));
+    }
+    if let Some((.., content)) = MAGICS.iter().find(|(at, magic, _)| has(&head, *at, magic)) {
+        return Ok(*content);
+    }
+    // A fixed VHD is a raw disk followed by a footer.
+    if vhd_footer(file)?.is_some() {
+        return Ok(Content::Disk(DiskFormat::Vhd));
+    }
+    Ok(
+        match (contents::is_iso(&head), contents::has_boot_signature(&head)) {
+            (true, true) => Content::HybridIso,
+            (true, false) => data("an ISO 9660 CD image", NO_CD_DRIVE),
+            (false, true) => Content::Disk(DiskFormat::Raw),
+            (false, false) => text(&head).unwrap_or_else(|| binary(&head)),
+        },
+    )
+}
+
+fn binary(head: &[u8]) -> Content {
+    if contents::file_system(head).is_some() {
+        Content::Disk(DiskFormat::Raw)
+    } else if has(head, 0, b"MZ") {
+        other("a Windows or UEFI program", WRONG_FILE)
+    } else if is_zero(head) {
+        data(
+            "blank at its start, without a partition table or file system",
+            DECLARE_RAW,
+        )
+    } else {
+        data(
+            "data of no known format, without a partition table or file system",
+            DECLARE_RAW,
+        )
+    }
+}
+
+fn text(head: &[u8]) -> Option<Content> {
+    if has(head, 0, b"\xff\xfe") || has(head, 0, b"\xfe\xff") {
+        return Some(data("UTF-16 text", WRONG_FILE));
+    }
+    // VMware pads descriptors with zeros.
+    let end = head.iter().position(|byte| *byte == 0).unwrap_or(head.len());
+    let (line_bytes, padding) = head.split_at(end);
+    let is_control = |byte: &u8| byte.is_ascii_control() && !byte.is_ascii_whitespace();
+    if line_bytes.is_empty() || line_bytes.iter().any(is_control) {
+        return None;
+    }
+    let text = String::from_utf8_lossy(line_bytes).to_ascii_lowercase();
+    let text = text.trim_start_matches('\u{feff}').trim_start();
+    if text.starts_with("# disk descriptorfile") || text.contains("createtype=") {
+        return Some(other("a vmdk descriptor, whose data is in other files", CONVERT));
+    }
+    if !padding.is_empty() {
+        return None;
+    }
+    Some(
+        if text.starts_with('<')
+            && (text.contains("<html") || text.contains("<!doctype html") || text.contains("<body"))
+        {
+            other("an HTML page", DOWNLOAD)
+        } else if text.starts_with('<') && text.contains("schemas.dmtf.org/ovf") {
+            other(
+                "an OVF descriptor",
+                "import the vmdk file beside it, or the whole ova file",
+            )
+        } else if text.starts_with('<') {
+            other("an XML or HTML document", DOWNLOAD)
+        } else if text.starts_with("version https://git-lfs") {
+            other("a Git LFS pointer", "fetch the file itself with `git lfs pull`")
+        } else if text.starts_with('{') {
+            data("JSON text", DOWNLOAD)
+        } else {
+            data("plain text", WRONG_FILE)
+        },
+    )
+}

@@ -1,0 +1,119 @@
+//! Checks the headers of vmdk, vhd, vhdx, vdi and qed files before `qemu-img` sees them.
+//!
+//! QEMU opens the extents of a vmdk descriptor as soon as it opens the image, and reads a differencing VHD as if it had
+//! no parent. Both are ruled out here.
+
+use std::fs::File;
+
+use crate::ImportError;
+use crate::bytes::{SECTOR, be32, has, le32, le64, read_at};
+use crate::detect::{DiskFormat, VHD_COOKIE, vhd_footer};
+
+const HAS_PARENT: &str = "is a snapshot or differencing disk that needs its parent disk";
+const IS_EXTENT: &str = "is only one part of a disk that is split over several files";
+
+/// Most bytes read of a vmdk's embedded descriptor.
+const MAX_DESCRIPTOR_BYTES: u64 = 1 << 20;
+/// Where QEMU looks for the parent's name, whatever the header says.
+const VMDK_USUAL_DESCRIPTOR: (u64, u64) = (SECTOR, 20 * SECTOR);
+const VHD_DIFFERENCING: u64 = 4;
+const VDI_DYNAMIC: u64 = 1;
+const VDI_STATIC: u64 = 2;
+const QED_BACKING_FILE: u64 = 1;
+const VHDX_REGION_TABLE_AT: u64 = 192 << 10;
+const VHDX_TABLE_BYTES: u64 = 64 << 10;
+/// 8B7CA206-4790-4B9A-B8FE-575F050F886E ([MS-VHDX] section 2.2.3.2).
+const VHDX_METADATA_REGION: &[u8] = b"\x06\xa2\x7c\x8b\x90\x47\x9a\x4b\xb8\xfe\x57\x5f\x05\x0f\x88\x6e";
+/// CAA16737-FA36-4D43-B3B6-33F0AA44E76B ([MS-VHDX] section 2.6.2).
+const VHDX_FILE_PARAMETERS: &[u8] = b"\x37\x67\xa1\xca\x36\xfa\x43\x4d\xb3\xb6\x33\xf0\xaa\x44\xe7\x6b";
+const VHDX_HAS_PARENT: u64 = 1 << 1;
+
+/// Rejects an image that refers to other files or lacks its headers.
+pub(crate) fn check(file: &File, format: DiskFormat) -> Result<(), ImportError> {
+    let head = read_at(file, 0, SECTOR)?;
+    if (head.len() as u64) < SECTOR {
+        return Err(ImportError::damaged(format.name(), "it ends inside its header"));
+    }
+    let reference = match format {
+        DiskFormat::Vmdk => vmdk_reference(file, &head)?,
+        DiskFormat::Vhd => vhd_has_parent(file, &head)?.then_some(HAS_PARENT),
+        DiskFormat::Vhdx => vhdx_has_parent(file)?.then_some(HAS_PARENT),
+        DiskFormat::Vdi => {
+            (!matches!(le32(&head, 0x4c), Some(VDI_DYNAMIC | VDI_STATIC))).then_some(HAS_PARENT)
+        }
+        DiskFormat::Qed => le64(&head, 16)
+            .is_some_and(|features| features & QED_BACKING_FILE != 0)
+            .then_some("names a backing file"),
+        DiskFormat::Qcow2 | DiskFormat::Raw => None,
+    };
+    reference.map_or(Ok(()), |reference| {
+        Err(ImportError::NotSelfContained {
+            format: format.name(),
+            reference,
+        })
+    })
+}
+
+/// VMware's "Virtual Disk Format 5.0", section "Hosted Sparse Extent Header".
+fn vmdk_reference(file: &File, head: &[u8]) -> Result<Option<&'static str>, ImportError> {
+    if !has(head, 0, b"KDMV") {
+        return Ok(Some(HAS_PARENT));
+    }
+    let field = |at| le64(head, at).unwrap_or(0);
+    // With a capacity of zero QEMU follows the extents that the embedded descriptor lists.
+    if field(12) == 0 {
+        return Ok(Some("is a descriptor whose data is in other files"));
+    }
+    let length = field(36).saturating_mul(SECTOR).min(MAX_DESCRIPTOR_BYTES);
+    let descriptor = read_at(file, field(28).saturating_mul(SECTOR), length)?;
+    if (descriptor.len() as u64) < length {
+        return Err(ImportError::damaged("vmdk", "it ends inside its descriptor"));
+    }
+    let descriptor = String::from_utf8_lossy(&descriptor);
+    let usual = read_at(file, VMDK_USUAL_DESCRIPTOR.0, VMDK_USUAL_DESCRIPTOR.1)?;
+    let names_parent = |text: &str| text.contains("parentFileNameHint");
+    if names_parent(&descriptor) || names_parent(&String::from_utf8_lossy(&usual)) {
+        return Ok(Some(HAS_PARENT));
+    }
+    let value = |key: &str| {
+        let mut pairs = descriptor.lines().filter_map(|line| line.split_once('='));
+        let (_, value) = pairs.find(|(name, _)| name.trim().eq_ignore_ascii_case(key))?;
+        Some(value.trim().trim_matches('"').to_ascii_lowercase())
+    };
+    if value("parentCID").is_some_and(|parent| parent != "ffffffff") {
+        return Ok(Some(HAS_PARENT));
+    }
+    let is_whole = matches!(
+        value("createType").as_deref(),
+        Some("monolithicsparse" | "streamoptimized")
+    );
+    Ok((!is_whole).then_some(IS_EXTENT))
+}
+
+/// A dynamic VHD begins with a copy of its footer, and QEMU reads only that copy.
+fn vhd_has_parent(file: &File, head: &[u8]) -> Result<bool, ImportError> {
+    let footer = vhd_footer(file)?.ok_or_else(|| ImportError::damaged("vhd", "its footer is missing"))?;
+    let is_differencing =
+        |footer: &[u8]| has(footer, 0, VHD_COOKIE) && be32(footer, 60) == Some(VHD_DIFFERENCING);
+    Ok(is_differencing(&footer) || is_differencing(head))
+}
+
+/// QEMU rejects a differencing VHDX too, but says only "Operation not supported".
+fn vhdx_has_parent(file: &File) -> Result<bool, ImportError> {
+    // Both tables are a header followed by entries of 32 bytes that begin with a GUID.
+    let entry = |table_at, header_bytes, guid| -> std::io::Result<Option<Vec<u8>>> {
+        let table = read_at(file, table_at, VHDX_TABLE_BYTES)?;
+        let mut entries = table.get(header_bytes..).unwrap_or_default().chunks(32);
+        Ok(entries.find(|entry| entry.starts_with(guid)).map(<[u8]>::to_vec))
+    };
+    let region = entry(VHDX_REGION_TABLE_AT, 16, VHDX_METADATA_REGION)?;
+    let Some(metadata_at) = region.and_then(|region| le64(&region, 16)) else {
+        return Ok(false);
+    };
+    let item = entry(metadata_at, 32, VHDX_FILE_PARAMETERS)?;
+    let Some(offset) = item.and_then(|item| le32(&item, 16)) else {
+        return Ok(false);
+    };
+    let parameters = read_at(file, metadata_at.saturating_add(offset), 8)?;
+    Ok(le32(&parameters, 4).is_some_and(|flags| flags & VHDX_HAS_PARENT != 0))
+}

@@ -1,0 +1,170 @@
+//! The resources of one import: scratch files, size budgets and the deadline.
+
+use std::cell::Cell;
+use std::fs::{File, OpenOptions};
+use std::io::{self, Read};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use crate::bytes::is_zero;
+use crate::{ImportError, Options};
+
+/// Most layers of compression and archives around a disk.
+pub(crate) const MAX_DEPTH: usize = 4;
+/// Most entries in all archives of one upload.
+pub(crate) const MAX_ENTRIES: u64 = 1000;
+/// Bytes copied at once; a block of zeros becomes a hole.
+const BLOCK_BYTES: u64 = 64 << 10;
+
+pub(crate) struct Job<'a> {
+    pub(crate) options: &'a Options<'a>,
+    started: Instant,
+    files: Cell<u64>,
+    entries: Cell<u64>,
+    /// Bytes unpacked at each depth, so that many members or nested archives share one limit.
+    unpacked: [Cell<u64>; MAX_DEPTH],
+}
+
+impl<'a> Job<'a> {
+    pub(crate) fn new(options: &'a Options<'a>) -> Self {
+        Self {
+            options,
+            started: Instant::now(),
+            files: Cell::new(0),
+            entries: Cell::new(0),
+            unpacked: Default::default(),
+        }
+    }
+
+    /// Fails once the import was cancelled or has run out of time.
+    pub(crate) fn check_running(&self) -> Result<(), ImportError> {
+        if self.options.cancelled.load(Ordering::Relaxed) {
+            return Err(ImportError::Cancelled);
+        }
+        let timeout = self.options.limits.timeout;
+        if self.started.elapsed() >= timeout {
+            return Err(ImportError::TimedOut {
+                seconds: timeout.as_secs(),
+            });
+        }
+        Ok(())
+    }
+
+    pub(crate) fn check_disk_size(&self, size: u64) -> Result<(), ImportError> {
+        let max = self.options.limits.max_disk_bytes;
+        if size > max {
+            return Err(ImportError::DiskTooLarge { size, max });
+        }
+        Ok(())
+    }
+
+    /// Fails when a file of this size may not be written.
+    pub(crate) fn check_file_size(&self, size: u64) -> Result<(), ImportError> {
+        let max = self.options.limits.max_file_bytes;
+        if size > max {
+            return Err(ImportError::FileTooLarge { max });
+        }
+        Ok(())
+    }
+
+    pub(crate) fn count_entry(&self) -> Result<(), ImportError> {
+        self.entries.set(self.entries.get() + 1);
+        if self.entries.get() > MAX_ENTRIES {
+            return Err(ImportError::Archive(format!(
+                "the archive has more than {MAX_ENTRIES} entries; a root file system or container image is not a disk image"
+            )));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn scratch_file(&self) -> io::Result<(PathBuf, File)> {
+        self.files.set(self.files.get() + 1);
+        let path = self
+            .options
+            .work_dir
+            .join(format!("scratch-{}", self.files.get()));
+        let mut options = OpenOptions::new();
+        let file = options
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&path)?;
+        Ok((path, file))
+    }
+
+    /// A new file for what is unpacked from a `format` file at `depth`.
+    pub(crate) fn output(&self, format: &'static str, depth: usize) -> Result<Output<'_>, ImportError> {
+        let budget = self.unpacked.get(depth).ok_or_else(|| {
+            ImportError::Archive(format!("the file is packed more than {MAX_DEPTH} layers deep"))
+        })?;
+        let (path, file) = self.scratch_file()?;
+        Ok(Output {
+            job: self,
+            budget,
+            format,
+            path,
+            file,
+            length: 0,
+        })
+    }
+}
+
+/// A sparse file that is written from front to back.
+pub(crate) struct Output<'a> {
+    job: &'a Job<'a>,
+    budget: &'a Cell<u64>,
+    format: &'static str,
+    path: PathBuf,
+    file: File,
+    length: u64,
+}
+
+impl Output<'_> {
+    /// Appends all of `source`, and returns how much that was. A read error is the packed file's fault.
+    pub(crate) fn append(&mut self, source: &mut dyn Read) -> Result<u64, ImportError> {
+        let (start, mut block) = (self.length, Vec::new());
+        loop {
+            self.job.check_running()?;
+            block.clear();
+            let read = source.take(BLOCK_BYTES).read_to_end(&mut block);
+            if read.map_err(|error| ImportError::damaged(self.format, error))? == 0 {
+                return Ok(self.length - start);
+            }
+            let offset = self.length;
+            self.skip_to(offset + block.len() as u64)?;
+            if !is_zero(&block) {
+                self.file.write_all_at(&block, offset)?;
+            }
+        }
+    }
+
+    /// Appends exactly `length` bytes of `source`.
+    pub(crate) fn append_exact(&mut self, source: &mut dyn Read, length: u64) -> Result<(), ImportError> {
+        self.job
+            .check_file_size(self.budget.get().saturating_add(length))?;
+        let copied = self.append(&mut source.take(length))?;
+        if copied < length {
+            let detail = format!("a member ends after {copied} of {length} bytes");
+            return Err(ImportError::damaged(self.format, detail));
+        }
+        Ok(())
+    }
+
+    /// Leaves a hole up to `offset`.
+    pub(crate) fn skip_to(&mut self, offset: u64) -> Result<(), ImportError> {
+        let growth = offset
+            .checked_sub(self.length)
+            .ok_or_else(|| ImportError::damaged(self.format, "the pieces of a sparse member overlap"))?;
+        self.budget.set(self.budget.get().saturating_add(growth));
+        self.length = offset;
+        self.job.check_file_size(self.budget.get())
+    }
+
+    pub(crate) fn finish(self) -> Result<PathBuf, ImportError> {
+        self.file.set_len(self.length)?;
+        Ok(self.path)
+    }
+}

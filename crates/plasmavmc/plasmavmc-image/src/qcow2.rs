@@ -1,0 +1,290 @@
+//! Checks a qcow2 file before any guest or tool opens it.
+//!
+//! A qcow2 file may name a backing file or an external data file, which QEMU would then read from the host. And QEMU
+//! reads zeros past the end of a file, so a truncated image opens without complaint. The layout is QEMU's
+//! `docs/interop/qcow2.txt`; numbers are big-endian.
+
+use std::fs::File;
+
+use crate::ImportError;
+use crate::bytes::{SECTOR, be32, be64, read_at};
+
+const HEAD_BYTES: u64 = 4096;
+const VERSION_AT: usize = 4;
+const BACKING_FILE_OFFSET_AT: usize = 8;
+const CLUSTER_BITS_AT: usize = 20;
+const SIZE_AT: usize = 24;
+const CRYPT_METHOD_AT: usize = 32;
+const L1_SIZE_AT: usize = 36;
+const L1_OFFSET_AT: usize = 40;
+const REFCOUNT_TABLE_OFFSET_AT: usize = 48;
+const REFCOUNT_TABLE_CLUSTERS_AT: usize = 56;
+const INCOMPATIBLE_FEATURES_AT: usize = 72;
+const HEADER_LENGTH_AT: usize = 100;
+/// "The image file is corrupt": QEMU itself refuses to write to it.
+const CORRUPT: u64 = 1 << 1;
+const EXTERNAL_DATA_FILE: u64 = 1 << 2;
+const EXTENDED_L2: u64 = 1 << 4;
+/// Dirty, corrupt, external data file, compression type, extended L2 entries.
+const KNOWN_FEATURES: u64 = 0b1_1111;
+/// The extension that names an external data file.
+const DATA_FILE_NAME_EXTENSION: u64 = 0x4441_5441;
+/// QEMU's own limits on the L1 table and the refcount table.
+const MAX_L1_BYTES: u64 = 32 << 20;
+const MAX_REFCOUNT_TABLE_BYTES: u64 = 8 << 20;
+/// Bits 9 to 55 of a table entry.
+const OFFSET_MASK: u64 = 0x00ff_ffff_ffff_fe00;
+const COMPRESSED: u64 = 1 << 62;
+const READS_AS_ZEROS: u64 = 1;
+const SUBCLUSTERS: u64 = 32;
+
+#[derive(Debug, PartialEq, Eq)]
+struct Header {
+    size: u64,
+    cluster_bits: u64,
+    extended_l2: bool,
+    /// Offset and length.
+    l1_table: (u64, u64),
+    refcount_table: (u64, u64),
+}
+
+fn damaged(detail: impl ToString) -> ImportError {
+    ImportError::damaged("qcow2", detail)
+}
+
+fn refers(reference: &'static str) -> ImportError {
+    ImportError::NotSelfContained {
+        format: "qcow2",
+        reference,
+    }
+}
+
+/// Checks that the image is self-contained and complete, and returns the size of its disk.
+pub(crate) fn check(file: &File) -> Result<u64, ImportError> {
+    let header = parse_header(&read_at(file, 0, HEAD_BYTES)?)?;
+    check_complete(file, &header)?;
+    Ok(header.size)
+}
+
+fn parse_header(head: &[u8]) -> Result<Header, ImportError> {
+    let short = || damaged("it ends before the header does");
+    let (u32_at, u64_at) = (
+        |at| be32(head, at).ok_or_else(short),
+        |at| be64(head, at).ok_or_else(short),
+    );
+    let version = u32_at(VERSION_AT)?;
+    if !(2..=3).contains(&version) {
+        return Err(damaged("its version is neither 2 nor 3"));
+    }
+    if u64_at(BACKING_FILE_OFFSET_AT)? != 0 {
+        return Err(refers("names a backing file"));
+    }
+    let cluster_bits = u32_at(CLUSTER_BITS_AT)?;
+    if !(9..=21).contains(&cluster_bits) {
+        return Err(damaged("its cluster size is not possible"));
+    }
+    if u32_at(CRYPT_METHOD_AT)? != 0 {
+        return Err(ImportError::Encrypted("qcow2"));
+    }
+    let features = if version == 3 {
+        u64_at(INCOMPATIBLE_FEATURES_AT)?
+    } else {
+        0
+    };
+    if features & EXTERNAL_DATA_FILE != 0
+        || (version == 3 && names_data_file(head, u32_at(HEADER_LENGTH_AT)?))
+    {
+        return Err(refers("keeps its data in another file"));
+    }
+    if features & CORRUPT != 0 {
+        return Err(damaged(
+            "it is marked as corrupt; `qemu-img check -r all FILE` may repair it",
+        ));
+    }
+    if features & !KNOWN_FEATURES != 0 {
+        return Err(damaged("it uses features that this version does not know"));
+    }
+    let header = Header {
+        size: u64_at(SIZE_AT)?,
+        cluster_bits,
+        extended_l2: features & EXTENDED_L2 != 0,
+        l1_table: (u64_at(L1_OFFSET_AT)?, u32_at(L1_SIZE_AT)? * 8),
+        refcount_table: (
+            u64_at(REFCOUNT_TABLE_OFFSET_AT)?,
+            u32_at(REFCOUNT_TABLE_CLUSTERS_AT)? << cluster_bits,
+        ),
+    };
+    if header.l1_table.1 > MAX_L1_BYTES || header.refcount_table.1 > MAX_REFCOUNT_TABLE_BYTES {
+        return Err(damaged("its tables are larger than QEMU allows"));
+    }
+    if header.size == 0 {
+        return Err(damaged("its disk has a size of zero"));
+    }
+    Ok(header)
+}
+
+/// Walks the header extensions; each is a type, a length and data padded to 8 bytes, and type 0 ends them.
+fn names_data_file(head: &[u8], header_length: u64) -> bool {
+    let mut at = header_length as usize;
+    // QEMU writes no extension beyond the first 4 KiB, and ignores this one unless the feature bit is set.
+    while let (Some(kind), Some(length)) = (be32(head, at), be32(head, at + 4)) {
+        match kind {
+            0 => break,
+            DATA_FILE_NAME_EXTENSION => return true,
+            _ => at += 8 + length.next_multiple_of(8) as usize,
+        }
+    }
+    false
+}
+
+/// Checks that every table and every cluster of the disk lies inside the file.
+fn check_complete(file: &File, header: &Header) -> Result<(), ImportError> {
+    let file_bytes = file.metadata()?.len();
+    let require = |offset: u64, length: u64| {
+        if length > 0 && offset.saturating_add(length) > file_bytes {
+            return Err(damaged(format!(
+                "it refers to data past its end at byte {file_bytes}"
+            )));
+        }
+        Ok(())
+    };
+    let table = |(offset, length)| -> Result<Vec<u64>, ImportError> {
+        require(offset, length)?;
+        let bytes = read_at(file, offset, length)?;
+        Ok(bytes
+            .as_chunks()
+            .0
+            .iter()
+            .copied()
+            .map(u64::from_be_bytes)
+            .collect())
+    };
+    let cluster = 1 << header.cluster_bits;
+    for block in table(header.refcount_table)? {
+        require(block & OFFSET_MASK, 1)?;
+    }
+    let words = if header.extended_l2 { 2 } else { 1 };
+    let entries_per_table = cluster / 8 / words;
+    let mut tables = 0;
+    for (l1_index, l1_entry) in (0..).zip(table(header.l1_table)?) {
+        if l1_entry & OFFSET_MASK == 0 {
+            continue;
+        }
+        let l2_table = table((l1_entry & OFFSET_MASK, cluster))?;
+        // Without this a small file could name one table millions of times.
+        tables += 1;
+        if tables > file_bytes / cluster {
+            return Err(damaged("its tables overlap"));
+        }
+        for (l2_index, entry) in (0..).zip(l2_table.chunks(words as usize)) {
+            let guest_offset = (l1_index * entries_per_table + l2_index) * cluster;
+            let (offset, length) = stored_range(entry, header.cluster_bits);
+            require(offset, length.min(header.size.saturating_sub(guest_offset)))?;
+        }
+    }
+    Ok(())
+}
+
+/// Offset and least length of the bytes that an L2 entry refers to.
+fn stored_range(entry: &[u64], cluster_bits: u64) -> (u64, u64) {
+    let cluster = 1 << cluster_bits;
+    match *entry {
+        [descriptor, ..] if descriptor & COMPRESSED != 0 => {
+            let offset_bits = 62 - (cluster_bits - 8);
+            let offset = descriptor & ((1 << offset_bits) - 1);
+            let further_sectors = (descriptor & (COMPRESSED - 1)) >> offset_bits;
+            // The data ends somewhere in the last sector.
+            (offset / SECTOR * SECTOR, further_sectors * SECTOR + 1)
+        }
+        [descriptor] if descriptor & OFFSET_MASK != 0 && descriptor & READS_AS_ZEROS == 0 => {
+            (descriptor & OFFSET_MASK, cluster)
+        }
+        [descriptor, bitmap] => {
+            let allocated = SUBCLUSTERS - u64::from((bitmap as u32).leading_zeros());
+            (descriptor & OFFSET_MASK, allocated * cluster / SUBCLUSTERS)
+        }
+        _ => (0, 0),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const GIB: u64 = 1 << 30;
+
+    fn header() -> Vec<u8> {
+        let mut head = vec![0; 512];
+        head[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");
+        head[CLUSTER_BITS_AT + 3] = 16;
+        head[SIZE_AT..SIZE_AT + 8].copy_from_slice(&GIB.to_be_bytes());
+        head[HEADER_LENGTH_AT + 3] = 104;
+        head
+    }
+
+    fn check_bytes(bytes: &[u8]) -> Result<u64, ImportError> {
+        let mut file = tempfile::tempfile().unwrap();
+        file.write_all(bytes).unwrap();
+        check(&file)
+    }
+
+    #[track_caller]
+    fn rejected(change: impl FnOnce(&mut Vec<u8>), expected: &str) {
+        let mut head = header();
+        change(&mut head);
+        let message = check_bytes(&head).unwrap_err().to_string();
+        assert!(message.contains(expected), "{message}");
+    }
+
+    #[test]
+    fn plain_images_pass_and_hostile_ones_do_not() {
+        assert_eq!(check_bytes(&header()).unwrap(), GIB);
+        rejected(
+            |head| head[BACKING_FILE_OFFSET_AT + 6] = 1,
+            "names a backing file",
+        );
+        rejected(
+            |head| head[INCOMPATIBLE_FEATURES_AT + 7] = 4,
+            "data in another file",
+        );
+        rejected(
+            |head| head[104..108].copy_from_slice(b"DATA"),
+            "data in another file",
+        );
+        rejected(|head| head[INCOMPATIBLE_FEATURES_AT + 7] = 2, "marked as corrupt");
+        rejected(|head| head[CRYPT_METHOD_AT + 3] = 2, "encrypted");
+        rejected(|head| head.truncate(60), "it ends before the header does");
+        rejected(|head| head[VERSION_AT + 3] = 4, "its version is neither 2 nor 3");
+        rejected(|head| head[SIZE_AT..SIZE_AT + 8].fill(0), "a size of zero");
+        rejected(|head| head[L1_SIZE_AT] = 1, "larger than QEMU allows");
+        rejected(|head| head[L1_SIZE_AT + 2] = 1, "past its end");
+    }
+
+    proptest! {
+        #[test]
+        fn any_bytes_are_judged_without_a_panic(
+            changes in prop::collection::vec((8..1536_usize, any::<u8>()), 0..40),
+            length in 0..2048_usize,
+        ) {
+            // Clusters of 512 bytes: the header, an L1 table of one entry, and its L2 table.
+            let mut bytes = header();
+            bytes.resize(2048, 0);
+            bytes[CLUSTER_BITS_AT + 3] = 9;
+            bytes[L1_SIZE_AT + 3] = 1;
+            bytes[L1_OFFSET_AT + 6] = 2;
+            bytes[512 + 6] = 4;
+            for (at, byte) in changes {
+                bytes[at] = byte;
+            }
+            for bytes in [&bytes[..], &bytes[..length]] {
+                if let Ok(size) = check_bytes(bytes) {
+                    prop_assert!(size > 0);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,242 @@
+//! Runs `qemu-img` on an untrusted file with as little privilege as the host allows.
+//!
+//! Always: limits on memory, file size, open files and time; no capabilities to gain; an empty environment; killed with
+//! the server. Where the server may change its user: as `nobody`. Where the kernel has Landlock: no file but its input,
+//! its output and the system's programs and libraries, and (Linux 6.7) no TCP.
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, Read};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::thread;
+use std::time::Duration;
+
+use landlock::{
+    ABI, Access, AccessFs, AccessNet, PathBeneath, Ruleset, RulesetAttr, RulesetCreatedAttr, RulesetError,
+    Scope, path_beneath_rules,
+};
+use nix::sys::signal::Signal;
+
+use crate::ImportError;
+use crate::detect::DiskFormat;
+use crate::job::Job;
+
+/// The child gets its two files as standard input and output, and needs no access to their directory.
+pub(crate) const INPUT: &str = "/proc/self/fd/0";
+pub(crate) const OUTPUT: &str = "/proc/self/fd/1";
+
+const NOBODY: u32 = 65534;
+const MAX_ADDRESS_SPACE_BYTES: u64 = 2 << 30;
+const MAX_OPEN_FILES: u32 = 64;
+const MAX_STDERR_BYTES: u64 = 4096;
+const POLL: Duration = Duration::from_millis(10);
+const SYSTEM_PATHS: [&str; 6] = ["/usr", "/lib", "/lib64", "/bin", "/nix/store", "/etc/ld.so.cache"];
+
+/// Runs `qemu-img` with `image` at [`INPUT`]. Returns a new file with what it printed or wrote to [`OUTPUT`].
+pub(crate) fn qemu_img(
+    job: &Job<'_>,
+    image: &Path,
+    format: DiskFormat,
+    arguments: &[&str],
+) -> Result<PathBuf, ImportError> {
+    let (path, output) = job.scratch_file()?;
+    let (status, stderr) = run(job, "qemu-img", arguments, &File::open(image)?, &output)?;
+    if status.success() {
+        return Ok(path);
+    }
+    if status.signal() == Some(Signal::SIGXFSZ as i32) || stderr.contains("File too large") {
+        let max = job.options.limits.max_file_bytes;
+        return Err(ImportError::FileTooLarge { max });
+    }
+    if stderr.contains("No space left on device") || stderr.contains("Disk quota exceeded") {
+        return Err(io::Error::from(io::ErrorKind::StorageFull).into());
+    }
+    // A failure of the launcher, the dynamic linker or the sandbox itself is not a verdict on the image.
+    let message = stderr.lines().find_map(|line| line.strip_prefix("qemu-img: "));
+    let is_environment = |message: &str| {
+        message.ends_with("Permission denied") || message.ends_with("No such file or directory")
+    };
+    let Some(message) = message.filter(|message| !is_environment(message)) else {
+        return Err(io::Error::other(format!("qemu-img ended with {status}: {stderr}")).into());
+    };
+    let reason = message.rsplit_once("': ").map_or(message, |(_, reason)| reason);
+    Err(ImportError::damaged(
+        format.name(),
+        format!("qemu-img says: {reason}"),
+    ))
+}
+
+fn find_program(program: &'static str) -> Result<PathBuf, ImportError> {
+    let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
+    let found = std::env::split_paths(&path)
+        .filter_map(|directory| fs::canonicalize(directory.join(program)).ok())
+        .find(|file| file.is_file());
+    found.ok_or(ImportError::MissingProgram { program })
+}
+
+fn run(
+    job: &Job<'_>,
+    program: &'static str,
+    arguments: &[&str],
+    input: &File,
+    output: &File,
+) -> Result<(ExitStatus, String), ImportError> {
+    let programs = &[
+        find_program("setpriv")?,
+        find_program("prlimit")?,
+        find_program(program)?,
+    ];
+    let [setpriv, prlimit, program] = programs;
+    let limits = job.options.limits;
+    let command = || -> io::Result<Command> {
+        let mut command = Command::new(setpriv);
+        command
+            .args(["--no-new-privs", "--pdeathsig", "KILL", "--"])
+            .arg(prlimit)
+            .arg(format!("--as={MAX_ADDRESS_SPACE_BYTES}"))
+            .arg(format!("--fsize={}", limits.max_file_bytes))
+            .arg(format!("--nofile={MAX_OPEN_FILES}"))
+            .args(["--core=0", "--"])
+            .arg(program)
+            .args(arguments)
+            .env_clear()
+            // Otherwise each I/O thread reserves 64 MiB of the address space.
+            .env("MALLOC_ARENA_MAX", "1")
+            .current_dir("/")
+            .stdin(input.try_clone()?)
+            .stdout(output.try_clone()?)
+            .stderr(Stdio::piped());
+        Ok(command)
+    };
+    // Reopening through /proc checks the file's own mode. The work directory keeps other users out.
+    input.set_permissions(Permissions::from_mode(0o644))?;
+    output.set_permissions(Permissions::from_mode(0o666))?;
+    let (sender, receiver) = std::sync::mpsc::sync_channel(1);
+    let (finished, stderr) = thread::scope(|scope| {
+        // Landlock restricts a thread and its children for good, so the child starts from a thread of its own. That
+        // thread must outlive it, because the parent-death signal follows the thread.
+        let launcher = scope.spawn(move || -> io::Result<String> {
+            restrict_thread(programs, input, output).map_err(io::Error::other)?;
+            let mut child = command()?
+                .uid(NOBODY)
+                .gid(NOBODY)
+                .spawn()
+                .or_else(|_| command()?.spawn())?;
+            let pipe = child.stderr.take();
+            let _ = sender.send(child);
+            let mut stderr = Vec::new();
+            if let Some(mut pipe) = pipe {
+                (&mut pipe).take(MAX_STDERR_BYTES).read_to_end(&mut stderr)?;
+                io::copy(&mut pipe, &mut io::sink())?;
+            }
+            Ok(String::from_utf8_lossy(&stderr).into_owned())
+        });
+        let finished = receiver.recv().ok().map(|child| wait(job, child));
+        (finished, launcher.join())
+    });
+    input.set_permissions(Permissions::from_mode(0o600))?;
+    output.set_permissions(Permissions::from_mode(0o600))?;
+    let lost = || io::Error::other("the thread that starts qemu-img failed");
+    let stderr = stderr.map_err(|_| lost())??;
+    Ok((finished.ok_or_else(lost)??, stderr))
+}
+
+/// Waits for the child, and kills it when the import is cancelled or out of time.
+fn wait(job: &Job<'_>, mut child: Child) -> Result<ExitStatus, ImportError> {
+    loop {
+        match job.check_running().and_then(|()| Ok(child.try_wait()?)) {
+            Ok(Some(status)) => return Ok(status),
+            Ok(None) => thread::sleep(POLL),
+            Err(error) => {
+                child.kill()?;
+                child.wait()?;
+                return Err(error);
+            }
+        }
+    }
+}
+
+/// Does as much as the kernel supports, which may be nothing.
+fn restrict_thread(programs: &[PathBuf], input: &File, output: &File) -> Result<(), RulesetError> {
+    let abi = ABI::V6;
+    let system = SYSTEM_PATHS
+        .iter()
+        .map(Path::new)
+        .chain(programs.iter().map(PathBuf::as_path));
+    Ruleset::default()
+        .handle_access(AccessFs::from_all(abi))?
+        .handle_access(AccessNet::from_all(abi))?
+        .scope(Scope::from_all(abi))?
+        .create()?
+        .add_rules(path_beneath_rules(system, AccessFs::from_read(abi)))?
+        .add_rule(PathBeneath::new(input, AccessFs::ReadFile))?
+        .add_rule(PathBeneath::new(
+            output,
+            AccessFs::ReadFile | AccessFs::WriteFile | AccessFs::Truncate,
+        ))?
+        .restrict_self()
+        .map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::AtomicBool;
+
+    use super::*;
+    use crate::{Limits, Options};
+
+    /// Runs a shell script in the sandbox, with a file `secret` beside its input.
+    fn script(text: &str, timeout: Duration) -> Result<String, ImportError> {
+        let directory = tempfile::tempdir().unwrap();
+        let secret = directory.path().join("secret");
+        fs::write(&secret, "secret").unwrap();
+        // Open to all, so that only Landlock stands in the way.
+        fs::set_permissions(directory.path(), Permissions::from_mode(0o755)).unwrap();
+        fs::set_permissions(&secret, Permissions::from_mode(0o644)).unwrap();
+        let options = Options {
+            declared: None,
+            limits: Limits {
+                max_file_bytes: 1 << 20,
+                max_disk_bytes: 1 << 20,
+                timeout,
+            },
+            work_dir: directory.path(),
+            cancelled: &AtomicBool::new(false),
+        };
+        let job = Job::new(&options);
+        let ((_, input), (path, output)) = (job.scratch_file().unwrap(), job.scratch_file().unwrap());
+        run(
+            &job,
+            "bash",
+            &["-c", text, "bash", secret.to_str().unwrap()],
+            &input,
+            &output,
+        )?;
+        Ok(fs::read_to_string(path).unwrap())
+    }
+
+    #[test]
+    fn the_child_has_limits_and_is_not_root() {
+        let text = "echo $(ulimit -v) $(ulimit -f) $(ulimit -n) $(ulimit -c) ${HOME-none} $((UID != 0))";
+        assert_eq!(script(text, Duration::MAX).unwrap(), "2097152 1024 64 0 none 1\n");
+    }
+
+    #[test]
+    fn the_child_cannot_read_other_files() {
+        let probe = Ruleset::default();
+        let probe = landlock::Compatible::set_compatibility(probe, landlock::CompatLevel::HardRequirement);
+        if probe.handle_access(AccessFs::ReadFile).is_err() {
+            return test_env::unsupported("the kernel has no Landlock");
+        }
+        let text = "if read -r -n 6 line < $1; then echo $line; else echo denied; fi";
+        assert_eq!(script(text, Duration::MAX).unwrap(), "denied\n");
+    }
+
+    #[test]
+    fn a_child_that_runs_too_long_is_killed() {
+        let error = script("while :; do :; done", Duration::from_millis(50)).unwrap_err();
+        assert!(matches!(error, ImportError::TimedOut { .. }), "{error}");
+    }
+}

@@ -1,0 +1,170 @@
+//! Every supported form of a disk gives the same disk.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+
+use plasmavmc_image::StoredFormat;
+
+use crate::support::{FORMATS, Fixture};
+
+#[test]
+fn every_disk_format_becomes_the_same_disk() {
+    let fixture = Fixture::new();
+    for (format, script) in FORMATS {
+        let prepared = fixture.assert_same_disk(script);
+        assert_eq!(prepared.layers, [format], "`{script}`");
+        assert_eq!(
+            (prepared.format, prepared.warnings),
+            (StoredFormat::Qcow2, vec![])
+        );
+        assert_eq!(prepared.path == fixture.path("work/upload"), format == "qcow2");
+    }
+    let raw = fixture.assert_same_disk("cp disk.raw out");
+    assert_eq!(
+        (raw.format, raw.path),
+        (StoredFormat::Raw, fixture.path("work/upload"))
+    );
+}
+
+#[test]
+fn every_packing_is_removed() {
+    let fixture = Fixture::new();
+    fixture.sh("qemu-img convert -O qcow2 disk.raw disk.qcow2
+        qemu-img convert -O vmdk -o subformat=streamOptimized disk.raw disk.vmdk
+        echo '<?xml version=\"1.0\"?><Envelope/>' > vm.ovf; echo 'SHA256(vm.ovf)= 00' > vm.mf
+        head -c 300000 disk.qcow2 > one; tail -c +300001 disk.qcow2 > two");
+    for (script, layers) in [
+        ("xz < disk.qcow2 > out", "xz qcow2"),
+        (
+            "xz -T2 --block-size=100000 --check=sha256 < disk.qcow2 > out",
+            "xz qcow2",
+        ),
+        ("gzip < disk.raw > out", "gzip raw"),
+        ("zstd < disk.qcow2 > out", "zstd qcow2"),
+        ("bzip2 < disk.vmdk > out", "bzip2 vmdk"),
+        (
+            "xz -c one > out; head -c 8 /dev/zero >> out; xz -c two >> out",
+            "xz qcow2",
+        ),
+        (
+            "gzip -c one two > out; head -c 9000 /dev/zero >> out",
+            "gzip qcow2",
+        ),
+        ("bzip2 -c one two > out", "bzip2 qcow2"),
+        ("zstd -c one two > out", "zstd qcow2"),
+        ("pzstd -q -c disk.qcow2 > out", "zstd qcow2"),
+        ("zip -q - vm.mf disk.qcow2 | cat > out", "zip qcow2"),
+        (
+            "rm -f a.zip; zip -q -0 -fz a.zip disk.vmdk; mv a.zip out",
+            "zip vmdk",
+        ),
+        ("tar --format=ustar -cf out vm.ovf disk.vmdk vm.mf", "tar vmdk"),
+        (
+            "gzip -k disk.vmdk; tar -cf out vm.ovf disk.vmdk.gz",
+            "tar gzip vmdk",
+        ),
+        ("tar --format=oldgnu -Sczf out disk.raw", "gzip tar raw"),
+        ("tar --format=posix -ScJf out disk.raw", "xz tar raw"),
+        (
+            "tar --format=posix -S --sparse-version=0.1 -cf out disk.raw",
+            "tar raw",
+        ),
+        (
+            "tar --format=posix -S --sparse-version=0.0 -cf out disk.raw",
+            "tar raw",
+        ),
+        (
+            "ln -s disk.raw link; tar -cf out --transform 's,^,../,' link disk.qcow2",
+            "tar qcow2",
+        ),
+        (
+            "tar -czf a.tgz disk.vmdk; zip -q - a.tgz | zstd > out",
+            "zstd zip gzip tar vmdk",
+        ),
+    ] {
+        let prepared = fixture.assert_same_disk(script);
+        assert_eq!(prepared.layers.join(" "), layers, "`{script}`");
+        assert_eq!(
+            (prepared.format, prepared.warnings),
+            (StoredFormat::Qcow2, vec![])
+        );
+    }
+}
+
+#[test]
+fn unpacked_zeros_take_no_space() {
+    let fixture = Fixture::new();
+    let prepared = fixture.assert_same_disk("gzip < disk.raw > out");
+    let files = fs::read_dir(fixture.path("work")).unwrap();
+    let used: u64 = files
+        .map(|file| file.unwrap().metadata().unwrap().blocks() * 512)
+        .sum();
+    assert!(used < prepared.virtual_size_bytes / 2, "{used} bytes");
+}
+
+#[test]
+fn declaring_raw_admits_unknown_data_but_does_not_hide_a_format() {
+    let mut fixture = Fixture::new();
+    fixture.declared = Some(StoredFormat::Raw);
+    let data = fixture.import("printf abc > out").unwrap();
+    assert_eq!((data.format, data.virtual_size_bytes), (StoredFormat::Raw, 512));
+    let vmdk = fixture.assert_same_disk("qemu-img convert -O vmdk disk.raw out");
+    assert_eq!(vmdk.layers, ["vmdk"]);
+    fixture.assert_rejected("echo '<html>Not Found</html>' > out", "an HTML page");
+    fixture.assert_rejected(
+        "qemu-img convert -O qcow2 disk.raw out",
+        "declared as raw but is qcow2",
+    );
+    fixture.declared = Some(StoredFormat::Qcow2);
+    fixture.assert_rejected("cp disk.raw out", "declared as qcow2 but is raw");
+    fixture.assert_same_disk("qemu-img convert -O qcow2 disk.raw a; gzip < a > out");
+}
+
+#[test]
+fn disks_that_will_not_boot_come_with_a_warning() {
+    let fixture = Fixture::new();
+    let warns = |script: &str, expected: &str| {
+        let warnings = fixture.import(script).unwrap().warnings;
+        assert!(
+            matches!(&warnings[..], [one] if one.contains(expected)),
+            "`{script}`: {warnings:?}"
+        );
+    };
+    // A protective MBR without boot code, and a GPT with one EFI system partition.
+    fixture.sh("truncate -s 4M uefi");
+    fixture.patch("uefi", 450, b"\xee");
+    fixture.patch("uefi", 510, b"\x55\xaaEFI PART");
+    fixture.patch("uefi", 512 + 72, b"\x02\0\0\0\0\0\0\0\x80\0\0\0\x80\0\0\0");
+    fixture.patch(
+        "uefi",
+        1024,
+        b"\x28\x73\x2a\xc1\x1f\xf8\xd2\x11\xba\x4b\x00\xa0\xc9\x3e\xc9\x3b",
+    );
+    fixture.patch("uefi", 1024 + 40, &8000_u64.to_le_bytes());
+    warns("cp uefi out", "not UEFI");
+    warns("qemu-img convert -O qcow2 uefi out", "not UEFI");
+    fixture.assert_rejected("head -c 3000000 uefi > out", "its partition table needs 4096512");
+    fixture.patch("uefi", 0, b"\xeb\x63\x90");
+    assert_eq!(fixture.import("cp uefi out").unwrap().warnings, [""; 0]);
+
+    fixture.sh("truncate -s 4M ext4; PATH=$PATH:/usr/sbin mkfs.ext4 -q ext4");
+    warns("cp ext4 out", "no BIOS boot code");
+    fixture.assert_rejected(
+        "head -c 3000000 ext4 > out",
+        "its ext2/3/4 file system needs 4194304",
+    );
+    warns(
+        "head -c 3000000 disk.raw > cut; qemu-img convert -O vdi cut out",
+        "made from a truncated file",
+    );
+    warns(
+        "head -c 2000000 /dev/zero > blank; tar -cf out disk.raw blank",
+        "not imported from the archive: `blank`",
+    );
+
+    fixture.sh("genisoimage -quiet -o cd.iso disk.raw");
+    fixture.assert_rejected("cp cd.iso out", "an ISO 9660 CD image");
+    fixture.sh("dd if=disk.raw of=cd.iso count=1 conv=notrunc");
+    warns("cp cd.iso out", "hybrid ISO");
+    fixture.assert_rejected("head -c 3000000 cd.iso > out", "its ISO 9660 file system needs");
+}

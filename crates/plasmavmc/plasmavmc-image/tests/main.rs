@@ -1,0 +1,6 @@
+//! Imports of files that the usual tools have written.
+#![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests")]
+
+mod accepted;
+mod rejected;
+mod support;

@@ -1,0 +1,172 @@
+//! What is not a whole, self-contained disk is rejected, and the message says what it is.
+
+use std::fs;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use crate::support::{FORMATS, Fixture};
+
+#[test]
+fn files_that_are_no_disks_are_named() {
+    let fixture = Fixture::new();
+    for (script, expected) in [
+        (": > out", "the file is empty"),
+        (
+            "echo '<!DOCTYPE html><title>404</title>' > out",
+            "the file is an HTML page",
+        ),
+        (
+            "printf '\\357\\273\\277\\r\\n<HTML>' | gzip > out",
+            "the content of the gzip file is an HTML page",
+        ),
+        (
+            "echo '<?xml version=\"1.0\"?><Error/>' > out",
+            "an XML or HTML document",
+        ),
+        ("echo '{\"error\": 404}' > out", "JSON text"),
+        ("echo '404: Not Found' > out", "plain text"),
+        (
+            "echo 'version https://git-lfs.github.com/spec/v1' > out",
+            "a Git LFS pointer",
+        ),
+        ("cp /bin/sh out", "an ELF program"),
+        ("printf '7z\\274\\257\\047\\034' > out", "a 7z archive"),
+        ("truncate -s 1M out", "blank at its start"),
+        ("tail -c 20000 disk.raw > out", "data of no known format"),
+        (
+            "echo hello > README; tar -cf out README",
+            "no disk image, only `README` (plain text)",
+        ),
+        (
+            "cp disk.raw b; tar -cf out disk.raw b",
+            "holds 2 disks: `disk.raw` (raw), `b` (raw)",
+        ),
+        ("gzip -k b; tar -cf out disk.raw b.gz", "holds 2 disks"),
+        ("zip -q -P password - disk.raw > out", "the zip file is encrypted"),
+    ] {
+        fixture.assert_rejected(script, expected);
+    }
+}
+
+#[test]
+fn a_truncated_file_of_any_format_is_rejected() {
+    let fixture = Fixture::new();
+    let packed = [
+        "cp disk.raw out",
+        "xz < disk.raw > out",
+        "gzip < disk.raw > out",
+        "zstd < disk.raw > out",
+        "bzip2 < disk.raw > out",
+        "zip -q - disk.raw > out",
+        "tar -b 1 -cf out disk.raw",
+        "tar -b 1 -Scf out disk.raw",
+        "tar -b 1 --format=posix -Scf out disk.raw",
+    ];
+    for script in FORMATS.iter().map(|(_, script)| *script).chain(packed) {
+        fixture.sh(&format!("rm -f out; {script}; mv out whole"));
+        let bytes = fs::read(fixture.path("whole")).unwrap();
+        // Some writers pad their files with zeros, whose loss does no harm.
+        let size = bytes.iter().rposition(|byte| *byte != 0).unwrap();
+        for length in [600, size / 10, size * 4 / 10, size * 9 / 10, size - 1100] {
+            fixture.assert_rejected(&format!(": {script}; head -c {length} whole > out"), "truncated");
+        }
+    }
+}
+
+#[test]
+fn a_changed_byte_in_a_compressed_file_is_noticed() {
+    let fixture = Fixture::new();
+    for packer in ["xz", "gzip", "zstd", "bzip2", "zip -q - disk.raw"] {
+        fixture.sh(&format!("{packer} < disk.raw > packed"));
+        fixture.patch("packed", 10_000, b"changed");
+        fixture.assert_rejected(&format!(": {packer}; cp packed out"), "damaged");
+    }
+}
+
+#[test]
+fn images_that_refer_to_other_files_are_rejected() {
+    let fixture = Fixture::new();
+    fixture.sh("qemu-img convert -O vmdk disk.raw base.vmdk");
+    for (script, expected) in [
+        (
+            "qemu-img create -f qcow2 -F raw -b $PWD/disk.raw out",
+            "names a backing file",
+        ),
+        (
+            "qemu-img create -f qcow2 -F raw -b $PWD/disk.raw a; xz < a > out",
+            "names a backing file",
+        ),
+        (
+            "qemu-img create -f qcow2 -o data_file=$PWD/data out 1M",
+            "keeps its data in another file",
+        ),
+        (
+            "qemu-img create -f qed -F raw -b $PWD/disk.raw out",
+            "names a backing file",
+        ),
+        (
+            "qemu-img create -f vmdk -F vmdk -b $PWD/base.vmdk out",
+            "needs its parent disk",
+        ),
+        (
+            "qemu-img create -f vmdk -o subformat=monolithicFlat out 1M",
+            "a vmdk descriptor",
+        ),
+        (
+            "qemu-img create -f vmdk -o subformat=twoGbMaxExtentSparse s.vmdk 1M; cp s-s001.vmdk out",
+            "split over several files",
+        ),
+    ] {
+        fixture.assert_rejected(script, expected);
+    }
+    // QEMU cannot write these, so the field is set by hand.
+    for (format, offset, bytes, expected) in [
+        (
+            "vmdk",
+            12,
+            &[0; 8][..],
+            "a descriptor whose data is in other files",
+        ),
+        ("vpc", 63, &[4], "needs its parent disk"),
+        ("vdi", 0x4c, &[4], "needs its parent disk"),
+        ("vhdx", (3 << 20) + (64 << 10) + 4, &[2], "needs its parent disk"),
+    ] {
+        fixture.sh(&format!("rm -f child; qemu-img create -f {format} child 1M"));
+        fixture.patch("child", offset, bytes);
+        fixture.assert_rejected(&format!(": {format}; cp child out"), expected);
+    }
+}
+
+#[test]
+fn limits_hold() {
+    let mut fixture = Fixture::new();
+    for format in ["qcow2", "vmdk"] {
+        fixture.assert_rejected(
+            &format!("qemu-img create -f {format} out 2G"),
+            "disk of 2147483648 bytes is larger than 1073741824 bytes",
+        );
+    }
+    fixture.assert_rejected(
+        "gzip < disk.raw | gzip | gzip | gzip | gzip > out",
+        "more than 4 layers",
+    );
+    fixture.assert_rejected(
+        "mkdir d; (cd d; touch $(seq 1000)); tar -cf out d",
+        "more than 1000 entries",
+    );
+    fixture.limits.max_file_bytes = 300_000;
+    for script in [
+        "gzip < disk.raw > out",
+        "zip -q - disk.raw > out",
+        "truncate -s 1T huge; tar -Scf out huge",
+        "tar --format=posix -Scf out huge",
+        "truncate -s 200000 a b; tar -Scf out a b",
+        "qemu-img convert -O vmdk -o subformat=streamOptimized disk.raw out",
+    ] {
+        fixture.assert_rejected(script, "larger than 300000 bytes");
+    }
+    fixture.limits.timeout = Duration::ZERO;
+    fixture.assert_rejected("gzip < disk.raw > out", "took longer than 0 seconds");
+    fixture.cancelled.store(true, Ordering::Relaxed);
+    fixture.assert_rejected("qemu-img convert -O vmdk disk.raw out", "cancelled");
+}
