@@ -120,8 +120,8 @@ const fn rule(name: &'static str) -> Action {
     }
 }
 
-/// Every permission, sorted by name. Images and nodes live on the root; machines, records and service accounts in a
-/// project; users and groups on the root. Whoever adds one also extends the picture in `tests/roles.rs`.
+/// Every permission, sorted by name. Public images, nodes, users and groups live on the root; machines, records, other
+/// images and service accounts in a project. Whoever adds one also extends the picture in `tests/roles.rs`.
 pub const ACTIONS: &[Action] = &[
     rule("db.certificate.create"),
     read("db.database.get"),
@@ -202,11 +202,15 @@ pub const ACTIONS: &[Action] = &[
     rule("vmc.image.delete"),
     rule("vmc.image.import"),
     open("vmc.image.list"),
+    rule("vmc.image.publish"),
     run("vmc.network.create"),
     run("vmc.network.delete"),
     read("vmc.network.list"),
     read("vmc.node.list"),
     rule("vmc.node.update"),
+    run("vmc.projectimage.delete"),
+    run("vmc.projectimage.import"),
+    read("vmc.projectimage.list"),
     read("vmc.quota.get"),
     rule("vmc.quota.set"),
     run("vmc.securitygroup.create"),

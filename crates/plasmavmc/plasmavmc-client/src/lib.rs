@@ -27,6 +27,7 @@ pub mod agent {
 mod console;
 pub mod events;
 pub mod guard;
+pub mod images;
 pub mod names;
 mod network_types;
 pub mod relay;

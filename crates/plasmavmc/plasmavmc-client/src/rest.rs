@@ -16,9 +16,10 @@ use sha2::{Digest, Sha256};
 use tokio::io::AsyncReadExt;
 use tokio_util::io::ReaderStream;
 
+use crate::images::{ImageImport, ImageImportQuery};
 use crate::types::{
-    ErrorBody, Image, ImageFormat, ImageList, ImageQuery, NodeList, PageQuery, Vm, VmCreate, VmList,
-    VmMigrate, VmRescue, VmStop, VmUsage, VmUsageList,
+    ErrorBody, Image, ImageFormat, ImageList, NodeList, PageQuery, Vm, VmCreate, VmList, VmMigrate, VmRescue,
+    VmStop, VmUsage, VmUsageList,
 };
 
 /// Longest a call other than an upload may take.
@@ -429,7 +430,7 @@ impl PlasmaClient {
         self.change("ending a rescue", || self.http.post(&url)).await
     }
 
-    /// All images.
+    /// All public images.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -438,7 +439,7 @@ impl PlasmaClient {
         self.call("listing images", true, || self.http.get(&url)).await
     }
 
-    /// One image.
+    /// One public image.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -447,7 +448,7 @@ impl PlasmaClient {
         self.call("reading an image", true, || self.http.get(&url)).await
     }
 
-    /// Removes an image that no VM uses.
+    /// Removes a public image that no VM uses.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -456,7 +457,7 @@ impl PlasmaClient {
         self.remove(&url).await
     }
 
-    /// Imports a file as an image. `progress` is told the bytes sent so far and the whole size.
+    /// Imports a file as a public image. `progress` is told the bytes sent so far and the whole size.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -465,6 +466,21 @@ impl PlasmaClient {
         upload: &ImageUpload,
         progress: impl Fn(u64, u64) + Send + Sync + 'static,
     ) -> Result<Image, ClientError> {
+        let import = ImageImport {
+            name: upload.name.clone().into(),
+            format: Some(upload.format),
+            path: upload.path.clone(),
+            sha256: upload.sha256.clone(),
+        };
+        self.import_public_image(&import, progress).await
+    }
+
+    pub(crate) async fn put_image<T: DeserializeOwned>(
+        &self,
+        url: &str,
+        upload: &ImageImport,
+        progress: impl Fn(u64, u64) + Send + Sync + 'static,
+    ) -> Result<T, ClientError> {
         let file_error = |source| ClientError::File {
             path: upload.path.clone(),
             source,
@@ -480,14 +496,13 @@ impl PlasmaClient {
             sent += chunk.as_ref().map_or(0, |bytes| bytes.len() as u64);
             progress(sent, total);
         });
-        let url = self.url(&format!("/v1/images/{}", upload.name));
-        let query = ImageQuery {
+        let query = ImageImportQuery {
             format: upload.format,
             sha256,
         };
         let call = self
             .http
-            .put(&url)
+            .put(url)
             .query(&query)
             .header(KEY_HEADER, &*self.change_key())
             .header(reqwest::header::CONTENT_LENGTH, total)

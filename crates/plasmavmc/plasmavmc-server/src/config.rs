@@ -45,12 +45,15 @@ pub struct PlasmaConfig {
     /// Whether VMs are spread over nodes or packed onto few.
     #[serde(default)]
     pub placement: Weigher,
-    /// Largest image file, in bytes.
+    /// Largest image file, in bytes: as uploaded, after unpacking, and after conversion.
     #[serde(default = "default_max_image_bytes")]
     pub max_image_bytes: u64,
     /// Largest disk of an image, in bytes.
     #[serde(default = "default_max_image_disk_bytes")]
     pub max_image_disk_bytes: u64,
+    /// Most bytes that the private images of one project may take together.
+    #[serde(default = "default_max_project_image_bytes")]
+    pub max_project_image_bytes: u64,
     /// Seconds between two sweeps of the background reconciler, at least 1.
     #[serde(default = "default_sweep_s")]
     pub sweep_s: u64,
@@ -79,6 +82,10 @@ const fn default_max_image_bytes() -> u64 {
 
 const fn default_max_image_disk_bytes() -> u64 {
     1 << 40
+}
+
+const fn default_max_project_image_bytes() -> u64 {
+    256 << 30
 }
 
 const fn default_request_memory_s() -> u64 {

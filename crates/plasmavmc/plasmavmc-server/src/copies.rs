@@ -1,7 +1,7 @@
 //! Every server keeps a copy of every image, so that none goes with the machine that it was imported on.
 //!
 //! A server says where it is under a lease, follows the records of images, and fetches what it lacks from the others. What comes
-//! is checked as an upload is. Until then it passes its agents' requests on.
+//! must have the record's hash. Until then it passes its agents' requests on.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -114,7 +114,7 @@ impl Copies {
                     continue;
                 }
             };
-            let options = WatchOptions::prefix(keys::IMAGES).from_revision(settled.revision + 1);
+            let options = WatchOptions::prefix(keys::ALL_IMAGES).from_revision(settled.revision + 1);
             let mut watcher = self.store.client().watch_with(options);
             let limit = if settled.is_whole { Duration::MAX } else { pause };
             match timeout(limit, changed(&mut watcher)).await {
@@ -157,8 +157,8 @@ impl Copies {
         };
         let chunks = self.elsewhere(&request).await?.ok_or(CopyError::Nowhere)?;
         let bytes = chunks.map_ok(|chunk| chunk.data.into());
-        let checked = self.files.receive(bytes, image.format, &image.sha256).await?;
-        let kept = self.files.keep(checked, &image.sha256).await;
+        let received = self.files.receive(bytes, &image.sha256).await?;
+        let kept = self.files.keep(received).await;
         Ok(kept.map_err(ImageError::from)?)
     }
 }

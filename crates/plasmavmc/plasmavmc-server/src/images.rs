@@ -2,29 +2,32 @@
 //!
 //! ```text
 //! DATA/images/SHA256        whole images; a file here is complete and has this hash
-//! DATA/images/incoming/ID   uploads under way; emptied at start
+//! DATA/images/incoming/ID/  an upload under way, and what is unpacked from it; emptied at start
 //! DATA/images/.lock         held by the one server that uses the folder
 //! ```
 //!
-//! An upload becomes an image by one rename, after it was hashed, looked into and synced. The other servers
+//! An upload becomes an image by one rename, after it was hashed, checked or converted, and synced. The other servers
 //! copy it from here ([`crate::copies`]).
 
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use plasmavmc_client::types::ImageFormat;
+use plasmavmc_image::{ImportError, Limits, Options, StoredFormat};
 use sha2::{Digest, Sha256};
 use tokio::fs::{self, File};
 use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Semaphore};
 
-use crate::qcow2;
-
-/// Bytes looked at of an image's beginning.
-const HEAD_BYTES: usize = 4096;
+/// Uploads that are checked or converted at once; further ones wait.
+const MAX_CONVERSIONS: usize = 2;
+/// Longest time for unpacking and converting one upload.
+const CONVERSION_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Bytes sent to an agent at once (the protocol allows 1 MiB).
 pub(crate) const FETCH_CHUNK: usize = 256 << 10;
 
@@ -48,16 +51,21 @@ pub(crate) enum ImageError {
     #[error("the upload broke off after {bytes} bytes: {why}")]
     Broken { bytes: u64, why: String },
     #[error(transparent)]
-    Content(#[from] qcow2::Refused),
+    Content(#[from] ImportError),
     #[error("cannot write the image to disk")]
     Disk(#[from] std::io::Error),
 }
 
-/// What an image turned out to be.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// What an upload turned out to be.
+#[derive(Debug)]
 pub(crate) struct Inspected {
-    pub(crate) size_bytes: u64,
+    /// The file to store: the upload, or what was made of it.
+    pub(crate) file: Incoming,
+    pub(crate) format: ImageFormat,
     pub(crate) virtual_size_bytes: u64,
+    /// The upload's formats, outermost first.
+    pub(crate) layers: Vec<&'static str>,
+    pub(crate) warnings: Vec<String>,
 }
 
 /// The folder of images. Clones share it.
@@ -69,30 +77,32 @@ pub(crate) struct ImageFiles {
     _lock: Arc<std::fs::File>,
     /// Held while a file and its record come or go together.
     pub(crate) changing: Arc<Mutex<()>>,
+    conversions: Arc<Semaphore>,
 }
 
-/// An upload that has been checked and waits to be kept.
+/// A file that waits to be kept, in a directory of its own that is removed with this value.
 #[derive(Debug)]
-pub(crate) struct Checked {
+pub(crate) struct Incoming {
+    directory: PathBuf,
     path: PathBuf,
-    pub(crate) inspected: Inspected,
+    pub(crate) sha256: String,
+    pub(crate) size_bytes: u64,
 }
 
-impl Drop for Checked {
+impl Drop for Incoming {
     fn drop(&mut self) {
-        remove_quietly(&self.path);
+        if let Err(error) = std::fs::remove_dir_all(&self.directory) {
+            tracing::warn!(path = %self.directory.display(), %error, "an unfinished upload stays until the next start");
+        }
     }
 }
 
-/// Whatever is left behind is removed at the next start.
-fn remove_quietly(path: &Path) {
-    if path.as_os_str().is_empty() {
-        return;
-    }
-    if let Err(error) = std::fs::remove_file(path)
-        && error.kind() != std::io::ErrorKind::NotFound
-    {
-        tracing::warn!(path = %path.display(), %error, "an unfinished upload stays until the next start");
+/// Stops a conversion whose request has gone away.
+struct CancelOnDrop(Arc<AtomicBool>);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
     }
 }
 
@@ -120,6 +130,7 @@ impl ImageFiles {
             limits,
             _lock: Arc::new(lock),
             changing: Arc::new(Mutex::new(())),
+            conversions: Arc::new(Semaphore::new(MAX_CONVERSIONS)),
         })
     }
 
@@ -127,24 +138,33 @@ impl ImageFiles {
         self.folder.join(sha256)
     }
 
-    /// Takes an upload in: writes, hashes, checks and syncs it. It is an image only after [`Self::keep`].
+    /// Writes an upload to disk and compares its hash. It is an image only after [`Self::keep`].
     pub(crate) async fn receive<E: std::fmt::Display>(
         &self,
         body: impl Stream<Item = Result<Bytes, E>>,
-        format: ImageFormat,
         expected_sha256: &str,
-    ) -> Result<Checked, ImageError> {
-        let path = self
+    ) -> Result<Incoming, ImageError> {
+        let directory = self
             .folder
             .join("incoming")
             .join(uuid::Uuid::now_v7().to_string());
-        let mut file = File::create_new(&path).await?;
-        // From here on the file goes with this value, also when the upload is cut.
-        let mut checked = Checked {
-            path,
-            inspected: Inspected::default(),
+        // Created without an await, so that a cancelled request cannot leave it behind.
+        std::fs::DirBuilder::new().mode(0o700).create(&directory)?;
+        let mut incoming = Incoming {
+            path: directory.join("upload"),
+            directory,
+            sha256: expected_sha256.to_owned(),
+            size_bytes: 0,
         };
-        let (mut hash, mut bytes, mut head) = (Sha256::new(), 0_u64, Vec::new());
+        let mut options = std::fs::OpenOptions::new();
+        let mut file = File::from_std(
+            options
+                .write(true)
+                .create_new(true)
+                .mode(0o600)
+                .open(&incoming.path)?,
+        );
+        let (mut hash, mut bytes) = (Sha256::new(), 0_u64);
         let mut body = std::pin::pin!(body);
         while let Some(chunk) = next_chunk(&mut body, bytes).await? {
             let chunk = chunk.map_err(|error| ImageError::Broken {
@@ -157,8 +177,6 @@ impl ImageFiles {
                     max: self.limits.max_bytes,
                 });
             }
-            let wanted = HEAD_BYTES.saturating_sub(head.len()).min(chunk.len());
-            head.extend_from_slice(chunk.get(..wanted).unwrap_or_default());
             hash.update(&chunk);
             file.write_all(&chunk).await?;
         }
@@ -169,24 +187,34 @@ impl ImageFiles {
                 actual,
             });
         }
-        let virtual_size_bytes = qcow2::inspect(&head, bytes, format, self.limits.max_virtual_bytes)?;
         file.flush().await?;
-        file.sync_all().await?;
-        checked.inspected = Inspected {
-            size_bytes: bytes,
-            virtual_size_bytes,
-        };
-        Ok(checked)
+        incoming.size_bytes = bytes;
+        Ok(incoming)
     }
 
-    /// Makes a checked upload an image file: one rename, then the folder is synced.
-    pub(crate) async fn keep(&self, mut checked: Checked, sha256: &str) -> std::io::Result<()> {
-        let path = std::mem::take(&mut checked.path);
-        let renamed = fs::rename(&path, self.path(sha256)).await;
-        if renamed.is_err() {
-            checked.path = path;
+    /// Checks an upload, and unpacks and converts it if it is not plain qcow2 or raw.
+    pub(crate) async fn inspect(
+        &self,
+        upload: Incoming,
+        declared: Option<ImageFormat>,
+    ) -> Result<Inspected, ImageError> {
+        let slot = self.conversions.clone().acquire_owned().await;
+        let cancel = CancelOnDrop(Arc::default());
+        let (cancelled, limits) = (cancel.0.clone(), self.limits);
+        let work = tokio::task::spawn_blocking(move || {
+            let _slot = slot;
+            prepare(upload, declared, limits, &cancelled)
+        });
+        match work.await.map_err(std::io::Error::other)? {
+            Err(ImportError::Io(error)) => Err(error.into()),
+            outcome => Ok(outcome?),
         }
-        renamed?;
+    }
+
+    /// Makes a received file an image file: it is synced and renamed, then the folder is synced.
+    pub(crate) async fn keep(&self, incoming: Incoming) -> std::io::Result<()> {
+        File::open(&incoming.path).await?.sync_all().await?;
+        fs::rename(&incoming.path, self.path(&incoming.sha256)).await?;
         File::open(&self.folder).await?.sync_all().await
     }
 
@@ -218,6 +246,48 @@ impl ImageFiles {
             Ok((!chunk.is_empty()).then(|| (chunk.freeze(), file)))
         })))
     }
+}
+
+/// The blocking part of [`ImageFiles::inspect`].
+fn prepare(
+    mut file: Incoming,
+    declared: Option<ImageFormat>,
+    limits: ImageLimits,
+    cancelled: &AtomicBool,
+) -> Result<Inspected, ImportError> {
+    let options = Options {
+        declared: declared.map(|format| match format {
+            ImageFormat::Qcow2 => StoredFormat::Qcow2,
+            ImageFormat::Raw => StoredFormat::Raw,
+        }),
+        limits: Limits {
+            max_file_bytes: limits.max_bytes,
+            max_disk_bytes: limits.max_virtual_bytes,
+            timeout: CONVERSION_TIMEOUT,
+        },
+        work_dir: &file.directory,
+        cancelled,
+    };
+    let prepared = plasmavmc_image::prepare(&file.path, &options)?;
+    let mut stored = std::fs::File::open(&prepared.path)?;
+    if prepared.path != file.path {
+        let mut hash = Sha256::new();
+        file.size_bytes = std::io::copy(&mut stored, &mut hash)?;
+        file.sha256 = hex::encode(hash.finalize());
+        file.path = prepared.path;
+    }
+    // The slow sync happens here, and not in `keep` under the lock on changes.
+    stored.sync_all()?;
+    Ok(Inspected {
+        file,
+        format: match prepared.format {
+            StoredFormat::Qcow2 => ImageFormat::Qcow2,
+            StoredFormat::Raw => ImageFormat::Raw,
+        },
+        virtual_size_bytes: prepared.virtual_size_bytes,
+        layers: prepared.layers,
+        warnings: prepared.warnings,
+    })
 }
 
 /// The next piece of an upload, unless the sender has fallen silent.

@@ -33,19 +33,11 @@ const ABC: &str = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f2001
 #[tokio::test]
 async fn an_upload_is_kept_and_read_back_from_any_offset() {
     let (_folder, files) = files().await;
-    let checked = files
-        .receive(body(&[b"a", b"bc"]), ImageFormat::Raw, ABC)
-        .await
-        .unwrap();
-    assert_eq!(
-        checked.inspected,
-        Inspected {
-            size_bytes: 3,
-            virtual_size_bytes: 512
-        }
-    );
+    let upload = files.receive(body(&[b"a", b"bc"]), ABC).await.unwrap();
+    let checked = files.inspect(upload, Some(ImageFormat::Raw)).await.unwrap();
+    assert_eq!((checked.file.size_bytes, checked.virtual_size_bytes), (3, 512));
     assert!(!files.path(ABC).exists());
-    files.keep(checked, ABC).await.unwrap();
+    files.keep(checked.file).await.unwrap();
     assert!(files.path(ABC).exists());
     let read = files.read(ABC, 1).await.unwrap().unwrap();
     let chunks: Vec<_> = read.map(|chunk| chunk.unwrap()).collect().await;
@@ -59,36 +51,25 @@ async fn an_upload_is_kept_and_read_back_from_any_offset() {
 #[tokio::test]
 async fn nothing_is_left_of_what_is_refused_or_breaks_off() {
     let (folder, files) = files().await;
-    let wrong = files
-        .receive(body(&[b"abd"]), ImageFormat::Raw, ABC)
-        .await
-        .unwrap_err();
+    let wrong = files.receive(body(&[b"abd"]), ABC).await.unwrap_err();
     assert!(matches!(wrong, ImageError::Checksum { .. }));
-    let hostile = files
-        .receive(body(&[b"abc"]), ImageFormat::Qcow2, ABC)
-        .await
-        .unwrap_err();
-    assert!(matches!(hostile, ImageError::Content(qcow2::Refused::NotQcow2)));
+    let upload = files.receive(body(&[b"abc"]), ABC).await.unwrap();
+    let hostile = files.inspect(upload, Some(ImageFormat::Qcow2)).await.unwrap_err();
+    assert!(matches!(
+        hostile,
+        ImageError::Content(ImportError::FormatMismatch { .. })
+    ));
     let endless = futures::stream::repeat_with(|| Ok::<_, std::io::Error>(Bytes::from(vec![0; 65536])));
-    let large = files.receive(endless, ImageFormat::Raw, ABC).await.unwrap_err();
+    let large = files.receive(endless, ABC).await.unwrap_err();
     assert!(matches!(large, ImageError::TooLarge { .. }));
     let broken = body(&[b"ab"]).chain(futures::stream::iter([Err(std::io::Error::other("reset"))]));
-    let broken = files.receive(broken, ImageFormat::Raw, ABC).await.unwrap_err();
+    let broken = files.receive(broken, ABC).await.unwrap_err();
     assert!(matches!(broken, ImageError::Broken { bytes: 2, .. }));
-    let cut = files.receive(
-        futures::stream::pending::<Result<Bytes, std::io::Error>>(),
-        ImageFormat::Raw,
-        ABC,
-    );
+    let cut = files.receive(futures::stream::pending::<Result<Bytes, std::io::Error>>(), ABC);
     tokio::time::timeout(Duration::from_millis(20), cut)
         .await
         .unwrap_err();
-    drop(
-        files
-            .receive(body(&[b"abc"]), ImageFormat::Raw, ABC)
-            .await
-            .unwrap(),
-    );
+    drop(files.receive(body(&[b"abc"]), ABC).await.unwrap());
     assert_eq!(leftovers(&folder), 0);
     std::fs::write(folder.path().join("images/incoming/old"), b"x").unwrap();
     let second = ImageFiles::open(folder.path(), files.limits).await.unwrap_err();

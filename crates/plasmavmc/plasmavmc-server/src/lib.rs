@@ -24,7 +24,6 @@ mod hub;
 mod images;
 mod metrics;
 mod nodes;
-mod qcow2;
 mod reconcile;
 mod run;
 mod store;

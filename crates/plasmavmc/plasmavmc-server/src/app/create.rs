@@ -327,8 +327,7 @@ pub(crate) async fn usable_image(scope: &Scope<'_>, name: &str) -> Result<Stored
     let missing = || {
         invalid(format!("there is no image `{name}`")).hint("`hearth image list` shows the images there are")
     };
-    let parsed: Name = name.parse().map_err(|_| missing())?;
-    let image = scope.store.image_by_name(&parsed).await?.ok_or_else(missing)?;
+    let image = super::image::resolve(scope, name).await?.ok_or_else(missing)?;
     if image.value.deleting {
         return Err(ApiError::new(
             ErrorKind::FailedPrecondition,

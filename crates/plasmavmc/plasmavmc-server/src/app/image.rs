@@ -1,182 +1,196 @@
-//! Images: import, listing, deletion.
+//! Images: who sees which, publishing, deletion.
+//!
+//! An image is public or belongs to one project. A name means the project's own image first, then the public one.
 
-use bytes::Bytes;
-use futures::{Stream, StreamExt};
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::{ImageId, Name};
+use hearth_types::{Name, ProjectId};
 use iam_client::OpContext;
-use plasmavmc_client::types::{Image, ImageList, ImageQuery};
+use plasmavmc_client::images::{ImageName, ImageSource, ProjectImage, ProjectImageList};
+use plasmavmc_client::types::{Image, ImageList};
 
 use super::once::{Once, RequestKey};
-use super::vm::now_ms;
-use super::{App, wire};
-use crate::images::{ImageError, ImageFiles, is_sha256};
-use crate::store::records::{ImageRecord, VERSION};
-use crate::store::{MAX_CONTENTION, Store, Stored, keys, unchanged};
-
-/// How much of a refused upload is read on, so that a client that is still sending gets to see the answer.
-const MAX_DRAIN_BYTES: u64 = 64 << 20;
-const MAX_DRAIN: std::time::Duration = std::time::Duration::from_secs(5);
+use super::{App, Scope, wire};
+use crate::images::ImageFiles;
+use crate::store::records::ImageRecord;
+use crate::store::{MAX_CONTENTION, Store, Stored, unchanged};
 
 fn no_image(name: &str) -> ApiError {
     ApiError::new(ErrorKind::NotFound, format!("there is no image `{name}`"))
         .hint("`hearth image list` shows the images there are")
 }
 
-fn refused(error: ImageError) -> ApiError {
-    let (kind, hint) = match &error {
-        ImageError::TooLarge { .. } => (
-            ErrorKind::InvalidArgument,
-            "shrink it, for example with `qemu-img convert -c`, or raise max_image_bytes",
-        ),
-        ImageError::Checksum { .. } => (
-            ErrorKind::InvalidArgument,
-            "check the file and the checksum, then import it again",
-        ),
-        ImageError::Broken { .. } => (ErrorKind::InvalidArgument, "import it again"),
-        ImageError::Content(_) => (
-            ErrorKind::InvalidArgument,
-            "`qemu-img info FILE` shows what the file is",
-        ),
-        ImageError::Disk(source) => {
-            if matches!(
-                source.kind(),
-                std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded
-            ) {
-                let message = "the disk for images is full";
-                return ApiError::new(ErrorKind::ResourceExhausted, message)
-                    .hint("delete images that are not needed, or give the data folder more room")
-                    .source(error);
-            }
-            return ApiError::internal("storing the image", error);
+fn contended(name: &str) -> ApiError {
+    let message = format!("image `{name}` is being changed by too many at once");
+    ApiError::new(ErrorKind::Unavailable, message).hint("try again")
+}
+
+pub(super) fn project_image(record: &ImageRecord) -> ProjectImage {
+    ProjectImage {
+        name: record
+            .dotted_name
+            .clone()
+            .unwrap_or_else(|| record.name.clone().into()),
+        public: record.project.is_none(),
+        source: record.source.clone().map(|source| ImageSource {
+            formats: source.formats,
+            sha256: source.sha256,
+        }),
+        warnings: record.warnings.clone(),
+        ..wire::image(record).into()
+    }
+}
+
+/// The project, for a caller with `action` there or with `cluster_action` on the root. The latter keeps custom roles
+/// working that were written to manage images before projects had any.
+pub(super) fn project_scope<'a>(
+    app: &'a App,
+    ctx: &OpContext,
+    project: &str,
+    action: &'static str,
+    cluster_action: &'static str,
+) -> Result<Scope<'a>, ApiError> {
+    app.in_project(ctx, action, project).or_else(|denied| {
+        let found = project
+            .parse()
+            .ok()
+            .and_then(|name| app.authorizer().project(&name));
+        match (found, app.in_cluster(ctx, cluster_action)) {
+            (Some(project), Ok(store)) => Ok(Scope { store, project }),
+            _ => Err(denied),
         }
-    };
-    ApiError::new(kind, error.to_string()).hint(hint).source(error)
+    })
+}
+
+/// The image of that name in a project, or with `None` among the public ones.
+async fn find(
+    store: &Store,
+    project: Option<ProjectId>,
+    name: &str,
+) -> Result<Option<Stored<ImageRecord>>, ApiError> {
+    match name.parse::<ImageName>() {
+        Ok(name) => Ok(store.image_by_name(project, name.label()).await?),
+        Err(_) => Ok(None),
+    }
+}
+
+/// The image that a name means in a project. Everything that uses an image finds it here.
+pub(super) async fn resolve(scope: &Scope<'_>, name: &str) -> Result<Option<Stored<ImageRecord>>, ApiError> {
+    match find(scope.store, Some(scope.project.id), name).await? {
+        Some(own) => Ok(Some(own)),
+        None => find(scope.store, None, name).await,
+    }
+}
+
+async fn visible<T>(
+    store: &Store,
+    project: Option<ProjectId>,
+    view: fn(&ImageRecord) -> T,
+) -> Result<Vec<T>, ApiError> {
+    let images = store.images().await?;
+    let shown =
+        |image: &&ImageRecord| !image.deleting && (image.project.is_none() || image.project == project);
+    Ok(images
+        .iter()
+        .map(|image| &image.value)
+        .filter(shown)
+        .map(view)
+        .collect())
 }
 
 pub(crate) async fn list(app: &App, ctx: &OpContext) -> Result<ImageList, ApiError> {
     let store = app.in_cluster(ctx, "vmc.image.list")?;
-    let images = store.images().await?;
-    let shown = images.iter().filter(|image| !image.value.deleting);
-    Ok(ImageList {
-        items: shown.map(|image| wire::image(&image.value)).collect(),
-    })
+    let items = visible(store, None, wire::image).await?;
+    Ok(ImageList { items })
+}
+
+pub(crate) async fn list_in_project(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+) -> Result<ProjectImageList, ApiError> {
+    let scope = project_scope(app, ctx, project, "vmc.projectimage.list", "vmc.image.import")?;
+    let items = visible(scope.store, Some(scope.project.id), project_image).await?;
+    Ok(ProjectImageList { items })
 }
 
 pub(crate) async fn get(app: &App, ctx: &OpContext, name: &str) -> Result<Image, ApiError> {
     let store = app.in_cluster(ctx, "vmc.image.list")?;
-    Ok(wire::image(&find(store, name).await?.value))
+    let image = find(store, None, name).await?.ok_or_else(|| no_image(name))?;
+    Ok(wire::image(&image.value))
 }
 
-async fn find(store: &Store, name: &str) -> Result<Stored<ImageRecord>, ApiError> {
-    let parsed: Name = name.parse().map_err(|_| no_image(name))?;
-    store.image_by_name(&parsed).await?.ok_or_else(|| no_image(name))
-}
-
-/// Imports an upload under a name. The same bytes under the same name again are no error; other bytes are.
-pub(crate) async fn import<E: std::fmt::Display>(
+pub(crate) async fn get_in_project(
     app: &App,
     ctx: &OpContext,
+    project: &str,
     name: &str,
-    query: &ImageQuery,
+) -> Result<ProjectImage, ApiError> {
+    let scope = project_scope(app, ctx, project, "vmc.projectimage.list", "vmc.image.import")?;
+    let image = resolve(&scope, name).await?.ok_or_else(|| no_image(name))?;
+    Ok(project_image(&image.value))
+}
+
+/// Publishes a project's image, or moves a public one into the project. VMs and volumes made from it are not affected.
+pub(crate) async fn set_public(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    name: &str,
+    public: bool,
     key: &RequestKey,
-    body: impl Stream<Item = Result<Bytes, E>> + Unpin,
-) -> Result<Image, ApiError> {
-    let mut body = body;
-    let outcome = import_from(app, ctx, name, query, key, &mut body).await;
-    // What was answered without its bytes being needed leaves them unread, too.
-    if outcome.is_err() || key.as_deref().is_some() {
-        let mut drained = 0;
-        let drain = async {
-            while let Some(Ok(chunk)) = body.next().await {
-                drained += chunk.len() as u64;
-                if drained > MAX_DRAIN_BYTES {
-                    break;
+) -> Result<ProjectImage, ApiError> {
+    let own = Some(app.in_project(ctx, "vmc.projectimage.list", project)?.project.id);
+    let store = app.in_cluster(ctx, "vmc.image.publish")?;
+    let (from, to, call) = if public {
+        (own, None, "publish_image")
+    } else {
+        (None, own, "unpublish_image")
+    };
+    let once = Once::new(store, own, key, call, &name)?;
+    for _ in 0..MAX_CONTENTION {
+        if let Some(earlier) = once.earlier().await? {
+            return Ok(earlier);
+        }
+        let source = find(store, from, name)
+            .await?
+            .filter(|image| !image.value.deleting);
+        match (source, find(store, to, name).await?) {
+            (None, None) => return Err(no_image(name)),
+            (None, Some(done)) => {
+                let answer = project_image(&done.value);
+                if once
+                    .keep(&answer, vec![unchanged(&done.value.key(), done.revision)])
+                    .await?
+                {
+                    return Ok(answer);
                 }
             }
-        };
-        // Whether the sender is heard out or not, it has been refused.
-        let _ = tokio::time::timeout(MAX_DRAIN, drain).await;
+            // It moved between the two reads.
+            (Some(image), Some(other)) if image.value.id == other.value.id => {}
+            (Some(_), Some(_)) => {
+                let message = format!("there is both a public image `{name}` and one in project `{project}`");
+                return Err(ApiError::new(ErrorKind::AlreadyExists, message)
+                    .hint("delete one of them, or import the file under another name"));
+            }
+            (Some(image), None) => {
+                // Servers that predate private images drop their copy when the public record goes.
+                if !public && !app.images().path(&image.value.sha256).exists() {
+                    let message = format!("this server has no copy of image `{name}` yet");
+                    return Err(ApiError::new(ErrorKind::Unavailable, message).hint("try again in a moment"));
+                }
+                let moved = ImageRecord {
+                    project: to,
+                    ..image.value.clone()
+                };
+                let answer = project_image(&moved);
+                if store.move_image(&image, &moved, once.along(&answer)?).await? {
+                    tracing::info!(image = name, project, public, "image visibility changed");
+                    return Ok(answer);
+                }
+            }
+        }
     }
-    outcome
-}
-
-async fn import_from<E: std::fmt::Display>(
-    app: &App,
-    ctx: &OpContext,
-    name: &str,
-    query: &ImageQuery,
-    key: &RequestKey,
-    body: impl Stream<Item = Result<Bytes, E>>,
-) -> Result<Image, ApiError> {
-    let store = app.in_cluster(ctx, "vmc.image.import")?;
-    let name: Name = name.parse().map_err(|error: hearth_types::NameError| {
-        ApiError::new(
-            ErrorKind::InvalidArgument,
-            format!("the image cannot be named so: {error}"),
-        )
-    })?;
-    let sha256 = query.sha256.to_ascii_lowercase();
-    if !is_sha256(&sha256) {
-        return Err(
-            ApiError::new(ErrorKind::InvalidArgument, format!("`{sha256}` is no SHA-256"))
-                .hint("give 64 hexadecimal digits, as `sha256sum FILE` prints them"),
-        );
-    }
-    let what = (&name, query.format, &sha256);
-    let once = Once::new(store, None, key, "import_image", &what)?;
-    if let Some(earlier) = once.earlier().await? {
-        return Ok(earlier);
-    }
-    let checked = app
-        .images()
-        .receive(body, query.format, &sha256)
-        .await
-        .map_err(refused)?;
-    let inspected = checked.inspected;
-    let changing = app.images().changing.lock().await;
-    app.images()
-        .keep(checked, &sha256)
-        .await
-        .map_err(|error| refused(error.into()))?;
-    let record = ImageRecord {
-        version: VERSION,
-        id: ImageId::from_uuid(uuid::Uuid::now_v7()),
-        name: name.clone(),
-        format: query.format,
-        sha256: sha256.clone(),
-        size_bytes: inspected.size_bytes,
-        virtual_size_bytes: inspected.virtual_size_bytes,
-        created_at_ms: now_ms(),
-        deleting: false,
-    };
-    let answer = wire::image(&record);
-    if store.create_image(&record, once.along(&answer)?).await? {
-        tracing::info!(image = %name, sha256, bytes = inspected.size_bytes, "image imported");
-        return Ok(answer);
-    }
-    if let Some(earlier) = once.earlier().await? {
-        return Ok(earlier);
-    }
-    let existing = store.image_by_name(&name).await?;
-    if let Some(existing) = existing
-        && existing.value.sha256 == sha256
-        && existing.value.format == query.format
-        && !existing.value.deleting
-    {
-        let answer = wire::image(&existing.value);
-        let guard = unchanged(&keys::image(existing.value.id), existing.revision);
-        // When somebody has changed it in this moment, the answer was true before.
-        once.keep(&answer, vec![guard]).await?;
-        return Ok(answer);
-    }
-    drop_bytes(app.images(), store, &sha256).await?;
-    drop(changing);
-    Err(ApiError::new(
-        ErrorKind::AlreadyExists,
-        format!("there is another image named `{name}` already"),
-    )
-    .hint("choose another name, or delete that image first"))
+    Err(contended(name))
 }
 
 /// Removes bytes that no record speaks of. The caller holds the lock on changes.
@@ -195,45 +209,74 @@ pub(crate) async fn drop_bytes(files: &ImageFiles, store: &Store, sha256: &str) 
         .map_err(|error| ApiError::internal("removing the image's bytes", error))
 }
 
-/// Deletes an image that no VM was made from: it is marked first, so that no VM can be made from it while it is
-/// looked for VMs that were.
 pub(crate) async fn delete(app: &App, ctx: &OpContext, name: &str, key: &RequestKey) -> Result<(), ApiError> {
     let store = app.in_cluster(ctx, "vmc.image.delete")?;
-    let once = Once::new(store, None, key, "delete_image", &name)?;
+    delete_from(app, store, None, name, key).await
+}
+
+pub(crate) async fn delete_in_project(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    name: &str,
+    key: &RequestKey,
+) -> Result<(), ApiError> {
+    let scope = project_scope(app, ctx, project, "vmc.projectimage.delete", "vmc.image.delete")?;
+    delete_from(app, scope.store, Some(scope.project.id), name, key).await
+}
+
+/// Deletes an image that no VM was made from. It is marked first, so that no VM can be made from it during the search
+/// for its users.
+async fn delete_from(
+    app: &App,
+    store: &Store,
+    project: Option<ProjectId>,
+    name: &str,
+    key: &RequestKey,
+) -> Result<(), ApiError> {
+    let once = Once::new(store, project, key, "delete_image", &name)?;
     for _ in 0..MAX_CONTENTION {
         if let Some(()) = once.earlier().await? {
             return Ok(());
         }
-        let image = find(store, name).await?;
+        let image = find(store, project, name).await?.ok_or_else(|| no_image(name))?;
         let Some(marked) = store.mark_image(&image, true).await? else {
             continue;
         };
-        if let Some(user) = store.user_of_image(marked.value.id).await? {
+        if let Some(in_use) = in_use(store, &marked.value, name).await? {
             store.mark_image(&marked, false).await?;
-            let message = format!(
-                "image `{name}` is in use by VM `{}` of project `{}`",
-                user.name, user.project
-            );
-            return Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("delete that VM first"));
-        }
-        if let Some(user) = store.volume_of_image(marked.value.id).await? {
-            store.mark_image(&marked, false).await?;
-            let message = format!(
-                "volume `{}` of project `{}` is just being made from image `{name}`",
-                user.name, user.project
-            );
-            return Err(
-                ApiError::new(ErrorKind::FailedPrecondition, message).hint("try again when it is made")
-            );
+            return Err(in_use);
         }
         let _changing = app.images().changing.lock().await;
         if store.remove_image(&marked, once.along(&())?).await? {
             return drop_bytes(app.images(), store, &marked.value.sha256).await;
         }
     }
-    Err(ApiError::new(
-        ErrorKind::Unavailable,
-        format!("image `{name}` is being changed by too many at once"),
-    )
-    .hint("try again"))
+    Err(contended(name))
+}
+
+/// The error that keeps an image from being deleted, if something uses it.
+async fn in_use(store: &Store, image: &ImageRecord, name: &str) -> Result<Option<ApiError>, ApiError> {
+    // An image that was public once may have users in other projects, whose names its owner must not learn.
+    let describe = |kind: &str, user: &Name, project: &Name, id: ProjectId| match image.project {
+        Some(owner) if owner != id => format!("a {kind} of another project"),
+        _ => format!("{kind} `{user}` of project `{project}`"),
+    };
+    let refusal =
+        |message: String, hint: &str| Some(ApiError::new(ErrorKind::FailedPrecondition, message).hint(hint));
+    if let Some(vm) = store.user_of_image(image.id).await? {
+        let user = describe("VM", &vm.name, &vm.project, vm.project_id);
+        return Ok(refusal(
+            format!("image `{name}` is in use by {user}"),
+            "delete that VM first",
+        ));
+    }
+    if let Some(volume) = store.volume_of_image(image.id).await? {
+        let user = describe("volume", &volume.name, &volume.project, volume.project_id);
+        return Ok(refusal(
+            format!("{user} is just being made from image `{name}`"),
+            "try again when it is made",
+        ));
+    }
+    Ok(None)
 }

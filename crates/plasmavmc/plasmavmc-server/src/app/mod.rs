@@ -6,6 +6,7 @@ pub(crate) mod event;
 pub(crate) mod explain;
 pub(crate) mod group;
 pub(crate) mod image;
+pub(crate) mod image_import;
 pub(crate) mod migrate;
 pub(crate) mod network;
 pub(crate) mod node;

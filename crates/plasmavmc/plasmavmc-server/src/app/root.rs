@@ -17,7 +17,7 @@ use crate::store::quota::Basis;
 use crate::store::records::{ImageUse, VERSION, VmRecord, VolumeRecord};
 use crate::store::requests::Along;
 use crate::store::volume::Born;
-use crate::store::{Stored, keys, unchanged};
+use crate::store::{Stored, unchanged};
 
 /// What a VM is to boot from, as it was read.
 #[derive(Debug)]
@@ -57,7 +57,7 @@ impl Root {
         Ok(Self {
             least_bytes: image.value.virtual_size_bytes,
             guard: Along {
-                guards: vec![unchanged(&keys::image(image.value.id), image.revision)],
+                guards: vec![unchanged(&image.value.key(), image.revision)],
                 writes: Vec::new(),
             },
             image: ImageUse::from(&image.value),

@@ -235,9 +235,7 @@ impl Request<'_> {
             along = along.and(replacing(&open, &ended)?);
         }
         if let Some(BootFrom::Rescue(image)) = wanted.boot {
-            along
-                .guards
-                .push(unchanged(&keys::image(image.value.id), image.revision));
+            along.guards.push(unchanged(&image.value.key(), image.revision));
         }
         let written = store.change_wanted(&before.record, &after.record.value, along);
         Ok(written.await?.then_some(answer))

@@ -89,9 +89,7 @@ pub(crate) async fn create(
         let mut along = once.along(&answer)?.and(beginning(&begun)?);
         along.guards.push(Compare::exists(keys::session(&keeper.name)));
         if let Some(image) = &checked.image {
-            along
-                .guards
-                .push(unchanged(&keys::image(image.value.id), image.revision));
+            along.guards.push(unchanged(&image.value.key(), image.revision));
         }
         if let Some(source) = &checked.source {
             // Written as it is: whoever deletes it at this moment looks again, and finds the copy.

@@ -17,7 +17,8 @@ use time::format_description::well_known::Rfc3339;
 use crate::store::node::NodeSnapshot;
 use crate::store::operation::OperationRecord;
 use crate::store::records::{
-    GroupRecord, ImageRecord, NetworkRecord, ObservedRecord, SecurityGroupRecord, VmRecord, VolumeRecord,
+    GroupRecord, ImageRecord, ImageUse, NetworkRecord, ObservedRecord, SecurityGroupRecord, VmRecord,
+    VolumeRecord,
 };
 use crate::store::usage::UsageRecord;
 use crate::store::vm::VmView;
@@ -47,7 +48,7 @@ pub(crate) fn vm(view: &VmView, domain: &str) -> Vm {
         name: record.name.clone(),
         project: record.project.clone(),
         project_id: record.project_id,
-        image: record.image.name.to_string(),
+        image: record.image.display_name(),
         image_id: record.image.id,
         vcpus: record.resources.vcpus,
         memory_bytes: record.resources.memory_bytes,
@@ -61,7 +62,7 @@ pub(crate) fn vm(view: &VmView, domain: &str) -> Vm {
         ha: record.ha,
         restart: record.restart,
         hypervisor: record.hypervisor.as_str().to_owned(),
-        rescue_image: record.rescue.as_ref().map(|image| image.name.to_string()),
+        rescue_image: record.rescue.as_ref().map(ImageUse::display_name),
         boot_volume: record.boot_volume().map(|volume| volume.name.to_string()),
         volumes: record
             .volumes
@@ -213,7 +214,7 @@ pub(crate) fn volume(record: &VolumeRecord, vms: &BTreeMap<VmId, Name>) -> Volum
         vm: volume
             .vm()
             .map(|vm| vms.get(&vm).map_or_else(|| vm.to_string(), ToString::to_string)),
-        image: record.image.as_ref().map(|image| image.name.to_string()),
+        image: record.image.as_ref().map(ImageUse::display_name),
         source: record.source.as_ref().map(|source| source.name.to_string()),
         snapshot: volume.frozen,
         serial: record.id.to_string().chars().skip(SERIAL_SKIPS).collect(),

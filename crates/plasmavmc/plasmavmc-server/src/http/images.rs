@@ -1,4 +1,4 @@
-//! `/v1/images`.
+//! `/v1/images` for public images, `/v1/projects/{project}/images` for those of a project.
 
 use axum::Json;
 use axum::body::Body;
@@ -6,13 +6,15 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
-use plasmavmc_client::types::{ErrorBody, Image, ImageList, ImageQuery};
+use plasmavmc_client::images::{ImageImportQuery, ProjectImage, ProjectImageList};
+use plasmavmc_client::types::{ErrorBody, Image, ImageList};
 
 use super::extract::{KeyHeader, Params};
+use crate::app::image_import::{self, Upload};
 use crate::app::once::RequestKey;
 use crate::app::{App, image};
 
-/// Lists the images.
+/// Lists the public images.
 #[utoipa::path(
     get, path = "/v1/images", operation_id = "list_images", tag = "images",
     responses((status = 200, body = ImageList), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
@@ -21,7 +23,7 @@ pub(super) async fn list(ctx: OpContext, State(app): State<App>) -> Result<Json<
     image::list(&app, &ctx).await.map(Json)
 }
 
-/// Shows an image.
+/// Shows a public image.
 #[utoipa::path(
     get, path = "/v1/images/{name}", operation_id = "get_image", tag = "images",
     params(("name" = String, Path, description = "Name of the image")),
@@ -35,10 +37,10 @@ pub(super) async fn get(
     image::get(&app, &ctx, &name).await.map(Json)
 }
 
-/// Imports the body as an image. The same bytes under the same name may be imported again.
+/// Imports the body as a public image, unpacking and converting it as needed. The same bytes under the same name may be imported again.
 #[utoipa::path(
     put, path = "/v1/images/{name}", operation_id = "import_image", tag = "images",
-    params(("name" = String, Path, description = "Name of the image"), ImageQuery, KeyHeader),
+    params(("name" = String, Path, description = "Name of the image"), ImageImportQuery, KeyHeader),
     request_body(content_type = "application/octet-stream", description = "The bytes of the image"),
     responses((status = 200, body = Image), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
@@ -46,16 +48,16 @@ pub(super) async fn import(
     ctx: OpContext,
     State(app): State<App>,
     Path(name): Path<String>,
-    Params(query): Params<ImageQuery>,
+    Params(query): Params<ImageImportQuery>,
     key: RequestKey,
     body: Body,
 ) -> Result<Json<Image>, ApiError> {
-    image::import(&app, &ctx, &name, &query, &key, body.into_data_stream())
+    image_import::public(&app, &ctx, Upload::new(name, query, key, body))
         .await
         .map(Json)
 }
 
-/// Deletes an image that no VM was made from.
+/// Deletes a public image that no VM was made from.
 #[utoipa::path(
     delete, path = "/v1/images/{name}", operation_id = "delete_image", tag = "images",
     params(("name" = String, Path, description = "Name of the image"), KeyHeader),
@@ -70,4 +72,105 @@ pub(super) async fn delete(
     image::delete(&app, &ctx, &name, &key)
         .await
         .map(|()| StatusCode::NO_CONTENT)
+}
+
+/// Lists the project's own images and the public ones.
+#[utoipa::path(
+    get, path = "/v1/projects/{project}/images", operation_id = "list_project_images", tag = "images",
+    params(("project" = String, Path, description = "Name of the project")),
+    responses((status = 200, body = ProjectImageList), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(super) async fn list_in_project(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path(project): Path<String>,
+) -> Result<Json<ProjectImageList>, ApiError> {
+    image::list_in_project(&app, &ctx, &project).await.map(Json)
+}
+
+/// Shows the project's own image of that name, or else the public one.
+#[utoipa::path(
+    get, path = "/v1/projects/{project}/images/{name}", operation_id = "get_project_image", tag = "images",
+    params(("project" = String, Path, description = "Name of the project"), ("name" = String, Path, description = "Name of the image")),
+    responses((status = 200, body = ProjectImage), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(super) async fn get_in_project(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path((project, name)): Path<(String, String)>,
+) -> Result<Json<ProjectImage>, ApiError> {
+    image::get_in_project(&app, &ctx, &project, &name).await.map(Json)
+}
+
+/// Imports the body as an image that only this project can use, unpacking and converting it as needed. The same bytes
+/// under the same name may be imported again.
+#[utoipa::path(
+    put, path = "/v1/projects/{project}/images/{name}", operation_id = "import_project_image", tag = "images",
+    params(("project" = String, Path, description = "Name of the project"), ("name" = String, Path, description = "Name of the image"), ImageImportQuery, KeyHeader),
+    request_body(content_type = "application/octet-stream", description = "The bytes of the image"),
+    responses((status = 200, body = ProjectImage), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(super) async fn import_in_project(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path((project, name)): Path<(String, String)>,
+    Params(query): Params<ImageImportQuery>,
+    key: RequestKey,
+    body: Body,
+) -> Result<Json<ProjectImage>, ApiError> {
+    let upload = Upload::new(name, query, key, body);
+    image_import::private(&app, &ctx, &project, upload)
+        .await
+        .map(Json)
+}
+
+/// Deletes one of the project's own images that no VM was made from.
+#[utoipa::path(
+    delete, path = "/v1/projects/{project}/images/{name}", operation_id = "delete_project_image", tag = "images",
+    params(("project" = String, Path, description = "Name of the project"), ("name" = String, Path, description = "Name of the image"), KeyHeader),
+    responses((status = 204, description = "Deleted"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(super) async fn delete_in_project(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path((project, name)): Path<(String, String)>,
+    key: RequestKey,
+) -> Result<StatusCode, ApiError> {
+    image::delete_in_project(&app, &ctx, &project, &name, &key)
+        .await
+        .map(|()| StatusCode::NO_CONTENT)
+}
+
+/// Makes one of the project's images public.
+#[utoipa::path(
+    post, path = "/v1/projects/{project}/images/{name}/publish", operation_id = "publish_image", tag = "images",
+    params(("project" = String, Path, description = "Name of the project"), ("name" = String, Path, description = "Name of the image"), KeyHeader),
+    responses((status = 200, body = ProjectImage), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(super) async fn publish(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path((project, name)): Path<(String, String)>,
+    key: RequestKey,
+) -> Result<Json<ProjectImage>, ApiError> {
+    image::set_public(&app, &ctx, &project, &name, true, &key)
+        .await
+        .map(Json)
+}
+
+/// Makes a public image private to the project. Existing VMs and volumes are not affected.
+#[utoipa::path(
+    post, path = "/v1/projects/{project}/images/{name}/unpublish", operation_id = "unpublish_image", tag = "images",
+    params(("project" = String, Path, description = "Name of the project"), ("name" = String, Path, description = "Name of the image"), KeyHeader),
+    responses((status = 200, body = ProjectImage), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+)]
+pub(super) async fn unpublish(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path((project, name)): Path<(String, String)>,
+    key: RequestKey,
+) -> Result<Json<ProjectImage>, ApiError> {
+    image::set_public(&app, &ctx, &project, &name, false, &key)
+        .await
+        .map(Json)
 }

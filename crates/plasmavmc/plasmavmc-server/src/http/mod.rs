@@ -70,6 +70,14 @@ fn api() -> (Router<App>, utoipa::openapi::OpenApi) {
         .routes(routes!(events::follow))
         .routes(routes!(images::list))
         .routes(routes!(images::get, images::import, images::delete))
+        .routes(routes!(images::list_in_project))
+        .routes(routes!(
+            images::get_in_project,
+            images::import_in_project,
+            images::delete_in_project
+        ))
+        .routes(routes!(images::publish))
+        .routes(routes!(images::unpublish))
         .routes(routes!(nodes::list))
         .routes(routes!(nodes::get, nodes::update, nodes::delete))
         .routes(routes!(nodes::vms))

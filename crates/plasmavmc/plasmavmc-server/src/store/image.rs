@@ -1,7 +1,7 @@
 //! Images in the store. Their bytes are in [`crate::images`].
 
 use chainfire_client::{Compare, Op, Txn};
-use hearth_types::{ImageId, Name};
+use hearth_types::{ImageId, Name, ProjectId};
 
 use super::records::{ImageRecord, Record, VmRecord, VolumeRecord};
 use super::requests::Along;
@@ -21,8 +21,27 @@ impl Record for ImageNameRecord {
     }
 }
 
+impl ImageRecord {
+    pub(crate) fn key(&self) -> String {
+        keys::image(self.project, self.id)
+    }
+
+    fn name_key(&self) -> String {
+        keys::image_name(self.project, &self.name)
+    }
+
+    /// The record and the claim of its name.
+    fn writes(&self) -> Result<[Op; 2], StoreError> {
+        let holder = ImageNameRecord {
+            version: self.version,
+            image: self.id,
+        };
+        Ok([encode(&self.key(), self)?, encode(&self.name_key(), &holder)?])
+    }
+}
+
 impl Store {
-    /// All images, by name.
+    /// All images, public or not, by name; private ones before a public one of the same name.
     pub(crate) async fn images(&self) -> Result<Vec<Stored<ImageRecord>>, StoreError> {
         Ok(self.images_at().await?.0)
     }
@@ -31,7 +50,7 @@ impl Store {
     pub(crate) async fn images_at(&self) -> Result<(Vec<Stored<ImageRecord>>, i64), StoreError> {
         let listing = self
             .client()
-            .list(keys::IMAGES)
+            .list(keys::ALL_IMAGES)
             .await
             .map_err(while_doing("listing images"))?;
         let mut images = listing
@@ -39,29 +58,32 @@ impl Store {
             .iter()
             .map(decode::<ImageRecord>)
             .collect::<Result<Vec<_>, StoreError>>()?;
-        images.sort_by(|a, b| a.value.name.cmp(&b.value.name));
+        images.sort_by_cached_key(|image| (image.value.name.clone(), image.value.project.is_none()));
         Ok((images, listing.revision))
     }
 
-    /// The image of that name.
-    pub(crate) async fn image_by_name(&self, name: &Name) -> Result<Option<Stored<ImageRecord>>, StoreError> {
-        match self.get::<ImageNameRecord>(&keys::image_name(name)).await? {
-            Some(holder) => self.get(&keys::image(holder.value.image)).await,
+    /// The image of that name in a project, or with `None` among the public ones.
+    pub(crate) async fn image_by_name(
+        &self,
+        project: Option<ProjectId>,
+        name: &Name,
+    ) -> Result<Option<Stored<ImageRecord>>, StoreError> {
+        match self
+            .get::<ImageNameRecord>(&keys::image_name(project, name))
+            .await?
+        {
+            Some(holder) => self.get(&keys::image(project, holder.value.image)).await,
             None => Ok(None),
         }
     }
 
     /// Registers an image under its name. False when the name is taken.
     pub(crate) async fn create_image(&self, image: &ImageRecord, along: Along) -> Result<bool, StoreError> {
-        let (key, name_key) = (keys::image(image.id), keys::image_name(&image.name));
-        let holder = ImageNameRecord {
-            version: image.version,
-            image: image.id,
-        };
+        let key = image.key();
         let txn = Txn::new()
-            .when([Compare::absent(&name_key), Compare::absent(&key)])
+            .when([Compare::absent(image.name_key()), Compare::absent(&key)])
             .when(along.guards)
-            .then([encode(&key, image)?, encode(&name_key, &holder)?])
+            .then(image.writes()?)
             .then(along.writes);
         match self.txn("registering an image", txn).await {
             Ok(outcome) => Ok(outcome.succeeded),
@@ -71,6 +93,24 @@ impl Store {
             }
             Err(error) => Err(error),
         }
+    }
+
+    /// Replaces an image by `moved`, which has another owner. Creations that decided on the old record
+    /// fail their guard. False when it has changed meanwhile or the name is taken there.
+    pub(crate) async fn move_image(
+        &self,
+        image: &Stored<ImageRecord>,
+        moved: &ImageRecord,
+        along: Along,
+    ) -> Result<bool, StoreError> {
+        let key = image.value.key();
+        let txn = Txn::new()
+            .when([unchanged(&key, image.revision), Compare::absent(moved.name_key())])
+            .when(along.guards)
+            .then([Op::delete(&key), Op::delete(image.value.name_key())])
+            .then(moved.writes()?)
+            .then(along.writes);
+        Ok(self.txn("changing an image's visibility", txn).await?.succeeded)
     }
 
     /// Marks an image as being deleted, or takes the mark away. From the mark on no VM can be made from it, because
@@ -84,7 +124,7 @@ impl Store {
             deleting,
             ..image.value.clone()
         };
-        let key = keys::image(record.id);
+        let key = record.key();
         let txn = Txn::new()
             .when([unchanged(&key, image.revision)])
             .then([encode(&key, &record)?]);
@@ -101,11 +141,11 @@ impl Store {
         image: &Stored<ImageRecord>,
         along: Along,
     ) -> Result<bool, StoreError> {
-        let key = keys::image(image.value.id);
+        let key = image.value.key();
         let txn = Txn::new()
             .when([unchanged(&key, image.revision)])
             .when(along.guards)
-            .then([Op::delete(&key), Op::delete(keys::image_name(&image.value.name))])
+            .then([Op::delete(&key), Op::delete(image.value.name_key())])
             .then(along.writes);
         Ok(self.txn("removing an image", txn).await?.succeeded)
     }

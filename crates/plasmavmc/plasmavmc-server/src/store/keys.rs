@@ -21,6 +21,11 @@ pub(crate) const USAGE: &str = "/plasmavmc/v1/usage/";
 pub(crate) const CHANGES: &str = "/plasmavmc/v1/changes/";
 pub(crate) const IMAGES: &str = "/plasmavmc/v1/images/";
 pub(crate) const IMAGE_NAMES: &str = "/plasmavmc/v1/imagenames/";
+/// Private images have keys of their own: servers that predate them treat everything under [`IMAGES`] as public.
+pub(crate) const PROJECT_IMAGES: &str = "/plasmavmc/v1/images-by-project/";
+pub(crate) const PROJECT_IMAGE_NAMES: &str = "/plasmavmc/v1/imagenames-by-project/";
+/// Covers [`IMAGES`] and [`PROJECT_IMAGES`], so that one read or watch sees an image that moves between them.
+pub(crate) const ALL_IMAGES: &str = "/plasmavmc/v1/images";
 pub(crate) const QUOTAS: &str = "/plasmavmc/v1/quotas/";
 pub(crate) const GROUPS: &str = "/plasmavmc/v1/groups/";
 pub(crate) const NETWORKS: &str = "/plasmavmc/v1/networks/";
@@ -164,12 +169,18 @@ pub(crate) fn security_group(project: ProjectId, name: &Name) -> String {
     format!("{SECURITY_GROUPS}{project}/{name}")
 }
 
-pub(crate) fn image(image: ImageId) -> String {
-    format!("{IMAGES}{image}")
+pub(crate) fn image(project: Option<ProjectId>, image: ImageId) -> String {
+    match project {
+        Some(project) => format!("{PROJECT_IMAGES}{project}/{image}"),
+        None => format!("{IMAGES}{image}"),
+    }
 }
 
-pub(crate) fn image_name(name: &Name) -> String {
-    format!("{IMAGE_NAMES}{name}")
+pub(crate) fn image_name(project: Option<ProjectId>, name: &Name) -> String {
+    match project {
+        Some(project) => format!("{PROJECT_IMAGE_NAMES}{project}/{name}"),
+        None => format!("{IMAGE_NAMES}{name}"),
+    }
 }
 
 pub(crate) fn volume(project: ProjectId, volume: VolumeId) -> String {

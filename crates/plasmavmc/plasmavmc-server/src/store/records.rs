@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use hearth_types::{ImageId, Labels, Name, ProjectId, VmId, VolumeId};
+use plasmavmc_client::images::ImageName;
 use plasmavmc_client::types::{ImageFormat, RestartPolicy};
 use plasmavmc_core::Reading;
 use plasmavmc_core::{
@@ -32,6 +33,16 @@ pub(crate) struct ImageUse {
     pub(crate) sha256: String,
     pub(crate) size_bytes: u64,
     pub(crate) format: ImageFormat,
+    /// See [`ImageRecord::dotted_name`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) dotted_name: Option<ImageName>,
+}
+
+impl ImageUse {
+    pub(crate) fn display_name(&self) -> String {
+        let dotted = self.dotted_name.as_ref().map(ImageName::as_str);
+        dotted.unwrap_or(self.name.as_str()).to_owned()
+    }
 }
 
 impl From<&ImageRecord> for ImageUse {
@@ -42,6 +53,7 @@ impl From<&ImageRecord> for ImageUse {
             sha256: image.sha256.clone(),
             size_bytes: image.size_bytes,
             format: image.format,
+            dotted_name: image.dotted_name.clone(),
         }
     }
 }
@@ -562,6 +574,25 @@ pub(crate) struct ImageRecord {
     /// Deletion has begun: no VM may be made from it any more.
     #[serde(default)]
     pub(crate) deleting: bool,
+    /// The only project that may use it; `None` for a public image. It also decides the record's key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) project: Option<ProjectId>,
+    /// The name as written, if it has dots. `name` has hyphens for them, so that older servers can read the record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) dotted_name: Option<ImageName>,
+    /// The upload, if it was unpacked or converted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) source: Option<ImageSourceRecord>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) warnings: Vec<String>,
+}
+
+/// The upload that an image was made from.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ImageSourceRecord {
+    /// Outermost first.
+    pub(crate) formats: Vec<String>,
+    pub(crate) sha256: String,
 }
 
 impl Record for ImageRecord {

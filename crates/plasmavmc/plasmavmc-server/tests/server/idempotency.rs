@@ -24,7 +24,7 @@ struct Change {
 const ABC: &str = "?format=raw&sha256=ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
 
 /// Every change that there is, in an order in which each can be done.
-const CHANGES: [Change; 11] = [
+const CHANGES: [Change; 15] = [
     change(
         "PATCH",
         "/nodes/node01",
@@ -85,6 +85,25 @@ const CHANGES: [Change; 11] = [
         ..change("PUT", "/images/abc", "", "")
     },
     elsewhere("DELETE", "/images/abc", "/images/tiny"),
+    Change {
+        other_path: "/projects/default/images/cba",
+        ..change("PUT", "/projects/default/images/abc", "abc", "abc")
+    },
+    elsewhere(
+        "POST",
+        "/projects/default/images/abc/publish",
+        "/projects/default/images/cba/publish",
+    ),
+    elsewhere(
+        "POST",
+        "/projects/default/images/abc/unpublish",
+        "/projects/default/images/abc/publish",
+    ),
+    elsewhere(
+        "DELETE",
+        "/projects/default/images/abc",
+        "/projects/default/images/cba",
+    ),
 ];
 
 const fn change(
@@ -118,7 +137,7 @@ struct Caller<'a> {
 
 impl Caller<'_> {
     async fn send(&self, call: &str, path: &str, body: &'static str, key: &str) -> (u16, Value) {
-        let query = if call == "PUT" && path.starts_with("/images/") {
+        let query = if call == "PUT" && path.contains("/images/") {
             ABC
         } else {
             ""

@@ -23,6 +23,7 @@ mod networks;
 mod openapi;
 mod operations;
 mod placement;
+mod project_images;
 mod races;
 mod restarts;
 mod rights;

@@ -25,7 +25,7 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         "set_quota" | "update_node" => ("", Some("{}")),
         "rescue_vm" => ("", Some(r#"{"image": "none"}"#)),
         "create_vm" => ("", Some(r#"{"name": "x", "image": "none"}"#)),
-        "import_image" => (
+        "import_image" | "import_project_image" => (
             "?format=raw&sha256=ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad",
             Some("abc"),
         ),
@@ -48,6 +48,11 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         | "list_images"
         | "get_image"
         | "delete_image"
+        | "list_project_images"
+        | "get_project_image"
+        | "delete_project_image"
+        | "publish_image"
+        | "unpublish_image"
         | "list_nodes"
         | "get_node"
         | "delete_node"
@@ -162,7 +167,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
                     .replace("{network}", "ghost")
                     .replace("{node}", "ghost")
                     .replace("{operation}", "ghost")
-                    .replace("{name}", if id == "import_image" { "abc" } else { "ghost" });
+                    .replace("{name}", if id.starts_with("import_") { "abc" } else { "ghost" });
                 let url = format!("https://{}{path}{query}", server.address);
                 let mut call = http.request(method.to_uppercase().parse().unwrap(), url);
                 if let Some(body) = body {
@@ -195,6 +200,12 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         create_group     401         401         403         400         400         404-project 400
         get_group        401         401         404-group   404-group   404-group   404-project 404-group
         delete_group     401         401         403         404-group   404-group   404-project 404-group
+        list_project_images 401         401         200         200         200         404-project 200
+        get_project_image 401         401         404-image   404-image   404-image   404-project 404-image
+        import_project_image 401         401         403         200         200         404-project 200
+        delete_project_image 401         401         403         404-image   404-image   404-project 404-image
+        publish_image    401         401         403         403         403         404-project 404-image
+        unpublish_image  401         401         403         403         403         404-project 404-image
         list_networks    401         401         200         200         200         404-project 200
         create_network   401         401         403         400         400         404-project 400
         get_network      401         401         404-network 404-network 404-network 404-project 404-network

@@ -1,0 +1,289 @@
+//! Images of projects: names with dots, visibility, and uploads in any supported format.
+//!
+//! [`crate::types::Image`] and the calls on `/v1/images` deal with public images only.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use hearth_types::{ImageId, Name};
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use crate::types::{Image, ImageFormat};
+use crate::{ClientError, PlasmaClient};
+
+/// The name of an image: like a [`Name`], but dots are allowed, as in `ubuntu-24.04`.
+///
+/// A dot and a hyphen are interchangeable, so `ubuntu-24-04` names the same image. That spelling is the one that
+/// servers and clients which know only [`Name`] see.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct ImageName {
+    text: String,
+    label: Name,
+}
+
+/// A text that is not an [`ImageName`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "`{}` is not a valid image name; use 1 to 63 of a-z, 0-9, . and -, begin with a letter, and end with a letter or digit",
+    .0.escape_debug()
+)]
+pub struct ImageNameError(String);
+
+impl ImageName {
+    /// The name as it was written.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.text
+    }
+
+    /// The name with hyphens for dots. Names with equal labels refer to the same image.
+    #[must_use]
+    pub const fn label(&self) -> &Name {
+        &self.label
+    }
+}
+
+impl TryFrom<String> for ImageName {
+    type Error = ImageNameError;
+
+    fn try_from(text: String) -> Result<Self, ImageNameError> {
+        match text.replace('.', "-").parse() {
+            Ok(label) => Ok(Self { text, label }),
+            Err(_) => Err(ImageNameError(text)),
+        }
+    }
+}
+
+impl FromStr for ImageName {
+    type Err = ImageNameError;
+
+    fn from_str(text: &str) -> Result<Self, ImageNameError> {
+        Self::try_from(text.to_owned())
+    }
+}
+
+impl From<Name> for ImageName {
+    fn from(label: Name) -> Self {
+        let text = label.to_string();
+        Self { text, label }
+    }
+}
+
+impl From<ImageName> for String {
+    fn from(name: ImageName) -> Self {
+        name.text
+    }
+}
+
+impl fmt::Display for ImageName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+/// An image as a project sees it: one of its own, or a public one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ProjectImage {
+    /// Identifier; publishing does not change it.
+    #[schema(value_type = String, format = Uuid)]
+    pub id: ImageId,
+    /// Name, unique among the project's own images or among the public ones.
+    #[schema(value_type = String, example = "ubuntu-24.04")]
+    pub name: ImageName,
+    /// Whether every project can use it.
+    pub public: bool,
+    /// Format of the stored file.
+    pub format: ImageFormat,
+    /// SHA-256 of the stored file, 64 hexadecimal digits.
+    pub sha256: String,
+    /// Size of the stored file.
+    pub size_bytes: u64,
+    /// Size of the disk that a guest sees.
+    pub virtual_size_bytes: u64,
+    /// When it was imported, RFC 3339.
+    pub created_at: String,
+    /// The upload, if it was unpacked or converted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<ImageSource>,
+    /// What the import found worth knowing, such as that the disk boots only with UEFI.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+}
+
+impl From<Image> for ProjectImage {
+    fn from(image: Image) -> Self {
+        Self {
+            id: image.id,
+            name: image.name.into(),
+            public: true,
+            format: image.format,
+            sha256: image.sha256,
+            size_bytes: image.size_bytes,
+            virtual_size_bytes: image.virtual_size_bytes,
+            created_at: image.created_at,
+            source: None,
+            warnings: Vec::new(),
+        }
+    }
+}
+
+/// The upload that an image was unpacked or converted from.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ImageSource {
+    /// Its formats, outermost first, such as `xz`, `tar`, `raw`.
+    pub formats: Vec<String>,
+    /// Its SHA-256.
+    pub sha256: String,
+}
+
+/// The images that a project can use.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ProjectImageList {
+    /// Ordered by name; the project's own image comes before a public one of the same name.
+    pub items: Vec<ProjectImage>,
+}
+
+/// The parameters of an upload.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct ImageImportQuery {
+    /// Usually left out: the content decides. `qcow2` rejects any other disk format; `raw` also admits data of no known
+    /// kind.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[param(inline)]
+    pub format: Option<ImageFormat>,
+    /// SHA-256 of the uploaded bytes, 64 hexadecimal digits; an upload that does not match is refused.
+    pub sha256: String,
+}
+
+/// A file to import. The server unpacks and converts it.
+#[derive(Clone, Debug)]
+pub struct ImageImport {
+    /// The name that the image gets.
+    pub name: ImageName,
+    /// See [`ImageImportQuery::format`].
+    pub format: Option<ImageFormat>,
+    /// The file.
+    pub path: PathBuf,
+    /// The file's SHA-256; computed if `None`.
+    pub sha256: Option<String>,
+}
+
+impl PlasmaClient {
+    /// Lists the project's own images and the public ones.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn list_project_images(&self, project: &Name) -> Result<ProjectImageList, ClientError> {
+        let url = self.url(&format!("/v1/projects/{project}/images"));
+        self.call("listing images", true, || self.http.get(&url)).await
+    }
+
+    /// Gets the project's own image of that name, or else the public one.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn get_project_image(
+        &self,
+        project: &Name,
+        name: &ImageName,
+    ) -> Result<ProjectImage, ClientError> {
+        let url = self.image_url(project, name, "");
+        self.call("reading an image", true, || self.http.get(&url)).await
+    }
+
+    /// Imports a file as an image that only this project can use. `progress` receives the bytes sent and the total.
+    /// The call has no timeout, because the server converts the file before it responds.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn import_project_image(
+        &self,
+        project: &Name,
+        import: &ImageImport,
+        progress: impl Fn(u64, u64) + Send + Sync + 'static,
+    ) -> Result<ProjectImage, ClientError> {
+        let url = self.image_url(project, &import.name, "");
+        self.put_image(&url, import, progress).await
+    }
+
+    /// Imports a file as a public image; otherwise like [`Self::import_project_image`].
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn import_public_image(
+        &self,
+        import: &ImageImport,
+        progress: impl Fn(u64, u64) + Send + Sync + 'static,
+    ) -> Result<Image, ClientError> {
+        let url = self.url(&format!("/v1/images/{}", import.name));
+        self.put_image(&url, import, progress).await
+    }
+
+    /// Deletes one of the project's own images; never a public one.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn delete_project_image(&self, project: &Name, name: &ImageName) -> Result<(), ClientError> {
+        self.remove(&self.image_url(project, name, "")).await
+    }
+
+    /// Makes one of the project's images public.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn publish_image(&self, project: &Name, name: &ImageName) -> Result<ProjectImage, ClientError> {
+        let url = self.image_url(project, name, "/publish");
+        self.change("publishing an image", || self.http.post(&url)).await
+    }
+
+    /// Makes a public image private to the project.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn unpublish_image(
+        &self,
+        project: &Name,
+        name: &ImageName,
+    ) -> Result<ProjectImage, ClientError> {
+        let url = self.image_url(project, name, "/unpublish");
+        self.change("unpublishing an image", || self.http.post(&url))
+            .await
+    }
+
+    fn image_url(&self, project: &Name, name: &ImageName, rest: &str) -> String {
+        self.url(&format!("/v1/projects/{project}/images/{name}{rest}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn image_names_may_have_dots() {
+        let name: ImageName = "ubuntu-24.04".parse().unwrap();
+        assert_eq!(
+            (name.as_str(), name.label().as_str()),
+            ("ubuntu-24.04", "ubuntu-24-04")
+        );
+        assert_eq!(serde_json::to_string(&name).unwrap(), "\"ubuntu-24.04\"");
+        for bad in [
+            "",
+            ".",
+            "..",
+            ".a",
+            "a.",
+            "24.04",
+            "a/b",
+            "Ubuntu",
+            "a_b",
+            &"a".repeat(64),
+        ] {
+            assert!(bad.parse::<ImageName>().is_err(), "`{bad}` was accepted");
+        }
+    }
+}

@@ -1,0 +1,237 @@
+//! Importing an upload as an image, public or of a project.
+
+use axum::body::{Body, BodyDataStream};
+use futures::StreamExt;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{ImageId, ProjectId};
+use iam_client::OpContext;
+use plasmavmc_client::images::{ImageImportQuery, ImageName, ProjectImage};
+use plasmavmc_client::types::Image;
+use plasmavmc_image::ImportError;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::image::{drop_bytes, project_image, project_scope};
+use super::once::{Once, RequestKey};
+use super::vm::{invalid, now_ms};
+use super::{App, wire};
+use crate::images::{ImageError, Inspected, is_sha256};
+use crate::store::records::{ImageRecord, ImageSourceRecord, VERSION};
+use crate::store::{Store, unchanged};
+
+/// How much of a refused upload is read on, so that a client that is still sending gets to see the answer.
+const MAX_DRAIN_BYTES: u64 = 64 << 20;
+const MAX_DRAIN: std::time::Duration = std::time::Duration::from_secs(5);
+
+/// A request to import its body under a name. The same bytes under the same name again are no error; other bytes are.
+pub(crate) struct Upload {
+    name: String,
+    query: ImageImportQuery,
+    key: RequestKey,
+    body: BodyDataStream,
+}
+
+fn refused(error: ImageError) -> ApiError {
+    let (kind, hint) = match &error {
+        ImageError::TooLarge { .. } => (
+            ErrorKind::InvalidArgument,
+            "shrink it, for example with `qemu-img convert -c`, or raise max_image_bytes",
+        ),
+        ImageError::Checksum { .. } => (
+            ErrorKind::InvalidArgument,
+            "check the file and the checksum, then import it again",
+        ),
+        ImageError::Broken { .. } => (ErrorKind::InvalidArgument, "import it again"),
+        ImageError::Content(content) => match content {
+            ImportError::MissingProgram { .. } => (ErrorKind::FailedPrecondition, content.hint()),
+            ImportError::TimedOut { .. } => (ErrorKind::ResourceExhausted, content.hint()),
+            _ => (ErrorKind::InvalidArgument, content.hint()),
+        },
+        ImageError::Disk(source) => {
+            if matches!(
+                source.kind(),
+                std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded
+            ) {
+                let message = "the disk for images is full";
+                return ApiError::new(ErrorKind::ResourceExhausted, message)
+                    .hint("delete images that are not needed, or give the data folder more room")
+                    .source(error);
+            }
+            return ApiError::internal("storing the image", error);
+        }
+    };
+    ApiError::new(kind, error.to_string()).hint(hint).source(error)
+}
+
+pub(crate) async fn public(app: &App, ctx: &OpContext, mut upload: Upload) -> Result<Image, ApiError> {
+    let outcome = match app.in_cluster(ctx, "vmc.image.import") {
+        Ok(store) => upload.import(app, store, None, wire::image).await,
+        Err(denied) => Err(denied),
+    };
+    upload.drain().await;
+    outcome
+}
+
+pub(crate) async fn private(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    mut upload: Upload,
+) -> Result<ProjectImage, ApiError> {
+    let outcome = match project_scope(app, ctx, project, "vmc.projectimage.import", "vmc.image.import") {
+        Ok(scope) => {
+            upload
+                .import(app, scope.store, Some(scope.project.id), project_image)
+                .await
+        }
+        Err(denied) => Err(denied),
+    };
+    upload.drain().await;
+    outcome
+}
+
+impl Upload {
+    pub(crate) fn new(name: String, query: ImageImportQuery, key: RequestKey, body: Body) -> Self {
+        let body = body.into_data_stream();
+        Self {
+            name,
+            query,
+            key,
+            body,
+        }
+    }
+
+    /// Reads on in a body that was not needed, because the request was refused or repeated.
+    async fn drain(mut self) {
+        let mut drained = 0;
+        let drain = async {
+            while let Some(Ok(chunk)) = self.body.next().await {
+                drained += chunk.len() as u64;
+                if drained > MAX_DRAIN_BYTES {
+                    break;
+                }
+            }
+        };
+        // The response is the same whether or not the sender finishes.
+        let _ = tokio::time::timeout(MAX_DRAIN, drain).await;
+    }
+
+    /// `view` makes the response, which is also what a repetition under the same idempotency key gets.
+    async fn import<T: Serialize + DeserializeOwned>(
+        &mut self,
+        app: &App,
+        store: &Store,
+        project: Option<ProjectId>,
+        view: fn(&ImageRecord) -> T,
+    ) -> Result<T, ApiError> {
+        let name = self
+            .name
+            .parse::<ImageName>()
+            .map_err(|error| invalid(error.to_string()))?;
+        let sha256 = self.query.sha256.to_ascii_lowercase();
+        if !is_sha256(&sha256) {
+            return Err(invalid(format!("`{sha256}` is no SHA-256"))
+                .hint("give 64 hexadecimal digits, as `sha256sum FILE` prints them"));
+        }
+        let what = (&name, self.query.format, &sha256);
+        let once = Once::new(store, project, &self.key, "import_image", &what)?;
+        if let Some(earlier) = once.earlier().await? {
+            return Ok(earlier);
+        }
+        let files = app.images();
+        let received = files.receive(&mut self.body, &sha256).await.map_err(refused)?;
+        let inspected = files
+            .inspect(received, self.query.format)
+            .await
+            .map_err(refused)?;
+        let record = new_record(&name, project, &sha256, &inspected);
+        let _changing = files.changing.lock().await;
+        check_project_limit(app, store, &record).await?;
+        files
+            .keep(inspected.file)
+            .await
+            .map_err(|error| refused(error.into()))?;
+        let answer = view(&record);
+        if store.create_image(&record, once.along(&answer)?).await? {
+            tracing::info!(image = %name, ?project, sha256 = record.sha256, bytes = record.size_bytes, "image imported");
+            return Ok(answer);
+        }
+        drop_bytes(files, store, &record.sha256).await?;
+        if let Some(earlier) = once.earlier().await? {
+            return Ok(earlier);
+        }
+        let existing = store.image_by_name(project, name.label()).await?;
+        if let Some(existing) = existing.filter(|existing| is_repetition(&existing.value, &record)) {
+            let answer = view(&existing.value);
+            // If it has changed in this moment, the response was true just before.
+            once.keep(&answer, vec![unchanged(&existing.value.key(), existing.revision)])
+                .await?;
+            return Ok(answer);
+        }
+        let message = format!("there is another image named `{name}` already");
+        Err(ApiError::new(ErrorKind::AlreadyExists, message)
+            .hint("choose another name, or delete that image first"))
+    }
+}
+
+fn new_record(
+    name: &ImageName,
+    project: Option<ProjectId>,
+    upload_sha256: &str,
+    inspected: &Inspected,
+) -> ImageRecord {
+    let source = (inspected.file.sha256 != upload_sha256).then(|| ImageSourceRecord {
+        formats: inspected.layers.iter().map(ToString::to_string).collect(),
+        sha256: upload_sha256.to_owned(),
+    });
+    ImageRecord {
+        version: VERSION,
+        id: ImageId::from_uuid(uuid::Uuid::now_v7()),
+        name: name.label().clone(),
+        format: inspected.format,
+        sha256: inspected.file.sha256.clone(),
+        size_bytes: inspected.file.size_bytes,
+        virtual_size_bytes: inspected.virtual_size_bytes,
+        created_at_ms: now_ms(),
+        deleting: false,
+        project,
+        dotted_name: name.as_str().contains('.').then(|| name.clone()),
+        source,
+        warnings: inspected.warnings.clone(),
+    }
+}
+
+/// The uploads are compared too, because another version of `qemu-img` may convert them to other bytes.
+fn is_repetition(existing: &ImageRecord, new: &ImageRecord) -> bool {
+    let same_file = existing.sha256 == new.sha256 && existing.format == new.format;
+    let same_upload = new.source.is_some() && existing.source == new.source;
+    !existing.deleting && (same_file || same_upload)
+}
+
+/// Keeps one project from filling every server's disk. Imports that finish at once on different servers can overshoot.
+async fn check_project_limit(app: &App, store: &Store, new: &ImageRecord) -> Result<(), ApiError> {
+    if new.project.is_none() {
+        return Ok(());
+    }
+    let images = store.images().await?;
+    let own = || {
+        images
+            .iter()
+            .map(|image| &image.value)
+            .filter(|image| image.project == new.project)
+    };
+    let (used, max) = (
+        own().map(|image| image.size_bytes).sum::<u64>(),
+        app.config().max_project_image_bytes,
+    );
+    // Under a name that is taken nothing is added.
+    if used + new.size_bytes <= max || own().any(|image| image.name == new.name) {
+        return Ok(());
+    }
+    let message = format!(
+        "the project's images take {used} bytes, and {} more would exceed the limit of {max}",
+        new.size_bytes
+    );
+    Err(ApiError::new(ErrorKind::ResourceExhausted, message)
+        .hint("delete images that are not needed, or have max_project_image_bytes raised"))
+}

@@ -1,0 +1,251 @@
+//! Images that belong to a project, publishing, and conversion through the API.
+
+use std::process::Command;
+
+use hearth_types::ErrorKind;
+use iam_client::{Node, Role};
+use plasmavmc_client::images::{ImageImport, ImageName};
+use plasmavmc_client::types::{ImageFormat, VmCreate, VmRescue, VolumeCreate};
+use plasmavmc_client::{ClientError, PlasmaClient};
+
+use crate::agent::{KEEPS, SimAgent, fetch_image};
+use crate::harness::{Cluster, Server, name, until};
+
+fn image(text: &str) -> ImageName {
+    text.parse().unwrap()
+}
+
+/// A disk of one sector that begins with `content`.
+fn disk(cluster: &Cluster, image_name: &str, content: &str) -> ImageImport {
+    let mut bytes = content.as_bytes().to_vec();
+    bytes.resize(510, 0);
+    bytes.extend(b"\x55\xaa");
+    let path = cluster.data_dir().with_file_name(format!("upload-{content}"));
+    std::fs::write(&path, bytes).unwrap();
+    ImageImport {
+        name: image(image_name),
+        format: None,
+        path,
+        sha256: None,
+    }
+}
+
+/// An operator of the project `default` and an administrator of the new project `other`.
+fn tenants(cluster: &Cluster, server: &Server) -> (PlasmaClient, PlasmaClient) {
+    let default = cluster.world.authorizer().project(&name("default")).unwrap().id;
+    let other = cluster.world.project("other").unwrap();
+    (
+        cluster.client(
+            server,
+            &cluster.user("olga", Role::Operator, Node::Project(default)),
+        ),
+        cluster.client(server, &cluster.user("eve", Role::Admin, Node::Project(other))),
+    )
+}
+
+async fn listed(client: &PlasmaClient, project: &str) -> Vec<String> {
+    let images = client.list_project_images(&name(project)).await.unwrap().items;
+    let mark = |public| if public { "" } else { " (own)" };
+    images
+        .iter()
+        .map(|image| format!("{}{}", image.name, mark(image.public)))
+        .collect()
+}
+
+#[track_caller]
+fn assert_fails<T: std::fmt::Debug>(outcome: Result<T, ClientError>, expected: &str) {
+    let message = outcome.unwrap_err().to_string();
+    assert!(message.contains(expected), "{message}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_private_image_is_out_of_reach_of_other_projects_until_it_is_published() {
+    let cluster = Cluster::start().await;
+    let (server, root, default) = cluster.ready().await;
+    let (olga, eve) = tenants(&cluster, &server);
+    let (other, secret) = (name("other"), image("web-1.2"));
+    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], KEEPS).await;
+    let upload = disk(&cluster, "web-1.2", "secret");
+    let imported = olga
+        .import_project_image(&default, &upload, |_, _| {})
+        .await
+        .unwrap();
+    assert_eq!(listed(&olga, "default").await, ["tiny", "web-1.2 (own)"]);
+    let request = VmCreate::new("web", "web-1.2");
+    let vm = until("the VM is placed", async || {
+        olga.create_vm(&default, &request, None).await.ok()
+    })
+    .await;
+    assert_eq!((vm.image.as_str(), vm.image_id), ("web-1.2", imported.id));
+
+    eve.create_vm(&other, &VmCreate::new("own", "tiny"), None)
+        .await
+        .unwrap();
+    let unreachable = async || {
+        assert_eq!(listed(&eve, "other").await, ["tiny"]);
+        assert_eq!(eve.list_images().await.unwrap().items.len(), 1);
+        assert_fails(eve.list_project_images(&default).await, "no project");
+        assert_fails(eve.get_project_image(&default, &secret).await, "no project");
+        assert_fails(eve.get_project_image(&other, &secret).await, "no image");
+        assert_fails(eve.get_image(secret.label()).await, "no image");
+        assert_fails(eve.delete_project_image(&other, &secret).await, "no image");
+        let id = imported.id.to_string();
+        for image in ["web-1.2", "web-1-2", &id, "default/web-1.2"] {
+            assert_fails(
+                eve.create_vm(&other, &VmCreate::new("spy", image), None).await,
+                "no image",
+            );
+            let rescue = VmRescue {
+                image: image.to_owned(),
+            };
+            assert_fails(eve.rescue_vm(&other, &name("own"), &rescue).await, "no image");
+            let volume: VolumeCreate =
+                serde_json::from_value(serde_json::json!({"name": "spy", "image": image})).unwrap();
+            assert_fails(eve.create_volume(&other, &volume).await, "no image");
+        }
+        // These are the keys that a server from before private images reads.
+        for prefix in ["/plasmavmc/v1/images/", "/plasmavmc/v1/imagenames/"] {
+            assert_eq!(cluster.store.list(prefix).await.unwrap().kvs.len(), 1, "{prefix}");
+        }
+    };
+    unreachable().await;
+
+    assert_fails(
+        olga.publish_image(&default, &secret).await,
+        "may not do `vmc.image.publish`",
+    );
+    for _ in 0..2 {
+        let published = root.publish_image(&default, &secret).await.unwrap();
+        assert_eq!((published.id, published.public), (imported.id, true));
+    }
+    assert_eq!(listed(&eve, "other").await, ["tiny", "web-1.2"]);
+    assert_eq!(
+        eve.get_image(secret.label()).await.unwrap().name.as_str(),
+        "web-1-2"
+    );
+    eve.create_vm(&other, &VmCreate::new("peek", "web-1.2"), None)
+        .await
+        .unwrap();
+    assert_fails(
+        eve.unpublish_image(&other, &secret).await,
+        "may not do `vmc.image.publish`",
+    );
+    assert_fails(olga.delete_project_image(&default, &secret).await, "no image");
+
+    assert!(!root.unpublish_image(&default, &secret).await.unwrap().public);
+    unreachable().await;
+    olga.delete_vm(&default, &name("web")).await.unwrap();
+    crate::lifecycle::gone(&olga, &default, "web").await;
+    assert_fails(
+        olga.delete_project_image(&default, &secret).await,
+        "in use by a VM of another project;",
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn names_and_bytes_are_shared_without_interference() {
+    let cluster = Cluster::start().await;
+    let (server, root, default) = cluster.ready().await;
+    let (olga, eve) = tenants(&cluster, &server);
+    let (other, tiny) = (name("other"), image("tiny"));
+    let upload = disk(&cluster, "tiny", "ours");
+    // One idempotency key in two projects is two requests.
+    let (first, second) = (olga.with_idempotency_key("k"), eve.with_idempotency_key("k"));
+    let own = first
+        .import_project_image(&default, &upload, |_, _| {})
+        .await
+        .unwrap();
+    let theirs = second
+        .import_project_image(&other, &upload, |_, _| {})
+        .await
+        .unwrap();
+    assert_ne!(own.id, theirs.id);
+    assert_eq!(listed(&olga, "default").await, ["tiny (own)", "tiny"]);
+    assert_eq!(olga.get_project_image(&default, &tiny).await.unwrap(), own);
+    assert_fails(root.publish_image(&default, &tiny).await, "both a public image");
+    let different = disk(&cluster, "tiny", "different");
+    assert_fails(
+        olga.import_project_image(&default, &different, |_, _| {}).await,
+        "another image named",
+    );
+
+    let mut config = Cluster::config();
+    config.max_project_image_bytes = 1000;
+    let second = cluster.server_with("vmc-2", config).await;
+    let file = |server: &str| cluster.folder_of(server).join("images").join(&own.sha256);
+    until("a copy", async || file("vmc-2").exists().then_some(())).await;
+    let limited = cluster.client(&second, &cluster.user("ada", Role::Admin, Node::Root));
+    assert_eq!(
+        limited
+            .import_project_image(&default, &upload, |_, _| {})
+            .await
+            .unwrap(),
+        own
+    );
+    let more = disk(&cluster, "more", "more");
+    let refused = limited.import_project_image(&default, &more, |_, _| {}).await;
+    assert_eq!(refused.unwrap_err().kind(), Some(ErrorKind::ResourceExhausted));
+
+    olga.delete_project_image(&default, &tiny).await.unwrap();
+    assert!(olga.get_project_image(&default, &tiny).await.unwrap().public);
+    assert!(file("vmc-1").exists(), "the other project still has these bytes");
+    eve.delete_project_image(&other, &tiny).await.unwrap();
+    until("the copies are gone", async || {
+        (!file("vmc-1").exists() && !file("vmc-2").exists()).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_server_unpacks_and_converts_on_both_routes() {
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.ready().await;
+    let mut upload = disk(&cluster, "packed", "boot");
+    let script = "qemu-img convert -f raw -O vmdk $0 $0.vmdk && xz < $0.vmdk > $0";
+    assert!(
+        Command::new("sh")
+            .args(["-c", script])
+            .arg(&upload.path)
+            .status()
+            .unwrap()
+            .success()
+    );
+    let imported = client
+        .import_project_image(&project, &upload, |_, _| {})
+        .await
+        .unwrap();
+    assert_eq!(
+        (imported.format, imported.virtual_size_bytes),
+        (ImageFormat::Qcow2, 512)
+    );
+    let source = imported.source.clone().unwrap();
+    assert_eq!(source.formats, ["xz", "vmdk"]);
+    assert_ne!(source.sha256, imported.sha256);
+    let node = cluster.identity("node/node01");
+    let stored = fetch_image(&node, &server.endpoint(), &imported.sha256, 0)
+        .await
+        .unwrap();
+    assert!(stored.starts_with(b"QFI\xfb") && stored.len() as u64 == imported.size_bytes);
+    assert_eq!(
+        client
+            .import_project_image(&project, &upload, |_, _| {})
+            .await
+            .unwrap(),
+        imported
+    );
+
+    // Older clients declare as raw whatever is not qcow2.
+    upload.format = Some(ImageFormat::Raw);
+    let public = client.import_public_image(&upload, |_, _| {}).await.unwrap();
+    assert_eq!(
+        (public.format, public.sha256),
+        (ImageFormat::Qcow2, imported.sha256)
+    );
+    std::fs::write(&upload.path, "<html>404</html>").unwrap();
+    assert_fails(
+        client.import_public_image(&upload, |_, _| {}).await,
+        "an HTML page",
+    );
+    let incoming = std::fs::read_dir(cluster.data_dir().join("images/incoming")).unwrap();
+    assert_eq!(incoming.count(), 0);
+}
