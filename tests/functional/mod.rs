@@ -6,6 +6,7 @@ pub(crate) mod chainfire;
 pub(crate) mod cloud_image;
 pub(crate) mod etcd_tools;
 pub(crate) mod first_start;
+pub(crate) mod images;
 pub(crate) mod machines;
 pub(crate) mod main_job;
 pub(crate) mod metal;

@@ -1,32 +1,63 @@
 //! Arguments of `hearth image`.
 
-use clap::Subcommand;
-use hearth_types::Name;
+use clap::{Args, Subcommand};
+use plasmavmc_client::images::ImageName;
 
 #[derive(Subcommand)]
 pub(crate) enum Image {
-    /// Lists the images
+    /// Lists the project's images and the public ones
     List,
     /// Shows an image
-    Show { name: Name },
-    /// Imports a disk image, such as a distribution's cloud image
-    Import {
-        /// File, or its address on the web
-        #[arg(value_name = "FILE|URL")]
-        source: String,
-        /// Name it gets
+    Show {
+        name: ImageName,
+        /// The public image, even if the project has one of the same name
         #[arg(long)]
-        name: Name,
-        /// SHA-256 that the file must have
-        #[arg(long)]
-        sha256: Option<String>,
-        /// SHA-512 that the file must have
-        #[arg(long)]
-        sha512: Option<String>,
-        /// qcow2 or raw; found out from the file when absent
-        #[arg(long)]
-        format: Option<String>,
+        public: bool,
     },
+    /// Imports a disk image into the project
+    ///
+    /// Takes qcow2, raw, vmdk, vhd, vhdx, vdi, qed and ova, also packed with xz, gzip, zstd, bzip2, zip or tar. The format
+    /// is detected from the content.
+    Import(ImageImportArgs),
+    /// Lists the well-known names that `image import` downloads from their publishers
+    Catalog,
+    /// Makes an image of the project available to every project
+    Publish { name: ImageName },
+    /// Makes a public image private to the project
+    Unpublish { name: ImageName },
     /// Deletes an image that no VM uses
-    Delete { name: Name },
+    Delete {
+        name: ImageName,
+        /// The public image, even if the project has one of the same name
+        #[arg(long)]
+        public: bool,
+    },
+}
+
+#[derive(Args)]
+pub(crate) struct ImageImportArgs {
+    /// File, URL, or a name from `hearth image catalog` such as debian-13
+    #[arg(value_name = "FILE|URL|NAME")]
+    pub(crate) source: String,
+    /// Name of the image [default: derived from the source]
+    #[arg(long)]
+    pub(crate) name: Option<ImageName>,
+    /// Make it available to every project (cluster administrators only)
+    #[arg(long)]
+    pub(crate) public: bool,
+    /// SHA-256 or SHA-512 of the file as downloaded: the digest, a line of a checksum file, or that file's path or URL
+    #[arg(long, allow_hyphen_values = true)]
+    pub(crate) checksum: Option<String>,
+    /// Like --checksum, but it must be a SHA-256
+    #[arg(long)]
+    pub(crate) sha256: Option<String>,
+    /// Like --checksum, but it must be a SHA-512
+    #[arg(long)]
+    pub(crate) sha512: Option<String>,
+    /// Download a well-known image from this server, which has the publisher's paths below this URL
+    #[arg(long, value_name = "URL")]
+    pub(crate) mirror: Option<String>,
+    /// `qcow2` rejects any other disk format; `raw` also admits data of no known kind [default: detected]
+    #[arg(long)]
+    pub(crate) format: Option<String>,
 }

@@ -43,19 +43,11 @@ impl Drop for Fetched {
 /// is compared afterwards, so that it may come over plain HTTP.
 pub(super) async fn fetch(url: &str, checked: bool) -> Result<Fetched> {
     if !(url.starts_with("https://") || (checked && url.starts_with("http://"))) {
-        let hint = "give an address that begins with https://, or http:// together with --sha256 or --sha512";
+        let hint = "give an address that begins with https://, or http:// together with --checksum, --sha256 or --sha512";
         let message = format!("`{url}` cannot be fetched safely");
         return Err(fail(ErrorKind::InvalidArgument, message, hint));
     }
-    // Fails when there is one already, which is as good.
-    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
-    let client = reqwest::Client::builder()
-        // A redirection must not lead to where nobody knows who answers.
-        .https_only(!checked)
-        .connect_timeout(CONNECT_LIMIT)
-        .read_timeout(SILENCE)
-        .build()
-        .context("cannot set up the HTTP client")?;
+    let client = client(!checked)?;
     let path = std::env::temp_dir().join(format!("hearth-fetch-{:032x}", rand::random::<u128>()));
     let cannot_write = || format!("cannot write `{}` (TMPDIR names another folder)", path.display());
     let mut file = OpenOptions::new()
@@ -101,6 +93,34 @@ pub(super) async fn fetch(url: &str, checked: bool) -> Result<Fetched> {
         }
         tokio::time::sleep(PAUSE).await;
     }
+}
+
+/// Fetches a file of at most `max_bytes` into memory.
+pub(super) async fn fetch_small(url: &str, max_bytes: usize) -> Result<Vec<u8>> {
+    let cannot_fetch = || format!("cannot fetch `{url}`");
+    let response = client(!url.starts_with("http://"))?.get(url).send().await;
+    let mut response = accepted(url, response.with_context(cannot_fetch)?)?;
+    let mut bytes = Vec::new();
+    while let Some(chunk) = response.chunk().await.with_context(cannot_fetch)? {
+        bytes.extend_from_slice(&chunk);
+        if bytes.len() > max_bytes {
+            let message = format!("`{url}` is larger than {max_bytes} bytes");
+            return Err(fail(ErrorKind::InvalidArgument, message, "check the address"));
+        }
+    }
+    Ok(bytes)
+}
+
+fn client(https_only: bool) -> Result<reqwest::Client> {
+    // Fails when there is one already, which is as good.
+    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
+    reqwest::Client::builder()
+        // A redirection must not lead to where nobody knows who answers.
+        .https_only(https_only)
+        .connect_timeout(CONNECT_LIMIT)
+        .read_timeout(SILENCE)
+        .build()
+        .context("cannot set up the HTTP client")
 }
 
 /// A weak tag says that two versions mean the same, not that their bytes are.

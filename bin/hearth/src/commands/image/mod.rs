@@ -1,0 +1,236 @@
+//! Disk images.
+
+mod catalog;
+mod checksum;
+mod source;
+
+use std::sync::Mutex;
+
+use anyhow::Result;
+use hearth_types::{ErrorKind, Name};
+use plasmavmc_client::images::{ImageName, ProjectImage};
+use plasmavmc_client::{ClientError, PlasmaClient};
+
+use super::Env;
+use crate::cli::{Image as Command, ImageImportArgs};
+use crate::failure::fail;
+use crate::output::{Progress, Row, bytes, note};
+
+impl Row for ProjectImage {
+    const HEADER: &'static [&'static str] = &[
+        "name",
+        "format",
+        "size",
+        "disk",
+        "sha256",
+        "created",
+        "visibility",
+    ];
+
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.name.to_string(),
+            self.format.as_str().to_owned(),
+            bytes(self.size_bytes),
+            bytes(self.virtual_size_bytes),
+            self.sha256.chars().take(12).collect(),
+            self.created_at.clone(),
+            visibility(self).to_owned(),
+        ]
+    }
+}
+
+const fn visibility(image: &ProjectImage) -> &'static str {
+    if image.public { "public" } else { "project" }
+}
+
+pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
+    let connect = async || -> Result<Images> {
+        Ok(Images {
+            client: env.plasmavmc().await?,
+            project: env.context.project(env.global.project.as_ref())?,
+        })
+    };
+    match command {
+        Command::Catalog => env.out.list(&catalog::images(None)),
+        Command::List => env.out.list(&connect().await?.list().await?),
+        Command::Show { name, public } => show(env, &connect().await?.get(&name, public).await?),
+        Command::Import(args) => show(env, &connect().await?.import(args).await?),
+        Command::Publish { name } => {
+            let Images { client, project } = connect().await?;
+            show(env, &client.publish_image(&project, &name).await?)
+        }
+        Command::Unpublish { name } => {
+            let Images { client, project } = connect().await?;
+            let image = client.unpublish_image(&project, &name).await?;
+            note(format!(
+                "`{name}` now belongs to project `{project}`; existing VMs and volumes keep their disks"
+            ));
+            show(env, &image)
+        }
+        Command::Delete { name, public } => {
+            let images = connect().await?;
+            if public {
+                images.client.delete_image(name.label()).await?;
+            } else {
+                images.delete(&name, env.global.project.is_some()).await?;
+            }
+            note(format!("deleted the image `{name}`"));
+            Ok(())
+        }
+    }
+}
+
+fn show(env: &Env, image: &ProjectImage) -> Result<()> {
+    let source = image.source.as_ref();
+    let people = [
+        ("name", image.name.to_string()),
+        ("id", image.id.to_string()),
+        ("visibility", visibility(image).to_owned()),
+        ("format", image.format.as_str().to_owned()),
+        ("size", bytes(image.size_bytes)),
+        ("disk", bytes(image.virtual_size_bytes)),
+        ("sha256", image.sha256.clone()),
+        (
+            "source",
+            source
+                .map(|source| source.formats.join(" > "))
+                .unwrap_or_default(),
+        ),
+        (
+            "source sha256",
+            source.map(|source| source.sha256.clone()).unwrap_or_default(),
+        ),
+        ("created", image.created_at.clone()),
+    ];
+    env.out.one(image, &people)?;
+    for warning in &image.warnings {
+        note(format!("warning: {warning}"));
+    }
+    Ok(())
+}
+
+/// True when a project's route is closed: the caller may not use it, or the server predates it. The public images are
+/// open to everybody who is signed in, in a project or not.
+fn is_out_of_reach(error: &ClientError) -> bool {
+    matches!(
+        error.kind(),
+        Some(ErrorKind::NotFound | ErrorKind::PermissionDenied)
+    )
+}
+
+/// The images that can be used in one project.
+struct Images {
+    client: PlasmaClient,
+    project: Name,
+}
+
+impl Images {
+    async fn list(&self) -> Result<Vec<ProjectImage>> {
+        match self.client.list_project_images(&self.project).await {
+            Err(error) if is_out_of_reach(&error) => {
+                let public = self.client.list_images().await?.items;
+                note(format!(
+                    "only public images are listed; those of project `{}` are not available to you",
+                    self.project
+                ));
+                Ok(public.into_iter().map(Into::into).collect())
+            }
+            listed => Ok(listed?.items),
+        }
+    }
+
+    async fn get(&self, name: &ImageName, public: bool) -> Result<ProjectImage> {
+        match self.client.get_project_image(&self.project, name).await {
+            Ok(image) if image.public || !public => Ok(image),
+            Err(error) if !is_out_of_reach(&error) => Err(error.into()),
+            _ => Ok(self
+                .with_details(self.client.get_image(name.label()).await?.into())
+                .await),
+        }
+    }
+
+    /// The routes for public images know neither dots in names nor warnings; the project's listing does.
+    async fn with_details(&self, image: ProjectImage) -> ProjectImage {
+        let listed = self.client.list_project_images(&self.project).await;
+        let mut listed = listed.into_iter().flat_map(|list| list.items);
+        listed.find(|other| other.id == image.id).unwrap_or(image)
+    }
+
+    async fn import(&self, args: ImageImportArgs) -> Result<ProjectImage> {
+        let public = args.public;
+        if !public {
+            self.check_project().await?;
+        }
+        let (import, _download) = source::obtain(args).await?;
+        let (name, progress) = (import.name.clone(), Mutex::new(Progress::new()));
+        let sent = move |sent: u64, total: u64| {
+            let percent = sent.saturating_mul(100).checked_div(total).unwrap_or(100);
+            if let Ok(mut progress) = progress.lock() {
+                progress.show(format!("importing `{name}`: {} %", percent / 10 * 10));
+                if sent == total {
+                    progress.done("the server checks the image, and unpacks and converts it if needed");
+                }
+            }
+        };
+        if public {
+            let image = self.client.import_public_image(&import, sent).await?;
+            return Ok(self.with_details(image.into()).await);
+        }
+        let image = self
+            .client
+            .import_project_image(&self.project, &import, sent)
+            .await?;
+        note(format!(
+            "only project `{}` can use it; an administrator shares it with `hearth image publish {}`",
+            self.project, image.name
+        ));
+        Ok(image)
+    }
+
+    /// Fails before a long download if the project cannot have images. An import never falls back to a public one.
+    async fn check_project(&self) -> Result<()> {
+        match self.client.list_project_images(&self.project).await {
+            Err(ClientError::Api { detail, .. }) if detail.kind == ErrorKind::NotFound => Err(fail(
+                detail.kind,
+                format!(
+                    "cannot import into project `{}`: {}",
+                    self.project, detail.message
+                ),
+                "choose a project with --project; a server of an earlier release has public images only (--public)",
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Deletes the project's own image, or else the public one. The own one is tried first and without a look-up, so that
+    /// a repetition under an idempotency key cannot go on to a public image of the same name.
+    async fn delete(&self, name: &ImageName, project_is_explicit: bool) -> Result<()> {
+        let refused = match self.client.delete_project_image(&self.project, name).await {
+            Err(error) if is_out_of_reach(&error) => error,
+            done => return Ok(done?),
+        };
+        match self.client.list_project_images(&self.project).await {
+            Ok(list) => {
+                let meant = list.items.iter().find(|image| image.name.label() == name.label());
+                match meant {
+                    Some(image) if !image.public => Err(refused.into()),
+                    Some(_) => Ok(self.client.delete_image(name.label()).await?),
+                    // It may be hidden because an earlier deletion was interrupted, or gone under this very key.
+                    None => match self.client.delete_image(name.label()).await {
+                        Err(error) if is_out_of_reach(&error) => Err(refused.into()),
+                        done => Ok(done?),
+                    },
+                }
+            }
+            // A mistyped project must not cost the public image.
+            Err(error) if project_is_explicit && is_out_of_reach(&error) => Err(fail(
+                error.kind().unwrap_or(ErrorKind::NotFound),
+                format!("cannot look for `{name}` in project `{}`: {error}", self.project),
+                "to delete the public image of that name, add --public",
+            )),
+            Err(error) if !is_out_of_reach(&error) => Err(error.into()),
+            Err(_) => Ok(self.client.delete_image(name.label()).await?),
+        }
+    }
+}

@@ -1,0 +1,203 @@
+//! From the arguments of `image import` to a verified local file with a name.
+
+use std::path::Path;
+
+use anyhow::Result;
+use hearth_types::{ErrorKind, MAX_NAME_LENGTH};
+use plasmavmc_client::images::{ImageImport, ImageName};
+use plasmavmc_client::types::ImageFormat;
+
+use super::catalog;
+use super::checksum::{Algorithm, Checksum};
+use crate::cli::ImageImportArgs;
+use crate::commands::fetch::{Fetched, fetch};
+use crate::failure::fail;
+use crate::output::note;
+
+/// Endings that say how a file is stored and not what it is.
+const EXTENSIONS: &[&str] = &[
+    "qcow2", "qcow", "raw", "img", "vmdk", "vhd", "vhdx", "vdi", "qed", "ova", "iso", "box", "xz", "gz",
+    "zst", "zstd", "bz2", "zip", "tar", "tgz", "txz", "tbz2",
+];
+
+/// The upload, and the download that it reads from and that is removed when dropped.
+pub(super) async fn obtain(args: ImageImportArgs) -> Result<(ImageImport, Option<Fetched>)> {
+    let format = args.format.as_deref().map(parse_format).transpose()?;
+    let is_url = args.source.contains("://");
+    // A file wins over a well-known name, as it did before there were any.
+    let is_file = !is_url
+        && Path::new(&args.source)
+            .metadata()
+            .is_ok_and(|file| !file.is_dir());
+    let known = catalog::find(&args.source, args.mirror.as_deref()).filter(|_| !is_file);
+    if known.is_none() {
+        check_other_source(&args, is_url || is_file)?;
+    }
+    let url = known
+        .as_ref()
+        .map(|image| &image.url)
+        .or_else(|| is_url.then_some(&args.source));
+    let file_name = url.map_or_else(|| last_segment(&args.source).to_owned(), |url| url_file_name(url));
+    let name = match (args.name, &known) {
+        (Some(name), _) => name,
+        (None, Some(image)) => image.name.parse()?,
+        (None, None) => default_name(&file_name)?,
+    };
+    let given = [
+        (&args.sha256, Some(Algorithm::Sha256)),
+        (&args.sha512, Some(Algorithm::Sha512)),
+        (&args.checksum, None),
+    ];
+    let mut checksums = Vec::new();
+    for (value, algorithm) in given {
+        if let Some(value) = value {
+            checksums.push(Checksum::resolve(value, algorithm, &file_name).await?);
+        }
+    }
+    if let Some(image) = &known {
+        note(format!("downloading {}", image.url));
+        if checksums.is_empty() {
+            checksums.push(Checksum::resolve(&image.checksum_url, None, &file_name).await?);
+        }
+    }
+    let fetched = match url {
+        Some(url) => Some(fetch(url, !checksums.is_empty()).await?),
+        None => None,
+    };
+    let path = fetched
+        .as_ref()
+        .map_or(args.source.as_ref(), Fetched::path)
+        .to_owned();
+    for checksum in &checksums {
+        checksum.verify(&path).await?;
+    }
+    let sha256 = checksums
+        .into_iter()
+        .find(|checksum| checksum.algorithm == Algorithm::Sha256);
+    let sha256 = sha256.map(|checksum| checksum.digest);
+    Ok((
+        ImageImport {
+            name,
+            format,
+            path,
+            sha256,
+        },
+        fetched,
+    ))
+}
+
+/// Checks a source that is not a well-known name.
+fn check_other_source(args: &ImageImportArgs, exists: bool) -> Result<()> {
+    let source = &args.source;
+    if !exists && !source.contains('/') && !Path::new(source).exists() {
+        let names: Vec<_> = catalog::images(None).iter().map(|image| image.name).collect();
+        return Err(fail(
+            ErrorKind::NotFound,
+            format!("cannot read `{source}`: no such file, and no well-known image of that name"),
+            format!("give a file, a URL, or one of {}", names.join(", ")),
+        ));
+    }
+    if args.mirror.is_some() {
+        return Err(fail(
+            ErrorKind::InvalidArgument,
+            format!("--mirror applies to well-known images, and `{source}` is a file or URL"),
+            "leave out --mirror, or give a name from `hearth image catalog`",
+        ));
+    }
+    Ok(())
+}
+
+fn parse_format(format: &str) -> Result<ImageFormat> {
+    match format {
+        "qcow2" => Ok(ImageFormat::Qcow2),
+        "raw" => Ok(ImageFormat::Raw),
+        other => Err(fail(
+            ErrorKind::InvalidArgument,
+            format!("--format takes qcow2 or raw, not `{other}`"),
+            "leave it out: every supported format is detected from the content",
+        )),
+    }
+}
+
+fn last_segment(path: &str) -> &str {
+    path.rsplit('/').next().unwrap_or(path)
+}
+
+/// The last segment of a URL's path, percent-decoded.
+fn url_file_name(url: &str) -> String {
+    let mut rest = last_segment(url.split(['?', '#']).next().unwrap_or(url)).as_bytes();
+    let mut name = Vec::new();
+    while let Some((first, tail)) = rest.split_first() {
+        match tail
+            .get(..2)
+            .filter(|_| *first == b'%')
+            .and_then(|digits| hex::decode(digits).ok())
+        {
+            Some(byte) => {
+                name.extend(byte);
+                rest = &tail[2..];
+            }
+            None => {
+                name.push(*first);
+                rest = tail;
+            }
+        }
+    }
+    String::from_utf8_lossy(&name).into_owned()
+}
+
+fn default_name(file_name: &str) -> Result<ImageName> {
+    let lower = file_name.to_ascii_lowercase();
+    let mut stem = lower.as_str();
+    while let Some((rest, _)) = stem
+        .rsplit_once('.')
+        .filter(|(_, ending)| EXTENSIONS.contains(ending))
+    {
+        stem = rest;
+    }
+    let words = stem.split(|c: char| !c.is_ascii_alphanumeric() && c != '.');
+    let words: Vec<_> = words
+        .map(|word| word.trim_matches('.'))
+        .filter(|word| !word.is_empty())
+        .collect();
+    let mut name = words.join("-");
+    if name.starts_with(|c: char| c.is_ascii_digit()) {
+        name.insert_str(0, "image-");
+    }
+    name.truncate(MAX_NAME_LENGTH);
+    name.trim_end_matches(['-', '.']).parse().map_err(|_| {
+        let message = format!("no image name can be derived from `{file_name}`");
+        fail(ErrorKind::InvalidArgument, message, "give one with --name")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_name_is_the_file_name_without_its_endings() {
+        for (file, name) in [
+            (
+                "ubuntu-24.04-server-cloudimg-amd64.img",
+                "ubuntu-24.04-server-cloudimg-amd64",
+            ),
+            ("ubuntu-24.04", "ubuntu-24.04"),
+            (
+                "FreeBSD-14.3-RELEASE-amd64.qcow2.xz",
+                "freebsd-14.3-release-amd64",
+            ),
+            ("Rocky-9.latest.x86_64.QCOW2", "rocky-9.latest.x86-64"),
+            ("My Disk (1).vmdk.tar.gz", "my-disk-1"),
+            ("2025-10-01-raspios.img", "image-2025-10-01-raspios"),
+            (&format!("{}-b.raw", "a".repeat(62)), &"a".repeat(62)),
+        ] {
+            assert_eq!(default_name(file).unwrap().as_str(), name);
+        }
+        assert!(default_name(".qcow2").is_err());
+        assert_eq!(
+            url_file_name("https://host.test/a/b%2Bc%.img?token=x/y#z"),
+            "b+c%.img"
+        );
+    }
+}

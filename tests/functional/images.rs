@@ -1,0 +1,114 @@
+//! `hearth image`: a well-known name from a local mirror, and who can see what was imported.
+
+use std::fs;
+use std::process::{Child, Stdio};
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::{Cmd, Need, Platform, wait};
+use serde_json::json;
+
+const MIRROR: &str = "http://127.0.0.1:8000";
+const FILE: &str = "ubuntu-24.04-server-cloudimg-amd64.img";
+
+struct Mirror(Child);
+
+impl Drop for Mirror {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn images_come_from_a_mirror_and_stay_in_their_project() -> Result<()> {
+    let needs = [Need::Program("busybox", "busybox-static")];
+    Platform::scenario(&needs, |platform| {
+        platform.up("--nodes 1 --no-first-vm")?;
+        from_a_mirror(platform).context("a well-known name")?;
+        visibility(platform).context("visibility")
+    })
+}
+
+fn from_a_mirror(platform: &Platform) -> Result<()> {
+    let root = platform.sandbox().path().join("mirror");
+    let release = root.join("releases/noble/release");
+    fs::create_dir_all(&release)?;
+    let shell = |script: &str| Cmd::new("sh").words("-ec").arg(script).dir(&release).ok();
+    shell(&format!(
+        "printf boot > disk; truncate -s 510 disk; printf '\\125\\252' >> disk
+         qemu-img convert -f raw -O vmdk disk disk.vmdk
+         gzip < disk.vmdk > {FILE}; sha256sum -b disk {FILE} > SHA256SUMS"
+    ))?;
+    let server = Cmd::new("busybox")
+        .words("httpd -f -p 127.0.0.1:8000 -h")
+        .arg(&root);
+    let _mirror = Mirror(server.into_command().stdin(Stdio::null()).spawn()?);
+    wait::until("the mirror listens", 30, || {
+        Ok(std::net::TcpStream::connect("127.0.0.1:8000").ok())
+    })?;
+
+    let image = platform.json(&format!("image import ubuntu-24.04 --mirror {MIRROR}"))?;
+    ensure!(
+        image["name"] == "ubuntu-24.04" && image["format"] == "qcow2",
+        "{image}"
+    );
+    ensure!(image["source"]["formats"] == json!(["gzip", "vmdk"]), "{image}");
+    let file = platform.hearth("image import --public").arg(release.join(FILE));
+    file.arg("--sha256")
+        .arg(release.join("SHA256SUMS"))
+        .ok()?
+        .says(&["ubuntu-24.04-server-cloudimg-amd64", "public"])?;
+    platform
+        .hearth("image delete ubuntu-24.04-server-cloudimg-amd64")
+        .ok()?;
+
+    shell(&format!("echo changed >> {FILE}"))?;
+    for (name, says) in [
+        ("ubuntu-24.04", "the file's SHA-256 is"),
+        ("debian-13", "trixie/latest/SHA512SUMS"),
+    ] {
+        let import = platform.hearth(&format!("image import {name} --name second --mirror {MIRROR}"));
+        import.refused()?.says(&[says])?;
+    }
+    Ok(())
+}
+
+fn visibility(platform: &Platform) -> Result<()> {
+    platform.hearth("iam project create other").ok()?;
+    wait::until_ok("the project is known", 30, || {
+        platform.hearth("--project other vm list").ok().map(drop)
+    })?;
+    let seen_by_other = || -> Result<Vec<String>> {
+        let list = platform.json("--project other image list")?;
+        let images = list.as_array().context("no list")?;
+        Ok(images
+            .iter()
+            .filter_map(|image| Some(image["name"].as_str()?.to_owned()))
+            .collect())
+    };
+    // The restore as the guide gives it, typed by the cluster's administrator.
+    let restore = platform.hearth("image import").arg(platform.image());
+    restore.words("--name web-restored").ok()?;
+    ensure!(seen_by_other()? == ["tiny"]);
+    for command in [
+        "image show web-restored",
+        "image delete web-restored",
+        "vm create peek --image web-restored",
+        "volume create peek --image web-restored",
+    ] {
+        let output = platform.hearth(&format!("--project other {command}")).refused()?;
+        output.says(&["no image `web-restored`"])?;
+    }
+    platform
+        .hearth("--project typo image delete tiny")
+        .refused()?
+        .says(&["--public"])?;
+
+    platform.hearth("image publish ubuntu-24.04").ok()?;
+    ensure!(seen_by_other()? == ["tiny", "ubuntu-24.04"]);
+    let volume = platform.json("--project other volume create root --image ubuntu-24.04 --wait")?;
+    ensure!(volume["image"] == "ubuntu-24.04", "{volume}");
+    platform.hearth("image unpublish ubuntu-24.04").ok()?;
+    ensure!(seen_by_other()? == ["tiny"]);
+    platform.hearth("image delete ubuntu-24.04").ok().map(drop)
+}
