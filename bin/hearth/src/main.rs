@@ -2,7 +2,7 @@
 //!
 //! What it is: a thin program over the typed clients, and the one that makes, starts and stops a
 //! cluster on this machine (`hearth cluster init`, `up`, `down`, `status`, `doctor`).
-//! Does not know: how any server works; it depends on clients only.
+//! Does not know: how any server works; it depends on clients and on pure input parsers only.
 //! Entry points: `cli::Cli` (what can be typed), `commands` (one file per subject).
 //! Invariants: data goes to standard output, everything else to standard error; a failure says what
 //! happened, why and what to do, and its kind is the exit code (`failure`).

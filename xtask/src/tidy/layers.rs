@@ -35,6 +35,7 @@ const TABLE: &[(&str, Layer, &str)] = &[
     ("kv-engine", Layer::Frame, ""),
     ("raft-host", Layer::Frame, ""),
     ("hearth-service", Layer::Frame, ""),
+    ("api-baseline", Layer::Frame, ""),
     ("test-env", Layer::Frame, ""),
     ("testkit", Layer::Frame, ""),
     ("plasmavmc-image", Layer::Frame, "plasmavmc"),
@@ -78,7 +79,7 @@ const SIMULATIONS: &[(&str, &str)] = &[
 ];
 
 /// What only tests stand on.
-const FOR_TESTS: &[&str] = &["testkit", "test-env"];
+const FOR_TESTS: &[&str] = &["testkit", "test-env", "api-baseline"];
 
 /// What a pure core may not stand on: run time, network, files, clock, randomness.
 const IMPURE: &[&str] = &[
