@@ -18,6 +18,7 @@ import (
 	"github.com/pingcap/log"
 	"github.com/tikv/client-go/v2/config"
 	"github.com/tikv/client-go/v2/rawkv"
+	"github.com/tikv/client-go/v2/tikv"
 	"github.com/tikv/client-go/v2/txnkv"
 )
 
@@ -89,7 +90,7 @@ func writeRaw(client *rawkv.Client, key []byte) error {
 func writeTxn(client *txnkv.Client, key []byte) error {
 	ctx, cancel := context.WithTimeout(context.Background(), deadline)
 	defer cancel()
-	writer, err := client.Begin()
+	writer, err := begin(ctx, client)
 	if err != nil {
 		return err
 	}
@@ -99,7 +100,7 @@ func writeTxn(client *txnkv.Client, key []byte) error {
 	if err := writer.Commit(ctx); err != nil {
 		return err
 	}
-	reader, err := client.Begin()
+	reader, err := begin(ctx, client)
 	if err != nil {
 		return err
 	}
@@ -108,6 +109,15 @@ func writeTxn(client *txnkv.Client, key []byte) error {
 		return err
 	}
 	return expect(entry.Value, key)
+}
+
+// begin starts a transaction within the context's deadline. Begin alone waits 90 seconds for a placement driver that is down.
+func begin(ctx context.Context, client *txnkv.Client) (*txnkv.KVTxn, error) {
+	timestamp, err := client.GetTimestamp(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return client.Begin(tikv.WithStartTS(timestamp))
 }
 
 func expect(got, want []byte) error {
