@@ -29,6 +29,7 @@ mod record;
 mod refused;
 mod release;
 mod remove;
+mod roster;
 mod run;
 mod store;
 

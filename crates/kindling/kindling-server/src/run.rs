@@ -66,15 +66,16 @@ pub async fn run(config: Config, tasks: Tasks) -> Result<(), RunError> {
     let client = Client::connect(&config.chainfire_client, Some(identity.clone()))?;
     let rights = AuthorizerConfig::new(&config.kindling.aegis_url, &config.kindling.domain);
     let authorizer = Authorizer::start(client.clone(), rights, &tasks).await?;
-    let store = Store::new(client.clone());
+    let store = Store::new(client);
     let health = Health::new(&config.service.name);
 
     let (stop, node) = (tasks.clone(), config.kindling.node.clone());
     let (own, file, ready) = (store.clone(), refused_file(&config.tls.ca), health.clone());
+    let roster = config.service.data_dir.join(crate::roster::FILE);
     tasks.spawn("machines", Kind::Background, async move {
         let work = async {
             enter(&own, &node, machine, address).await;
-            refused::keep(client, file, ready).await;
+            refused::keep(own.clone(), file, roster, ready).await;
         };
         tokio::select! {
             () = work => {}

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::record::{MachineRecord, VERSION};
 
 const FORMAT: Format = Format::new("the Kindling record", VERSION);
-const MACHINES: &str = "/kindling/v1/machines/";
+pub(crate) const MACHINES: &str = "/kindling/v1/machines/";
 /// Machines that were removed, by the name in their certificates.
 pub(crate) const REFUSED: &str = "/kindling/v1/refused/";
 
@@ -122,6 +122,15 @@ impl Store {
         }
         let same = Compare::mod_revision(key(node)).equal(kept.revision);
         self.commit(Txn::new().when([same]).then(changes)).await
+    }
+
+    /// Refuses the certificates of a machine whose record may be gone.
+    pub(crate) async fn refuse(&self, machine: &str) -> Result<(), ApiError> {
+        let node = machine.rsplit_once('-').map_or(machine, |(node, _)| node);
+        let Ok(node) = node.parse() else { return Ok(()) };
+        let record = json(&RefusedRecord { v: VERSION, node })?;
+        let put = Op::put(format!("{REFUSED}{machine}"), record);
+        self.commit(Txn::new().then([put])).await.map(drop)
     }
 
     /// False also when it cannot be known whether it was done: the caller looks again.

@@ -1,0 +1,150 @@
+//! Puts back what a restore of Chainfire has taken from the records of machines.
+//!
+//! Every server keeps the admitted machines in a file, as it does the refused ones. A machine's name is unique and a refusal is
+//! final, so whatever is on disk and missing from Chainfire was lost. Without this a removed machine would be let in again, a used
+//! token would work again, and a new machine would get the node name of one that is switched off.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use hearth_service::error::ApiError;
+use hearth_service::format::Format;
+use hearth_service::pki::write_private;
+use hearth_types::Name;
+use serde::{Deserialize, Serialize};
+
+use crate::record::{MachineRecord, VERSION};
+use crate::store::Store;
+
+/// Name of the file, in the server's data directory.
+pub(crate) const FILE: &str = "machines.json";
+const FORMAT: Format = Format::new("the list of admitted machines", VERSION);
+
+type Machines = BTreeMap<Name, MachineRecord>;
+
+#[derive(Serialize, Deserialize)]
+struct Roster {
+    v: u32,
+    machines: Machines,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Repair {
+    /// Delete the record of a machine that was removed.
+    Remove(Name),
+    /// Write the record of a machine that was admitted.
+    Readmit(Name, MachineRecord),
+}
+
+fn repairs(stored: &Machines, remembered: &Machines, refused: &BTreeSet<String>) -> Vec<Repair> {
+    let removed = stored
+        .iter()
+        .filter(|(_, record)| refused.contains(&record.machine));
+    let lost = remembered.iter().filter(|(node, record)| {
+        let vacant = stored.get(*node).is_none_or(|stored| stored.address().is_none());
+        vacant && !refused.contains(&record.machine)
+    });
+    removed
+        .map(|(node, _)| Repair::Remove(node.clone()))
+        .chain(lost.map(|(node, record)| Repair::Readmit(node.clone(), record.clone())))
+        .collect()
+}
+
+fn read(file: &Path) -> Result<Machines, ApiError> {
+    let doing = "reading the list of admitted machines";
+    let bytes = match std::fs::read(file) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Machines::new()),
+        read => read.map_err(|error| ApiError::internal(doing, error))?,
+    };
+    let version = FORMAT.check_json(file.display(), "v", &bytes);
+    version.map_err(|error| ApiError::internal(doing, error))?;
+    let roster: Roster = serde_json::from_slice(&bytes).map_err(|error| ApiError::internal(doing, error))?;
+    Ok(roster.machines)
+}
+
+/// Repairs the records from the file, then brings the file up to date. False: records were changed, call it again.
+pub(crate) async fn sync(store: &Store, file: &Path, refused: &BTreeSet<String>) -> Result<bool, ApiError> {
+    let kept = store.machines().await?;
+    let records = kept
+        .iter()
+        .map(|(node, kept)| (node.clone(), kept.record.clone()));
+    let (mut machines, remembered): (Machines, _) = (records.collect(), read(file)?);
+    let repairs = repairs(&machines, &remembered, refused);
+    for repair in &repairs {
+        match repair {
+            Repair::Remove(node) => {
+                if let Some(kept) = kept.get(node) {
+                    store.remove(node, kept).await?;
+                }
+            }
+            Repair::Readmit(node, record) => {
+                let revision = kept.get(node).map_or(0, |kept| kept.revision);
+                if store.keep(node, revision, record).await? {
+                    tracing::warn!(%node, "put back the record of a machine that joined after the backup");
+                }
+            }
+        }
+    }
+    machines.retain(|_, record| record.address().is_some());
+    if repairs.is_empty() && machines != remembered {
+        let doing = "writing the list of admitted machines";
+        let bytes = crate::store::json(&Roster { v: VERSION, machines })?;
+        if let Some(directory) = file.parent() {
+            std::fs::create_dir_all(directory).map_err(|error| ApiError::internal(doing, error))?;
+        }
+        write_private(file, &bytes).map_err(|error| ApiError::internal(doing, error))?;
+    }
+    Ok(repairs.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::record::Stage;
+
+    fn machine(name: &str, joined: bool) -> (Name, MachineRecord) {
+        let admitted = Stage::Admitted {
+            keys: String::new(),
+            address: [10, 0, 0, 2].into(),
+        };
+        let record = MachineRecord {
+            v: VERSION,
+            machine: name.to_owned(),
+            secret: None,
+            stage: if joined {
+                admitted
+            } else {
+                Stage::Invited { expires_s: 1 }
+            },
+        };
+        (name.split_once('-').unwrap().0.parse().unwrap(), record)
+    }
+
+    #[test]
+    fn a_restore_frees_no_name_and_revives_no_machine_or_token() {
+        let backup = [
+            machine("same-1", true),
+            machine("removed-1", true),
+            machine("invited-1", false),
+        ];
+        let on_disk = [
+            machine("same-1", true),
+            machine("invited-1", true),
+            machine("younger-1", true),
+            machine("missed-1", true),
+        ];
+        let refused = ["removed-1", "missed-1"].map(str::to_owned).into();
+        let readmit = |name| {
+            let (node, record) = machine(name, true);
+            Repair::Readmit(node, record)
+        };
+        assert_eq!(
+            repairs(&backup.into(), &on_disk.into(), &refused),
+            [
+                Repair::Remove("removed".parse().unwrap()),
+                readmit("invited-1"),
+                readmit("younger-1")
+            ]
+        );
+    }
+}
