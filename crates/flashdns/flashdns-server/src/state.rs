@@ -477,6 +477,9 @@ impl State {
         if is_same_cluster && told <= revision && next.serial_revision <= told {
             // Something may have gone while nobody looked; no entry and no mark tells when.
             next.serial_revision = if is_same { told } else { revision };
+        } else if !is_same_cluster && self.cluster != 0 && told < revision {
+            // The entries of a restored backup have old revisions, but secondaries only follow a serial that rises.
+            next.serial_revision = revision;
         }
         next.catalog.note_changes(true);
         next.jumped = false;
@@ -1051,6 +1054,17 @@ mod tests {
         after.replace(after.anew(8, 3, Entries::from_iter([vm("c", "10.77.0.3", 2)])));
         assert_eq!(after.snapshot().serial(), 2);
         assert!(served(&after, "a.p.h.i").is_empty());
+    }
+
+    #[test]
+    fn the_serial_rises_when_the_store_is_restored_from_a_backup() {
+        let mut state = state();
+        let backup = || Entries::from_iter([vm("a", "10.77.0.1", 5)]);
+        state.replace(state.anew(7, 10, backup()));
+        state.changed(11, vec![Change::Put(vm("b", "10.77.0.2", 11))]);
+        state.replace(state.anew(8, 1_000_010, backup()));
+        assert_eq!(state.snapshot().serial(), 1_000_010);
+        assert!(served(&state, "b.p.h.i").is_empty());
     }
 
     #[test]
