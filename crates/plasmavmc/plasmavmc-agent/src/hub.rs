@@ -230,6 +230,7 @@ fn message(kind: agent_message::Kind) -> AgentMessage {
 impl Session<'_> {
     async fn run(&self, identity: Option<&Identity>) -> Result<(), SessionError> {
         let channel = dial(self.hub, identity)?;
+        crate::holdings::report(self.node, channel.clone()).await?;
         let mut client = AgentHubClient::new(channel.clone());
         let (out, queue) = mpsc::channel(MAX_QUEUED);
         let mut changed = self.node.observations.subscribe();

@@ -28,6 +28,7 @@ mod config;
 mod console;
 mod control;
 mod gate;
+mod holdings;
 mod hub;
 mod images;
 mod journal;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use hearth_service::fail_points::FailPoints;
 use hearth_service::tasks::{Kind, Tasks, chain};
 use hearth_service::tls::Identity;
-use plasmavmc_client::agent::{Assignment, ImageRef, NodeStatus, VmSpec, Volume};
+use plasmavmc_client::agent::{Assignment, ImageRef, NodeStatus, Observed, VmSpec, VmState, Volume};
 use plasmavmc_hypervisor::kvm::volume_file;
 use plasmavmc_hypervisor::{ConsoleStream, DiskSpec, HypervisorRegistry, ImageFormat, MachineId};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -43,6 +43,8 @@ pub(crate) enum Refused {
     Id(String),
     #[error("epoch {offered} is lower than {highest}, which this node has seen")]
     Epoch { offered: u64, highest: u64 },
+    #[error("this node has removed the VM in that epoch")]
+    Removed,
     #[error("this node has {MAX_VMS} VMs already")]
     Full,
     #[error(transparent)]
@@ -180,6 +182,22 @@ impl Node {
             .map_err(|_| Refused::Id(assignment.vm_id.clone()))?;
         let mut owned = self.lock();
         let known = owned.entries.get(&id).cloned();
+        let removed = known
+            .as_ref()
+            .filter(|e| e.gone && assignment.epoch <= e.highest_epoch);
+        if removed.is_some() && !assignment.delete {
+            // The control plane has gone back to a backup. An empty disk under the old name would hide the loss, or run beside the
+            // real VM on the node that it has moved to.
+            let gone = Observed {
+                vm_id: assignment.vm_id.clone(),
+                epoch: assignment.epoch,
+                observed_generation: assignment.generation,
+                state: VmState::Gone.into(),
+                reason: "it was deleted or moved after the backup that was restored".to_owned(),
+                ..Observed::default()
+            };
+            self.observations.put(&id, gone);
+        }
         if let Some(highest) = known
             .as_ref()
             .map(|e| e.highest_epoch)
@@ -189,6 +207,9 @@ impl Node {
                 offered: assignment.epoch,
                 highest,
             });
+        }
+        if removed.is_some() && !assignment.delete {
+            return Err(Refused::Removed);
         }
         if known.is_none() && owned.entries.values().filter(|e| !e.gone).count() >= MAX_VMS {
             return Err(Refused::Full);
@@ -240,6 +261,13 @@ impl Node {
             .filter(|(_, e)| !e.gone)
             .map(|(id, _)| id.clone())
             .collect()
+    }
+
+    /// The last assignment of every VM that is not gone.
+    pub(crate) fn assignments(&self) -> Vec<Assignment> {
+        let owned = self.lock();
+        let entries = owned.entries.values().filter(|e| !e.gone);
+        entries.filter_map(|e| e.assignment.clone()).collect()
     }
 
     /// Packets of or to a guest that were dropped, by reason.

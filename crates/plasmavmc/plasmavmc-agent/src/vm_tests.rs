@@ -221,6 +221,10 @@ async fn lower_epochs_are_refused_also_after_a_restart_and_after_deletion() {
     assert_eq!(world.node.vms(), []);
     world.restart().await;
     refuses(&world.node);
+    // A restored control plane assigns it again in the very epoch that it was removed in.
+    let again = world.node.assign(wanted(Power::On));
+    assert!(matches!(again, Err(Refused::Removed)), "{again:?}");
+    world.observed(VmState::Gone).await;
     assert_eq!(world.host.starts(), 1);
     world.stop_agent().await;
 }

@@ -26,7 +26,7 @@ use crate::journal::write_durably;
 
 /// The file that says: this is the directory that every node sees.
 pub(crate) const MARK: &str = ".hearth-shared";
-const DISK: &str = "disk.qcow2";
+pub(crate) const DISK: &str = "disk.qcow2";
 const LOCK: &str = "lock";
 const NOTE: &str = "owner.json";
 /// How long a volume may be locked by somebody who is just about to be done.
@@ -114,6 +114,12 @@ impl Volumes {
         let shared = self.shared.iter().filter(|dir| dir.join(MARK).is_file());
         let shared = shared.map(|_| "shared".to_owned());
         std::iter::once("local".to_owned()).chain(shared).collect()
+    }
+
+    /// The directory of each storage class that this node has now.
+    pub(crate) fn roots(&self) -> Vec<(String, PathBuf)> {
+        let with_root = |class: String| self.root(&class).ok().map(|root| (class, root));
+        self.classes().into_iter().filter_map(with_root).collect()
     }
 
     fn root(&self, class: &str) -> Result<PathBuf, VolumeError> {
@@ -259,7 +265,7 @@ impl Volumes {
     }
 }
 
-fn read_note(folder: &Path) -> Result<Option<Owner>, VolumeError> {
+pub(crate) fn read_note(folder: &Path) -> Result<Option<Owner>, VolumeError> {
     let path = folder.join(NOTE);
     let bytes = match fs::read(&path) {
         Ok(bytes) => bytes,

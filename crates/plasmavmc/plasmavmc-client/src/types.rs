@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 pub use crate::network_types::{Network, NetworkCreate, NetworkList};
+pub use crate::orphan_types::{Adoption, Orphan, OrphanAdopt, OrphanKind, OrphanList};
 pub use crate::security_types::{
     SecurityGroup, SecurityGroupCreate, SecurityGroupList, SecurityRule, SecurityRulesChange,
     VmSecurityGroups,

@@ -233,6 +233,16 @@ impl Alloc {
         Ok(())
     }
 
+    /// Notes what a VM has in fact, whether or not there is room.
+    pub fn restore(&mut self, vm: VmId, amount: Resources) {
+        self.claims.entry(vm).or_insert(Claim {
+            vcpus: amount.vcpus,
+            memory_bytes: amount.memory_bytes,
+            disk_bytes: amount.disk_bytes,
+            cell: None,
+        });
+    }
+
     /// Takes a VM's claim away; true when there was one.
     pub fn release(&mut self, vm: VmId) -> bool {
         self.claims.remove(&vm).is_some()

@@ -25,6 +25,7 @@ mod images;
 mod metrics;
 mod nodes;
 mod reconcile;
+mod restore;
 mod run;
 mod store;
 mod takeover;

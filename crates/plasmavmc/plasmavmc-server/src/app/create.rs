@@ -57,6 +57,7 @@ pub(crate) async fn create(
     let root = Root::find(&scope, request).await?;
     let valid = validated(app, request, &root)?;
     let security_groups = security::names(&request.security_groups)?;
+    scope.store.check_all_reported().await?;
     let placing = async {
         let turn = app.turns().take(scope.project.id).await;
         let _turn = turn.map_err(|error| ApiError::internal("placing a VM", error))?;

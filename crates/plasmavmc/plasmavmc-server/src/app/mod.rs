@@ -12,6 +12,7 @@ pub(crate) mod network;
 pub(crate) mod node;
 pub(crate) mod once;
 pub(crate) mod operation;
+pub(crate) mod orphan;
 pub(crate) mod quota;
 mod root;
 pub(crate) mod security;
@@ -19,7 +20,7 @@ pub(crate) mod usage;
 pub(crate) mod vm;
 pub(crate) mod volume;
 pub(crate) mod volume_create;
-mod wire;
+pub(crate) mod wire;
 
 use std::sync::Arc;
 

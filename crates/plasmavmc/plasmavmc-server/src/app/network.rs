@@ -107,16 +107,14 @@ pub(crate) async fn create(
                 ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete those that are not needed")
             );
         }
-        let taken = scope.store.network_numbers().await?;
-        let number = (1..=u16::MAX)
-            .find(|number| !taken.contains(number))
-            .ok_or_else(|| {
-                ApiError::new(
-                    ErrorKind::ResourceExhausted,
-                    "the cluster has 65535 networks already",
-                )
-                .hint("delete those that are not needed")
-            })?;
+        scope.store.check_all_reported().await?;
+        let number = scope.store.free_network_number().await?.ok_or_else(|| {
+            ApiError::new(
+                ErrorKind::ResourceExhausted,
+                "the cluster has 65535 networks already",
+            )
+            .hint("delete those that are not needed")
+        })?;
         let record = NetworkRecord {
             number,
             subnet,

@@ -27,7 +27,7 @@ use crate::store::vm::VmView;
 const SERIAL_SKIPS: usize = 16;
 
 /// Milliseconds since 1970 as RFC 3339; empty when a damaged record holds a time that is none.
-fn rfc3339(unix_ms: i64) -> String {
+pub(crate) fn rfc3339(unix_ms: i64) -> String {
     OffsetDateTime::from_unix_timestamp_nanos(i128::from(unix_ms) * 1_000_000)
         .ok()
         .and_then(|time| time.format(&Rfc3339).ok())

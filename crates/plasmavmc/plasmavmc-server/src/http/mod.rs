@@ -7,6 +7,7 @@ mod images;
 mod networks;
 mod nodes;
 mod operations;
+mod orphans;
 mod projects;
 mod security;
 mod vm_create;
@@ -81,6 +82,9 @@ fn api() -> (Router<App>, utoipa::openapi::OpenApi) {
         .routes(routes!(nodes::list))
         .routes(routes!(nodes::get, nodes::update, nodes::delete))
         .routes(routes!(nodes::vms))
+        .routes(routes!(orphans::list))
+        .routes(routes!(orphans::adopt))
+        .routes(routes!(orphans::delete))
         .routes(routes!(volumes::create, volumes::list))
         .routes(routes!(volumes::get, volumes::delete))
         .routes(routes!(volumes::attach))

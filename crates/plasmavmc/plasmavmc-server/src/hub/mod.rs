@@ -5,6 +5,7 @@
 
 mod console;
 mod convert;
+mod holdings;
 mod identity;
 mod service;
 mod session;
@@ -21,6 +22,7 @@ use hearth_service::tasks::Tasks;
 use hearth_types::Name;
 use iam_client::Authorizer;
 use plasmavmc_client::agent::agent_hub_server::AgentHubServer;
+use plasmavmc_client::agent::node_holdings_server::NodeHoldingsServer;
 use plasmavmc_client::agent::{Action, ActionResult, HubMessage, Reset, action, hub_message};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -41,6 +43,8 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(20);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Largest message of an agent: an inventory of thousands of VMs.
 const MAX_MESSAGE_BYTES: usize = 8 << 20;
+/// Largest report of a node's holdings: a thousand orphans with their user data.
+const MAX_HOLDINGS_BYTES: usize = 64 << 20;
 
 type ToAgent = mpsc::Sender<Result<HubMessage, Status>>;
 
@@ -126,7 +130,11 @@ impl Hub {
         let service = AgentHubServer::new(service::Service(self.clone()))
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
-        tonic::service::Routes::new(service).into_axum_router()
+        let holdings = NodeHoldingsServer::new(service::Service(self.clone()))
+            .max_decoding_message_size(MAX_HOLDINGS_BYTES);
+        tonic::service::Routes::new(service)
+            .add_service(holdings)
+            .into_axum_router()
     }
 
     pub(crate) fn metrics(&self) -> &Metrics {

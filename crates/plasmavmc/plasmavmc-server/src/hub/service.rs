@@ -34,7 +34,7 @@ fn actor_of<T>(hub: &Hub, request: &Request<T>) -> Result<Actor, Status> {
 }
 
 /// The node of an agent.
-fn node_of<T>(hub: &Hub, request: &Request<T>) -> Result<Name, Status> {
+pub(super) fn node_of<T>(hub: &Hub, request: &Request<T>) -> Result<Name, Status> {
     let actor = actor_of(hub, request)?;
     actor.node().cloned().ok_or_else(|| {
         let message = format!("`{}` is not a node's agent", actor.name());

@@ -203,6 +203,8 @@ impl Session {
     /// Registers the node, makes this its session, and tells the agent everything.
     async fn welcome(&mut self, number: u64, replaced: &CancellationToken) -> Result<(), Ended> {
         let status = self.hello.status.clone().unwrap_or_default();
+        // The agent has reported its holdings before this session.
+        self.hub.0.store.cluster(Some(&self.node)).await?;
         self.register(&status).await?;
         let connected = Connected {
             session: number,

@@ -38,7 +38,7 @@ fn is_there(node: &Name, vm: &VmRecord) -> Vec<Compare> {
         .collect()
 }
 
-fn evicted(vm: &VmRecord, epoch: u64) -> EvictedRecord {
+pub(crate) fn evicted(vm: &VmRecord, epoch: u64) -> EvictedRecord {
     EvictedRecord {
         version: VERSION,
         epoch,
@@ -47,7 +47,7 @@ fn evicted(vm: &VmRecord, epoch: u64) -> EvictedRecord {
 }
 
 /// The members of the VM's groups with its place changed.
-fn regrouped(vm: &VmRecord, basis: &Basis, node: &Name) -> Result<Along, StoreError> {
+pub(crate) fn regrouped(vm: &VmRecord, basis: &Basis, node: &Name) -> Result<Along, StoreError> {
     let mut along = Along::default();
     for (name, group) in &basis.groups {
         let key = keys::group(vm.project_id, name);

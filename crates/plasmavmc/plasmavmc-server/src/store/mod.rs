@@ -124,7 +124,7 @@ impl Store {
         &self.client
     }
 
-    async fn get<T: Record>(&self, key: &str) -> Result<Option<Stored<T>>, StoreError> {
+    pub(crate) async fn get<T: Record>(&self, key: &str) -> Result<Option<Stored<T>>, StoreError> {
         let found = self
             .client
             .get(key)
@@ -154,7 +154,7 @@ impl Store {
         Ok((records.collect::<Result<_, _>>()?, page.more))
     }
 
-    async fn txn(&self, doing: &'static str, txn: Txn) -> Result<TxnOutcome, StoreError> {
+    pub(crate) async fn txn(&self, doing: &'static str, txn: Txn) -> Result<TxnOutcome, StoreError> {
         self.txn_about(doing, txn, None).await
     }
 

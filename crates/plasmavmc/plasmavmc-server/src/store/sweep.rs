@@ -34,6 +34,8 @@ pub(crate) struct Picture {
     assigned: BTreeMap<String, Stored<AssignRecord>>,
     observed: BTreeMap<VmId, Stored<ObservedRecord>>,
     pub(crate) vms: Vec<Stored<VmRecord>>,
+    /// VMs that keep their claims although no project has them.
+    orphans: Vec<VmRecord>,
     alive: BTreeSet<String>,
     volumes: VolumePicture,
 }
@@ -117,6 +119,9 @@ impl Store {
         }
         let sessions = list(keys::SESSIONS).await?;
         let alive = sessions.iter().map(|kv| kv.key_text().into_owned()).collect();
+        // Before the records that an adoption turns them into.
+        let orphans = self.orphan_vms().await?;
+        let orphans = orphans.into_iter().map(|orphan| orphan.value.vm).collect();
         let volumes = self.volume_picture().await?;
         let vms = list(keys::VMS)
             .await?
@@ -131,6 +136,7 @@ impl Store {
             assigned,
             observed,
             vms,
+            orphans,
             alive,
             volumes,
         })
@@ -143,6 +149,8 @@ impl Store {
         now_ms: i64,
         stuck_ms: i64,
     ) -> Result<Swept, StoreError> {
+        // A restore is best noticed early, while the sessions of the backup still exist.
+        self.cluster(None).await?;
         let picture = self.picture().await?;
         let mut swept = Swept::default();
         for vm in &picture.vms {
@@ -169,8 +177,11 @@ impl Store {
                 }
             }
         }
-        let known: BTreeMap<VmId, &VmRecord> =
-            picture.vms.iter().map(|vm| (vm.value.id, &vm.value)).collect();
+        let known = picture
+            .orphans
+            .iter()
+            .chain(picture.vms.iter().map(|vm| &vm.value));
+        let known: BTreeMap<VmId, &VmRecord> = known.map(|vm| (vm.id, vm)).collect();
         for (kv, vm) in &picture.belongings {
             let misplaced = known.get(vm).is_some_and(|record| {
                 kv.key.starts_with(keys::ASSIGN.as_bytes())
@@ -186,7 +197,7 @@ impl Store {
             let trimmed = self.trim_alloc(key, alloc, &known, leader).await?;
             swept.leftovers += trimmed;
             if trimmed == 0 {
-                let volumes = &picture.volumes.volumes;
+                let volumes = &picture.volumes;
                 swept.leftovers += self.trim_volume_claims(key, alloc, volumes, leader).await?;
             }
         }

@@ -16,6 +16,7 @@ use super::requests::Along;
 use super::vm::alloc_op;
 use super::volume::{VolumeChange, work_of};
 use super::{Store, StoreError, Stored, decode, encode, keys, unchanged, while_doing};
+use crate::restore::orphan::OrphanVolume;
 
 /// What an agent says that it can do, if it keeps volumes.
 pub(crate) const VOLUMES: &str = "volumes";
@@ -25,6 +26,7 @@ pub(crate) const VOLUMES: &str = "volumes";
 pub(crate) struct VolumePicture {
     names: Vec<(KeyValue, VolumeId)>,
     work: BTreeMap<String, (KeyValue, VolumeId)>,
+    orphans: Vec<Stored<OrphanVolume>>,
     pub(crate) volumes: Vec<Stored<VolumeRecord>>,
 }
 
@@ -71,6 +73,7 @@ impl Store {
                 picture.work.insert(kv.key_text().into_owned(), (kv, id));
             }
         }
+        picture.orphans = self.orphan_volumes().await?;
         for kv in list(keys::VOLUMES).await? {
             picture.volumes.push(decode(&kv)?);
         }
@@ -189,9 +192,13 @@ impl Store {
         &self,
         key: &str,
         alloc: &Stored<AllocRecord>,
-        volumes: &[Stored<VolumeRecord>],
+        picture: &VolumePicture,
         leader: &Compare,
     ) -> Result<u64, StoreError> {
+        let volumes = &picture.volumes;
+        let orphans = picture.orphans.iter().map(|orphan| &orphan.value);
+        let orphans = orphans
+            .filter(|orphan| orphan.class == StorageClass::Local && keys::node_alloc(&orphan.node) == key);
         let here = |record: &&VolumeRecord| {
             let node = record
                 .volume
@@ -203,6 +210,7 @@ impl Store {
         let records = volumes.iter().map(|stored| &stored.value).filter(here);
         let wanted: BTreeSet<(VolumeId, u64)> = records
             .map(|record| (record.id, record.volume.size_bytes))
+            .chain(orphans.map(|orphan| (orphan.id, orphan.size_bytes)))
             .collect();
         let there: BTreeSet<(VolumeId, u64)> = alloc.value.alloc.volumes().collect();
         if wanted == there {

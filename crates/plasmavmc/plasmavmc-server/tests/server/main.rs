@@ -26,6 +26,7 @@ mod placement;
 mod project_images;
 mod races;
 mod restarts;
+mod restore;
 mod rights;
 mod scale;
 mod security;

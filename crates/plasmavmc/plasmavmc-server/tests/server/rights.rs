@@ -22,7 +22,7 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         "create_volume" => ("", Some(r#"{"name": "X", "size_bytes": 1048576}"#)),
         "attach_volume" => ("", Some(r#"{"vm": "ghost"}"#)),
         "resize_volume" => ("", Some(r#"{"size_bytes": 1048576}"#)),
-        "set_quota" | "update_node" => ("", Some("{}")),
+        "set_quota" | "update_node" | "adopt_orphan" => ("", Some("{}")),
         "rescue_vm" => ("", Some(r#"{"image": "none"}"#)),
         "create_vm" => ("", Some(r#"{"name": "x", "image": "none"}"#)),
         "import_image" | "import_project_image" => (
@@ -57,6 +57,8 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         | "get_node"
         | "delete_node"
         | "list_node_vms"
+        | "list_orphans"
+        | "delete_orphan"
         | "get_quota"
         | "list_operations"
         | "get_operation"
@@ -166,6 +168,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
                     .replace("{volume}", "ghost")
                     .replace("{network}", "ghost")
                     .replace("{node}", "ghost")
+                    .replace("{orphan}", "ghost")
                     .replace("{operation}", "ghost")
                     .replace("{name}", if id.starts_with("import_") { "abc" } else { "ghost" });
                 let url = format!("https://{}{path}{query}", server.address);
@@ -194,6 +197,9 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         delete_node      401         401         403         403         403         403         404-node
         update_node      401         401         403         403         403         403         404-node
         list_node_vms    401         401         403         403         403         403         404-node
+        list_orphans     401         401         403         403         403         403         200
+        delete_orphan    401         401         403         403         403         403         404-it
+        adopt_orphan     401         401         403         403         403         403         404-it
         follow_events    401         401         400         400         400         404-project 400
         explain_creation 401         401         403         400         400         404-project 400
         list_groups      401         401         200         200         200         404-project 200

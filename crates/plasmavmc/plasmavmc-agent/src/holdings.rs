@@ -1,0 +1,149 @@
+//! Tells the control plane which VMs and volumes exist on this node, before it says which should.
+//!
+//! After a restore of Chainfire the control plane does not know the newer ones, and has old epochs of the others.
+
+use std::fs::{self, File};
+use std::io::Read;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hearth_service::tasks::chain;
+use plasmavmc_client::agent::node_holdings_client::NodeHoldingsClient;
+use plasmavmc_client::agent::{HeldVolume, Holdings, Power};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use crate::node::Node;
+use crate::volumes::{DISK, read_note};
+
+/// Longest wait for the answer to one report.
+const REPORT_LIMIT: Duration = Duration::from_secs(30);
+/// One report finds the orphans and the next confirms them; the third is for what changed in between.
+const MAX_REPORTS: usize = 3;
+
+/// Reports until the control plane has recorded everything.
+///
+/// # Errors
+/// When the control plane cannot answer now. One that does not take reports is no error: it is of an older release.
+pub(crate) async fn report(node: &Arc<Node>, channel: Channel) -> Result<(), Status> {
+    let mut client = NodeHoldingsClient::new(channel);
+    let mut confirmed = Vec::new();
+    for _ in 0..MAX_REPORTS {
+        let holdings = holdings(node, &confirmed).await?;
+        let reply = match tokio::time::timeout(REPORT_LIMIT, client.report(holdings)).await {
+            Ok(Ok(reply)) => reply.into_inner(),
+            Ok(Err(status)) if matches!(status.code(), Code::Unimplemented | Code::Internal) => {
+                tracing::info!(%status, "the control plane does not take this node's holdings");
+                return Ok(());
+            }
+            Ok(Err(status)) => return Err(status),
+            Err(_) => return Err(Status::deadline_exceeded("no answer to the node's holdings")),
+        };
+        stop(node, &reply.stop);
+        if reply.unconfirmed.is_empty() {
+            break;
+        }
+        confirmed.extend(reply.unconfirmed);
+    }
+    Ok(())
+}
+
+async fn holdings(node: &Node, confirmed: &[String]) -> Result<Holdings, Status> {
+    let mut vms = node.assignments();
+    for vm in vms.iter_mut().filter(|vm| !confirmed.contains(&vm.vm_id)) {
+        if let Some(spec) = &mut vm.spec {
+            spec.ssh_keys.clear();
+            spec.user_data.clear();
+        }
+    }
+    let roots = node.volumes.roots();
+    // A shared directory may hang.
+    let scan = tokio::task::spawn_blocking(move || {
+        let found = roots.iter().flat_map(|(class, root)| volumes_in(class, root));
+        found.collect::<Vec<_>>()
+    });
+    Ok(Holdings {
+        vms,
+        volumes: scan.await.map_err(|error| Status::aborted(error.to_string()))?,
+        confirmed: confirmed.to_vec(),
+    })
+}
+
+/// Powers off guests that must not stay on the network. Their disks are kept.
+fn stop(node: &Arc<Node>, ids: &[String]) {
+    for mut vm in node.assignments() {
+        if ids.contains(&vm.vm_id) && vm.power() == Power::On {
+            tracing::warn!(
+                vm = vm.vm_id,
+                "stopping an orphan whose address or network is in use"
+            );
+            vm.set_power(Power::OffForced);
+            if let Err(refused) = node.assign(vm) {
+                tracing::error!(reason = %chain(&refused), "cannot stop the orphan");
+            }
+        }
+    }
+}
+
+fn volumes_in(class: &str, root: &Path) -> Vec<HeldVolume> {
+    let directories = fs::read_dir(root).into_iter().flatten().flatten();
+    let held = directories.filter_map(|directory| {
+        let path = directory.path();
+        let size_bytes = virtual_size(&path.join(DISK))?;
+        let note = read_note(&path).ok().flatten();
+        Some(HeldVolume {
+            volume_id: directory.file_name().into_string().ok()?,
+            class: class.to_owned(),
+            size_bytes,
+            epoch: note.as_ref().map_or(0, |note| note.epoch),
+            opened_by: note.map(|note| note.node).unwrap_or_default(),
+        })
+    });
+    held.collect()
+}
+
+/// The size in a qcow2 header. `qemu-img` would be refused while a guest has the file open.
+fn virtual_size(file: &Path) -> Option<u64> {
+    let mut header = [0; 32];
+    File::open(file).ok()?.read_exact(&mut header).ok()?;
+    let size = header.last_chunk().filter(|_| header.starts_with(b"QFI\xfb"))?;
+    Some(u64::from_be_bytes(*size))
+}
+
+#[cfg(test)]
+mod tests {
+    use hearth_service::fail_points::FailPoints;
+    use plasmavmc_client::agent::Volume;
+
+    use super::*;
+    use crate::volumes::Volumes;
+
+    #[tokio::test]
+    async fn volumes_are_found_with_their_size_and_epoch() {
+        let dir = tempfile::tempdir().unwrap();
+        let volumes = Volumes::new("a".to_owned(), dir.path(), None, FailPoints::here());
+        let volume = |id: &str| Volume {
+            volume_id: id.to_owned(),
+            epoch: 4,
+            class: "local".to_owned(),
+            size_bytes: 3 << 20,
+            ..Volume::default()
+        };
+        volumes.ready(&volume("made"), None).await.unwrap();
+        volumes.claim(&volume("no-file-yet")).await.unwrap();
+        let roots = volumes.roots();
+        let found: Vec<_> = roots
+            .iter()
+            .flat_map(|(class, root)| volumes_in(class, root))
+            .collect();
+        let expected = HeldVolume {
+            volume_id: "made".to_owned(),
+            class: "local".to_owned(),
+            size_bytes: 3 << 20,
+            epoch: 4,
+            opened_by: "a".to_owned(),
+        };
+        assert_eq!(found, [expected]);
+    }
+}

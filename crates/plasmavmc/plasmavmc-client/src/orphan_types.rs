@@ -1,0 +1,92 @@
+//! REST types for orphans: VMs and volumes that exist on a node but in no project, usually after a restore of Chainfire.
+
+use std::net::Ipv4Addr;
+
+use hearth_types::Name;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// What an orphan is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum OrphanKind {
+    /// A virtual machine.
+    Vm,
+    /// A volume.
+    Volume,
+}
+
+/// A VM or volume that exists on a node but belongs to no project.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Orphan {
+    /// Id of the VM or volume; adoption keeps it.
+    pub id: String,
+    /// Whether it is a VM or a volume.
+    pub kind: OrphanKind,
+    /// Former name of a VM. Nodes do not know the names of volumes.
+    #[schema(value_type = Option<String>)]
+    pub name: Option<Name>,
+    /// Former project of a VM.
+    #[schema(value_type = Option<String>)]
+    pub project: Option<Name>,
+    /// Whether that project still exists. Another project of the same name does not count.
+    pub project_exists: bool,
+    /// The node that reported it.
+    #[schema(value_type = String)]
+    pub node: Name,
+    /// Address of a VM.
+    #[schema(value_type = Option<String>)]
+    pub address: Option<Ipv4Addr>,
+    /// Virtual CPUs of a VM; 0 for a volume.
+    pub vcpus: u32,
+    /// Memory of a VM; 0 for a volume.
+    pub memory_bytes: u64,
+    /// Size of a VM's own disk, or of the volume.
+    pub disk_bytes: u64,
+    /// Id of the orphaned VM that a volume is attached to.
+    pub attached_to: Option<String>,
+    /// The VM's address or network was given to somebody else before its node reported it, so the VM was stopped.
+    pub conflict: bool,
+    /// When it was created, RFC 3339.
+    pub created_at: String,
+}
+
+/// All orphans of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct OrphanList {
+    /// VMs, then volumes, each in the order of creation.
+    pub items: Vec<Orphan>,
+    /// Nodes that have not reported since the restore. Until they do, or are cordoned, no VM or network can be created.
+    #[schema(value_type = Vec<String>)]
+    pub awaited_nodes: Vec<Name>,
+}
+
+/// Where an orphan is to go.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct OrphanAdopt {
+    /// The project. Default for a VM: its former project, if that still exists.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub project: Option<String>,
+    /// The name. Default: a VM's former name; `volume-` and the end of its id for a volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+}
+
+/// The result of an adoption.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Adoption {
+    /// Id of the VM or volume.
+    pub id: String,
+    /// Whether it is a VM or a volume.
+    pub kind: OrphanKind,
+    /// The project that it belongs to now.
+    #[schema(value_type = String)]
+    pub project: Name,
+    /// Its name there.
+    #[schema(value_type = String)]
+    pub name: Name,
+    /// What else was created or changed, for people.
+    pub notes: Vec<String>,
+}

@@ -1,0 +1,153 @@
+//! Orphans: VMs and volumes that exist on a node but in no project. They may be any tenant's, so only administrators of the whole
+//! cluster see them.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use iam_client::OpContext;
+use plasmavmc_client::types::{Adoption, OrphanAdopt, OrphanKind, OrphanList};
+
+use super::App;
+use super::once::{Once, RequestKey};
+use super::vm::invalid;
+use crate::restore::adopt::Plan;
+use crate::restore::orphan::Found;
+use crate::store::{MAX_CONTENTION, Store, StoreError};
+
+const ACTION: &str = "vmc.node.update";
+
+pub(crate) async fn list(app: &App, ctx: &OpContext) -> Result<OrphanList, ApiError> {
+    let store = app.in_cluster(ctx, ACTION)?;
+    // Read first: a node that is not awaited has its orphans recorded.
+    let awaited_nodes = store.awaited_nodes().await?;
+    let (vms, volumes) = (store.orphan_vms().await?, store.orphan_volumes().await?);
+    let volumes = volumes.iter().map(|volume| {
+        let holder = vms.iter().find(|vm| vm.value.has_volume(volume.value.id));
+        volume.value.wire(holder.map(|holder| holder.value.vm.id))
+    });
+    let vms = vms.iter().map(|vm| {
+        let project = app.authorizer().project_by_id(vm.value.vm.project_id);
+        vm.value.wire(project.map(|project| project.name))
+    });
+    Ok(OrphanList {
+        items: vms.chain(volumes).collect(),
+        awaited_nodes,
+    })
+}
+
+pub(crate) async fn adopt(
+    app: &App,
+    ctx: &OpContext,
+    id: &str,
+    request: &OrphanAdopt,
+    key: &RequestKey,
+) -> Result<Adoption, ApiError> {
+    let store = app.in_cluster(ctx, ACTION)?;
+    let name = request.name.as_deref().map(str::parse::<Name>).transpose();
+    let name = name.map_err(|error| invalid(error.to_string()))?;
+    let once = Once::new(store, None, key, "adopt_orphan", &(id, request))?;
+    for _ in 0..MAX_CONTENTION {
+        if let Some(earlier) = once.earlier().await? {
+            return Ok(earlier);
+        }
+        let orphan = find(store, id).await?;
+        let (kind, action) = match orphan {
+            Found::Vm(_) => (OrphanKind::Vm, "vmc.vm.create"),
+            Found::Volume(_) => (OrphanKind::Volume, "vmc.volume.create"),
+        };
+        let project = app
+            .in_project(ctx, action, &target(app, &orphan, request)?)?
+            .project;
+        let mut plan = Plan::new(store, project.id, project.name.clone()).await?;
+        let name = match &orphan {
+            Found::Vm(vm) => plan.adopt_vm(vm, name.clone(), app.config()).await?,
+            Found::Volume(volume) => plan.adopt_volume(volume, name.clone()).await?,
+        };
+        let (change, notes) = plan.finish()?;
+        let answer = Adoption {
+            id: id.to_owned(),
+            kind,
+            project: project.name,
+            name,
+            notes,
+        };
+        if store
+            .commit("adopting an orphan", change.and(once.along(&answer)?))
+            .await?
+        {
+            tracing::info!(orphan = id, project = %answer.project, by = ctx.actor().name(), "orphan adopted");
+            return Ok(answer);
+        }
+    }
+    Err(StoreError::Contended {
+        doing: "adopting an orphan",
+    }
+    .into())
+}
+
+pub(crate) async fn delete(app: &App, ctx: &OpContext, id: &str, key: &RequestKey) -> Result<(), ApiError> {
+    let store = app.in_cluster(ctx, ACTION)?;
+    let once = Once::new(store, None, key, "delete_orphan", &id)?;
+    for _ in 0..MAX_CONTENTION {
+        if let Some(()) = once.earlier().await? {
+            return Ok(());
+        }
+        let mut plan = Plan::for_deletion(store).await?;
+        match find(store, id).await? {
+            Found::Vm(vm) => plan.delete_vm(&vm).await?,
+            Found::Volume(volume) => plan.delete_volume(&volume).await?,
+        }
+        let (change, _) = plan.finish()?;
+        if store
+            .commit("deleting an orphan", change.and(once.along(&())?))
+            .await?
+        {
+            tracing::info!(orphan = id, by = ctx.actor().name(), "orphan deleted");
+            return Ok(());
+        }
+    }
+    Err(StoreError::Contended {
+        doing: "deleting an orphan",
+    }
+    .into())
+}
+
+/// An orphan that can be adopted or deleted by itself.
+async fn find(store: &Store, id: &str) -> Result<Found, ApiError> {
+    let missing = || {
+        ApiError::new(
+            ErrorKind::NotFound,
+            format!("there is no orphan with the id `{id}`"),
+        )
+        .hint("`hearth orphan list` shows them")
+    };
+    let found = store.orphan(id.parse().map_err(|_| missing())?).await?;
+    if let Some(Found::Volume(volume)) = &found {
+        let vms = store.orphan_vms().await?;
+        if let Some(holder) = vms.iter().find(|vm| vm.value.has_volume(volume.value.id)) {
+            let vm = &holder.value.vm;
+            let message = format!(
+                "the volume is attached to the orphaned VM `{}` ({})",
+                vm.name, vm.id
+            );
+            return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
+                .hint("adopt that VM, which brings its volumes along, or delete it first"));
+        }
+    }
+    found.ok_or_else(missing)
+}
+
+/// The project that was asked for, or else the very one that a VM was in: a newer project of the same name is another tenant.
+fn target(app: &App, orphan: &Found, request: &OrphanAdopt) -> Result<String, ApiError> {
+    let why = match (&request.project, orphan) {
+        (Some(project), _) => return Ok(project.clone()),
+        (None, Found::Vm(vm)) => match app.authorizer().project_by_id(vm.value.vm.project_id) {
+            Some(project) => return Ok(project.name.to_string()),
+            None => format!(
+                "the VM's former project `{}` no longer exists",
+                vm.value.vm.project
+            ),
+        },
+        (None, Found::Volume(_)) => "it is not known which project the volume belonged to".to_owned(),
+    };
+    Err(invalid(why).hint("name a project with `--project`; `hearth iam project create` makes one"))
+}

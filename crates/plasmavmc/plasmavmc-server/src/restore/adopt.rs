@@ -1,0 +1,449 @@
+//! Turns orphans into ordinary records, each in one transaction.
+//!
+//! An orphan keeps its id, epoch and claims, so its node sees an ordinary change and a running guest is not restarted. One that is
+//! deleted becomes a record of no project that is marked for deletion; from there it goes the way of every deleted VM or volume,
+//! also when its node is down.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+
+use chainfire_client::Op;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{Name, ProjectId};
+use plasmavmc_core::{Desired, Holder, Network, NetworkMode, OverQuota, Volume};
+
+use super::orphan::{OrphanVm, OrphanVolume, creating, forgetting, vm_key, volume_key};
+use super::spec::{NO_PROJECT, created_at_ms, default_name};
+use crate::app::vm::now_ms;
+use crate::config::PlasmaConfig;
+use crate::store::power::assignment_of;
+use crate::store::quota::{Basis, quota_op};
+use crate::store::records::{
+    ClaimRecord, ImageRecord, ImageUse, NetworkRecord, NumberRecord, QuotaRecord, SecurityGroupRecord,
+    VERSION, VmNetwork, VmRecord, VmVolume, VolumeRecord,
+};
+use crate::store::requests::Along;
+use crate::store::security::address_claim;
+use crate::store::volume::Born;
+use crate::store::{Store, Stored, encode, keys, unchanged};
+
+/// An adoption being put together.
+pub(crate) struct Plan<'a> {
+    store: &'a Store,
+    project_id: ProjectId,
+    project: Name,
+    basis: Basis,
+    /// The quota with what has been adopted so far.
+    quota: QuotaRecord,
+    change: Along,
+    notes: Vec<String>,
+}
+
+fn over_quota(over: &OverQuota) -> ApiError {
+    ApiError::new(ErrorKind::ResourceExhausted, over.to_string())
+        .hint("raise the quota with `hearth quota set`, or adopt it into another project")
+}
+
+fn refused(message: String, hint: &str) -> ApiError {
+    ApiError::new(ErrorKind::FailedPrecondition, message).hint(hint.to_owned())
+}
+
+impl<'a> Plan<'a> {
+    pub(crate) async fn new(
+        store: &'a Store,
+        project_id: ProjectId,
+        project: Name,
+    ) -> Result<Self, ApiError> {
+        let basis = store.basis(project_id, &BTreeSet::new()).await?;
+        Ok(Self {
+            store,
+            project_id,
+            project,
+            quota: basis.quota.value.clone(),
+            basis,
+            change: Along::default(),
+            notes: Vec::new(),
+        })
+    }
+
+    /// A plan for orphans that are to be deleted.
+    pub(crate) async fn for_deletion(store: &'a Store) -> Result<Self, ApiError> {
+        Self::new(store, NO_PROJECT, default_name("orphans", NO_PROJECT.as_uuid())).await
+    }
+
+    /// The transaction, and what people should know about it.
+    pub(crate) fn finish(mut self) -> Result<(Along, Vec<String>), ApiError> {
+        let guard = unchanged(&keys::quota(self.project_id), self.basis.quota.revision);
+        self.change.guards.push(guard);
+        self.change.writes.push(quota_op(self.project_id, &self.quota)?);
+        Ok((self.change, self.notes))
+    }
+
+    fn add(&mut self, more: Along) {
+        self.change = std::mem::take(&mut self.change).and(more);
+    }
+
+    fn name_taken(&self, kind: &str, name: &Name) -> ApiError {
+        let message = format!("project `{}` has a {kind} named `{name}` already", self.project);
+        ApiError::new(ErrorKind::AlreadyExists, message).hint("give the orphan another name with `--name`")
+    }
+
+    /// Adopts a volume that is attached to nothing; returns its name.
+    pub(crate) async fn adopt_volume(
+        &mut self,
+        orphan: &Stored<OrphanVolume>,
+        name: Option<Name>,
+    ) -> Result<Name, ApiError> {
+        let mut record = self.volume_record(&orphan.value);
+        record.name = name.unwrap_or(record.name);
+        self.create_volume(orphan, &record).await?;
+        Ok(record.name)
+    }
+
+    pub(crate) async fn delete_volume(&mut self, orphan: &Stored<OrphanVolume>) -> Result<(), ApiError> {
+        let mut record = self.volume_record(&orphan.value);
+        record.volume.deleting = true;
+        record.volume = record.volume.keep(orphan.value.node.as_str());
+        self.create_volume(orphan, &record).await
+    }
+
+    fn volume_record(&self, orphan: &OrphanVolume) -> VolumeRecord {
+        let volume = Volume {
+            epoch: orphan.epoch,
+            holder: Holder::Nobody,
+            made: true,
+            seen_bytes: orphan.size_bytes,
+            ..Volume::new(orphan.class, orphan.node.as_str(), orphan.size_bytes)
+        };
+        VolumeRecord {
+            version: VERSION,
+            id: orphan.id,
+            project_id: self.project_id,
+            project: self.project.clone(),
+            name: default_name("volume", orphan.id.as_uuid()),
+            volume,
+            image: None,
+            source: None,
+            created_at_ms: created_at_ms(orphan.id.as_uuid()),
+            operation: None,
+        }
+    }
+
+    async fn create_volume(
+        &mut self,
+        orphan: &Stored<OrphanVolume>,
+        record: &VolumeRecord,
+    ) -> Result<(), ApiError> {
+        if self
+            .store
+            .volume_by_name(self.project_id, &record.name)
+            .await?
+            .is_some()
+        {
+            return Err(self.name_taken("volume", &record.name));
+        }
+        let used = self
+            .quota
+            .limits
+            .admit_volume(self.quota.used, 1, record.volume.size_bytes);
+        self.quota.used = used.map_err(|over| over_quota(&over))?;
+        let born = Born {
+            before: None,
+            after: record,
+        };
+        self.add(born.along()?);
+        self.add(forgetting(&volume_key(record.id), orphan.revision));
+        Ok(())
+    }
+
+    /// Adopts a VM with its volumes; returns its name.
+    pub(crate) async fn adopt_vm(
+        &mut self,
+        orphan: &Stored<OrphanVm>,
+        name: Option<Name>,
+        config: &PlasmaConfig,
+    ) -> Result<Name, ApiError> {
+        let mut vm = self.vm_record(&orphan.value);
+        vm.name = name.unwrap_or(vm.name);
+        if self.store.vm_by_name(self.project_id, &vm.name).await?.is_some() {
+            return Err(self.name_taken("VM", &vm.name));
+        }
+        let used = self.quota.limits.admit(self.quota.used, vm.resources);
+        self.quota.used = used.map_err(|over| over_quota(&over))?;
+        if orphan.value.conflict {
+            (vm.desired, vm.forced, vm.power_generation) = (Desired::Stopped, true, vm.generation);
+        }
+        self.name_image(&mut vm.image).await?;
+        self.join_network(&mut vm, orphan.value.conflict).await?;
+        self.join_security_groups(&vm).await?;
+        self.claim_address(&mut vm, config).await?;
+        for held in std::mem::take(&mut vm.volumes) {
+            let attached = self.attach(&vm, &held).await?;
+            vm.volumes.extend(attached);
+        }
+        let claim = ClaimRecord {
+            security_groups: BTreeSet::new(),
+            ..address_claim(&vm)
+        };
+        self.add(creating(&keys::vm_name(self.project_id, &vm.name), &claim)?);
+        self.create_vm(orphan, &vm).await?;
+        Ok(vm.name)
+    }
+
+    /// Its volumes stay, as those of every deleted VM do.
+    pub(crate) async fn delete_vm(&mut self, orphan: &Stored<OrphanVm>) -> Result<(), ApiError> {
+        let mut vm = self.vm_record(&orphan.value);
+        (vm.desired, vm.ha, vm.power_generation) = (Desired::Deleted, false, vm.generation);
+        vm.volumes.clear();
+        vm.security_groups.clear();
+        if orphan.value.conflict {
+            // Its release must not free the other VM's address.
+            vm.placed.address = Ipv4Addr::UNSPECIFIED;
+        }
+        self.quota.used = self.quota.used.with(vm.resources);
+        self.create_vm(orphan, &vm).await
+    }
+
+    fn vm_record(&self, orphan: &OrphanVm) -> VmRecord {
+        VmRecord {
+            project_id: self.project_id,
+            project: self.project.clone(),
+            generation: orphan.vm.generation + 1,
+            ..orphan.vm.clone()
+        }
+    }
+
+    async fn create_vm(&mut self, orphan: &Stored<OrphanVm>, vm: &VmRecord) -> Result<(), ApiError> {
+        let claim = self
+            .store
+            .claiming(&vm.placed.node, |alloc| alloc.restore(vm.id, vm.resources));
+        self.add(claim.await?);
+        self.add(forgetting(&vm_key(vm.id), orphan.revision));
+        self.add(creating(&keys::vm(vm.project_id, vm.id), vm)?);
+        let assign = encode(&keys::assign(&vm.placed.node, vm.id), &assignment_of(vm))?;
+        self.change.writes.push(assign);
+        Ok(())
+    }
+
+    /// Nodes and servers keep an image's file by its digest, with or without a record, so the disk works either way.
+    async fn name_image(&mut self, image: &mut ImageUse) -> Result<(), ApiError> {
+        match self.store.get::<ImageRecord>(&keys::image(image.id)).await? {
+            Some(known) => image.name = known.value.name,
+            None => self.notes.push(format!(
+                "its image is newer than the backup; the VM keeps using the file (SHA-256 {}), but new VMs need it imported again",
+                image.sha256
+            )),
+        }
+        Ok(())
+    }
+
+    /// Finds the VM's private network in the project, or creates it there.
+    async fn join_network(&mut self, vm: &mut VmRecord, conflict: bool) -> Result<(), ApiError> {
+        let Some(held) = vm.network.clone() else {
+            return Ok(());
+        };
+        let key = keys::networks(self.project_id);
+        let mut networks = self.store.networks(self.project_id).await?;
+        self.change.guards.push(unchanged(&key, networks.revision));
+        let known = &mut networks.value.networks;
+        if let Some((name, network)) = known
+            .iter()
+            .find(|(_, network)| network.subnet.overlaps(held.subnet))
+        {
+            if network.subnet != held.subnet {
+                let message = format!(
+                    "its network {} overlaps network `{name}` of project `{}`",
+                    held.subnet, self.project
+                );
+                return Err(refused(
+                    message,
+                    "delete that network, or adopt it into another project",
+                ));
+            }
+            vm.network = Some(VmNetwork {
+                name: name.clone(),
+                number: network.number,
+                subnet: held.subnet,
+            });
+        } else {
+            let taken = self.store.network_numbers().await?.contains(&held.number);
+            let number = if taken || conflict || self.shares_network_with_strangers(vm).await? {
+                self.store.check_all_reported().await?;
+                let free = self.store.free_network_number().await?;
+                free.ok_or_else(|| refused("every network number is taken".to_owned(), "delete a network"))?
+            } else {
+                held.number
+            };
+            let record = NetworkRecord {
+                number,
+                subnet: held.subnet,
+                created_at_ms: now_ms(),
+            };
+            if known.insert(held.name.clone(), record).is_some() {
+                let message = format!(
+                    "project `{}` has another network named `{}`",
+                    self.project, held.name
+                );
+                return Err(refused(
+                    message,
+                    "delete that network, or adopt it into another project",
+                ));
+            }
+            let claim = NumberRecord {
+                version: VERSION,
+                project_id: self.project_id,
+            };
+            self.add(creating(&keys::network_number(number), &claim)?);
+            self.change.writes.push(encode(&key, &networks.value)?);
+            self.notes
+                .push(format!("created the network `{}` ({})", held.name, held.subnet));
+            vm.network = Some(VmNetwork {
+                number,
+                ..held.clone()
+            });
+        }
+        if vm.network_number() != Some(held.number) {
+            if !conflict {
+                self.change
+                    .writes
+                    .push(Op::delete(keys::address(Some(held.number), vm.placed.address)));
+            }
+            self.restart(vm, "it has joined another network");
+        }
+        Ok(())
+    }
+
+    /// Whether the VM's network has other orphans that are not of the project that adopts it.
+    async fn shares_network_with_strangers(&self, vm: &VmRecord) -> Result<bool, ApiError> {
+        let orphans = self.store.orphan_vms().await?;
+        let mut others = orphans.iter().map(|orphan| &orphan.value.vm);
+        Ok(others.any(|other| {
+            other.id != vm.id
+                && other.network_number() == vm.network_number()
+                && other.project_id != vm.project_id
+        }))
+    }
+
+    /// A network card is set up when the guest starts.
+    fn restart(&mut self, vm: &mut VmRecord, why: &str) {
+        if vm.desired == Desired::Running && vm.boot_generation != vm.generation {
+            self.notes.push(format!("it is restarted because {why}"));
+        }
+        vm.boot_generation = vm.generation;
+    }
+
+    /// Groups whose rules are lost come back without any: the VM must not end up more open than it was.
+    async fn join_security_groups(&mut self, vm: &VmRecord) -> Result<(), ApiError> {
+        for name in &vm.security_groups {
+            let key = keys::security_group(self.project_id, name);
+            if let Some(group) = self.store.security_group(self.project_id, name).await? {
+                self.change.guards.push(unchanged(&key, group.revision));
+                continue;
+            }
+            let group = SecurityGroupRecord {
+                version: VERSION,
+                name: name.clone(),
+                rules: BTreeSet::new(),
+                created_at_ms: now_ms(),
+            };
+            self.add(creating(&key, &group)?);
+            self.notes.push(format!(
+                "created the security group `{name}` without rules; add them again"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Keeps the VM's address unless another VM has it.
+    async fn claim_address(&mut self, vm: &mut VmRecord, config: &PlasmaConfig) -> Result<(), ApiError> {
+        let number = vm.network_number();
+        let holder = self
+            .store
+            .get::<ClaimRecord>(&keys::address(number, vm.placed.address))
+            .await?;
+        let mut revision = holder.as_ref().map_or(0, |holder| holder.revision);
+        if holder.is_some_and(|holder| holder.value.vm != vm.id) {
+            self.store.check_all_reported().await?;
+            let subnet = subnet_of(vm, config);
+            let free = subnet.choose(&self.store.taken_addresses(number).await?, rand::random());
+            let full = || {
+                refused(
+                    format!("its address and all others of {subnet} are taken"),
+                    "delete a VM there",
+                )
+            };
+            let (old, new) = (vm.placed.address, free.ok_or_else(full)?);
+            self.notes
+                .push(format!("another VM has its address {old}; it has {new} now"));
+            (vm.placed.address, revision) = (new, 0);
+            self.restart(vm, "its address has changed");
+        }
+        let key = keys::address(number, vm.placed.address);
+        self.change.guards.push(unchanged(&key, revision));
+        self.change.writes.push(encode(&key, &address_claim(vm))?);
+        Ok(())
+    }
+
+    /// Gives the VM a volume that its node has attached: an orphan too, or a free volume of the project. `None`: it is detached.
+    async fn attach(&mut self, vm: &VmRecord, held: &VmVolume) -> Result<Option<VmVolume>, ApiError> {
+        let attached = |mut record: VolumeRecord| {
+            // The node has it open in this epoch; a later one is above any that another node can have used.
+            record.volume.epoch = held
+                .epoch
+                .max(record.volume.epoch + u64::from(record.volume.epoch > held.epoch));
+            record.volume.holder = Holder::Vm {
+                vm: vm.id,
+                node: vm.placed.node.to_string(),
+                leaving: false,
+                plugged: false,
+            };
+            record.image = record.image.or_else(|| held.boot.then(|| vm.image.clone()));
+            record
+        };
+        let known = self.store.volume(self.project_id, held.id).await?;
+        let free =
+            known.filter(|known| known.value.volume.holder == Holder::Nobody && !known.value.volume.deleting);
+        let record = if let Some(orphan) = self.store.get::<OrphanVolume>(&volume_key(held.id)).await? {
+            let record = attached(self.volume_record(&orphan.value));
+            self.create_volume(&orphan, &record).await?;
+            self.notes
+                .push(format!("adopted its volume as `{}`", record.name));
+            record
+        } else if let Some(free) = free {
+            let record = attached(free.value.clone());
+            let born = Born {
+                before: Some(&free),
+                after: &record,
+            };
+            self.add(born.along()?);
+            record
+        } else if held.boot {
+            let message = format!(
+                "it boots from volume {}, which is not a free volume of project `{}`",
+                held.id, self.project
+            );
+            return Err(refused(
+                message,
+                "adopt it into the volume's project, after deleting any VM that has the volume there",
+            ));
+        } else {
+            self.notes.push(format!(
+                "volume {} is not a free volume of the project, and is detached",
+                held.id
+            ));
+            return Ok(None);
+        };
+        Ok(Some(VmVolume {
+            boot: held.boot,
+            ..record.of_vm(vm.generation, false)
+        }))
+    }
+}
+
+fn subnet_of(vm: &VmRecord, config: &PlasmaConfig) -> Network {
+    match (&vm.network, vm.placed.network_mode) {
+        (Some(network), _) => network.subnet,
+        (None, NetworkMode::Routed) => config.routed_network,
+        (None, NetworkMode::User) => config.user_network,
+    }
+}

@@ -1,0 +1,170 @@
+//! Rebuilds the record of a VM from the assignment in its node's journal: the inverse of `hub::convert::assignment`.
+
+use std::net::Ipv4Addr;
+
+use hearth_types::{Labels, Name, ProjectId};
+use plasmavmc_client::agent::{Assignment, ImageRef, Nic, Power, Restart, Volume};
+use plasmavmc_client::types::{ImageFormat, RestartPolicy};
+use plasmavmc_core::{DEFAULT_GROUP, Desired, Hypervisor, NetworkMode, Resources};
+use uuid::Uuid;
+
+use crate::store::records::{ImageUse, Placed, VERSION, VmNetwork, VmRecord, VmVolume, Wishes};
+
+/// Stands in for the project of an orphan whose project is not known, and of orphans that are being deleted.
+pub(super) const NO_PROJECT: ProjectId = ProjectId::from_uuid(Uuid::nil());
+
+/// When an id was made, in milliseconds since 1970; 0 if it does not say.
+pub(super) fn created_at_ms(id: &Uuid) -> i64 {
+    let (seconds, nanos) = id.get_timestamp().map_or((0, 0), |time| time.to_unix());
+    i64::try_from(seconds * 1000 + u64::from(nanos / 1_000_000)).unwrap_or(0)
+}
+
+/// A name for something whose name is lost: its kind and the random end of its id.
+#[expect(
+    clippy::expect_used,
+    reason = "the kinds are lowercase words, and the rest is hexadecimal"
+)]
+pub(super) fn default_name(kind: &'static str, id: &Uuid) -> Name {
+    let name = format!("{kind}-{:08x}", id.as_u128() & u128::from(u32::MAX));
+    name.parse()
+        .expect("a word, a hyphen and hexadecimal digits are a name")
+}
+
+/// `None` when the assignment is not one that a server has written.
+pub(super) fn vm_record(held: &Assignment, node: &Name) -> Option<VmRecord> {
+    let spec = held.spec.as_ref()?;
+    let nic = spec.nic.as_ref()?;
+    let id: hearth_types::VmId = held.vm_id.parse().ok()?;
+    let address = nic.address.parse().ok()?;
+    // Groups are named `PROJECT_ID/NAME`, which is the only place where a node has the project's id.
+    let groups = || {
+        spec.security_groups
+            .iter()
+            .filter_map(|group| group.split_once('/'))
+    };
+    let project_id = groups().find_map(|(project, _)| project.parse().ok());
+    let only_default = groups().all(|(_, name)| name == DEFAULT_GROUP);
+    let named = groups()
+        .filter(|_| !only_default)
+        .map(|(_, name)| name.parse().ok());
+    let boot = spec.boot_volume.iter().map(|held| volume(held, true));
+    let others = spec.volumes.iter().map(|held| volume(held, false));
+    Some(VmRecord {
+        version: VERSION,
+        id,
+        project_id: project_id.unwrap_or(NO_PROJECT),
+        project: spec.project.parse().ok()?,
+        name: spec.name.parse().ok()?,
+        image: image(spec.image.as_ref()?)?,
+        resources: Resources {
+            vcpus: spec.vcpus,
+            memory_bytes: spec.memory_bytes,
+            disk_bytes: spec.disk_bytes,
+        },
+        labels: Labels::default(),
+        ssh_keys: spec.ssh_keys.clone(),
+        user_data: spec.user_data.clone(),
+        hypervisor: match spec.hypervisor.as_str() {
+            "" => Hypervisor::KVM,
+            name => name.parse().ok()?,
+        },
+        desired: match held.power() {
+            Power::On => Desired::Running,
+            Power::Unspecified | Power::Off | Power::OffForced => Desired::Stopped,
+        },
+        forced: held.power() == Power::OffForced,
+        stop_timeout_s: held.graceful_stop_timeout_s,
+        generation: held.generation,
+        paused: held.paused,
+        resets: held.resets,
+        power_generation: power_generation(held),
+        placed: Placed {
+            node: node.clone(),
+            epoch: held.epoch,
+            network_mode: if nic.gateway.is_empty() {
+                NetworkMode::User
+            } else {
+                NetworkMode::Routed
+            },
+            address,
+        },
+        created_at_ms: created_at_ms(id.as_uuid()),
+        idempotency_key: None,
+        operation: None,
+        wishes: Wishes::default(),
+        groups: Default::default(),
+        network: match nic.network {
+            0 => None,
+            _ => Some(network(nic, address)?),
+        },
+        security_groups: named.collect::<Option<_>>()?,
+        ha: spec.movable,
+        restart: match spec.restart() {
+            Restart::OnFailure => RestartPolicy::OnFailure,
+            Restart::Always => RestartPolicy::Always,
+            Restart::Never => RestartPolicy::Never,
+        },
+        rescue: match &spec.rescue {
+            None => None,
+            Some(rescue) => Some(image(rescue)?),
+        },
+        boot_generation: held.boot_generation,
+        volumes: boot.chain(others).collect::<Option<_>>()?,
+        migration: None,
+        spent_epoch: spent_epoch(held),
+    })
+}
+
+pub(super) const fn power_generation(held: &Assignment) -> u64 {
+    match held.power_generation {
+        0 => held.generation,
+        generation => generation,
+    }
+}
+
+/// A migration that was under way is given up, and its epoch is never used again.
+pub(super) fn spent_epoch(held: &Assignment) -> u64 {
+    let under_way = held.migrate_out.as_ref().map_or(0, |out| out.epoch);
+    held.spent_epoch.max(under_way)
+}
+
+fn image(image: &ImageRef) -> Option<ImageUse> {
+    let id: hearth_types::ImageId = image.id.parse().ok()?;
+    let formats = [ImageFormat::Qcow2, ImageFormat::Raw];
+    Some(ImageUse {
+        id,
+        name: default_name("image", id.as_uuid()),
+        sha256: image.sha256.clone(),
+        size_bytes: image.size_bytes,
+        format: formats
+            .into_iter()
+            .find(|format| format.as_str() == image.format)?,
+    })
+}
+
+fn volume(held: &Volume, boot: bool) -> Option<VmVolume> {
+    let id: hearth_types::VolumeId = held.volume_id.parse().ok()?;
+    Some(VmVolume {
+        id,
+        name: default_name("volume", id.as_uuid()),
+        epoch: held.epoch,
+        since: 0,
+        class: held.class.parse().ok()?,
+        size_bytes: held.size_bytes,
+        image: None,
+        source: None,
+        leaving: false,
+        boot,
+        own: false,
+    })
+}
+
+fn network(nic: &Nic, address: Ipv4Addr) -> Option<VmNetwork> {
+    let mask = u32::MAX.checked_shl(32_u32.checked_sub(nic.prefix_length)?)?;
+    let base = Ipv4Addr::from_bits(address.to_bits() & mask);
+    Some(VmNetwork {
+        name: format!("network-{}", nic.network).parse().ok()?,
+        number: nic.network.try_into().ok()?,
+        subnet: format!("{base}/{}", nic.prefix_length).parse().ok()?,
+    })
+}

@@ -1,0 +1,409 @@
+//! The store goes back to a backup while the nodes keep what they have.
+
+use std::collections::BTreeSet;
+
+use chainfire_client::KeyValue;
+use hearth_service::client::{ChannelOptions, channel};
+use hearth_types::{ErrorKind, Name};
+use iam_client::{Node, Role};
+use plasmavmc_client::PlasmaClient;
+use plasmavmc_client::agent::node_holdings_client::NodeHoldingsClient;
+use plasmavmc_client::agent::{Assignment, HeldVolume, Holdings};
+use plasmavmc_client::types::{NetworkCreate, NodeUpdate, OrphanAdopt, Vm, VmCreate, VolumeState};
+
+use crate::agent::{SimAgent, Size};
+use crate::harness::{Cluster, Server, name, until};
+use crate::lifecycle::settled;
+use crate::volumes::{is, wanted};
+
+const NODE: Size = Size {
+    features: &["pause", "resets", "volumes", "security_groups", "networks"],
+    vcpus: 16,
+    ..crate::agent::SMALL
+};
+const CLUSTER_KEY: &str = "/plasmavmc/v1/cluster/info";
+
+struct World {
+    cluster: Cluster,
+    server: Server,
+    client: PlasmaClient,
+    project: Name,
+}
+
+impl World {
+    async fn start() -> (World, SimAgent) {
+        let cluster = Cluster::start().await;
+        let (server, client, project) = cluster.ready().await;
+        let world = World {
+            cluster,
+            server,
+            client,
+            project,
+        };
+        let agent = world.agent("n1").await;
+        (world, agent)
+    }
+
+    async fn agent(&self, node: &str) -> SimAgent {
+        let agent = SimAgent::start(&self.cluster, node, vec![self.server.endpoint()], NODE).await;
+        until("the agent is connected", async || {
+            agent
+                .memory
+                .lock()
+                .unwrap()
+                .heard
+                .contains(&"full sync")
+                .then_some(())
+        })
+        .await;
+        agent
+    }
+
+    async fn backup(&self) -> Vec<KeyValue> {
+        let all = self.cluster.store.list("/plasmavmc/").await.unwrap().kvs;
+        let of_servers = |kv: &KeyValue| {
+            ["/leader", "/servers/"]
+                .iter()
+                .any(|part| kv.key_text().contains(part))
+        };
+        all.into_iter().filter(|kv| !of_servers(kv)).collect()
+    }
+
+    /// Puts a backup back as one of another Chainfire cluster; or, `old`, as one of a release that did not note its cluster.
+    async fn restore(self, backup: &[KeyValue], old: bool) -> World {
+        let (cluster, mut config) = (self.cluster, Cluster::config());
+        config.listen = self.server.address;
+        self.server.stop().await;
+        for kv in cluster.store.list("/plasmavmc/").await.unwrap().kvs {
+            cluster.store.delete(&kv.key).await.unwrap();
+        }
+        for kv in backup.iter().filter(|kv| kv.key != CLUSTER_KEY.as_bytes()) {
+            cluster.store.put(&kv.key, kv.value.clone()).await.unwrap();
+        }
+        if !old {
+            let other = r#"{"version": 1, "chainfire": 1, "restored": false, "unheard": []}"#;
+            cluster.store.put(CLUSTER_KEY, other).await.unwrap();
+        }
+        World {
+            server: cluster.server_with("vmc-1", config).await,
+            cluster,
+            ..self
+        }
+    }
+
+    /// Reports as an agent does; returns the VMs that it is told to stop.
+    async fn report(&self, node: &str, vms: &[Assignment], volumes: &[HeldVolume]) -> Vec<String> {
+        let identity = self.cluster.identity(&format!("node/{node}"));
+        let hub = channel(
+            &self.server.endpoint(),
+            Some(&identity),
+            &ChannelOptions::default(),
+        )
+        .unwrap();
+        let mut hub = NodeHoldingsClient::new(hub);
+        let mut holdings = Holdings {
+            vms: vms.to_vec(),
+            volumes: volumes.to_vec(),
+            confirmed: Vec::new(),
+        };
+        holdings.confirmed = hub
+            .report(holdings.clone())
+            .await
+            .unwrap()
+            .into_inner()
+            .unconfirmed;
+        let reply = hub.report(holdings).await.unwrap().into_inner();
+        assert_eq!(reply.unconfirmed, Vec::<String>::new());
+        reply.stop
+    }
+
+    async fn vm(&self, project: &Name, vm: &str, network: Option<&str>) -> Vm {
+        let request = VmCreate {
+            network: network.map(str::to_owned),
+            ..VmCreate::new(vm, "tiny")
+        };
+        self.client.create_vm(project, &request, None).await.unwrap();
+        settled(&self.client, project, vm).await
+    }
+
+    async fn network(&self, project: &Name, network: &str) {
+        let request = NetworkCreate {
+            name: network.to_owned(),
+            subnet: "10.0.0.0/29".to_owned(),
+        };
+        self.client.create_network(project, &request).await.unwrap();
+    }
+
+    async fn volume(&self, volume: &str) -> HeldVolume {
+        let request = wanted(volume, "local", 8);
+        self.client.create_volume(&self.project, &request).await.unwrap();
+        let made = is(&self.client, &self.project, volume, VolumeState::Available).await;
+        HeldVolume {
+            volume_id: made.id.to_string(),
+            class: "local".to_owned(),
+            size_bytes: 8 << 20,
+            epoch: 1,
+            opened_by: "n1".to_owned(),
+        }
+    }
+
+    /// Returns once the reconciler has gone over the claims as they are now.
+    async fn swept(&self) {
+        const BAIT: &str = "/plasmavmc/v1/addresses/192.0.2.1";
+        let nil = uuid::Uuid::nil();
+        for _ in 0..2 {
+            let claim = format!(r#"{{"version": 1, "project_id": "{nil}", "vm": "{nil}"}}"#);
+            self.cluster.store.put(BAIT, claim).await.unwrap();
+            let gone = async || {
+                self.cluster
+                    .store
+                    .get(BAIT)
+                    .await
+                    .unwrap()
+                    .is_none()
+                    .then_some(())
+            };
+            until("a sweep", gone).await;
+        }
+    }
+}
+
+/// Ends an agent and returns its journal.
+async fn power_off(agent: SimAgent) -> Vec<Assignment> {
+    agent.hang_up().await;
+    agent.guests().into_iter().map(|guest| guest.assignment).collect()
+}
+
+fn into(project: Option<&str>, name: Option<&str>) -> OrphanAdopt {
+    OrphanAdopt {
+        project: project.map(str::to_owned),
+        name: name.map(str::to_owned),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_deleted() {
+    let (world, agent) = World::start().await;
+    let (backup, project) = (world.backup().await, world.project.clone());
+    let (kept, dropped) = (
+        world.vm(&project, "web", None).await,
+        world.vm(&project, "junk", None).await,
+    );
+    let mut volumes = [
+        world.volume("data").await,
+        world.volume("loose").await,
+        world.volume("junk").await,
+    ];
+    world
+        .client
+        .attach_volume(&project, &name("data"), "web")
+        .await
+        .unwrap();
+    is(&world.client, &project, "data", VolumeState::Attached).await;
+    volumes[0].epoch = 2;
+    let before = world.client.get_node(&name("n1")).await.unwrap();
+    let journal = power_off(agent).await;
+
+    let world = world.restore(&backup, true).await;
+    let client = &world.client;
+    assert_eq!(world.report("n1", &journal, &volumes).await, Vec::<String>::new());
+    let agent = world.agent("n1").await;
+    world.swept().await;
+    let listed = client.list_orphans().await.unwrap();
+    assert_eq!((listed.items.len(), listed.awaited_nodes.len()), (5, 0));
+    assert_eq!(
+        (
+            listed.items[0].address.map(Into::into),
+            listed.items[0].project_exists
+        ),
+        (kept.address, true)
+    );
+    assert_eq!(
+        client.get_node(&name("n1")).await.unwrap(),
+        before,
+        "capacity counts as used"
+    );
+    let claim = format!("/plasmavmc/v1/addresses/{}", kept.address.unwrap());
+    assert!(world.cluster.store.get(&claim).await.unwrap().is_some());
+    assert_eq!(client.all_vms(&project, 10).await.unwrap(), []);
+    let id = world.cluster.world.authorizer().project(&project).unwrap().id;
+    let tenant = world.cluster.client(
+        &world.server,
+        &world.cluster.user("ada", Role::Admin, Node::Project(id)),
+    );
+    assert_eq!(
+        tenant.list_orphans().await.unwrap_err().kind(),
+        Some(ErrorKind::PermissionDenied)
+    );
+
+    world.vm(&project, "web", None).await;
+    let id = kept.id.to_string();
+    for (orphan, request, kind) in [
+        (&id, into(None, None), ErrorKind::AlreadyExists),
+        (&id, into(Some("ghost"), None), ErrorKind::NotFound),
+        (
+            &volumes[0].volume_id,
+            into(Some("default"), None),
+            ErrorKind::FailedPrecondition,
+        ),
+        (
+            &volumes[1].volume_id,
+            into(None, None),
+            ErrorKind::InvalidArgument,
+        ),
+    ] {
+        let refused = client.adopt_orphan(orphan, &request).await.unwrap_err();
+        assert_eq!(refused.kind(), Some(kind), "{refused}");
+    }
+    client
+        .adopt_orphan(&id, &into(None, Some("old-web")))
+        .await
+        .unwrap();
+    let adopted = settled(client, &project, "old-web").await;
+    assert_eq!((adopted.id, adopted.address), (kept.id, kept.address));
+    let find = |all: &[Assignment]| all.iter().find(|vm| vm.vm_id == id).unwrap().clone();
+    let now: Vec<_> = agent.guests().into_iter().map(|guest| guest.assignment).collect();
+    let (then, mut now) = (find(&journal), find(&now));
+    let spec = now.spec.as_mut().unwrap();
+    (spec.name, spec.hostname) = ("web".to_owned(), "web".to_owned());
+    now.generation -= 1;
+    assert_eq!(now, then, "the node sees nothing change but the name");
+
+    let loose = into(Some("default"), Some("found"));
+    client.adopt_orphan(&volumes[1].volume_id, &loose).await.unwrap();
+    assert_eq!(
+        is(client, &project, "found", VolumeState::Available)
+            .await
+            .size_bytes,
+        8 << 20
+    );
+    client.delete_orphan(&dropped.id.to_string()).await.unwrap();
+    client.delete_orphan(&volumes[2].volume_id).await.unwrap();
+    until("the node has removed both", async || {
+        let node = client.get_node(&name("n1")).await.unwrap();
+        (node.vms == 2 && node.disk_bytes_claimed == before.disk_bytes_claimed - (8 << 20)).then_some(())
+    })
+    .await;
+    assert_eq!(client.list_orphans().await.unwrap().items, []);
+    let freed = format!("/plasmavmc/v1/addresses/{}", dropped.address.unwrap());
+    assert!(world.cluster.store.get(&freed).await.unwrap().is_none());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_address_or_network_number_is_given_out_while_a_node_is_unheard() {
+    for old_backup in [true, false] {
+        let (world, agent) = World::start().await;
+        let (backup, blue) = (world.backup().await, world.project.clone());
+        world.network(&blue, "back").await;
+        let kept = world.vm(&blue, "db", Some("back")).await;
+        let journal = power_off(agent).await;
+
+        let world = world.restore(&backup, old_backup).await;
+        let client = &world.client;
+        assert_eq!(client.list_orphans().await.unwrap().awaited_nodes, [name("n1")]);
+        let refused = client.create_vm(&blue, &VmCreate::new("new", "tiny"), None).await;
+        assert!(refused.unwrap_err().to_string().contains("has reported since"));
+
+        world.report("n1", &journal, &[]).await;
+        let agent = world.agent("n1").await;
+        world.cluster.world.project("red").unwrap();
+        world.network(&name("red"), "back").await;
+        world.vm(&name("red"), "spy", Some("back")).await;
+        let adopted = client
+            .adopt_orphan(&kept.id.to_string(), &into(None, None))
+            .await
+            .unwrap();
+        assert_eq!(adopted.notes, ["created the network `network-1` (10.0.0.0/29)"]);
+        assert_eq!(settled(client, &blue, "db").await.address, kept.address);
+        let nics = agent
+            .guests()
+            .into_iter()
+            .map(|guest| guest.assignment.spec.unwrap().nic.unwrap());
+        let numbers: BTreeSet<u32> = nics.map(|nic| nic.network).collect();
+        assert!(numbers.len() == 2 && numbers.contains(&1), "{numbers:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_orphan_whose_address_was_given_away_is_stopped_and_gets_another() {
+    let (world, agent) = World::start().await;
+    let (backup, project) = (world.backup().await, world.project.clone());
+    let late = world.vm(&project, "late", None).await.id.to_string();
+    let mut journal = power_off(agent).await;
+
+    let world = world.restore(&backup, false).await;
+    let cordon = NodeUpdate {
+        schedulable: Some(false),
+        ..NodeUpdate::default()
+    };
+    world.client.update_node(&name("n1"), &cordon).await.unwrap();
+    let _other = world.agent("n2").await;
+    let address = world.vm(&project, "new", None).await.address.unwrap();
+    let spec = journal[0].spec.as_mut().unwrap();
+    spec.nic.as_mut().unwrap().address = address.to_string();
+    // Its project, too, is newer than the backup; today's `default` only has the same name.
+    spec.security_groups = vec![format!("{}/web", uuid::Uuid::now_v7())];
+    assert_eq!(
+        world.report("n1", &journal, &[]).await,
+        std::slice::from_ref(&late)
+    );
+    let listed = world.client.list_orphans().await.unwrap().items;
+    assert!(listed[0].conflict && !listed[0].project_exists, "{listed:?}");
+    let refused = world
+        .client
+        .adopt_orphan(&late, &into(None, None))
+        .await
+        .unwrap_err();
+    assert!(refused.to_string().contains("no longer exists"), "{refused}");
+    let adopted = world
+        .client
+        .adopt_orphan(&late, &into(Some("default"), None))
+        .await
+        .unwrap();
+    assert!(
+        adopted.notes[0].contains("security group `web` without rules"),
+        "{adopted:?}"
+    );
+    let vm = world.client.get_vm(&project, &name("late")).await.unwrap();
+    assert!(vm.address.is_some_and(|own| own != address));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn records_catch_up_with_the_epochs_that_nodes_have_seen() {
+    let (world, agent) = World::start().await;
+    let project = world.project.clone();
+    world.vm(&project, "moved", None).await;
+    let mut volume = world.volume("data").await;
+    let backup = world.backup().await;
+    let mut journal = power_off(agent).await;
+    (journal[0].epoch, journal[0].generation, journal[0].resets) = (4, 9, 2);
+    (volume.epoch, volume.size_bytes) = (7, 16 << 20);
+
+    let world = world.restore(&backup, false).await;
+    world.report("n2", &journal, &[]).await;
+    world.report("n1", &[], std::slice::from_ref(&volume)).await;
+    let (old, new) = (world.agent("n1").await, world.agent("n2").await);
+    settled(&world.client, &project, "moved").await;
+    let told = &new.guests()[0].assignment;
+    assert_eq!((told.epoch, told.generation, told.resets), (4, 10, 2));
+    assert!(old.guests().iter().all(|guest| guest.assignment.delete));
+    assert_eq!(world.client.list_orphans().await.unwrap().items, []);
+
+    let request = VmCreate {
+        node_selector: serde_json::from_str(r#"{"rack": "n1"}"#).unwrap(),
+        ..VmCreate::new("user", "tiny")
+    };
+    world.client.create_vm(&project, &request, None).await.unwrap();
+    world
+        .client
+        .attach_volume(&project, &name("data"), "user")
+        .await
+        .unwrap();
+    is(&world.client, &project, "data", VolumeState::Attached).await;
+    let specs = old.guests().into_iter().filter_map(|guest| guest.assignment.spec);
+    let attached: Vec<_> = specs
+        .flat_map(|spec| spec.volumes)
+        .map(|v| (v.epoch, v.size_bytes))
+        .collect();
+    assert_eq!(attached, [(8, 16 << 20)]);
+}
