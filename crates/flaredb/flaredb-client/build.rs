@@ -6,7 +6,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         println!("cargo:rerun-if-changed={root}");
     }
     let fds = protox::compile(
-        ["pdpb.proto", "keyspacepb.proto", "tikvpb.proto", "flaredb.proto"],
+        [
+            "pdpb.proto",
+            "keyspacepb.proto",
+            "tikvpb.proto",
+            "flaredb.proto",
+            "recovery.proto",
+        ],
         roots,
     )?;
     tonic_prost_build::configure().bytes(".").compile_fds(fds)?;

@@ -22,6 +22,7 @@ pub mod gateway;
 pub mod metrics;
 mod pd;
 mod raw;
+mod recovery;
 mod region;
 mod router;
 pub mod summary;

@@ -123,7 +123,7 @@ impl Pd {
     }
 
     /// One call, at whoever leads, until it succeeds or is refused. All of these calls may be repeated.
-    async fn call<T, F>(&self, attempt: impl Fn(Channel) -> F) -> Result<T>
+    pub(crate) async fn call<T, F>(&self, attempt: impl Fn(Channel) -> F) -> Result<T>
     where
         F: Future<Output = std::result::Result<T, Status>>,
     {
@@ -160,7 +160,7 @@ impl Pd {
     }
 
     /// One call that is not repeated once a placement driver may have taken it.
-    async fn once<T, F>(&self, attempt: impl Fn(Channel) -> F) -> Result<T>
+    pub(crate) async fn once<T, F>(&self, attempt: impl Fn(Channel) -> F) -> Result<T>
     where
         F: Future<Output = std::result::Result<T, Status>>,
     {

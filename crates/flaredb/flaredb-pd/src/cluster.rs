@@ -8,6 +8,8 @@ use flaredb_core::map::RegionMap;
 use flaredb_core::safepoint::{self, Barrier};
 use tokio::time::Instant;
 
+use crate::restore::RestoreRecord;
+
 /// A store that is silent for so long takes no replicas and no leaders.
 pub(crate) const SILENT: Duration = Duration::from_secs(5);
 
@@ -70,6 +72,15 @@ pub(crate) struct DatabaseRecord {
     /// Stands in its clients' certificates.
     #[prost(uint64, tag = "9")]
     pub(crate) generation: u64,
+    /// Found on the stores without a record; its stage is `Gone` until it is adopted or deleted.
+    #[prost(bool, tag = "20")]
+    pub(crate) orphan: bool,
+    /// The Chainfire cluster in which the operator last changed it; 0: not known.
+    #[prost(fixed64, tag = "21")]
+    pub(crate) changed_in: u64,
+    /// The first revision of the rules that has that change; 0: not known.
+    #[prost(uint64, tag = "22")]
+    pub(crate) changed_at: u64,
 }
 
 /// The project that a database belongs to.
@@ -160,6 +171,9 @@ pub(crate) struct Cluster {
     pub(crate) full: BTreeSet<KeyspaceId>,
     /// Grows with everything that stores have to know of databases, also from leader to leader.
     pub(crate) rules_revision: u64,
+    /// The revision of the rules at the start of this term.
+    pub(crate) first_rules_revision: u64,
+    pub(crate) restore: RestoreRecord,
 }
 
 impl Cluster {

@@ -42,13 +42,14 @@ const PAUSE: Duration = Duration::from_millis(200);
 const ERASE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Serves the operator.
+#[derive(Clone)]
 pub(crate) struct DatabaseService {
     pub(crate) shared: Shared,
     pub(crate) grants: Arc<Grants>,
 }
 
 impl DatabaseService {
-    fn check_operator<T>(&self, request: &Request<T>) -> Result<(), Status> {
+    pub(crate) fn check_operator<T>(&self, request: &Request<T>) -> Result<(), Status> {
         match access(&self.shared, &self.grants, request)? {
             Access::All => Ok(()),
             Access::Some(_) => Err(Status::permission_denied(
@@ -58,12 +59,13 @@ impl DatabaseService {
     }
 
     /// The database as it is once the stores go by its record, or when that takes too long.
-    async fn known_to_all(
+    pub(crate) async fn known_to_all(
         &self,
         id: KeyspaceId,
+        began: Instant,
         usable: fn(&Database) -> bool,
     ) -> Result<Option<Database>, Status> {
-        let end = Instant::now() + MAKING_PATIENCE;
+        let end = began + MAKING_PATIENCE;
         loop {
             let term = self.shared.term()?;
             let shown = term.cluster().shown_database(id);
@@ -76,7 +78,7 @@ impl DatabaseService {
     }
 }
 
-fn deleted() -> Status {
+pub(crate) fn deleted() -> Status {
     Status::aborted("the database was deleted meanwhile")
 }
 
@@ -84,13 +86,18 @@ fn deleted() -> Status {
 impl Databases for DatabaseService {
     async fn create(&self, request: Request<CreateRequest>) -> Result<Response<Database>, Status> {
         self.check_operator(&request)?;
-        let request = request.into_inner();
+        let (request, began) = (request.into_inner(), Instant::now());
+        check(&request)?;
+        // A new term knows the next number once the stores have reported.
+        while self.shared.term()?.cluster().next_keyspace().is_err() && began.elapsed() < MAKING_PATIENCE {
+            sleep(PAUSE).await;
+        }
         let id = self
             .shared
             .ask(|reply| Event::CreateDatabase(request, reply))
             .await?;
         let shown = self
-            .known_to_all(id, |database| database.state() != DatabaseState::Making)
+            .known_to_all(id, began, |database| database.state() != DatabaseState::Making)
             .await?;
         shown.map(Response::new).ok_or_else(deleted)
     }
@@ -102,7 +109,7 @@ impl Databases for DatabaseService {
             .shared
             .ask(|reply| Event::ChangeDatabase(request, reply))
             .await?;
-        let shown = self.known_to_all(id, |_| true).await?;
+        let shown = self.known_to_all(id, Instant::now(), |_| true).await?;
         shown.map(Response::new).ok_or_else(deleted)
     }
 
@@ -129,7 +136,7 @@ impl Databases for DatabaseService {
             .shared
             .ask(|reply| Event::DeleteDatabase(name, reply))
             .await?;
-        let shown = self.known_to_all(id, |_| true).await?;
+        let shown = self.known_to_all(id, Instant::now(), |_| true).await?;
         let gone = Database {
             keyspace: id.0,
             state: DatabaseState::Deleting.into(),
@@ -174,6 +181,21 @@ impl Cluster {
             .collect()
     }
 
+    /// Fails when the name is taken or there are too many databases.
+    pub(crate) fn check_room_for(&self, name: &str) -> Result<(), Status> {
+        if self.keyspaces().iter().any(|(taken, _)| taken == name) {
+            return Err(Status::already_exists(format!(
+                "there is a database `{name}` already"
+            )));
+        }
+        let living = self.databases.values().filter(|r| r.stage() != Stage::Gone);
+        if living.count() >= MAX_DATABASES {
+            let why = format!("there are {MAX_DATABASES} databases; delete some first");
+            return Err(Status::resource_exhausted(why));
+        }
+        Ok(())
+    }
+
     /// Takes over a record, and what follows from it.
     pub(crate) fn set_database(&mut self, record: DatabaseRecord) {
         self.databases.insert(KeyspaceId(record.id), record);
@@ -205,7 +227,7 @@ impl Cluster {
     }
 
     /// Bytes and regions of a keyspace, as reported last.
-    fn used(&self, id: KeyspaceId) -> (u64, u32) {
+    pub(crate) fn used(&self, id: KeyspaceId) -> (u64, u32) {
         let (mut bytes, mut regions) = (0, 0);
         for mode in [Mode::Raw, Mode::Txn] {
             let (start, end) = bounds(mode, id);
@@ -294,11 +316,11 @@ impl From<Project> for ProjectRecord {
 }
 
 /// Random, so that nobody gets a certificate ahead for the time after a revocation; small enough for any reader of JSON.
-fn new_generation() -> u64 {
+pub(crate) fn new_generation() -> u64 {
     rand::random_range(1..1 << 53)
 }
 
-fn check(request: &CreateRequest) -> Result<(), Status> {
+pub(crate) fn check(request: &CreateRequest) -> Result<(), Status> {
     let name = request.name.parse::<Name>();
     name.map_err(|error| Status::invalid_argument(error.to_string()))?;
     check_readers(&request.identities, request.project.as_ref())
@@ -335,22 +357,14 @@ impl Owner {
         &mut self,
         request: CreateRequest,
     ) -> Result<Result<KeyspaceId, Status>, KeepError> {
-        if let Err(status) = check(&request) {
-            return Ok(Err(status));
-        }
         let next = {
             let cluster = self.term.cluster();
-            if cluster.keyspaces().iter().any(|(name, _)| *name == request.name) {
-                let why = format!("there is a database `{}` already", request.name);
-                return Ok(Err(Status::already_exists(why)));
+            let not_ready = |why| Status::unavailable(format!("{why}; `hearth db status` shows the stores"));
+            let room = cluster.check_room_for(&request.name);
+            match room.and_then(|()| cluster.next_keyspace().map_err(not_ready)) {
+                Ok(next) => next,
+                Err(status) => return Ok(Err(status)),
             }
-            let living = cluster.databases.values().filter(|r| r.stage() != Stage::Gone);
-            if living.count() >= MAX_DATABASES {
-                let why = format!("there are {MAX_DATABASES} databases; delete some first");
-                return Ok(Err(Status::resource_exhausted(why)));
-            }
-            let last = cluster.databases.keys().next_back().map_or(0, |id| id.0);
-            last.max(BUILT_IN.len() as u32 - 1) + 1
         };
         if next > MAX_KEYSPACE_ID {
             let why = "all numbers of databases are used up";
@@ -366,14 +380,25 @@ impl Owner {
             created_at_ms: now_ms(),
             project: request.project.map(ProjectRecord::from),
             generation: new_generation(),
+            ..DatabaseRecord::default()
         };
         self.note_database(record).await?;
         Ok(Ok(KeyspaceId(next)))
     }
 
-    async fn note_database(&self, record: DatabaseRecord) -> Result<(), KeepError> {
+    /// Writes a change that the operator asked for. No store's rules override it.
+    pub(crate) async fn note_database(&self, mut record: DatabaseRecord) -> Result<(), KeepError> {
+        {
+            let cluster = self.term.cluster();
+            record.changed_in = cluster.restore.chainfire;
+            record.changed_at = cluster.rules_revision + 1;
+        }
+        self.write_database(record).await
+    }
+
+    pub(crate) async fn write_database(&self, record: DatabaseRecord) -> Result<(), KeepError> {
         self.keep.database(&record).await?;
-        tracing::info!(database = record.name, stage = ?record.stage(), "a database changes");
+        tracing::info!(database = record.name, stage = ?record.stage(), record.orphan, "a database changes");
         self.term.cluster().set_database(record);
         Ok(())
     }
@@ -385,9 +410,12 @@ impl Owner {
             return Err(Status::failed_precondition(why));
         }
         let cluster = self.term.cluster();
-        let mut living = cluster.databases.values().filter(|r| r.stage() != Stage::Gone);
-        // The last one of that name: those before it are just being deleted.
-        let found = living.rfind(|record| record.name == name).cloned();
+        let living = cluster.databases.values().filter(|r| r.stage() != Stage::Gone);
+        // Others of that name are just being deleted.
+        let named = living.filter(|record| record.name == name);
+        let found = named
+            .max_by_key(|record| record.stage() == Stage::Enabled)
+            .cloned();
         found.ok_or_else(|| Status::not_found(format!("there is no database `{name}`")))
     }
 

@@ -64,6 +64,7 @@ impl Owner {
             Err(why) => return Ok(Err(Status::invalid_argument(why))),
         };
         if request.change() == StoreChange::Remove {
+            self.settle_store(record.id, 0).await?;
             self.keep.forget_store(record.id).await?;
             self.term.cluster().stores.remove(&record.id);
         } else {

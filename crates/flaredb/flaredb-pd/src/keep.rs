@@ -8,6 +8,7 @@ use hearth_service::format::{Format, VersionError};
 use prost::Message;
 
 use crate::cluster::{BarrierRecord, Cluster, ClusterRecord, DatabaseRecord, Store, StoreRecord};
+use crate::restore::{RESTORE_KEY, RestoreRecord};
 
 pub(crate) const LEADER: &str = "/flaredb/v1/leader";
 /// The version of all records below, as a decimal number. Version 1 does not write the key.
@@ -145,6 +146,11 @@ impl Keep {
 
     pub(crate) async fn ids(&self, next: u64) -> Result<(), KeepError> {
         self.write(vec![Op::put(IDS, next.to_string())]).await
+    }
+
+    pub(crate) async fn restore(&self, record: &RestoreRecord) -> Result<(), KeepError> {
+        self.write(vec![Op::put(RESTORE_KEY, record.encode_to_vec())])
+            .await
     }
 
     pub(crate) async fn gc(&self, safe_point: u64) -> Result<(), KeepError> {

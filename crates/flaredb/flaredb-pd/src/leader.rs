@@ -12,8 +12,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use chainfire_client::{Client, KeepAlive, LeaseState};
 use flaredb_client::wire::own::{
-    ChangeRequest, ChangeStoreReply, ChangeStoreRequest, CreateRequest, HeartbeatReply, HeartbeatRequest,
-    JoinReply, JoinRequest, RegionReport, SettleReply, SettleRequest, StoreAddress,
+    AdoptOrphanRequest, ChangeRequest, ChangeStoreReply, ChangeStoreRequest, CreateRequest, HeartbeatReply,
+    HeartbeatRequest, JoinReply, JoinRequest, ReconcileRequest, RegionReport, Rules, SettleReply,
+    SettleRequest, StoreAddress,
 };
 use flaredb_core::deadlock::Waits;
 use flaredb_core::keys::{BUILT_IN, KeyspaceId};
@@ -32,6 +33,7 @@ use crate::databases;
 use crate::gc::{BarrierWish, Wish};
 use crate::keep::{Keep, KeepError, LEADER};
 use crate::plan::{MAX_ORDERS, Settings};
+use crate::restore;
 
 /// A leader that is gone is replaced after this.
 const LEASE_TTL_S: i64 = 5;
@@ -68,6 +70,9 @@ pub(crate) enum Event {
     DeleteDatabase(String, Reply<KeyspaceId>),
     /// The content of a deleted one is removed.
     Erased(KeyspaceId, Reply<()>),
+    Reconcile(Box<ReconcileRequest>, Reply<Rules>),
+    AdoptOrphan(AdoptOrphanRequest, Reply<KeyspaceId>),
+    DeleteOrphan(KeyspaceId, Reply<()>),
 }
 
 pub(crate) type Reply<T> = oneshot::Sender<Result<T, Status>>;
@@ -228,9 +233,11 @@ impl Leader {
             won = election.campaign(&lease, &self.value) => won?,
         };
         let keep = Keep::new(self.client.clone(), &leadership);
-        let kept = keep.load().await?;
+        let mut kept = keep.load().await?;
+        restore::begin_term(&self.client, &keep, &mut kept, now_ms()).await?;
         let mut cluster = kept.cluster;
         cluster.rules_revision = now_ms();
+        cluster.first_rules_revision = cluster.rules_revision;
         cluster.note_ready();
         if cluster.record.id == 0 {
             // Small enough for clients that keep it in a signed number.
@@ -314,6 +321,9 @@ impl Owner {
                 Event::ChangeDatabase(request, reply) => answer(reply, self.change_database(request).await)?,
                 Event::DeleteDatabase(name, reply) => answer(reply, self.delete_database(&name).await)?,
                 Event::Erased(id, reply) => answer(reply, self.erased(id).await)?,
+                Event::Reconcile(request, reply) => answer(reply, self.reconcile(*request).await)?,
+                Event::AdoptOrphan(request, reply) => answer(reply, self.adopt_orphan(request).await)?,
+                Event::DeleteOrphan(id, reply) => answer(reply, self.delete_orphan(id).await)?,
             }
         }
         Ok(())
@@ -469,6 +479,9 @@ impl Owner {
                 self.keep
                     .regions(std::slice::from_ref(&entry.region), gone)
                     .await?;
+            }
+            if let Some((_, keyspace)) = entry.region.keyspace() {
+                self.note_keyspace(keyspace).await?;
             }
             self.term.cluster().regions.take(entry);
         }

@@ -20,6 +20,7 @@
 //!   /flaredb/v1/gckeyspaces/ID  that of one, where it is later
 //!   /flaredb/v1/barriers/...    what services keep from being collected
 //!   /flaredb/v1/databases/ID    a tenant's database: name, who reaches it, what it may use
+//!   /flaredb/v1/restore         the Chainfire cluster that all this was written in (`restore.rs`)
 //!   /flaredb/v1/stores/ID       a store: name, disk, address
 //!   /flaredb/v1/regions/ID      a region, as its leader reported it last
 //! ```
@@ -33,9 +34,11 @@ mod gc;
 mod http;
 mod keep;
 mod leader;
+mod orphans;
 mod pd;
 mod placement;
 mod plan;
+mod restore;
 mod start;
 mod version1;
 

@@ -29,7 +29,7 @@ pub(crate) struct PlacementService {
     pub(crate) grants: Arc<Grants>,
 }
 
-fn check_store<T>(request: &Request<T>) -> Result<(), Status> {
+pub(crate) fn check_store<T>(request: &Request<T>) -> Result<(), Status> {
     match request.extensions().get::<PeerIdentity>() {
         Some(identity) if identity.path == STORE_IDENTITY => Ok(()),
         _ => Err(Status::permission_denied("only stores may say this")),

@@ -8,6 +8,7 @@ use chainfire_client::wire::etcdserverpb::kv_server::KvServer;
 use flaredb_client::wire::keyspacepb::keyspace_server::KeyspaceServer;
 use flaredb_client::wire::own::databases_server::DatabasesServer;
 use flaredb_client::wire::own::placement_server::PlacementServer;
+use flaredb_client::wire::own::recovery_server::RecoveryServer;
 use flaredb_client::wire::pdpb::pd_server::PdServer;
 use flaredb_core::access::Grants;
 use flaredb_core::keys::KeyspaceId;
@@ -130,6 +131,7 @@ pub async fn run(config: Config, tasks: Tasks) -> Result<(), ServerError> {
     health.ready();
     let routes = Routes::new(PdServer::new(service.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(KeyspaceServer::new(service))
+        .add_service(RecoveryServer::new(databases.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(DatabasesServer::new(databases))
         .add_service(KvServer::new(etcd))
         .add_service(health::grpc("pdpb.PD", &tasks).await)

@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use flaredb_client::Pd;
 use flaredb_client::wire::own::operator::Act;
-use flaredb_client::wire::own::{HeartbeatReply, HeartbeatRequest, JoinRequest, Operator, RegionReport};
+use flaredb_client::wire::own::{
+    HeartbeatReply, HeartbeatRequest, JoinRequest, Operator, ReconcileRequest, RegionReport, Rules,
+};
 use flaredb_core::keys::KeyspaceId;
 use flaredb_core::merge::Merging;
 use flaredb_core::region::{Epoch, Region};
@@ -61,6 +63,8 @@ pub(crate) struct Heart {
     pub(crate) addresses: Addresses,
     pub(crate) identity: Identity,
     pub(crate) join: JoinRequest,
+    /// The cluster that this store belongs to.
+    pub(crate) cluster: u64,
     pub(crate) data_dir: std::path::PathBuf,
     pub(crate) region_max_bytes: u64,
     pub(crate) region_max_keys: u64,
@@ -93,6 +97,8 @@ impl Heart {
             let pause = if self.store.tables.is_bootstrapped()? {
                 if let Err(error) = self.beat(&mut introduced, &mut heard).await {
                     heard.regions.clear();
+                    // The driver may come back from a backup that does not know this store.
+                    introduced = false;
                     let error = error.to_string();
                     if told != error {
                         tracing::warn!(%error, "the placement driver does not hear this store");
@@ -144,6 +150,7 @@ impl Heart {
 
     async fn beat(&self, introduced: &mut bool, heard: &mut Heard) -> flaredb_client::Result<()> {
         if !*introduced {
+            self.reconcile(None).await?;
             // It may have another address than before its last start, and heart-beats do not tell it.
             self.pd.join(&self.join).await?;
             *introduced = true;
@@ -157,12 +164,27 @@ impl Heart {
         for store in &reply.stores {
             self.addresses.set(store.store, &store.address);
         }
-        if let Some(rules) = reply.rules.clone()
+        if reply.rules.is_some() {
+            self.reconcile(reply.rules.clone()).await?;
+        }
+        self.act(reply).await;
+        Ok(())
+    }
+
+    /// Replaces the rules on disk, but reports them first: after a restore of Chainfire they are the only record of newer databases
+    /// and revocations. `offered` is used when the driver is too old to take the report.
+    async fn reconcile(&self, offered: Option<Rules>) -> flaredb_client::Result<()> {
+        let request = ReconcileRequest {
+            cluster: self.cluster,
+            store: Some(self.join.clone()),
+            replicas: u32::try_from(self.store.shared.lock().len()).unwrap_or(u32::MAX),
+            rules: Some(self.store.rules.kept()),
+        };
+        if let Some(rules) = self.pd.reconcile(&request).await?.or(offered)
             && let Err(error) = self.store.rules.set(rules)
         {
             tracing::error!(%error, "the rules for databases cannot be kept; see to the disk");
         }
-        self.act(reply).await;
         Ok(())
     }
 

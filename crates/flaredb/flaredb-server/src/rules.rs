@@ -103,6 +103,19 @@ impl Rules {
         self.current().revision
     }
 
+    /// The rules as the placement driver sent them last.
+    pub(crate) fn kept(&self) -> own::Rules {
+        let current = self.current();
+        own::Rules {
+            revision: current.revision,
+            databases: current
+                .databases
+                .values()
+                .map(|database| database.rule.clone())
+                .collect(),
+        }
+    }
+
     /// Goes by other rules from now on.
     pub(crate) fn set(&self, rules: own::Rules) -> io::Result<()> {
         let new = self.dir.join("rules.new");

@@ -178,6 +178,7 @@ pub async fn run(config: Config, tasks: Tasks) -> Result<(), ServerError> {
         addresses,
         identity: identity.clone(),
         join,
+        cluster: file.cluster,
         data_dir: dir,
         region_max_bytes: config.flaredb.region_max_bytes,
         region_max_keys: config.flaredb.region_max_keys,

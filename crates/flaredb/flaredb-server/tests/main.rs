@@ -15,6 +15,7 @@ mod ports;
 mod python;
 mod raw;
 mod repair;
+mod restore;
 mod tikv_client;
 mod transactions;
 mod versions;

@@ -1,0 +1,56 @@
+//! Calls that reconcile the placement driver with the stores after a restore of Chainfire (`proto/flaredb/recovery.proto`).
+
+use crate::wire::own::recovery_client::RecoveryClient;
+use crate::wire::own::{
+    AdoptOrphanRequest, Database, DeleteOrphanRequest, ListOrphansReply, ListOrphansRequest,
+    ReconcileRequest, Rules,
+};
+use crate::{Pd, Result};
+
+/// True for the answer of a placement driver whose release has no recovery service.
+fn is_unsupported(status: &tonic::Status) -> bool {
+    status.code() == tonic::Code::Unimplemented
+}
+
+impl Pd {
+    /// Reports the rules on a store's disk and returns the current ones; `None` from an older placement driver.
+    pub async fn reconcile(&self, request: &ReconcileRequest) -> Result<Option<Rules>> {
+        self.call(|channel| async move {
+            match RecoveryClient::new(channel).reconcile(request.clone()).await {
+                Err(status) if is_unsupported(&status) => Ok(None),
+                reply => Ok(Some(reply?.into_inner())),
+            }
+        })
+        .await
+    }
+
+    /// Lists the keyspaces that belong to no database. An older placement driver knows of none.
+    pub async fn orphans(&self) -> Result<ListOrphansReply> {
+        self.call(|channel| async move {
+            match RecoveryClient::new(channel)
+                .list_orphans(ListOrphansRequest {})
+                .await
+            {
+                Err(status) if is_unsupported(&status) => Ok(ListOrphansReply::default()),
+                reply => Ok(reply?.into_inner()),
+            }
+        })
+        .await
+    }
+
+    /// Makes an orphaned keyspace a database again, with its data.
+    pub async fn adopt_orphan(&self, request: &AdoptOrphanRequest) -> Result<Database> {
+        let reply = self
+            .once(|channel| async move { RecoveryClient::new(channel).adopt_orphan(request.clone()).await })
+            .await?;
+        Ok(reply.into_inner())
+    }
+
+    /// Starts erasing an orphaned keyspace.
+    pub async fn delete_orphan(&self, keyspace: u32) -> Result<()> {
+        let request = DeleteOrphanRequest { keyspace };
+        self.once(|channel| async move { RecoveryClient::new(channel).delete_orphan(request).await })
+            .await
+            .map(drop)
+    }
+}

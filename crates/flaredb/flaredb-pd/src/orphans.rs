@@ -1,0 +1,128 @@
+//! The recovery service: stores report their rules, and the operator lists, adopts and deletes orphaned databases.
+//!
+//! ```text
+//!   found on the stores --> orphan --adopt--> ready
+//!                              '----delete--> deleting --> gone
+//! ```
+
+use flaredb_client::wire::own::recovery_server::Recovery;
+use flaredb_client::wire::own::{
+    AdoptOrphanRequest, CreateRequest, Database, DatabaseState, DeleteOrphanReply, DeleteOrphanRequest,
+    ListOrphansReply, ListOrphansRequest, OrphanDatabase, ReconcileRequest, Rules,
+};
+use flaredb_core::keys::KeyspaceId;
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
+
+use crate::cluster::{DatabaseRecord, ProjectRecord, Stage};
+use crate::databases::{DatabaseService, check, deleted, new_generation};
+use crate::keep::KeepError;
+use crate::leader::{Event, Owner, now_ms};
+use crate::placement::check_store;
+
+#[tonic::async_trait]
+impl Recovery for DatabaseService {
+    async fn reconcile(&self, request: Request<ReconcileRequest>) -> Result<Response<Rules>, Status> {
+        check_store(&request)?;
+        let request = Box::new(request.into_inner());
+        let rules = self.shared.ask(|reply| Event::Reconcile(request, reply)).await?;
+        Ok(Response::new(rules))
+    }
+
+    async fn list_orphans(
+        &self,
+        request: Request<ListOrphansRequest>,
+    ) -> Result<Response<ListOrphansReply>, Status> {
+        self.check_operator(&request)?;
+        let term = self.shared.term()?;
+        let cluster = term.cluster();
+        let orphans = cluster.databases.iter().filter(|(_, record)| record.orphan);
+        let orphans = orphans.map(|(id, record)| OrphanDatabase {
+            keyspace: id.0,
+            name: record.name.clone(),
+            project_id: record.project.clone().unwrap_or_default().id,
+            used_bytes: cluster.used(*id).0,
+        });
+        Ok(Response::new(ListOrphansReply {
+            orphans: orphans.collect(),
+            not_ready: cluster.next_keyspace().err().unwrap_or_default(),
+        }))
+    }
+
+    async fn adopt_orphan(&self, request: Request<AdoptOrphanRequest>) -> Result<Response<Database>, Status> {
+        self.check_operator(&request)?;
+        let (request, began) = (request.into_inner(), Instant::now());
+        let id = self
+            .shared
+            .ask(|reply| Event::AdoptOrphan(request, reply))
+            .await?;
+        let usable = |database: &Database| database.state() != DatabaseState::Making;
+        let shown = self.known_to_all(id, began, usable).await?;
+        shown.map(Response::new).ok_or_else(deleted)
+    }
+
+    async fn delete_orphan(
+        &self,
+        request: Request<DeleteOrphanRequest>,
+    ) -> Result<Response<DeleteOrphanReply>, Status> {
+        self.check_operator(&request)?;
+        let id = KeyspaceId(request.into_inner().keyspace);
+        self.shared.ask(|reply| Event::DeleteOrphan(id, reply)).await?;
+        Ok(Response::new(DeleteOrphanReply {}))
+    }
+}
+
+impl Owner {
+    fn orphan(&self, id: KeyspaceId) -> Result<DatabaseRecord, Status> {
+        let record = self.term.cluster().databases.get(&id).cloned();
+        let missing = || Status::not_found(format!("there is no orphaned database with the number {}", id.0));
+        record.filter(|record| record.orphan).ok_or_else(missing)
+    }
+
+    pub(crate) async fn adopt_orphan(
+        &mut self,
+        request: AdoptOrphanRequest,
+    ) -> Result<Result<KeyspaceId, Status>, KeepError> {
+        let id = KeyspaceId(request.keyspace);
+        let wanted = CreateRequest {
+            name: request.name,
+            project: request.project,
+            ..CreateRequest::default()
+        };
+        let checked = check(&wanted).and_then(|()| self.term.cluster().check_room_for(&wanted.name));
+        let orphan = match checked.and_then(|()| self.orphan(id)) {
+            Ok(orphan) => orphan,
+            Err(status) => return Ok(Err(status)),
+        };
+        // The store that reported it may have missed a revocation, so no earlier credential is trusted.
+        self.note_database(DatabaseRecord {
+            name: wanted.name,
+            stage: Stage::Enabled.into(),
+            orphan: false,
+            identities: Vec::new(),
+            project: wanted.project.map(ProjectRecord::from),
+            generation: new_generation(),
+            created_at_ms: now_ms(),
+            ..orphan
+        })
+        .await?;
+        Ok(Ok(id))
+    }
+
+    pub(crate) async fn delete_orphan(&mut self, id: KeyspaceId) -> Result<Result<(), Status>, KeepError> {
+        let orphan = match self.orphan(id) {
+            Ok(orphan) => orphan,
+            Err(status) => return Ok(Err(status)),
+        };
+        self.note_database(DatabaseRecord {
+            // Its old name may belong to a live database, which lookups by name must keep finding.
+            name: format!("orphan.{}", id.0),
+            stage: Stage::Deleting.into(),
+            orphan: false,
+            project: None,
+            ..orphan
+        })
+        .await?;
+        Ok(Ok(()))
+    }
+}

@@ -1,0 +1,425 @@
+//! Keeps numbers, timestamps and credentials from being reused after Chainfire was restored from a backup.
+//!
+//! The driver's records go back to the time of the backup; the stores do not. A restore is recognised by Chainfire's cluster id,
+//! which the driver keeps in [`RestoreRecord`]. State written by a release without that record may or may not have been restored,
+//! so every step here is also harmless after a plain upgrade.
+//!
+//! | what | why it is not reused |
+//! |---|---|
+//! | region and store ids | they continue at the wall clock's milliseconds |
+//! | timestamps | they continue beyond every window that the lost terms can have opened |
+//! | keyspace numbers | they continue behind the last cut that the regions' leaders report |
+//! | certificate generations, owners | the newest rules on a store's disk replace the backup's |
+
+use chainfire_client::Client;
+use chainfire_client::wire::etcdserverpb::RangeRequest;
+use flaredb_client::wire::own::{ReconcileRequest, Rule, Rules};
+use flaredb_core::keys::{BUILT_IN, KeyspaceId, MAX_KEYSPACE_ID, Mode, keyspace_of, prefix};
+use flaredb_core::tso::WINDOW_MS;
+use prost::Message;
+use tonic::Status;
+
+use crate::cluster::{Cluster, DatabaseRecord, ProjectRecord, Stage, StoreRecord};
+use crate::databases::new_generation;
+use crate::keep::{Keep, KeepError, Kept};
+use crate::leader::Owner;
+
+pub(crate) const RESTORE_KEY: &str = "/flaredb/v1/restore";
+/// The version of [`RestoreRecord`] that this build writes.
+const VERSION: u32 = 1;
+/// A window this far ahead of the clock was opened while the clock was wrong.
+const CLOCK_ERROR_MS: u64 = 60_000;
+/// How far such a window is moved on. Until the clock catches up, each term moves it by one window only.
+const CLOCK_ERROR_JUMP_MS: u64 = 24 * 3_600_000;
+
+/// Which Chainfire cluster the driver's records were written in, and how far they are reconciled with the stores.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(crate) struct RestoreRecord {
+    #[prost(uint32, tag = "1")]
+    version: u32,
+    #[prost(fixed64, tag = "2")]
+    pub(crate) chainfire: u64,
+    #[prost(enumeration = "Origin", tag = "3")]
+    origin: i32,
+    /// Stores that have reported their rules, or were removed, in this Chainfire cluster.
+    #[prost(uint64, repeated, tag = "4")]
+    settled_stores: Vec<u64>,
+    /// Revision of the newest rules that a store has brought from before the restore.
+    #[prost(uint64, tag = "5")]
+    newest_rules: u64,
+}
+
+/// Where the records came from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
+#[repr(i32)]
+enum Origin {
+    /// They were first written in this Chainfire cluster.
+    Fresh = 0,
+    /// An older release wrote them, here or in a backup.
+    Unknown = 1,
+    Restored = 2,
+}
+
+/// Recognises a restore at the start of a term and moves the counters past everything that the lost terms gave out.
+pub(crate) async fn begin_term(
+    client: &Client,
+    keep: &Keep,
+    kept: &mut Kept,
+    now_ms: u64,
+) -> Result<(), KeepError> {
+    let request = RangeRequest {
+        key: RESTORE_KEY.into(),
+        ..RangeRequest::default()
+    };
+    let reply = client.range(request).await?;
+    let chainfire = reply.header.map_or(0, |header| header.cluster_id);
+    let stored = reply.kvs.first().map(|kv| RestoreRecord::decode(&*kv.value));
+    let stored = stored
+        .transpose()
+        .map_err(|_| KeepError::Damaged("restore record"))?;
+    let origin = match stored {
+        Some(record) if record.version > VERSION => {
+            return Err(KeepError::Damaged("restore record (a newer release wrote it)"));
+        }
+        Some(record) if record.chainfire == chainfire => {
+            kept.cluster.restore = record;
+            return Ok(());
+        }
+        Some(_) => Origin::Restored,
+        None if kept.cluster.record.id == 0 => Origin::Fresh,
+        None => Origin::Unknown,
+    };
+    if origin != Origin::Fresh {
+        tracing::info!(?origin, "reconciling the records with the stores");
+        kept.next_id = next_id(kept.next_id, now_ms);
+        kept.tso_until_ms = next_window(kept.tso_until_ms, now_ms);
+        keep.ids(kept.next_id).await?;
+        keep.tso(kept.tso_until_ms).await?;
+    }
+    kept.cluster.restore = RestoreRecord {
+        version: VERSION,
+        chainfire,
+        origin: origin.into(),
+        ..RestoreRecord::default()
+    };
+    keep.restore(&kept.cluster.restore).await
+}
+
+/// Ids are given out far more slowly than one a millisecond, so the clock is ahead of all of them, also when the same backup is
+/// restored twice. The fixed jump covers a clock that was set back.
+fn next_id(kept: u64, now_ms: u64) -> u64 {
+    const JUMP: u64 = 1_000_000;
+    now_ms.max(kept + JUMP)
+}
+
+fn next_window(kept_until_ms: u64, now_ms: u64) -> u64 {
+    if kept_until_ms > now_ms + CLOCK_ERROR_MS {
+        kept_until_ms + CLOCK_ERROR_JUMP_MS
+    } else {
+        kept_until_ms.max(now_ms) + 2 * WINDOW_MS
+    }
+}
+
+impl Cluster {
+    /// The lowest keyspace number that was never used, or why it is not known yet.
+    ///
+    /// Every database is cut off the front of the last region of each mode. Those two regions are replicated, so their leaders
+    /// know the last cut even when some stores are down.
+    pub(crate) fn next_keyspace(&self) -> Result<u32, String> {
+        if !self.record.bootstrapped {
+            return Err("FlareDB is still waiting for its first stores".to_owned());
+        }
+        let recorded = self.databases.keys().next_back().map_or(0, |id| id.0 + 1);
+        let mut next = recorded.max(BUILT_IN.len() as u32);
+        for mode in [Mode::Raw, Mode::Txn] {
+            let last = self.regions.find(&prefix(mode, KeyspaceId(MAX_KEYSPACE_ID)));
+            let Some(last) = last.filter(|entry| self.is_reconciled(entry.leader)) else {
+                return Err("the region that new databases are cut from has no leader".to_owned());
+            };
+            next = next.max(keyspace_of(&last.region.start).map_or(0, |(_, id)| id.0));
+        }
+        Ok(next)
+    }
+
+    /// Whether the store has taken rules from this term, which it does only after it has reported its own.
+    fn is_reconciled(&self, store: u64) -> bool {
+        let this_term = self.first_rules_revision..=self.rules_revision;
+        let store = self.stores.get(&store);
+        store.is_some_and(|store| store.heard.is_some() && this_term.contains(&store.rules))
+    }
+
+    /// Whether a store that has no record joined after the backup.
+    fn may_readmit(&self, request: &ReconcileRequest, id: u64) -> bool {
+        let plausible = match self.restore.origin() {
+            Origin::Fresh => false,
+            // An older release kept no trace of the stores it removed, but it removed only empty ones.
+            Origin::Unknown => request.replicas > 0,
+            Origin::Restored => true,
+        };
+        plausible && !self.restore.settled_stores.contains(&id)
+    }
+
+    /// The records that change because a store brings newer rules from before the restore.
+    fn corrected_by(&self, rules: &Rules) -> Vec<DatabaseRecord> {
+        let from_backup = self.databases.values().filter(|record| {
+            record.stage() == Stage::Enabled
+                && record.changed_in != self.restore.chainfire
+                && record.changed_at <= rules.revision
+        });
+        let corrected = from_backup.filter_map(|record| {
+            let corrected = match rules.databases.iter().find(|rule| rule.keyspace == record.id) {
+                Some(rule) if rule.name == record.name => with_access_of(record, rule),
+                // Deleted after the backup: it comes back empty, but its certificates stay invalid.
+                None if record.changed_at > 0 || record.created_at_ms < rules.revision => DatabaseRecord {
+                    generation: new_generation(),
+                    identities: Vec::new(),
+                    ..record.clone()
+                },
+                _ => return None,
+            };
+            (corrected != *record).then_some(corrected)
+        });
+        corrected.collect()
+    }
+}
+
+/// The record with the owner, certificate generation and identities of a rule. Inverse of `DatabaseRecord::readers`.
+fn with_access_of(record: &DatabaseRecord, rule: &Rule) -> DatabaseRecord {
+    let [identities @ .., clients, _gateway] = rule.identities.as_slice() else {
+        return record.clone();
+    };
+    let parts: Vec<&str> = clients.split('/').collect();
+    let ["database", project, _name, generation] = parts.as_slice() else {
+        return record.clone();
+    };
+    let Ok(generation) = u64::from_str_radix(generation, 16) else {
+        return record.clone();
+    };
+    let project = match &record.project {
+        _ if *project == "root" => None,
+        Some(known) if known.id == *project => Some(known.clone()),
+        // Rules carry no project names; access is decided by the id.
+        _ => Some(ProjectRecord {
+            id: (*project).to_owned(),
+            name: (*project).to_owned(),
+        }),
+    };
+    DatabaseRecord {
+        identities: identities.to_vec(),
+        project,
+        generation,
+        ..record.clone()
+    }
+}
+
+/// An orphan is stored as a database that is gone: a release without orphans then neither serves it, erases it nor reuses its number.
+fn orphan(keyspace: u32) -> DatabaseRecord {
+    DatabaseRecord {
+        id: keyspace,
+        stage: Stage::Gone.into(),
+        orphan: true,
+        ..DatabaseRecord::default()
+    }
+}
+
+impl Owner {
+    /// Takes over what a store knows and the records do not; returns the rules that it is to follow.
+    pub(crate) async fn reconcile(
+        &mut self,
+        request: ReconcileRequest,
+    ) -> Result<Result<Rules, Status>, KeepError> {
+        let store = request.store.clone().unwrap_or_default();
+        let (known, readmit) = {
+            let cluster = self.term.cluster();
+            let known = cluster.stores.get(&store.store);
+            let ours = request.cluster == cluster.record.id && store.store != 0;
+            (
+                known.is_some_and(|known| known.record.disk == store.disk),
+                ours && known.is_none() && cluster.may_readmit(&request, store.store),
+            )
+        };
+        if readmit {
+            tracing::warn!(
+                store = store.store,
+                "readmitting a store that joined after the backup"
+            );
+            self.note_store(StoreRecord {
+                id: store.store,
+                name: store.name,
+                disk: store.disk,
+                address: store.address,
+                zone: store.zone,
+                draining: false,
+            })
+            .await?;
+        } else if !known {
+            let why = format!("store {} is not one of this cluster", store.store);
+            return Ok(Err(Status::invalid_argument(why)));
+        }
+        let rules = request.rules.unwrap_or_default();
+        for rule in &rules.databases {
+            let known = self
+                .term
+                .cluster()
+                .databases
+                .get(&KeyspaceId(rule.keyspace))
+                .cloned();
+            if known.is_none_or(|known| known.orphan && known.name.is_empty()) {
+                let record = DatabaseRecord {
+                    name: rule.name.clone(),
+                    quota_bytes: rule.quota_bytes,
+                    quota_rps: rule.quota_rps,
+                    ..with_access_of(&orphan(rule.keyspace), rule)
+                };
+                self.write_database(record).await?;
+            }
+        }
+        let restore = self.term.cluster().restore.clone();
+        if restore.origin() != Origin::Fresh && !restore.settled_stores.contains(&store.store) {
+            if rules.revision > restore.newest_rules {
+                let corrected = self.term.cluster().corrected_by(&rules);
+                for record in corrected {
+                    self.write_database(record).await?;
+                }
+            }
+            self.settle_store(store.store, rules.revision).await?;
+        }
+        Ok(Ok(self.term.cluster().rules()))
+    }
+
+    /// Notes that nothing more is to be learned from a store, and that it is not to be readmitted.
+    pub(crate) async fn settle_store(&self, store: u64, rules_revision: u64) -> Result<(), KeepError> {
+        let mut restore = self.term.cluster().restore.clone();
+        if !restore.settled_stores.contains(&store) {
+            restore.settled_stores.push(store);
+            restore.newest_rules = restore.newest_rules.max(rules_revision);
+            self.keep.restore(&restore).await?;
+            self.term.cluster().restore = restore;
+        }
+        Ok(())
+    }
+
+    /// Records a keyspace that has regions of its own but no database. Its name follows if a store's rules still have it.
+    pub(crate) async fn note_keyspace(&self, id: KeyspaceId) -> Result<(), KeepError> {
+        let built_in = BUILT_IN.iter().any(|(_, built_in)| *built_in == id);
+        if built_in || self.term.cluster().databases.contains_key(&id) {
+            return Ok(());
+        }
+        self.write_database(orphan(id.0)).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flaredb_core::map::Entry;
+    use flaredb_core::region::layout;
+    use tokio::time::Instant;
+
+    use super::*;
+    use crate::cluster::Store;
+
+    const NOW_MS: u64 = 1_800_000_000_000;
+
+    #[test]
+    fn ids_continue_beyond_those_of_an_earlier_restore_of_the_same_backup() {
+        let first = next_id(2_000, NOW_MS);
+        assert!(next_id(2_000, NOW_MS + 60_000) > first + 10_000);
+        assert!(next_id(first, NOW_MS - 60_000) > first + 10_000, "clock set back");
+    }
+
+    #[test]
+    fn timestamps_continue_beyond_the_lost_windows() {
+        assert!(next_window(NOW_MS - 3_600_000, NOW_MS) > NOW_MS + WINDOW_MS);
+        let ahead = NOW_MS + 40 * 86_400_000;
+        assert!(next_window(ahead, NOW_MS) > ahead + 1_000 * WINDOW_MS);
+    }
+
+    #[test]
+    fn no_keyspace_number_is_given_out_until_the_last_regions_have_leaders() {
+        let mut cluster = Cluster::default();
+        cluster.record.bootstrapped = true;
+        (cluster.first_rules_revision, cluster.rules_revision) = (10, 10);
+        for region in layout(&[0, 1, 2].map(KeyspaceId), &[1], 1) {
+            cluster.regions.load(region);
+        }
+        assert!(
+            cluster.next_keyspace().is_err(),
+            "the backup's map is not trusted"
+        );
+        for mut region in layout(&[0, 1, 2, 3, 4].map(KeyspaceId), &[1], 100) {
+            region.epoch.version = 5;
+            cluster.regions.take(Entry {
+                region,
+                leader: 1,
+                ..Entry::default()
+            });
+        }
+        let store = |rules| Store {
+            heard: Some(Instant::now()),
+            rules,
+            ..Store::default()
+        };
+        cluster.stores.insert(1, store(7));
+        assert!(
+            cluster.next_keyspace().is_err(),
+            "the leader has not reported its rules"
+        );
+        cluster.stores.insert(1, store(10));
+        assert_eq!(cluster.next_keyspace(), Ok(5));
+    }
+
+    #[test]
+    fn only_records_from_the_backup_follow_the_stores() {
+        let project = |id: &str| ProjectRecord {
+            id: id.to_owned(),
+            name: id.to_owned(),
+        };
+        let backup = DatabaseRecord {
+            id: 3,
+            name: "shop".to_owned(),
+            identities: vec!["tenant/old".to_owned()],
+            project: Some(project("blue")),
+            generation: 1,
+            changed_in: 7,
+            changed_at: 100,
+            ..DatabaseRecord::default()
+        };
+        let later = DatabaseRecord {
+            identities: vec!["tenant/new".to_owned()],
+            project: Some(project("red")),
+            generation: 0xbeef,
+            ..backup.clone()
+        };
+        let rules = |record: Option<&DatabaseRecord>, revision| {
+            let mut cluster = Cluster::default();
+            record
+                .into_iter()
+                .for_each(|record| cluster.set_database(record.clone()));
+            Rules {
+                revision,
+                ..cluster.rules()
+            }
+        };
+        let mut cluster = Cluster::default();
+        cluster.set_database(backup.clone());
+        cluster.restore.chainfire = 8;
+        assert_eq!(
+            cluster.corrected_by(&rules(Some(&later), 101)),
+            std::slice::from_ref(&later)
+        );
+        assert_eq!(cluster.corrected_by(&rules(Some(&backup), 101)), []);
+        assert_eq!(
+            cluster.corrected_by(&rules(Some(&later), 99)),
+            [],
+            "rules older than the record"
+        );
+        let deleted = cluster.corrected_by(&rules(None, 101));
+        assert!(deleted[0].generation != backup.generation && deleted[0].identities.is_empty());
+        cluster.restore.chainfire = 7;
+        assert_eq!(
+            cluster.corrected_by(&rules(Some(&later), 101)),
+            [],
+            "changed since the restore"
+        );
+    }
+}

@@ -1,0 +1,157 @@
+//! The placement driver's records go back to a backup while the stores keep their data.
+
+use chainfire_client::{Client, ClientConfig, KeyValue};
+use flaredb_client::wire::own::{AdoptOrphanRequest, ChangeRequest, CreateRequest, Database, DatabaseState};
+use flaredb_client::{Error, Pd, Raw, gateway, summary};
+
+use crate::common::{Cluster, Options, answered, until};
+
+async fn create(pd: &Pd, name: &str) -> Database {
+    let request = CreateRequest {
+        name: name.to_owned(),
+        ..CreateRequest::default()
+    };
+    let made = answered(|| pd.create_database(&request)).await.unwrap();
+    assert_eq!(made.state(), DatabaseState::Ready);
+    made
+}
+
+async fn open(cluster: &Cluster, database: &Database) -> Result<Raw, Error> {
+    let identity = cluster.identity(&gateway::client_identity(
+        None,
+        &database.name,
+        database.generation,
+    ));
+    let endpoints = [cluster.pd_address.clone()];
+    answered(|| Raw::open(&endpoints, Some(identity.clone()), &database.name)).await
+}
+
+async fn put(cluster: &Cluster, database: &Database) {
+    let raw = open(cluster, database).await.unwrap();
+    answered(|| raw.put(b"salary", b"secret", 0)).await.unwrap();
+}
+
+async fn get(cluster: &Cluster, database: &Database) -> Option<bytes::Bytes> {
+    let raw = open(cluster, database).await.unwrap();
+    answered(|| raw.get(b"salary")).await.unwrap()
+}
+
+/// The records as a release without restore detection leaves them in a backup.
+async fn backup(chainfire: &Client) -> Vec<KeyValue> {
+    let mut all = chainfire.list("/flaredb/").await.unwrap().kvs;
+    all.retain(|kv| !kv.key_text().contains("/leader") && !kv.key_text().ends_with("/restore"));
+    for kv in all.iter_mut().filter(|kv| kv.key_text().contains("/databases/")) {
+        kv.value =
+            prost::Message::encode_to_vec(&<OldRecord as prost::Message>::decode(&*kv.value).unwrap()).into();
+    }
+    all
+}
+
+/// The fields of a database's record that the first release wrote for the databases of this test.
+#[derive(prost::Message)]
+struct OldRecord {
+    #[prost(uint32, tag = "1")]
+    id: u32,
+    #[prost(string, tag = "2")]
+    name: String,
+    #[prost(uint64, tag = "7")]
+    created_at_ms: u64,
+    #[prost(uint64, tag = "9")]
+    generation: u64,
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nothing_is_reused_and_newer_databases_become_orphans() {
+    let mut cluster = Cluster::prepare(&Options {
+        stores: 4,
+        ..Options::default()
+    });
+    cluster.stores[..3]
+        .iter_mut()
+        .for_each(crate::common::Server::start);
+    cluster.raw("tenant/a", "DEFAULT").await;
+    let config = ClientConfig::new([cluster.chainfire_address.clone()]);
+    let chainfire = Client::connect(&config, Some(cluster.identity("operator/root"))).unwrap();
+    let pd = cluster.pd();
+    let old = create(&pd, "old").await;
+    let backup = backup(&chainfire).await;
+
+    let revoke = ChangeRequest {
+        name: "old".to_owned(),
+        revoke_credentials: true,
+        ..ChangeRequest::default()
+    };
+    let renewed = answered(|| pd.change_database(&revoke)).await.unwrap();
+    let (payroll, junk) = (create(&pd, "payroll").await, create(&pd, "junk").await);
+    put(&cluster, &payroll).await;
+    cluster.stores[3].start();
+    until("the newer store has a replica", async || {
+        let stores = answered(|| pd.status()).await.unwrap().stores;
+        stores.len() == 4 && stores[3].replicas > 0
+    })
+    .await;
+    let last_id = answered(|| pd.alloc_ids(5_000)).await.unwrap() + 5_000;
+    let last_timestamp = answered(|| pd.timestamp()).await.unwrap();
+
+    cluster.pd.kill();
+    cluster.stores[0].kill();
+    for kv in chainfire.list("/flaredb/").await.unwrap().kvs {
+        chainfire.delete(&kv.key).await.unwrap();
+    }
+    for kv in &backup {
+        chainfire.put(&kv.key, kv.value.clone()).await.unwrap();
+    }
+    cluster.pd.start();
+
+    // At once, and with a store down.
+    let shop = create(&pd, "payroll").await;
+    assert!(shop.keyspace > junk.keyspace);
+    assert_eq!(get(&cluster, &shop).await, None);
+    assert!(answered(|| pd.alloc_ids(1)).await.unwrap() > last_id);
+    assert!(answered(|| pd.timestamp()).await.unwrap() > last_timestamp);
+    assert!(
+        open(&cluster, &old).await.is_err(),
+        "a revoked certificate works again"
+    );
+    assert_eq!(get(&cluster, &renewed).await, None);
+    assert!(open(&cluster, &junk).await.is_err(), "an orphan is served");
+    cluster.stores[0].start();
+    until("all stores are heard, and all regions known", async || {
+        let status = answered(|| pd.status()).await.unwrap();
+        let heard = status.stores.iter().filter(|store| store.silent_s.is_some());
+        heard.count() == 4 && summary::regions(&status).1
+    })
+    .await;
+
+    let orphans = answered(|| pd.orphans()).await.unwrap().orphans;
+    let listed: Vec<_> = orphans.iter().map(|o| (o.keyspace, o.name.as_str())).collect();
+    assert_eq!(listed, [(payroll.keyspace, "payroll"), (junk.keyspace, "junk")]);
+    let tenant = Pd::connect(
+        std::slice::from_ref(&cluster.pd_address),
+        Some(cluster.identity("tenant/a")),
+    )
+    .unwrap();
+    assert!(matches!(tenant.orphans().await, Err(Error::Refused(_))));
+    let adopt = |name: &str| AdoptOrphanRequest {
+        keyspace: payroll.keyspace,
+        name: name.to_owned(),
+        project: None,
+    };
+    let taken = pd.adopt_orphan(&adopt("payroll")).await;
+    assert!(
+        matches!(&taken, Err(Error::Invalid(why)) if why.ends_with("already")),
+        "{taken:?}"
+    );
+    let adopted = pd.adopt_orphan(&adopt("payroll-old")).await.unwrap();
+    assert_eq!(get(&cluster, &adopted).await.as_deref(), Some(&b"secret"[..]));
+    assert!(
+        pd.delete_orphan(adopted.keyspace).await.is_err(),
+        "it is no orphan any more"
+    );
+    pd.delete_orphan(junk.keyspace).await.unwrap();
+    until("the deleted orphan is erased", async || {
+        answered(|| pd.databases()).await.unwrap().len() == 3
+    })
+    .await;
+    assert_eq!(answered(|| pd.orphans()).await.unwrap().orphans, []);
+}
