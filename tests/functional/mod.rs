@@ -15,6 +15,7 @@ pub(crate) mod old_data;
 pub(crate) mod package;
 pub(crate) mod rack;
 pub(crate) mod rescue;
+pub(crate) mod restore;
 pub(crate) mod tunnels;
 pub(crate) mod upgrade;
 pub(crate) mod volumes;

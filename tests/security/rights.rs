@@ -86,7 +86,7 @@ pub(super) fn https(
 }
 
 /// The same with more arguments for curl.
-pub(super) fn https_with(
+pub(crate) fn https_with(
     platform: &Platform,
     method: &str,
     url: &str,

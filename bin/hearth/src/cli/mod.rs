@@ -9,6 +9,7 @@ pub(crate) mod image;
 pub(crate) mod metal;
 pub(crate) mod network;
 pub(crate) mod node;
+pub(crate) mod orphan;
 pub(crate) mod quota;
 pub(crate) mod values;
 pub(crate) mod vm;
@@ -146,6 +147,9 @@ pub(crate) enum Command {
     Audit(Audit),
     /// The store: members, backups, recovery
     Chainfire(Chainfire),
+    /// VMs, volumes and databases that are newer than a restored backup (administrators only)
+    #[command(subcommand)]
+    Orphan(orphan::Orphan),
     /// Prints a completion script: `source <(hearth completion bash)`
     Completion { shell: clap_complete::Shell },
 }

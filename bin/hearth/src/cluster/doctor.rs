@@ -12,6 +12,7 @@ use super::control;
 use super::files::machine_mib;
 use super::init::Wanted;
 use super::layout::{Choices, Layout};
+use super::orphans;
 use crate::context::Context;
 use crate::failure::fail;
 use crate::output::{Output, Row, bytes};
@@ -78,6 +79,10 @@ pub(crate) async fn run(data: &Path, wanted: &Wanted, context: &Context, out: Ou
     findings.extend(ports(&layout));
     findings.extend(guards(&layout).await);
     findings.extend(nodes(context).await);
+    if Known::from_file(&layout.pid_file("supervisor")).is_some() || context.settings().is_ok() {
+        let orphans = orphans::findings(&layout, context).await.into_iter();
+        findings.extend(orphans.map(|found| finding("orphans", Verdict::Warning, found, orphans::CURE)));
+    }
     out.list(&findings)?;
     let faults = findings.iter().filter(|f| f.verdict == Verdict::Fault).count();
     if faults == 0 {

@@ -92,6 +92,11 @@ pub(crate) async fn start(layout: &Layout, image: Option<&Path>, context: &Conte
     up::start_supervisor(layout)?;
     get_vote(layout).await?;
     up::wait_ready(layout).await?;
+    // The stores of other machines decide this, so the machine has joined either way.
+    if let Err(error) = super::database::wait_ready(layout).await {
+        note(format!("warning: {error:#}"));
+    }
+    super::orphans::report(layout, context).await;
     summary(layout)
 }
 

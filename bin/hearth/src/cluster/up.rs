@@ -48,15 +48,18 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
     let tiny = super::tiny_image::provide(&layout, options.image.as_deref())?;
     start_supervisor(&layout)?;
     wait_ready(&layout).await?;
+    super::database::wait_ready(&layout).await?;
     note(format!(
         "all services are ready after {:.1} s",
         begin.elapsed().as_secs_f64()
     ));
     if !sign_in::run(&layout, context).await? {
+        super::orphans::report(&layout, context).await;
         return summary(&layout, None);
     }
     let client = context.plasmavmc().await?;
     wait_nodes(&layout, &client).await?;
+    super::orphans::report(&layout, context).await;
     let image = register_image(&client, tiny).await?;
     if !options.first_vm {
         first_vm::note_decided(&layout)?;

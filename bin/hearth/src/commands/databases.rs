@@ -124,7 +124,7 @@ pub(crate) async fn show_one(env: &Env, pd: Option<Pd>, name: &Name) -> Result<(
     )
 }
 
-fn show(env: &Env, database: &DatabaseView) -> Result<()> {
+pub(super) fn show(env: &Env, database: &DatabaseView) -> Result<()> {
     let [project, room, rate] = terms(database);
     let mut fields = vec![
         ("name", database.name.clone()),

@@ -19,6 +19,7 @@ mod metrics;
 mod network;
 mod node;
 pub(crate) mod op;
+mod orphan;
 mod quota;
 mod rights;
 mod security;
@@ -111,6 +112,7 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         Command::SecurityGroup(command) => security::run(&env, command).await,
         Command::Quota(command) => quota::run(&env, command).await,
         Command::Chainfire(command) => chainfire::run(&env, command).await,
+        Command::Orphan(command) => orphan::run(&env, command).await,
         Command::Metrics(command) => metrics::run(&env, command).await,
         Command::Db(command) => db::run(&env, command).await,
         Command::Dns(command) => dns::run(&env, command).await,

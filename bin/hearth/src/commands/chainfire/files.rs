@@ -280,6 +280,9 @@ pub(super) async fn restore(restore: &Restore, configs: &[PathBuf], out: Output)
             restored.missing.join(", ")
         ));
     }
+    note(
+        "VMs, volumes and databases newer than the backup are kept; once the cluster runs, `hearth orphan list` shows them",
+    );
     Ok(())
 }
 

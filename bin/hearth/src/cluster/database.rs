@@ -1,0 +1,162 @@
+//! Whether FlareDB can be used. Its processes report ready long before a placement driver leads and the regions have leaders.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use flaredb_client::wire::own::StatusReply;
+use flaredb_client::{Pd, summary};
+use hearth_service::tls::Identity;
+use hearth_types::ErrorKind;
+
+use super::init::tls_files;
+use super::layout::Layout;
+use crate::failure::fail;
+use crate::output::{Progress, note};
+
+/// How long elections may take after the processes have started.
+const READY_LIMIT: Duration = Duration::from_secs(90);
+/// How long the placement driver may take to answer.
+const CALL_LIMIT: Duration = Duration::from_secs(5);
+const POLL: Duration = Duration::from_millis(300);
+/// A store reports every second; one that was silent for this long leads nothing.
+const SILENT_S: u64 = 5;
+
+#[derive(Debug, PartialEq, Eq)]
+enum Readiness {
+    Ready,
+    /// Databases can be created, but some regions cannot be used.
+    Degraded(String),
+    /// No database can be created.
+    Unavailable(String),
+}
+
+/// The placement drivers, as the operator of this machine.
+pub(crate) fn placement_driver(layout: &Layout) -> Result<Pd> {
+    let identity = Identity::load(&tls_files(layout, layout.database_operator()))?;
+    Ok(Pd::with_deadline(
+        &layout.placement_drivers(),
+        Some(identity),
+        CALL_LIMIT,
+    )?)
+}
+
+/// Waits until `hearth db create` works, or says why it does not.
+pub(crate) async fn wait_ready(layout: &Layout) -> Result<()> {
+    let pd = placement_driver(layout)?;
+    let begin = Instant::now();
+    let mut progress = Progress::new();
+    loop {
+        let late = begin.elapsed() > READY_LIMIT;
+        match readiness(&pd).await {
+            Readiness::Ready => return Ok(()),
+            Readiness::Degraded(why) if late => {
+                drop(progress);
+                note(format!(
+                    "warning: {why}; `hearth db status --regions` shows which"
+                ));
+                return Ok(());
+            }
+            Readiness::Unavailable(why) if late => {
+                return Err(fail(
+                    ErrorKind::Unavailable,
+                    format!(
+                        "the other services run, but FlareDB is not ready after {} s: {why}",
+                        READY_LIMIT.as_secs()
+                    ),
+                    format!(
+                        "a majority of the stores must run with their data: `hearth db status` shows them, and their logs are in {}",
+                        layout.data.join("log").display()
+                    ),
+                ));
+            }
+            Readiness::Degraded(_) | Readiness::Unavailable(_) => {
+                progress.show("waiting for FlareDB to elect its leaders")
+            }
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+async fn readiness(pd: &Pd) -> Readiness {
+    match tokio::try_join!(pd.orphans(), pd.status()) {
+        Ok((orphans, status)) => judge(&status, &orphans.not_ready),
+        Err(error) => Readiness::Unavailable(format!("no placement driver leads ({error})")),
+    }
+}
+
+/// `not_ready` is the placement driver's own reason for not creating databases; one of an older release gives none.
+fn judge(status: &StatusReply, not_ready: &str) -> Readiness {
+    let (live, silent): (Vec<_>, Vec<_>) = status
+        .stores
+        .iter()
+        .partition(|store| store.silent_s.is_some_and(|seconds| seconds < SILENT_S));
+    let (regions, covered) = summary::regions(status);
+    let leaderless = regions
+        .iter()
+        .filter(|region| live.iter().all(|store| store.store != region.leader));
+    // New databases are cut from regions that belong to no keyspace.
+    let blocks_creation = leaderless.clone().any(|region| region.keyspace.is_none());
+    let mut problems = Vec::new();
+    if !not_ready.is_empty() {
+        problems.push(not_ready.to_owned());
+    }
+    match leaderless.count() {
+        0 if covered => {}
+        0 => problems.push("not every region has been reported".to_owned()),
+        count => problems.push(format!("{count} of {} regions have no leader", regions.len())),
+    }
+    if problems.is_empty() {
+        return Readiness::Ready;
+    }
+    problems.extend(
+        silent
+            .iter()
+            .map(|store| format!("store {} ({}) is silent", store.name, store.store)),
+    );
+    if blocks_creation || !status.bootstrapped || !not_ready.is_empty() {
+        Readiness::Unavailable(problems.join("; "))
+    } else {
+        Readiness::Degraded(problems.join("; "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flaredb_client::wire::own::{RegionStatus, StoreStatus};
+
+    use super::*;
+
+    #[test]
+    fn ready_means_that_a_live_store_leads_every_region() {
+        let status = |leader, silent_s| StatusReply {
+            bootstrapped: true,
+            stores: vec![StoreStatus {
+                store: 1,
+                name: "flaredb-1".to_owned(),
+                silent_s,
+                ..StoreStatus::default()
+            }],
+            // An empty message is one region over all keys.
+            regions: vec![RegionStatus {
+                leader,
+                ..RegionStatus::default()
+            }],
+            ..StatusReply::default()
+        };
+        let unavailable = |why: &str| Readiness::Unavailable(why.to_owned());
+        assert_eq!(judge(&status(1, Some(0)), ""), Readiness::Ready);
+        assert_eq!(judge(&status(1, Some(0)), "not yet"), unavailable("not yet"));
+        assert_eq!(
+            judge(&status(0, Some(0)), ""),
+            unavailable("1 of 1 regions have no leader")
+        );
+        assert_eq!(
+            judge(&status(1, Some(60)), ""),
+            unavailable("1 of 1 regions have no leader; store flaredb-1 (1) is silent")
+        );
+        assert_eq!(
+            judge(&StatusReply::default(), ""),
+            unavailable("not every region has been reported")
+        );
+    }
+}

@@ -1,0 +1,91 @@
+//! What `hearth up` and `hearth doctor` say about the aftermath of a restore.
+
+use std::time::{Duration, Instant};
+
+use hearth_types::Name;
+use plasmavmc_client::types::{OrphanKind, OrphanList};
+
+use super::database;
+use super::layout::Layout;
+use crate::context::Context;
+use crate::output::note;
+
+/// How long `hearth up` waits for nodes to report what they hold.
+const REPORT_LIMIT: Duration = Duration::from_secs(30);
+const POLL: Duration = Duration::from_millis(300);
+
+pub(crate) const CURE: &str = "`hearth orphan list` shows them; `hearth orphan adopt` gives one to a project, `hearth orphan delete` removes it";
+
+/// Says which nodes have not reported, and what follows from it.
+pub(crate) fn awaiting(nodes: &[Name]) -> String {
+    let nodes: Vec<&str> = nodes.iter().map(Name::as_str).collect();
+    format!(
+        "no report since the restore from: {}; no VM or network can be created until each is started, or given up with \
+         `hearth node cordon NODE`",
+        nodes.join(", ")
+    )
+}
+
+/// `None` unless an administrator is signed in and PlasmaVMC answers.
+async fn of_nodes(context: &Context) -> Option<OrphanList> {
+    context.plasmavmc().await.ok()?.list_orphans().await.ok()
+}
+
+async fn databases(layout: &Layout) -> Option<usize> {
+    let listed = database::placement_driver(layout).ok()?.orphans().await.ok()?;
+    Some(listed.orphans.len())
+}
+
+/// One line for each thing that needs an administrator.
+pub(crate) async fn findings(layout: &Layout, context: &Context) -> Vec<String> {
+    let (listed, databases) = tokio::join!(of_nodes(context), databases(layout));
+    let count = |kind| {
+        listed
+            .iter()
+            .flat_map(|list| &list.items)
+            .filter(|item| item.kind == kind)
+            .count()
+    };
+    let counts = [
+        (count(OrphanKind::Vm), "VM"),
+        (count(OrphanKind::Volume), "volume"),
+        (databases.unwrap_or(0), "database"),
+    ];
+    let counts: Vec<String> = counts
+        .into_iter()
+        .filter(|(count, _)| *count > 0)
+        .map(|(count, kind)| format!("{count} {kind}{}", if count == 1 { "" } else { "s" }))
+        .collect();
+    let orphans = (!counts.is_empty()).then(|| {
+        format!(
+            "orphans, newer than the restored backup and in no project: {}",
+            counts.join(", ")
+        )
+    });
+    let awaited = listed
+        .map(|list| list.awaited_nodes)
+        .filter(|nodes| !nodes.is_empty());
+    orphans
+        .into_iter()
+        .chain(awaited.as_deref().map(awaiting))
+        .collect()
+}
+
+/// Waits a while for the nodes' reports, and prints what needs an administrator.
+pub(crate) async fn report(layout: &Layout, context: &Context) {
+    let begin = Instant::now();
+    while begin.elapsed() < REPORT_LIMIT
+        && of_nodes(context)
+            .await
+            .is_some_and(|list| !list.awaited_nodes.is_empty())
+    {
+        tokio::time::sleep(POLL).await;
+    }
+    let findings = findings(layout, context).await;
+    if !findings.is_empty() {
+        findings
+            .iter()
+            .for_each(|finding| note(format!("warning: {finding}")));
+        note(CURE);
+    }
+}

@@ -1,0 +1,148 @@
+//! The restore of docs/guides/chainfire.md with a database, a VM, its image and volumes that are newer than the backup.
+
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::guest::Console;
+use hearth_tests::{Cmd, Platform, wait};
+use serde_json::Value;
+
+use crate::security::rights::https_with;
+
+#[test]
+fn what_is_newer_than_the_backup_is_reported_and_adopted() -> Result<()> {
+    Platform::scenario(&[], |platform| {
+        platform.up("--no-first-vm --nodes 1")?;
+        let backup = platform.data().join("early.backup");
+        platform.hearth("image delete tiny").ok()?;
+        platform.hearth("chainfire backup").arg(&backup).ok()?;
+        let (blue, red) = (tenant(platform, "blue")?, tenant(platform, "red")?);
+        let before = create(platform, &blue)?;
+
+        platform.hearth("down").ok()?;
+        let old = platform.data().join("old");
+        fs::create_dir(&old)?;
+        fs::rename(platform.data().join("chainfire-1"), old.join("chainfire-1"))?;
+        platform.hearth("chainfire restore").arg(&backup).ok()?;
+        let up = platform.up_command("--no-first-vm --nodes 1").ok()?;
+        let found = ["1 VM, 2 volumes, 1 database", "hearth orphan list"];
+        up.says(&found)?;
+
+        platform.hearth("db create shop --project red").ok()?;
+        ensure!(
+            salary(platform, "GET", "shop", &red)?.0 == 404,
+            "red reads blue's key"
+        );
+        ensure!(
+            salary(platform, "GET", "payroll", &blue)?.0 == 404,
+            "an orphan is served"
+        );
+        platform.hearth("doctor").run()?.says(&found)?;
+        ensure!(platform.json("node list")?[0]["vcpus_claimed"] == 1);
+        adopt(platform, &blue, &before)
+    })
+}
+
+/// Creates a project and returns an API key for it.
+fn tenant(platform: &Platform, project: &str) -> Result<String> {
+    platform.hearth(&format!("iam project create {project}")).ok()?;
+    let key = platform.json(&format!(
+        "iam key create {project} --role operator --on project/{project}"
+    ))?;
+    Ok(key["secret"].as_str().context("no secret")?.to_owned())
+}
+
+fn salary(platform: &Platform, method: &str, database: &str, key: &str) -> Result<(u16, String)> {
+    let url = format!("https://127.0.0.1:8448/v1/databases/{database}/keys/salary");
+    let body: &[&str] = if method == "PUT" {
+        &["--data-binary", "secret"]
+    } else {
+        &[]
+    };
+    https_with(platform, method, &url, Some(key), body)
+}
+
+fn in_blue(platform: &Platform, words: &str) -> Cmd {
+    platform.hearth(&format!("--project blue {words}"))
+}
+
+fn console(platform: &Platform) -> Result<Console> {
+    let mut console = Console::open(in_blue(platform, "vm console web"))?;
+    console.log_in("web")?;
+    Ok(console)
+}
+
+/// Creates one of everything, with data; returns the VM.
+fn create(platform: &Platform, key: &str) -> Result<Value> {
+    platform.hearth("db create payroll --project blue").ok()?;
+    ensure!(salary(platform, "PUT", "payroll", key)?.0 == 204);
+    platform
+        .hearth("image import --name newer")
+        .arg(platform.image())
+        .ok()?;
+    for words in [
+        "vm create web --image newer --cpus 1 --memory 96MiB --wait",
+        "volume create data --size 8MiB --wait",
+        "volume create junk --size 8MiB --wait",
+        "volume attach data web --wait",
+    ] {
+        in_blue(platform, words).limit_s(180).ok()?;
+    }
+    let mut console = console(platform)?;
+    let disk = volume_device(&mut console)?;
+    console.run("echo on the disk > /note; sync")?;
+    console.run(&format!(
+        "echo on the volume | dd of={disk} conv=sync,fsync 2>/dev/null"
+    ))?;
+    in_blue(platform, "vm show web -o json").ok()?.json()
+}
+
+fn volume_device(console: &mut Console) -> Result<String> {
+    let look = "for d in /sys/block/vd*; do [ $(cat $d/size) = 16384 ] && echo /dev/${d##*/}; done";
+    wait::until("the guest sees its volume", 30, || {
+        Ok(Some(console.run(look)?).filter(|found| !found.is_empty()))
+    })
+}
+
+fn adopt(platform: &Platform, key: &str, before: &Value) -> Result<()> {
+    platform
+        .hearth("orphan list")
+        .ok()?
+        .says(&["payroll", "web", "blue", "attached to"])?;
+    let taken = platform.hearth("orphan adopt payroll --name shop").refused()?;
+    taken.says(&["already", "--name"])?;
+    platform
+        .hearth("orphan adopt payroll")
+        .env("HEARTH_PROJECT", "red")
+        .ok()?;
+    wait::until_ok("blue reads its key", 30, || {
+        let read = salary(platform, "GET", "payroll", key)?;
+        ensure!(read == (200, "secret".to_owned()), "{read:?}");
+        Ok(())
+    })?;
+
+    platform.hearth("orphan adopt web").ok()?;
+    wait::until_ok("the VM runs as before", 120, || {
+        let vm = in_blue(platform, "vm show web -o json").ok()?.json()?;
+        let same = ["id", "address", "state"]
+            .iter()
+            .all(|field| vm[field] == before[field]);
+        ensure!(same, "{vm}");
+        Ok(())
+    })?;
+    let mut console = console(platform)?;
+    let disk = volume_device(&mut console)?;
+    ensure!(console.run("cat /note")? == "on the disk");
+    ensure!(console.run(&format!("head -c 14 {disk}"))? == "on the volume");
+
+    let left = platform.json("orphan list")?;
+    let junk = left[0]["id"].as_str().context("no orphan is left")?;
+    let directory = platform.data().join("agent-node01/volumes").join(junk);
+    ensure!(directory.exists(), "{left}");
+    platform.hearth(&format!("orphan delete {junk}")).ok()?;
+    wait::until("its file is removed", 30, || {
+        Ok((!directory.exists()).then_some(()))
+    })?;
+    ensure!(platform.json("orphan list")? == Value::Array(vec![]));
+    Ok(())
+}
