@@ -77,7 +77,7 @@ fn create(platform: &Platform, key: &str) -> Result<Value> {
     platform.hearth("db create payroll --project blue").ok()?;
     ensure!(salary(platform, "PUT", "payroll", key)?.0 == 204);
     platform
-        .hearth("image import --name newer")
+        .hearth("image import --name newer --project blue")
         .arg(platform.image())
         .ok()?;
     for words in [
@@ -121,7 +121,11 @@ fn adopt(platform: &Platform, key: &str, before: &Value) -> Result<()> {
         Ok(())
     })?;
 
-    platform.hearth("orphan adopt web").ok()?;
+    platform
+        .hearth("orphan adopt web")
+        .ok()?
+        .says(&["registered its image", "adopted its volume"])?;
+    in_blue(platform, "image list").ok()?.says(&["image-"])?;
     wait::until_ok("the VM runs as before", 120, || {
         let vm = in_blue(platform, "vm show web -o json").ok()?.json()?;
         let same = ["id", "address", "state"]

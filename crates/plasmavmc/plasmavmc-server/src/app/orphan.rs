@@ -59,7 +59,10 @@ pub(crate) async fn adopt(
             .project;
         let mut plan = Plan::new(store, project.id, project.name.clone()).await?;
         let name = match &orphan {
-            Found::Vm(vm) => plan.adopt_vm(vm, name.clone(), app.config()).await?,
+            Found::Vm(vm) => {
+                plan.adopt_vm(vm, name.clone(), app.config(), app.images())
+                    .await?
+            }
             Found::Volume(volume) => plan.adopt_volume(volume, name.clone()).await?,
         };
         let (change, notes) = plan.finish()?;

@@ -16,6 +16,7 @@ use super::orphan::{OrphanVm, OrphanVolume, creating, forgetting, vm_key, volume
 use super::spec::{NO_PROJECT, created_at_ms, default_name};
 use crate::app::vm::now_ms;
 use crate::config::PlasmaConfig;
+use crate::images::ImageFiles;
 use crate::store::power::assignment_of;
 use crate::store::quota::{Basis, quota_op};
 use crate::store::records::{
@@ -162,6 +163,7 @@ impl<'a> Plan<'a> {
         orphan: &Stored<OrphanVm>,
         name: Option<Name>,
         config: &PlasmaConfig,
+        files: &ImageFiles,
     ) -> Result<Name, ApiError> {
         let mut vm = self.vm_record(&orphan.value);
         vm.name = name.unwrap_or(vm.name);
@@ -173,7 +175,7 @@ impl<'a> Plan<'a> {
         if orphan.value.conflict {
             (vm.desired, vm.forced, vm.power_generation) = (Desired::Stopped, true, vm.generation);
         }
-        self.name_image(&mut vm.image).await?;
+        self.recover_image(&mut vm, files).await?;
         self.join_network(&mut vm, orphan.value.conflict).await?;
         self.join_security_groups(&vm).await?;
         self.claim_address(&mut vm, config).await?;
@@ -225,15 +227,41 @@ impl<'a> Plan<'a> {
         Ok(())
     }
 
-    /// Nodes and servers keep an image's file by its digest, with or without a record, so the disk works either way.
-    async fn name_image(&mut self, image: &mut ImageUse) -> Result<(), ApiError> {
-        match self.store.get::<ImageRecord>(&keys::image(image.id)).await? {
-            Some(known) => image.name = known.value.name,
-            None => self.notes.push(format!(
-                "its image is newer than the backup; the VM keeps using the file (SHA-256 {}), but new VMs need it imported again",
-                image.sha256
-            )),
+    /// Registers an image that is newer than the backup as a private image of the project, so that every server keeps a copy again.
+    async fn recover_image(&mut self, vm: &mut VmRecord, files: &ImageFiles) -> Result<(), ApiError> {
+        let images = self.store.images().await?;
+        if let Some(known) = images.iter().find(|known| known.value.id == vm.image.id) {
+            vm.image = ImageUse::from(&known.value);
+            return Ok(());
         }
+        let (image, project) = (&vm.image, Some(self.project_id));
+        let name_is_free = self.store.image_by_name(project, &image.name).await?.is_none();
+        // A boot volume is a copy, which needs no image. Otherwise the node's cache has the file for as long as the VM is there.
+        if vm.boot_volume().is_some() || !name_is_free || !files.path(&image.sha256).exists() {
+            return Ok(());
+        }
+        let record = ImageRecord {
+            version: VERSION,
+            id: image.id,
+            name: image.name.clone(),
+            format: image.format,
+            sha256: image.sha256.clone(),
+            size_bytes: image.size_bytes,
+            // An upper bound: the VM's disk is at least as large as its image.
+            virtual_size_bytes: vm.resources.disk_bytes,
+            created_at_ms: created_at_ms(image.id.as_uuid()),
+            deleting: false,
+            project,
+            dotted_name: None,
+            source: None,
+            warnings: Vec::new(),
+        };
+        self.add(Along {
+            guards: vec![unchanged(&keys::image_name(project, &record.name), 0)],
+            writes: record.writes()?.into(),
+        });
+        self.notes
+            .push(format!("registered its image as `{}`", record.name));
         Ok(())
     }
 

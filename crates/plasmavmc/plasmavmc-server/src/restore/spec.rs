@@ -136,6 +136,7 @@ fn image(image: &ImageRef) -> Option<ImageUse> {
         name: default_name("image", id.as_uuid()),
         sha256: image.sha256.clone(),
         size_bytes: image.size_bytes,
+        dotted_name: None,
         format: formats
             .into_iter()
             .find(|format| format.as_str() == image.format)?,

@@ -31,7 +31,7 @@ impl ImageRecord {
     }
 
     /// The record and the claim of its name.
-    fn writes(&self) -> Result<[Op; 2], StoreError> {
+    pub(crate) fn writes(&self) -> Result<[Op; 2], StoreError> {
         let holder = ImageNameRecord {
             version: self.version,
             image: self.id,
