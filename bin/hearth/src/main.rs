@@ -9,7 +9,7 @@
 
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::FromArgMatches;
 
 mod cli;
 mod cluster;
@@ -20,7 +20,7 @@ mod output;
 mod processes;
 
 fn main() -> ExitCode {
-    let cli = cli::Cli::parse();
+    let cli = cli::Cli::from_arg_matches(&cli::command().get_matches()).unwrap_or_else(|error| error.exit());
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -48,7 +48,7 @@ mod tests {
 
     #[test]
     fn the_command_line_keeps_the_baseline() {
-        let current = api_baseline::command_line::describe(<cli::Cli as clap::CommandFactory>::command());
+        let current = api_baseline::command_line::describe(cli::command());
         api_baseline::assert_compatible(&api_baseline::baseline("hearth").unwrap().breaks(&current));
     }
 }

@@ -17,12 +17,12 @@ use serde::Serialize;
 
 #[derive(Subcommand)]
 pub(crate) enum Tool {
-    /// Checks a backup from end to end
+    /// Verify a backup
     BackupStatus { file: PathBuf },
-    /// Makes data folders of a new cluster from a backup
+    /// Restore a backup into new data directories
     Restore {
         file: PathBuf,
-        /// Configuration file of a member (may be given more than once)
+        /// Configuration file of a member (repeatable)
         #[arg(long, required = true)]
         config: Vec<PathBuf>,
         #[arg(long, default_value_t = DEFAULT_BUMP)]
@@ -30,12 +30,12 @@ pub(crate) enum Tool {
         #[arg(long)]
         token: Option<String>,
     },
-    /// Shows what data folders hold
+    /// Inspect data directories
     Inspect {
         #[arg(long, required = true)]
         config: Vec<PathBuf>,
     },
-    /// Makes a new cluster from what the most advanced data folder holds
+    /// Rebuild the cluster from the most up-to-date data directory
     Recover {
         #[arg(long, required = true)]
         config: Vec<PathBuf>,

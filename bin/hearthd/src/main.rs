@@ -31,45 +31,45 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Role {
-    /// A member of the store
+    /// Run a Chainfire member
     Chainfire(RoleArgs),
-    /// Sign-in, rights and certificates
+    /// Run Aegis: sign-in, permissions and certificates
     Aegis(RoleArgs),
-    /// The name server
+    /// Run the DNS server
     Flashdns(RoleArgs),
-    /// The database's placement driver: timestamps, and where its regions are
+    /// Run FlareDB's placement driver
     FlaredbPd(RoleArgs),
-    /// A store of the database
+    /// Run a FlareDB store
     FlaredbServer(RoleArgs),
-    /// Tenants' databases over HTTPS, by the tokens of Aegis
+    /// Run FlareDB's REST gateway
     FlaredbGateway(RoleArgs),
-    /// Keeps what this machine's processes show at /metrics
+    /// Run the metrics collector
     Metrics(RoleArgs),
-    /// Lets machines into the cluster, and puts them out
+    /// Run Kindling, which joins and removes machines
     Kindling(RoleArgs),
-    /// The control plane of virtual machines
+    /// Run PlasmaVMC's control plane
     Plasmavmc(RoleArgs),
-    /// A node's agent: runs its virtual machines
+    /// Run a node's agent, which runs its VMs
     Agent(RoleArgs),
-    /// A node's guard: stops guests that may be started elsewhere when the node loses its lease
+    /// Run a node's fencing agent, which stops HA guests when the node loses its lease
     Guard(RoleArgs),
-    /// Works on Chainfire members that do not run (`hearth chainfire` passes this)
+    /// Work on stopped Chainfire members (used by `hearth chainfire`)
     #[command(subcommand, hide = true)]
     ChainfireTool(chainfire_tool::Tool),
-    /// Starts the processes of DIR/conf/processes.toml in order and restarts what dies
+    /// Start and supervise the processes of DIR/conf/processes.toml
     Supervise {
-        /// The data folder that `hearth cluster init` made
+        /// The data directory that `hearth cluster init` created
         #[arg(long)]
         data_dir: PathBuf,
         /// Leave the caller's session, so that closing its terminal stops nothing
         #[arg(long)]
         detach: bool,
     },
-    /// Runs one process of DIR/conf/processes.toml as the supervisor would, for systemd's units
+    /// Run one process of DIR/conf/processes.toml as the supervisor would, for systemd's units
     Process {
         /// Its name there, such as `aegis`
         name: String,
-        /// The data folder that `hearth cluster init` made
+        /// The data directory that `hearth cluster init` created
         #[arg(long)]
         data_dir: PathBuf,
     },
@@ -81,10 +81,10 @@ struct RoleArgs {
     /// The configuration file
     #[arg(long)]
     config: PathBuf,
-    /// Read the configuration, say whether it is valid, and end
+    /// Validate the configuration and exit
     #[arg(long)]
     check_config: bool,
-    /// Print the configuration with all defaults filled in, and end
+    /// Print the configuration with all defaults and exit
     #[arg(long, conflicts_with = "check_config")]
     dump_config: bool,
     /// Leave the supervisor's session (the supervisor passes this)

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 
 #[derive(Args)]
 pub(crate) struct Chainfire {
-    /// `HOST:PORT` of a member to ask, instead of those of this machine's cluster (may be given more than once)
+    /// `HOST:PORT` of a member (repeatable; default: this machine's cluster)
     #[arg(long, global = true)]
     pub(crate) endpoint: Vec<String>,
     #[command(subcommand)]
@@ -15,121 +15,120 @@ pub(crate) struct Chainfire {
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// Shows every member: role, progress, size, how long its disk takes
+    /// Show each member's role, progress, size and disk latency
     Status,
-    /// The members of the cluster
+    /// Manage members
     #[command(subcommand)]
     Member(Member),
-    /// Writes a verified backup of one member's state into a file
+    /// Write a verified backup to a file
     Backup {
         file: PathBuf,
-        /// Name or id of the member; any that answers when absent
+        /// Name or ID of the member to back up (default: any)
         #[arg(long)]
         member: Option<String>,
     },
-    /// Checks a backup from end to end and shows what it holds
+    /// Verify a backup and show its contents
     BackupStatus { file: PathBuf },
-    /// Makes data folders of a new cluster from a backup
+    /// Restore a backup into new data directories
     Restore(Restore),
-    /// Shows what the data folders of stopped members hold
+    /// Inspect the data directories of stopped members
     Inspect {
-        /// A member's configuration file; all of this machine's cluster when absent
+        /// A member's configuration file (repeatable; default: all on this machine)
         #[arg(long)]
         config: Vec<PathBuf>,
     },
-    /// After most members are lost for good: makes a new cluster from what a survivor holds
+    /// Rebuild the cluster from a surviving member after losing quorum for good
     Recover(Recover),
-    /// Hands leadership to another member
+    /// Transfer leadership to another member
     MoveLeader {
         /// Name or id
         member: String,
     },
-    /// Alarms
+    /// Manage alarms
     #[command(subcommand)]
     Alarm(Alarm),
-    /// Forgets history before a revision
+    /// Compact history before a revision
     Compact {
-        /// The oldest revision to keep; the present one when absent
+        /// The oldest revision to keep (default: the current one)
         revision: Option<i64>,
     },
-    /// Does nothing: Chainfire gives space back by itself
+    /// Do nothing: Chainfire reclaims space by itself
     Defrag,
-    /// Compares the states of all members at one revision
+    /// Compare all members' state hashes at one revision
     Hash,
 }
 
 #[derive(Subcommand)]
 pub(crate) enum Member {
-    /// Lists the members
+    /// List the members
     List,
-    /// Adds a member
+    /// Add a member
     Add {
-        /// `https://HOST:PORT` where it serves the other members
+        /// Peer URL: `https://HOST:PORT`
         peer_url: String,
-        /// Without a vote at first; the safe way: add, wait, promote
+        /// Add it as a non-voting learner (recommended: add, wait, promote)
         #[arg(long)]
         learner: bool,
     },
-    /// Removes a member, for ever
+    /// Remove a member permanently
     Remove {
         /// Name or id
         member: String,
     },
-    /// Gives a learner a vote
+    /// Promote a learner to a voting member
     Promote {
         /// Name or id
         member: String,
     },
-    /// Gives a member another peer address
+    /// Change a member's peer URL
     Update {
         /// Name or id
         member: String,
-        /// `https://HOST:PORT` where it serves the other members
+        /// Peer URL: `https://HOST:PORT`
         peer_url: String,
     },
 }
 
 #[derive(Subcommand)]
 pub(crate) enum Alarm {
-    /// Lists the raised alarms
+    /// List active alarms
     List,
-    /// Takes all alarms back whose cause is gone
+    /// Clear the alarms whose cause is gone
     Disarm,
 }
 
 #[derive(Args)]
 pub(crate) struct Restore {
     pub(crate) file: PathBuf,
-    /// A member's configuration file (may be given more than once); all of this machine's cluster when absent
+    /// A member's configuration file (repeatable; default: all on this machine)
     #[arg(long)]
     pub(crate) config: Vec<PathBuf>,
-    /// How far revisions jump, so that no watcher takes old for new
+    /// Amount to add to the revision, so that watchers notice the restore
     #[arg(long)]
     pub(crate) bump_revision: Option<u32>,
-    /// Makes the cluster differ from one restored from the same file before; the same for all members
+    /// Cluster token: distinguishes restores of the same file; use the same on all members
     #[arg(long)]
     pub(crate) token: Option<String>,
 }
 
 #[derive(Args)]
 pub(crate) struct Recover {
-    /// Configuration file of a member of the new cluster (may be given more than once); all of this machine's cluster
-    /// when absent
+    /// A new member's configuration file (repeatable; default: all on this machine)
     #[arg(long)]
     pub(crate) config: Vec<PathBuf>,
-    /// Take this member's data instead of the most advanced one's
+    /// Use this member's data (default: the most up-to-date member's)
     #[arg(long)]
     pub(crate) survivor: Option<String>,
-    /// How far revisions jump, so that no watcher takes old for new
+    /// Amount to add to the revision, so that watchers notice the restore
     #[arg(long)]
     pub(crate) bump_revision: Option<u32>,
-    /// Also when a majority seems to live
+    /// Recover even if a majority appears to be alive
     #[arg(long)]
     pub(crate) force: bool,
-    /// Show what would be used, and end
+    /// Show what would be used, and change nothing
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Ask nothing
+    /// Do not prompt for confirmation
     #[arg(short, long)]
     pub(crate) yes: bool,
 }

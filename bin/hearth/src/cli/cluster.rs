@@ -8,16 +8,16 @@ use kindling_client::Token;
 
 #[derive(Args, Clone)]
 pub(crate) struct ClusterOptions {
-    /// Nodes that this machine acts as, 1 to 16 (3 at first; fixed from then on)
+    /// Number of nodes to run on this machine, 1 to 16 (default: 3; cannot be changed later)
     #[arg(long)]
     pub(crate) nodes: Option<u32>,
-    /// Domain that all names end in (`hearth.internal` at first; fixed from then on)
+    /// DNS domain of the cluster (default: `hearth.internal`; cannot be changed later)
     #[arg(long)]
     pub(crate) domain: Option<String>,
-    /// First of the ports to use, instead of the well-known ones
+    /// Use consecutive ports from this one instead of the standard ports
     #[arg(long)]
     pub(crate) base_port: Option<u16>,
-    /// This machine's address for other machines, which can join then (fixed from then on)
+    /// Address at which other machines can join this one (cannot be changed later)
     #[arg(long)]
     pub(crate) address: Option<IpAddr>,
 }
@@ -27,15 +27,15 @@ pub(crate) const TOKEN_VARIABLE: &str = "HEARTH_JOIN_TOKEN";
 
 #[derive(Args)]
 pub(crate) struct Join {
-    /// Address of a machine of the cluster
+    /// Address of any machine in the cluster
     pub(crate) at: String,
-    /// What `hearth node token create` printed there
+    /// Join token from `hearth node token create`
     #[arg(long, env = TOKEN_VARIABLE, hide_env_values = true)]
     pub(crate) token: Token,
-    /// This machine's address for the others; the one that it reaches them with when absent
+    /// This machine's address (default: the one that routes to the cluster)
     #[arg(long)]
     pub(crate) address: Option<IpAddr>,
-    /// Ask nothing (for `./hearth join`, which installs packages)
+    /// Do not prompt before `./hearth join` installs packages
     #[arg(short, long)]
     pub(crate) yes: bool,
     /// File of the image `tiny` (./hearth makes it and passes it)
@@ -47,10 +47,10 @@ pub(crate) struct Join {
 pub(crate) struct Up {
     #[command(flatten)]
     pub(crate) cluster: ClusterOptions,
-    /// Ask nothing (for `./hearth up`, which installs packages)
+    /// Do not prompt before `./hearth up` installs packages
     #[arg(short, long)]
     pub(crate) yes: bool,
-    /// Do not create the VM `hello` at the very first start
+    /// Do not create the example VM `hello` on the first start
     #[arg(long)]
     pub(crate) no_first_vm: bool,
     /// File of the image `tiny` (./hearth makes it and passes it)
@@ -60,18 +60,18 @@ pub(crate) struct Up {
 
 #[derive(Subcommand)]
 pub(crate) enum Cluster {
-    /// Makes the certificates and configuration files that do not exist yet
+    /// Create missing certificates and configuration files
     Init(ClusterOptions),
-    /// Shows which build of `hearthd` each machine runs
+    /// Show which build of `hearthd` each machine runs
     Releases,
-    /// Has one machine after the other run another build; one that it fails on goes back, and the upgrade stops there
+    /// Upgrade one machine at a time; a machine that fails rolls back and stops the upgrade
     Upgrade {
-        /// The built `hearthd`
+        /// The new `hearthd` binary
         program: PathBuf,
     },
-    /// Has one machine after the other run an earlier build
+    /// Roll back to an earlier build, one machine at a time
     Rollback {
-        /// Which; the one that the first machine ran before when absent
+        /// Release to roll back to (default: the first machine's previous one)
         #[arg(long, value_name = "RELEASE")]
         to: Option<kindling_client::release::Release>,
     },
@@ -85,22 +85,22 @@ pub(crate) struct Login {
     /// Read the password from standard input
     #[arg(long, requires = "username")]
     pub(crate) password_stdin: bool,
-    /// A code of your authenticator app, or a recovery code, when the account has a second factor
+    /// TOTP code or recovery code, if the account has a second factor
     #[arg(long, requires = "username")]
     pub(crate) code: Option<String>,
     /// Use an API key, read from standard input, instead of signing in
     #[arg(long, conflicts_with = "username")]
     pub(crate) api_key_stdin: bool,
-    /// Aegis's address, for a cluster that there is no context of yet
+    /// URL of Aegis, to create a context for a new cluster
     #[arg(long, requires = "ca")]
     pub(crate) url: Option<String>,
-    /// PlasmaVMC's address; Aegis's host with port 8444 when absent
+    /// URL of PlasmaVMC (default: Aegis's host, port 8444)
     #[arg(long, requires = "url")]
     pub(crate) vm_url: Option<String>,
-    /// Address of FlashDNS's API; Aegis's host with port 8081 when absent
+    /// URL of FlashDNS's API (default: Aegis's host, port 8081)
     #[arg(long, requires = "url")]
     pub(crate) dns_url: Option<String>,
-    /// Address of FlareDB's gateway; Aegis's host with port 8448 when absent
+    /// URL of FlareDB's gateway (default: Aegis's host, port 8448)
     #[arg(long, requires = "url")]
     pub(crate) db_url: Option<String>,
     /// The cluster's CA certificate

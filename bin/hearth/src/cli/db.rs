@@ -11,99 +11,99 @@ use super::values::{seconds, size};
 
 #[derive(Subcommand)]
 pub(crate) enum Db {
-    /// Shows the database's stores and keyspaces, as the operator of this machine
+    /// Show FlareDB's stores and keyspaces
     Status {
-        /// Every region, too
+        /// Also list every region
         #[arg(long)]
         regions: bool,
     },
-    /// Has the placement driver leave a region alone for a while: what `hearth db status` says that it plans is not done
+    /// Pause the placement driver's scheduling of a region
     LeaveAlone {
         /// The region's number
         region: u64,
-        /// For how many seconds; 0 ends it
+        /// Duration in seconds; 0 resumes scheduling
         #[arg(long, value_name = "SECONDS", default_value_t = 600)]
         seconds: u32,
     },
-    /// Takes stores out in good order
+    /// Drain and remove stores
     #[command(subcommand)]
     Store(DbStore),
-    /// Makes a database, as the operator of this machine
+    /// Create a database
     Create {
         /// Its name, also the keyspace's: a-z, 0-9 and -
         name: Name,
-        /// How much it may hold, such as 10GiB; without it there is no limit
+        /// Size quota, such as 10GiB (default: unlimited)
         #[arg(long, value_name = "SIZE", value_parser = size)]
         quota_bytes: Option<u64>,
-        /// How many requests a second it takes
+        /// Rate limit in requests per second
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
         quota_rps: Option<u64>,
-        /// The project whose people and service accounts use it; without one only roles on the whole cluster count
+        /// Owning project (default: none, so only cluster-wide roles apply)
         #[arg(long)]
         project: Option<Name>,
-        /// Who else reaches it: path of a certificate's identity, such as `node/node01`; may be repeated
+        /// Also allow this certificate identity, such as `node/node01` (repeatable)
         #[arg(long, value_name = "PATH")]
         identity: Vec<String>,
     },
-    /// Lists the databases with what they hold
+    /// List databases and their sizes
     #[command(visible_alias = "ls")]
     List,
-    /// Shows one database
+    /// Show one database
     Show {
         /// Its name
         name: Name,
     },
-    /// Gets a client's certificate for a database from Aegis, and prints how to use it
+    /// Issue a client certificate for a database
     Credentials {
         /// The database's name
         name: Name,
-        /// How long it is valid, 1 to 365
+        /// Validity in days, 1 to 365
         #[arg(long, default_value_t = 30)]
         days: u32,
-        /// Folder for the files
+        /// Output directory
         #[arg(long, value_name = "FOLDER", default_value = ".")]
         out: PathBuf,
     },
-    /// Changes a database's limits, or who reaches it
+    /// Change a database's quotas, project or access
     Set {
         /// Its name
         name: Name,
-        /// How much it may hold, such as 10GiB, or none
+        /// Size quota, such as 10GiB, or none
         #[arg(long, value_name = "SIZE", value_parser = size_limit)]
         quota_bytes: Option<Limit>,
-        /// How many requests a second it takes, or none
+        /// Rate limit in requests per second, or none
         #[arg(long, value_name = "N", value_parser = count_limit)]
         quota_rps: Option<Limit>,
-        /// Gives it to another project; the certificates of its clients end
+        /// Move it to another project; this revokes its client certificates
         #[arg(long)]
         project: Option<Name>,
-        /// Ends all certificates of its clients at once, and takes it from who was named with --identity
+        /// Revoke all client certificates, and the access granted with --identity
         #[arg(long)]
         revoke_credentials: bool,
-        /// Who else reaches it from now on, instead of those who did; may be repeated
+        /// Replace the certificate identities that have access (repeatable)
         #[arg(long, value_name = "PATH")]
         identity: Vec<String>,
     },
-    /// Writes what a database holds at this moment into a file, while it is used
+    /// Write a consistent online backup of a database to a file
     Backup {
         /// Its name; also DEFAULT
         name: String,
         /// The file
         file: PathBuf,
     },
-    /// Checks a backup from end to end and shows what it holds
+    /// Verify a backup and show its contents
     BackupStatus {
         /// The file
         file: PathBuf,
     },
-    /// Fills a new or empty database from a backup; after an interruption the same command goes on
+    /// Restore a backup into a new or empty database; run it again to resume
     Restore {
-        /// The database; made if there is none
+        /// The database; created if it does not exist
         name: String,
         /// The file
         file: PathBuf,
     },
-    /// Deletes a database with everything in it
+    /// Delete a database and its data
     #[command(visible_alias = "rm")]
     Delete {
         /// Its name
@@ -113,7 +113,7 @@ pub(crate) enum Db {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DbStore {
-    /// Moves a store's replicas to the others, while everything is used; also those of a store that is dead
+    /// Move a store's replicas to other stores, even if it is down
     Drain {
         /// Its name or number
         store: String,
@@ -121,12 +121,12 @@ pub(crate) enum DbStore {
         #[arg(long)]
         wait: bool,
     },
-    /// Lets a drained store take replicas again
+    /// Allow replicas on a drained store again
     Undrain {
         /// Its name or number
         store: String,
     },
-    /// Forgets a store that is drained and empty, for good
+    /// Remove a drained store permanently
     Remove {
         /// Its name or number
         store: String,
@@ -135,7 +135,7 @@ pub(crate) enum DbStore {
 
 #[derive(Args)]
 pub(crate) struct Metrics {
-    /// The metric; of one that only grows, people see by how much a second
+    /// Metric name; counters are shown as a rate per second
     pub(crate) name: Option<String>,
     /// How far back, such as 15m or 2d
     #[arg(long, default_value = "1h", value_parser = seconds)]

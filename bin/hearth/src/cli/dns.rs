@@ -6,12 +6,12 @@ use clap::Subcommand;
 
 #[derive(Subcommand)]
 pub(crate) enum Dns {
-    /// Lists the zones that you may see
+    /// List zones
     Zones,
-    /// Zones that are kept elsewhere, copied by FlashDNS as their secondary
+    /// Manage secondary zones
     #[command(subcommand)]
     Zone(DnsZone),
-    /// Prints a zone's stored records as a zone file; those of running VMs are not in it
+    /// Export a zone file; records of running VMs are left out
     Export {
         /// Such as default.hearth.internal
         zone: String,
@@ -19,22 +19,22 @@ pub(crate) enum Dns {
         #[arg(long)]
         file: Option<PathBuf>,
     },
-    /// Replaces a zone's stored records by those of a zone file
+    /// Replace a zone's records with those of a zone file
     ///
-    /// The file is checked as a whole first: with anything wrong in it, nothing is changed.
+    /// The whole file is validated first. If it has an error, nothing changes.
     Import {
         /// Such as default.hearth.internal
         zone: String,
         /// The zone file; - reads standard input
         file: PathBuf,
-        /// Change nothing: say what would change
+        /// Show what would change
         #[arg(long)]
         dry_run: bool,
     },
-    /// Keys that sign zone transfers (TSIG)
+    /// Manage TSIG keys
     #[command(subcommand)]
     Key(DnsKey),
-    /// Shows who changed which records of a zone, when, and what stood there before
+    /// Show a zone's change history
     History {
         /// Such as default.hearth.internal
         zone: String,
@@ -45,44 +45,44 @@ pub(crate) enum Dns {
         #[arg(long, value_name = "ID")]
         before: Option<String>,
     },
-    /// Takes a change of a zone's records back, as a whole, when nothing of it was changed again since
+    /// Revert a change, unless its records have changed again
     Undo {
         zone: String,
         /// From `hearth dns history`
         id: String,
     },
-    /// Signs a zone (DNSSEC): the domain or a reverse zone
+    /// Sign the cluster's domain or a reverse zone (DNSSEC)
     ///
-    /// Nobody relies on the signatures before the zone above has the DS, see `hearth dns ds`.
+    /// Resolvers validate it once the parent zone has the DS record; see `hearth dns ds`.
     Sign {
         /// Such as hearth.internal
         zone: String,
     },
-    /// Shows the keys of a signed zone
+    /// Show the keys of a signed zone
     Keys { zone: String },
-    /// Prints the DS records that the zone above shall have, or notes that it has them
+    /// Print the DS records for the parent zone, or confirm that it has them
     Ds {
         zone: String,
-        /// The zone above has the DS with this tag, and no other
+        /// Confirm that the parent zone has only the DS with this key tag
         #[arg(long, value_name = "TAG", conflicts_with = "gone")]
         seen: Option<u16>,
-        /// The zone above has no DS any more
+        /// Confirm that the parent zone has no DS
         #[arg(long)]
         gone: bool,
     },
-    /// Makes a key that will follow the one in use
+    /// Start a key rollover
     ///
-    /// A zone-signing key does so by itself. A key-signing key waits until its DS was seen, see `hearth dns ds --seen`.
+    /// A ZSK rollover completes by itself. A KSK rollover waits for `hearth dns ds --seen`.
     Roll {
         zone: String,
         /// Which key
         #[arg(value_enum)]
         key: RollRole,
     },
-    /// Begins to unsign a zone; the DS in the zone above has to go first
+    /// Stop signing a zone, once its DS is removed from the parent zone
     Unsign {
         zone: String,
-        /// At once; while the zone above has a DS, validating resolvers find no name of the zone
+        /// Stop now; validating resolvers fail for as long as the parent zone has a DS
         #[arg(long)]
         force: bool,
     },
@@ -90,7 +90,7 @@ pub(crate) enum Dns {
 
 #[derive(Clone, Copy, clap::ValueEnum)]
 pub(crate) enum RollRole {
-    /// The key-signing key, which the zone above refers to
+    /// The key-signing key, which the parent zone's DS refers to
     Ksk,
     /// The zone-signing key
     Zsk,
@@ -98,21 +98,21 @@ pub(crate) enum RollRole {
 
 #[derive(Subcommand)]
 pub(crate) enum DnsZone {
-    /// Copies a zone from other servers and answers from the copy; changes follow by themselves
+    /// Create a secondary zone
     Create {
         /// Such as office.example
         name: String,
-        /// Address of a server that has the zone, such as 192.0.2.1 or 192.0.2.1:5300; several with commas
+        /// Primary servers, separated by commas, such as 192.0.2.1 or 192.0.2.1:5300
         #[arg(long, required = true, value_delimiter = ',', value_name = "ADDRESS")]
         primaries: Vec<String>,
-        /// Ask with this key, see `hearth dns key create --secret-stdin`
+        /// TSIG key for transfers; see `hearth dns key create --secret-stdin`
         #[arg(long, value_name = "NAME")]
         key: Option<String>,
-        /// It is a catalog zone (RFC 9432): copy the zones that it lists, too
+        /// Treat it as a catalog zone (RFC 9432) and also transfer its member zones
         #[arg(long)]
         catalog: bool,
     },
-    /// Copies it no longer
+    /// Delete a secondary zone
     #[command(visible_alias = "rm")]
     Delete {
         /// Such as office.example
@@ -122,22 +122,22 @@ pub(crate) enum DnsZone {
 
 #[derive(Subcommand)]
 pub(crate) enum DnsKey {
-    /// Lists your keys
+    /// List your keys
     List,
-    /// Makes a key with your rights; its secret is shown this once
+    /// Create a TSIG key with your permissions; the secret is shown once
     Create {
         /// A domain name, such as office.example
         name: String,
         /// hmac-sha256, hmac-sha384 or hmac-sha512
         #[arg(long, default_value = "hmac-sha256")]
         algorithm: String,
-        /// Read the secret, in base64, from standard input instead of making one up
+        /// Read the base64 secret from standard input instead of generating one
         #[arg(long)]
         secret_stdin: bool,
-        /// Let it transfer whole zones
+        /// Allow zone transfers
         #[arg(long)]
         transfer: bool,
     },
-    /// Deletes a key
+    /// Delete a key
     Delete { name: String },
 }

@@ -9,65 +9,65 @@ use iam_client::trail::LogKey;
 
 #[derive(Subcommand)]
 pub(crate) enum Iam {
-    /// People
+    /// Manage users
     #[command(subcommand)]
     User(User),
-    /// Where people are signed in
+    /// Manage sessions
     #[command(subcommand)]
     Session(Session),
-    /// Projects
+    /// Manage projects
     #[command(subcommand)]
     Project(Project),
-    /// Programs that sign in
+    /// Manage service accounts
     #[command(subcommand, name = "serviceaccount")]
     ServiceAccount(ServiceAccount),
-    /// Other programs that sign people in with Hearth (OpenID Connect)
+    /// Manage OAuth clients (OpenID Connect)
     #[command(subcommand)]
     Client(Client),
-    /// API keys: for programs that act in your name or as a service account
+    /// Manage API keys
     #[command(subcommand)]
     Key(Key),
-    /// Replaces the key that signs tokens, within 18 minutes; nobody has to sign in again
+    /// Rotate the token signing key. Takes up to 18 minutes; sessions stay valid
     RotateSigningKey {
-        /// The old one was stolen: all access tokens are void immediately
+        /// Invalidate all access tokens immediately, as after a key compromise
         #[arg(long)]
         at_once: bool,
     },
-    /// The certificate authority of the cluster, and its replacement
-    #[command(subcommand)]
+    /// Manage and rotate the cluster's CA
+    #[command(subcommand, visible_alias = "ca")]
     Authority(Authority),
-    /// Other issuers (OpenID Connect): where people sign in, and where jobs have their tokens from
+    /// Manage external identity providers (OpenID Connect)
     #[command(subcommand)]
     Provider(Provider),
-    /// Who at another issuer, or which VM, is which user or service account
+    /// Manage federated identities of users and service accounts
     #[command(subcommand)]
     Link(Link),
-    /// Who may do what where
+    /// Manage role bindings
     #[command(subcommand)]
     Binding(Binding),
-    /// What the roles allow, and roles of your own
+    /// Manage roles
     #[command(subcommand)]
     Role(Role),
-    /// Owners of folders and projects
+    /// Manage organisations
     #[command(subcommand)]
     Organisation(Organisation),
-    /// Folders, which group the projects of an organisation
+    /// Manage folders of projects
     #[command(subcommand)]
     Folder(Folder),
-    /// Groups of people, programs and groups
+    /// Manage groups of users and service accounts
     #[command(subcommand)]
     Group(Group),
-    /// Guard-rails: what is denied on a place, whatever is granted
+    /// Manage deny policies, which override role bindings
     #[command(subcommand)]
     Deny(Deny),
-    /// The most that a user or a service account may do
+    /// Manage permission boundaries
     #[command(subcommand)]
     Boundary(Boundary),
-    /// Says whether somebody may do something, and why
+    /// Check a permission and explain the result
     Explain {
         /// The permission, for example vmc.vm.start
         action: String,
-        /// user/NAME, service-account/PROJECT/NAME or workload/PATH; yourself when absent
+        /// user/NAME, service-account/PROJECT/NAME or workload/PATH (default: you)
         #[arg(long)]
         subject: Option<String>,
         #[command(flatten)]
@@ -75,7 +75,7 @@ pub(crate) enum Iam {
         #[command(flatten)]
         given: Given,
     },
-    /// Lists everybody who may do something on a place
+    /// List the subjects that have a permission on a scope
     WhoCan {
         /// The permission
         action: String,
@@ -84,9 +84,9 @@ pub(crate) enum Iam {
         #[command(flatten)]
         given: Given,
     },
-    /// Lists everything that somebody may do on a place
+    /// List a subject's permissions on a scope
     WhatCan {
-        /// Whom it is about; yourself when absent
+        /// The subject (default: you)
         #[arg(long)]
         subject: Option<String>,
         #[command(flatten)]
@@ -94,24 +94,24 @@ pub(crate) enum Iam {
         #[command(flatten)]
         given: Given,
     },
-    /// Lists every place where somebody may do something
+    /// List the scopes on which a subject has a permission
     OnWhich {
         /// The permission
         action: String,
-        /// Whom it is about; yourself when absent
+        /// The subject (default: you)
         #[arg(long)]
         subject: Option<String>,
         #[command(flatten)]
         given: Given,
     },
-    /// Tries changes and shows whose access would be another; nothing is changed
+    /// Dry-run policy changes and show whose access would change
     Simulate {
         /// A file with the changes as JSON, or - for standard input; docs/guides/identity.md shows them
         file: PathBuf,
     },
-    /// Lists who did what to what, newest first (`hearth audit` checks the trail itself)
+    /// List audit log entries, newest first
     Audit(Box<AuditList>),
-    /// Makes a token for less than your own, to hand to a program
+    /// Create an access token with fewer permissions than yours
     Narrow {
         /// viewer, operator or admin
         role: String,
@@ -122,55 +122,55 @@ pub(crate) enum Iam {
 
 #[derive(Subcommand)]
 pub(crate) enum Authority {
-    /// Says which one signs, and whom the next step waits for
+    /// Show the active CA and the progress of a rotation
     Show,
-    /// Prints the certificates that count: `ca.crt` for programs outside the cluster
+    /// Print the trusted CA certificates
     Export,
-    /// First step: makes the next one, which every process comes to trust
+    /// Rotation step 1: create the next CA and distribute it
     Prepare,
-    /// Second step: it signs, and every process renews its certificate
+    /// Rotation step 2: sign with the new CA and renew all certificates
     Activate(Force),
-    /// Last step: what the old one has signed is void
+    /// Rotation step 3: stop trusting the old CA
     Retire(Force),
 }
 
 #[derive(clap::Args)]
 pub(crate) struct Force {
-    /// Do not wait for processes that are behind: they are shut out
+    /// Do not wait for lagging processes; they lose access
     #[arg(long)]
     pub(crate) force: bool,
 }
 
 #[derive(Subcommand)]
 pub(crate) enum Provider {
-    /// Lists them
+    /// List identity providers
     List,
-    /// Adds one, or changes what Hearth is registered as there
+    /// Add or update an identity provider
     Set {
         name: Name,
-        /// As its tokens say it, such as `https://accounts.example.org`
+        /// Issuer URL, such as `https://accounts.example.org`
         issuer: String,
-        /// The authorities that vouch for its servers (PEM); those of the machines when absent
+        /// CA certificates of its servers, in PEM (default: the system's)
         #[arg(long, value_name = "FILE")]
         ca: Option<PathBuf>,
-        /// People sign in there: Hearth's id as its client. The secret is read from standard input
+        /// Hearth's client ID at the provider, for user sign-in. The secret is read from standard input
         #[arg(long)]
         client_id: Option<String>,
-        /// Whoever signs in there becomes a user, without any role
+        /// Create a user, without roles, at first sign-in
         #[arg(long, requires = "client_id")]
         create_users: bool,
     },
-    /// Forgets one, with its links
+    /// Delete an identity provider and its federated identities
     Delete { name: Name },
 }
 
 #[derive(Subcommand)]
 pub(crate) enum Link {
-    /// Lists those of user/NAME or service-account/PROJECT/NAME
+    /// List the federated identities of user/NAME or service-account/PROJECT/NAME
     List { subject: String },
-    /// Makes one
+    /// Link a federated identity
     Create(Linked),
-    /// Takes one away; a user's sign-ins and API keys end with it
+    /// Unlink a federated identity; this ends a user's sessions and API keys
     Delete(Linked),
 }
 
@@ -187,38 +187,38 @@ pub(crate) struct Linked {
 /// The audit trail.
 #[derive(Subcommand)]
 pub(crate) enum Audit {
-    /// Checks that nothing was removed, changed, moved or cut off since it was written
+    /// Verify that the audit log has not been tampered with
     Verify {
-        /// An exported trail; the cluster's own when absent
+        /// An exported audit log (default: the cluster's)
         file: Option<PathBuf>,
-        /// The trail's key, as `hearth audit key` prints it; the one that was seen first when absent
+        /// The public key from `hearth audit key` (default: the first one seen)
         #[arg(long)]
         key: Option<LogKey>,
-        /// A checkpoint that the trail must go on from; can be repeated
+        /// A checkpoint that the log must extend (repeatable)
         #[arg(long, value_name = "FILE")]
         since: Vec<PathBuf>,
     },
-    /// Writes the whole trail and its signed checkpoint to a new file
+    /// Export the audit log and its signed checkpoint to a new file
     Export { file: PathBuf },
-    /// Prints the signed checkpoint, to keep elsewhere
+    /// Print the signed checkpoint, to keep elsewhere
     Checkpoint,
-    /// Prints the public key that checkpoints are signed with
+    /// Print the public key that checkpoints are signed with
     Key,
 }
 
 /// Which changes. All that is given must fit.
 #[derive(clap::Args)]
 pub(crate) struct AuditList {
-    /// By whom: a name, or user/ID
+    /// Actor: a name, or user/ID
     #[arg(long)]
     pub(crate) actor: Option<String>,
-    /// A permission or an act: iam.binding.create, iam.binding.*, session.*
+    /// Action, such as iam.binding.create, iam.binding.* or session.*
     #[arg(long)]
     pub(crate) action: Option<String>,
-    /// Whose target or detail contains this
+    /// Text that the target or detail contains
     #[arg(long)]
     pub(crate) about: Option<String>,
-    /// Of this request
+    /// Request ID
     #[arg(long)]
     pub(crate) request: Option<String>,
     /// Not before: 90m, 12h or 7d ago, or seconds since 1970
@@ -227,7 +227,7 @@ pub(crate) struct AuditList {
     /// Before: as --since
     #[arg(long, value_parser = moment)]
     pub(crate) until: Option<u64>,
-    /// Most changes that are shown
+    /// Maximum number of entries
     #[arg(long, default_value_t = 100)]
     pub(crate) limit: usize,
 }
@@ -253,7 +253,7 @@ fn moment(text: &str) -> Result<u64, String> {
 /// Where.
 #[derive(clap::Args)]
 pub(crate) struct Place {
-    /// root, organisation/NAME, folder/ORGANISATION/NAME or project/NAME; the project in use when absent
+    /// Scope: root, organisation/NAME, folder/ORGANISATION/NAME or project/NAME (default: the current project)
     #[arg(long)]
     pub(crate) on: Option<String>,
 }
@@ -261,10 +261,10 @@ pub(crate) struct Place {
 /// What is taken as known in a question.
 #[derive(clap::Args)]
 pub(crate) struct Given {
-    /// The address that the caller comes from
+    /// Assume this source address
     #[arg(long)]
     pub(crate) source: Option<std::net::IpAddr>,
-    /// Seconds since the caller showed a second factor
+    /// Assume a second factor was used this many seconds ago
     #[arg(long)]
     pub(crate) mfa_age: Option<u64>,
     /// The time in seconds since 1970
@@ -284,57 +284,57 @@ pub(crate) struct When {
     /// In these hours of the day, UTC: 08:00-18:00
     #[arg(long)]
     pub(crate) hours: Option<String>,
-    /// From this network: 10.0.0.0/8; can be repeated
+    /// From this network: 10.0.0.0/8 (repeatable)
     #[arg(long)]
     pub(crate) network: Vec<String>,
     /// With a second factor shown at most this many seconds ago
     #[arg(long)]
     pub(crate) mfa_within: Option<u64>,
-    /// For resources whose name begins so
+    /// For resources whose name has this prefix
     #[arg(long)]
     pub(crate) name_prefix: Option<String>,
-    /// For resources with this tag: KEY=VALUE; can be repeated
+    /// For resources with this tag: KEY=VALUE (repeatable)
     #[arg(long)]
     pub(crate) tag: Vec<String>,
-    /// For resources without this tag: KEY=VALUE; can be repeated
+    /// For resources without this tag: KEY=VALUE (repeatable)
     #[arg(long)]
     pub(crate) not_tag: Vec<String>,
 }
 
 #[derive(Subcommand)]
 pub(crate) enum Organisation {
-    /// Lists the organisations that you may see
+    /// List organisations
     List,
-    /// Adds an organisation
+    /// Create an organisation
     Create { name: Name },
 }
 
 #[derive(Subcommand)]
 pub(crate) enum Folder {
-    /// Lists the folders of an organisation
+    /// List the folders of an organisation
     List {
         #[arg(long, default_value = "default")]
         organisation: Name,
     },
-    /// Adds a folder
+    /// Create a folder
     Create {
         name: Name,
         #[arg(long, default_value = "default")]
         organisation: Name,
-        /// The folder that it lies in
+        /// Parent folder
         #[arg(long)]
         parent: Option<Name>,
     },
-    /// Moves a folder with all that lies in it
+    /// Move a folder and its contents
     Move {
         name: Name,
         #[arg(long, default_value = "default")]
         organisation: Name,
-        /// The folder that it goes into; directly into the organisation when absent
+        /// New parent folder (default: the organisation's top level)
         #[arg(long)]
         parent: Option<Name>,
     },
-    /// Deletes an empty folder
+    /// Delete an empty folder
     Delete {
         name: Name,
         #[arg(long, default_value = "default")]
@@ -344,49 +344,49 @@ pub(crate) enum Folder {
 
 #[derive(Subcommand)]
 pub(crate) enum Group {
-    /// Lists the groups
+    /// List the groups
     List,
-    /// Makes a group, or gives it exactly these members
+    /// Create a group, or replace its members
     Set {
         name: Name,
         /// user/NAME, service-account/PROJECT/NAME or group/NAME
         members: Vec<String>,
     },
-    /// Deletes a group with its bindings
+    /// Delete a group with its bindings
     Delete { name: Name },
 }
 
 #[derive(Subcommand)]
 pub(crate) enum Deny {
-    /// Lists the guard-rails on a place
+    /// List the deny policies on a scope
     List {
         #[command(flatten)]
         place: Place,
     },
-    /// Denies permissions on a place and beneath it
+    /// Deny permissions on a scope and everything below it
     Create {
         /// Permissions, service.kind.*, service.* or *
         #[arg(required = true)]
         actions: Vec<String>,
         #[command(flatten)]
         place: Place,
-        /// Only to this subject; can be repeated
+        /// Only to this subject (repeatable)
         #[arg(long)]
         subject: Vec<String>,
-        /// Not to this subject; can be repeated
+        /// Not to this subject (repeatable)
         #[arg(long)]
         except: Vec<String>,
         /// What lifts it
         #[command(flatten)]
         unless: Box<When>,
     },
-    /// Takes a guard-rail away
+    /// Delete a deny policy
     Delete { id: String },
 }
 
 #[derive(Subcommand)]
 pub(crate) enum Boundary {
-    /// Lets a user or a service account do at most what the role has, on the place
+    /// Limit a user or service account to a role's permissions on a scope
     Set {
         /// user/NAME or service-account/PROJECT/NAME
         subject: String,
@@ -394,48 +394,48 @@ pub(crate) enum Boundary {
         #[command(flatten)]
         place: Place,
     },
-    /// Takes the boundary away
+    /// Remove a permission boundary
     Clear { subject: String },
 }
 
 #[derive(Subcommand)]
 pub(crate) enum User {
-    /// Lists the users
+    /// List the users
     List,
-    /// Adds a user; the password is made up and shown once unless it is read from standard input
+    /// Create a user. The password is generated and shown once, unless read from standard input
     Create {
         name: Name,
         #[arg(long)]
         password_stdin: bool,
     },
-    /// Denies everything to a user, at once
+    /// Disable a user immediately
     Disable { name: Name },
-    /// Lets a disabled user in again
+    /// Enable a disabled user
     Enable { name: Name },
-    /// Takes away the second factor of a user who has lost it
+    /// Reset a user's second factor
     ResetFactor { name: Name },
 }
 
 #[derive(Subcommand)]
 pub(crate) enum Project {
-    /// Lists the projects that you may see
+    /// List projects
     List,
-    /// Adds a project
+    /// Create a project
     Create {
         name: Name,
         #[arg(long)]
         organisation: Option<Name>,
-        /// The folder that it lies in
+        /// Parent folder
         #[arg(long)]
         folder: Option<Name>,
     },
-    /// Moves a project to another folder or organisation
+    /// Move a project to another folder or organisation
     Move {
         name: Name,
-        /// The organisation; the one that it is in when absent
+        /// Target organisation (default: the current one)
         #[arg(long)]
         organisation: Option<Name>,
-        /// The folder; directly into the organisation when absent
+        /// Target folder (default: the organisation's top level)
         #[arg(long)]
         folder: Option<Name>,
     },
@@ -443,62 +443,62 @@ pub(crate) enum Project {
 
 #[derive(Subcommand)]
 pub(crate) enum ServiceAccount {
-    /// Lists the project's service accounts
+    /// List the project's service accounts
     List,
-    /// Adds one to the project
+    /// Create a service account
     Create { name: Name },
-    /// Makes a secret for it, shown this once
+    /// Create a secret, which is shown once
     Secret { name: Name },
-    /// Lets it sign in with private keys of its own; others end. Without a file: with none
+    /// Replace the service account's public keys. Omit the files to remove all
     Keys {
         name: Name,
         /// Public keys, as `openssl pkey -pubout` writes them
         files: Vec<PathBuf>,
     },
-    /// Deletes it with its secrets
+    /// Delete a service account and its secrets
     Delete { name: Name },
 }
 
 #[derive(Subcommand)]
 pub(crate) enum Key {
-    /// Lists the keys that work
+    /// List valid API keys
     List {
-        /// Of user/NAME or service-account/PROJECT/NAME; your own when absent
+        /// Keys of user/NAME or service-account/PROJECT/NAME (default: yours)
         #[arg(long = "for", value_name = "SUBJECT")]
         subject: Option<String>,
     },
-    /// Makes a key, shown this once; every service takes it in the place of a token
+    /// Create an API key, which is shown once. Every service accepts it as a bearer token
     Create {
         name: Name,
-        /// A service account that it acts as: service-account/PROJECT/NAME; yourself when absent
+        /// Create it for service-account/PROJECT/NAME (default: for you)
         #[arg(long = "for", value_name = "SUBJECT")]
         subject: Option<String>,
-        /// Days that it lives, at most 365
+        /// Lifetime in days, at most 365
         #[arg(long, default_value_t = 90)]
         days: u32,
-        /// The most that it may do: viewer, operator or admin; all that its holder may when absent
+        /// Limit it to a role: viewer, operator or admin (default: all of its owner's permissions)
         #[arg(long)]
         role: Option<String>,
-        /// Where it may, with --role: a place; the project in use when absent
+        /// Scope of --role (default: the current project)
         #[arg(long, requires = "role")]
         on: Option<String>,
     },
-    /// Voids a key, at once and at every service
+    /// Revoke an API key immediately
     Revoke { id: String },
 }
 
 #[derive(Subcommand)]
 pub(crate) enum Session {
-    /// Lists browsers, command lines and programs where you are signed in
+    /// List your sessions
     List {
-        /// Somebody else
+        /// List another user's sessions
         #[arg(long)]
         user: Option<Name>,
     },
-    /// Ends one of them
+    /// End a session
     End {
         id: String,
-        /// Somebody else's
+        /// End another user's session
         #[arg(long)]
         user: Option<Name>,
     },
@@ -506,83 +506,83 @@ pub(crate) enum Session {
 
 #[derive(Subcommand)]
 pub(crate) enum Client {
-    /// Lists the programs
+    /// List OAuth clients
     List,
-    /// Shows one program
+    /// Show an OAuth client
     Show { name: Name },
-    /// Adds a program; its secret is shown once
+    /// Create an OAuth client; its secret is shown once
     Create {
         /// Its `client_id`
         name: Name,
-        /// Where people go on after the sign-in, exactly; can be repeated
+        /// Exact redirect URI (repeatable)
         #[arg(long, required = true)]
         redirect_uri: Vec<String>,
-        /// Where people may go on after a sign-out; can be repeated
+        /// Post-logout redirect URI (repeatable)
         #[arg(long)]
         logout_uri: Vec<String>,
-        /// It runs in a browser or on people's machines and cannot keep a secret
+        /// A public client, which has no secret
         #[arg(long)]
         public: bool,
     },
-    /// Makes a new secret, shown this once; the former one ends at once
+    /// Rotate the client secret; the new one is shown once
     Secret {
         name: Name,
-        /// The former one goes on until the next new secret
+        /// Keep the old secret valid until the next rotation
         #[arg(long)]
         keep_old: bool,
     },
-    /// Lets a program prove itself with private keys of its own; others end. Without a file: with none
+    /// Replace the client's public keys (private_key_jwt). Omit the files to remove all
     Keys {
         name: Name,
         /// Public keys, as `openssl pkey -pubout` writes them
         files: Vec<PathBuf>,
     },
-    /// Deletes a program; its sign-ins end
+    /// Delete an OAuth client and end its sessions
     Delete { name: Name },
 }
 
 #[derive(Subcommand)]
 pub(crate) enum Binding {
-    /// Lists the bindings on a place
+    /// List the role bindings on a scope
     List {
         #[command(flatten)]
         place: Place,
     },
-    /// Grants a role
+    /// Grant a role
     Create {
         /// user/NAME, service-account/PROJECT/NAME or group/NAME
         subject: String,
-        /// viewer, operator, admin or a role of your own
+        /// viewer, operator, admin or a custom role
         role: String,
         #[command(flatten)]
         place: Place,
         #[command(flatten)]
         when: Box<When>,
     },
-    /// Takes a grant away
+    /// Delete a role binding
     Delete { id: String },
 }
 
 #[derive(Subcommand)]
 pub(crate) enum Role {
-    /// Lists the roles and what they allow
+    /// List roles and their permissions
     List,
-    /// Makes a role of your own
+    /// Create a custom role
     Create {
         name: Name,
         /// Permissions, for example vmc.vm.start
         #[arg(required = true)]
         actions: Vec<String>,
-        /// Who may change it: root or organisation/NAME
+        /// Scope that owns it: root or organisation/NAME
         #[arg(long, default_value = "root")]
         on: String,
     },
-    /// Gives a role of your own exactly these permissions
+    /// Replace a custom role's permissions
     Set {
         name: Name,
         #[arg(required = true)]
         actions: Vec<String>,
     },
-    /// Deletes a role of your own that is not bound
+    /// Delete an unbound custom role
     Delete { name: Name },
 }

@@ -5,27 +5,27 @@ use plasmavmc_client::images::ImageName;
 
 #[derive(Subcommand)]
 pub(crate) enum Image {
-    /// Lists the project's images and the public ones
+    /// List the project's images and the public ones
     List,
-    /// Shows an image
+    /// Show an image
     Show {
         name: ImageName,
         /// The public image, even if the project has one of the same name
         #[arg(long)]
         public: bool,
     },
-    /// Imports a disk image into the project
+    /// Import a disk image into the project
     ///
     /// Takes qcow2, raw, vmdk, vhd, vhdx, vdi, qed and ova, also packed with xz, gzip, zstd, bzip2, zip or tar. The format
     /// is detected from the content.
     Import(ImageImportArgs),
-    /// Lists the well-known names that `image import` downloads from their publishers
+    /// List the well-known names that `image import` downloads from their publishers
     Catalog,
-    /// Makes an image of the project available to every project
+    /// Make an image of the project available to every project
     Publish { name: ImageName },
-    /// Makes a public image private to the project
+    /// Make a public image private to the project
     Unpublish { name: ImageName },
-    /// Deletes an image that no VM uses
+    /// Delete an image that no VM uses
     Delete {
         name: ImageName,
         /// The public image, even if the project has one of the same name

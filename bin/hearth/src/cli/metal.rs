@@ -9,83 +9,83 @@ use kindling_client::metal::Mac;
 
 #[derive(Subcommand)]
 pub(crate) enum Metal {
-    /// Lists the machines that have started from the network
+    /// List the machines that have booted from the network
     List,
-    /// Shows a machine and its disks
+    /// Show a machine and its disks
     Show {
         /// Its MAC address
         machine: Mac,
     },
-    /// Has a machine installed as a node of the cluster
+    /// Approve a machine for installation as a node
     Approve {
         /// Its MAC address
         machine: Mac,
-        /// The node that it becomes
+        /// Name of the new node
         #[arg(long = "as", value_name = "NODE")]
         node: Name,
-        /// Serial number of the disk to install on; its only one when absent
+        /// Serial number of the target disk (default: the only disk)
         #[arg(long, value_name = "SERIAL")]
         disk: Option<String>,
-        /// Fingerprint on the machine's console: nothing is approved when another machine waits in its place
+        /// Approve only if the machine's console shows this fingerprint
         #[arg(long)]
         fingerprint: Option<String>,
-        /// Install although the disk holds something: all of it is lost then
+        /// Overwrite a disk that is not empty
         #[arg(long)]
         wipe: bool,
     },
-    /// Takes an approval back; a disk that was installed on is erased at the machine's next start from the network
+    /// Withdraw an approval; an installed disk is erased at the next network boot
     Wipe {
         /// Its MAC address
         machine: Mac,
     },
-    /// Forgets a machine, until it starts from the network again
+    /// Remove a machine from the list until its next network boot
     Forget {
         /// Its MAC address
         machine: Mac,
     },
-    /// Prints what a machine has reported of its installation
+    /// Print a machine's installation log
     Log {
         /// Its MAC address
         machine: Mac,
     },
-    /// Follows the installation of a machine, or of all, until they are nodes of the cluster
+    /// Follow the installation of one or all machines
     Watch {
         /// Its MAC address
         machine: Option<Mac>,
     },
-    /// Lets machines start from the network here, and installs them from these files (`./hearth metal image` makes them)
+    /// Serve the installer that `./hearth metal image` built
     Publish {
-        /// Folder with kernel, initrd and system.tar.gz
+        /// Directory with kernel, initrd and system.tar.gz
         folder: PathBuf,
-        /// More of the machines' kernel command lines
+        /// Extra kernel arguments
         #[arg(long, default_value = "console=tty0 console=ttyS0,115200")]
         kernel_args: String,
     },
-    /// Prints a configuration of dnsmasq for the machines' link: addresses, and where they start from
+    /// Print or run a dnsmasq configuration for DHCP and PXE
     Dhcp(Dhcp),
 }
 
 #[derive(Args)]
 pub(crate) struct Dhcp {
-    /// Network interface of the link
+    /// Network interface to serve
     #[arg(long)]
     pub(crate) interface: String,
-    /// First address for machines
+    /// First address of the DHCP range
     #[arg(long, required_unless_present = "proxy")]
     pub(crate) first: Option<Ipv4Addr>,
-    /// Last address for machines
+    /// Last address of the DHCP range
     #[arg(long, required_unless_present = "proxy")]
     pub(crate) last: Option<Ipv4Addr>,
-    /// Another DHCP server gives out the addresses, and is left as it is: only say where to start from
+    /// Proxy DHCP: leave addresses to an existing DHCP server
     #[arg(long, conflicts_with_all = ["first", "last", "router", "dns"])]
     pub(crate) proxy: bool,
-    /// Do not print it: run dnsmasq with it, as one of this machine's processes from now on
+    /// Run dnsmasq as one of this machine's services instead of printing the configuration
     #[arg(long)]
     pub(crate) serve: bool,
-    /// Their way to other networks, if there is one
+    /// Default gateway
     #[arg(long)]
     pub(crate) router: Option<Ipv4Addr>,
-    /// Name server for them
+    /// DNS server
     #[arg(long)]
     pub(crate) dns: Option<Ipv4Addr>,
 }

@@ -4,6 +4,9 @@ pub(crate) mod chainfire;
 pub(crate) mod cluster;
 pub(crate) mod db;
 pub(crate) mod dns;
+mod help;
+#[cfg(test)]
+mod help_tests;
 pub(crate) mod iam;
 pub(crate) mod image;
 pub(crate) mod metal;
@@ -24,6 +27,7 @@ use self::chainfire::Chainfire;
 pub(crate) use self::cluster::*;
 pub(crate) use self::db::*;
 pub(crate) use self::dns::*;
+pub(crate) use self::help::command;
 use self::iam::{Audit, Iam, Project};
 pub(crate) use self::image::*;
 use self::metal::Metal;
@@ -34,12 +38,15 @@ pub(crate) use self::vm::*;
 pub(crate) use self::volume::*;
 use crate::output::Format;
 
+/// The heading of the options that every command takes.
+const GLOBAL: &str = "Global options";
+
 #[derive(Parser)]
 #[command(
     name = "hearth",
     version,
-    about = "A private cloud: virtual machines, their names, and who may touch them",
-    after_help = "Start with `hearth up`. Exit codes and the file formats stand in docs/guides/command-line.md."
+    about = "A private cloud: virtual machines, DNS, databases and identity",
+    after_help = "Start with `hearth up`. `hearth help COMMAND` describes a command; docs/guides/command-line.md has the exit codes."
 )]
 pub(crate) struct Cli {
     #[command(flatten)]
@@ -50,107 +57,107 @@ pub(crate) struct Cli {
 
 #[derive(Args)]
 pub(crate) struct Global {
-    /// How data is printed
-    #[arg(short, long, global = true, value_enum, default_value = "table")]
+    /// Output format
+    #[arg(short, long, global = true, help_heading = GLOBAL, value_enum, default_value = "table")]
     pub(crate) output: Format,
-    /// Context of the configuration file to use
-    #[arg(long, global = true, env = "HEARTH_CONTEXT")]
+    /// Context (cluster) to use
+    #[arg(long, global = true, help_heading = GLOBAL, env = "HEARTH_CONTEXT")]
     pub(crate) context: Option<String>,
-    /// Project to work in; the context's when absent
-    #[arg(long, global = true, env = "HEARTH_PROJECT")]
+    /// Project to use (default: the context's)
+    #[arg(long, global = true, help_heading = GLOBAL, env = "HEARTH_PROJECT")]
     pub(crate) project: Option<Name>,
-    /// Name of this request: the same command with the same key is carried out once (made up when absent)
-    #[arg(long, global = true, value_name = "KEY")]
+    /// Idempotency key: a VM, image, volume or network request with the same key runs once (default: random)
+    #[arg(long, global = true, help_heading = GLOBAL, value_name = "KEY")]
     pub(crate) idempotency_key: Option<String>,
-    /// Data folder of the cluster on this machine
-    #[arg(long, global = true, env = "HEARTH_DATA_DIR")]
+    /// Data directory of the cluster on this machine
+    #[arg(long, global = true, help_heading = GLOBAL, env = "HEARTH_DATA_DIR")]
     pub(crate) data_dir: Option<PathBuf>,
 }
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// Starts the cluster on this machine, making it first when there is none
+    /// Start the cluster on this machine, creating it if needed
     Up(Up),
-    /// Makes this machine one of a cluster that another one has begun (`hearth up --address`)
+    /// Join this machine to a cluster (created with `hearth up --address`)
     Join(Join),
-    /// Stops guests and services of this machine; data stays
+    /// Stop this machine's VMs and services, keeping all data
     Down {
-        /// Seconds that guests get to switch off before they are switched off
+        /// Seconds to wait for guests to shut down before they are powered off
         #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..=3600))]
         guest_timeout: u64,
     },
-    /// Shows every service of this machine, asked live
+    /// Show the status of this machine's services
     Status,
-    /// Looks for what stands in the way, each finding with its cure
+    /// Check this machine for common problems
     Doctor(ClusterOptions),
-    /// The cluster's files, and upgrades of its machines
+    /// Initialise, upgrade or roll back the cluster
     #[command(subcommand)]
     Cluster(Cluster),
-    /// Signs in
+    /// Sign in
     Login(Login),
-    /// Ends the sign-in
+    /// Sign out
     Logout,
-    /// Shows who is signed in, and what they may
+    /// Show the current user and their roles
     Whoami,
-    /// Disk images that VMs boot from
+    /// Manage disk images
     #[command(subcommand)]
     Image(Image),
-    /// Virtual machines
+    /// Manage virtual machines
     #[command(subcommand)]
     Vm(Vm),
-    /// What was asked of VMs, and what became of it
-    #[command(subcommand)]
+    /// Inspect VM operations
+    #[command(subcommand, visible_alias = "operation")]
     Op(Op),
-    /// Prints what happens to the project's VMs, as it happens
+    /// Stream the project's VM events
     Events {
-        /// Begin after the event with this id
+        /// Resume after the event with this ID
         #[arg(long, value_name = "ID")]
         after: Option<String>,
     },
-    /// The machines that guests run on
+    /// Manage nodes
     #[command(subcommand)]
     Node(Node),
-    /// Machines without a system: started from the network, approved, installed
+    /// Install bare-metal machines over PXE
     #[command(subcommand)]
     Metal(Metal),
-    /// Volumes: disks that live longer than the VMs they are attached to
+    /// Manage volumes and snapshots
     #[command(subcommand)]
     Volume(Volume),
-    /// Groups of VMs that are placed apart or together
-    #[command(subcommand)]
+    /// Manage placement groups (affinity and anti-affinity)
+    #[command(subcommand, visible_alias = "placement-group")]
     Group(Group),
-    /// Networks of a project's own, with addresses that others may have, too
+    /// Manage private networks (VPCs)
     #[command(subcommand)]
     Network(Network),
-    /// Security groups: who may begin a conversation with a VM, and with whom a VM may
+    /// Manage security groups (ingress and egress rules)
     #[command(subcommand)]
     SecurityGroup(SecurityGroup),
-    /// What a project's VMs may take
+    /// Manage project quotas
     #[command(subcommand)]
     Quota(Quota),
-    /// Zones of the name server
+    /// Manage DNS zones
     #[command(subcommand)]
     Dns(Dns),
-    /// The database
+    /// Manage FlareDB databases and stores
     #[command(subcommand)]
     Db(Db),
-    /// What the platform's services have measured; without a name, what there is
+    /// Show stored metrics, or list them
     Metrics(Metrics),
-    /// Users, projects and rights
+    /// Manage users, projects and permissions (RBAC)
     #[command(subcommand)]
     Iam(Iam),
     /// Manage projects (the same as `hearth iam project`)
     #[command(subcommand)]
     Project(Project),
-    /// The audit trail: checks that it is whole, exports it
+    /// Verify and export the audit log
     #[command(subcommand)]
     Audit(Audit),
-    /// The store: members, backups, recovery
+    /// Manage Chainfire: members, backups and recovery
     Chainfire(Chainfire),
-    /// VMs, volumes and databases that are newer than a restored backup (administrators only)
+    /// Adopt or delete VMs, volumes and databases that are newer than a restored backup
     #[command(subcommand)]
     Orphan(orphan::Orphan),
-    /// Prints a completion script: `source <(hearth completion bash)`
+    /// Print a shell completion script: `source <(hearth completion bash)`
     Completion { shell: clap_complete::Shell },
 }
 

@@ -8,36 +8,36 @@ use super::values::{label_change, seconds};
 
 #[derive(Subcommand)]
 pub(crate) enum Node {
-    /// Lists the nodes
+    /// List the nodes
     List,
-    /// Shows a node
+    /// Show a node
     Show { name: Name },
-    /// Places no new VMs on a node; those that it has run on
+    /// Stop placing new VMs on a node
     Cordon { name: Name },
-    /// Places VMs on a node again, and drains it no more
+    /// Allow new VMs on a node again, and stop draining it
     Uncordon { name: Name },
-    /// Tokens that let machines join the cluster
+    /// Manage join tokens
     #[command(subcommand)]
     Token(NodeToken),
-    /// Lists the cluster's machines, those that have a token and have not come yet too
+    /// List the cluster's machines, including those that have not joined yet
     Machines,
-    /// Takes a machine out of the cluster, for ever: its certificates are refused from then on
+    /// Remove a machine permanently and revoke its certificates
     Remove {
         name: Name,
-        /// Also when VMs are placed there: they are lost to the cluster
+        /// Remove it even if it has VMs; they are lost
         #[arg(long)]
         force: bool,
     },
-    /// Lets the running VMs of a node go to other nodes, and says why the rest stays
+    /// Live-migrate a node's VMs to other nodes, and report those that cannot move
     Drain {
         name: Name,
         #[command(flatten)]
         wait: Wait,
     },
-    /// Sets labels of a node, over those that its agent says
+    /// Set a node's labels, overriding those of its agent
     Label {
         name: Name,
-        /// KEY=VALUE sets a label, KEY- takes one away
+        /// KEY=VALUE sets a label, KEY- removes one
         #[arg(required = true, value_parser = label_change)]
         labels: Vec<(String, Option<String>)>,
     },
@@ -45,12 +45,12 @@ pub(crate) enum Node {
 
 #[derive(Subcommand)]
 pub(crate) enum NodeToken {
-    /// Makes a token for one machine and prints it; there: `hearth join ADDRESS --token TOKEN`
+    /// Create a one-time token for `hearth join ADDRESS --token TOKEN`
     Create {
-        /// The node that the machine becomes; the next free number when absent
+        /// Name of the new node (default: the next free number)
         #[arg(long)]
         name: Option<Name>,
-        /// How long it is good, such as 30m, 1h or 2d
+        /// Lifetime, such as 30m, 1h or 2d
         #[arg(long, default_value = "1h", value_parser = seconds)]
         ttl: u64,
     },
@@ -58,23 +58,28 @@ pub(crate) enum NodeToken {
 
 #[derive(Subcommand)]
 pub(crate) enum Group {
-    /// Lists the project's groups
+    /// List the project's placement groups
     List,
-    /// Shows a group and where its VMs are
+    /// Show a placement group and where its VMs run
     Show { name: Name },
-    /// Creates a group; `hearth vm create --group NAME` puts VMs into it
+    /// Create a placement group, for `hearth vm create --group NAME`
     Create {
         name: String,
-        /// Its VMs go to different nodes
-        #[arg(long, conflicts_with = "together", required_unless_present = "together")]
+        /// Anti-affinity: place its VMs on different nodes
+        #[arg(
+            long,
+            visible_alias = "anti-affinity",
+            conflicts_with = "together",
+            required_unless_present = "together"
+        )]
         apart: bool,
-        /// Its VMs go to one node
-        #[arg(long)]
+        /// Affinity: place its VMs on one node
+        #[arg(long, visible_alias = "affinity")]
         together: bool,
         /// Refuse a VM rather than break the rule
         #[arg(long)]
         strict: bool,
     },
-    /// Deletes a group that no VM is in
+    /// Delete an empty placement group
     Delete { name: Name },
 }

@@ -5,9 +5,9 @@ use hearth_types::Name;
 
 #[derive(Subcommand)]
 pub(crate) enum Orphan {
-    /// Lists VMs, volumes and databases that belong to no project
+    /// List VMs, volumes and databases that belong to no project
     List,
-    /// Adopts an orphan, with its data, into its former project or the one given with --project
+    /// Adopt an orphan, with its data, into its former project or the one given with --project
     Adopt {
         /// Its id, or its former name if only one orphan has it
         orphan: String,
@@ -15,7 +15,7 @@ pub(crate) enum Orphan {
         #[arg(long)]
         name: Option<Name>,
     },
-    /// Deletes an orphan and its data; the volumes of a VM remain orphans
+    /// Delete an orphan and its data; the volumes of a VM remain orphans
     #[command(alias = "remove")]
     Delete {
         /// Its id, or its former name if only one orphan has it

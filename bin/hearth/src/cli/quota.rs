@@ -6,9 +6,9 @@ use super::values::size;
 
 #[derive(Subcommand)]
 pub(crate) enum Quota {
-    /// Shows what the project may take and what it takes
+    /// Show the project's limits and usage
     Show,
-    /// Sets limits; those that are left out stay, `none` lifts one
+    /// Set limits; `none` removes one, and omitted ones are unchanged
     Set(QuotaSet),
 }
 

@@ -10,107 +10,108 @@ use super::values::{pair, restart_policy, size};
 
 #[derive(Subcommand)]
 pub(crate) enum Vm {
-    /// Creates a VM and starts it
+    /// Create and start a VM
     Create(Box<VmCreate>),
-    /// Lists the project's VMs
+    /// List the project's VMs
     List,
-    /// Shows a VM
+    /// Show a VM
     Show { name: String },
-    /// Lists what the project's VMs have taken, month by month, for a bill
+    /// Show the project's resource usage by month
     Usage {
         /// Only this month, such as 2026-12
         #[arg(long)]
         month: Option<String>,
     },
-    /// Starts a VM
+    /// Start a VM
     Start {
         name: String,
         #[command(flatten)]
         wait: Wait,
     },
-    /// Stops a VM: asks the guest first
+    /// Shut down a VM
     Stop {
         name: String,
-        /// Cut the power
+        /// Power off without asking the guest
         #[arg(long)]
         force: bool,
-        /// Seconds that the guest gets before its power is cut, 1 to 3600
+        /// Seconds to wait for the guest before powering off, 1 to 3600
         #[arg(long)]
         grace: Option<u32>,
         #[command(flatten)]
         wait: Wait,
     },
-    /// Resets a VM, as its reset button would
+    /// Hard-reset a VM
     Reset {
         name: String,
         #[command(flatten)]
         wait: Wait,
     },
-    /// Lets a running VM go on on another node; its own disk goes along, volumes must be shared ones
+    /// Live-migrate a VM. The root disk is copied; attached volumes must be shared
     Migrate {
         name: String,
-        /// Node that it is to go to; the best one when absent
+        /// Target node (default: chosen by the scheduler)
         #[arg(long)]
         to: Option<String>,
         #[command(flatten)]
         wait: Wait,
     },
-    /// Lets a running VM stand still; its memory stays
+    /// Pause a VM
     Pause {
         name: String,
         #[command(flatten)]
         wait: Wait,
     },
-    /// Lets a paused VM go on
+    /// Resume a paused VM
     Resume {
         name: String,
         #[command(flatten)]
         wait: Wait,
     },
-    /// Shuts a VM down and starts it from another image; its own disk is then its last one, with the serial number `rescued`
+    /// Reboot a VM from a rescue image. Its root disk is attached last, with the serial number `rescued`
     Rescue {
         name: String,
-        /// What it boots from meanwhile
+        /// Rescue image
         #[arg(long, default_value = "tiny")]
         image: String,
         #[command(flatten)]
         wait: Wait,
     },
-    /// Ends a rescue: shuts the VM down and starts it from its own disk
+    /// Leave rescue mode and reboot from the root disk
     Unrescue {
         name: String,
         #[command(flatten)]
         wait: Wait,
     },
-    /// Deletes a VM and its disk
+    /// Delete a VM and its root disk
     Delete {
         name: String,
         #[command(flatten)]
         wait: Wait,
     },
-    /// Opens the serial console; Ctrl-] leaves it
+    /// Open the serial console (exit with Ctrl-])
     Console { name: String },
-    /// Lets a VNC viewer on this computer see the screen, once
+    /// Accept one local VNC connection to the VM's screen
     Vnc {
         name: String,
-        /// Where on 127.0.0.1 the viewer connects; 0: any free port
+        /// Port on 127.0.0.1 for the viewer; 0 picks a free one
         #[arg(long, default_value_t = 5900)]
         port: u16,
     },
-    /// Backs a disk of a running VM up into a folder; after the first time only what has changed
+    /// Back up a running VM's disk to a directory, incrementally after the first time
     Backup {
         name: String,
         folder: PathBuf,
-        /// One of its volumes; the disk that it boots from when absent
+        /// Back up this volume (default: the boot disk)
         #[arg(long)]
         volume: Option<Name>,
-        /// Everything, so that the earlier files are not needed for it
+        /// Take a full backup, which needs no earlier files
         #[arg(long)]
         full: bool,
     },
-    /// Says of every node what speaks for and against it for this VM
+    /// Explain, node by node, where the scheduler could place a VM
     Explain { name: String },
-    /// Puts a VM into other security groups, running or not; none: the project's default one
+    /// Set a VM's security groups (default: the project's default group)
+    #[command(visible_alias = "set-security-groups")]
     Secure {
         name: String,
         /// Names of the security groups
@@ -120,18 +121,18 @@ pub(crate) enum Vm {
 
 #[derive(Subcommand)]
 pub(crate) enum Op {
-    /// Lists the operations that are remembered, the latest last
+    /// List recent operations, oldest first
     List {
         /// Only those of this VM
         #[arg(long)]
         vm: Option<String>,
     },
-    /// Shows an operation and its steps
+    /// Show an operation and its steps
     Show { id: String },
-    /// Waits until an operation has ended
+    /// Wait for an operation to finish
     Wait {
         id: String,
-        /// Longest wait, in seconds
+        /// Timeout in seconds
         #[arg(long, default_value_t = 300)]
         timeout: u64,
     },
@@ -139,10 +140,10 @@ pub(crate) enum Op {
 
 #[derive(Args)]
 pub(crate) struct Wait {
-    /// Wait until it is so
+    /// Wait for the operation to finish
     #[arg(long)]
     pub(crate) wait: bool,
-    /// Longest wait, in seconds
+    /// Timeout in seconds
     #[arg(long, default_value_t = 300)]
     pub(crate) timeout: u64,
 }
@@ -153,10 +154,10 @@ pub(crate) struct VmCreate {
     /// Image to boot
     #[arg(long, required_unless_present = "boot_volume")]
     pub(crate) image: Option<String>,
-    /// Volume to boot from, in the place of a disk of its own; it stays when the VM is deleted
+    /// Boot from this volume instead of a root disk; it is kept when the VM is deleted
     #[arg(long, conflicts_with_all = ["image", "disk", "volume_class"])]
     pub(crate) boot_volume: Option<String>,
-    /// `shared`: its disk is a shared volume, which goes along when --ha restarts it on another node
+    /// Storage class of the root disk; a `shared` disk survives an HA restart on another node
     #[arg(long)]
     pub(crate) volume_class: Option<String>,
     /// Virtual CPUs
@@ -165,49 +166,49 @@ pub(crate) struct VmCreate {
     /// Memory, such as 256MiB, 1.5GiB or 2GB (GB means GiB)
     #[arg(long, default_value = "256MiB", value_parser = size)]
     pub(crate) memory: u64,
-    /// Size of the disk; the image's own when absent
+    /// Root disk size (default: the image's size)
     #[arg(long, value_parser = size)]
     pub(crate) disk: Option<u64>,
-    /// File with public SSH keys, in authorized_keys or RFC 4716 format (may be given more than once)
+    /// File with public SSH keys, in authorized_keys or RFC 4716 format (repeatable)
     #[arg(long)]
     pub(crate) ssh_key: Vec<PathBuf>,
     /// File with cloud-init user data, plain or compressed with gzip
     #[arg(long)]
     pub(crate) user_data: Option<PathBuf>,
-    /// Label of the VM (may be given more than once)
+    /// Label (repeatable)
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
     pub(crate) label: Vec<(String, String)>,
-    /// Group that it becomes a member of (may be given more than once)
+    /// Placement group (repeatable)
     #[arg(long)]
     pub(crate) group: Vec<String>,
-    /// Network of the project that it is in, instead of the one that all projects share
+    /// Private network (default: the network that all projects share)
     #[arg(long)]
     pub(crate) network: Option<String>,
-    /// Security group that it is in, instead of the project's default one (may be given more than once)
+    /// Security group (repeatable; default: the project's default group)
     #[arg(long)]
     pub(crate) security_group: Vec<String>,
-    /// Only nodes with this label (may be given more than once)
+    /// Require a node label (repeatable)
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
     pub(crate) node_label: Vec<(String, String)>,
-    /// Only nodes of this architecture, such as x86_64
+    /// Require a CPU architecture, such as x86_64
     #[arg(long)]
     pub(crate) architecture: Option<String>,
-    /// Only nodes that can do this, such as kvm (may be given more than once)
+    /// Require a node feature, such as kvm (repeatable)
     #[arg(long)]
     pub(crate) feature: Vec<String>,
-    /// Only where CPUs and memory come from one NUMA cell
+    /// Require CPUs and memory from one NUMA node
     #[arg(long)]
     pub(crate) one_numa_cell: bool,
-    /// When its node is lost, restart it on another one, from the image: what was on its disk is lost then
+    /// High availability: restart on another node if this one fails. A local root disk is recreated from the image
     #[arg(long)]
     pub(crate) ha: bool,
-    /// When its node starts it again: on-failure (as absent), always (also after it has switched itself off), never
+    /// Restart policy: on-failure (default), always (also after a guest shutdown) or never
     #[arg(long, value_name = "POLICY", value_parser = restart_policy)]
     pub(crate) restart: Option<RestartPolicy>,
-    /// What runs it: kvm (as absent), or another that `hearth node show` lists, such as microvm or firecracker
+    /// Hypervisor: kvm (default), or another that `hearth node show` lists, such as microvm or firecracker
     #[arg(long)]
     pub(crate) hypervisor: Option<String>,
-    /// Create nothing: say of every node whether the VM could go there, and why not
+    /// Dry run: explain, node by node, where the VM could be placed
     #[arg(long, conflicts_with = "wait")]
     pub(crate) explain: bool,
     #[command(flatten)]

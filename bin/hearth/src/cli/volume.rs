@@ -7,13 +7,13 @@ use super::values::size;
 
 #[derive(Subcommand)]
 pub(crate) enum Volume {
-    /// Lists the project's volumes
+    /// List the project's volumes
     List,
-    /// Shows a volume
+    /// Show a volume
     Show { name: String },
-    /// Creates a volume: empty, or a copy of an image
+    /// Create a volume: empty, or from an image, a volume or a snapshot
     Create(VolumeCreate),
-    /// Makes a snapshot of a volume, attached or not; `create --from` makes a volume from it
+    /// Snapshot a volume, attached or not
     Snapshot {
         name: String,
         /// The snapshot's name
@@ -22,7 +22,7 @@ pub(crate) enum Volume {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Attaches a volume to a VM, running or not
+    /// Attach a volume to a VM (hot-plug if it is running)
     Attach {
         name: String,
         /// The VM
@@ -30,13 +30,13 @@ pub(crate) enum Volume {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Detaches a volume from its VM; a running guest is asked to let go of it
+    /// Detach a volume; a running guest must release it
     Detach {
         name: String,
         #[command(flatten)]
         wait: Wait,
     },
-    /// Makes a volume larger, attached or not
+    /// Grow a volume, attached or not
     Resize {
         name: String,
         /// The new size, such as 20GiB
@@ -45,7 +45,7 @@ pub(crate) enum Volume {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Deletes a volume that is attached to no VM, with everything on it
+    /// Delete a detached volume and its data
     Delete {
         name: String,
         #[command(flatten)]
@@ -56,19 +56,19 @@ pub(crate) enum Volume {
 #[derive(Args)]
 pub(crate) struct VolumeCreate {
     pub(crate) name: String,
-    /// Size such as 10GiB; may be left out with --image and --from
+    /// Size, such as 10GiB; optional with --image or --from
     #[arg(long, value_parser = size, required_unless_present_any = ["image", "from"])]
     pub(crate) size: Option<u64>,
-    /// Storage class: local (on one node) or shared (every node can have it); without it local, or that of --from
+    /// Storage class: local (one node) or shared (all nodes). Default: local, or the class of --from
     #[arg(long)]
     pub(crate) class: Option<String>,
-    /// Volume or snapshot that it is a copy of, as that one is now
+    /// Volume or snapshot to copy
     #[arg(long, conflicts_with = "image")]
     pub(crate) from: Option<String>,
-    /// Node of a local volume; without it the one with the most room
+    /// Node of a local volume (default: the one with the most free space)
     #[arg(long)]
     pub(crate) node: Option<String>,
-    /// Image that it is a copy of
+    /// Image to copy
     #[arg(long)]
     pub(crate) image: Option<String>,
     #[command(flatten)]

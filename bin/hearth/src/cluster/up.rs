@@ -130,7 +130,7 @@ pub(crate) fn hearthd() -> Result<PathBuf> {
     Err(fail(
         ErrorKind::FailedPrecondition,
         format!("the server program `{}` is not there", program.display()),
-        "`./hearth up` builds both programs; with `cargo install`, name both packages: `hearth hearthd`",
+        "`./hearth up` builds both programs; with `cargo install`, name the package `hearthd` as well",
     ))
 }
 

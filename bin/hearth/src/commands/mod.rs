@@ -38,7 +38,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use clap::CommandFactory;
 use plasmavmc_client::PlasmaClient;
 
 use crate::cli::{Cli, Cluster, ClusterOptions, Command, Global, Join, TOKEN_VARIABLE, Up};
@@ -120,7 +119,12 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         Command::Project(command) => iam::run(&env, crate::cli::iam::Iam::Project(command)).await,
         Command::Audit(command) => audit::run(&env, command).await,
         Command::Completion { shell } => {
-            clap_complete::generate(shell, &mut Cli::command(), "hearth", &mut std::io::stdout());
+            clap_complete::generate(
+                shell,
+                &mut crate::cli::command(),
+                "hearth",
+                &mut std::io::stdout(),
+            );
             Ok(())
         }
     }

@@ -1,0 +1,56 @@
+//! The presentation of the command tree: grouped help, and the aliases that every resource shares.
+
+use std::fmt::Write;
+
+use clap::{Command, CommandFactory};
+
+use super::Cli;
+
+/// The headings of `hearth help`, each with its commands.
+pub(super) const GROUPS: &[(&str, &[&str])] = &[
+    ("This machine", &["up", "join", "down", "status", "doctor"]),
+    ("Session", &["login", "logout", "whoami"]),
+    (
+        "Compute",
+        &["vm", "image", "volume", "group", "quota", "op", "events"],
+    ),
+    ("Networking", &["network", "security-group", "dns"]),
+    ("Data", &["db", "chainfire"]),
+    ("Identity", &["project", "iam", "audit"]),
+    ("Cluster", &["cluster", "node", "metal", "orphan", "metrics"]),
+    ("Shell", &["completion"]),
+];
+
+const ALIASES: [(&str, &str); 2] = [("list", "ls"), ("delete", "rm")];
+
+/// The command tree as users see it.
+pub(crate) fn command() -> Command {
+    let command = with_aliases(Cli::command());
+    let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
+    let header = command.get_styles().get_header();
+    for (heading, names) in GROUPS {
+        let _ = writeln!(template, "\n{header}{heading}:{header:#}");
+        for subcommand in names.iter().filter_map(|name| command.find_subcommand(name)) {
+            let about = subcommand
+                .get_about()
+                .map(ToString::to_string)
+                .unwrap_or_default();
+            let _ = writeln!(template, "  {:<16}{about}", subcommand.get_name());
+        }
+    }
+    let _ = write!(
+        template,
+        "\n{header}{}:{header:#}\n{{options}}{{after-help}}",
+        super::GLOBAL
+    );
+    command.help_template(template)
+}
+
+fn with_aliases(command: Command) -> Command {
+    let alias = ALIASES.iter().find(|(name, _)| *name == command.get_name());
+    let missing = alias.filter(|(_, alias)| !command.get_all_aliases().any(|known| known == *alias));
+    match missing {
+        Some((_, alias)) => command.visible_alias(alias),
+        None => command.mut_subcommands(with_aliases),
+    }
+}

@@ -1,0 +1,167 @@
+//! Keeps the help, the CLI reference and every mention of a command in step with the command tree.
+
+use std::fmt::Write;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use clap::Command;
+
+use super::help::{GROUPS, command};
+
+/// Commands of the script `./hearth`, which the program does not have.
+const SCRIPT_COMMANDS: [&str; 2] = ["build", "metal image"];
+
+fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
+}
+
+#[test]
+fn every_command_is_listed_in_one_group() {
+    let mut grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| *names).copied().collect();
+    let command = command();
+    let mut names: Vec<&str> = command.get_subcommands().map(Command::get_name).collect();
+    grouped.sort_unstable();
+    names.sort_unstable();
+    assert_eq!(grouped, names);
+    command.debug_assert();
+}
+
+#[test]
+fn standard_names_are_aliases() {
+    for line in [
+        "hearth vm ls",
+        "hearth volume rm data",
+        "hearth iam user ls",
+        "hearth db ls",
+        "hearth placement-group create web --anti-affinity",
+        "hearth placement-group create web --affinity",
+        "hearth vm set-security-groups web a b",
+        "hearth iam ca show",
+        "hearth operation list",
+    ] {
+        command().try_get_matches_from(line.split(' ')).unwrap();
+    }
+}
+
+/// Whether `words`, which follow `hearth`, name a command. Arguments and placeholders end the check.
+fn exists(command: &Command, words: &[&str]) -> bool {
+    let is_name = |word: &str| {
+        word.starts_with(|c: char| c.is_ascii_lowercase())
+            && word.chars().all(|c| c.is_ascii_lowercase() || "-|".contains(c))
+    };
+    match words.split_first() {
+        Some((word, rest)) if command.has_subcommands() && is_name(word) && *word != "help" => {
+            word.split('|').all(|name| {
+                command
+                    .find_subcommand(name)
+                    .is_some_and(|found| exists(found, rest))
+            })
+        }
+        _ => true,
+    }
+}
+
+/// The commands that a text names in backticks or at the start of a line, and that do not exist.
+fn unknown_commands(command: &Command, text: &str) -> Vec<String> {
+    let lines = text.lines().map(|line| line.trim_start_matches("./"));
+    let quoted = text.split('`').skip(1).map(|span| span.trim_start_matches("./"));
+    let mentions = lines
+        .chain(quoted)
+        .filter_map(|span| span.strip_prefix("hearth "));
+    mentions
+        .map(|mention| mention.split(['\n', '`', ';', '#']).next().unwrap())
+        .filter(|mention| !SCRIPT_COMMANDS.iter().any(|name| mention.starts_with(name)))
+        .filter(|mention| !exists(command, &mention.split_whitespace().collect::<Vec<_>>()))
+        .map(|mention| format!("hearth {mention}"))
+        .collect()
+}
+
+fn texts(path: &Path, found: &mut Vec<PathBuf>) {
+    let name = path.file_name().unwrap().to_string_lossy();
+    if path.is_dir() && name != "target" && name != "node_modules" {
+        fs::read_dir(path)
+            .unwrap()
+            .for_each(|entry| texts(&entry.unwrap().path(), found));
+    } else if (name.ends_with(".rs") || name.ends_with(".md")) && !path.ends_with(file!()) {
+        found.push(path.to_owned());
+    }
+}
+
+#[test]
+fn hints_and_docs_name_only_commands_that_exist() {
+    let command = command();
+    let planted = "run `hearth vm list|lost NAME` or `hearth vm create web`\n./hearth projects ls\n";
+    assert_eq!(
+        unknown_commands(&command, planted),
+        ["hearth projects ls", "hearth vm list|lost NAME"]
+    );
+    let mut files = vec![];
+    for place in [
+        "README.md",
+        "ARCHITECTURE.md",
+        "CHANGELOG.md",
+        "docs",
+        "bin",
+        "crates",
+    ] {
+        texts(&root().join(place), &mut files);
+    }
+    assert!(files.len() > 500, "only {} files were found", files.len());
+    let unknown = files.iter().flat_map(|file| {
+        let found = unknown_commands(&command, &fs::read_to_string(file).unwrap());
+        found
+            .into_iter()
+            .map(move |mention| format!("{}: {mention}", file.display()))
+    });
+    assert_eq!(unknown.collect::<Vec<_>>(), Vec::<String>::new());
+}
+
+fn describe(command: &Command, path: &str, page: &mut String) {
+    let level = if path.matches(' ').count() > 1 {
+        "###"
+    } else {
+        "##"
+    };
+    let about = command.get_long_about().or(command.get_about()).unwrap();
+    writeln!(page, "\n{level} `{path}`\n\n{about}").unwrap();
+    let aliases: Vec<String> = command
+        .get_visible_aliases()
+        .map(|alias| format!("`{alias}`"))
+        .collect();
+    if !aliases.is_empty() {
+        writeln!(page, "\nAlias: {}", aliases.join(", ")).unwrap();
+    }
+    let shown = |arg: &&clap::Arg| {
+        let is_inherited = arg.get_help_heading() == Some(super::GLOBAL) && path != "hearth";
+        !arg.is_hide_set() && !is_inherited && arg.get_id() != "help"
+    };
+    for (row, arg) in command.get_arguments().filter(shown).enumerate() {
+        if row == 0 {
+            page.push_str("\n| argument | description |\n|---|---|\n");
+        }
+        let mut help = arg.get_help().map(ToString::to_string).unwrap_or_default();
+        if let (true, [default]) = (arg.get_action().takes_values(), arg.get_default_values()) {
+            write!(help, " (default: `{}`)", default.display()).unwrap();
+        }
+        writeln!(page, "| `{arg}` | {} |", help.trim().replace('|', "\\|")).unwrap();
+    }
+    for subcommand in command
+        .get_subcommands()
+        .filter(|found| found.get_name() != "help")
+    {
+        describe(subcommand, &format!("{path} {}", subcommand.get_name()), page);
+    }
+}
+
+/// `UPDATE_EXPECT=1` rewrites the page.
+#[test]
+fn the_reference_is_up_to_date() {
+    let mut command = command();
+    command.build();
+    let mut page = String::from(
+        "# CLI reference\n\nGenerated from the program's help by `UPDATE_EXPECT=1 cargo test -p hearth`. \
+         See also [the command line](guides/command-line.md).\n",
+    );
+    describe(&command, "hearth", &mut page);
+    expect_test::expect_file!["../../../../docs/cli.md"].assert_eq(&page);
+}
