@@ -13,6 +13,7 @@ const STEP: Duration = Duration::from_millis(100);
 pub fn until<T>(what: &str, seconds: u64, mut found: impl FnMut() -> Result<Option<T>>) -> Result<T> {
     let begin = Instant::now();
     loop {
+        let asked = Instant::now();
         let last = match found() {
             Ok(Some(value)) => return Ok(value),
             Ok(None) => None,
@@ -25,7 +26,8 @@ pub fn until<T>(what: &str, seconds: u64, mut found: impl FnMut() -> Result<Opti
                 None => bail!(late),
             };
         }
-        std::thread::sleep(STEP);
+        // A check usually starts a program: polling must leave the CPUs to what is waited for.
+        std::thread::sleep((2 * asked.elapsed()).clamp(STEP, 5 * STEP));
     }
 }
 
