@@ -78,6 +78,21 @@ pub(super) async fn call(folder: &Path, request: &Request) -> Result<Value, Hype
         .map_err(|_| timed_out("an answer of firecracker's API", LIMIT))?
 }
 
+/// Like [`call`], for a process that is starting: its socket exists a moment before it listens.
+pub(super) async fn call_at_start(folder: &Path, request: &Request) -> Result<Value, HypervisorError> {
+    let started = std::time::Instant::now();
+    loop {
+        match call(folder, request).await {
+            Err(HypervisorError::Io { source, .. })
+                if source.kind() == std::io::ErrorKind::ConnectionRefused && started.elapsed() < LIMIT =>
+            {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
 async fn exchange(folder: &Path, request: &Request) -> Result<Value, HypervisorError> {
     let stream = connect(folder, SOCKET)
         .await

@@ -231,7 +231,7 @@ async fn launch_machine(
         }
         wait_for_socket(&folder.join(api::SOCKET)).await?;
         for request in &requests {
-            api::call(folder, request).await?;
+            api::call_at_start(folder, request).await?;
         }
         FirecrackerMachine::of(settings.clone(), folder.to_owned(), intent)
     })
