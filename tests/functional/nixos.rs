@@ -96,7 +96,7 @@ fn every_file_parses() -> Result<()> {
     parse.ok()?;
     for (program, question) in [("nixfmt", "--check"), ("deadnix", "--fail")] {
         if Cmd::new(program).words("--version").run().is_err() {
-            println!("SKIPPED: `{program}` is not installed");
+            test_env::unsupported(format_args!("`{program}` is not installed, and not in Debian 12"));
             continue;
         }
         let look = all.iter().fold(Cmd::new(program).words(question), Cmd::arg);

@@ -9,6 +9,9 @@ use serde_json::Value;
 
 use crate::security::rights::https_with;
 
+/// Waits for the tiny guest's `/data`: its root file system is in memory.
+const DATA_DISK: &str = "until [ -e /data/boots ]; do sleep 1; done";
+
 #[test]
 fn what_is_newer_than_the_backup_is_reported_and_adopted() -> Result<()> {
     Platform::scenario(&[], |platform| {
@@ -90,7 +93,8 @@ fn create(platform: &Platform, key: &str) -> Result<Value> {
     }
     let mut console = console(platform)?;
     let disk = volume_device(&mut console)?;
-    console.run("echo on the disk > /note; sync")?;
+    console.run(DATA_DISK)?;
+    console.run("echo on the disk > /data/note; sync")?;
     console.run(&format!(
         "echo on the volume | dd of={disk} conv=sync,fsync 2>/dev/null"
     ))?;
@@ -136,7 +140,8 @@ fn adopt(platform: &Platform, key: &str, before: &Value) -> Result<()> {
     })?;
     let mut console = console(platform)?;
     let disk = volume_device(&mut console)?;
-    ensure!(console.run("cat /note")? == "on the disk");
+    console.run(DATA_DISK)?;
+    ensure!(console.run("cat /data/note")? == "on the disk");
     ensure!(console.run(&format!("head -c 14 {disk}"))? == "on the volume");
 
     let left = platform.json("orphan list")?;

@@ -134,27 +134,23 @@ impl Console {
         let from = std::time::UNIX_EPOCH.elapsed()?.as_millis();
         // The marker is computed in the guest, so that the echo of what was typed does not match it.
         let marker = format!("done-{}", from + 7);
-        // The shell may not be there yet right after the sign-in: type again until it answers.
+        let begin = format!("begin-{}", from + 7);
+        // The shell may not be there yet right after the sign-in: type again until it starts the line.
         for attempt in 0..5 {
-            let begin = self.text().len();
             self.type_line(&format!(
                 "echo begin-$(({from} + 7)); {line}; echo done-$(({from} + 7))"
             ))?;
-            match self.expect(&marker, 6 + attempt * 3) {
-                Ok(()) => {
-                    let text = self.text();
-                    let part = text.get(begin..).unwrap_or_default();
-                    let (_, part) = part
-                        .rsplit_once(&format!("begin-{}", from + 7))
-                        .context("no begin")?;
-                    let (part, _) = part.split_once(&marker).context("no end")?;
-                    return Ok(part.trim().to_owned());
-                }
+            match self.expect(&begin, 6 + attempt * 3) {
+                Ok(()) => break,
                 Err(error) if attempt == 4 => return Err(error),
                 Err(_) => {}
             }
         }
-        anyhow::bail!("not reached: the last attempt returns")
+        self.expect(&marker, 90)?;
+        let text = self.text();
+        let (shown, _) = text.split_once(&marker).context("no end")?;
+        let (_, printed) = shown.rsplit_once(&begin).context("no begin")?;
+        Ok(printed.trim().to_owned())
     }
 
     fn errors(&self) -> String {

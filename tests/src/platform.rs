@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::net::IpAddr;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
@@ -79,15 +80,30 @@ impl Platform {
         &self.data
     }
 
-    /// `hearth up` with more words.
+    /// `hearth up` with more words. Tests share the outcome of the KVM probe, which holds until the host reboots: where
+    /// KVM hangs, the probe burns a core for 12 s.
     ///
     /// # Errors
     /// When it fails.
     pub fn up(&self, words: &str) -> Result<()> {
-        self.up_command(words).ok().map(drop)
+        let verdict = self.data.join("accelerator/kvm-verdict.json");
+        let shared = self.image.with_file_name("kvm-verdict.json");
+        if shared.exists() && !verdict.exists() {
+            fs::DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(self.data.join("accelerator"))?;
+            fs::copy(&shared, &verdict)?;
+        }
+        self.up_command(words).ok()?;
+        if verdict.exists() {
+            // An agent that reads half of this file probes again.
+            fs::copy(&verdict, &shared)?;
+        }
+        Ok(())
     }
 
-    /// The same, not yet run.
+    /// `hearth up` with more words, not yet run.
     #[must_use]
     pub fn up_command(&self, words: &str) -> Cmd {
         self.hearth("up --data-dir")

@@ -16,18 +16,19 @@ pub fn describe(directory: &Path) -> Result<Facts> {
     let files = crate::files(directory, "proto")?;
     let mut facts = Facts::default();
     for file in &files {
-        describe_pool(&compile(file, &files)?, &mut facts);
+        describe_pool(&compile(file, &files, directory)?, &mut facts);
     }
     Ok(facts)
 }
 
-/// Imports are looked up beside the file, then beside the others.
-fn compile(file: &Path, others: &[PathBuf]) -> Result<DescriptorPool> {
+/// Imports are looked up beside the file, then beside the others, then below `root`.
+fn compile(file: &Path, others: &[PathBuf], root: &Path) -> Result<DescriptorPool> {
     let descriptors = tempfile::NamedTempFile::new()?;
     let directories = [file]
         .into_iter()
         .chain(others.iter().map(PathBuf::as_path))
-        .filter_map(Path::parent);
+        .filter_map(Path::parent)
+        .chain([root]);
     let output = Command::new("protoc")
         .args(directories.flat_map(|directory| [Path::new("-I"), directory]))
         .args(["--include_imports", "-o"])

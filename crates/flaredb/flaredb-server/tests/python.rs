@@ -30,7 +30,9 @@ async fn a_raw_and_a_transactional_tour() {
     if !pip.status.success() {
         let errors = String::from_utf8_lossy(&pip.stderr);
         let why = errors.lines().last().unwrap_or_default();
-        println!("SKIPPED: PyPI's tikv-client cannot be installed here ({why})");
+        test_env::unsupported(format_args!(
+            "PyPI's tikv-client cannot be installed here ({why})"
+        ));
         return;
     }
     let mut cluster = Cluster::start(&Options::default());

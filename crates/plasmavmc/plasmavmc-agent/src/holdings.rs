@@ -119,6 +119,9 @@ mod tests {
     use super::*;
     use crate::volumes::Volumes;
 
+    const MADE: &str = "00000000-0000-7000-8000-000000000001";
+    const NO_FILE_YET: &str = "00000000-0000-7000-8000-000000000002";
+
     #[tokio::test]
     async fn volumes_are_found_with_their_size_and_epoch() {
         let dir = tempfile::tempdir().unwrap();
@@ -130,15 +133,15 @@ mod tests {
             size_bytes: 3 << 20,
             ..Volume::default()
         };
-        volumes.ready(&volume("made"), None).await.unwrap();
-        volumes.claim(&volume("no-file-yet")).await.unwrap();
+        volumes.ready(&volume(MADE), None).await.unwrap();
+        volumes.claim(&volume(NO_FILE_YET)).await.unwrap();
         let roots = volumes.roots();
         let found: Vec<_> = roots
             .iter()
             .flat_map(|(class, root)| volumes_in(class, root))
             .collect();
         let expected = HeldVolume {
-            volume_id: "made".to_owned(),
+            volume_id: MADE.to_owned(),
             class: "local".to_owned(),
             size_bytes: 3 << 20,
             epoch: 4,
