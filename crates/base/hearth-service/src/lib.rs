@@ -15,10 +15,12 @@
 //! was removed.
 
 pub mod client;
+pub mod clock;
 pub mod config;
 pub mod error;
 pub mod fail_points;
 pub mod format;
+pub mod fs;
 pub mod health;
 pub mod machines;
 pub mod pki;

@@ -3,9 +3,7 @@
 //! Identities are SPIFFE-style URIs (SPIFFE-ID specification, section 2): `spiffe://TRUST-DOMAIN/PATH` in the subject
 //! alternative names, for example `spiffe://hearth.internal/service/aegis`.
 
-use std::io::Write;
 use std::net::IpAddr;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -300,21 +298,7 @@ pub fn requested_key(csr_pem: &str) -> Result<Vec<u8>, PkiError> {
 /// # Errors
 /// [`PkiError::Write`] with what the system said.
 pub fn write_private(path: &Path, contents: &[u8]) -> Result<(), PkiError> {
-    let attempt = || -> std::io::Result<()> {
-        let temporary = path.with_added_extension("new");
-        let mut file = std::fs::OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(&temporary)?;
-        file.write_all(contents)?;
-        file.sync_all()?;
-        std::fs::rename(&temporary, path)?;
-        path.parent()
-            .map_or(Ok(()), |parent| std::fs::File::open(parent)?.sync_all())
-    };
-    attempt().map_err(|source| PkiError::Write {
+    crate::fs::write_atomic(path, contents, 0o600).map_err(|source| PkiError::Write {
         path: path.display().to_string(),
         source,
     })

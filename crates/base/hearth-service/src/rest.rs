@@ -1,16 +1,29 @@
-//! JSON over HTTPS, as the typed clients of our REST interfaces speak it.
+//! The core of every typed REST client: connections, bearer tokens, idempotency keys, retries and failover.
+
+mod endpoints;
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
-use reqwest::{Method, RequestBuilder};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC};
+use reqwest::redirect::Policy;
+use reqwest::{Method, Request, RequestBuilder, Response, StatusCode};
 use serde::de::DeserializeOwned;
 
+use self::endpoints::Endpoints;
 use crate::error::{ErrorBody, ErrorDetail, ErrorKind};
 use crate::tls::TlsError;
 
-/// Longest the making of a connection may take.
+/// The request header that makes a mutation safe to repeat.
+pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
+
+/// The connect timeout with one endpoint.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The connect timeout with several, which is the cost of a dead node.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(3);
+/// The pause before the second round over the endpoints; it doubles with each round.
+const FIRST_BACKOFF: Duration = Duration::from_millis(150);
 
 /// Why a call did not succeed.
 #[derive(Debug, thiserror::Error)]
@@ -29,7 +42,7 @@ pub enum RestError {
         source: reqwest::Error,
     },
     /// An answer that this client does not understand.
-    #[error("{} answered in a way that this version does not understand ({status})", .server.name)]
+    #[error("{} sent a response that this version cannot parse (HTTP {status})", .server.name)]
     Unexpected {
         /// Whose.
         server: Server,
@@ -62,29 +75,32 @@ pub struct Server {
     pub hint: &'static str,
 }
 
-/// Calls one server. Clones share the connections.
+/// Calls one service at one or more endpoints. Clones share the connections and the current endpoint.
 #[derive(Clone)]
 pub struct RestClient {
     http: reqwest::Client,
     server: Server,
-    url: String,
+    endpoints: Arc<Endpoints>,
+    timeout: Duration,
+    rounds: u32,
     token: Option<String>,
+    idempotency_key: Option<String>,
 }
 
 impl fmt::Debug for RestClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RestClient")
-            .field("url", &self.url)
+            .field("url", &self.url())
             .finish_non_exhaustive()
     }
 }
 
 impl RestClient {
-    /// A client of `server` at `url` (such as `https://127.0.0.1:8081`), whose calls may take `timeout` each and carry
-    /// the bearer token `token`, if there is one.
+    /// A client of `server` at `url`: a base URL such as `https://127.0.0.1:8081`, or several separated by commas.
+    /// Each attempt may take `timeout` and carries the bearer token `token`.
     ///
     /// # Errors
-    /// [`RestError::Unreachable`] when no client can be made of it.
+    /// [`RestError::Unreachable`] when the HTTP client cannot be built.
     pub fn new(
         server: Server,
         url: &str,
@@ -92,29 +108,99 @@ impl RestClient {
         token: Option<&str>,
         timeout: Duration,
     ) -> Result<Self, RestError> {
-        let url = url.trim_end_matches('/').to_owned();
+        let endpoints = Arc::new(Endpoints::parse(url));
         // reqwest as it is built here speaks HTTP/1.1 only.
         tls.alpn_protocols.clear();
+        let known = endpoints.clone();
+        // A file elsewhere may have moved. A redirect of the API is for a browser.
+        let redirects = Policy::custom(move |attempt| match attempt.previous().first() {
+            Some(first) if known.split(first).is_some() => attempt.stop(),
+            _ => Policy::default().redirect(attempt),
+        });
         let http = reqwest::Client::builder()
             .tls_backend_preconfigured(tls)
-            .connect_timeout(CONNECT_TIMEOUT)
-            .timeout(timeout)
+            .connect_timeout(if endpoints.len() > 1 {
+                FAILOVER_TIMEOUT
+            } else {
+                CONNECT_TIMEOUT
+            })
+            .redirect(redirects)
             .no_proxy()
-            .build();
-        match http {
-            Ok(http) => Ok(Self {
-                http,
+            .build()
+            .map_err(|source| RestError::Unreachable {
                 server,
-                url,
-                token: token.map(str::to_owned),
-            }),
-            Err(source) => Err(RestError::Unreachable { server, url, source }),
+                url: url.to_owned(),
+                source,
+            })?;
+        Ok(Self {
+            http,
+            server,
+            endpoints,
+            timeout,
+            rounds: 1,
+            token: token.map(str::to_owned),
+            idempotency_key: None,
+        })
+    }
+
+    /// The same client with another bearer token.
+    #[must_use]
+    pub fn with_token(&self, token: &str) -> Self {
+        Self {
+            token: Some(token.to_owned()),
+            ..self.clone()
         }
     }
 
-    /// A request for a path of the interface.
+    /// The same client, whose mutations carry this idempotency key.
+    #[must_use]
+    pub fn with_idempotency_key(&self, key: &str) -> Self {
+        Self {
+            idempotency_key: Some(key.to_owned()),
+            ..self.clone()
+        }
+    }
+
+    /// The same client, which tries its endpoints up to `rounds` times with backoff. The default is once.
+    #[must_use]
+    pub fn with_rounds(&self, rounds: u32) -> Self {
+        Self {
+            rounds: rounds.max(1),
+            ..self.clone()
+        }
+    }
+
+    /// The base URL that responded last, or the first one.
+    #[must_use]
+    pub fn url(&self) -> &str {
+        self.endpoints.get(self.endpoints.current())
+    }
+
+    /// Finds an endpoint that responds, for a request that cannot be sent twice or not by this client (a WebSocket).
+    ///
+    /// # Errors
+    /// [`RestError::Unreachable`] when there are several and none responds.
+    pub async fn reachable_url(&self) -> Result<&str, RestError> {
+        if self.endpoints.len() > 1 {
+            let probe = self.file(&format!("{}/healthz", self.url())).build();
+            self.fail_over(probe.map_err(|error| self.unreachable(error))?)
+                .await?;
+        }
+        Ok(self.url())
+    }
+
+    /// A request for a path of the API.
     pub fn request(&self, method: Method, path: &str) -> RequestBuilder {
-        let request = self.http.request(method, format!("{}{path}", self.url));
+        self.streaming_request(method, path).timeout(self.timeout)
+    }
+
+    /// The same without a timeout, for uploads and event streams.
+    pub fn streaming_request(&self, method: Method, path: &str) -> RequestBuilder {
+        let key = self.idempotency_key.as_ref().filter(|_| !method.is_safe());
+        let mut request = self.http.request(method, format!("{}{path}", self.url()));
+        if let Some(key) = key {
+            request = request.header(IDEMPOTENCY_KEY, key);
+        }
         match &self.token {
             Some(token) => request.bearer_auth(token),
             None => request,
@@ -123,7 +209,65 @@ impl RestClient {
 
     /// A request for a file at a whole URL, without the token.
     pub fn file(&self, url: &str) -> RequestBuilder {
-        self.http.get(url)
+        self.http.get(url).timeout(self.timeout)
+    }
+
+    /// Sends a request and returns the response, whatever its status.
+    ///
+    /// The next endpoint is tried when no connection could be made. A read, or a mutation with an idempotency key, is
+    /// also repeated after a broken connection, a 502 or a 503. A request with a streamed body is sent once.
+    ///
+    /// # Errors
+    /// [`RestError::Unreachable`].
+    pub async fn send(&self, request: RequestBuilder) -> Result<Response, RestError> {
+        let request = request.build().map_err(|error| self.unreachable(error))?;
+        if request.try_clone().is_none() {
+            self.reachable_url().await?;
+        }
+        self.fail_over(request).await
+    }
+
+    async fn fail_over(&self, mut request: Request) -> Result<Response, RestError> {
+        let Some(path) = self.endpoints.split(request.url()) else {
+            return self
+                .http
+                .execute(request)
+                .await
+                .map_err(|error| self.unreachable(error));
+        };
+        let repeatable = request.method().is_safe() || request.headers().contains_key(IDEMPOTENCY_KEY);
+        let first = self.endpoints.current();
+        let (mut index, mut round, mut backoff) = (first, 1, FIRST_BACKOFF);
+        // A server's own 503 explains more than the refused connection of the next endpoint.
+        let mut refusal = None;
+        loop {
+            if let Ok(url) = format!("{}{path}", self.endpoints.get(index)).parse() {
+                *request.url_mut() = url;
+            }
+            let copy = request.try_clone();
+            let outcome = self.http.execute(request).await;
+            let retry = match &outcome {
+                Ok(response) => {
+                    let status = response.status();
+                    repeatable && matches!(status, StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE)
+                }
+                Err(error) => repeatable || error.is_connect(),
+            };
+            let next = (index + 1) % self.endpoints.len();
+            let exhausted = next == first && round == self.rounds;
+            let Some(copy) = copy.filter(|_| retry && !exhausted) else {
+                if outcome.is_ok() {
+                    self.endpoints.set_current(index);
+                }
+                return outcome.or_else(|error| refusal.ok_or_else(|| self.unreachable(error)));
+            };
+            refusal = outcome.ok().or(refusal);
+            if next == first {
+                tokio::time::sleep(backoff).await;
+                (round, backoff) = (round + 1, backoff * 2);
+            }
+            (request, index) = (copy, next);
+        }
     }
 
     /// The body of a successful answer.
@@ -131,7 +275,7 @@ impl RestClient {
     /// # Errors
     /// [`RestError`].
     pub async fn body(&self, request: RequestBuilder) -> Result<Vec<u8>, RestError> {
-        let response = request.send().await.map_err(|e| self.unreachable(e))?;
+        let response = self.send(request).await?;
         let status = response.status();
         let body = response.bytes().await.map_err(|e| self.unreachable(e))?;
         if status.is_success() {
@@ -169,7 +313,7 @@ impl RestClient {
         let asked = source.url().map(|url| url.origin().ascii_serialization());
         RestError::Unreachable {
             server: self.server,
-            url: asked.unwrap_or_else(|| self.url.clone()),
+            url: asked.unwrap_or_else(|| self.url().to_owned()),
             source,
         }
     }
@@ -187,23 +331,9 @@ impl RestClient {
 /// A text as one segment of a path.
 #[must_use]
 pub fn segment(text: &str) -> String {
-    let mut shown = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' => shown.push(char::from(byte)),
-            other => shown += &format!("%{other:02X}"),
-        }
-    }
-    shown
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
+    percent_encoding::utf8_percent_encode(text, ESCAPED).to_string()
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_name_stays_one_segment() {
-        assert_eq!(segment("p.h.i."), "p.h.i.");
-        assert_eq!(segment("a/../b?c"), "a%2F..%2Fb%3Fc");
-    }
-}
+mod tests;

@@ -3,6 +3,7 @@
 //! A connection's first byte tells TLS from plain text: 0x16 opens a TLS handshake record (RFC 8446 section 5.1) and
 //! is no beginning of an HTTP request.
 
+mod forwarded;
 mod loopback_user;
 mod socket_owner;
 mod unknown_path;
@@ -33,6 +34,7 @@ use tokio_rustls::TlsAcceptor;
 use tower::ServiceExt;
 use tracing::Instrument;
 
+pub use self::forwarded::{CLIENT_ADDRESS, PROXY_IDENTITY};
 pub use self::loopback_user::LoopbackUser;
 use crate::error::{ApiError, ErrorBody, ErrorDetail, ErrorKind};
 use crate::machines::PeerNames;
@@ -384,6 +386,7 @@ async fn answer(router: Router, request: Request<Incoming>, remote: SocketAddr, 
     let given = request_id(&request);
     let asked = given.is_some();
     let id = given.unwrap_or_else(next_id);
+    let (remote, peer) = forwarded::client(request.headers(), remote, peer);
     note_origin(&mut request, &id, remote, peer);
     let span = if grpc {
         tracing::info_span!("request", id = %id, path = %request.uri().path())

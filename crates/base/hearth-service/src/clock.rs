@@ -1,0 +1,44 @@
+//! The wall clock, and its RFC 3339 form.
+
+use std::time::{Duration, SystemTime};
+
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+/// The time since the Unix epoch; zero if the clock is set earlier.
+#[must_use]
+pub fn since_epoch() -> Duration {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
+}
+
+/// Milliseconds since the Unix epoch.
+#[must_use]
+pub fn now_ms() -> u64 {
+    u64::try_from(since_epoch().as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Seconds since the Unix epoch.
+#[must_use]
+pub fn now_s() -> u64 {
+    since_epoch().as_secs()
+}
+
+/// Formats a time since the Unix epoch in UTC. `None` after the year 9999, which RFC 3339 cannot express.
+#[must_use]
+pub fn rfc3339(since_epoch: Duration) -> Option<String> {
+    let time = OffsetDateTime::UNIX_EPOCH.checked_add(since_epoch.try_into().ok()?)?;
+    time.format(&Rfc3339).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn formats_in_utc_up_to_the_year_9999() {
+        let format = |ms| rfc3339(Duration::from_millis(ms));
+        assert_eq!(format(1_709_210_096_000).unwrap(), "2024-02-29T12:34:56Z");
+        assert_eq!(format(1_500).unwrap(), "1970-01-01T00:00:01.5Z");
+        assert_eq!(format(u64::MAX), None);
+    }
+}

@@ -1,0 +1,100 @@
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use super::*;
+use crate::server::{Listener, ServeOptions, serve};
+use crate::tasks::{Kind, Tasks};
+
+/// Serves every path with `status`, and counts the requests to `/v1/x`.
+async fn start(tasks: &Tasks, status: u16) -> (String, Arc<AtomicUsize>) {
+    let calls = Arc::new(AtomicUsize::new(0));
+    let counter = calls.clone();
+    let router = axum::Router::new().fallback(async move |uri: http::Uri| {
+        counter.fetch_add(usize::from(uri.path() == "/v1/x"), Ordering::SeqCst);
+        (StatusCode::from_u16(status).unwrap(), uri.to_string())
+    });
+    let listener = Listener::bind(([127, 0, 0, 1], 0).into()).await.unwrap();
+    let url = format!("http://{}", listener.local_addr());
+    let options = ServeOptions {
+        tls: None,
+        plaintext_loopback: true,
+        common_names: false,
+        max_connections: 16,
+        drain: Duration::ZERO,
+    };
+    let serving = serve(listener, router, options, tasks.clone());
+    tasks.spawn("server", Kind::Background, async { Ok(serving.await?) });
+    (url, calls)
+}
+
+fn client(urls: &[&str]) -> RestClient {
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let tls = rustls::ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(rustls::RootCertStore::empty())
+        .with_no_client_auth();
+    let server = Server {
+        name: "test",
+        hint: "",
+    };
+    RestClient::new(server, &urls.join(", "), tls, None, Duration::from_secs(60)).unwrap()
+}
+
+#[tokio::test]
+async fn a_dead_endpoint_is_skipped_and_the_live_one_remembered() {
+    let tasks = Tasks::new();
+    let closed = test_env::free_port().unwrap();
+    let dead = format!("http://127.0.0.1:{}/", closed.port());
+    let (live, calls) = start(&tasks, 200).await;
+
+    let rest = client(&[&dead, &live]);
+    assert_eq!(
+        rest.text(rest.request(Method::POST, "/v1/x?a=b")).await.unwrap(),
+        "/v1/x?a=b"
+    );
+    assert_eq!(rest.url(), live);
+
+    let rest = client(&[&dead, &live]);
+    let stream = futures::stream::iter([Ok::<_, std::io::Error>("data")]);
+    let upload = rest
+        .streaming_request(Method::PUT, "/v1/x")
+        .body(reqwest::Body::wrap_stream(stream));
+    rest.body(upload).await.unwrap();
+    assert_eq!(calls.load(Ordering::SeqCst), 2);
+
+    let rest = client(&[&dead]);
+    let error = rest.body(rest.request(Method::GET, "/v1/x")).await.unwrap_err();
+    assert_eq!(error.kind(), Some(ErrorKind::Unavailable));
+    tasks.stop("done");
+}
+
+#[tokio::test]
+async fn a_mutation_is_repeated_only_with_an_idempotency_key() {
+    let tasks = Tasks::new();
+    let (busy, busy_calls) = start(&tasks, 503).await;
+    let (live, live_calls) = start(&tasks, 200).await;
+    let post = async |rest: RestClient| {
+        rest.send(rest.request(Method::POST, "/v1/x"))
+            .await
+            .unwrap()
+            .status()
+    };
+
+    assert_eq!(post(client(&[&busy, &live]).with_rounds(3)).await, 503);
+    assert_eq!(live_calls.load(Ordering::SeqCst), 0);
+    assert_eq!(post(client(&[&busy, &live]).with_idempotency_key("k")).await, 200);
+
+    busy_calls.store(0, Ordering::SeqCst);
+    assert_eq!(
+        post(client(&[&busy]).with_rounds(3).with_idempotency_key("k")).await,
+        503
+    );
+    assert_eq!(busy_calls.load(Ordering::SeqCst), 3);
+    tasks.stop("done");
+}
+
+#[test]
+fn a_name_stays_one_segment() {
+    assert_eq!(segment("p.h.i."), "p.h.i.");
+    assert_eq!(segment("a/../b?c"), "a%2F..%2Fb%3Fc");
+}

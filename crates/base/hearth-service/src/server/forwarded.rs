@@ -1,0 +1,62 @@
+//! Requests that the cluster's API proxy forwards on behalf of a client.
+
+use std::net::{IpAddr, SocketAddr};
+
+use http::{HeaderMap, HeaderName};
+
+use super::Peer;
+
+/// The identity of the API proxy.
+pub const PROXY_IDENTITY: &str = "service/api";
+/// The header in which the proxy gives the client's IP address. Ignored from every other peer.
+pub const CLIENT_ADDRESS: HeaderName = HeaderName::from_static("x-hearth-client-address");
+
+/// The client of a request. The proxy's certificate authenticates the header only: a request with it is anonymous, so a
+/// client without a token never acts as a service.
+pub(super) fn client(headers: &HeaderMap, remote: SocketAddr, peer: Peer) -> (SocketAddr, Peer) {
+    if !matches!(&peer, Peer::Certificate(identity, _) if identity.path == PROXY_IDENTITY) {
+        return (remote, peer);
+    }
+    let header = headers.get(CLIENT_ADDRESS).and_then(|value| value.to_str().ok());
+    match header.and_then(|text| text.parse::<IpAddr>().ok()) {
+        Some(address) => (SocketAddr::new(address, 0), Peer::Anonymous),
+        // The proxy's own calls, such as the renewal of its certificate.
+        None if !headers.contains_key(CLIENT_ADDRESS) => (remote, peer),
+        None => (remote, Peer::Anonymous),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::machines::PeerNames;
+    use crate::tls::PeerIdentity;
+
+    fn resolve(path: &str, header: Option<&'static str>) -> (String, bool) {
+        let identity = PeerIdentity {
+            trust_domain: "hearth.internal".into(),
+            path: path.into(),
+        };
+        let headers = header.map(|value| (CLIENT_ADDRESS, http::HeaderValue::from_static(value)));
+        let peer = Peer::Certificate(identity, PeerNames::default());
+        let (remote, peer) = client(&headers.into_iter().collect(), ([127, 0, 0, 1], 1).into(), peer);
+        (remote.ip().to_string(), matches!(peer, Peer::Anonymous))
+    }
+
+    #[test]
+    fn only_the_proxy_names_a_client_and_it_lends_no_identity() {
+        assert_eq!(
+            resolve("service/api", Some("192.0.2.7")),
+            ("192.0.2.7".into(), true)
+        );
+        assert_eq!(
+            resolve("service/api", Some("nonsense")),
+            ("127.0.0.1".into(), true)
+        );
+        assert_eq!(resolve("service/api", None), ("127.0.0.1".into(), false));
+        assert_eq!(
+            resolve("node/api", Some("192.0.2.7")),
+            ("127.0.0.1".into(), false)
+        );
+    }
+}
