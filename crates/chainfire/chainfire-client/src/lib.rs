@@ -4,7 +4,8 @@
 //! insides. Other services talk to Chainfire through this crate only.
 //!
 //! Entry points: [`Client::connect`], then [`Client::get`], [`Client::list`], [`Client::put`], [`Client::txn`],
-//! [`Client::watch`], [`Client::lease_grant`], [`Client::election`]; the raw messages are in [`wire`].
+//! [`Client::watch`], [`Client::lease_grant`], [`Client::election`]; the raw messages are in [`wire`]. On top of
+//! these: [`Table`] (typed records), [`Retry`] (compare-and-swap loops), [`ListWatch`] and [`WatchCache`].
 //!
 //! Invariants:
 //! - every call ends by its deadline;
@@ -20,8 +21,11 @@ mod error;
 mod kv;
 mod leaders;
 mod lease;
+mod list_watch;
 mod login;
 mod maintenance;
+mod retry;
+mod table;
 mod txn;
 mod watch;
 pub mod wire;
@@ -36,7 +40,10 @@ pub use kv::{
 };
 pub use leaders::LeaderAnswer;
 pub use lease::{KeepAlive, Lease, LeaseState};
+pub use list_watch::{ListWatch, ListWatchUpdate, WatchCache};
 pub use maintenance::{Alarm, SnapshotPieces, StateHash};
+pub use retry::{ContendedError, Retry};
+pub use table::{Stored, Table, TableError, Update};
 pub use txn::{Compare, CompareTarget, Op, OpOutcome, Txn, TxnOutcome};
 pub use watch::{WatchEvent, WatchOptions, WatchUpdate, Watcher};
 

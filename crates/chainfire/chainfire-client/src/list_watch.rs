@@ -1,0 +1,122 @@
+//! Following a prefix: list it, watch from that revision, and list again when the watch has ended.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::{Client, Listing, Result, Stored, Table, TableError, WatchEvent, WatchUpdate, Watcher};
+
+/// What a [`ListWatch`] delivers.
+#[derive(Debug)]
+pub enum ListWatchUpdate {
+    /// The whole prefix; it replaces everything delivered before.
+    Snapshot(Listing),
+    /// The changes up to and including `revision`, in order; none for a progress notification.
+    Events {
+        /// The revision that the receiver is at after applying them.
+        revision: i64,
+        /// The changes.
+        events: Vec<WatchEvent>,
+    },
+}
+
+/// A snapshot of a prefix, followed by every change to it.
+#[derive(Debug)]
+pub struct ListWatch {
+    client: Client,
+    prefix: Vec<u8>,
+    watcher: Option<Watcher>,
+}
+
+impl Client {
+    /// Follows the keys under `prefix`. Nothing is sent before the first [`ListWatch::next`].
+    pub fn list_watch(&self, prefix: impl AsRef<[u8]>) -> ListWatch {
+        ListWatch {
+            client: self.clone(),
+            prefix: prefix.as_ref().to_vec(),
+            watcher: None,
+        }
+    }
+}
+
+impl ListWatch {
+    /// The next update. A snapshot comes first, after a compaction and after an error; pause before calling again
+    /// after an error. Cancel-safe.
+    pub async fn next(&mut self) -> Result<ListWatchUpdate> {
+        if let Some(watcher) = &mut self.watcher {
+            let (revision, events) = match watcher.next().await {
+                Ok(WatchUpdate::Events { revision, events }) => (revision, events),
+                Ok(WatchUpdate::Progress { revision }) => (revision, Vec::new()),
+                ended => {
+                    self.reset();
+                    ended?;
+                    return self.list().await;
+                }
+            };
+            return Ok(ListWatchUpdate::Events { revision, events });
+        }
+        self.list().await
+    }
+
+    /// Makes the next update a snapshot.
+    pub fn reset(&mut self) {
+        self.watcher = None;
+    }
+
+    async fn list(&mut self) -> Result<ListWatchUpdate> {
+        let listing = self.client.list(&self.prefix).await?;
+        self.watcher = Some(self.client.watch(&self.prefix, listing.revision + 1));
+        Ok(ListWatchUpdate::Snapshot(listing))
+    }
+}
+
+/// The decoded records of a [`Table`], kept current by one task. For other indexes, apply a [`ListWatch`] yourself.
+#[derive(Debug)]
+pub struct WatchCache<T> {
+    table: Table<T>,
+    updates: ListWatch,
+    records: BTreeMap<String, Stored<T>>,
+}
+
+impl<T: Serialize + DeserializeOwned> WatchCache<T> {
+    /// An empty cache; the first [`Self::refresh`] fills it.
+    pub fn new(table: Table<T>) -> Self {
+        Self {
+            updates: table.client().list_watch(table.key("")),
+            table,
+            records: BTreeMap::new(),
+        }
+    }
+
+    /// The records by name.
+    pub const fn records(&self) -> &BTreeMap<String, Stored<T>> {
+        &self.records
+    }
+
+    /// Waits for the next update, applies it and returns its revision. After an error the records may be incomplete,
+    /// and the next call loads them all again. Cancel-safe.
+    pub async fn refresh(&mut self) -> std::result::Result<i64, TableError> {
+        let update = self.updates.next().await?;
+        self.apply(update).inspect_err(|_| self.updates.reset())
+    }
+
+    fn apply(&mut self, update: ListWatchUpdate) -> std::result::Result<i64, TableError> {
+        let (revision, events) = match update {
+            ListWatchUpdate::Events { revision, events } => (revision, events),
+            ListWatchUpdate::Snapshot(Listing { revision, kvs }) => {
+                self.records.clear();
+                let puts = kvs.into_iter().map(|kv| WatchEvent::Put { kv, prev: None });
+                (revision, puts.collect())
+            }
+        };
+        for event in events {
+            let name = self.table.name_of(event.key());
+            match event {
+                WatchEvent::Put { kv, .. } => self.records.insert(name, self.table.decode(&kv)?),
+                WatchEvent::Delete { .. } => self.records.remove(&name),
+            };
+        }
+        Ok(revision)
+    }
+}

@@ -1,0 +1,224 @@
+//! JSON records of one type under one key prefix.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::format::{Format, VersionError};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::wire::etcdserverpb::RangeRequest;
+use crate::{Client, Compare, ContendedError, Error, KeyValue, Op, Retry, Txn, prefix_end};
+
+/// Why an operation on a table failed.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum TableError {
+    /// The call to Chainfire failed.
+    #[error(transparent)]
+    Chainfire(#[from] Error),
+    /// A record could not be decoded or encoded.
+    #[error("the record at `{key}` is invalid")]
+    Invalid {
+        /// The record's key.
+        key: String,
+        /// The JSON error.
+        source: Arc<serde_json::Error>,
+    },
+    /// A newer build wrote the record.
+    #[error(transparent)]
+    Version(#[from] VersionError),
+    /// Every attempt lost against a concurrent change.
+    #[error(transparent)]
+    Contended(#[from] ContendedError),
+}
+
+impl From<TableError> for ApiError {
+    fn from(error: TableError) -> Self {
+        match &error {
+            TableError::Chainfire(source) => match source.kind() {
+                kind @ (ErrorKind::Unavailable | ErrorKind::DeadlineExceeded) => Self::new(
+                    kind,
+                    "Chainfire is unavailable, so the request may or may not have taken effect",
+                )
+                .hint("`hearth status` shows its health; retry with the same idempotency key")
+                .source(error),
+                kind @ ErrorKind::ResourceExhausted => {
+                    Self::new(kind, format!("Chainfire refuses writes: {source}"))
+                        .hint("if its disk or quota is full, free some space, then retry")
+                        .source(error)
+                }
+                _ => Self::internal("accessing Chainfire", error),
+            },
+            TableError::Invalid { .. } => {
+                Self::new(ErrorKind::DataLoss, "a stored record is damaged").source(error)
+            }
+            TableError::Version(_) => Self::new(ErrorKind::FailedPrecondition, error.to_string()),
+            TableError::Contended(contended) => Self::from(*contended),
+        }
+    }
+}
+
+/// A record as it was read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Stored<T> {
+    /// The key without the table's prefix.
+    pub name: String,
+    /// The record.
+    pub value: T,
+    /// The revision of its last change.
+    pub revision: i64,
+}
+
+/// What [`Table::update`] does with a record.
+#[derive(Debug)]
+pub enum Update<T> {
+    /// Creates or replaces it.
+    Put(T),
+    /// Deletes it.
+    Delete,
+    /// Writes nothing.
+    Keep,
+}
+
+/// The records of type `T` under a prefix. Clones share the connection.
+pub struct Table<T> {
+    client: Client,
+    prefix: String,
+    version: Option<(Format, &'static str)>,
+    record: PhantomData<fn() -> T>,
+}
+
+impl<T> Clone for Table<T> {
+    fn clone(&self) -> Self {
+        Self {
+            version: self.version,
+            ..Self::new(&self.client, &self.prefix)
+        }
+    }
+}
+
+impl<T> fmt::Debug for Table<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Table").field(&self.prefix).finish()
+    }
+}
+
+impl<T> Table<T> {
+    /// The table whose keys are `prefix` followed by a name. With an empty prefix, names are whole keys.
+    pub fn new(client: &Client, prefix: &str) -> Self {
+        Self {
+            client: client.clone(),
+            prefix: prefix.to_owned(),
+            version: None,
+            record: PhantomData,
+        }
+    }
+
+    /// Refuses records whose top-level `field` holds a version newer than `format`.
+    #[must_use]
+    pub const fn versioned(mut self, format: Format, field: &'static str) -> Self {
+        self.version = Some((format, field));
+        self
+    }
+
+    /// The connection, for transactions over several records.
+    pub const fn client(&self) -> &Client {
+        &self.client
+    }
+
+    /// The key of a record.
+    pub fn key(&self, name: &str) -> String {
+        format!("{}{name}", self.prefix)
+    }
+
+    /// The condition that a record still has `revision`; 0 means that it does not exist.
+    pub fn unchanged(&self, name: &str, revision: i64) -> Compare {
+        Compare::mod_revision(self.key(name)).equal(revision)
+    }
+
+    pub(crate) fn name_of(&self, key: &[u8]) -> String {
+        String::from_utf8_lossy(key.strip_prefix(self.prefix.as_bytes()).unwrap_or(key)).into_owned()
+    }
+
+    fn invalid(&self, name: &str, source: serde_json::Error) -> TableError {
+        TableError::Invalid {
+            key: self.key(name),
+            source: Arc::new(source),
+        }
+    }
+}
+
+impl<T: Serialize + DeserializeOwned> Table<T> {
+    /// Decodes a pair that a transaction or a watch returned.
+    pub fn decode(&self, kv: &KeyValue) -> Result<Stored<T>, TableError> {
+        if let Some((format, field)) = self.version {
+            format.check_json(kv.key_text(), field, &kv.value)?;
+        }
+        let name = self.name_of(&kv.key);
+        Ok(Stored {
+            value: serde_json::from_slice(&kv.value).map_err(|source| self.invalid(&name, source))?,
+            name,
+            revision: kv.mod_revision,
+        })
+    }
+
+    /// The operation that writes a record; `lease` 0 keeps it for good.
+    pub fn put_op(&self, name: &str, value: &T, lease: i64) -> Result<Op, TableError> {
+        let bytes = serde_json::to_vec(value).map_err(|source| self.invalid(name, source))?;
+        Ok(Op::put_with_lease(self.key(name), bytes, lease))
+    }
+
+    /// Reads one record.
+    pub async fn get(&self, name: &str) -> Result<Option<Stored<T>>, TableError> {
+        let found = self.client.get(self.key(name)).await?;
+        found.map(|kv| self.decode(&kv)).transpose()
+    }
+
+    /// Reads all records at one revision, in name order.
+    pub async fn list(&self) -> Result<Vec<Stored<T>>, TableError> {
+        let listing = self.client.list(&self.prefix).await?;
+        listing.kvs.iter().map(|kv| self.decode(kv)).collect()
+    }
+
+    /// Reads up to `limit` records whose names follow `after`, and tells whether there are more.
+    pub async fn page(&self, after: Option<&str>, limit: u32) -> Result<(Vec<Stored<T>>, bool), TableError> {
+        // The next key in byte order is the same one with a zero byte appended.
+        let start = after.map_or_else(|| self.key(""), |name| self.key(name) + "\0");
+        let range = RangeRequest {
+            key: start.into(),
+            range_end: prefix_end(self.prefix.as_bytes()),
+            limit: limit.into(),
+            ..Default::default()
+        };
+        let page = self.client.range(range).await?;
+        let records = page.kvs.into_iter().map(|kv| self.decode(&kv.into()));
+        Ok((records.collect::<Result<_, _>>()?, page.more))
+    }
+
+    /// Reads a record, applies `change` and writes the result unless the record has changed meanwhile, in which case
+    /// it starts again. Returns the second value of `change` and the revision of the write (0 for [`Update::Keep`]).
+    pub async fn update<R, E: From<TableError>>(
+        &self,
+        name: &str,
+        mut change: impl FnMut(Option<T>) -> Result<(Update<T>, R), E>,
+    ) -> Result<(R, i64), E> {
+        let mut retry = Retry::new();
+        loop {
+            retry.attempt().await.map_err(TableError::from)?;
+            let found = self.get(name).await?;
+            let unchanged = self.unchanged(name, found.as_ref().map_or(0, |stored| stored.revision));
+            let (op, result) = match change(found.map(|stored| stored.value))? {
+                (Update::Put(value), result) => (self.put_op(name, &value, 0)?, result),
+                (Update::Delete, result) => (Op::delete(self.key(name)), result),
+                (Update::Keep, result) => return Ok((result, 0)),
+            };
+            let txn = Txn::new().when([unchanged]).then([op]);
+            let outcome = self.client.txn(txn).await.map_err(TableError::from)?;
+            if outcome.succeeded {
+                return Ok((result, outcome.revision));
+            }
+        }
+    }
+}
