@@ -43,6 +43,7 @@ const TABLE: &[(&str, Layer, &str)] = &[
     // For development only: the suite over the hypervisors, and the imitation of one.
     ("plasmavmc-contract", Layer::Frame, "plasmavmc"),
     ("chainfire-client", Layer::Client, "chainfire"),
+    ("hearth-api", Layer::Client, ""),
     ("iam-client", Layer::Client, "aegis"),
     ("flashdns-client", Layer::Client, "flashdns"),
     ("flaredb-client", Layer::Client, "flaredb"),

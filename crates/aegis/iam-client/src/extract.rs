@@ -110,6 +110,19 @@ impl OpContext {
     }
 }
 
+impl Authorizer {
+    /// Authenticates a request and returns a stable name of its caller, which scopes idempotency keys. A narrowed token
+    /// or an API key gets a scope of its own, so it cannot replay a response to its owner.
+    ///
+    /// # Errors
+    /// 401, or 503 while the policy is stale.
+    pub fn caller_scope(&self, parts: &Parts) -> Result<String, ApiError> {
+        let actor = authenticate(parts, self)?;
+        let scope = (actor.subject(), actor.api_key(), actor.cap());
+        serde_json::to_string(&scope).map_err(|error| ApiError::internal("identifying the caller", error))
+    }
+}
+
 fn authenticate(parts: &Parts, authorizer: &Authorizer) -> Result<Actor, AuthnError> {
     let actor = identify(parts, authorizer)?;
     // The peer of the connection; what a header says about it is not asked.

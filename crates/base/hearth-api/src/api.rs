@@ -1,0 +1,155 @@
+//! The builder that turns a service's routes into its router and its OpenAPI document.
+
+use axum::Router;
+use axum::extract::DefaultBodyLimit;
+use axum::http::{Method, StatusCode, Uri};
+use axum::response::{IntoResponse, Response};
+use hearth_service::error::{ApiError, ErrorKind};
+use serde_json::Value;
+use utoipa_axum::router::OpenApiRouter;
+
+use crate::derived::{Conversion, DerivedField, TimeUnit};
+use crate::document::{self, Conventions};
+use crate::extract::DOCUMENT_HINT;
+use crate::frame::Frame;
+use crate::request_store::RequestStore;
+use crate::routes::Routes;
+
+const DEFAULT_BODY_LIMIT: usize = 64 << 10;
+
+/// A service's REST API.
+#[derive(Debug)]
+#[must_use]
+pub struct Api<S> {
+    router: Router<S>,
+    document: Value,
+    conventions: Conventions,
+    body_limit: usize,
+}
+
+impl<S: Clone + Send + Sync + 'static> Api<S> {
+    /// Wraps `routes`.
+    pub fn new(title: &str, description: &str, routes: OpenApiRouter<S>) -> Self {
+        let (router, openapi) = routes.split_for_parts();
+        Self {
+            router,
+            document: document::start(title, description, &openapi),
+            conventions: Conventions::default(),
+            body_limit: DEFAULT_BODY_LIMIT,
+        }
+    }
+
+    /// Sets the largest request body that an extractor buffers. The default is 64 KiB.
+    pub const fn body_limit(mut self, bytes: usize) -> Self {
+        self.body_limit = bytes;
+        self
+    }
+
+    /// Marks the paths with this prefix as needing no bearer token. Without a caller they take no idempotency key.
+    pub fn public(mut self, prefix: &'static str) -> Self {
+        self.conventions.public.push(prefix);
+        self
+    }
+
+    /// Marks the paths with this prefix as following a foreign protocol (OAuth, HTML pages, PowerDNS): their requests,
+    /// responses and operations stay as the handlers define them.
+    pub fn protocol(mut self, prefix: &'static str) -> Self {
+        self.conventions.protocols.push(prefix);
+        self
+    }
+
+    /// Adds no derived fields to the responses of the paths with this prefix, for example because they are signed.
+    pub fn verbatim(mut self, prefix: &'static str) -> Self {
+        self.conventions.verbatim.push(prefix);
+        self
+    }
+
+    /// Wherever a response schema has `field`, a time since the Unix epoch, adds `name` with the same time in RFC 3339.
+    pub fn timestamp(self, field: &'static str, unit: TimeUnit, name: &'static str) -> Self {
+        self.derive(field, name, Conversion::Timestamp(unit))
+    }
+
+    /// Wherever a response schema has `field`, adds `name` with the same value.
+    pub fn alias(self, field: &'static str, name: &'static str) -> Self {
+        self.derive(field, name, Conversion::Copy)
+    }
+
+    fn derive(mut self, source: &'static str, name: &'static str, conversion: Conversion) -> Self {
+        self.conventions.derived.push(DerivedField {
+            source,
+            name,
+            conversion,
+        });
+        self
+    }
+
+    /// Changes the document in ways that utoipa's attributes cannot express.
+    pub fn edit_document(mut self, edit: impl FnOnce(&mut Value)) -> Self {
+        edit(&mut self.document);
+        self
+    }
+
+    /// The OpenAPI document.
+    #[must_use]
+    pub fn into_document(mut self) -> Value {
+        document::finish(&mut self.document, &self.conventions);
+        self.document
+    }
+
+    /// The OpenAPI document as it is committed in `openapi/`.
+    #[must_use]
+    pub fn into_document_text(self) -> String {
+        format!("{:#}\n", self.into_document())
+    }
+
+    /// The router: the API, `/openapi.json`, and `others` (gRPC, health, static files) beside them.
+    pub fn into_router(mut self, state: S, requests: RequestStore, others: Router) -> Router {
+        let routes = document::finish(&mut self.document, &self.conventions);
+        let api = self.router.with_state(state);
+        assemble(api, others, &self.document, routes, requests, self.body_limit)
+    }
+}
+
+/// The part of [`Api::into_router`] that is compiled once for all services.
+fn assemble(
+    api: Router,
+    others: Router,
+    document: &Value,
+    routes: Routes,
+    requests: RequestStore,
+    body_limit: usize,
+) -> Router {
+    let text = axum::body::Bytes::from(document.to_string());
+    let serve_document = async move || ([("content-type", "application/json")], text);
+    let handlers = api
+        .route("/openapi.json", axum::routing::get(serve_document))
+        .method_not_allowed_fallback(method_not_allowed)
+        .layer(DefaultBodyLimit::max(body_limit))
+        .merge(others)
+        // Last, because gRPC routes bring a fallback of their own.
+        .fallback(not_found);
+    Frame {
+        handlers,
+        routes,
+        requests,
+        body_limit,
+    }
+    .into_router()
+}
+
+async fn not_found(method: Method, uri: Uri) -> ApiError {
+    let message = format!("no route matches `{method} {:.200}`", uri.path());
+    ApiError::new(ErrorKind::NotFound, message).hint(DOCUMENT_HINT)
+}
+
+async fn method_not_allowed(method: Method) -> Response {
+    let error = ApiError::new(
+        ErrorKind::Unimplemented,
+        format!("this path does not support {method}"),
+    );
+    (
+        StatusCode::METHOD_NOT_ALLOWED,
+        error.hint("the `Allow` header lists its methods"),
+    )
+        .into_response()
+}

@@ -1,0 +1,148 @@
+//! Response fields that are computed from others: RFC 3339 times and aliases.
+//!
+//! They are added to the JSON and not to the client crates' structs, because a new field would break the struct
+//! literals of existing programs. The response's schema says where they go, so users' own JSON is never touched.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+/// The unit of a numeric time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TimeUnit {
+    /// Seconds since the Unix epoch.
+    Seconds,
+    /// Milliseconds since the Unix epoch.
+    Milliseconds,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Conversion {
+    Copy,
+    Timestamp(TimeUnit),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct DerivedField {
+    pub(crate) source: &'static str,
+    pub(crate) name: &'static str,
+    pub(crate) conversion: Conversion,
+}
+
+impl DerivedField {
+    fn value(self, source: &Value) -> Value {
+        let Conversion::Timestamp(unit) = self.conversion else {
+            return source.clone();
+        };
+        let time = source.as_u64().map(match unit {
+            TimeUnit::Seconds => Duration::from_secs,
+            TimeUnit::Milliseconds => Duration::from_millis,
+        });
+        time.and_then(hearth_service::clock::rfc3339).into()
+    }
+
+    fn schema(self, source: &Value) -> Value {
+        let (mut schema, description) = match self.conversion {
+            Conversion::Copy => (source.clone(), format!("Same as `{}`.", self.source)),
+            Conversion::Timestamp(_) => (
+                json!({"type": ["string", "null"], "format": "date-time"}),
+                format!("`{}` in RFC 3339.", self.source),
+            ),
+        };
+        schema["description"] = description.into();
+        schema["readOnly"] = true.into();
+        schema
+    }
+}
+
+/// One step of the walk through a response.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    Add(DerivedField),
+    Field(String, Vec<Step>),
+    /// Every element of an array or value of a map.
+    Each(Vec<Step>),
+}
+
+/// Adds the derived fields to the schema at the JSON pointer `at` and to those it refers to, and returns the steps that
+/// add them to a value.
+pub(crate) fn plan(document: &mut Value, at: &str, fields: &[DerivedField]) -> Vec<Step> {
+    plan_below(document, at, fields, &mut Vec::new())
+}
+
+/// `open` holds the schemas further up, which ends the walk in recursive types.
+fn plan_below(document: &mut Value, at: &str, fields: &[DerivedField], open: &mut Vec<String>) -> Vec<Step> {
+    let schema = document.pointer_mut(at).filter(|schema| schema.is_object());
+    let Some(schema) = schema.filter(|_| !open.iter().any(|other| other == at)) else {
+        return Vec::new();
+    };
+    let mut steps = Vec::new();
+    let mut names = Vec::new();
+    if let Some(properties) = schema.get_mut("properties").and_then(Value::as_object_mut) {
+        names.extend(properties.keys().cloned());
+        for field in fields {
+            if let Some(derived) = properties.get(field.source).map(|source| field.schema(source)) {
+                properties.entry(field.name).or_insert(derived);
+                steps.push(Step::Add(*field));
+            }
+        }
+    }
+    let reference = schema
+        .get("$ref")
+        .and_then(Value::as_str)
+        .and_then(|target| target.strip_prefix('#'));
+    let mut alternatives: Vec<String> = reference.map(str::to_owned).into_iter().collect();
+    for keyword in ["allOf", "anyOf", "oneOf"] {
+        let count = schema.get(keyword).and_then(Value::as_array).map_or(0, Vec::len);
+        alternatives.extend((0..count).map(|index| format!("{at}/{keyword}/{index}")));
+    }
+    open.push(at.to_owned());
+    for alternative in alternatives {
+        steps.extend(plan_below(document, &alternative, fields, open));
+    }
+    for name in names {
+        let inner = plan_below(
+            document,
+            &format!("{at}/properties/{}", escape(&name)),
+            fields,
+            open,
+        );
+        steps.extend((!inner.is_empty()).then_some(Step::Field(name, inner)));
+    }
+    for keyword in ["items", "additionalProperties"] {
+        let inner = plan_below(document, &format!("{at}/{keyword}"), fields, open);
+        steps.extend((!inner.is_empty()).then_some(Step::Each(inner)));
+    }
+    open.pop();
+    steps
+}
+
+/// One segment of a JSON pointer (RFC 6901).
+pub(crate) fn escape(segment: &str) -> String {
+    segment.replace('~', "~0").replace('/', "~1")
+}
+
+pub(crate) fn apply(steps: &[Step], value: &mut Value) {
+    for step in steps {
+        match (step, &mut *value) {
+            (Step::Add(field), Value::Object(object)) => {
+                if let Some(derived) = object.get(field.source).map(|source| field.value(source)) {
+                    object.entry(field.name).or_insert(derived);
+                }
+            }
+            (Step::Field(name, steps), Value::Object(object)) => {
+                object
+                    .get_mut(name)
+                    .into_iter()
+                    .for_each(|inner| apply(steps, inner));
+            }
+            (Step::Each(steps), Value::Object(object)) => {
+                object.values_mut().for_each(|inner| apply(steps, inner))
+            }
+            (Step::Each(steps), Value::Array(items)) => {
+                items.iter_mut().for_each(|inner| apply(steps, inner))
+            }
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! Completes a service's OpenAPI document with the shared conventions, and derives the frame's routes from it.
+
+use axum::http::{Method, StatusCode};
+use hearth_types::ErrorKind;
+use serde_json::{Value, json};
+
+use crate::derived::{self, DerivedField, escape};
+use crate::idempotency::{KEY_PATTERN, MAX_KEY_LENGTH};
+use crate::routes::{Precondition, Route, Routes, is_parameter};
+
+const JSON: &str = "application/json";
+const METHODS: [Method; 6] = [
+    Method::GET,
+    Method::HEAD,
+    Method::POST,
+    Method::PUT,
+    Method::PATCH,
+    Method::DELETE,
+];
+
+/// A service's exceptions and additions; see [`crate::Api`].
+#[derive(Debug, Default)]
+pub(crate) struct Conventions {
+    pub(crate) public: Vec<&'static str>,
+    pub(crate) protocols: Vec<&'static str>,
+    pub(crate) verbatim: Vec<&'static str>,
+    pub(crate) derived: Vec<DerivedField>,
+}
+
+pub(crate) fn start(title: &str, description: &str, openapi: &utoipa::openapi::OpenApi) -> Value {
+    let mut document = json!(openapi);
+    document["info"] = json!({
+        "title": title,
+        "description": description,
+        "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
+        "version": hearth_service::VERSION,
+    });
+    document
+}
+
+/// The path and method of every operation.
+pub(crate) fn operations(document: &Value) -> Vec<(String, Method)> {
+    let paths = document["paths"].as_object().into_iter().flatten();
+    paths
+        .flat_map(|(path, item)| {
+            let methods = METHODS
+                .into_iter()
+                .filter(|method| item.get(key_of(method)).is_some());
+            methods.map(|method| (path.clone(), method))
+        })
+        .collect()
+}
+
+pub(crate) fn key_of(method: &Method) -> String {
+    method.as_str().to_lowercase()
+}
+
+pub(crate) fn finish(document: &mut Value, conventions: &Conventions) -> Routes {
+    add_components(&mut document["components"]);
+    document["security"] = json!([{"bearer": []}]);
+    let operations = operations(document).into_iter();
+    Routes::new(
+        operations
+            .map(|(path, method)| finish_operation(document, path, method, conventions))
+            .collect(),
+    )
+}
+
+fn finish_operation(document: &mut Value, path: String, method: Method, conventions: &Conventions) -> Route {
+    let is_in = |prefixes: &[&str]| prefixes.iter().any(|prefix| path.starts_with(prefix));
+    let (public, foreign) = (is_in(&conventions.public), is_in(&conventions.protocols));
+    let resource = resource_of(&document["paths"], &path);
+    let operation = &mut document["paths"][&path][key_of(&method)];
+    tidy_prose(operation);
+    if public && operation.get("security").is_none() {
+        operation["security"] = json!([]);
+    }
+    let mutation = !(method.is_safe() || public || foreign);
+    let idempotent = mutation && !declares(operation, "Idempotency-Key");
+    let precondition = if mutation && !declares(operation, "If-Match") {
+        resource
+    } else {
+        Precondition::Handler
+    };
+    if idempotent {
+        add_parameter(operation, idempotency_key());
+    }
+    if matches!(precondition, Precondition::Resource(_)) && method != Method::POST {
+        add_parameter(operation, if_match());
+    }
+    let upload = operation
+        .pointer("/requestBody/content/application~1octet-stream")
+        .is_some();
+    let mut derived = Vec::new();
+    if !foreign {
+        let statuses = finish_responses(&mut operation["responses"], &method);
+        for status in statuses.iter().filter(|_| !is_in(&conventions.verbatim)) {
+            let (path, method, json) = (escape(&path), key_of(&method), escape(JSON));
+            let at = format!("/paths/{path}/{method}/responses/{status}/content/{json}/schema");
+            derived.extend(derived::plan(document, &at, &conventions.derived));
+        }
+    }
+    Route {
+        method,
+        template: path,
+        foreign,
+        idempotent,
+        upload,
+        precondition,
+        derived,
+    }
+}
+
+/// The resource that a mutation changes: its own path, or the nearest parent with a GET if the path ends in an action or
+/// a part, such as `/stop`.
+fn resource_of(paths: &Value, mut path: &str) -> Precondition {
+    let mut trailing = 0;
+    while paths[path].get("get").is_none() {
+        match path.rsplit_once('/') {
+            Some((parent, last)) if !is_parameter(last) => (path, trailing) = (parent, trailing + 1),
+            _ => return Precondition::Unsupported,
+        }
+    }
+    Precondition::Resource(trailing)
+}
+
+/// Summaries are titles, without a full stop; OpenAPI requires a description of every response.
+fn tidy_prose(operation: &mut Value) {
+    if let Some(Value::String(summary)) = operation.get_mut("summary") {
+        summary.truncate(summary.trim_end_matches('.').len());
+    }
+    for (status, response) in operation["responses"].as_object_mut().into_iter().flatten() {
+        let described = response["description"]
+            .as_str()
+            .is_some_and(|text| !text.is_empty());
+        if !described {
+            let reason = status
+                .parse::<StatusCode>()
+                .ok()
+                .and_then(|status| status.canonical_reason());
+            response["description"] = reason.unwrap_or("Response").into();
+        }
+    }
+}
+
+/// Adds the error responses and the ETag header. Returns the statuses of success.
+fn finish_responses(responses: &mut Value, method: &Method) -> Vec<String> {
+    responses["4XX"]["description"] = "Client error".into();
+    responses["5XX"]["description"] = "Server error".into();
+    let mut successes = Vec::new();
+    for (status, response) in responses.as_object_mut().into_iter().flatten() {
+        if status.starts_with(['4', '5']) && response.get("content").is_none() {
+            response["content"][JSON]["schema"]["$ref"] = "#/components/schemas/ErrorBody".into();
+        } else if status.starts_with('2')
+            && response
+                .get("content")
+                .is_some_and(|types| types.get(JSON).is_some())
+        {
+            successes.push(status.clone());
+            if method == Method::GET {
+                response["headers"]["ETag"] = json!({
+                    "description": "The version of the resource, for `If-Match`.",
+                    "schema": {"type": "string"},
+                });
+            }
+        }
+    }
+    successes
+}
+
+fn declares(operation: &Value, header: &str) -> bool {
+    let mut parameters = operation["parameters"].as_array().into_iter().flatten();
+    parameters.any(|parameter| {
+        parameter["name"]
+            .as_str()
+            .is_some_and(|name| name.eq_ignore_ascii_case(header))
+    })
+}
+
+fn add_parameter(operation: &mut Value, parameter: Value) {
+    match &mut operation["parameters"] {
+        Value::Array(parameters) => parameters.push(parameter),
+        absent => *absent = json!([parameter]),
+    }
+}
+
+fn idempotency_key() -> Value {
+    json!({
+        "name": "Idempotency-Key",
+        "in": "header",
+        "description": "Makes the request safe to retry: for 24 hours, the same key and request return the first response.",
+        "required": false,
+        "schema": {"type": "string", "minLength": 1, "maxLength": MAX_KEY_LENGTH, "pattern": KEY_PATTERN},
+    })
+}
+
+fn if_match() -> Value {
+    json!({
+        "name": "If-Match",
+        "in": "header",
+        "description": "The `ETag` of the resource. The request fails with 412 if the resource has changed.",
+        "required": false,
+        "schema": {"type": "string"},
+    })
+}
+
+fn add_components(components: &mut Value) {
+    components["securitySchemes"]["bearer"] = json!({
+        "type": "http",
+        "scheme": "bearer",
+        "description": "An access token or an API key issued by Aegis.",
+    });
+    components["schemas"]["ErrorBody"] = json!({
+        "type": "object",
+        "description": "The body of every error response.",
+        "required": ["error"],
+        "properties": {"error": {"$ref": "#/components/schemas/ErrorDetail"}},
+    });
+    let kinds = ErrorKind::ALL.map(|kind| format!("`{kind}`")).join(", ");
+    components["schemas"]["ErrorDetail"] = json!({
+        "type": "object",
+        "description": "What failed, why, and what to do next.",
+        "required": ["kind", "message"],
+        "properties": {
+            "hint": {"type": ["string", "null"], "description": "What to do next."},
+            "kind": {"type": "string", "description": format!("One of {kinds}.")},
+            "message": {"type": "string", "description": "What failed and why."},
+            "request_id": {"type": ["string", "null"], "description": "The id of the request in the server's log."},
+        },
+    });
+}

@@ -1,0 +1,139 @@
+//! ETags and `If-Match` (RFC 9110 section 13.1.1).
+//!
+//! The ETag of a resource is the digest of its GET response, unless the handler sets one. Conditional updates of one
+//! resource exclude each other by a lock in Chainfire. An update without `If-Match` takes no lock.
+
+use std::time::Duration;
+
+use aws_lc_rs::digest::{SHA256, digest};
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::request::Parts;
+use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use chainfire_client::{Compare, Lease, Op, TableError, Txn};
+use hearth_service::error::{ApiError, ErrorKind};
+use serde::Serialize;
+use tokio::time::Instant;
+
+use crate::request_store::RequestStore;
+use crate::routes::Precondition;
+
+/// How long the lock of a crashed server lasts. Longer than any update takes.
+const LOCK_TTL_S: i64 = 60;
+/// How long a request waits for the lock, and how often it tries.
+const LOCK_WAIT: Duration = Duration::from_secs(10);
+const LOCK_POLL: Duration = Duration::from_millis(50);
+
+/// The ETag of the settings of a resource. A GET handler whose response also holds status, such as a last-seen time,
+/// sets this as its `ETag` header, so that only a change of the settings fails an `If-Match`.
+pub fn etag_of(settings: &impl Serialize) -> HeaderValue {
+    of_bytes(&serde_json::to_vec(settings).unwrap_or_default())
+}
+
+pub(crate) fn of_bytes(bytes: &[u8]) -> HeaderValue {
+    let tag = format!("\"{:.32}\"", hex::encode(digest(&SHA256, bytes)));
+    HeaderValue::try_from(tag).unwrap_or_else(|_| unreachable!("hexadecimal digits are a valid header value"))
+}
+
+/// The response to a request whose `If-Match` does not hold for `current`, the response to a GET of its resource.
+pub(crate) fn failure(request: &Parts, current: Response) -> Option<Response> {
+    let changed = |message| {
+        let error = ApiError::new(ErrorKind::FailedPrecondition, message);
+        Some(
+            error
+                .hint("read the resource again, then retry with its new `ETag`")
+                .into_response(),
+        )
+    };
+    if current.status() == StatusCode::NOT_FOUND && request.method == Method::PUT {
+        return changed("`If-Match` failed: the resource does not exist");
+    }
+    if !current.status().is_success() {
+        return Some(current);
+    }
+    let tag = current.headers().get(header::ETAG);
+    let lists = request
+        .headers
+        .get_all(header::IF_MATCH)
+        .iter()
+        .filter_map(|value| value.to_str().ok());
+    let mut expected = lists.flat_map(|list| list.split(',')).map(str::trim);
+    // A reverse proxy that compresses responses marks their ETags as weak.
+    if expected.any(|one| one == "*" || tag.is_some_and(|tag| tag == one.trim_start_matches("W/"))) {
+        return None;
+    }
+    changed("`If-Match` failed: the resource has changed")
+}
+
+/// The right to update one resource conditionally.
+pub(crate) struct Lock {
+    lease: Lease,
+    resource: Uri,
+}
+
+impl Lock {
+    pub(crate) async fn acquire(
+        store: &RequestStore,
+        request: &Parts,
+        resource: Precondition,
+    ) -> Result<Self, ApiError> {
+        (store.authenticate)(request)?;
+        let Precondition::Resource(trailing) = resource else {
+            let error = ApiError::new(
+                ErrorKind::InvalidArgument,
+                "this operation's resource has no ETag",
+            );
+            return Err(error.hint("send the request without `If-Match`"));
+        };
+        let path = request
+            .uri
+            .path()
+            .rsplitn(trailing + 1, '/')
+            .last()
+            .unwrap_or_default();
+        let resource = path
+            .parse()
+            .map_err(|error| ApiError::internal("locating the resource", error))?;
+        let key = format!(
+            "{}locks/{}",
+            store.prefix,
+            hex::encode(digest(&SHA256, path.as_bytes()))
+        );
+        let lease = store
+            .client
+            .lease_grant(LOCK_TTL_S)
+            .await
+            .map_err(TableError::from)?;
+        let deadline = Instant::now() + LOCK_WAIT;
+        while Instant::now() < deadline {
+            let take =
+                Txn::new()
+                    .when([Compare::absent(&key)])
+                    .then([Op::put_with_lease(&key, "", lease.id())]);
+            if store.client.txn(take).await.map_err(TableError::from)?.succeeded {
+                return Ok(Self { lease, resource });
+            }
+            tokio::time::sleep(LOCK_POLL).await;
+        }
+        Err(ApiError::new(
+            ErrorKind::Conflict,
+            "another update of this resource is in progress",
+        )
+        .hint("retry later"))
+    }
+
+    /// A GET of the resource with the credentials of `request`.
+    pub(crate) fn read_request(&self, request: &Parts) -> Request {
+        let mut parts = request.clone();
+        (parts.method, parts.uri) = (Method::GET, self.resource.clone());
+        parts.headers.remove(header::CONTENT_LENGTH);
+        Request::from_parts(parts, Body::empty())
+    }
+
+    pub(crate) async fn release(self) {
+        if let Err(error) = self.lease.revoke().await {
+            tracing::warn!(%error, "cannot release the lock of a conditional update; it expires by itself");
+        }
+    }
+}

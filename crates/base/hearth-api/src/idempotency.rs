@@ -1,0 +1,302 @@
+//! Idempotency keys: a mutation runs at most once, and a retry gets the first response.
+//!
+//! ```text
+//! (none) ──claim──> Running ──2xx, 3xx──> Done      a retry gets the stored response
+//!    ^                 │ └────5xx───────> Unknown   a retry gets 409: the change may have been made
+//!    └──────4xx────────┘                            nothing was changed, so a retry runs again
+//! ```
+//!
+//! A server that dies leaves `Running`, which a retry treats as `Unknown` after waiting.
+
+use std::time::Duration;
+
+use aws_lc_rs::aead::{AES_256_GCM, Aad, Nonce, RandomizedNonceKey};
+use aws_lc_rs::hmac::{self, HMAC_SHA256};
+use axum::body::{Body, HttpBody};
+use axum::extract::{FromRequestParts, Request};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use axum::response::Response;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use chainfire_client::{Lease, Table, TableError, Txn};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::format::Format;
+use hearth_service::rest::IDEMPOTENCY_KEY;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use crate::extract::invalid;
+use crate::frame::buffer;
+use crate::request_store::RequestStore;
+
+pub(crate) const MAX_KEY_LENGTH: usize = 128;
+pub(crate) const KEY_PATTERN: &str = "^[A-Za-z0-9_-]+$";
+const VERSION: u32 = 1;
+const FORMAT: Format = Format::new("the idempotency record", VERSION);
+const RETENTION_S: i64 = 24 * 3600;
+/// The largest response body that is stored.
+const MAX_STORED_BYTES: usize = 512 << 10;
+/// How long a retry waits for the first request to finish, and how often it checks.
+const WAIT: Duration = Duration::from_secs(10);
+const POLL: Duration = Duration::from_millis(50);
+
+/// The validated `Idempotency-Key` header, for handlers that store the response in their own transaction.
+#[derive(Clone, Debug, Default)]
+pub struct IdempotencyKey(pub Option<String>);
+
+impl IdempotencyKey {
+    fn parse(headers: &HeaderMap) -> Result<Self, ApiError> {
+        let is_valid = |key: &&str| {
+            let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+            (1..=MAX_KEY_LENGTH).contains(&key.len()) && key.bytes().all(allowed)
+        };
+        let mut values = headers.get_all(IDEMPOTENCY_KEY).iter();
+        let key = match (values.next(), values.next()) {
+            (None, _) => return Ok(Self(None)),
+            (Some(value), None) => value.to_str().ok().filter(is_valid),
+            (Some(_), Some(_)) => None,
+        };
+        key.map(|key| Self(Some(key.to_owned()))).ok_or_else(|| {
+            ApiError::new(ErrorKind::InvalidArgument, "invalid Idempotency-Key header")
+                .hint("send it once, with 1 to 128 of a-z, A-Z, 0-9, - and _")
+        })
+    }
+}
+
+impl<S: Send + Sync> FromRequestParts<S> for IdempotencyKey {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        Self::parse(&parts.headers)
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct Record {
+    version: u32,
+    /// A keyed digest of the request.
+    request: String,
+    state: State,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum State {
+    Running,
+    /// The nonce and the encrypted [`StoredResponse`], in base64.
+    Done(String, String),
+    Unknown,
+}
+
+#[derive(Serialize, Deserialize)]
+struct StoredResponse {
+    status: u16,
+    headers: Vec<(String, String)>,
+    body: String,
+}
+
+/// What is derived from the seal key, the caller and the idempotency key. Only digests made with it are stored.
+struct Secret(hmac::Key);
+
+impl Secret {
+    fn new(seal_key: &[u8], caller: &str, key: &str) -> Self {
+        let seal = Self(hmac::Key::new(HMAC_SHA256, seal_key));
+        let secret = seal.derive(&[b"idempotency", caller.as_bytes(), key.as_bytes()]);
+        Self(hmac::Key::new(HMAC_SHA256, secret.as_ref()))
+    }
+
+    fn derive(&self, fields: &[&[u8]]) -> hmac::Tag {
+        let mut context = hmac::Context::with_key(&self.0);
+        for field in fields {
+            context.update(&(field.len() as u64).to_be_bytes());
+            context.update(field);
+        }
+        context.sign()
+    }
+
+    fn cipher(&self) -> Option<RandomizedNonceKey> {
+        RandomizedNonceKey::new(&AES_256_GCM, self.derive(&[b"response"]).as_ref()).ok()
+    }
+
+    fn seal(&self, head: &axum::http::response::Parts, body: &[u8]) -> Option<State> {
+        let headers = head.headers.iter();
+        let headers =
+            headers.filter_map(|(name, value)| Some((name.to_string(), value.to_str().ok()?.to_owned())));
+        let response = StoredResponse {
+            status: head.status.as_u16(),
+            headers: headers.collect(),
+            body: BASE64.encode(body),
+        };
+        let mut bytes = serde_json::to_vec(&response).ok()?;
+        let nonce = self
+            .cipher()?
+            .seal_in_place_append_tag(Aad::empty(), &mut bytes)
+            .ok()?;
+        Some(State::Done(BASE64.encode(nonce.as_ref()), BASE64.encode(bytes)))
+    }
+
+    fn open(&self, nonce: &str, sealed: &str) -> Option<Response> {
+        let nonce = Nonce::try_assume_unique_for_key(&BASE64.decode(nonce).ok()?).ok()?;
+        let mut sealed = BASE64.decode(sealed).ok()?;
+        let plain = self
+            .cipher()?
+            .open_in_place(nonce, Aad::empty(), &mut sealed)
+            .ok()?;
+        let stored: StoredResponse = serde_json::from_slice(plain).ok()?;
+        let mut response = Response::new(Body::from(BASE64.decode(stored.body).ok()?));
+        *response.status_mut() = StatusCode::from_u16(stored.status).ok()?;
+        for (name, value) in stored.headers {
+            response
+                .headers_mut()
+                .append(HeaderName::try_from(name).ok()?, value.try_into().ok()?);
+        }
+        response
+            .headers_mut()
+            .insert("idempotent-replayed", HeaderValue::from_static("true"));
+        Some(response)
+    }
+}
+
+pub(crate) enum Start {
+    /// The request is to be run, and its response given to the claim.
+    First(Box<Claim>, Box<Request>),
+    Replay(Response),
+}
+
+/// The record of one request.
+pub(crate) struct Claim {
+    table: Table<Record>,
+    name: String,
+    request: String,
+    secret: Secret,
+    lease: Option<Lease>,
+}
+
+pub(crate) async fn begin(
+    store: &RequestStore,
+    upload: bool,
+    body_limit: usize,
+    request: Request,
+) -> Result<Start, ApiError> {
+    let (parts, body) = request.into_parts();
+    let caller = (store.authenticate)(&parts)?;
+    let key = IdempotencyKey::parse(&parts.headers)?.0.unwrap_or_default();
+    let size = body.size_hint().exact();
+    // A large upload is identified by its length: it is never held in memory.
+    let (content, body) = if upload && size.is_none_or(|size| size > body_limit as u64) {
+        (format!("{size:?}").into(), body)
+    } else {
+        let bytes = axum::body::to_bytes(body, body_limit).await;
+        let bytes = bytes.map_err(|error| invalid("request body", &error.to_string()))?;
+        (bytes.clone(), Body::from(bytes))
+    };
+    let secret = Secret::new(&store.seal_key, &caller, &key);
+    let target = parts.uri.path_and_query().map_or("", |target| target.as_str());
+    let mut claim = Box::new(Claim {
+        table: Table::new(&store.client, &format!("{}keys/", store.prefix)).versioned(FORMAT, "version"),
+        name: hex::encode(secret.derive(&[b"name"])),
+        request: hex::encode(secret.derive(&[parts.method.as_str().as_bytes(), target.as_bytes(), &content])),
+        secret,
+        lease: None,
+    });
+    Ok(match claim.acquire().await? {
+        Some(response) => Start::Replay(response),
+        None => Start::First(claim, Box::new(Request::from_parts(parts, body))),
+    })
+}
+
+impl Claim {
+    /// Creates the record, or returns the response of the request that has.
+    async fn acquire(&mut self) -> Result<Option<Response>, ApiError> {
+        let conflict = |message: &str, hint: &str| ApiError::new(ErrorKind::Conflict, message).hint(hint);
+        let unknown = || {
+            conflict(
+                "the first request with this idempotency key is still running or has left no response",
+                "check whether the change was made; if not, retry with a new key",
+            )
+        };
+        let deadline = Instant::now() + WAIT;
+        while Instant::now() < deadline {
+            match self.table.get(&self.name).await?.map(|stored| stored.value) {
+                None if self.create().await? => return Ok(None),
+                None => {}
+                Some(record) if record.request != self.request => {
+                    return Err(conflict(
+                        "this idempotency key was used for another request",
+                        "use a new key for a new request",
+                    ));
+                }
+                Some(record) => match record.state {
+                    State::Running => tokio::time::sleep(POLL).await,
+                    State::Done(nonce, sealed) => {
+                        return self.secret.open(&nonce, &sealed).map(Some).ok_or_else(unknown);
+                    }
+                    State::Unknown => break,
+                },
+            }
+        }
+        Err(unknown())
+    }
+
+    async fn create(&mut self) -> Result<bool, TableError> {
+        let lease = self.table.client().lease_grant(RETENTION_S).await?;
+        let put = self
+            .table
+            .put_op(&self.name, &self.record(State::Running), lease.id())?;
+        let txn = Txn::new().when([self.table.unchanged(&self.name, 0)]).then([put]);
+        let outcome = self.table.client().txn(txn).await;
+        if outcome.as_ref().is_ok_and(|outcome| outcome.succeeded) {
+            self.lease = Some(lease);
+            return Ok(true);
+        }
+        // This also removes a record whose acknowledgement was lost. If it fails, the lease expires.
+        let _ = lease.revoke().await;
+        Ok(outcome?.succeeded)
+    }
+
+    fn record(&self, state: State) -> Record {
+        Record {
+            version: VERSION,
+            request: self.request.clone(),
+            state,
+        }
+    }
+
+    /// Stores the outcome, and returns the response whether or not that works.
+    pub(crate) async fn finish(self, response: Response) -> Response {
+        let status = response.status();
+        let (state, response) = if status.is_client_error() {
+            (None, response)
+        } else {
+            match buffer(response).await {
+                Ok((head, body)) => {
+                    let storable = !status.is_server_error() && body.len() <= MAX_STORED_BYTES;
+                    let sealed = storable.then(|| self.secret.seal(&head, &body)).flatten();
+                    (
+                        Some(sealed.unwrap_or(State::Unknown)),
+                        Response::from_parts(head, Body::from(body)),
+                    )
+                }
+                Err(streamed) => (Some(State::Unknown), *streamed),
+            }
+        };
+        if let Err(error) = self.store(state).await {
+            tracing::warn!(%error, "cannot store the response to an idempotent request");
+        }
+        response
+    }
+
+    async fn store(&self, state: Option<State>) -> Result<(), TableError> {
+        let lease = self.lease.as_ref().map_or(0, Lease::id);
+        let client = self.table.client();
+        match state {
+            Some(state) => {
+                let put = self.table.put_op(&self.name, &self.record(state), lease)?;
+                client.txn(Txn::new().then([put])).await?;
+            }
+            None => client.lease_revoke(lease).await?,
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,50 @@
+//! The conventions of every REST API: extractors, paging, errors, times, idempotency keys, ETags and the OpenAPI document.
+//!
+//! What it does not know: any service's resources or permissions. What it does for a route follows from the route's
+//! OpenAPI operation, so the document and the behaviour cannot disagree.
+//!
+//! Entry points: [`Api`] wraps a service's routes; handlers use [`Json`], [`OptionalJson`], [`Form`], [`Query`],
+//! [`Path`] and [`ListQuery`]; [`lint`] checks the document in a test.
+//!
+//! ```text
+//! fn api() -> Api<App> {
+//!     Api::new("FlashDNS", "DNS zones and records.", OpenApiRouter::new().routes(routes!(list_zones)))
+//!         .public("/v1/join")
+//!         .protocol("/api/")
+//!         .timestamp("created_ms", TimeUnit::Milliseconds, "created_at")
+//!         .alias("next_page", "next_page_token")
+//! }
+//! let requests = RequestStore::new(&chainfire, "/flashdns/v1/requests/", &tasks, move |parts| authorizer.caller_scope(parts));
+//! let router = api().into_router(app, requests, grpc_and_health_routes);
+//! ```
+//!
+//! Invariants:
+//! - a mutation with an idempotency key runs at most once for its caller, on whichever server it arrives;
+//! - of concurrent updates with the same `If-Match`, at most one changes the resource;
+//! - nothing is written to Chainfire for a request that is not authenticated;
+//! - an operation that declares `Idempotency-Key` or `If-Match` itself, and every route of a foreign protocol, is
+//!   left to its handler.
+
+mod api;
+mod derived;
+mod document;
+mod etag;
+mod extract;
+mod frame;
+mod idempotency;
+mod lint;
+mod paging;
+mod request_store;
+mod routes;
+
+pub use api::Api;
+pub use derived::TimeUnit;
+pub use etag::etag_of;
+pub use extract::{Form, Json, OptionalJson, Path, Query};
+pub use idempotency::IdempotencyKey;
+pub use lint::lint;
+pub use paging::{ListQuery, NoFilter, PageAlias, PageSizeAlias, Pagination};
+pub use request_store::RequestStore;
+
+/// The pattern of a [`hearth_types::Name`], for schemas.
+pub const NAME_PATTERN: &str = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$";

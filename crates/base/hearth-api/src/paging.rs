@@ -1,0 +1,184 @@
+//! Paging: `limit` and `page_token` in the query, `next_page_token` in the response.
+
+use axum::extract::FromRequestParts;
+use axum::http::Uri;
+use axum::http::request::Parts;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{MAX_PAGE_SIZE, PageToken};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use url::form_urlencoded;
+use utoipa::IntoParams;
+
+use crate::extract::{Query, invalid};
+
+/// The page that a request asks for. Name it in the operation's `params`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct Pagination {
+    /// Maximum number of items to return.
+    #[param(minimum = 1, maximum = 1000)]
+    pub limit: Option<u32>,
+    /// The `next_page_token` of the previous page.
+    #[param(value_type = Option<String>)]
+    pub page_token: Option<PageToken>,
+}
+
+/// Documents `page_size` for the operations that were released with it.
+#[derive(Debug, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct PageSizeAlias {
+    /// Alias of `limit`.
+    #[param(minimum = 1, maximum = 1000)]
+    pub page_size: Option<u32>,
+}
+
+/// Documents `page` for the operations that were released with it.
+#[derive(Debug, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct PageAlias {
+    /// Alias of `page_token`.
+    pub page: Option<String>,
+}
+
+impl Pagination {
+    /// Sets the limit for a request that gave none. A list that was released without paging has no default: its old
+    /// clients expect all items.
+    #[must_use]
+    pub fn default_limit(mut self, limit: u32) -> Self {
+        self.limit.get_or_insert(limit);
+        self
+    }
+
+    /// The position after which the page starts.
+    #[must_use]
+    pub fn after(&self) -> Option<&str> {
+        self.page_token.as_ref().map(PageToken::position)
+    }
+
+    /// Sorts `items` by their unique `key`, and returns this page of them with the token of the next.
+    pub fn select<T>(&self, mut items: Vec<T>, key: impl Fn(&T) -> String) -> (Vec<T>, Option<PageToken>) {
+        items.sort_by_cached_key(&key);
+        if let Some(after) = self.after() {
+            items.retain(|item| key(item).as_str() > after);
+        }
+        let limit = self.limit.map_or(usize::MAX, |limit| limit as usize);
+        let more = items.len() > limit;
+        items.truncate(limit);
+        let last = items.last().filter(|_| more);
+        let next = last.and_then(|last| PageToken::after(&key(last)).ok());
+        (items, next)
+    }
+
+    /// Takes the paging parameters out of a query string and returns the rest as a URI.
+    fn split(query: &str) -> Result<(Self, Uri), ApiError> {
+        let mut page = Self::default();
+        let mut rest = form_urlencoded::Serializer::for_suffix("/?".to_owned(), 2);
+        for (name, value) in form_urlencoded::parse(query.as_bytes()) {
+            let repeated = match &*name {
+                "limit" | "page_size" => page.limit.replace(parse_limit(&name, &value)?).is_some(),
+                "page_token" | "page" => {
+                    let token = value.parse::<PageToken>();
+                    let token = token
+                        .map_err(|error| ApiError::new(ErrorKind::InvalidArgument, error.to_string()))?;
+                    page.page_token.replace(token).is_some()
+                }
+                _ => {
+                    rest.append_pair(&name, &value);
+                    false
+                }
+            };
+            if repeated {
+                return Err(invalid(
+                    "query string",
+                    &format!("`{name}` or its alias is given twice"),
+                ));
+            }
+        }
+        let rest = rest.finish().parse::<Uri>();
+        Ok((
+            page,
+            rest.map_err(|error| invalid("query string", &error.to_string()))?,
+        ))
+    }
+}
+
+fn parse_limit(name: &str, value: &str) -> Result<u32, ApiError> {
+    let limit = value
+        .parse()
+        .ok()
+        .filter(|limit| (1..=MAX_PAGE_SIZE).contains(limit));
+    limit.ok_or_else(|| {
+        ApiError::new(
+            ErrorKind::InvalidArgument,
+            format!("invalid `{name}`: `{value:.40}`"),
+        )
+        .hint(format!("ask for 1 to {MAX_PAGE_SIZE} items"))
+    })
+}
+
+/// The filter of a list that has none.
+#[derive(Debug, Deserialize)]
+pub struct NoFilter {}
+
+/// The query of a list: the page, and the other parameters as `F`.
+#[derive(Debug)]
+pub struct ListQuery<F = NoFilter> {
+    /// The page.
+    pub page: Pagination,
+    /// The other parameters.
+    pub filter: F,
+}
+
+impl<S: Send + Sync, F: DeserializeOwned> FromRequestParts<S> for ListQuery<F> {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        let (page, rest) = Pagination::split(parts.uri.query().unwrap_or_default())?;
+        Ok(Self {
+            page,
+            filter: Query::parse(&rest)?,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pages_cover_every_item_once_in_order() {
+        let mut page = Pagination::default().default_limit(2);
+        let mut pages = Vec::new();
+        loop {
+            let (items, next) = page.select(vec!["b", "e", "a", "d", "c"], |item| (*item).to_owned());
+            pages.push(items.concat());
+            page.page_token = next;
+            if page.page_token.is_none() {
+                break;
+            }
+        }
+        assert_eq!(pages, ["ab", "cd", "e"]);
+    }
+
+    #[test]
+    fn aliases_mean_the_same_and_other_parameters_pass() {
+        let (page, rest) = Pagination::split("limit=2&name=a%26b&page_token=61").unwrap();
+        assert_eq!((page.limit, page.after()), (Some(2), Some("a")));
+        assert_eq!(rest.query(), Some("name=a%26b"));
+        assert_eq!(Pagination::split("page_size=2&page=61").unwrap().0, page);
+        for bad in [
+            "limit=0",
+            "limit=1001",
+            "limit=x",
+            "page=zz",
+            "limit=1&page_size=2",
+        ] {
+            assert_eq!(
+                Pagination::split(bad).unwrap_err().kind,
+                ErrorKind::InvalidArgument,
+                "{bad}"
+            );
+        }
+    }
+}

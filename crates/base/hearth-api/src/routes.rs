@@ -1,0 +1,61 @@
+//! What the frame does for each route.
+
+use axum::http::Method;
+
+use crate::derived::Step;
+
+/// How a route treats `If-Match`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Precondition {
+    /// The handler evaluates it, or the route is a read.
+    Handler,
+    /// No GET shows the resource, so it has no ETag.
+    Unsupported,
+    /// The resource is the request's path without this many trailing segments.
+    Resource(usize),
+}
+
+#[derive(Debug)]
+pub(crate) struct Route {
+    pub(crate) method: Method,
+    pub(crate) template: String,
+    /// The route follows a foreign protocol.
+    pub(crate) foreign: bool,
+    /// The frame honours `Idempotency-Key`.
+    pub(crate) idempotent: bool,
+    /// The request body is a file of any size.
+    pub(crate) upload: bool,
+    pub(crate) precondition: Precondition,
+    pub(crate) derived: Vec<Step>,
+}
+
+/// All routes, the most specific first.
+#[derive(Debug)]
+pub(crate) struct Routes(Vec<Route>);
+
+impl Routes {
+    pub(crate) fn new(mut routes: Vec<Route>) -> Self {
+        // As in the router, a literal segment wins over a parameter.
+        routes.sort_by_cached_key(|route| route.template.split('/').map(is_parameter).collect::<Vec<_>>());
+        Self(routes)
+    }
+
+    pub(crate) fn find(&self, method: &Method, path: &str) -> Option<&Route> {
+        let mut routes = self.0.iter();
+        routes.find(|route| route.method == method && matches(&route.template, path))
+    }
+}
+
+pub(crate) fn is_parameter(segment: &str) -> bool {
+    segment.starts_with('{')
+}
+
+fn matches(template: &str, path: &str) -> bool {
+    let mut segments = path.split('/');
+    let fits = |expected| {
+        segments
+            .next()
+            .is_some_and(|segment| segment == expected || is_parameter(expected))
+    };
+    template.split('/').all(fits) && segments.next().is_none()
+}

@@ -1,0 +1,207 @@
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::HeaderMap;
+use hearth_api::{Api, Json, Path, RequestStore, TimeUnit};
+use hearth_service::error::{ApiError, ErrorKind};
+use serde_json::{Value, json};
+use tower::ServiceExt;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use crate::fixture::Chainfire;
+
+type Total = Arc<AtomicU64>;
+
+#[derive(serde::Serialize, utoipa::ToSchema)]
+struct Counter {
+    total: u64,
+    history: Vec<Event>,
+    user_data: Value,
+}
+
+#[derive(serde::Serialize, utoipa::ToSchema)]
+struct Event {
+    when_s: u64,
+}
+
+fn counter(total: u64) -> Json<Counter> {
+    Json(Counter {
+        total,
+        history: vec![Event { when_s: 86_400 }],
+        user_data: json!({"when_s": 1}),
+    })
+}
+
+/// Show counter.
+#[utoipa::path(get, path = "/v1/counters/{name}", params(("name" = String, Path)), responses((status = 200, body = Counter)))]
+async fn show(State(total): State<Total>, Path(_name): Path<String>) -> Json<Counter> {
+    counter(total.load(SeqCst))
+}
+
+/// Add to counter.
+#[utoipa::path(put, path = "/v1/counters/{name}/add", params(("name" = String, Path)), responses((status = 200, body = Counter)))]
+async fn add(
+    State(total): State<Total>,
+    Path(name): Path<String>,
+    Json(amount): Json<u64>,
+) -> Result<Json<Counter>, ApiError> {
+    tokio::task::yield_now().await;
+    let sum = total.fetch_add(amount, SeqCst) + amount;
+    if name == "flaky" {
+        return Err(ApiError::new(
+            ErrorKind::Unavailable,
+            "the acknowledgement was lost",
+        ));
+    }
+    Ok(counter(sum))
+}
+
+fn api() -> Api<Total> {
+    Api::new(
+        "Test",
+        "Counters.",
+        OpenApiRouter::new().routes(routes!(show)).routes(routes!(add)),
+    )
+    .timestamp("when_s", TimeUnit::Seconds, "time")
+    .alias("total", "sum")
+}
+
+/// Two servers of one service.
+fn servers(chainfire: &Chainfire, total: &Total) -> [Router; 2] {
+    let requests = RequestStore::new(&chainfire.client, "/test/", &chainfire.tasks, |parts| {
+        let user = parts
+            .headers
+            .get("user")
+            .map(|user| user.to_str().unwrap().to_owned());
+        user.ok_or_else(|| ApiError::new(ErrorKind::Unauthenticated, "no user"))
+    });
+    [(); 2].map(|()| api().into_router(total.clone(), requests.clone().sealed(b"seal"), Router::new()))
+}
+
+async fn call(server: &Router, line: &str, headers: &[(&str, &str)], body: &str) -> (u16, Value, HeaderMap) {
+    let (method, path) = line.split_once(' ').unwrap();
+    let request = Request::builder()
+        .method(method)
+        .uri(path)
+        .header("content-type", "application/json");
+    let request = headers
+        .iter()
+        .fold(request, |request, (name, value)| request.header(*name, *value));
+    let response = server
+        .clone()
+        .oneshot(request.body(Body::from(body.to_owned())).unwrap())
+        .await;
+    let (head, body) = response.unwrap().into_parts();
+    let body = axum::body::to_bytes(body, usize::MAX).await.unwrap();
+    (
+        head.status.as_u16(),
+        serde_json::from_slice(&body).unwrap(),
+        head.headers,
+    )
+}
+
+const SHOW: &str = "GET /v1/counters/a";
+const ADD: &str = "PUT /v1/counters/a/add";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_with_an_idempotency_key_runs_at_most_once() {
+    let (chainfire, total) = (Chainfire::start().await, Total::default());
+    let [one, other] = &servers(&chainfire, &total);
+    let keyed = |user, key| [("user", user), ("idempotency-key", key)];
+
+    assert_eq!(call(one, ADD, &[("idempotency-key", "k")], "5").await.0, 401);
+    assert_eq!(call(one, ADD, &keyed("a", "not valid"), "5").await.0, 400);
+    assert_eq!(call(one, ADD, &keyed("a", "k"), "not JSON").await.0, 400);
+    assert!(chainfire.client.list("/test/").await.unwrap().kvs.is_empty());
+
+    let headers = keyed("a", "k");
+    let responses =
+        futures::future::join_all([one, other, one, other].map(|server| call(server, ADD, &headers, "5")))
+            .await;
+    assert!(
+        responses
+            .iter()
+            .all(|(status, body, _)| *status == 200 && body["sum"] == 5),
+        "{responses:?}"
+    );
+    assert_eq!(
+        responses
+            .iter()
+            .filter(|(.., headers)| headers.contains_key("idempotent-replayed"))
+            .count(),
+        3
+    );
+    assert_eq!(call(other, ADD, &keyed("a", "k"), "6").await.0, 409);
+    assert_eq!(call(other, ADD, &keyed("b", "k"), "5").await.1["total"], 10);
+
+    let flaky = "PUT /v1/counters/flaky/add";
+    assert_eq!(call(one, flaky, &keyed("a", "f"), "1").await.0, 503);
+    assert_eq!(call(other, flaky, &keyed("a", "f"), "1").await.0, 409);
+    assert_eq!(total.load(SeqCst), 11);
+    let records = chainfire.client.list("/test/").await.unwrap().kvs;
+    assert_eq!(records.iter().filter(|record| record.lease != 0).count(), 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn of_concurrent_updates_with_one_etag_one_succeeds() {
+    let (chainfire, total) = (Chainfire::start().await, Total::default());
+    let [one, other] = &servers(&chainfire, &total);
+    let (.., headers) = call(one, SHOW, &[], "").await;
+    let conditional = [("user", "a"), ("if-match", headers["etag"].to_str().unwrap())];
+
+    let responses = futures::future::join_all(
+        [one, other, one, other].map(|server| call(server, ADD, &conditional, "1")),
+    )
+    .await;
+    let mut statuses: Vec<u16> = responses.iter().map(|response| response.0).collect();
+    statuses.sort_unstable();
+    assert_eq!((statuses, total.load(SeqCst)), (vec![200, 412, 412, 412], 1));
+    assert_eq!(
+        call(one, ADD, &[("user", "a"), ("if-match", "\"x\", *")], "1")
+            .await
+            .0,
+        200
+    );
+    assert!(chainfire.client.list("/test/").await.unwrap().kvs.is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn responses_and_errors_are_as_the_served_document_says() {
+    let chainfire = Chainfire::start().await;
+    let [server, _] = &servers(&chainfire, &Total::default());
+    let expected = json!({
+        "total": 0,
+        "sum": 0,
+        "history": [{"when_s": 86_400, "time": "1970-01-02T00:00:00Z"}],
+        "user_data": {"when_s": 1},
+    });
+    assert_eq!(call(server, SHOW, &[], "").await.1, expected);
+    let (status, body, headers) = call(server, "DELETE /v1/counters/a", &[], "").await;
+    assert_eq!((status, &body["error"]["kind"]), (405, &json!("unimplemented")));
+    assert_eq!(headers["allow"], "GET,HEAD");
+    assert_eq!(
+        call(server, "GET /v1/nothing", &[], "").await.1["error"]["kind"],
+        "not_found"
+    );
+
+    let (_, document, _) = call(server, "GET /openapi.json", &[], "").await;
+    assert_eq!(document, api().into_document());
+    assert_eq!(hearth_api::lint(&document), [""; 0]);
+    assert_eq!(
+        document["components"]["schemas"]["Event"]["properties"]["time"]["format"],
+        "date-time"
+    );
+    let operation = &document["paths"]["/v1/counters/{name}/add"]["put"];
+    let parameters: Vec<_> = operation["parameters"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|one| &one["name"])
+        .collect();
+    assert_eq!(parameters, ["name", "Idempotency-Key", "If-Match"]);
+    assert_eq!(operation["summary"], "Add to counter");
+}

@@ -1,0 +1,66 @@
+use chainfire_client::{Table, TableError, Update, WatchCache};
+use hearth_service::format::Format;
+use serde_json::Value;
+
+use crate::fixture::Chainfire;
+
+async fn increment(table: &Table<u32>, name: &str) -> i64 {
+    let change = |old: Option<u32>| Ok::<_, TableError>((Update::Put(old.unwrap_or(0) + 1), ()));
+    table.update(name, change).await.unwrap().1
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_updates_lose_nothing_and_pages_follow_each_other() {
+    let chainfire = Chainfire::start().await;
+    let table = Table::<u32>::new(&chainfire.client, "/counters/");
+    futures::future::join_all(
+        ["a"; 12]
+            .into_iter()
+            .chain(["ab", "b"])
+            .map(|name| increment(&table, name)),
+    )
+    .await;
+    chainfire.client.put("/counters0", "outside").await.unwrap();
+
+    let (first, more) = table.page(None, 1).await.unwrap();
+    assert_eq!((first[0].name.as_str(), first[0].value, more), ("a", 12, true));
+    let (rest, more) = table.page(Some("a"), 2).await.unwrap();
+    assert!(!more);
+    assert_eq!([first, rest].concat(), table.list().await.unwrap());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cache_follows_changes_across_a_compaction_and_a_damaged_record() {
+    let chainfire = Chainfire::start().await;
+    let client = &chainfire.client;
+    let table = Table::<u32>::new(client, "/counters/");
+    let mut cache = WatchCache::new(table.clone());
+    let contents = |cache: &WatchCache<u32>| {
+        let records = cache.records().iter();
+        records
+            .map(|(name, stored)| format!("{name}{}", stored.value))
+            .collect::<String>()
+    };
+    increment(&table, "a").await;
+    cache.refresh().await.unwrap();
+    assert_eq!(contents(&cache), "a1");
+
+    // The watch has not been opened yet, so it finds its revision compacted.
+    client.delete("/counters/a").await.unwrap();
+    increment(&table, "b").await;
+    client.compact(increment(&table, "b").await).await.unwrap();
+    cache.refresh().await.unwrap();
+    assert_eq!(contents(&cache), "b2");
+
+    client.put("/counters/c", "{").await.unwrap();
+    assert!(matches!(cache.refresh().await, Err(TableError::Invalid { key, .. }) if key == "/counters/c"));
+    client.put("/counters/c", "7").await.unwrap();
+    cache.refresh().await.unwrap();
+    client.delete("/counters/b").await.unwrap();
+    cache.refresh().await.unwrap();
+    assert_eq!(contents(&cache), "c7");
+
+    client.put("/records/x", r#"{"v":2}"#).await.unwrap();
+    let versioned = Table::<Value>::new(client, "/records/").versioned(Format::new("the record", 1), "v");
+    assert!(matches!(versioned.get("x").await, Err(TableError::Version(_))));
+}
