@@ -5,9 +5,8 @@ use std::sync::{
     atomic::{AtomicI64, Ordering::Relaxed},
 };
 
+use hearth_service::clock::now_s;
 use tokio::sync::Notify;
-
-use crate::signed;
 
 /// The system's clock, set apart from it by some seconds; clones are the same clock.
 #[derive(Clone, Debug, Default)]
@@ -24,7 +23,7 @@ impl Clock {
     /// Seconds since 1970.
     #[must_use]
     pub fn now_s(&self) -> u64 {
-        signed::now_s().saturating_add_signed(self.0.0.load(Relaxed))
+        now_s().saturating_add_signed(self.0.0.load(Relaxed))
     }
 
     /// Ends when it was set.

@@ -13,7 +13,7 @@ use flashdns_core::{
 use hearth_service::config::{ServiceConfig, TlsConfig};
 use serde::{Deserialize, Serialize};
 
-use crate::xfr::{Network, NetworkTextError};
+use crate::network::{Network, NetworkTextError};
 
 /// The whole configuration file of a FlashDNS process.
 #[derive(Clone, Debug, Serialize, Deserialize)]

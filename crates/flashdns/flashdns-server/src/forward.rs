@@ -26,8 +26,7 @@ use flashdns_core::{
     forward::{Answer, Asked, Cache, NoAnswer, may_lead_on},
     limits::MAX_UDP_REPLY,
 };
-use hearth_service::SyncArc;
-use hearth_service::tasks::{Kind, TaskError, Tasks};
+use hearth_service::clock::now_s;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -38,19 +37,17 @@ use tokio::{
 use crate::{
     client::{Client, Place, Places},
     config::{ForwardConfig, SettingsError},
-    cookies::Secrets,
     metrics::{ForwardLabels, Metrics},
-    secondary::{Copies, parse_address},
-    server::Shared,
-    signed,
-    xfr::Network,
+    network::{Network, parse_address},
+    store::{
+        cookies::{self, Secrets},
+        secondary::SecondaryZones,
+    },
 };
 
 /// Questions that wait for their turn.
 const QUEUE: usize = 512;
-/// Questions that are dealt with at once; many of them may only wait for the answer to the same one.
-const MAX_RUNNING: usize = 1024;
-/// Of these one client may have so many, so that it cannot take the places of all others.
+/// Queries in progress per client, so that one client cannot starve the others.
 const MAX_PER_CLIENT: usize = 64;
 /// Questions that the upstreams of one zone are asked at once: where they are silent, others still answer.
 const MAX_ASKED: usize = 256;
@@ -117,11 +114,11 @@ pub(crate) enum What {
 /// A query that cannot be answered yet.
 #[derive(Debug)]
 pub(crate) struct Job {
-    what: What,
-    query: Vec<u8>,
-    socket: Arc<UdpSocket>,
-    client: Client,
-    place: Place,
+    pub(crate) what: What,
+    pub(crate) query: Vec<u8>,
+    pub(crate) socket: Arc<UdpSocket>,
+    pub(crate) client: Client,
+    pub(crate) place: Place,
 }
 
 /// What passing questions on takes.
@@ -133,7 +130,7 @@ pub(crate) struct Forwarder {
     /// Zones that are served here, and those that are copied: nothing about them is asked elsewhere, not even while they
     /// cannot be answered for.
     kept: Vec<DnsName>,
-    copies: Arc<ArcSwap<Copies>>,
+    copies: Arc<ArcSwap<SecondaryZones>>,
     published: Arc<ArcSwap<Snapshot>>,
     /// Addresses that are served here: asking them would be asking ourselves.
     own: Vec<SocketAddr>,
@@ -147,7 +144,7 @@ pub(crate) struct Forwarder {
     metrics: Metrics,
 }
 
-/// A forwarder, and the questions for [`run`].
+/// A forwarder, and the questions for [`crate::listener::deferred`].
 type Made = (Arc<Forwarder>, mpsc::Receiver<Job>);
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -164,7 +161,7 @@ impl Forwarder {
     pub(crate) fn new(
         config: &ForwardConfig,
         own: &[SocketAddr],
-        (kept, copies, published): (Vec<DnsName>, Arc<ArcSwap<Copies>>, Arc<ArcSwap<Snapshot>>),
+        (kept, copies, published): (Vec<DnsName>, Arc<ArcSwap<SecondaryZones>>, Arc<ArcSwap<Snapshot>>),
         cookies: Arc<ArcSwap<Secrets>>,
         metrics: Metrics,
     ) -> Result<Made, SettingsError> {
@@ -247,7 +244,7 @@ impl Forwarder {
         all.any(|zone| name.is_within(zone))
     }
 
-    /// Answers a datagram from the cache, or (`false`) leaves it to [`run`].
+    /// Answers a datagram from the cache, or (`false`) leaves it to [`crate::listener::deferred`].
     pub(crate) fn datagram(
         &self,
         question: Question,
@@ -257,7 +254,7 @@ impl Forwarder {
         out: &mut Vec<u8>,
     ) -> bool {
         let Question { asked, known } = &question;
-        let found = lock(&self.cache).find(asked, signed::now_s());
+        let found = lock(&self.cache).find(asked, now_s());
         let whole = found.filter(|(answer, _)| answer.leads_to(asked).is_none());
         if let Some((answer, age_s)) = whole.filter(|_| *known == Answer::default()) {
             self.write(&answer, age_s, query, &client, out);
@@ -268,7 +265,7 @@ impl Forwarder {
         false
     }
 
-    /// Leaves a datagram to [`run`], or drops it when there is no place for it.
+    /// Leaves a datagram to [`crate::listener::deferred`], or drops it when there is no place for it.
     pub(crate) fn queue(&self, what: What, query: &[u8], socket: &Arc<UdpSocket>, client: Client) {
         let job = self.clients.take(client.address).map(|place| Job {
             what,
@@ -295,7 +292,7 @@ impl Forwarder {
     /// The addresses of a name elsewhere, as far as they are known already.
     pub(crate) fn known_addresses(&self, name: &DnsName, rtype: Rtype, client: &Client) -> Option<Addresses> {
         let asked = Self::for_addresses(name, rtype, client);
-        let (answer, age_s) = lock(&self.cache).find(&asked, signed::now_s())?;
+        let (answer, age_s) = lock(&self.cache).find(&asked, now_s())?;
         answer
             .leads_to(&asked)
             .is_none()
@@ -348,7 +345,7 @@ impl Forwarder {
             transport: Transport::Tcp,
             room: 0,
             cookies: None,
-            now_s: signed::now_s(),
+            now_s: now_s(),
             guest,
             elsewhere,
         };
@@ -358,8 +355,8 @@ impl Forwarder {
     }
 
     fn write(&self, answer: &Answer, age_s: u32, query: &[u8], client: &Client, out: &mut Vec<u8>) {
-        let secrets = self.cookies.load().at(signed::now_s());
-        let cookies = signed::cookies(&secrets, client.address);
+        let secrets = self.cookies.load().at(now_s());
+        let cookies = cookies::for_client(&secrets, client.address);
         let transport = client.protocol.transport();
         let outcome = answer.write(query, age_s, transport, cookies, out);
         self.metrics.queries.count(transport, outcome);
@@ -374,7 +371,7 @@ impl Forwarder {
 
     /// What upstreams say to a question, and how long ago.
     async fn resolve(&self, asked: &Asked) -> (Arc<Answer>, u32) {
-        if let Some(found) = lock(&self.cache).find(asked, signed::now_s()) {
+        if let Some(found) = lock(&self.cache).find(asked, now_s()) {
             self.count("cached");
             return found;
         }
@@ -397,7 +394,7 @@ impl Forwarder {
         };
         let answer = Arc::new(self.ask(asked).await);
         self.count(if answer.is_failure() { "failed" } else { "answered" });
-        lock(&self.cache).keep(asked.clone(), answer.clone(), signed::now_s());
+        lock(&self.cache).keep(asked.clone(), answer.clone(), now_s());
         place.leave(Some(&answer));
         (answer, 0)
     }
@@ -540,57 +537,6 @@ fn random_id() -> io::Result<[u8; 2]> {
     let mut id = [0; 2];
     aws_lc_rs::rand::fill(&mut id).map_err(|_| io::Error::other("no randomness"))?;
     Ok(id)
-}
-
-/// Finds the answers that nobody knows yet, until the stop.
-pub(crate) async fn run(
-    shared: SyncArc<Shared>,
-    mut jobs: mpsc::Receiver<Job>,
-    tasks: Tasks,
-) -> Result<(), TaskError> {
-    let slots = Arc::new(Semaphore::new(MAX_RUNNING));
-    loop {
-        let job = tokio::select! {
-            () = tasks.stopping() => return Ok(()),
-            job = jobs.recv() => job,
-        };
-        let Some(job) = job else { return Ok(()) };
-        let slot = slots.clone().acquire_owned().await?;
-        let (shared, stop) = (shared.clone(), tasks.clone());
-        tasks.spawn("dns-forward", Kind::Background, async move {
-            let Job {
-                what,
-                query,
-                socket,
-                client,
-                place,
-            } = job;
-            let reply = tokio::select! {
-                () = stop.stopping() => return Ok(()),
-                reply = find(&shared, what, &query, &client) => reply,
-            };
-            shared.note(&client, &reply);
-            if socket.send_to(&reply, client.peer).is_err() {
-                shared.metrics.send_failures.inc();
-            }
-            drop((slot, place));
-            Ok(())
-        });
-    }
-}
-
-/// Finds out what a query needs, and writes its reply.
-async fn find(shared: &Shared, what: What, query: &[u8], client: &Client) -> Vec<u8> {
-    let (forwarder, mut reply) = (&shared.forwarder, Vec::new());
-    match what {
-        What::Answer(question) => forwarder.reply(question, query, client, &mut reply).await,
-        What::Alias(name, rtype) => {
-            let addresses = forwarder.addresses(name, rtype, client).await;
-            let outcome = signed::complete(shared, query, client, &addresses, &mut reply);
-            shared.metrics.queries.count(Transport::Udp, outcome);
-        }
-    }
-    reply
 }
 
 #[cfg(test)]

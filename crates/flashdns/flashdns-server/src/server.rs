@@ -1,14 +1,10 @@
 //! A FlashDNS process: binds its ports, starts its tasks.
 
-use std::{
-    io,
-    net::SocketAddr,
-    sync::{Arc, Mutex},
-};
+use std::{io, net::SocketAddr, sync::Arc};
 
 use arc_swap::ArcSwap;
 use chainfire_client::Client;
-use flashdns_core::{DnsName, Snapshot, dnssec::roll::Timing, journal::Journal, rrl::Limits};
+use flashdns_core::{Snapshot, dnssec::roll::Timing, rrl::Limits};
 use hearth_service::{
     SyncArc,
     health::{self, Health},
@@ -24,24 +20,25 @@ use tokio::{
 
 use crate::{
     api::{self, App},
-    client::Client as Asker,
     clock::Clock,
     config::{Config, SettingsError, Zones},
-    cookies::{self, Secrets},
-    dnssec,
+    context::{ServerContext, UpdateJob},
     dnstap::{self, Tap, Told},
-    doh, feed,
     forward::{self, Forwarder},
-    history,
-    keeper::{Event, Keeper, QUEUE},
-    keys::Keyring,
+    listener::{deferred, doh, tcp, udp},
     metrics::Metrics,
-    notify, parsed, persist,
-    seal::{SealError, Sealer},
-    secondary::{self, Copies},
-    state::State,
-    tcp, udp, updates,
-    xfr::{MAX_TRANSFERS, Network},
+    store::{
+        cookies::{self, Secrets},
+        dnssec, feed, history,
+        keys::Keyring,
+        parse_cache, persist,
+        seal::{SealError, Sealer},
+        secondary::SecondaryZones,
+        state::State,
+        state_task::{Event, QUEUE, StateTask},
+    },
+    transfer::{notify, outbound::MAX_TRANSFERS, secondary},
+    updates,
     zones::ZoneError,
 };
 
@@ -49,48 +46,6 @@ use crate::{
 const MAX_DEFAULT_THREADS: usize = 2;
 /// Attempts to find a port that is free over TCP and UDP, when port 0 was asked for.
 const PORT_ATTEMPTS: usize = 16;
-
-/// What every path that answers needs.
-#[derive(Debug)]
-pub(crate) struct Shared {
-    pub(crate) published: Arc<ArcSwap<Snapshot>>,
-    pub(crate) metrics: Metrics,
-    /// TSIG keys.
-    pub(crate) keys: Arc<ArcSwap<Keyring>>,
-    /// Secrets of cookies.
-    pub(crate) cookies: cookies::Shared,
-    /// How replies over UDP are limited.
-    pub(crate) response_rate: Option<Limits>,
-    /// Who is not limited.
-    pub(crate) exempt_networks: Vec<Network>,
-    /// What changed lately.
-    pub(crate) journal: Arc<Mutex<Journal>>,
-    /// Who may transfer zones without a key.
-    pub(crate) transfer_networks: Vec<Network>,
-    /// Zones that are kept elsewhere.
-    pub(crate) copies: Arc<ArcSwap<Copies>>,
-    /// Asks others.
-    pub(crate) forwarder: Arc<Forwarder>,
-    /// The internal zone: the zones of projects lie in it.
-    pub(crate) domain: DnsName,
-    /// Updates on their way to whoever makes them.
-    pub(crate) updates: mpsc::Sender<updates::Job>,
-    /// Places for transfers that run.
-    pub(crate) transfers: Semaphore,
-    /// What signatures of zones go by.
-    pub(crate) clock: Clock,
-    /// Who wants to be told of all messages.
-    pub(crate) tap: Option<Tap>,
-}
-
-impl Shared {
-    /// Notes a query or a reply for those who want to know.
-    pub(crate) fn note(&self, client: &Asker, message: &[u8]) {
-        if let Some(tap) = &self.tap {
-            tap.note(client, message, self.forwarder.serves(client));
-        }
-    }
-}
 
 /// Why a server could not start.
 #[derive(Debug, thiserror::Error)]
@@ -144,10 +99,10 @@ pub struct Server {
     zones: Arc<Zones>,
     policy: AuthorizerConfig,
     folder: std::path::PathBuf,
-    shared: SyncArc<Shared>,
+    shared: SyncArc<ServerContext>,
     health: Health,
     sealer: Option<Arc<Sealer>>,
-    jobs: mpsc::Receiver<updates::Job>,
+    jobs: mpsc::Receiver<UpdateJob>,
     questions: mpsc::Receiver<forward::Job>,
     told: Option<Told>,
     notify: Vec<SocketAddr>,
@@ -181,7 +136,7 @@ impl Server {
         match persist::load(&folder) {
             Ok(Some(saved)) => {
                 tracing::info!(revision = saved.serial_revision, "answering from the last state");
-                let parsed = parsed::load(&folder, &zones, &saved.entries);
+                let parsed = parse_cache::load(&folder, &zones, &saved.entries);
                 state.restore(saved, parsed);
             }
             Ok(None) => {}
@@ -223,7 +178,7 @@ impl Server {
         let own = Secrets::own().map_err(StartError::Randomness)?;
         let cookies = Arc::new(ArcSwap::from_pointee(own));
         let forward = &config.flashdns.forward;
-        let copies: Arc<ArcSwap<Copies>> = Arc::default();
+        let copies: Arc<ArcSwap<SecondaryZones>> = Arc::default();
         let kept = (zones.all(), copies.clone(), published.clone());
         let made = Forwarder::new(forward, &addresses, kept, cookies.clone(), metrics.clone())?;
         let (forwarder, questions) = made;
@@ -232,7 +187,7 @@ impl Server {
             Tap::new(socket, identity, metrics.dnstap_dropped.clone())
         });
         let (tap, told) = tap.unzip();
-        let shared = SyncArc::new(Shared {
+        let shared = SyncArc::new(ServerContext {
             tap,
             forwarder,
             domain: zones.domain.clone(),
@@ -316,9 +271,9 @@ impl Server {
         let (serial, told) = watch::channel(0);
         let (secondaries, wanted) = watch::channel(None);
         let context =
-            secondary::Context::new(self.shared.clone(), events.clone(), &self.folder, tasks.clone());
+            secondary::RefreshContext::new(self.shared.clone(), events.clone(), &self.folder, tasks.clone());
         tasks.spawn("secondaries", Kind::Critical, secondary::run(context, wanted));
-        let keeper = Keeper {
+        let state_task = StateTask {
             state: self.state,
             next: None,
             published: self.shared.published.clone(),
@@ -334,7 +289,7 @@ impl Server {
             live: [false; 2],
             waiters: Vec::new(),
         };
-        tasks.spawn("keeper", Kind::Critical, keeper.run(queue, tasks.clone()));
+        tasks.spawn("state", Kind::Critical, state_task.run(queue, tasks.clone()));
         let feed = feed::run(self.client.clone(), events.clone(), tasks.clone());
         tasks.spawn("feed", Kind::Critical, feed);
         tasks.spawn(
@@ -351,7 +306,7 @@ impl Server {
             let keep = cookies::keep(self.client.clone(), sealer, tasks.clone());
             tasks.spawn("cookies", Kind::Critical, keep);
         }
-        let run = forward::run(self.shared.clone(), self.questions, tasks.clone());
+        let run = deferred::run(self.shared.clone(), self.questions, tasks.clone());
         tasks.spawn("forward", Kind::Critical, run);
         if let Some(told) = self.told {
             tasks.spawn("dnstap", Kind::Critical, dnstap::run(told, tasks.clone()));
@@ -360,7 +315,7 @@ impl Server {
         tasks.spawn("history", Kind::Critical, keep);
         if let Some(sealer) = self.sealer.clone() {
             let (clock, timing) = (self.shared.clock.clone(), self.timing);
-            let keep = dnssec::keeper::run(self.client.clone(), sealer, clock, timing, tasks.clone());
+            let keep = dnssec::rollover::run(self.client.clone(), sealer, clock, timing, tasks.clone());
             tasks.spawn("dnssec", Kind::Critical, keep);
         }
         let zones = self.zones.all();
@@ -409,7 +364,7 @@ impl Server {
         let api = Api {
             zones: self.zones,
             client: self.client,
-            keeper: events,
+            state_task: events,
             published: self.shared.published.clone(),
             keys: self.shared.keys.clone(),
             sealer: self.sealer,
@@ -431,12 +386,12 @@ impl Server {
 struct Api {
     zones: Arc<Zones>,
     client: Client,
-    keeper: mpsc::Sender<Event>,
+    state_task: mpsc::Sender<Event>,
     published: Arc<ArcSwap<Snapshot>>,
     keys: Arc<ArcSwap<Keyring>>,
     sealer: Option<Arc<Sealer>>,
-    shared: SyncArc<Shared>,
-    jobs: mpsc::Receiver<updates::Job>,
+    shared: SyncArc<ServerContext>,
+    jobs: mpsc::Receiver<UpdateJob>,
     authorizer: Option<Authorizer>,
     policy: AuthorizerConfig,
     listener: Listener,
@@ -455,7 +410,7 @@ impl Api {
         let app = App {
             zones: self.zones,
             store: self.client,
-            keeper: self.keeper,
+            state_task: self.state_task,
             published: self.published,
             authorizer,
             readers: App::readers(),

@@ -19,19 +19,22 @@ use flashdns_core::{
     update::{Update, is_update, rcode},
 };
 use hearth_service::SyncArc;
+use hearth_service::clock::now_s;
 use hearth_service::tasks::{Kind, TaskError, Tasks, chain};
 use iam_client::ResourceRef;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use crate::{
     api::{App, MAX_NAMES_PER_ZONE, MAX_SETS_PER_NAME},
-    history::{Author, Edit},
-    keeper::Event,
-    keys::KnownKey,
+    context::{ReplyTo, ServerContext, UpdateJob},
     metrics::UpdateLabels,
-    record,
-    server::Shared,
-    signed::{self, Checked},
+    store::{
+        history::{Author, Edit},
+        keys::KnownKey,
+        record,
+        state_task::Event,
+    },
+    tsig::{self, TsigCheck},
 };
 
 /// Updates that wait for their turn.
@@ -49,25 +52,8 @@ const MAX_OPS: usize = 128;
 /// How long they are remembered: as long as the clocks of both sides may differ, twice.
 const SEEN_S: u64 = 600;
 
-/// An update whose signature is good.
-#[derive(Debug)]
-pub(crate) struct Job {
-    message: Vec<u8>,
-    client: IpAddr,
-    known: KnownKey,
-    signer: Signer,
-    back: Back,
-}
-
-/// Where the reply goes.
-#[derive(Debug)]
-enum Back {
-    Stream(oneshot::Sender<Vec<u8>>),
-    Datagram(Arc<UdpSocket>, SocketAddr),
-}
-
 /// What became of a message at the listener.
-pub(crate) enum Taken {
+pub(crate) enum UpdateOutcome {
     /// The reply is written.
     Replied,
     /// It is in the queue; the reply comes later.
@@ -78,40 +64,40 @@ pub(crate) enum Taken {
 
 /// What a listener does with an update that came as a datagram.
 pub(crate) fn datagram(
-    shared: &Shared,
+    shared: &ServerContext,
     message: &[u8],
     socket: &Arc<UdpSocket>,
     client: SocketAddr,
     out: &mut Vec<u8>,
-) -> Taken {
+) -> UpdateOutcome {
     let Some((known, signer)) = admit(shared, message, out) else {
-        return Taken::Replied;
+        return UpdateOutcome::Replied;
     };
-    let job = Job {
+    let job = UpdateJob {
         message: message.to_vec(),
         client: client.ip(),
         known,
         signer,
-        back: Back::Datagram(socket.clone(), client),
+        reply_to: ReplyTo::Datagram(socket.clone(), client),
     };
     match shared.updates.try_send(job) {
-        Ok(()) => Taken::Queued,
-        Err(_) => Taken::Dropped,
+        Ok(()) => UpdateOutcome::Queued,
+        Err(_) => UpdateOutcome::Dropped,
     }
 }
 
 /// Does an update that came on a stream; the reply is in `out`.
-pub(crate) async fn on_stream(shared: &Shared, message: &[u8], client: IpAddr, out: &mut Vec<u8>) {
+pub(crate) async fn on_stream(shared: &ServerContext, message: &[u8], client: IpAddr, out: &mut Vec<u8>) {
     let Some((known, signer)) = admit(shared, message, out) else {
         return;
     };
-    let (back, reply) = oneshot::channel();
-    let job = Job {
+    let (reply_to, reply) = oneshot::channel();
+    let job = UpdateJob {
         message: message.to_vec(),
         client,
         known,
         signer,
-        back: Back::Stream(back),
+        reply_to: ReplyTo::Stream(reply_to),
     };
     match (shared.updates.send(job).await, reply.await) {
         (Ok(()), Ok(reply)) => *out = reply,
@@ -120,14 +106,14 @@ pub(crate) async fn on_stream(shared: &Shared, message: &[u8], client: IpAddr, o
 }
 
 /// Who sends it, when it is signed well; else the reply is in `out`. Without a signature nothing is changed.
-fn admit(shared: &Shared, message: &[u8], out: &mut Vec<u8>) -> Option<(KnownKey, Signer)> {
-    match signed::check(shared, message, out) {
-        Checked::Good(known, signer) => Some((known, signer)),
-        Checked::Refused => {
+fn admit(shared: &ServerContext, message: &[u8], out: &mut Vec<u8>) -> Option<(KnownKey, Signer)> {
+    match tsig::check(shared, message, out) {
+        TsigCheck::Good(known, signer) => Some((known, signer)),
+        TsigCheck::Refused => {
             count(shared, rcode::NOTAUTH);
             None
         }
-        Checked::Unsigned => {
+        TsigCheck::Unsigned => {
             count(shared, rcode::REFUSED);
             transfer::refuse(message, rcode::REFUSED, out);
             None
@@ -135,7 +121,7 @@ fn admit(shared: &Shared, message: &[u8], out: &mut Vec<u8>) -> Option<(KnownKey
     }
 }
 
-fn count(shared: &Shared, code: u16) {
+fn count(shared: &ServerContext, code: u16) {
     let rcode = match code {
         rcode::NOERROR => "NOERROR",
         rcode::FORMERR => "FORMERR",
@@ -192,8 +178,8 @@ impl Seen {
 /// Works on updates until the stop.
 pub(crate) async fn run(
     app: App,
-    shared: SyncArc<Shared>,
-    mut jobs: mpsc::Receiver<Job>,
+    shared: SyncArc<ServerContext>,
+    mut jobs: mpsc::Receiver<UpdateJob>,
     tasks: Tasks,
 ) -> Result<(), TaskError> {
     let slots = Arc::new(Semaphore::new(MAX_RUNNING));
@@ -214,9 +200,9 @@ pub(crate) async fn run(
     }
 }
 
-async fn finish(app: &App, shared: &Shared, seen: &Mutex<Seen>, mut job: Job) {
+async fn finish(app: &App, shared: &ServerContext, seen: &Mutex<Seen>, mut job: UpdateJob) {
     let lock = || seen.lock().unwrap_or_else(PoisonError::into_inner);
-    let now_s = signed::now_s();
+    let now_s = now_s();
     let (known, has_room) = {
         let mut seen = lock();
         (seen.find(&job.message), seen.has_room(now_s))
@@ -236,11 +222,11 @@ async fn finish(app: &App, shared: &Shared, seen: &Mutex<Seen>, mut job: Job) {
     count(shared, code);
     let mut reply = Vec::new();
     transfer::refuse(&job.message, code, &mut reply);
-    job.signer.sign(&mut reply, signed::now_s());
-    match job.back {
+    job.signer.sign(&mut reply, now_s());
+    match job.reply_to {
         // A client that has gone needs no reply.
-        Back::Stream(back) => drop(back.send(reply)),
-        Back::Datagram(socket, client) => {
+        ReplyTo::Stream(reply_to) => drop(reply_to.send(reply)),
+        ReplyTo::Datagram(socket, client) => {
             if socket.send_to(&reply, client).is_err() {
                 shared.metrics.send_failures.inc();
             }
@@ -253,7 +239,7 @@ type Held = BTreeMap<DnsName, (Vec<RrSet>, i64)>;
 
 impl App {
     /// Does an update; the error is the response code.
-    async fn update(&self, job: &Job) -> Result<(), u16> {
+    async fn update(&self, job: &UpdateJob) -> Result<(), u16> {
         debug_assert!(is_update(&job.message));
         let update = Update::read(&job.message)?;
         let is_zone =
@@ -272,7 +258,7 @@ impl App {
     }
 
     /// Whether the key's principal may make every change.
-    fn permit(&self, update: &Update, job: &Job) -> Result<(), u16> {
+    fn permit(&self, update: &Update, job: &UpdateJob) -> Result<(), u16> {
         let refused = |why: &dyn std::fmt::Display| {
             tracing::info!(key = %job.known.key.name(), actor = job.known.owner_name, client = %job.client, %why, "update refused");
             rcode::REFUSED
@@ -328,7 +314,7 @@ impl App {
     }
 
     /// Tries once; `false`: somebody changed the same names meanwhile.
-    async fn attempt(&self, update: &Update, job: &Job) -> Result<bool, u16> {
+    async fn attempt(&self, update: &Update, job: &UpdateJob) -> Result<bool, u16> {
         let failed = |error: &(dyn std::error::Error + 'static)| {
             tracing::warn!(zone = %update.zone(), error = %chain(error), "an update failed");
             rcode::SERVFAIL
@@ -353,7 +339,10 @@ impl App {
             stored: stored.collect(),
             reply,
         };
-        self.keeper.send(question).await.map_err(|_| rcode::SERVFAIL)?;
+        self.state_task
+            .send(question)
+            .await
+            .map_err(|_| rcode::SERVFAIL)?;
         let answers = answer.await.map_err(|_| rcode::SERVFAIL)?;
         update.check(|name| answers.get(name).cloned().unwrap_or_default())?;
         let mut sets: BTreeMap<DnsName, Vec<RrSet>> = held

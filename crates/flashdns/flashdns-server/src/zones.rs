@@ -7,7 +7,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use flashdns_core::{Catalog, DnsName, RrSet, Rtype, ZoneSettings, name::NameError, rr::RrSetError};
 use hearth_types::Name;
 
-use crate::{config::Zones, record};
+use crate::config::Zones;
 
 /// The name server's label below the domain.
 const SERVER: &str = "ns";
@@ -137,7 +137,7 @@ impl Zones {
         for zone in std::iter::once(&self.domain).chain(&self.reverse) {
             // The same zone has the same label on every server, and after every restart.
             let hash = digest(&SHA256, zone.wire());
-            let label = record::hex(hash.as_ref().get(..16).unwrap_or(&[]));
+            let label = hex::encode(hash.as_ref().get(..16).unwrap_or(&[]));
             let member = RrSet::new(Rtype::PTR, 0, vec![zone.wire().into()])?;
             catalog.set_records(&members.child(&label)?, vec![member]);
         }

@@ -12,18 +12,18 @@ use hearth_types::PageToken;
 use iam_client::{Authorizer, Denied, OpContext, ResourceRef};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
-use super::{
-    change::author,
-    wire::{ListQuery, NewRecord, Record, RecordList, Source},
-};
+use super::wire::{ListQuery, NewRecord, Record, RecordList, Source};
 use crate::{
     clock::Clock,
     config::Zones,
-    history::Author,
-    keeper::{Event, Listed, NamePage},
-    keys::Keyring,
-    seal::Sealer,
-    secondary::Copies,
+    store::{
+        history::Author,
+        keys::Keyring,
+        seal::Sealer,
+        secondary::SecondaryZones,
+        state::{Listed, NamePage},
+        state_task::Event,
+    },
 };
 
 /// Names on a page of records.
@@ -38,19 +38,22 @@ pub(crate) const MAX_NAMES_PER_ZONE: usize = 10_000;
 /// Types at one name.
 pub(crate) const MAX_SETS_PER_NAME: usize = 64;
 
+/// Files read at once, in memory and processor time.
+const MAX_READERS: usize = 2;
+
 /// What the handlers share.
 #[derive(Clone, Debug)]
 pub(crate) struct App {
     pub(crate) zones: Arc<Zones>,
     pub(crate) store: Client,
-    pub(crate) keeper: mpsc::Sender<Event>,
+    pub(crate) state_task: mpsc::Sender<Event>,
     pub(crate) published: Arc<ArcSwap<Snapshot>>,
     pub(crate) authorizer: Authorizer,
     /// Places for zone files that are read.
     pub(crate) readers: Arc<Semaphore>,
     pub(crate) keys: Arc<ArcSwap<Keyring>>,
     /// Zones that are kept elsewhere.
-    pub(crate) copies: Arc<ArcSwap<Copies>>,
+    pub(crate) copies: Arc<ArcSwap<SecondaryZones>>,
     /// Seals secrets; none: there are no keys.
     pub(crate) sealer: Option<Arc<Sealer>>,
     pub(crate) clock: Clock,
@@ -62,13 +65,23 @@ pub(crate) struct App {
 
 impl App {
     pub(crate) fn readers() -> Arc<Semaphore> {
-        Arc::new(Semaphore::new(super::files::MAX_READERS))
+        Arc::new(Semaphore::new(MAX_READERS))
     }
 }
 
 impl FromRef<App> for Authorizer {
     fn from_ref(app: &App) -> Self {
         app.authorizer.clone()
+    }
+}
+
+/// Who asks, and what for.
+pub(super) fn author(ctx: &OpContext, what: &'static str) -> Author {
+    Author {
+        actor: ctx.actor().name().to_owned(),
+        request: ctx.request_id().to_owned(),
+        what,
+        undoes: None,
     }
 }
 
@@ -154,7 +167,7 @@ impl App {
         Ok(zone)
     }
 
-    /// Asks the keeper for names of a zone.
+    /// Asks the state task for names of a zone.
     pub(crate) async fn names(
         &self,
         zone: &DnsName,
@@ -169,7 +182,7 @@ impl App {
             reply,
         };
         let stopping = || ApiError::new(ErrorKind::Unavailable, "the server is stopping");
-        self.keeper.send(question).await.map_err(|_| stopping())?;
+        self.state_task.send(question).await.map_err(|_| stopping())?;
         answer.await.map_err(|_| stopping())
     }
 
@@ -298,7 +311,12 @@ impl App {
     /// Waits a moment for this server to serve a revision, so that whoever wrote can look.
     pub(crate) async fn served(&self, revision: i64) {
         let (reply, served) = oneshot::channel();
-        if self.keeper.send(Event::Served { revision, reply }).await.is_ok() {
+        if self
+            .state_task
+            .send(Event::Served { revision, reply })
+            .await
+            .is_ok()
+        {
             // Late or not: the write stands, and every server follows.
             let _ = tokio::time::timeout(SERVE_DEADLINE, served).await;
         }

@@ -9,10 +9,10 @@ use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
 
 use super::{
-    app::{ATTEMPTS, App, MAX_NAMES_PER_ZONE, MAX_SETS_PER_NAME, invalid, store_error},
+    app::{ATTEMPTS, App, MAX_NAMES_PER_ZONE, MAX_SETS_PER_NAME, author, invalid, store_error},
     wire::HistoryQuery,
 };
-use crate::{
+use crate::store::{
     history::{self, Author, Change, Edit},
     record,
 };
@@ -34,16 +34,6 @@ pub(super) struct Done {
     pub(super) revision: i64,
     /// Its id in the history.
     pub(super) id: String,
-}
-
-/// Who asks, and what for.
-pub(super) fn author(ctx: &OpContext, what: &'static str) -> Author {
-    Author {
-        actor: ctx.actor().name().to_owned(),
-        request: ctx.request_id().to_owned(),
-        what,
-        undoes: None,
-    }
 }
 
 impl App {

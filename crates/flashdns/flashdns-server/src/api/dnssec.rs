@@ -13,7 +13,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
 
 use super::app::{ATTEMPTS, App, invalid, store_error};
-use crate::{
+use crate::store::{
     dnssec::{self, DnssecError, StoredZone},
     seal::Sealer,
 };

@@ -18,12 +18,13 @@ use flashdns_core::{DnsName, RrSet, Rtype, zonefile::ZoneFile};
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
 
-use super::app::{ATTEMPTS, App, MAX_NAMES_PER_ZONE, MAX_SETS_PER_NAME, invalid, store_error};
-use super::{change, pdns::WholeZone};
+use super::app::{ATTEMPTS, App, MAX_NAMES_PER_ZONE, MAX_SETS_PER_NAME, author, invalid, store_error};
 use crate::{
     config::Zones,
-    history::{Author, Edit},
-    record,
+    store::{
+        history::{Author, Edit},
+        record,
+    },
 };
 
 /// Longest zone file, in bytes: what the names a zone may have need, and more.
@@ -32,11 +33,37 @@ pub(super) const MAX_FILE_BYTES: usize = 16 << 20;
 const MAX_OPS: usize = 126;
 /// Keys and values of one transaction; the store takes requests of 1.5 MiB.
 const MAX_TXN_BYTES: usize = 1 << 20;
-/// Files read at once, in memory and processor time.
-pub(super) const MAX_READERS: usize = 2;
 
 /// Records by name, as a file has them.
 type Names = BTreeMap<DnsName, Vec<RrSet>>;
+
+/// A zone as tools see it: what is stored, and what the server makes beside it.
+pub(super) struct WholeZone {
+    pub(super) soa: RrSet,
+    /// All other records.
+    pub(super) names: BTreeMap<DnsName, Vec<RrSet>>,
+    /// Names and types of those that the server makes.
+    pub(super) made: Vec<(DnsName, Rtype)>,
+}
+
+impl WholeZone {
+    pub(super) fn is_made(&self, name: &DnsName, rtype: Rtype) -> bool {
+        rtype == Rtype::SOA || self.made.contains(&(name.clone(), rtype))
+    }
+
+    /// Whether this is what the server makes. Of an SOA nobody can know the serial: it is taken for the same.
+    pub(super) fn stands(&self, name: &DnsName, rtype: Rtype, set: Option<&RrSet>) -> bool {
+        let known = self
+            .names
+            .get(name)
+            .and_then(|sets| sets.iter().find(|set| set.rtype() == rtype));
+        match set {
+            None => false,
+            Some(_) if rtype == Rtype::SOA => true,
+            Some(set) => known.is_some_and(|known| known.has_same_records(set.rdatas())),
+        }
+    }
+}
 
 /// What the file says, without what the server makes itself.
 struct Wanted {
@@ -120,7 +147,7 @@ impl App {
         let zone = self.zone(ctx, "dns.record.create", zone)?;
         self.zone(ctx, "dns.record.delete", &zone.to_string())?;
         let wanted = self.read(&zone, file).await?;
-        let author = change::author(ctx, "zone file imported");
+        let author = author(ctx, "zone file imported");
         let mut attempt = 0;
         let (done, revision) = loop {
             attempt += 1;

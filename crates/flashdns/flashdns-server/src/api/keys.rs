@@ -9,7 +9,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{OpContext, ResourceRef};
 
 use super::app::{App, invalid, store_error};
-use crate::keys::{self, KnownKey};
+use crate::store::keys::{self, KnownKey};
 
 /// Keys of one principal.
 const MAX_KEYS_PER_OWNER: usize = 32;

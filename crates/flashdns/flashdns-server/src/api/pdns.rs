@@ -5,10 +5,7 @@
 //! tool takes them for something to delete. Zones come with the cluster's configuration and with projects: they are not
 //! made or deleted here.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Instant,
-};
+use std::{collections::BTreeSet, time::Instant};
 
 use axum::{
     Json, Router,
@@ -28,11 +25,11 @@ use iam_client::OpContext;
 use serde_json::{Value, json};
 
 use super::{
-    app::{App, invalid},
-    change::{Names, author},
+    app::{App, author, invalid},
+    change::Names,
     pdns_wire::{ChangeType, Patch, RecordPatch, RrSetPatch},
 };
-use crate::keys;
+use crate::store::keys;
 
 /// Largest body: the largest change that the store takes.
 const MAX_BYTES: usize = 2 << 20;
@@ -461,38 +458,10 @@ async fn cryptokeys(
     Ok(Json(signed.keys.iter().map(key).collect()))
 }
 
-/// A zone as tools see it: what is stored, and what the server makes beside it.
-pub(super) struct WholeZone {
-    pub(super) soa: RrSet,
-    /// All other records.
-    pub(super) names: BTreeMap<DnsName, Vec<RrSet>>,
-    /// Names and types of those that the server makes.
-    pub(super) made: Vec<(DnsName, Rtype)>,
-}
-
-impl WholeZone {
-    fn is_made(&self, name: &DnsName, rtype: Rtype) -> bool {
-        rtype == Rtype::SOA || self.made.contains(&(name.clone(), rtype))
-    }
-
-    /// Whether this is what the server makes. Of an SOA nobody can know the serial: it is taken for the same.
-    fn stands(&self, name: &DnsName, rtype: Rtype, set: Option<&RrSet>) -> bool {
-        let known = self
-            .names
-            .get(name)
-            .and_then(|sets| sets.iter().find(|set| set.rtype() == rtype));
-        match set {
-            None => false,
-            Some(_) if rtype == Rtype::SOA => true,
-            Some(set) => known.is_some_and(|known| known.has_same_records(set.rdatas())),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record;
+    use crate::store::record;
 
     fn change(name: &str, rtype: Rtype, data: Option<&str>) -> SetChange {
         let set =

@@ -1,4 +1,4 @@
-//! Zones that are kept elsewhere: made and deleted here, looked after by `crate::secondary`.
+//! Zones that are kept elsewhere: made and deleted here, looked after by `crate::transfer::secondary`.
 
 use std::collections::BTreeSet;
 
@@ -9,14 +9,20 @@ use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{OpContext, ResourceRef};
 
 use super::app::{App, invalid, store_error};
-use crate::secondary::{self, Copied, Definition, MAX_ZONES, parse_address};
+use crate::network::parse_address;
+use crate::store::secondary::{self, MAX_ZONES, SecondaryConfig, SecondaryZone};
 
 /// Servers to ask for one zone.
 const MAX_PRIMARIES: usize = 8;
 
 impl App {
-    fn shown_copy(&self, zone: &DnsName, definition: &Definition, copied: Option<&Copied>) -> Zone {
-        let status = copied.map(Copied::status).unwrap_or_default();
+    fn shown_copy(
+        &self,
+        zone: &DnsName,
+        definition: &SecondaryConfig,
+        copied: Option<&SecondaryZone>,
+    ) -> Zone {
+        let status = copied.map(SecondaryZone::status).unwrap_or_default();
         Zone {
             name: zone.to_string(),
             kind: ZoneKind::Secondary,
@@ -75,7 +81,7 @@ impl App {
     }
 
     /// Checks what is asked for.
-    fn read_zone(&self, new: &NewZone) -> Result<(DnsName, Definition), ApiError> {
+    fn read_zone(&self, new: &NewZone) -> Result<(DnsName, SecondaryConfig), ApiError> {
         let zone: DnsName = new
             .name
             .parse()
@@ -121,7 +127,7 @@ impl App {
             return Err(invalid(format!("there is no key `{name}`"))
                 .hint("`hearth dns key create NAME --secret-stdin` takes the secret that the primary has"));
         }
-        let definition = Definition {
+        let definition = SecondaryConfig {
             since: 0,
             primaries,
             key,

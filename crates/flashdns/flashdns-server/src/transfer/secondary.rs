@@ -1,27 +1,24 @@
-//! Zones that are kept elsewhere: this server as their secondary (RFC 1034, 4.3.5; RFC 1996).
+//! Refreshes secondary zones from their primaries (RFC 1034, 4.3.5; RFC 1996).
 //!
 //! ```text
-//! /flashdns/v1/secondary/ZONE   JSON: its primaries, and the key to ask them with (StoredSecondary)
-//! DATA/copies/HASH              the copy as the tree has it (flashdns_core::CopyRows); its age is the file's (HASH: of the
-//!                               zone's name and the revision at which it was made)
+//! DATA/copies/HASH   the zone data (flashdns_core::CopyRows); the file's mtime is the last refresh.
+//!                    HASH covers the zone's name and the revision at which it was created
 //!
-//!   NOTIFY, or time to refresh ── SOA ──> not newer: wait
-//!                                   └──> newer: IXFR, else AXFR ──> keeper ──> disk
-//!   no primary answers: again after the SOA's retry; after its expire the copy goes, and questions are refused
+//!   NOTIFY or refresh timer ── SOA ──> not newer: wait
+//!                                └──> newer: IXFR, else AXFR ──> state task ──> disk
+//!   no primary responds: retry after the SOA's retry; after its expire the data is dropped and queries are refused
 //! ```
-//! A catalog's copy says which further zones are copied, from the same primaries.
+//! A catalog zone lists further secondary zones, which use the same primaries.
 //!
-//! Every server asks and keeps its copies by itself. They are no part of the shared serial and not in the store.
-
-mod ask;
+//! Every server transfers and stores the data itself. It is not in Chainfire and does not affect the shared serial.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     fs::{self, File},
     io,
-    net::{IpAddr, SocketAddr},
+    net::IpAddr,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -32,33 +29,28 @@ use flashdns_core::{
     transfer,
 };
 use hearth_service::SyncArc;
-use hearth_service::format::{Format, VersionError};
+use hearth_service::clock::now_s;
 use hearth_service::tasks::{Kind, TaskError, Tasks, chain};
-use serde::{Deserialize, Serialize};
 use tokio::{
-    sync::{Notify, Semaphore, mpsc, oneshot, watch},
+    sync::{Semaphore, mpsc, oneshot, watch},
     time::{Instant, sleep_until},
 };
 
 use crate::{
-    keeper::{Event, NewCopy},
+    context::ServerContext,
     metrics::RefreshLabels,
-    persist, record,
-    server::Shared,
-    signed::{self, Checked},
+    store::{
+        persist, record,
+        secondary::{DesiredZones, SecondaryConfig, SecondaryZone, SecondaryZones, Status},
+        state::SecondaryData,
+        state_task::Event,
+    },
+    transfer::inbound,
+    tsig::{self, TsigCheck},
 };
 
-/// Definitions begin with this.
-pub(crate) const PREFIX: &str = "/flashdns/v1/secondary/";
-/// Version of [`StoredSecondary`] that is written. A reader refuses a newer one.
-const VERSION: u32 = 1;
-const FORMAT: Format = Format::new("the secondary zone", VERSION);
 const FOLDER: &str = "copies";
 const MAGIC: &str = "flashdns-copy 2";
-/// Port of a primary that is given without one.
-const DNS_PORT: u16 = 53;
-/// Zones that are copied.
-pub(crate) const MAX_ZONES: usize = 1000;
 /// Zones that are looked after at once.
 const MAX_REFRESHES: usize = 8;
 /// Wait after the first failure when there is no copy yet; doubled for each further one.
@@ -69,188 +61,46 @@ const LEAST_PAUSE: Duration = Duration::from_secs(1);
 /// At most one save of a copy in this time: a save writes all of it.
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Where a zone is kept.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Definition {
-    /// Revision of the store at which it was made; of one that a catalog lists, what tells its node. Of a zone that was deleted and is made again nothing is kept.
-    pub(crate) since: i64,
-    /// Servers that have it; all are asked whether there is something new.
-    pub(crate) primaries: Vec<SocketAddr>,
-    /// Name of the key that queries are signed with.
-    pub(crate) key: Option<DnsName>,
-    /// It lists other zones, which are copied too (RFC 9432).
-    pub(crate) is_catalog: bool,
-}
-
-pub(crate) type Definitions = BTreeMap<DnsName, Definition>;
-
-/// The zones to be copied.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Wanted {
-    pub(crate) zones: Definitions,
-    /// Every catalog has said which others there are.
-    pub(crate) is_whole: bool,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct StoredSecondary {
-    version: u32,
-    primaries: Vec<SocketAddr>,
-    key: Option<String>,
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    catalog: bool,
-}
-
-/// Why a stored definition cannot be used.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum SecondaryError {
-    #[error("the zone's name has not its one spelling")]
-    Name,
-    #[error("the value does not say where a zone is kept")]
-    Json(#[from] serde_json::Error),
-    #[error(transparent)]
-    Version(#[from] VersionError),
-    #[error("the name of the key is not one")]
-    Key(#[from] flashdns_core::name::NameError),
-    #[error("the zone is within one that is kept here, or around it")]
-    Overlap,
-}
-
-pub(crate) fn key(zone: &DnsName) -> String {
-    format!("{PREFIX}{zone}")
-}
-
-/// The zone of a definition's key.
-pub(crate) fn parse_key(key: &[u8]) -> Option<DnsName> {
-    let text = std::str::from_utf8(key).ok()?;
-    let zone: DnsName = text.strip_prefix(PREFIX)?.parse().ok()?;
-    (self::key(&zone) == text).then_some(zone)
-}
-
-impl Definition {
-    pub(crate) fn value(&self) -> Result<Vec<u8>, serde_json::Error> {
-        serde_json::to_vec(&StoredSecondary {
-            version: VERSION,
-            primaries: self.primaries.clone(),
-            key: self.key.as_ref().map(ToString::to_string),
-            catalog: self.is_catalog,
-        })
-    }
-
-    /// A zone that this catalog lists at a node.
-    pub(crate) fn member(&self, node: &DnsName) -> Self {
-        let hash = digest(&SHA256, node.wire());
-        Self {
-            since: hash
-                .as_ref()
-                .first_chunk()
-                .map_or(0, |first| i64::from_be_bytes(*first)),
-            is_catalog: false,
-            ..self.clone()
-        }
-    }
-
-    pub(crate) fn parse(value: &[u8], since: i64) -> Result<Self, SecondaryError> {
-        FORMAT.check_json("", "version", value)?;
-        let stored: StoredSecondary = serde_json::from_slice(value)?;
-        Ok(Self {
-            since,
-            primaries: stored.primaries,
-            key: stored.key.map(|key| key.parse()).transpose()?,
-            is_catalog: stored.catalog,
-        })
-    }
-}
-
-/// Reads `192.0.2.1`, `192.0.2.1:53`, `2001:db8::1` or `[2001:db8::1]:53`.
-pub(crate) fn parse_address(text: &str) -> Option<SocketAddr> {
-    let bare = text.parse::<IpAddr>().map(|address| (address, DNS_PORT).into());
-    bare.or_else(|_| text.parse()).ok()
-}
-
-/// How a copy fares on this server.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Status {
-    /// When a primary last said that it is up to date, in seconds since 1970.
-    pub(crate) refreshed_s: Option<u64>,
-    /// Why none does now.
-    pub(crate) problem: Option<String>,
-}
-
-/// A zone that is looked after.
-#[derive(Debug)]
-pub(crate) struct Copied {
-    pub(crate) definition: Definition,
-    status: Mutex<Status>,
-    /// There may be something new.
-    wake: Notify,
-    /// Nobody wants it any more, or it is kept elsewhere now.
-    over: watch::Sender<bool>,
-}
-
-impl Copied {
-    fn new(definition: Definition) -> Self {
-        Self {
-            definition,
-            status: Mutex::default(),
-            wake: Notify::new(),
-            over: watch::Sender::new(false),
-        }
-    }
-
-    pub(crate) fn status(&self) -> Status {
-        self.status.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    fn set_status(&self, change: impl FnOnce(&mut Status)) {
-        change(&mut self.status.lock().unwrap_or_else(PoisonError::into_inner));
-    }
-}
-
-/// All zones that are looked after.
-pub(crate) type Copies = BTreeMap<DnsName, Arc<Copied>>;
-
 /// What looking after copies takes.
 #[derive(Clone)]
-pub(crate) struct Context {
-    shared: SyncArc<Shared>,
-    keeper: mpsc::Sender<Event>,
+pub(crate) struct RefreshContext {
+    shared: SyncArc<ServerContext>,
+    state_task: mpsc::Sender<Event>,
     folder: PathBuf,
     places: Arc<Semaphore>,
     tasks: Tasks,
 }
 
-impl Context {
+impl RefreshContext {
     pub(crate) fn new(
-        shared: SyncArc<Shared>,
-        keeper: mpsc::Sender<Event>,
+        shared: SyncArc<ServerContext>,
+        state_task: mpsc::Sender<Event>,
         data: &Path,
         tasks: Tasks,
     ) -> Self {
         Self {
             shared,
-            keeper,
+            state_task,
             folder: data.join(FOLDER),
             places: Arc::new(Semaphore::new(MAX_REFRESHES)),
             tasks,
         }
     }
 
-    fn file(&self, zone: &DnsName, definition: &Definition) -> PathBuf {
+    fn file(&self, zone: &DnsName, definition: &SecondaryConfig) -> PathBuf {
         // A name as text may be longer than a file's name.
         let hash = digest(&SHA256, &[zone.wire(), &definition.since.to_be_bytes()].concat());
         self.folder.join(record::hex(hash.as_ref()))
     }
 
     /// Begins with the zones that are new, and ends with those that are no more.
-    fn arrange(&self, wanted: Wanted) {
+    fn arrange(&self, wanted: DesiredZones) {
         let before = self.shared.copies.load_full();
-        let mut copies = Copies::new();
+        let mut copies = SecondaryZones::new();
         for (zone, definition) in wanted.zones {
             let known = before.get(&zone).filter(|known| known.definition == definition);
             let copied = known.cloned().unwrap_or_else(|| {
-                let copied = Arc::new(Copied::new(definition));
+                let copied = Arc::new(SecondaryZone::new(definition));
                 let keep = keep(self.clone(), zone.clone(), copied.clone());
                 self.tasks.spawn("secondary", Kind::Background, keep);
                 copied
@@ -271,7 +121,7 @@ impl Context {
     }
 
     /// Deletes the files of zones that are no more.
-    fn sweep(&self, copies: &Copies) -> io::Result<()> {
+    fn sweep(&self, copies: &SecondaryZones) -> io::Result<()> {
         fs::create_dir_all(&self.folder)?;
         let files = copies
             .iter()
@@ -290,8 +140,8 @@ impl Context {
 
 /// Looks after the zones that are wanted until the stop.
 pub(crate) async fn run(
-    context: Context,
-    mut wanted: watch::Receiver<Option<Wanted>>,
+    context: RefreshContext,
+    mut wanted: watch::Receiver<Option<DesiredZones>>,
 ) -> Result<(), TaskError> {
     loop {
         let now = wanted.borrow_and_update().clone();
@@ -305,9 +155,9 @@ pub(crate) async fn run(
     }
 }
 
-async fn keep(context: Context, zone: DnsName, copied: Arc<Copied>) -> Result<(), TaskError> {
+async fn keep(context: RefreshContext, zone: DnsName, copied: Arc<SecondaryZone>) -> Result<(), TaskError> {
     let mut over = copied.over.subscribe();
-    let mut copy = Kept {
+    let mut copy = ZoneRefresher {
         path: context.file(&zone, &copied.definition),
         context: context.clone(),
         zone,
@@ -328,29 +178,29 @@ async fn keep(context: Context, zone: DnsName, copied: Arc<Copied>) -> Result<()
 
 /// What a copy's SOA demands, and when it was last good.
 #[derive(Clone, Copy, Debug)]
-struct Held {
+struct Validity {
     timers: Timers,
     refreshed_s: u64,
 }
 
-impl Held {
+impl Validity {
     fn expires_s(self) -> u64 {
         self.refreshed_s + u64::from(self.timers.expire_s)
     }
 }
 
 /// One zone's copy on this server.
-struct Kept {
-    context: Context,
+struct ZoneRefresher {
+    context: RefreshContext,
     zone: DnsName,
-    copied: Arc<Copied>,
+    copied: Arc<SecondaryZone>,
     path: PathBuf,
-    held: Option<Held>,
+    held: Option<Validity>,
     /// When what is only in memory is written.
     unsaved: Option<Instant>,
 }
 
-impl Kept {
+impl ZoneRefresher {
     /// Looks after the copy; never ends.
     async fn follow(&mut self) {
         self.load().await;
@@ -405,7 +255,7 @@ impl Kept {
     /// Takes the copy away when it is too old. When to try again; `None`: there is no copy.
     async fn expire(&mut self) -> Option<Duration> {
         let held = self.held?;
-        let left_s = held.expires_s().saturating_sub(signed::now_s());
+        let left_s = held.expires_s().saturating_sub(now_s());
         if left_s > 0 {
             // Not later than it ends.
             return Some(seconds(held.timers.retry_s).min(Duration::from_secs(left_s)));
@@ -417,8 +267,8 @@ impl Kept {
         None
     }
 
-    /// Hands a copy, or that there is none, to the keeper; whether it is answered from then.
-    async fn publish(&self, copy: Option<NewCopy>) -> bool {
+    /// Hands a copy, or that there is none, to the state task; whether it is answered from then.
+    async fn publish(&self, copy: Option<SecondaryData>) -> bool {
         let (reply, done) = oneshot::channel();
         let event = Event::Copied {
             zone: self.zone.clone(),
@@ -426,25 +276,25 @@ impl Kept {
             copy,
             reply,
         };
-        self.context.keeper.send(event).await.is_ok() && done.await.unwrap_or(false)
+        self.context.state_task.send(event).await.is_ok() && done.await.unwrap_or(false)
     }
 
     /// Asks the primaries whether there is something new, and takes it.
-    async fn refresh(&mut self) -> Result<(), ask::AskError> {
+    async fn refresh(&mut self) -> Result<(), inbound::TransferError> {
         let place = self.context.places.clone().acquire_owned().await;
         let definition = &self.copied.definition;
-        let asked = ask::any(&self.context.shared, &self.zone, definition).await?;
+        let asked = inbound::any(&self.context.shared, &self.zone, definition).await?;
         drop(place);
-        let refreshed_s = signed::now_s();
+        let refreshed_s = now_s();
         let outcome = match asked {
             None => "current",
             Some(copy) => {
                 let timers = Timers::of(&copy.soa);
                 let outcome = if copy.is_whole { "whole" } else { "changes" };
-                if !self.publish(Some(NewCopy::Sent(copy))).await {
-                    return Err(ask::AskError::Unwanted);
+                if !self.publish(Some(SecondaryData::Transferred(copy))).await {
+                    return Err(inbound::TransferError::Unwanted);
                 }
-                self.held = Some(Held { timers, refreshed_s });
+                self.held = Some(Validity { timers, refreshed_s });
                 self.unsaved = self.unsaved.or_else(|| Some(Instant::now() + SAVE_INTERVAL));
                 outcome
             }
@@ -484,11 +334,11 @@ impl Kept {
                 return;
             }
         };
-        let held = Held {
+        let held = Validity {
             timers: Timers::of(copy.soa()),
             refreshed_s,
         };
-        if held.expires_s() > signed::now_s() && self.publish(Some(NewCopy::Kept(copy))).await {
+        if held.expires_s() > now_s() && self.publish(Some(SecondaryData::Loaded(copy))).await {
             self.held = Some(held);
             self.copied
                 .set_status(|status| status.refreshed_s = Some(refreshed_s));
@@ -549,16 +399,16 @@ pub(crate) fn is_notify(message: &[u8]) -> bool {
 
 /// Answers a NOTIFY. Only a zone's primaries are heard, by their address or by the zone's key: whoever else could make
 /// this server ask them all the time.
-pub(crate) fn notified(shared: &Shared, message: &[u8], client: IpAddr, out: &mut Vec<u8>) {
+pub(crate) fn notified(shared: &ServerContext, message: &[u8], client: IpAddr, out: &mut Vec<u8>) {
     const NOERROR: u16 = 0;
     const FORMERR: u16 = 1;
     const REFUSED: u16 = 5;
     const NOTAUTH: u16 = 9;
     shared.metrics.notify_received.inc();
-    let (known, signer) = match signed::check(shared, message, out) {
-        Checked::Unsigned => (None, None),
-        Checked::Good(known, signer) => (Some(known), Some(signer)),
-        Checked::Refused => return,
+    let (known, signer) = match tsig::check(shared, message, out) {
+        TsigCheck::Unsigned => (None, None),
+        TsigCheck::Good(known, signer) => (Some(known), Some(signer)),
+        TsigCheck::Refused => return,
     };
     let copies = shared.copies.load();
     let zone = incoming::notified(message);
@@ -567,7 +417,7 @@ pub(crate) fn notified(shared: &Shared, message: &[u8], client: IpAddr, out: &mu
         (None, _) => FORMERR,
         (_, None) => NOTAUTH,
         (_, Some(copied)) => {
-            let Definition { primaries, key, .. } = &copied.definition;
+            let SecondaryConfig { primaries, key, .. } = &copied.definition;
             let is_primary = primaries
                 .iter()
                 .any(|primary| primary.ip() == client.to_canonical());
@@ -582,49 +432,6 @@ pub(crate) fn notified(shared: &Shared, message: &[u8], client: IpAddr, out: &mu
     };
     transfer::refuse(message, rcode, out);
     if let Some(mut signer) = signer {
-        signer.sign(out, signed::now_s());
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn addresses_may_go_without_a_port() {
-        for (text, address) in [
-            ("192.0.2.1", Some("192.0.2.1:53")),
-            ("192.0.2.1:5300", Some("192.0.2.1:5300")),
-            ("2001:db8::1", Some("[2001:db8::1]:53")),
-            ("[2001:db8::1]:5300", Some("[2001:db8::1]:5300")),
-            ("ns.example", None),
-            ("", None),
-        ] {
-            let parsed = parse_address(text).map(|address| address.to_string());
-            assert_eq!(parsed.as_deref(), address, "{text}");
-        }
-    }
-
-    #[test]
-    fn definitions_round_trip() {
-        let definition = Definition {
-            since: 7,
-            primaries: vec!["192.0.2.1:53".parse().unwrap()],
-            key: Some("k.example".parse().unwrap()),
-            is_catalog: true,
-        };
-        assert_eq!(
-            Definition::parse(&definition.value().unwrap(), 7).unwrap(),
-            definition
-        );
-        let zone: DnsName = "a\\/b.example".parse().unwrap();
-        assert_eq!(parse_key(key(&zone).as_bytes()), Some(zone));
-        assert_eq!(parse_key(b"/flashdns/v1/secondary/A.example."), None);
-    }
-
-    #[test]
-    fn a_newer_format_is_refused() {
-        let error = Definition::parse(br#"{"version":2}"#, 1).err().unwrap();
-        assert!(error.to_string().contains("has format version 2"), "{error}");
+        signer.sign(out, now_s());
     }
 }

@@ -1,7 +1,7 @@
-//! Datagrams: a thread per socket, many datagrams per system call, no timer.
+//! DNS over UDP: one thread per socket, many datagrams per system call, no timer.
 //!
-//! The kernel spreads clients over the sockets of one port (`SO_REUSEPORT`). A thread sleeps in `recvmmsg`
-//! until something comes, answers all of it and sends the replies with one `sendmmsg`.
+//! The kernel spreads clients over the sockets of one port (`SO_REUSEPORT`). A thread blocks in `recvmmsg`, answers the
+//! whole batch and sends the responses with one `sendmmsg`.
 
 use std::{
     cell::OnceCell,
@@ -24,6 +24,7 @@ use flashdns_core::{
     update::is_update,
 };
 use hearth_service::SyncArc;
+use hearth_service::clock::now_s;
 use hearth_service::tasks::{TaskError, Tasks};
 use nix::{
     errno::Errno,
@@ -34,12 +35,13 @@ use tokio::sync::oneshot;
 
 use crate::{
     client::Client,
+    context::ServerContext,
     forward::What,
+    listener::queries::{self, QueryResult},
     metrics::LimitLabels,
-    secondary::{self, is_notify},
-    server::Shared,
-    signed::{self, Answered},
-    updates::{self, Taken},
+    store::cookies,
+    transfer::secondary::{self, is_notify},
+    updates::{self, UpdateOutcome},
 };
 
 /// Datagrams per system call.
@@ -62,7 +64,11 @@ pub(crate) fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
 }
 
 /// Answers on `socket` from a thread of its own until the stop.
-pub(crate) async fn run(socket: UdpSocket, shared: SyncArc<Shared>, tasks: Tasks) -> Result<(), TaskError> {
+pub(crate) async fn run(
+    socket: UdpSocket,
+    shared: SyncArc<ServerContext>,
+    tasks: Tasks,
+) -> Result<(), TaskError> {
     let socket = Arc::new(socket);
     let stop = Arc::new(AtomicBool::new(false));
     let (ended, end) = oneshot::channel();
@@ -98,7 +104,7 @@ fn wake(socket: &UdpSocket) {
     let _ = socket2::SockRef::from(socket).shutdown(Shutdown::Both);
 }
 
-fn serve(socket: &Arc<UdpSocket>, shared: &Shared, stop: &AtomicBool) -> io::Result<()> {
+fn serve(socket: &Arc<UdpSocket>, shared: &ServerContext, stop: &AtomicBool) -> io::Result<()> {
     let fd = socket.as_raw_fd();
     let (mut intake, mut headers) = (Intake::new(), MultiHeaders::preallocate(BATCH, None));
     let mut replies: Replies = std::array::from_fn(|_| Vec::with_capacity(MAX_UDP_REPLY));
@@ -123,7 +129,7 @@ fn serve(socket: &Arc<UdpSocket>, shared: &Shared, stop: &AtomicBool) -> io::Res
             shared,
             socket,
             snapshot: &snapshot,
-            secrets: shared.cookies.load().at(signed::now_s()),
+            secrets: shared.cookies.load().at(now_s()),
             now_s: shared.clock.now_s(),
         };
         for (&(length, sender), query) in intake.received.iter().zip(&*intake.queries) {
@@ -143,7 +149,7 @@ fn serve(socket: &Arc<UdpSocket>, shared: &Shared, stop: &AtomicBool) -> io::Res
 
 /// What the datagrams of one system call are answered with.
 struct Batch<'b> {
-    shared: &'b Shared,
+    shared: &'b ServerContext,
     socket: &'b Arc<UdpSocket>,
     snapshot: &'b Snapshot,
     secrets: (Secret, Vec<Secret>),
@@ -172,22 +178,22 @@ impl Batch<'_> {
         if is_update(query) {
             return matches!(
                 updates::datagram(shared, query, socket, client.peer, reply),
-                Taken::Replied
+                UpdateOutcome::Replied
             );
         }
         if is_notify(query) {
             secondary::notified(shared, query, client.address, reply);
             return true;
         }
-        let is_special = signed::is_special(query);
-        let Answered {
+        let is_special = queries::is_special(query);
+        let QueryResult {
             mut outcome,
             is_proven,
             wanted,
         } = self.answer(&client, query, is_special, reply);
         if let Some((name, rtype)) = wanted {
             if let Some(addresses) = shared.forwarder.known_addresses(&name, rtype, &client) {
-                outcome = signed::complete(shared, query, &client, &addresses, reply);
+                outcome = queries::complete(shared, query, &client, &addresses, reply);
             } else if is_proven || client.guest.is_some() || shared.forwarder.serves(&client) {
                 shared
                     .forwarder
@@ -219,10 +225,10 @@ impl Batch<'_> {
         outcome != Outcome::Silence
     }
 
-    fn answer(&self, client: &Client, query: &[u8], is_special: bool, reply: &mut Vec<u8>) -> Answered {
-        let cookies = signed::cookies(&self.secrets, client.address);
+    fn answer(&self, client: &Client, query: &[u8], is_special: bool, reply: &mut Vec<u8>) -> QueryResult {
+        let cookies = cookies::for_client(&self.secrets, client.address);
         if is_special {
-            return signed::special(self.shared, query, client, cookies, reply);
+            return queries::special(self.shared, query, client, cookies, reply);
         }
         let place = OnceCell::new();
         let ask = Ask {
@@ -234,7 +240,7 @@ impl Batch<'_> {
             elsewhere: Elsewhere::Wanted(&place),
         };
         let (outcome, is_proven) = answer_to(self.snapshot, query, &ask, reply);
-        Answered::new(outcome, is_proven, place)
+        QueryResult::new(outcome, is_proven, place)
     }
 }
 
@@ -259,7 +265,7 @@ struct Gate {
 }
 
 impl Gate {
-    fn new(shared: &Shared) -> io::Result<Option<Self>> {
+    fn new(shared: &ServerContext) -> io::Result<Option<Self>> {
         let Some(limits) = shared.response_rate else {
             return Ok(None);
         };
@@ -274,7 +280,7 @@ impl Gate {
     /// Whether a reply goes out; it may be cut short.
     fn lets(
         &mut self,
-        shared: &Shared,
+        shared: &ServerContext,
         client: IpAddr,
         query: &[u8],
         outcome: Outcome,
@@ -357,7 +363,7 @@ fn send(
     headers: &mut Headers,
     replies: &Replies,
     senders: &[Option<SockaddrStorage>],
-    shared: &Shared,
+    shared: &ServerContext,
 ) {
     let mut done = 0;
     while done < senders.len() {

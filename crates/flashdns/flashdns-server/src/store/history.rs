@@ -1,9 +1,10 @@
-//! Who changed which records, when, and what stood there before: written in the transaction of the change itself.
+//! The change history of each zone: who changed which records, when, and the previous values. An entry is written in the
+//! same transaction as its change.
 //!
 //! ```text
 //! /flashdns/history/v1/ZONE/ID   JSON (StoredChange); ID: milliseconds since 1970, then chance, in hexadecimal digits
 //! ```
-//! It lies outside the prefix that servers watch: nobody answers from it. The last [`KEPT`] changes of a zone are kept.
+//! The history is outside the watched prefix. The last [`KEPT`] changes of each zone are retained.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -16,14 +17,12 @@ use chainfire_client::{
     },
 };
 use flashdns_core::{DnsName, RrSet};
+use hearth_service::clock::now_ms;
 use hearth_service::format::{Format, VersionError};
 use hearth_service::tasks::{TaskError, Tasks, chain};
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    record::{self, RecordError},
-    signed,
-};
+use crate::store::record::{self, RecordError};
 
 const PREFIX: &str = "/flashdns/history/v1/";
 const VERSION: u32 = 1;
@@ -137,7 +136,7 @@ pub(crate) fn note(
     zones: BTreeMap<DnsName, Vec<Edit>>,
     author: &Author,
 ) -> Result<Vec<(Op, String)>, HistoryError> {
-    let when_ms = signed::now_ms();
+    let when_ms = now_ms();
     let mut chance = [0; 4];
     rand::fill(&mut chance).map_err(|_| HistoryError::Randomness)?;
     let id = format!("{when_ms:012x}{}", record::hex(&chance));

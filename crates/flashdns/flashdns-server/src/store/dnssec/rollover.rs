@@ -1,4 +1,4 @@
-//! Carries out what is due in the lives of keys. Every server looks; a change is made once, by compare-and-swap.
+//! The DNSSEC key rollover task. Every server runs it; compare-and-swap ensures that each step is applied once.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,8 +9,8 @@ use flashdns_core::{
 };
 use hearth_service::tasks::{TaskError, Tasks, chain};
 
-use super::{DnssecError, PREFIX, StoredZone, key, parse_key};
-use crate::{clock::Clock, seal::Sealer};
+use crate::store::dnssec::{DnssecError, PREFIX, StoredZone, key, parse_key};
+use crate::{clock::Clock, store::seal::Sealer};
 
 /// How often a server looks: keys live for days.
 const LOOK: Duration = Duration::from_secs(60);

@@ -1,4 +1,4 @@
-//! How records lie in Chainfire: FlashDNS's own key layout.
+//! FlashDNS's key layout in Chainfire, and the stored form of records.
 //!
 //! ```text
 //! /flashdns/v1/zones/ZONE/names/NAME   JSON of all record sets at NAME (StoredName)

@@ -1,27 +1,27 @@
-//! The secrets of DNS cookies: one set for all servers, in Chainfire, with roll-over.
+//! DNS cookie secrets: one rotating set for all servers, stored in Chainfire.
 //!
 //! ```text
 //! /flashdns/v1/cookies   JSON: sealed secrets, oldest first, with the second each was made (StoredSecrets)
 //!
 //!   made ── 5 minutes: known everywhere, not used ── a day: used ── until two newer ones stand behind it: known
 //! ```
-//! Every server looks once an hour; whoever finds the newest secret older than a day adds one. Without a seal key a
-//! server has a secret of its own, in memory: its cookies are good, and unknown to the others.
+//! Every server checks hourly and adds a secret if the newest is older than a day. Without a seal key a server uses its own
+//! in-memory secret: its cookies are valid, but only on that server.
 
-use std::{sync::Arc, time::Duration};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use aws_lc_rs::rand;
 use chainfire_client::{Client, Compare, Op, Txn};
-use flashdns_core::cookie::Secret;
+use flashdns_core::cookie::{Cookies, Secret};
+use hearth_service::clock::now_s;
 use hearth_service::format::{Format, VersionError};
 use hearth_service::tasks::{TaskError, Tasks, chain};
 use serde::{Deserialize, Serialize};
 
-use crate::{
+use crate::store::{
     record::{self, RecordError},
     seal::Sealer,
-    signed,
 };
 
 /// Where the secrets stand.
@@ -109,10 +109,21 @@ impl Secrets {
     }
 }
 
+/// The cookie parameters for answering one client.
+pub(crate) fn for_client((current, others): &(Secret, Vec<Secret>), client: IpAddr) -> Option<Cookies<'_>> {
+    let [.., a, b, c, d] = now_s().to_be_bytes();
+    Some(Cookies {
+        current,
+        others,
+        now_s: u32::from_be_bytes([a, b, c, d]),
+        client,
+    })
+}
+
 /// Keeps the stored secrets young until the stop.
 pub(crate) async fn keep(client: Client, sealer: Arc<Sealer>, tasks: Tasks) -> Result<(), TaskError> {
     loop {
-        let pause = match roll(&client, &sealer, signed::now_s()).await {
+        let pause = match roll(&client, &sealer, now_s()).await {
             Ok(()) => LOOK,
             Err(error) => {
                 tracing::debug!(error = %chain(&*error), "the cookie secrets cannot be looked after");
@@ -173,7 +184,7 @@ async fn roll(client: &Client, sealer: &Sealer, now_s: u64) -> Result<(), TaskEr
 }
 
 /// Where everybody reads the secrets.
-pub(crate) type Shared = Arc<ArcSwap<Secrets>>;
+pub(crate) type SharedSecrets = Arc<ArcSwap<Secrets>>;
 
 #[cfg(test)]
 mod tests {

@@ -1,10 +1,11 @@
-//! Streams (RFC 7766), plain or in TLS (RFC 7858): every complete query that has arrived is answered before the next
-//! read, all replies of one wake-up leave in one write.
+//! DNS over TCP (RFC 7766) and TLS (RFC 7858). Every complete query that has arrived is answered before the next read, and
+//! the responses of one wake-up are sent in one write.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use flashdns_core::{Outcome, Transport, tsig::may_be_signed, update::is_update};
 use hearth_service::SyncArc;
+use hearth_service::clock::now_s;
 use hearth_service::tasks::{Kind, TaskError, Tasks};
 use hearth_service::tls::{ClientAuth, Identity};
 use plasmavmc_client::relay::{HeaderError, Origin};
@@ -18,9 +19,14 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::{
     client::{Client, Place, Places, Protocol},
-    secondary::{self, is_notify},
-    server::Shared,
-    signed, updates, xfr,
+    context::ServerContext,
+    listener::queries,
+    store::cookies,
+    transfer::{
+        outbound,
+        secondary::{self, is_notify},
+    },
+    updates,
 };
 
 /// Open connections in the process.
@@ -46,7 +52,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 pub(crate) async fn run(
     listener: TcpListener,
     identity: Option<Identity>,
-    shared: SyncArc<Shared>,
+    shared: SyncArc<ServerContext>,
     tasks: Tasks,
 ) -> Result<(), TaskError> {
     let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
@@ -93,7 +99,7 @@ pub(crate) async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 async fn begin(
     stream: TcpStream,
     identity: Option<&Identity>,
-    shared: &Shared,
+    shared: &ServerContext,
     (peer, place): (SocketAddr, Place),
 ) -> io::Result<()> {
     stream.set_nodelay(true)?;
@@ -140,7 +146,7 @@ async fn read(
     read.map_err(|_| io::ErrorKind::TimedOut)?
 }
 
-async fn converse<S>(mut stream: S, shared: &Shared, client: Client, place: Place) -> io::Result<()>
+async fn converse<S>(mut stream: S, shared: &ServerContext, client: Client, place: Place) -> io::Result<()>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
@@ -169,9 +175,9 @@ where
         let mut is_over = false;
         while let Some(frame) = frame(input.get(used..).unwrap_or(&[]))? {
             used += 2 + frame.len();
-            if xfr::is_wanted(frame) {
+            if outbound::is_wanted(frame) {
                 flush(&mut stream, &mut output).await?;
-                let outcome = xfr::serve(&mut stream, shared, frame, client.address).await?;
+                let outcome = outbound::serve(&mut stream, shared, frame, client.address).await?;
                 shared.metrics.queries.count(Transport::Tcp, outcome);
                 continue;
             }
@@ -188,9 +194,9 @@ where
                 output.extend_from_slice(&reply);
                 continue;
             }
-            let secrets = shared.cookies.load().at(signed::now_s());
-            let cookies = signed::cookies(&secrets, client.address);
-            let answered = signed::answer(shared, frame, &client, cookies, &mut reply);
+            let secrets = shared.cookies.load().at(now_s());
+            let cookies = cookies::for_client(&secrets, client.address);
+            let answered = queries::answer(shared, frame, &client, cookies, &mut reply);
             let mut outcome = answered.outcome;
             if !may_be_signed(frame)
                 && let Some(question) = shared.forwarder.admits(outcome, frame, &reply, &client)
@@ -201,7 +207,7 @@ where
                 if let Some((name, rtype)) = answered.wanted {
                     flush(&mut stream, &mut output).await?;
                     let addresses = shared.forwarder.addresses(name, rtype, &client).await;
-                    outcome = signed::complete(shared, frame, &client, &addresses, &mut reply);
+                    outcome = queries::complete(shared, frame, &client, &addresses, &mut reply);
                 }
                 shared.metrics.queries.count(Transport::Tcp, outcome);
             }

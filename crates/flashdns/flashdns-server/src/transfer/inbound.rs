@@ -1,4 +1,4 @@
-//! One look at a zone's primaries, over TCP: the SOA first, then what is new.
+//! Inbound zone transfers: queries a zone's primaries over TCP for the SOA, then for the changes.
 
 use std::{cmp::Ordering, io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -15,8 +15,10 @@ use tokio::{
     time::timeout,
 };
 
-use super::Definition;
-use crate::{server::Shared, signed};
+use crate::store::secondary::SecondaryConfig;
+use hearth_service::clock::now_s;
+
+use crate::context::ServerContext;
 
 /// Longest that the making of a connection may take.
 const CONNECT: Duration = Duration::from_secs(5);
@@ -28,7 +30,7 @@ const LOOK: Duration = Duration::from_secs(600);
 
 /// Why a primary is of no use.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum AskError {
+pub(super) enum TransferError {
     #[error("cannot connect to {0}")]
     Connect(SocketAddr, #[source] io::Error),
     #[error("{0} broke off")]
@@ -54,18 +56,18 @@ pub(super) enum AskError {
 /// What is new at a primary; `None`: nothing is, at any. One that is behind must not hide what another has. The error is the last
 /// primary's, when none is of use.
 pub(super) async fn any(
-    shared: &Shared,
+    shared: &ServerContext,
     zone: &DnsName,
-    definition: &Definition,
-) -> Result<Option<ZoneCopy>, AskError> {
+    definition: &SecondaryConfig,
+) -> Result<Option<ZoneCopy>, TransferError> {
     let key = match &definition.key {
         Some(name) => {
             let known = shared.keys.load().get(name).map(|known| known.key.clone());
-            Some(known.ok_or_else(|| AskError::Key(name.clone()))?)
+            Some(known.ok_or_else(|| TransferError::Key(name.clone()))?)
         }
         None => None,
     };
-    let (mut last, mut is_current) = (AskError::Nobody, false);
+    let (mut last, mut is_current) = (TransferError::Nobody, false);
     for &primary in &definition.primaries {
         let asked = Asked {
             primary,
@@ -74,7 +76,7 @@ pub(super) async fn any(
             snapshot: Snapshot::clone(&shared.published.load()),
         };
         let news = timeout(LOOK, asked.news()).await;
-        match news.unwrap_or(Err(AskError::Slow(primary))) {
+        match news.unwrap_or(Err(TransferError::Slow(primary))) {
             Ok(Some(news)) => return Ok(Some(news)),
             Ok(None) => is_current = true,
             Err(error) => last = error,
@@ -92,7 +94,7 @@ struct Asked<'a> {
 }
 
 impl Asked<'_> {
-    async fn news(&self) -> Result<Option<ZoneCopy>, AskError> {
+    async fn news(&self) -> Result<Option<ZoneCopy>, TransferError> {
         let mut session = self.open().await?;
         session.send(self, Query::Soa).await?;
         let message = session.receive(self).await?;
@@ -109,7 +111,7 @@ impl Asked<'_> {
             }
             match self.transfer(session, Query::Changes(have)).await {
                 // Also what was signed, or large, only for a while.
-                Err(error @ (AskError::Reply(..) | AskError::Broken(..))) => {
+                Err(error @ (TransferError::Reply(..) | TransferError::Broken(..))) => {
                     tracing::debug!(zone = %self.zone, error = %chain(&error), "changes cannot be had: the whole zone is asked for");
                 }
                 other => return other,
@@ -119,15 +121,15 @@ impl Asked<'_> {
         self.transfer(session, Query::Whole).await
     }
 
-    fn wrong(&self, why: IncomingError) -> AskError {
-        AskError::Reply(self.primary, why)
+    fn wrong(&self, why: IncomingError) -> TransferError {
+        TransferError::Reply(self.primary, why)
     }
 
-    async fn open(&self) -> Result<Session, AskError> {
+    async fn open(&self) -> Result<Session, TransferError> {
         let connected = timeout(CONNECT, TcpStream::connect(self.primary)).await;
         let stream = connected
-            .map_err(|_| AskError::Silent(self.primary))?
-            .map_err(|error| AskError::Connect(self.primary, error))?;
+            .map_err(|_| TransferError::Silent(self.primary))?
+            .map_err(|error| TransferError::Connect(self.primary, error))?;
         Ok(Session {
             stream,
             id: [0; 2],
@@ -135,7 +137,7 @@ impl Asked<'_> {
         })
     }
 
-    async fn transfer(&self, mut session: Session, asked: Query) -> Result<Option<ZoneCopy>, AskError> {
+    async fn transfer(&self, mut session: Session, asked: Query) -> Result<Option<ZoneCopy>, TransferError> {
         session.send(self, asked).await?;
         let mut incoming = Incoming::new(self.zone.clone(), session.id, asked);
         loop {
@@ -149,11 +151,11 @@ impl Asked<'_> {
             .as_ref()
             .is_some_and(|replies| !replies.is_covered())
         {
-            return Err(AskError::Signature(self.primary, ReplyError::Unsigned));
+            return Err(TransferError::Signature(self.primary, ReplyError::Unsigned));
         }
         let snapshot = self.snapshot.clone();
         let read = tokio::task::spawn_blocking(move || incoming.changes(&snapshot)).await;
-        read.map_err(AskError::Read)?.map_err(|why| self.wrong(why))
+        read.map_err(TransferError::Read)?.map_err(|why| self.wrong(why))
     }
 }
 
@@ -166,22 +168,23 @@ struct Session {
 }
 
 impl Session {
-    async fn send(&mut self, to: &Asked<'_>, asked: Query) -> Result<(), AskError> {
-        let broken = |error| AskError::Broken(to.primary, error);
+    async fn send(&mut self, to: &Asked<'_>, asked: Query) -> Result<(), TransferError> {
+        let broken = |error| TransferError::Broken(to.primary, error);
         aws_lc_rs::rand::fill(&mut self.id).map_err(|_| broken(io::Error::other("no randomness")))?;
         let mut message = incoming::query(to.zone, self.id, asked);
         self.replies = to.key.map(|key| {
             let mut signer = Signer::request(key.clone());
-            signer.sign(&mut message, signed::now_s());
+            signer.sign(&mut message, now_s());
             Replies::to(&signer)
         });
         let length = u16::try_from(message.len()).unwrap_or(u16::MAX);
         let framed = [&length.to_be_bytes()[..], &message].concat();
         let sent = timeout(REPLY, self.stream.write_all(&framed)).await;
-        sent.map_err(|_| AskError::Silent(to.primary))?.map_err(broken)
+        sent.map_err(|_| TransferError::Silent(to.primary))?
+            .map_err(broken)
     }
 
-    async fn receive(&mut self, from: &Asked<'_>) -> Result<Vec<u8>, AskError> {
+    async fn receive(&mut self, from: &Asked<'_>) -> Result<Vec<u8>, TransferError> {
         let stream = &mut self.stream;
         let read = timeout(REPLY, async {
             let length = stream.read_u16().await?;
@@ -191,12 +194,12 @@ impl Session {
         });
         let message = read
             .await
-            .map_err(|_| AskError::Silent(from.primary))?
-            .map_err(|error| AskError::Broken(from.primary, error))?;
+            .map_err(|_| TransferError::Silent(from.primary))?
+            .map_err(|error| TransferError::Broken(from.primary, error))?;
         let checked = self
             .replies
             .as_mut()
-            .map_or(Ok(()), |replies| replies.check(&message, signed::now_s()));
+            .map_or(Ok(()), |replies| replies.check(&message, now_s()));
         match checked {
             Ok(()) => Ok(message),
             // Who refuses often does not sign that; its reason says more than that.
@@ -204,7 +207,7 @@ impl Session {
                 let code = message.get(3).map_or(0, |flags| flags & 0xf);
                 Err(from.wrong(IncomingError::Refused(code.into())))
             }
-            Err(why) => Err(AskError::Signature(from.primary, why)),
+            Err(why) => Err(TransferError::Signature(from.primary, why)),
         }
     }
 }

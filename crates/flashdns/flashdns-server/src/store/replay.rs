@@ -1,7 +1,7 @@
-//! The order of changes, and what the store held before them. No I/O.
+//! Orders changes by revision and reconstructs the state before them. No I/O.
 //!
-//! The store remembers an hour of changes. Undone one by one from what it holds now, they give what it held then; from
-//! there a server goes through them in their order, and so knows the same steps as one that was there all the time.
+//! Chainfire keeps an hour of history. Reverting those changes from the current contents gives the contents of an hour ago.
+//! Replaying them in order then gives a new server the same journal as one that ran all the time.
 
 use std::{
     collections::BTreeMap,
@@ -10,7 +10,7 @@ use std::{
 
 use chainfire_client::{KeyValue, WatchEvent};
 
-use crate::{
+use crate::store::{
     entries::{Entries, Entry},
     state::{Change, Source},
 };

@@ -1,9 +1,9 @@
-//! What the store holds for DNS, packed: an ordered map that takes some fifty bytes an entry, and whose clones share their pages.
+//! FlashDNS's entries in Chainfire as a packed, ordered map: about fifty bytes per entry, and clones share their pages.
 //!
 //! ```text
 //!   first key ──> page: row, row, ...      a row has of key and value only what differs from the row before
 //! ```
-//! An edit writes one page anew. Pages go to disk as they are (see `persist`).
+//! An edit rewrites one page. Pages are saved to disk unchanged (see `persist`).
 
 use std::{
     collections::BTreeMap,

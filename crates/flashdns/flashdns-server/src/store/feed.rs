@@ -1,12 +1,13 @@
-//! From Chainfire to the keeper: what the store held an hour ago, every change since, and whatever comes.
+//! Watches Chainfire for the state task: the contents of an hour ago, every change since, then live changes.
 //!
 //! ```text
 //!   list ── watch from an hour ago ── undo ──> as it was then ── every change in its order ──> now ── watch on
 //! ```
-//! So a server knows the past that secondaries may ask for whenever it was started, and all servers know the same (see
-//! `past`). When the watch cannot go on it begins again.
+//! Replaying the last hour gives every server the same IXFR journal, whenever it was started (see `replay`). If the watch
+//! cannot resume, the feed starts over.
 //!
-//! Both sources are watched apart. A change waits for a moment until the other source is known as far.
+//! The two sources (records and VM names) are watched separately. A change waits briefly until the other source has reached
+//! its revision.
 
 use std::time::{Duration, Instant};
 
@@ -21,12 +22,12 @@ use tokio::{
     time::{sleep_until, timeout},
 };
 
-use crate::{
+use crate::store::{
     entries::{Entries, Entry},
-    keeper::Event,
-    past::{Order, is_listed, rewind},
     record::{SERIAL_KEY, SERVED_KEY, SETTLE_KEY},
+    replay::{Order, is_listed, rewind},
     state::Source,
+    state_task::Event,
 };
 
 /// Pause after the store could not be reached; doubles up to [`MAX_PAUSE`].
@@ -47,7 +48,7 @@ const MAX_PAST: usize = 64 << 20;
 /// Deletions that come together are marked together.
 const MARK_DELAY: Duration = Duration::from_millis(50);
 
-/// Feeds the keeper for as long as the process lives.
+/// Feeds the state task for as long as the process lives.
 pub(crate) async fn run(client: Client, events: mpsc::Sender<Event>, tasks: Tasks) -> Result<(), TaskError> {
     tokio::select! {
         () = tasks.stopping() => {}
@@ -58,7 +59,7 @@ pub(crate) async fn run(client: Client, events: mpsc::Sender<Event>, tasks: Task
 
 async fn forever(client: &Client, events: &mpsc::Sender<Event>) {
     let mut pause = FIRST_PAUSE;
-    // When the keeper has ended so does the process.
+    // When the state task has ended so does the process.
     while !events.is_closed() {
         let Err(error) = once(client, events, &mut pause).await else {
             continue;
@@ -75,7 +76,7 @@ async fn forever(client: &Client, events: &mpsc::Sender<Event>) {
 }
 
 /// One source as it is watched.
-struct Line {
+struct SourceWatch {
     watcher: Watcher,
     /// Every change up to this revision was heard.
     known: i64,
@@ -85,7 +86,7 @@ struct Line {
     asked: (Instant, i64),
 }
 
-impl Line {
+impl SourceWatch {
     fn new(client: &Client, source: Source, base: i64) -> Self {
         let options = WatchOptions::prefix(source.prefix()).from_revision(base + 1);
         let now = Instant::now();
@@ -108,7 +109,7 @@ impl Line {
 }
 
 /// What the watches say next.
-enum Heard {
+enum WatchResult {
     Events(Vec<WatchEvent>),
     /// Nothing new, or nothing in time.
     Nothing,
@@ -117,8 +118,12 @@ enum Heard {
 }
 
 /// Listens to both sources, at most until `deadline`. Who is silent for `quiet` is asked how far it is.
-async fn hear(lines: &mut [Line; 2], quiet: Duration, deadline: Option<Instant>) -> Result<Heard, Error> {
-    let due = |line: &Line| line.heard.max(line.asked.0) + quiet;
+async fn hear(
+    lines: &mut [SourceWatch; 2],
+    quiet: Duration,
+    deadline: Option<Instant>,
+) -> Result<WatchResult, Error> {
+    let due = |line: &SourceWatch| line.heard.max(line.asked.0) + quiet;
     let wake = lines.iter().map(due).chain(deadline).min();
     let wake = wake.unwrap_or_else(Instant::now);
     let [zones, names] = lines;
@@ -132,22 +137,22 @@ async fn hear(lines: &mut [Line; 2], quiet: Duration, deadline: Option<Instant>)
                     line.ask(line.known);
                 }
             }
-            return Ok(Heard::Nothing);
+            return Ok(WatchResult::Nothing);
         }
     };
     line.heard = Instant::now();
     match update {
         WatchUpdate::Events { revision, events } => {
             line.known = line.known.max(revision);
-            Ok(Heard::Events(events))
+            Ok(WatchResult::Events(events))
         }
         WatchUpdate::Progress { revision } => {
             line.known = line.known.max(revision);
-            Ok(Heard::Nothing)
+            Ok(WatchResult::Nothing)
         }
         WatchUpdate::Compacted { revision } => {
             tracing::info!(revision, "the watched revision was compacted; listing again");
-            Ok(Heard::Forgotten)
+            Ok(WatchResult::Forgotten)
         }
     }
 }
@@ -161,7 +166,7 @@ async fn once(client: &Client, events: &mpsc::Sender<Event>, pause: &mut Duratio
         listed[source as usize] = client.list_pages(source.prefix(), take).await?;
     }
     *pause = FIRST_PAUSE;
-    let mut lines = Source::ALL.map(|source| Line::new(client, source, base));
+    let mut lines = Source::ALL.map(|source| SourceWatch::new(client, source, base));
     let Some(changes) = catch_up(&mut lines, listed).await? else {
         return Ok(());
     };
@@ -181,7 +186,7 @@ async fn once(client: &Client, events: &mpsc::Sender<Event>, pause: &mut Duratio
             tracing::info!("the store does not tell the last changes: other servers get whole zones");
             // What came after the lists is told again, without what came before.
             drop(changes);
-            lines = Source::ALL.map(|source| Line::new(client, source, listed[source as usize]));
+            lines = Source::ALL.map(|source| SourceWatch::new(client, source, listed[source as usize]));
             let [zones, names] = listed;
             (zones.min(names), now.clone())
         }
@@ -221,7 +226,7 @@ async fn oldest(client: &Client) -> Result<(u64, i64), Error> {
 }
 
 /// Whether a watch has yet to tell what the list of its source holds.
-fn is_behind(lines: &[Line; 2], listed: [i64; 2]) -> bool {
+fn is_behind(lines: &[SourceWatch; 2], listed: [i64; 2]) -> bool {
     let mut both = lines.iter().zip(listed);
     both.any(|(line, listed)| line.known < listed)
 }
@@ -237,25 +242,25 @@ fn size(event: &WatchEvent) -> usize {
 
 /// What happened until the lists were made, and perhaps a little more; less ([`is_behind`]) when that takes too long or
 /// too much memory. `None`: begin again.
-async fn catch_up(lines: &mut [Line; 2], listed: [i64; 2]) -> Result<Option<Vec<WatchEvent>>, Error> {
+async fn catch_up(lines: &mut [SourceWatch; 2], listed: [i64; 2]) -> Result<Option<Vec<WatchEvent>>, Error> {
     let deadline = Instant::now() + MAX_CATCH_UP;
     let (mut changes, mut bytes) = (Vec::new(), 0);
     while is_behind(lines, listed) && bytes < MAX_PAST && Instant::now() < deadline {
         match hear(lines, SETTLED, Some(deadline)).await? {
-            Heard::Events(events) => {
+            WatchResult::Events(events) => {
                 bytes += events.iter().map(size).sum::<usize>();
                 changes.extend(events);
             }
-            Heard::Nothing => {}
-            Heard::Forgotten => return Ok(None),
+            WatchResult::Nothing => {}
+            WatchResult::Forgotten => return Ok(None),
         }
     }
     Ok(Some(changes))
 }
 
-/// Tells the keeper of every change, as far as may be in its order.
+/// Tells the state task of every change, as far as may be in its order.
 async fn follow(
-    lines: &mut [Line; 2],
+    lines: &mut [SourceWatch; 2],
     listed: [i64; 2],
     mut order: Order,
     events: &mpsc::Sender<Event>,
@@ -269,7 +274,7 @@ async fn follow(
             news.push(Event::Changed { revision, changes });
             told = told.max(revision);
         }
-        let now_live = lines.each_ref().map(Line::is_live);
+        let now_live = lines.each_ref().map(SourceWatch::is_live);
         if now_live != live {
             news.push(Event::Live(now_live));
             live = now_live;
@@ -290,12 +295,12 @@ async fn follow(
         }
         match hear(lines, QUIET, order.deadline()).await? {
             // A watch that was slow when the past was read may still tell what the lists hold.
-            Heard::Events(events) => {
+            WatchResult::Events(events) => {
                 let new = events.into_iter().filter(|event| !is_listed(listed, event));
                 new.for_each(|event| order.push(event));
             }
-            Heard::Nothing => {}
-            Heard::Forgotten => return Ok(()),
+            WatchResult::Nothing => {}
+            WatchResult::Forgotten => return Ok(()),
         }
     }
 }

@@ -1,9 +1,9 @@
-//! TSIG keys: how they lie in Chainfire, and the ring of those that are known.
+//! TSIG keys: their stored form, and the in-memory keyring.
 //!
 //! ```text
 //! /flashdns/v1/keys/NAME   JSON: algorithm, sealed secret, whose it is, whether it may transfer zones (StoredKey)
 //! ```
-//! A key acts with the rights of the principal that made it.
+//! A key has the permissions of the principal that created it.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -17,7 +17,7 @@ use hearth_service::format::{Format, VersionError};
 use iam_client::Subject;
 use serde::{Deserialize, Serialize};
 
-use crate::{
+use crate::store::{
     record::{self, RecordError},
     seal::Sealer,
 };

@@ -1,10 +1,10 @@
-//! The stored records once more, as the tree has them: with them a start need not parse the saved state's entries. They are a cache,
-//! good for the very entries, zones and release that they were made from; else they are passed over.
+//! A disk cache of the parsed records, so that startup need not parse the saved entries. It is valid only for the entries,
+//! zones and release that it was built from, and is ignored otherwise.
 //!
 //! ```text
 //!   piece: length u32 | CRC32 u32 | bytes        the first one says what they were made from, an empty one is the last
 //! ```
-//! Piece by piece, so that they are never in memory twice. Nothing is synced: a file that is not whole is noticed.
+//! It is written in pieces, so the records are never in memory twice. It is not synced: an incomplete file is detected.
 
 use std::{
     fs::{self, File},
@@ -16,7 +16,7 @@ use std::{
 use aws_lc_rs::digest::{Context, Digest, SHA256};
 use flashdns_core::{Catalog, NameRows};
 
-use crate::{config::Zones, entries::Entries};
+use crate::{config::Zones, store::entries::Entries};
 
 /// Name of the file in the data folder.
 const FILE: &str = "parsed";

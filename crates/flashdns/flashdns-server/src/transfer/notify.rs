@@ -1,7 +1,6 @@
-//! NOTIFY (RFC 1996): tells secondaries that there is something new. A task per secondary.
+//! Sends NOTIFY (RFC 1996) to secondaries after a change, with one task per secondary.
 //!
-//! Without an answer a message is repeated; whatever comes of it, a secondary also asks by itself in the SOA's
-//! refresh time, so nothing depends on this.
+//! An unanswered message is retried. Secondaries also poll at the SOA's refresh interval, so a lost NOTIFY only delays them.
 
 use std::{
     collections::BTreeSet,
@@ -18,7 +17,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use crate::server::Shared;
+use crate::context::ServerContext;
 
 /// Changes that come together are told together.
 const GATHER: Duration = Duration::from_millis(50);
@@ -34,7 +33,7 @@ pub(crate) async fn run(
     zones: Vec<DnsName>,
     mut serial: watch::Receiver<u32>,
     mut again: watch::Receiver<u64>,
-    shared: SyncArc<Shared>,
+    shared: SyncArc<ServerContext>,
     tasks: Tasks,
 ) -> Result<(), TaskError> {
     let local: SocketAddr = match target {
@@ -92,7 +91,7 @@ async fn tell(
     zones: &[DnsName],
     left: &mut BTreeSet<usize>,
     wait: Duration,
-    shared: &Shared,
+    shared: &ServerContext,
 ) -> std::io::Result<()> {
     let deadline = Instant::now() + wait;
     // A port of its own for each attempt, and random ids: hard to answer for somebody else.

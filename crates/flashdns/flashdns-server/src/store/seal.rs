@@ -1,7 +1,7 @@
-//! Sealing of TSIG secrets at rest: AES-256-GCM under a key that lies in a file and never in the store.
+//! Encrypts secrets at rest with AES-256-GCM, under a key that is in a file and never in Chainfire.
 //!
-//! Every FlashDNS of a cluster has the same file. Without it there are no keys: the store, which other programs may
-//! read, never holds a secret in the clear.
+//! All FlashDNS servers of a cluster have the same file. Without it no keys can be created: other programs may read
+//! Chainfire, so it never holds a secret in plain text.
 
 use std::{
     fmt,

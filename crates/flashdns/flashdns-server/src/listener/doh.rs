@@ -1,6 +1,6 @@
-//! DNS over HTTPS (RFC 8484): `GET /dns-query?dns=...` and `POST /dns-query`, HTTP/2 and HTTP/1.1.
+//! DNS over HTTPS (RFC 8484): `GET /dns-query?dns=...` and `POST /dns-query`, over HTTP/2 and HTTP/1.1.
 //!
-//! A reply is fresh as long as its records are (RFC 8484, 5.1). Zones are not transferred and not changed here.
+//! A response is cacheable for the TTL of its records (RFC 8484, 5.1). Zone transfers and updates are not accepted here.
 
 use std::net::SocketAddr;
 
@@ -17,6 +17,7 @@ use axum::{
 };
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use flashdns_core::{Outcome, Transport, transfer, update::is_update};
+use hearth_service::clock::now_s;
 use hearth_service::{
     SyncArc,
     server::{Listener, ServeOptions, serve},
@@ -27,8 +28,9 @@ use serde::Deserialize;
 
 use crate::{
     client::{Client, Protocol},
-    server::Shared,
-    signed,
+    context::ServerContext,
+    listener::queries,
+    store::cookies,
 };
 
 /// Media type of DNS messages.
@@ -41,7 +43,7 @@ const REFUSED: u16 = 5;
 pub(crate) async fn run(
     listener: Listener,
     identity: Identity,
-    shared: SyncArc<Shared>,
+    shared: SyncArc<ServerContext>,
     tasks: Tasks,
 ) -> Result<(), TaskError> {
     let router = Router::new()
@@ -58,7 +60,7 @@ struct Asked {
 }
 
 async fn by_get(
-    State(shared): State<SyncArc<Shared>>,
+    State(shared): State<SyncArc<ServerContext>>,
     ConnectInfo(remote): ConnectInfo<SocketAddr>,
     Query(asked): Query<Asked>,
 ) -> Response {
@@ -76,7 +78,7 @@ async fn by_get(
 }
 
 async fn by_post(
-    State(shared): State<SyncArc<Shared>>,
+    State(shared): State<SyncArc<ServerContext>>,
     ConnectInfo(remote): ConnectInfo<SocketAddr>,
     headers: HeaderMap,
     query: Bytes,
@@ -94,7 +96,7 @@ fn refused(status: StatusCode, why: &'static str) -> Response {
     (status, why).into_response()
 }
 
-async fn answer(shared: &Shared, query: &[u8], remote: SocketAddr) -> Response {
+async fn answer(shared: &ServerContext, query: &[u8], remote: SocketAddr) -> Response {
     let (client, mut reply) = (Client::new(remote, Protocol::Doh), Vec::new());
     shared.note(&client, query);
     let outcome = if is_update(query) || transfer::may_ask(query) {
@@ -104,14 +106,14 @@ async fn answer(shared: &Shared, query: &[u8], remote: SocketAddr) -> Response {
             rtype: None,
         }
     } else {
-        let secrets = shared.cookies.load().at(signed::now_s());
-        let cookies = signed::cookies(&secrets, client.address);
-        let answered = signed::answer(shared, query, &client, cookies, &mut reply);
+        let secrets = shared.cookies.load().at(now_s());
+        let cookies = cookies::for_client(&secrets, client.address);
+        let answered = queries::answer(shared, query, &client, cookies, &mut reply);
         match answered.wanted {
             None => answered.outcome,
             Some((name, rtype)) => {
                 let addresses = shared.forwarder.addresses(name, rtype, &client).await;
-                signed::complete(shared, query, &client, &addresses, &mut reply)
+                queries::complete(shared, query, &client, &addresses, &mut reply)
             }
         }
     };

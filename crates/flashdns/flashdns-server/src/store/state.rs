@@ -1,4 +1,4 @@
-//! What Chainfire holds that concerns DNS, and the catalog made from it. No I/O: feeds push entries in,
+//! The DNS entries of Chainfire and the catalog built from them. No I/O: the feed pushes entries in, and
 //! snapshots come out.
 //!
 //! The serial is a Chainfire revision, and all servers must come to the same one. A server goes through the store's last
@@ -24,17 +24,18 @@ use plasmavmc_client::names;
 
 use crate::{
     config::Zones,
-    cookies::{self, Secrets, SecretsError},
-    dnssec::{self, DnssecError, StoredZone},
-    entries::{Entries, Entry},
-    keeper::NewCopy,
-    keys::{self, KeyError, Keyring},
     metrics::Metrics,
-    parsed::{self, Parsed},
-    persist::Saved,
-    record::{self, RecordError},
-    seal::Sealer,
-    secondary::{self, Definition, Definitions, MAX_ZONES, SecondaryError, Wanted},
+    store::{
+        cookies::{self, Secrets, SecretsError},
+        dnssec::{self, DnssecError, StoredZone},
+        entries::{Entries, Entry},
+        keys::{self, KeyError, Keyring},
+        parse_cache::{self, Parsed},
+        persist::Saved,
+        record::{self, RecordError},
+        seal::Sealer,
+        secondary::{self, DesiredZones, MAX_ZONES, SecondaryConfig, SecondaryConfigs, SecondaryError},
+    },
     zones::ZoneError,
 };
 
@@ -80,6 +81,15 @@ impl Change {
     }
 }
 
+/// A copy of a zone that is kept elsewhere.
+#[derive(Debug)]
+pub(crate) enum SecondaryData {
+    /// What a primary sent: the zone, or what changed in it.
+    Transferred(incoming::ZoneCopy),
+    /// What this server had before it was started.
+    Loaded(CopyRows),
+}
+
 #[derive(Debug)]
 pub(crate) struct State {
     zones: Arc<Zones>,
@@ -101,11 +111,11 @@ pub(crate) struct State {
     keys_changed: bool,
     secrets: Option<Secrets>,
     /// Zones that are kept elsewhere, as somebody asked for them.
-    secondaries: Definitions,
+    secondaries: SecondaryConfigs,
     /// Zones that catalogs among these list, by catalog.
-    members: BTreeMap<DnsName, Definitions>,
+    members: BTreeMap<DnsName, SecondaryConfigs>,
     /// Of both, those that are copied.
-    wanted: Definitions,
+    wanted: SecondaryConfigs,
     secondaries_changed: bool,
     journal: Arc<Mutex<Journal>>,
     /// The serial moved without a change that was seen.
@@ -199,9 +209,9 @@ impl State {
             keys: Keyring::new(),
             keys_changed: false,
             secrets: None,
-            secondaries: Definitions::new(),
+            secondaries: SecondaryConfigs::new(),
             members: BTreeMap::new(),
-            wanted: Definitions::new(),
+            wanted: SecondaryConfigs::new(),
             secondaries_changed: true,
             journal: Arc::default(),
             jumped: false,
@@ -225,7 +235,7 @@ impl State {
     }
 
     /// The zones to be copied, when they changed since the last look. Copies that nobody wants any more go.
-    pub(crate) fn take_secondaries(&mut self) -> Option<Wanted> {
+    pub(crate) fn take_secondaries(&mut self) -> Option<DesiredZones> {
         if !std::mem::take(&mut self.secondaries_changed) {
             return None;
         }
@@ -233,19 +243,19 @@ impl State {
         let before = std::mem::replace(&mut self.wanted, wanted);
         for copy in self.catalog.copies() {
             // One that was made again may be another zone.
-            let since = |zones: &Definitions| zones.get(&copy).map(|definition| definition.since);
+            let since = |zones: &SecondaryConfigs| zones.get(&copy).map(|definition| definition.since);
             if since(&self.wanted) != since(&before) {
                 self.remove_copy(&copy);
             }
         }
         let mut catalogs = self.secondaries.iter().filter(|(_, asked)| asked.is_catalog);
-        Some(Wanted {
+        Some(DesiredZones {
             is_whole: catalogs.all(|(zone, _)| self.members.contains_key(zone)),
             zones: self.wanted.clone(),
         })
     }
 
-    fn find_wanted(&self) -> Definitions {
+    fn find_wanted(&self) -> SecondaryConfigs {
         let mut all = self.secondaries.clone();
         for (zone, definition) in self.members.values().flatten() {
             // Who asked for a zone by its name said where it is: a catalog brings neither that one nor one around it.
@@ -266,7 +276,7 @@ impl State {
 
     /// Puts a zone's copy in place, or the changes to it, or (`None`) takes it away. `false`: nobody wants it; `since` tells one
     /// that was made again from the one before.
-    pub(crate) fn set_copy(&mut self, zone: &DnsName, since: i64, copy: Option<NewCopy>) -> bool {
+    pub(crate) fn set_copy(&mut self, zone: &DnsName, since: i64, copy: Option<SecondaryData>) -> bool {
         let wanted = self.wanted.get(zone).filter(|wanted| wanted.since == since);
         let Some(wanted) = wanted.cloned() else {
             return false;
@@ -277,8 +287,8 @@ impl State {
         };
         self.copies_version += 1;
         let done = match copy {
-            NewCopy::Sent(copy) => self.catalog.set_copy(zone, copy),
-            NewCopy::Kept(copy) => self.catalog.put_copy(zone, &copy),
+            SecondaryData::Transferred(copy) => self.catalog.set_copy(zone, copy),
+            SecondaryData::Loaded(copy) => self.catalog.put_copy(zone, &copy),
         };
         if let Err(error) = &done {
             tracing::error!(%zone, %error, "the copy of a zone cannot be used");
@@ -290,7 +300,7 @@ impl State {
     }
 
     /// Takes over which zones a catalog lists.
-    fn follow_catalog(&mut self, catalog: &DnsName, definition: &Definition) {
+    fn follow_catalog(&mut self, catalog: &DnsName, definition: &SecondaryConfig) {
         let Some(copy) = self.catalog.copy(catalog) else {
             return;
         };
@@ -305,7 +315,7 @@ impl State {
             self.zones.overlap(zone).is_none() && !zone.is_within(catalog) && !catalog.is_within(zone)
         };
         let members = listed.into_iter().filter(|(zone, _)| is_elsewhere(zone));
-        let members: Definitions = members
+        let members: SecondaryConfigs = members
             .map(|(zone, node)| (zone, definition.member(&node)))
             .collect();
         self.secondaries_changed |= self.members.get(catalog) != Some(&members);
@@ -363,7 +373,7 @@ impl State {
 
     /// What to save beside it.
     pub(crate) fn parsed(&self) -> Option<Parsed> {
-        parsed::is_worthwhile(&self.entries).then(|| Parsed {
+        parse_cache::is_worthwhile(&self.entries).then(|| Parsed {
             zones: self.zones.clone(),
             catalog: self.catalog.clone(),
         })
@@ -548,7 +558,7 @@ impl State {
         let snapshot = before.catalog.snapshot(0);
         for (zone, definition) in &before.wanted {
             if let Some(copy) = CopyRows::of(&snapshot, zone) {
-                self.set_copy(zone, definition.since, Some(NewCopy::Kept(copy)));
+                self.set_copy(zone, definition.since, Some(SecondaryData::Loaded(copy)));
             }
         }
     }
@@ -693,7 +703,7 @@ impl State {
         self.secondaries_changed = true;
         // One that cannot be read is one that is not there.
         self.drop_secondary(&zone);
-        let definition = Definition::parse(value, revision)?;
+        let definition = SecondaryConfig::parse(value, revision)?;
         if self.zones.overlap(&zone).is_some() {
             return Err(SecondaryError::Overlap);
         }
@@ -892,7 +902,7 @@ mod tests {
     fn a_catalog_takes_the_place_of_no_zone_that_was_asked_for() {
         let mut state = state();
         let name = |text: &str| -> DnsName { text.parse().unwrap() };
-        let definition = |since| Definition {
+        let definition = |since| SecondaryConfig {
             since,
             primaries: Vec::new(),
             key: None,
@@ -903,12 +913,12 @@ mod tests {
         let listed = listed.map(|zone| (name(zone), definition(2)));
         state
             .members
-            .insert(name("catalog.test"), Definitions::from(listed));
+            .insert(name("catalog.test"), SecondaryConfigs::from(listed));
         let expected = [
             (name("office.example"), definition(1)),
             (name("shop.test"), definition(2)),
         ];
-        assert_eq!(state.find_wanted(), Definitions::from(expected));
+        assert_eq!(state.find_wanted(), SecondaryConfigs::from(expected));
     }
 
     #[test]
@@ -925,7 +935,7 @@ mod tests {
                 names: flashdns_core::NameRows::default(),
                 is_whole: true,
             };
-            assert!(state.set_copy(&zone, 5, Some(NewCopy::Sent(copy))));
+            assert!(state.set_copy(&zone, 5, Some(SecondaryData::Transferred(copy))));
         };
         // When the listed zone was made, what is sent while the list catches up, and what is served then.
         for (made, meanwhile, served) in [
@@ -1004,8 +1014,8 @@ mod tests {
         entries.sort_by_key(|entry| entry.key.clone());
         let (mut before, mut after, folder) = (state(), state(), tempfile::tempdir().unwrap());
         list(&mut before, 10, entries);
-        parsed::store(folder.path(), &before.entries, before.parsed()).unwrap();
-        let load = |zones: &Zones, state: &State| parsed::load(folder.path(), zones, &state.entries);
+        parse_cache::store(folder.path(), &before.entries, before.parsed()).unwrap();
+        let load = |zones: &Zones, state: &State| parse_cache::load(folder.path(), zones, &state.entries);
         after.restore(before.saved(), Some(load(&before.zones, &before).unwrap()));
         let other_zones = Zones {
             reverse: Vec::new(),
@@ -1022,7 +1032,7 @@ mod tests {
             file.set_len(length).unwrap();
             assert!(load(&before.zones, &before).is_none());
         }
-        parsed::store(folder.path(), &before.entries, before.parsed()).unwrap();
+        parse_cache::store(folder.path(), &before.entries, before.parsed()).unwrap();
         let all = |state: &State| -> BTreeMap<_, _> {
             let names = state.snapshot().names_within(&DnsName::root()).into_iter();
             names

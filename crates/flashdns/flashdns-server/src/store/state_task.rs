@@ -1,10 +1,9 @@
-//! The task that owns the state: applies what the feeds bring, publishes snapshots, saves them, answers the
-//! API's questions.
+//! The task that owns the state: it applies changes from the watch, publishes snapshots, saves them, and serves the API's reads.
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
-use flashdns_core::{CopyRows, DnsName, RrSet, Snapshot, incoming::ZoneCopy};
+use flashdns_core::{DnsName, RrSet, Snapshot};
 use hearth_service::{
     health::Health,
     tasks::{TaskError, Tasks, chain},
@@ -16,18 +15,18 @@ use tokio::{
 };
 
 use crate::{
-    cookies,
-    entries::Entries,
-    keys::Keyring,
     metrics::Metrics,
-    parsed, persist,
-    secondary::Wanted,
-    state::{Change, Source, State},
+    store::{
+        cookies,
+        entries::Entries,
+        keys::Keyring,
+        parse_cache, persist,
+        secondary::DesiredZones,
+        state::{Change, Listed, NamePage, SecondaryData, Source, State},
+    },
 };
 
-pub(crate) use crate::state::{Listed, NamePage};
-
-/// Events waiting for the keeper.
+/// Events waiting for the state task.
 pub(crate) const QUEUE: usize = 256;
 /// At most one save in this time.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -37,16 +36,7 @@ const SAVE_PAUSE: u32 = 50;
 /// Callers that may wait for a revision at once; further ones do not wait.
 const MAX_WAITERS: usize = 1024;
 
-/// A copy of a zone that is kept elsewhere.
-#[derive(Debug)]
-pub(crate) enum NewCopy {
-    /// What a primary sent: the zone, or what changed in it.
-    Sent(ZoneCopy),
-    /// What this server had before it was started.
-    Kept(CopyRows),
-}
-
-/// All that reaches the keeper.
+/// All that reaches the state task.
 #[derive(Debug)]
 pub(crate) enum Event {
     /// What the store held at a revision. Nobody is to see it before all that came since has followed.
@@ -78,7 +68,7 @@ pub(crate) enum Event {
     Copied {
         zone: DnsName,
         since: i64,
-        copy: Option<NewCopy>,
+        copy: Option<SecondaryData>,
         reply: oneshot::Sender<bool>,
     },
     /// The API wants to know when a revision of our own records is served here.
@@ -88,7 +78,7 @@ pub(crate) enum Event {
     },
 }
 
-pub(crate) struct Keeper {
+pub(crate) struct StateTask {
     pub(crate) state: State,
     /// What takes the state's place once it has caught up.
     pub(crate) next: Option<State>,
@@ -100,13 +90,13 @@ pub(crate) struct Keeper {
     pub(crate) settle: watch::Sender<u64>,
     pub(crate) serial: watch::Sender<u32>,
     pub(crate) keys: Arc<ArcSwap<Keyring>>,
-    pub(crate) cookies: cookies::Shared,
-    pub(crate) secondaries: watch::Sender<Option<Wanted>>,
+    pub(crate) cookies: cookies::SharedSecrets,
+    pub(crate) secondaries: watch::Sender<Option<DesiredZones>>,
     pub(crate) live: [bool; 2],
     pub(crate) waiters: Vec<(i64, oneshot::Sender<()>)>,
 }
 
-impl Keeper {
+impl StateTask {
     /// Runs until the stop; the last state is saved then.
     pub(crate) async fn run(
         mut self,
@@ -278,8 +268,8 @@ impl Keeper {
     fn save(&self) -> JoinHandle<()> {
         let (folder, saved, parsed) = (self.folder.clone(), self.state.saved(), self.state.parsed());
         tokio::task::spawn_blocking(move || {
-            let stored =
-                persist::store(&folder, &saved).and_then(|()| parsed::store(&folder, &saved.entries, parsed));
+            let stored = persist::store(&folder, &saved)
+                .and_then(|()| parse_cache::store(&folder, &saved.entries, parsed));
             if let Err(error) = stored {
                 tracing::error!(folder = %folder.display(), error = %chain(&error), "the last state cannot be saved");
             }

@@ -1,12 +1,12 @@
-//! Signed zones: how their keys lie in Chainfire.
+//! The DNSSEC keys of signed zones, as stored in Chainfire.
 //!
 //! ```text
 //! /flashdns/v1/dnssec/ZONE   JSON: keys with their phases, private parts sealed (StoredZone)
 //! ```
-//! A zone with such an entry is signed. An entry that cannot be used (another seal key, a newer version, damage) makes
-//! the zone one that cannot be signed: whoever asks for signatures gets SERVFAIL, never an answer without them.
+//! A zone with such an entry is signed. If the entry is unusable (another seal key, a newer version, corruption), queries with
+//! the DO bit get SERVFAIL, never an unsigned answer.
 
-pub(crate) mod keeper;
+pub(crate) mod rollover;
 mod signer;
 
 use aws_lc_rs::{
@@ -25,7 +25,7 @@ use flashdns_core::{
 use hearth_service::format::{Format, VersionError};
 use serde::{Deserialize, Serialize};
 
-use crate::{record, seal::Sealer};
+use crate::store::{record, seal::Sealer};
 
 pub(crate) use signer::Cache;
 

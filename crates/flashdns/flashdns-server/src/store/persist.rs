@@ -1,11 +1,10 @@
-//! The last known state on disk, so that a restart without Chainfire answers from it.
+//! The saved state on disk, which a server answers from when it restarts without Chainfire.
 //!
 //! ```text
 //! flashdns-state 2 CRC32 LENGTH\n      eight hexadecimal digits; decimal
 //! SavedRecord (protobuf)               LENGTH bytes that have this CRC32
 //! ```
-//! Copies of zones lie in files of the same form (see `secondary`).
-//! Written to a second file, synced and renamed: a crash leaves the old or the new state, never a mix.
+//! Secondary zones are saved in the same format (see `transfer::secondary`). Files are replaced atomically.
 
 use std::{
     fs::{self, File},
@@ -17,7 +16,7 @@ use bytes::Bytes;
 use prost::Message;
 use serde::Deserialize;
 
-use crate::entries::{Entries, Entry};
+use crate::store::entries::{Entries, Entry};
 
 /// Name of the file in the data folder.
 pub(crate) const FILE: &str = "state";

@@ -1,0 +1,82 @@
+//! The state shared by all listeners, transfers and dynamic updates.
+
+use std::{
+    net::{IpAddr, SocketAddr, UdpSocket},
+    sync::{Arc, Mutex},
+};
+
+use arc_swap::ArcSwap;
+use flashdns_core::{DnsName, Snapshot, journal::Journal, rrl::Limits, tsig::Signer};
+use tokio::sync::{Semaphore, mpsc, oneshot};
+
+use crate::{
+    client::Client,
+    clock::Clock,
+    dnstap::Tap,
+    forward::Forwarder,
+    metrics::Metrics,
+    network::Network,
+    store::{
+        cookies::SharedSecrets,
+        keys::{Keyring, KnownKey},
+        secondary::SecondaryZones,
+    },
+};
+
+/// Everything needed to answer a DNS message.
+#[derive(Debug)]
+pub(crate) struct ServerContext {
+    pub(crate) published: Arc<ArcSwap<Snapshot>>,
+    pub(crate) metrics: Metrics,
+    /// TSIG keys.
+    pub(crate) keys: Arc<ArcSwap<Keyring>>,
+    /// DNS cookie secrets.
+    pub(crate) cookies: SharedSecrets,
+    /// Response rate limits for UDP.
+    pub(crate) response_rate: Option<Limits>,
+    /// Networks exempt from rate limiting.
+    pub(crate) exempt_networks: Vec<Network>,
+    /// Recent changes, for IXFR.
+    pub(crate) journal: Arc<Mutex<Journal>>,
+    /// Networks that may transfer zones without a key.
+    pub(crate) transfer_networks: Vec<Network>,
+    /// Secondary zones.
+    pub(crate) copies: Arc<ArcSwap<SecondaryZones>>,
+    pub(crate) forwarder: Arc<Forwarder>,
+    /// The internal zone, which contains the project zones.
+    pub(crate) domain: DnsName,
+    /// Queue of dynamic updates.
+    pub(crate) updates: mpsc::Sender<UpdateJob>,
+    /// Limits concurrent outbound transfers.
+    pub(crate) transfers: Semaphore,
+    /// The clock for DNSSEC signatures.
+    pub(crate) clock: Clock,
+    /// The dnstap sink, if configured.
+    pub(crate) tap: Option<Tap>,
+}
+
+impl ServerContext {
+    /// Logs a query or a response to dnstap.
+    pub(crate) fn note(&self, client: &Client, message: &[u8]) {
+        if let Some(tap) = &self.tap {
+            tap.note(client, message, self.forwarder.serves(client));
+        }
+    }
+}
+
+/// A dynamic update with a valid signature, waiting to be applied.
+#[derive(Debug)]
+pub(crate) struct UpdateJob {
+    pub(crate) message: Vec<u8>,
+    pub(crate) client: IpAddr,
+    pub(crate) known: KnownKey,
+    pub(crate) signer: Signer,
+    pub(crate) reply_to: ReplyTo,
+}
+
+/// Where the response to a dynamic update goes.
+#[derive(Debug)]
+pub(crate) enum ReplyTo {
+    Stream(oneshot::Sender<Vec<u8>>),
+    Datagram(Arc<UdpSocket>, SocketAddr),
+}

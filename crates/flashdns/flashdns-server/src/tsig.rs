@@ -1,0 +1,48 @@
+//! Verifies the TSIG signature (RFC 8945) of an incoming message.
+
+use flashdns_core::tsig::{self, Refusal, Signer};
+use hearth_service::clock::now_s;
+
+use crate::{context::ServerContext, store::keys::KnownKey};
+
+/// What a look at a message's signature came to.
+pub(crate) enum TsigCheck {
+    /// It has none.
+    Unsigned,
+    /// It is good: whose it is, and what signs the replies.
+    Good(KnownKey, Signer),
+    /// It is not; the reply is written.
+    Refused,
+}
+
+/// Checks a message's signature; when it is not good, `out` is the reply.
+pub(crate) fn check(shared: &ServerContext, message: &[u8], out: &mut Vec<u8>) -> TsigCheck {
+    const FORMERR: u16 = 1;
+    let malformed = |out: &mut Vec<u8>| {
+        flashdns_core::transfer::refuse(message, FORMERR, out);
+        TsigCheck::Refused
+    };
+    let request = match tsig::find(message) {
+        Ok(Some(request)) => request,
+        Ok(None) => return TsigCheck::Unsigned,
+        Err(_) => return malformed(out),
+    };
+    let ring = shared.keys.load();
+    let known = ring.get(request.key());
+    let key = known.map(|known| &known.key);
+    match (request.verify(key, now_s()), known) {
+        (Ok(Ok(signer)), Some(known)) => TsigCheck::Good(known.clone(), signer),
+        (Ok(Err(refusal)), _) => {
+            shared.metrics.signatures_refused.inc();
+            tracing::debug!(key = %request.key(), ?refusal, "a signature is refused");
+            tsig::refuse(message, &request, key, refusal, now_s(), out);
+            TsigCheck::Refused
+        }
+        // A good signature has its key.
+        (Ok(Ok(_)), None) => {
+            tsig::refuse(message, &request, None, Refusal::BadKey, now_s(), out);
+            TsigCheck::Refused
+        }
+        (Err(_), _) => malformed(out),
+    }
+}
