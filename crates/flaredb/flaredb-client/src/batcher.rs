@@ -132,7 +132,7 @@ impl Stream {
                 let _ = reply.send(
                     answer
                         .cmd
-                        .ok_or_else(|| Status::internal("the store's answer is empty")),
+                        .ok_or_else(|| Status::internal("the store's response is empty")),
                 );
             }
         }
@@ -143,7 +143,7 @@ impl Drop for Stream {
     fn drop(&mut self) {
         for (_, reply) in self.open.drain() {
             let _ = reply.send(Err(Status::unavailable(
-                "the stream to the store ended before the answer",
+                "the stream to the store ended before the response",
             )));
         }
     }

@@ -96,7 +96,7 @@ impl Content {
                     continue;
                 }
                 Ok(Some(lock)) => format!(
-                    "a transaction that runs since timestamp {} holds the key `{}`",
+                    "a transaction started at timestamp {} holds the key `{}`",
                     lock.start_ts,
                     lock.key.escape_ascii()
                 ),
@@ -135,7 +135,7 @@ impl Content {
         for entry in reply.entries {
             if !entry.key.starts_with(&own) {
                 return Err(Error::Invalid(
-                    "a store handed out a key of another keyspace".to_owned(),
+                    "a store returned a key of another keyspace".to_owned(),
                 ));
             }
             self.page.push_back(Item {
@@ -198,7 +198,7 @@ impl Content {
 /// A store that does not know the question says so in fewer words.
 fn known(status: Status) -> Status {
     if status.code() == Code::Unimplemented {
-        return Status::unimplemented("a store is of a release without backups; upgrade all stores");
+        return Status::unimplemented("a store runs a release without backup support; upgrade all stores");
     }
     status
 }
@@ -210,5 +210,5 @@ fn region_error(reply: &ReadReply) -> std::result::Result<Option<errorpb::Error>
     let error = errorpb::Error::decode(reply.region_error.clone());
     error
         .map(Some)
-        .map_err(|_| Status::internal("the answer of a store cannot be read"))
+        .map_err(|_| Status::internal("cannot decode a store's response"))
 }

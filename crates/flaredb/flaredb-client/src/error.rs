@@ -7,22 +7,22 @@ use tonic::{Code, Status};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// An address that cannot be used.
-    #[error("the address `{0}` cannot be used; expected `host:port`")]
+    #[error("invalid address `{0}`; expected `host:port`")]
     Address(String),
     /// Nobody answers; a write was not applied.
-    #[error("flaredb does not answer: {0}")]
+    #[error("FlareDB is unavailable: {0}")]
     Unavailable(String),
     /// A write may or may not have been applied, or may yet be.
-    #[error("the outcome of the write is not known: {0}")]
+    #[error("the outcome of the write is unknown: {0}")]
     Unknown(String),
     /// There is no such keyspace, or this identity may not know that there is.
     #[error("there is no keyspace `{0}`")]
     NoKeyspace(String),
     /// The certificate does not reach this keyspace.
-    #[error("flaredb refuses this identity: {0}")]
+    #[error("FlareDB denied access: {0}")]
     Refused(String),
     /// The request cannot work.
-    #[error("flaredb refuses the request: {0}")]
+    #[error("FlareDB rejected the request: {0}")]
     Invalid(String),
 }
 
@@ -31,7 +31,7 @@ impl From<Error> for ApiError {
         let told = ApiError::new(error.kind(), error.to_string());
         match error {
             Error::Unavailable(_) => told.hint("retry in a moment"),
-            Error::Unknown(_) => told.hint("read the key before repeating the write"),
+            Error::Unknown(_) => told.hint("read the key before retrying the write"),
             _ => told,
         }
     }

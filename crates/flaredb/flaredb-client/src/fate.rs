@@ -42,7 +42,7 @@ impl std::fmt::Debug for Fates {
 }
 
 fn refused(error: &kv::KeyError) -> String {
-    format!("the transaction cannot be judged: {error:?}")
+    format!("cannot determine the transaction's status: {error:?}")
 }
 
 impl Fates {

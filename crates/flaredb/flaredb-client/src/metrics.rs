@@ -111,7 +111,7 @@ fn decode<T: Message + Default>(value: Bytes) -> Result<T> {
     FORMAT
         .check("", version)
         .map_err(|error| Error::Invalid(error.to_string()))?;
-    T::decode(value).map_err(|_| Error::Invalid("a kept metric cannot be read".to_owned()))
+    T::decode(value).map_err(|_| Error::Invalid("cannot read a stored metric".to_owned()))
 }
 
 /// Metrics of which there are samples, by name.

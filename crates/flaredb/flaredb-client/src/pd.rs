@@ -146,7 +146,7 @@ impl Pd {
                     Error::Unavailable(why) => Error::Unavailable(why),
                     refused => return Err(refused),
                 },
-                Err(_) => Error::Unavailable("no answer in time".to_owned()),
+                Err(_) => Error::Unavailable("timed out".to_owned()),
             };
             self.0.current.store((index + 1) % count, Ordering::Relaxed);
             failures += 1;
@@ -172,7 +172,7 @@ impl Pd {
                     // It does not lead, or is not there.
                     Ok(Err(status)) if status.code() == Code::Unavailable => why = Error::of(&status),
                     Ok(Err(status)) => return Err(Error::Invalid(status.message().to_owned())),
-                    Err(_) => return Err(Error::Unknown("no answer in time".to_owned())),
+                    Err(_) => return Err(Error::Unknown("timed out".to_owned())),
                 }
             }
             if !self.find_leader().await {

@@ -258,7 +258,7 @@ impl Raw {
                     || !pair.key.starts_with(&keys::prefix(Mode::Raw, self.keyspace))
                 {
                     return Err(Error::Invalid(
-                        "a store handed out a key of another keyspace".to_owned(),
+                        "a store returned a key of another keyspace".to_owned(),
                     ));
                 }
                 found.push(Pair {

@@ -200,7 +200,7 @@ impl Router {
             }
             Err(_) => {
                 self.forget(&route);
-                Err(Failed::Lost("no answer in time".to_owned()))
+                Err(Failed::Lost("timed out".to_owned()))
             }
         }
     }

@@ -38,10 +38,10 @@ pub enum MergeError {
     #[error("the regions are not neighbours in one keyspace")]
     Apart,
     /// One of them waits for a merge already.
-    #[error("a merge of the region is under way")]
+    #[error("a merge of the region is in progress")]
     Merging,
     /// Replicas lie on different stores, or are only learning.
-    #[error("the replicas of both regions do not lie on the same stores yet")]
+    #[error("the replicas of the two regions are not on the same stores yet")]
     Placement,
     /// It is not the region, or not the epoch, that the source was frozen for.
     #[error("the target has changed")]

@@ -71,10 +71,10 @@ pub struct Region {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SplitError {
     /// The border lies outside or on the region's own border.
-    #[error("the key does not lie inside the region")]
+    #[error("the key is not in the region")]
     Outside,
     /// The number is taken.
-    #[error("the new region needs a number of its own")]
+    #[error("the new region needs its own ID")]
     SameId,
     /// It is about to become a part of another one.
     #[error("the region is being merged")]

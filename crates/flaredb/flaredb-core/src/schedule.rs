@@ -49,9 +49,9 @@ pub enum Step {
 impl std::fmt::Display for Step {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Step::TransferLeader(to) => write!(f, "let store {to} lead"),
-            Step::AddLearner(on) => write!(f, "begin a replica on store {on}"),
-            Step::Promote(on) => write!(f, "let the replica on store {on} vote"),
+            Step::TransferLeader(to) => write!(f, "transfer the leader to store {to}"),
+            Step::AddLearner(on) => write!(f, "add a learner on store {on}"),
+            Step::Promote(on) => write!(f, "promote the learner on store {on}"),
             Step::Remove(from) => write!(f, "remove the replica on store {from}"),
             Step::MergeInto(region) => write!(f, "merge it into region {region}"),
         }

@@ -41,10 +41,10 @@ pub struct Grant {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TsoError {
     /// The window is used up.
-    #[error("the window is used up; keep a new one first")]
+    #[error("the timestamp window is exhausted; persist a new one first")]
     Window,
     /// More than there are in a millisecond, or none.
-    #[error("between 1 and {MAX_COUNT} timestamps can be had at once")]
+    #[error("request between 1 and {MAX_COUNT} timestamps at a time")]
     Count,
 }
 

@@ -62,9 +62,9 @@ fn permitted<'a>(
     let missing = || {
         ApiError::new(
             ErrorKind::NotFound,
-            format!("there is no database `{name}` that you may see"),
+            format!("database `{name}` not found, or you have no access to it"),
         )
-        .hint("`hearth db list` shows yours")
+        .hint("list your databases with `hearth db list`")
     };
     let entry = entries.get(name).ok_or_else(missing)?;
     match actions
@@ -89,7 +89,7 @@ impl Catalog {
     async fn entries(&self, ctx: &OpContext, max_age: Duration) -> Result<Entries, ApiError> {
         let called = Instant::now();
         let turn = tokio::time::timeout_at(ctx.deadline().into(), self.known.lock()).await;
-        let silent = |_| flaredb_client::Error::Unavailable("the placement driver is silent".to_owned());
+        let silent = |_| flaredb_client::Error::Unavailable("the placement driver is not responding".to_owned());
         let (asked, entries) = &mut *turn.map_err(silent)?;
         if asked.is_none_or(|asked| asked + max_age < called) {
             let now = Instant::now();
@@ -130,9 +130,9 @@ impl Catalog {
         let entries = self.entries(ctx, MAX_AGE).await?;
         let entry = permitted(ctx, actions, &entries, name)?;
         let slot = entry.slots.clone().try_acquire_owned().map_err(|_| {
-            let message = format!("{MAX_AT_ONCE} requests to the database `{name}` are under way");
+            let message = format!("the database `{name}` already has {MAX_AT_ONCE} requests in progress");
             ApiError::new(ErrorKind::ResourceExhausted, message)
-                .hint("send fewer at once; it may be at its limit of requests a second")
+                .hint("reduce concurrency; the database may be at its request rate limit")
         })?;
         Ok(Opened {
             raw: self.connections.in_keyspace(KeyspaceId(entry.database.keyspace)),

@@ -38,7 +38,7 @@ impl Encoding {
         match self {
             Encoding::Text => Ok(key.into()),
             Encoding::Hex => hex::decode(key)
-                .map_err(|_| unreadable(format!("`{key}` is not pairs of hexadecimal digits"))),
+                .map_err(|_| unreadable(format!("`{key}` is not valid hexadecimal"))),
         }
     }
 
@@ -46,8 +46,8 @@ impl Encoding {
         match self {
             Encoding::Hex => Ok(hex::encode(key)),
             Encoding::Text => String::from_utf8(key.into()).map_err(|_| {
-                ApiError::new(ErrorKind::InvalidArgument, "one of the keys is no text")
-                    .hint("ask with `encoding=hex`")
+                ApiError::new(ErrorKind::InvalidArgument, "a key is not valid UTF-8")
+                    .hint("repeat the request with `encoding=hex`")
             }),
         }
     }
@@ -143,7 +143,7 @@ async fn read_value(mut body: Body) -> Result<Vec<u8>, ApiError> {
         }
     }
     if value.len() > MAX_VALUE_BYTES {
-        return Err(unreadable(format!("a value has at most {MAX_VALUE_BYTES} bytes")));
+        return Err(unreadable(format!("a value must not exceed {MAX_VALUE_BYTES} bytes")));
     }
     Ok(value)
 }
@@ -169,9 +169,9 @@ async fn write(
     }
     Err(ApiError::new(
         ErrorKind::FailedPrecondition,
-        "the key is not as the request expects it; nothing was changed",
+        "the key does not match the precondition; nothing was changed",
     )
-    .hint("read it again"))
+    .hint("read the key again to get its current ETag"))
 }
 
 /// Lists keys (`db.key.read`).

@@ -22,7 +22,7 @@ pub enum ServerError {
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// The certificate is of somebody else.
-    #[error("the certificate says `{0}`; a gateway needs `{IDENTITY}`: give it its own")]
+    #[error("the certificate's identity is `{0}`, but a gateway needs `{IDENTITY}`")]
     Identity(String),
     /// The port is taken.
     #[error(transparent)]

@@ -86,7 +86,7 @@ impl Recorder {
             };
             let why = kept.err().map_or_else(String::new, |error| error.to_string());
             if !why.is_empty() && told != why {
-                tracing::warn!(why, "metrics are not kept at the moment");
+                tracing::warn!(why, "cannot store metrics");
             }
             told = why;
         }

@@ -19,7 +19,7 @@ pub enum ServerError {
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// The certificate is of somebody else.
-    #[error("the certificate says `{found}`; a recorder needs `{IDENTITY}`: give it its own")]
+    #[error("the certificate's identity is `{found}`, but the metrics collector needs `{IDENTITY}`")]
     Identity {
         /// What it says.
         found: String,

@@ -53,7 +53,7 @@ impl DatabaseService {
         match access(&self.shared, &self.grants, request)? {
             Access::All => Ok(()),
             Access::Some(_) => Err(Status::permission_denied(
-                "only the operator makes, changes and deletes databases",
+                "only the operator can create, change or delete databases",
             )),
         }
     }
@@ -185,12 +185,12 @@ impl Cluster {
     pub(crate) fn check_room_for(&self, name: &str) -> Result<(), Status> {
         if self.keyspaces().iter().any(|(taken, _)| taken == name) {
             return Err(Status::already_exists(format!(
-                "there is a database `{name}` already"
+                "the database `{name}` already exists"
             )));
         }
         let living = self.databases.values().filter(|r| r.stage() != Stage::Gone);
         if living.count() >= MAX_DATABASES {
-            let why = format!("there are {MAX_DATABASES} databases; delete some first");
+            let why = format!("the limit of {MAX_DATABASES} databases is reached; delete some first");
             return Err(Status::resource_exhausted(why));
         }
         Ok(())
@@ -337,7 +337,7 @@ fn check_readers(identities: &[String], project: Option<&Project>) -> Result<(),
     }
     if identities.len() > MAX_IDENTITIES {
         return Err(bad(format!(
-            "more than {MAX_IDENTITIES} identities cannot be named"
+            "a database can have at most {MAX_IDENTITIES} identities"
         )));
     }
     for identity in identities {
@@ -345,7 +345,7 @@ fn check_readers(identities: &[String], project: Option<&Project>) -> Result<(),
         let whole = parts.len() >= 2 && parts.iter().all(|part| !part.is_empty());
         if !whole || identity.len() > MAX_IDENTITY_BYTES {
             let why =
-                format!("`{identity}` is not the path of a certificate's identity, such as `tenant/acme`");
+                format!("`{identity}` is not a certificate identity path such as `tenant/acme`");
             return Err(bad(why));
         }
     }
@@ -367,7 +367,7 @@ impl Owner {
             }
         };
         if next > MAX_KEYSPACE_ID {
-            let why = "all numbers of databases are used up";
+            let why = "all keyspace IDs are used up";
             return Ok(Err(Status::resource_exhausted(why)));
         }
         let record = DatabaseRecord {
@@ -398,7 +398,7 @@ impl Owner {
 
     pub(crate) async fn write_database(&self, record: DatabaseRecord) -> Result<(), KeepError> {
         self.keep.database(&record).await?;
-        tracing::info!(database = record.name, stage = ?record.stage(), record.orphan, "a database changes");
+        tracing::info!(database = record.name, stage = ?record.stage(), record.orphan, "updating a database");
         self.term.cluster().set_database(record);
         Ok(())
     }
@@ -406,7 +406,7 @@ impl Owner {
     /// A tenant's database that is not gone.
     fn living(&self, name: &str) -> Result<DatabaseRecord, Status> {
         if BUILT_IN.iter().any(|(built_in, _)| *built_in == name) {
-            let why = format!("`{name}` belongs to the platform, and stays as it is");
+            let why = format!("`{name}` is a built-in database and cannot be changed");
             return Err(Status::failed_precondition(why));
         }
         let cluster = self.term.cluster();
@@ -534,7 +534,7 @@ pub(crate) async fn erase(shared: &Shared, own_address: &str, identity: &Identit
     let pd = match Pd::connect(&[own_address.to_owned()], Some(identity.clone())) {
         Ok(pd) => pd,
         Err(error) => {
-            tracing::error!(%error, "deleted databases keep their content; correct `advertise`");
+            tracing::error!(%error, "cannot erase deleted databases; correct `advertise`");
             return std::future::pending().await;
         }
     };

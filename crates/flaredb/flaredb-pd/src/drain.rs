@@ -23,7 +23,7 @@ fn find<'a>(cluster: &'a Cluster, wanted: &str) -> Result<&'a StoreRecord, Strin
             "there is no store `{wanted}`; `hearth db status` lists them"
         )),
         _ => Err(format!(
-            "several stores are called `{wanted}`; give the number that `hearth db status` shows"
+            "several stores are named `{wanted}`; use the ID from `hearth db status`"
         )),
     }
 }
@@ -44,10 +44,11 @@ fn judge(term: &Term, request: &ChangeStoreRequest) -> Result<(StoreRecord, usiz
     let (name, needed) = (&record.name, term.replicas(&cluster));
     match request.change() {
         StoreChange::Drain if !record.draining && others < needed => Err(format!(
-            "`{name}` cannot be drained: regions have {needed} replicas, and {others} other stores can take one; add a store first"
+            "cannot drain `{name}`: regions need {needed} replicas, but only {others} other stores are available; add \
+             a store first"
         )),
         StoreChange::Remove if !record.draining || held > 0 => Err(format!(
-            "`{name}` is not drained, {held} regions have a replica there; `hearth db store drain {} --wait` empties it",
+            "`{name}` is not drained: {held} regions have a replica there; run `hearth db store drain {} --wait`",
             request.store
         )),
         _ => Ok((record.clone(), held)),

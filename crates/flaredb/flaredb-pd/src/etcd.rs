@@ -29,7 +29,7 @@ pub(crate) struct EtcdService {
 
 fn elsewhere() -> Status {
     Status::unimplemented(
-        "the placement driver keeps nothing for its clients; use Chainfire, which speaks etcd",
+        "the placement driver does not store client data; use Chainfire for the etcd API",
     )
 }
 

@@ -84,7 +84,7 @@ impl Owner {
     /// A client moves safe points itself: to where it wants, but not beyond a barrier.
     pub(crate) async fn gc(&self, wish: Wish) -> Result<Result<u64, Status>, KeepError> {
         if wish.ts > wish.now {
-            let why = "a safe point cannot lie in the future; take a timestamp that was given out";
+            let why = "a safe point cannot be in the future; use a timestamp that has been issued";
             return Ok(Err(Status::invalid_argument(why)));
         }
         let each = match &wish.of {
@@ -107,7 +107,7 @@ impl Owner {
         service: BarrierWish,
     ) -> Result<Result<u64, Status>, KeepError> {
         if service.service.is_empty() || service.service.len() > MAX_SERVICE_BYTES {
-            let why = format!("the name of a service has between 1 and {MAX_SERVICE_BYTES} bytes");
+            let why = format!("a service name must be 1 to {MAX_SERVICE_BYTES} bytes long");
             return Ok(Err(Status::invalid_argument(why)));
         }
         let scope = match &wish.of {
@@ -134,7 +134,7 @@ impl Owner {
             return Ok(Ok(reached));
         }
         if !has_room(self.term.cluster().barriers.keys(), &name) {
-            let why = "too many services hold safe points back; remove one, or wait until one ends";
+            let why = "too many service safe points; remove one, or wait until one expires";
             return Ok(Err(Status::resource_exhausted(why)));
         }
         let ids = wish.of.as_deref().unwrap_or_default();

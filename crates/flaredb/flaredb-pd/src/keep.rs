@@ -31,9 +31,9 @@ const MAX_OPS: usize = 120;
 pub(crate) enum KeepError {
     #[error("chainfire: {0}")]
     Chainfire(#[from] Error),
-    #[error("another placement driver leads now")]
+    #[error("another placement driver is now the leader")]
     Deposed,
-    #[error("the kept {0} is damaged")]
+    #[error("the stored {0} is corrupt")]
     Damaged(&'static str),
     #[error(transparent)]
     Version(#[from] VersionError),

@@ -138,7 +138,7 @@ impl Shared {
     pub(crate) fn term(&self) -> Result<Arc<Term>, Status> {
         let term = self.0.term.read().unwrap_or_else(PoisonError::into_inner).clone();
         term.filter(|term| term.holds()).ok_or_else(|| {
-            Status::unavailable("this placement driver does not lead; ask GetMembers who does")
+            Status::unavailable("this placement driver is not the leader; call GetMembers to find it")
         })
     }
 
@@ -153,10 +153,10 @@ impl Shared {
         self.0
             .events
             .try_send(event(reply))
-            .map_err(|_| Status::resource_exhausted("too many requests wait; repeat later"))?;
+            .map_err(|_| Status::resource_exhausted("too many pending requests; retry later"))?;
         answer
             .await
-            .unwrap_or_else(|_| Err(Status::unavailable("the placement driver lost its lead")))
+            .unwrap_or_else(|_| Err(Status::unavailable("the placement driver lost leadership")))
     }
 
     /// One timestamp, as a number.
@@ -213,7 +213,7 @@ impl Leader {
                     self.shared.set(None);
                     let why = ended.map_or_else(|e| e.to_string(), |()| "the lease is lost".to_owned());
                     if told != why {
-                        tracing::warn!(why, "this placement driver does not lead");
+                        tracing::warn!(why, "this placement driver is not the leader");
                     }
                     told = why;
                 }
@@ -263,7 +263,7 @@ impl Leader {
         };
         renew_window(&keep, &term).await?;
         self.shared.set(Some(term.clone()));
-        tracing::info!(token = leadership.token(), "this placement driver leads");
+        tracing::info!(token = leadership.token(), "this placement driver is the leader");
         tokio::select! {
             () = alive.lost() => Ok(()),
             ended = windows(&keep, &term) => ended,
@@ -331,7 +331,7 @@ impl Owner {
 
     pub(crate) async fn alloc(&mut self, count: u32) -> Result<Result<u64, Status>, KeepError> {
         if count == 0 || count > MAX_IDS {
-            let why = format!("between 1 and {MAX_IDS} numbers can be had at once");
+            let why = format!("request between 1 and {MAX_IDS} IDs at a time");
             return Ok(Err(Status::invalid_argument(why)));
         }
         let end = self.next_id + u64::from(count);
@@ -360,7 +360,7 @@ impl Owner {
         let id = match &known {
             Some(store) => store.record.id,
             None if request.store != 0 => {
-                let why = format!("store {} is not one of this cluster", request.store);
+                let why = format!("store {} is not part of this cluster", request.store);
                 return Ok(Err(Status::invalid_argument(why)));
             }
             None => match self.alloc(1).await? {
@@ -436,7 +436,7 @@ impl Owner {
         regions
             .into_iter()
             .for_each(|region| cluster.regions.load(region));
-        tracing::info!(?stores, "the first regions are laid out");
+        tracing::info!(?stores, "bootstrapped the initial regions");
         Ok(())
     }
 
@@ -448,7 +448,7 @@ impl Owner {
             let mut cluster = self.term.cluster();
             let Some(store) = cluster.stores.get_mut(&request.store) else {
                 return Ok(Err(Status::invalid_argument(
-                    "this store is not one of the cluster",
+                    "this store is not part of the cluster",
                 )));
             };
             store.heard = Some(Instant::now());
@@ -464,7 +464,7 @@ impl Owner {
         for report in request.regions {
             let Some(entry) = entry(request.store, report, self.term.now_ms()) else {
                 return Ok(Err(Status::invalid_argument(
-                    "a report of a region cannot be read",
+                    "cannot decode a region report",
                 )));
             };
             let judged = self.term.cluster().regions.judge(&entry);
@@ -473,7 +473,7 @@ impl Owner {
                     tracing::info!(
                         region = entry.region.id,
                         ?gone,
-                        "a region holds the keys of others now"
+                        "a region absorbed the key ranges of others"
                     );
                 }
                 self.keep

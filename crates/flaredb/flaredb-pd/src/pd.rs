@@ -63,7 +63,7 @@ pub(crate) fn access<T>(shared: &Shared, grants: &Grants, request: &Request<T>) 
     if extensions.get::<Plaintext>().is_some() {
         return Ok(Grants::of_plaintext());
     }
-    Err(Status::unauthenticated("show a client certificate"))
+    Err(Status::unauthenticated("a client certificate is required"))
 }
 
 /// What the holder of a certificate reaches.
@@ -98,7 +98,7 @@ impl PdService {
         match access(&self.shared, &self.grants, request)? {
             Access::All => Ok(()),
             Access::Some(_) => Err(Status::permission_denied(
-                "only stores and the operator may ask for this",
+                "only stores and the operator may call this",
             )),
         }
     }
@@ -114,7 +114,7 @@ impl PdService {
         };
         if !access.reaches(entry.region.keyspace().map(|(_, id)| id)) {
             return Err(Status::permission_denied(
-                "this certificate does not reach the keyspace of this key",
+                "this certificate has no access to the keyspace of this key",
             ));
         }
         let region = shown(entry);
@@ -223,7 +223,7 @@ impl PdApi for PdService {
         let kept = self.client.get(LEADER).await.map_err(unavailable)?;
         let leader: Option<Member> = kept.and_then(|kv| serde_json::from_slice(&kv.value).ok());
         let Some(leader) = leader else {
-            return Err(Status::unavailable("no placement driver leads at the moment"));
+            return Err(Status::unavailable("no placement driver is the leader at the moment"));
         };
         let mut members = vec![shown_member(&leader)];
         if leader.name != self.own.name {

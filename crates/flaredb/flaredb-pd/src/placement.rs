@@ -32,7 +32,7 @@ pub(crate) struct PlacementService {
 pub(crate) fn check_store<T>(request: &Request<T>) -> Result<(), Status> {
     match request.extensions().get::<PeerIdentity>() {
         Some(identity) if identity.path == STORE_IDENTITY => Ok(()),
-        _ => Err(Status::permission_denied("only stores may say this")),
+        _ => Err(Status::permission_denied("only stores may call this")),
     }
 }
 
@@ -133,7 +133,7 @@ impl Placement for PlacementService {
     async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusReply>, Status> {
         if access(&self.shared, &self.grants, &request)? != Access::All {
             return Err(Status::permission_denied(
-                "only stores and the operator may ask for this",
+                "only stores and the operator may call this",
             ));
         }
         let term = self.shared.term()?;

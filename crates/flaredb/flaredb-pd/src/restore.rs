@@ -253,7 +253,7 @@ impl Owner {
             })
             .await?;
         } else if !known {
-            let why = format!("store {} is not one of this cluster", store.store);
+            let why = format!("store {} is not part of this cluster", store.store);
             return Ok(Err(Status::invalid_argument(why)));
         }
         let rules = request.rules.unwrap_or_default();

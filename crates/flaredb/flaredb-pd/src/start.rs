@@ -41,7 +41,7 @@ pub enum ServerError {
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// The certificate is of somebody else.
-    #[error("the certificate says `{found}`; a placement driver needs `{PD_IDENTITY}`: give it its own")]
+    #[error("the certificate's identity is `{found}`, but a placement driver needs `{PD_IDENTITY}`")]
     Identity {
         /// What it says.
         found: String,
@@ -56,7 +56,7 @@ pub enum ServerError {
     #[error(transparent)]
     Chainfire(#[from] chainfire_client::Error),
     /// The name cannot be written down.
-    #[error("the name `{0}` cannot be used")]
+    #[error("invalid name `{0}`")]
     Name(String),
 }
 
@@ -149,6 +149,6 @@ pub async fn run(config: Config, tasks: Tasks) -> Result<(), ServerError> {
     tasks.spawn("port", Kind::Critical, async move {
         Ok(serve(port, router, options, stop).await?)
     });
-    tracing::info!(name = config.flaredb_pd.name, "the placement driver serves");
+    tracing::info!(name = config.flaredb_pd.name, "placement driver started");
     Ok(())
 }

@@ -85,7 +85,7 @@ macro_rules! calls {
                 test_id: request.test_id,
             }),
             None => {
-                let why = "a command of this kind is not served; the stream ends";
+                let why = "unsupported command; closing the stream";
                 return Err(Status::unimplemented(why));
             }
         }

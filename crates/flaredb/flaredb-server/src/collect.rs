@@ -296,7 +296,7 @@ impl Collector {
             tracing::warn!(
                 region = region.id,
                 start_ts,
-                "a lock's primary key lies in another keyspace; it stays, and old versions with it"
+                "a lock's primary key is in another keyspace; keeping the lock and old versions"
             );
             return Fate::Running;
         }

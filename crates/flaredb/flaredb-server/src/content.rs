@@ -126,7 +126,7 @@ fn versions(
 ) -> Result<ReadReply, Refusal> {
     let (ts, collected) = (request.ts, region.collected);
     if ts < collected {
-        let why = format!("the timestamp {ts} is too old: versions up to {collected} are collected");
+        let why = format!("the timestamp {ts} is too old: versions up to {collected} were garbage-collected");
         return Err(Status::out_of_range(why).into());
     }
     let mut page = Page::default();

@@ -14,7 +14,7 @@ pub(crate) fn peer(store: u64) -> metapb::Peer {
 
 pub(crate) fn not_leader(region: u64, leader: Option<u64>) -> errorpb::Error {
     errorpb::Error {
-        message: format!("this store does not lead region {region}"),
+        message: format!("this store is not the leader of region {region}"),
         not_leader: Some(errorpb::NotLeader {
             region_id: region,
             leader: leader.map(peer),
@@ -33,7 +33,7 @@ pub(crate) fn region_not_found(region: u64) -> errorpb::Error {
 
 pub(crate) fn epoch_not_match(current: &[Region]) -> errorpb::Error {
     errorpb::Error {
-        message: "the region's borders have changed".to_owned(),
+        message: "the region's boundaries have changed".to_owned(),
         epoch_not_match: Some(errorpb::EpochNotMatch {
             current_regions: current.iter().map(to_wire).collect(),
         }),
@@ -55,7 +55,7 @@ pub(crate) fn store_not_match(asked: u64, own: u64) -> errorpb::Error {
 pub(crate) fn key_not_in_region(key: &[u8], region: &Region) -> errorpb::Error {
     let wire = to_wire(region);
     errorpb::Error {
-        message: format!("the key does not lie in region {}", region.id),
+        message: format!("the key is not in region {}", region.id),
         key_not_in_region: Some(errorpb::KeyNotInRegion {
             key: bytes::Bytes::copy_from_slice(key),
             region_id: region.id,
@@ -93,7 +93,7 @@ pub(crate) fn over_rate(reason: String, wait_ms: u64) -> errorpb::Error {
 
 pub(crate) fn too_large(region: u64, bytes: usize) -> errorpb::Error {
     errorpb::Error {
-        message: "the request is too large for one entry of the log; write less at once".to_owned(),
+        message: "the request is too large for one Raft log entry; write less at once".to_owned(),
         raft_entry_too_large: Some(errorpb::RaftEntryTooLarge {
             region_id: region,
             entry_size: bytes as u64,

@@ -76,7 +76,7 @@ impl EarlyCommit {
         let seals = applied.locks.iter().filter(|lock| lock.use_async_commit);
         let sealed_ts = seals.fold(applied.commit_ts, |latest, lock| latest.max(lock.min_commit_ts));
         let too_late = (sealed_ts == 0).then(|| kv::KeyError {
-            retryable: "the transaction could not be committed before its max_commit_ts; begin it anew"
+            retryable: "the transaction could not be committed before its max_commit_ts; restart it"
                 .to_owned(),
             ..Default::default()
         });

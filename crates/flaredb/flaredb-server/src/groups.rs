@@ -174,7 +174,7 @@ impl Groups {
         let removed = self.store.raft.remove_group(id).await;
         if removed {
             self.running.remove(&id);
-            tracing::info!(region = id, "a replica is removed");
+            tracing::info!(region = id, "removed a replica");
         }
         removed
     }

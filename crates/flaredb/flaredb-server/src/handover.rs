@@ -20,10 +20,10 @@ pub(crate) async fn run(store: &Store) {
     match handed.map(|all| all.into_iter().flatten().count()) {
         Ok(0) => {}
         Ok(regions) => {
-            tracing::info!(regions, "leadership is handed over before the stop");
+            tracing::info!(regions, "transferred leadership before shutdown");
             sleep(LINGER).await;
         }
-        Err(_) => tracing::warn!("not all regions could be handed over before the stop"),
+        Err(_) => tracing::warn!("could not transfer leadership of all regions before shutdown"),
     }
 }
 

@@ -101,7 +101,7 @@ impl Heart {
                     introduced = false;
                     let error = error.to_string();
                     if told != error {
-                        tracing::warn!(%error, "the placement driver does not hear this store");
+                        tracing::warn!(%error, "cannot send a heartbeat to the placement driver");
                     }
                     told = error;
                 } else {
@@ -141,7 +141,7 @@ impl Heart {
             .map(|bytes| Region::decode(bytes).map_err(|_| StorageError::Damaged("first regions")))
             .collect::<Result<Vec<_>, _>>()?;
         self.store.tables.bootstrap(&regions)?;
-        tracing::info!(regions = regions.len(), "the first regions are made");
+        tracing::info!(regions = regions.len(), "created the initial regions");
         for region in &regions {
             self.store.shared.set(region);
         }
@@ -183,7 +183,7 @@ impl Heart {
         if let Some(rules) = self.pd.reconcile(&request).await?.or(offered)
             && let Err(error) = self.store.rules.set(rules)
         {
-            tracing::error!(%error, "the rules for databases cannot be kept; see to the disk");
+            tracing::error!(%error, "cannot persist the database rules; check the disk");
         }
         Ok(())
     }
@@ -268,7 +268,7 @@ impl Heart {
                 tracing::info!(
                     region = operator.region,
                     why,
-                    "an order of the placement driver was not carried out"
+                    "a placement operation failed"
                 );
             }
         }

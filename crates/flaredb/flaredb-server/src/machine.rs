@@ -493,7 +493,7 @@ impl Machine {
             return Outcome::stale();
         };
         if region.replicas.iter().any(|r| r.learner) {
-            return Outcome::refused("a region is not split while a replica is only learning");
+            return Outcome::refused("a region cannot be split while it has a learner");
         }
         match region.split(&split.at, split.id) {
             Err(error) => Outcome::refused(error),

@@ -170,9 +170,9 @@ impl Merger {
                     region = source.id,
                     into = merging.target,
                     ?step,
-                    "a merge goes on"
+                    "merge in progress"
                 ),
-                Err(refusal) => tracing::info!(region = source.id, ?step, ?refusal, "a merge waits"),
+                Err(refusal) => tracing::info!(region = source.id, ?step, ?refusal, "merge is waiting"),
             }
             return;
         }

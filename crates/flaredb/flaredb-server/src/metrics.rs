@@ -27,27 +27,27 @@ impl Metrics {
             let registry = registry.sub_registry_with_prefix("flaredb");
             registry.register(
                 "collected_versions",
-                "Records of old versions removed by the regions led here",
+                "Old versions garbage-collected in the regions that this store leads",
                 self.collected.clone(),
             );
             registry.register(
                 "resolved_locks",
-                "Locks ended because their transactions began before the safe point",
+                "Locks resolved because their transactions started before the safe point",
                 self.resolved.clone(),
             );
             registry.register(
                 "safe_point_seconds",
-                "Earliest safe point of the keyspaces led here, seconds since 1970",
+                "Earliest GC safe point of the keyspaces that this store leads, as Unix time",
                 self.safe_point.clone(),
             );
             registry.register(
                 "settled_seconds",
-                "Up to when old versions of the keyspaces led here may be collected, seconds since 1970",
+                "Time up to which old versions may be garbage-collected on this store, as Unix time",
                 self.settled.clone(),
             );
             registry.register(
                 "sleeping_regions",
-                "Regions with a replica here that send no messages, as there is no news; counted with each sweep",
+                "Hibernating regions with a replica on this store, counted at each sweep",
                 self.sleeping.clone(),
             );
         });

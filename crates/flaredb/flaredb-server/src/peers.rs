@@ -20,7 +20,7 @@ pub(crate) struct PeerService {
 fn check_store<T>(request: &Request<T>) -> Result<(), Status> {
     match request.extensions().get::<PeerIdentity>() {
         Some(identity) if identity.path == STORE_IDENTITY => Ok(()),
-        _ => Err(Status::permission_denied("only stores may ask for this")),
+        _ => Err(Status::permission_denied("only stores may call this")),
     }
 }
 
@@ -30,7 +30,7 @@ impl PeerService {
             return Err(Status::permission_denied("the sender belongs to another cluster"));
         }
         if sender.store == 0 || sender.store == self.own.store {
-            return Err(Status::permission_denied("the sender says that it is this store"));
+            return Err(Status::permission_denied("the sender claims to be this store"));
         }
         Ok(())
     }
@@ -48,7 +48,7 @@ impl Peer for PeerService {
                 sender = Some(told);
             }
             let sender =
-                sender.ok_or_else(|| Status::invalid_argument("the sender does not say who it is"))?;
+                sender.ok_or_else(|| Status::invalid_argument("the sender did not identify itself"))?;
             for bytes in frame.messages {
                 let message = PeerMessage::decode(bytes)
                     .map_err(|error| Status::invalid_argument(format!("not a peer message: {error}")))?;
@@ -66,7 +66,7 @@ impl Peer for PeerService {
         check_store(&request)?;
         let (tables, region) = (self.tables.clone(), request.into_inner().region);
         let found = tokio::task::spawn_blocking(move || tables.look(region)).await;
-        let found = found.map_err(|_| Status::internal("the look ended early"))?;
+        let found = found.map_err(|_| Status::internal("the lookup ended early"))?;
         let found = found.map_err(|error| Status::data_loss(error.to_string()))?;
         let region = found.map_or_else(Vec::new, |region| region.encode_to_vec());
         Ok(Response::new(LookReply {

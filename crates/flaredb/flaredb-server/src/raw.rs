@@ -71,7 +71,7 @@ fn pair(key: Bytes, value: Bytes) -> kv::KvPair {
 fn check_size(bytes: usize) -> Result<(), Refusal> {
     if bytes > MAX_ANSWER_BYTES {
         return Err(tonic::Status::resource_exhausted(format!(
-            "the answer would be larger than {MAX_ANSWER_BYTES} bytes; ask for less at once"
+            "the response would exceed {MAX_ANSWER_BYTES} bytes; request less at once"
         ))
         .into());
     }

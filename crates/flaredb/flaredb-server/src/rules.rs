@@ -141,7 +141,7 @@ impl Rules {
         if extensions.get::<Plaintext>().is_some() {
             return Ok(Grants::of_plaintext());
         }
-        Err(Status::unauthenticated("show a client certificate"))
+        Err(Status::unauthenticated("a client certificate is required"))
     }
 
     /// Whether any database has a limit of requests.
@@ -196,7 +196,7 @@ impl Rules {
         let database = region.keyspace().and_then(|(_, id)| current.databases.get(&id));
         match database.map(|database| &database.rule) {
             Some(rule) if rule.full => Err(Refusal::Full(format!(
-                "the database `{}` is full: it holds its {} bytes; delete something, or have the limit raised",
+                "the database `{}` is full: its quota is {} bytes; delete data, or have the quota raised",
                 rule.name, rule.quota_bytes
             ))),
             _ => Ok(()),

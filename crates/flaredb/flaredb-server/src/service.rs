@@ -72,7 +72,7 @@ fn with_ttls(request: &kv::RawBatchPutRequest) -> Result<Vec<(Bytes, Bytes, u64)
     let (ttls, pairs) = (&request.ttls, &request.pairs);
     if !(ttls.len() <= 1 || ttls.len() == pairs.len()) {
         return Err(Status::invalid_argument(
-            "send a time to live for every pair, one for all, or none",
+            "send one TTL per pair, one for all pairs, or none",
         ));
     }
     let common = ttls.first().copied().unwrap_or(request.ttl);

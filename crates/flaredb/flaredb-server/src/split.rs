@@ -111,7 +111,7 @@ async fn cut(store: &Store, pd: &Pd, region: &Region, cuts: Vec<Bytes>) {
     let first = match pd.alloc_ids(count).await {
         Ok(first) => first,
         Err(error) => {
-            tracing::warn!(region = region.id, %error, "no numbers for new regions; the split waits");
+            tracing::warn!(region = region.id, %error, "cannot allocate region IDs; postponing the split");
             return;
         }
     };

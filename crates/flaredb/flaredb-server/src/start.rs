@@ -61,7 +61,7 @@ pub enum ServerError {
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// The certificate is of somebody else.
-    #[error("the certificate says `{found}`; a store needs `{STORE_IDENTITY}`: give it its own")]
+    #[error("the certificate's identity is `{found}`, but a store needs `{STORE_IDENTITY}`")]
     Identity {
         /// What it says.
         found: String,
@@ -70,7 +70,7 @@ pub enum ServerError {
     #[error(transparent)]
     Bind(#[from] BindError),
     /// A folder or file of the data folder cannot be made or read.
-    #[error("cannot make or read `{path}`; see to its permissions and the disk")]
+    #[error("cannot create or read `{path}`; check its permissions and the disk")]
     Folder {
         /// The folder or file.
         path: PathBuf,
@@ -78,10 +78,10 @@ pub enum ServerError {
         source: std::io::Error,
     },
     /// The placement driver refuses this store.
-    #[error("the placement driver refuses this store: {0}")]
+    #[error("the placement driver rejected this store: {0}")]
     Refused(String),
     /// The data folder belongs to another cluster.
-    #[error("the data folder `{0}` belongs to another FlareDB; correct data_dir or pd")]
+    #[error("the data directory `{0}` belongs to another FlareDB cluster; correct data_dir or pd")]
     OtherCluster(PathBuf),
     /// An address of a placement driver cannot be used.
     #[error(transparent)]
@@ -206,7 +206,7 @@ pub async fn run(config: Config, tasks: Tasks) -> Result<(), ServerError> {
         Ok(sweep::run(sweeper, period, stop).await?)
     });
     serve_in(&foundation, port, &config, identity, store, own, health).await;
-    tracing::info!(store = file.store, name = config.flaredb.store, "flaredb serves");
+    tracing::info!(store = file.store, name = config.flaredb.store, "FlareDB store started");
     Ok(())
 }
 

@@ -206,9 +206,9 @@ impl Store {
             Err(ReadError::TimedOut { leader }) => {
                 return Err(convert::not_leader(id, leader.filter(|l| *l != self.id)).into());
             }
-            Err(ReadError::Busy) => return Err(convert::busy("too many reads wait").into()),
+            Err(ReadError::Busy) => return Err(convert::busy("too many pending reads").into()),
             Err(ReadError::NoGroup(_)) => return Err(convert::region_not_found(id).into()),
-            Err(ReadError::Stopped) => return Err(Status::unavailable("the store stops").into()),
+            Err(ReadError::Stopped) => return Err(Status::unavailable("the store is shutting down").into()),
         }
         let picture = self.tables.engine.snapshot()?;
         let region = self.tables.region_in(&picture, id)?;
@@ -236,7 +236,7 @@ impl Store {
                 return Err(convert::not_leader(region.id, leader.filter(|l| *l != self.id)).into());
             }
             Err(ProposeError::Dropped) => return Err(convert::not_leader(region.id, None).into()),
-            Err(ProposeError::Busy) => return Err(convert::busy("too many writes wait").into()),
+            Err(ProposeError::Busy) => return Err(convert::busy("too many pending writes").into()),
             Err(ProposeError::TooBig { bytes, .. }) => {
                 return Err(convert::too_large(region.id, bytes).into());
             }
@@ -247,7 +247,7 @@ impl Store {
             }
         };
         let outcome = Outcome::decode(applied.response)
-            .map_err(|_| Status::internal("the answer of the state machine cannot be read"))?;
+            .map_err(|_| Status::internal("cannot decode the state machine's response"))?;
         if outcome.stale {
             return Err(self.stale(region));
         }
@@ -263,12 +263,12 @@ pub(crate) fn permit(region: &Region, access: &Access, mode: Mode) -> Result<(),
     let keyspace = region.keyspace();
     if !access.reaches(keyspace.map(|(_, id)| id)) {
         return Err(Status::permission_denied(
-            "this certificate does not reach the keyspace of this key",
+            "this certificate has no access to the keyspace of this key",
         ));
     }
     match keyspace {
         Some((found, _)) if found != mode => Err(Status::invalid_argument(
-            "raw keys begin with `r`, keys of transactions with `x`; use the client of the right kind",
+            "raw keys begin with `r` and transactional keys with `x`; use the matching client",
         )),
         _ => Ok(()),
     }

@@ -38,7 +38,7 @@ pub(crate) struct Tables {
 pub(crate) enum StorageError {
     #[error(transparent)]
     Engine(#[from] EngineError),
-    #[error("the stored {0} is damaged")]
+    #[error("the stored {0} is corrupt")]
     Damaged(&'static str),
     #[error("region {0} was to become a part of another one here, and is not frozen")]
     Unfrozen(u64),

@@ -112,7 +112,7 @@ fn failed(error: kv::KeyError) -> kv::KvPair {
 
 fn check_size(bytes: usize) -> Result<(), Refusal> {
     if bytes > MAX_ANSWER_BYTES {
-        let why = format!("the answer would be larger than {MAX_ANSWER_BYTES} bytes; ask for less at once");
+        let why = format!("the response would exceed {MAX_ANSWER_BYTES} bytes; request less at once");
         return Err(Status::resource_exhausted(why).into());
     }
     Ok(())
@@ -240,7 +240,7 @@ fn decided_at_home<'a>(region: &Region, deciding: impl IntoIterator<Item = &'a B
     for key in deciding {
         if keys::keyspace_of(key).ok() != home {
             return Err(Status::invalid_argument(
-                "the primary key of a transaction and its other keys lie in one keyspace",
+                "all keys of a transaction must be in the keyspace of its primary key",
             ));
         }
     }
@@ -260,7 +260,7 @@ fn mutations(request: &kv::PrewriteRequest) -> Result<Vec<Mutation>, Status> {
             kv::Op::Insert => Op::Insert,
             kv::Op::CheckNotExists => Op::CheckAbsent,
             other => {
-                let why = format!("a prewrite with the operation {other:?} is not served");
+                let why = format!("a prewrite with the operation {other:?} is not supported");
                 return Err(Status::invalid_argument(why));
             }
         };
@@ -493,7 +493,7 @@ pub(crate) async fn destroy_range(
     let (mode, id) = keys::keyspace_of(&request.start_key).map_err(bad)?;
     if !access.reaches(Some(id)) {
         return Err(
-            Status::permission_denied("this certificate does not reach the keyspace of this key").into(),
+            Status::permission_denied("this certificate has no access to the keyspace of this key").into(),
         );
     }
     if mode != Mode::Txn {
@@ -541,5 +541,5 @@ pub(crate) async fn destroy_range(
             tokio::time::sleep(PASS_PAUSE).await;
         }
     }
-    Err(Status::unavailable("regions kept changing; repeat").into())
+    Err(Status::unavailable("regions kept changing; retry").into())
 }

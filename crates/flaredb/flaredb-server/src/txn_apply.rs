@@ -292,7 +292,7 @@ pub(crate) fn error_to_wire(error: &KeyError) -> kv::KeyError {
             });
         }
         KeyError::Committed(_, start_ts, commit_ts) => {
-            wire.abort = format!("the transaction {start_ts} is committed already, at {commit_ts}");
+            wire.abort = format!("the transaction {start_ts} was already committed at {commit_ts}");
         }
         KeyError::NotPrimary(key, lock) => {
             wire.primary_mismatch = Some(kv::PrimaryMismatch {
@@ -301,8 +301,8 @@ pub(crate) fn error_to_wire(error: &KeyError) -> kv::KeyError {
         }
         KeyError::TooOld { ts, collected } => {
             wire.abort = format!(
-                "the timestamp {ts} is too old: versions up to {collected} are collected; begin a new transaction, or \
-                 raise the placement driver's gc_life_time_s"
+                "the timestamp {ts} is too old: versions up to {collected} were garbage-collected; start a new \
+                 transaction, or raise the placement driver's gc_life_time_s"
             );
         }
         KeyError::PessimisticLockGone(_, start_ts) => {

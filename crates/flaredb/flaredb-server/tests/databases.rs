@@ -372,9 +372,9 @@ async fn refused(connection: &Channel, requests: &[Cmd]) -> Option<usize> {
                 continue;
             }
             let text = format!("{:?}", answer.cmd);
-            let served = text.contains("region_error: None") && !text.contains("does not reach");
+            let served = text.contains("region_error: None") && !text.contains("has no access");
             assert!(!served, "{text}");
-            refused += usize::from(text.contains("does not reach the keyspace"));
+            refused += usize::from(text.contains("has no access to the keyspace"));
         }
     }
     (seen == requests.len() + 1).then_some(refused)

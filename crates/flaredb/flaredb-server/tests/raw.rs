@@ -202,7 +202,7 @@ async fn a_write_that_finds_no_majority_in_time_is_not_told_as_refused() {
         signal(nix::sys::signal::SIGSTOP);
         let told = db.put(b"k", b"2", 0).await;
         signal(nix::sys::signal::SIGCONT);
-        matches!(told, Err(Error::Unknown(why)) if why.contains("ended before the answer"))
+        matches!(told, Err(Error::Unknown(why)) if why.contains("ended before the response"))
     })
     .await;
 }

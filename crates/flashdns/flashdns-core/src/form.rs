@@ -137,7 +137,7 @@ pub(crate) fn parse(rtype: Rtype, tokens: &[Token<'_>], names: Names<'_>) -> Res
         (tokens, _) if rtype == LOC => loc::parse(tokens).map_err(|at| Wrong {
             token: (at < tokens.len()).then_some(at),
             reason: match tokens.get(at) {
-                Some(token) => format!("`{:.40}` does not fit here: {}", token.raw, loc::HINT),
+                Some(token) => format!("unexpected `{:.40}`: {}", token.raw, loc::HINT),
                 None => loc::HINT.to_owned(),
             },
         })?,
@@ -195,7 +195,7 @@ fn typed(fields: &[Field], hint: &str, mut tokens: &[Token<'_>], names: Names<'_
         };
         put(*field, first, used, names, &mut wire).map_err(|reason| Wrong {
             token,
-            reason: reason.unwrap_or_else(|| format!("`{:.40}` does not fit here: {hint}", first.raw)),
+            reason: reason.unwrap_or_else(|| format!("unexpected `{:.40}`: {hint}", first.raw)),
         })?;
     }
     if tokens.is_empty() {
@@ -203,7 +203,7 @@ fn typed(fields: &[Field], hint: &str, mut tokens: &[Token<'_>], names: Names<'_
     }
     Err(Wrong {
         token: Some(count - tokens.len()),
-        reason: format!("there is more than the type has: {hint}"),
+        reason: format!("too many fields for this type: {hint}"),
     })
 }
 

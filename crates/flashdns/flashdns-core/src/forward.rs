@@ -127,10 +127,10 @@ impl Asked {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoAnswer {
     /// Somebody else's, or to another question: to be passed over.
-    #[error("the reply is to another question")]
+    #[error("the reply does not match the query")]
     Foreign,
     /// It was cut short: to be asked for over TCP.
-    #[error("the reply was cut short")]
+    #[error("the reply is truncated")]
     Truncated,
     /// It cannot be read.
     #[error("the reply is malformed")]

@@ -65,7 +65,7 @@ pub enum IncomingError {
     #[error("the reply is malformed")]
     Malformed,
     /// It answers something else.
-    #[error("the reply is to another question")]
+    #[error("the reply does not match the query")]
     Foreign,
     /// The response code is an error.
     #[error("the answer is {}", message::rcode::name(*.0))]
@@ -74,19 +74,19 @@ pub enum IncomingError {
     #[error("it does not serve this zone")]
     NoZone,
     /// The records are not those of a transfer.
-    #[error("the records do not come in the order of a transfer")]
+    #[error("the records are not in transfer order")]
     Order,
     /// The changes are to another zone than the copy here.
-    #[error("the changes do not fit the copy that is here")]
+    #[error("the incremental transfer does not apply to the current data")]
     Diverged,
     /// A copy would be answered from without its signatures.
-    #[error("the zone is signed there; copies of signed zones are not served")]
+    #[error("the zone is signed on the primary; signed secondary zones are not supported")]
     Signed,
     /// More than is taken.
     #[error("the zone has more than {MAX_COPY_RECORDS} records or {MAX_COPY_BYTES} bytes")]
     Large,
     /// Records that do not go together.
-    #[error("the records of type {} at `{name}` cannot be kept", .rtype.0)]
+    #[error("cannot store the records of type {} at `{name}`", .rtype.0)]
     Records {
         /// Where.
         name: DnsName,
@@ -458,7 +458,7 @@ pub fn notified(message: &[u8]) -> Option<DnsName> {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CatalogError {
     /// It has another version than 2, or none.
-    #[error("it is no catalog of version 2 (RFC 9432, 4.2.1)")]
+    #[error("not a version 2 catalog zone (RFC 9432, 4.2.1)")]
     Version,
     /// A node that does not stand for one zone.
     #[error("`{0}` does not name one zone")]

@@ -45,7 +45,7 @@ impl<'t> Lexer<'t> {
                     }
                 }
                 b'(' if open.is_some() => {
-                    return Err(Fault::new(self.at, "a `(` stands inside of another"));
+                    return Err(Fault::new(self.at, "parentheses cannot be nested"));
                 }
                 b'(' => {
                     open = Some(self.at);
@@ -99,7 +99,7 @@ impl<'t> Lexer<'t> {
                 at: opened,
                 is_pair: false,
             }),
-            Some(_) => Err(Fault::new(self.at, "there is no space behind a closing quote")),
+            Some(_) => Err(Fault::new(self.at, "there is no space after a closing quote")),
         }
     }
 

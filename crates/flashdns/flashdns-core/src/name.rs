@@ -27,7 +27,7 @@ pub enum NameError {
     #[error("`\\` in a domain name must be followed by a character or three digits up to 255")]
     BadEscape,
     /// Bytes that are not a name in wire form.
-    #[error("the bytes are not a domain name in wire form")]
+    #[error("invalid domain name in wire format")]
     BadWire,
 }
 

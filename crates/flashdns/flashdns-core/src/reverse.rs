@@ -25,7 +25,7 @@ pub enum NetworkError {
     #[error("`{0}` has no reverse zone of its own: use /8, /16 or /24 for IPv4, a multiple of 4 for IPv6")]
     Alignment(String),
     /// Bits set behind the prefix.
-    #[error("`{0}` has bits set behind its prefix")]
+    #[error("`{0}` has host bits set")]
     HostBits(String),
 }
 

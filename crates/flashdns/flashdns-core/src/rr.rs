@@ -77,22 +77,22 @@ pub struct RrSet {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RrSetError {
     /// No record at all.
-    #[error("a record set has at least one record")]
+    #[error("a record set needs at least one record")]
     Empty,
     /// More than one CNAME, or DNAME, or ALIAS, or SOA.
-    #[error("there is at most one record of this type at a name")]
+    #[error("a name can have only one record of this type")]
     Single,
     /// A type that only asks (ANY, AXFR) or that only makes sense in a message (OPT, TSIG).
     #[error("records of this type cannot be stored")]
     Type,
     /// Time to live above 2^31 - 1 seconds (RFC 2181, 8).
-    #[error("a time to live is at most 2147483647 seconds")]
+    #[error("a TTL must not exceed 2147483647 seconds")]
     Ttl,
     /// The data is not what the type demands.
-    #[error("the data does not have the form that its type demands")]
+    #[error("the data is invalid for its record type")]
     Data,
     /// More data than fits one reply.
-    #[error("the records of one type at one name are together at most 60000 bytes")]
+    #[error("a record set must not exceed 60000 bytes")]
     Large,
 }
 

@@ -46,7 +46,7 @@ pub(crate) fn parse(tokens: &[Token<'_>]) -> Result<Vec<u8>, (usize, String)> {
         let key = std::str::from_utf8(name)
             .ok()
             .and_then(key)
-            .ok_or_else(|| wrong("this is no key; write one such as `alpn` or `key667`"))?;
+            .ok_or_else(|| wrong("invalid key; write one such as `alpn` or `key667`"))?;
         let value = value(key, text).ok_or_else(|| wrong(hint(key)))?;
         if value.len() > usize::from(u16::MAX) {
             return Err(wrong("a value has at most 65535 bytes"));
@@ -55,7 +55,7 @@ pub(crate) fn parse(tokens: &[Token<'_>]) -> Result<Vec<u8>, (usize, String)> {
     }
     params.sort_by_key(|(key, ..)| *key);
     if let Some([_, (key, _, at)]) = params.array_windows().find(|[a, b]| a.0 == b.0) {
-        return Err((*at, format!("`{}` stands here twice", show_key(*key))));
+        return Err((*at, format!("`{}` appears twice", show_key(*key))));
     }
     let has = |wanted| params.iter().any(|(key, ..)| *key == wanted);
     for (key, value, at) in &params {

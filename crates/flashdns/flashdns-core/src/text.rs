@@ -140,7 +140,7 @@ fn tokens(data: &str) -> Result<Vec<Token<'_>>, &'static str> {
             behind
         };
         if !rest.is_empty() && !rest.starts_with([' ', '\t']) {
-            return Err("there is no space behind a closing quote");
+            return Err("there is no space after a closing quote");
         }
         rest = rest.trim_start_matches([' ', '\t']);
     }
@@ -163,7 +163,7 @@ fn token(body: &str, quoted: bool) -> Result<(Vec<u8>, usize, bool), &'static st
             }
             0..=31 | 127 if byte != b'\t' => return Err("it must be one line without control characters"),
             b'(' | b')' | b';' | b'"' if !quoted => {
-                return Err("`(`, `)`, `;` and `\"` stand in quotes or behind `\\`");
+                return Err("`(`, `)`, `;` and `\"` must be quoted or escaped with `\\`");
             }
             b'\\' => {
                 let (value, used) = escape(text.get(at + 1..).unwrap_or(&[]))

@@ -117,7 +117,7 @@ pub struct Transfer {
 
 /// A signed zone cannot be signed now: there is nothing to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the zone is signed, and cannot be signed now")]
+#[error("the zone is signed, but its keys are unusable")]
 pub struct CannotSign;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

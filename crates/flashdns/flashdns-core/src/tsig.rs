@@ -296,20 +296,20 @@ pub enum ReplyError {
     #[error("the reply is not signed")]
     Unsigned,
     /// The other side did not accept the request's signature.
-    #[error("our signature is refused there: {}", error_name(*.0))]
+    #[error("the server rejected our signature: {}", error_name(*.0))]
     Refused(u16),
     /// It is signed by another key, or was changed on its way.
-    #[error("the reply's signature is not good")]
+    #[error("the reply's signature is invalid")]
     Signature,
     /// The clocks differ.
-    #[error("the reply was signed at another time: the clocks differ")]
+    #[error("the reply's signature time is out of range: the clocks differ")]
     Time,
 }
 
 fn error_name(code: u16) -> String {
     match code {
         16 => "BADSIG, the secrets differ".to_owned(),
-        17 => "BADKEY, it does not know the key".to_owned(),
+        17 => "BADKEY, unknown key".to_owned(),
         18 => "BADTIME, the clocks differ".to_owned(),
         other => format!("error {other}"),
     }

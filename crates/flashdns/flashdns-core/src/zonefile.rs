@@ -215,10 +215,10 @@ impl Reader<'_> {
             ("$ORIGIN", _) => Err(fault("write `$ORIGIN` and one domain name")),
             ("$TTL", _) => Err(fault("write `$TTL` and one number of seconds")),
             ("$INCLUDE", _) => Err(fault(
-                "`$INCLUDE` is refused: no other file is read; put its records in its place",
+                "`$INCLUDE` is not supported; paste the included records into the file",
             )),
-            ("$GENERATE", _) => Err(fault("`$GENERATE` is refused; write the records out")),
-            _ => Err(fault("this is no directive: there are `$ORIGIN` and `$TTL`")),
+            ("$GENERATE", _) => Err(fault("`$GENERATE` is not supported; write the records out")),
+            _ => Err(fault("unknown directive; only `$ORIGIN` and `$TTL` are supported")),
         }
     }
 
@@ -232,7 +232,7 @@ impl Reader<'_> {
         }
         let wire = name::read(token.raw, self.origin.wire());
         wire.and_then(|wire| DnsName::from_wire(&wire))
-            .map_err(|error| Fault::new(token.at, format!("`{:.80}` is not a name: {error}", token.raw)))
+            .map_err(|error| Fault::new(token.at, format!("invalid name `{:.80}`: {error}", token.raw)))
     }
 
     fn record(&mut self, entry: &Entry<'_>) -> Result<(), Fault> {
@@ -240,7 +240,7 @@ impl Reader<'_> {
         if let Some((first, rest)) = tokens.split_first().filter(|_| !entry.is_indented) {
             let owner = self.name(first)?;
             if !owner.is_within(self.apex) {
-                let reason = format!("`{owner}` does not lie in the zone `{}`", self.apex);
+                let reason = format!("`{owner}` is not in the zone `{}`", self.apex);
                 return Err(Fault::new(first.at, reason));
             }
             self.owner = Some(owner);
@@ -304,7 +304,7 @@ impl Reader<'_> {
             } else if owner == *self.apex {
                 soa = Some(set);
             } else {
-                let reason = format!("the SOA stands at `{owner}`; the zone is `{}`", self.apex);
+                let reason = format!("the SOA is at `{owner}`, but the zone is `{}`", self.apex);
                 return Err(Fault::new(at, reason));
             }
         }
@@ -353,18 +353,18 @@ fn conflict(
     let has = |sets: &[RrSet], rtype| sets.iter().any(|set| set.rtype() == rtype);
     if has(sets, Rtype::CNAME) && (sets.len() > 1 || owner == apex) {
         return Some(format!(
-            "at `{owner}` a CNAME and other records would stand together (RFC 1034, 3.6.2)"
+            "a CNAME cannot coexist with other records at `{owner}` (RFC 1034, 3.6.2)"
         ));
     }
     if has(sets, Rtype::DNAME) && has(sets, Rtype::NS) && owner != apex {
         return Some(format!(
-            "at `{owner}` a DNAME and NS would stand together (RFC 6672, 2.3)"
+            "a DNAME cannot coexist with NS records at `{owner}` (RFC 6672, 2.3)"
         ));
     }
     let mut above = owner.parent();
     while let Some(name) = above.filter(|name| name.is_within(apex)) {
         if names.get(&name).is_some_and(|sets| has(sets, Rtype::DNAME)) {
-            return Some(format!("`{owner}` lies below the DNAME `{name}` (RFC 6672, 2.4)"));
+            return Some(format!("`{owner}` is below the DNAME `{name}` (RFC 6672, 2.4)"));
         }
         above = name.parent();
     }

@@ -100,7 +100,7 @@ fn errors_say_where_and_what() {
     for (text, expected) in [
         (
             "a 60 A 1.2.3",
-            "line 2, column 8: `1.2.3` does not fit here: write one IPv4 address such as 192.0.2.1",
+            "line 2, column 8: unexpected `1.2.3`: write one IPv4 address such as 192.0.2.1",
         ),
         (
             "a 60 A",
@@ -117,7 +117,7 @@ fn errors_say_where_and_what() {
         ),
         (
             "a 60 TXT ( ( b ) )",
-            "line 2, column 12: a `(` stands inside of another",
+            "line 2, column 12: parentheses cannot be nested",
         ),
         ("a 60 TXT b )", "line 2, column 12: there is no `(` for this `)`"),
         (
@@ -126,7 +126,7 @@ fn errors_say_where_and_what() {
         ),
         (
             "a 60 TXT \"b\"c",
-            "line 2, column 13: there is no space behind a closing quote",
+            "line 2, column 13: there is no space after a closing quote",
         ),
         (
             "a 60 TXT b\"c\"",
@@ -134,15 +134,15 @@ fn errors_say_where_and_what() {
         ),
         (
             "$INCLUDE /etc/shadow",
-            "line 2, column 1: `$INCLUDE` is refused: no other file is read; put its records in its place",
+            "line 2, column 1: `$INCLUDE` is not supported; paste the included records into the file",
         ),
         (
             "$generate 0-4294967295 a$ A 192.0.2.1",
-            "line 2, column 1: `$GENERATE` is refused; write the records out",
+            "line 2, column 1: `$GENERATE` is not supported; write the records out",
         ),
         (
             "$X",
-            "line 2, column 1: this is no directive: there are `$ORIGIN` and `$TTL`",
+            "line 2, column 1: unknown directive; only `$ORIGIN` and `$TTL` are supported",
         ),
         ("a CH TXT b", "line 2, column 3: only class IN is served"),
         (
@@ -151,32 +151,32 @@ fn errors_say_where_and_what() {
         ),
         (
             "b.test. 60 A 192.0.2.1",
-            "line 2, column 1: `b.test.` does not lie in the zone `example.`",
+            "line 2, column 1: `b.test.` is not in the zone `example.`",
         ),
         (
             "a..b 60 A 192.0.2.1",
-            "line 2, column 1: `a..b` is not a name: a domain name must not have an empty label",
+            "line 2, column 1: invalid name `a..b`: a domain name must not have an empty label",
         ),
         (
             "a 60 CNAME b\na 60 A 192.0.2.1",
-            "line 3, column 6: at `a.example.` a CNAME and other records would stand together (RFC 1034, 3.6.2)",
+            "line 3, column 6: a CNAME cannot coexist with other records at `a.example.` (RFC 1034, 3.6.2)",
         ),
         (
             "@ 60 CNAME b",
-            "line 2, column 6: at `example.` a CNAME and other records would stand together (RFC 1034, 3.6.2)",
+            "line 2, column 6: a CNAME cannot coexist with other records at `example.` (RFC 1034, 3.6.2)",
         ),
         (
             "a 60 CNAME b\na 60 CNAME c",
             "line 2, column 6: the CNAME records of `a.example.` cannot be used: \
-             there is at most one record of this type at a name",
+             a name can have only one record of this type",
         ),
         (
             "a 60 DNAME b\nx.y.a 60 A 192.0.2.1",
-            "line 3, column 10: `x.y.a.example.` lies below the DNAME `a.example.` (RFC 6672, 2.4)",
+            "line 3, column 10: `x.y.a.example.` is below the DNAME `a.example.` (RFC 6672, 2.4)",
         ),
         (
             "a 60 DNAME b\na 60 NS c",
-            "line 3, column 6: at `a.example.` a DNAME and NS would stand together (RFC 6672, 2.3)",
+            "line 3, column 6: a DNAME cannot coexist with NS records at `a.example.` (RFC 6672, 2.3)",
         ),
         (
             "a 2147483648 A 192.0.2.1",
@@ -188,7 +188,7 @@ fn errors_say_where_and_what() {
         ),
         (
             "a 60 A \\# 3 c00002",
-            "line 2, column 8: the data does not have the form that its type demands",
+            "line 2, column 8: the data is invalid for its record type",
         ),
         (
             "a\u{1} 60 A 192.0.2.1",

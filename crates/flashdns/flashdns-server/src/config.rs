@@ -212,16 +212,16 @@ pub enum SettingsError {
         source: Option<NameError>,
     },
     /// An upstream is no address, or its zone no name.
-    #[error("`{0}` in `forward` is not an address such as 192.0.2.1:53, or not a zone's name")]
+    #[error("`{0}` in `forward` is neither an address such as 192.0.2.1:53 nor a zone name")]
     Upstream(String),
     /// The catalog zone's name is none, or within another zone.
-    #[error("`catalog_zone` `{0}` is not the name of a zone apart from the others; `catalog.invalid` is one")]
+    #[error("`catalog_zone` `{0}` is invalid or overlaps another zone; use a name such as `catalog.invalid`")]
     Catalog(String),
     /// A network that may transfer, or that is not limited, is none.
-    #[error("`allow_networks`, `exempt_networks` or `forward.networks` cannot be used")]
+    #[error("invalid `allow_networks`, `exempt_networks` or `forward.networks`")]
     Transfers(#[from] NetworkTextError),
     /// A network without a reverse zone.
-    #[error("`reverse_networks` cannot be used")]
+    #[error("invalid `reverse_networks`")]
     Network(#[from] NetworkError),
 }
 

@@ -202,7 +202,7 @@ pub(crate) async fn run(mut told: Told, tasks: Tasks) -> Result<(), TaskError> {
             Err(error) if !is_told => {
                 is_told = true;
                 let socket = told.socket.display();
-                tracing::warn!(%socket, error = %chain(&error), "nobody takes dnstap messages; trying again each second");
+                tracing::warn!(%socket, error = %chain(&error), "no dnstap receiver; retrying every second");
             }
             Err(_) => {}
         }
@@ -233,13 +233,13 @@ async fn begin(socket: &Path) -> io::Result<UnixStream> {
     stream.write_all(&control(READY, true)).await?;
     let (escape, length) = (stream.read_u32().await?, stream.read_u32().await?);
     if escape != 0 || !(4..=MAX_CONTROL).contains(&length) {
-        return Err(io::Error::other("the listener does not speak Frame Streams"));
+        return Err(io::Error::other("the receiver does not support Frame Streams"));
     }
     let kind = stream.read_u32().await?;
     let mut fields = vec![0; usize::try_from(length - 4).unwrap_or(0)];
     stream.read_exact(&mut fields).await?;
     if kind != ACCEPT || !fields.windows(CONTENT.len()).any(|part| part == CONTENT) {
-        return Err(io::Error::other("the listener does not take dnstap"));
+        return Err(io::Error::other("the receiver does not accept dnstap"));
     }
     stream.write_all(&control(START, true)).await?;
     Ok(stream)
@@ -253,7 +253,7 @@ impl Told {
             begun = timeout(PATIENCE, begin(&self.socket)) => begun,
         };
         let mut stream = begun.map_err(|_| io::ErrorKind::TimedOut)??;
-        tracing::info!(socket = %self.socket.display(), "dnstap messages are taken");
+        tracing::info!(socket = %self.socket.display(), "connected to the dnstap receiver");
         let (mut batch, mut out) = (Vec::with_capacity(BATCH), Vec::new());
         loop {
             let is_over = tokio::select! {

@@ -80,7 +80,7 @@ struct QueriesCollector(Arc<Queries>);
 
 impl Collector for QueriesCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
-        let help = "Packets received, by transport, response code and type asked for";
+        let help = "Packets received, by transport, response code and query type";
         let mut family = encoder.encode_descriptor("flashdns_queries", help, None, MetricType::Counter)?;
         for (transport, codes) in TRANSPORTS.iter().zip(&self.0.0) {
             for (code, classes) in codes.iter().enumerate() {
@@ -190,12 +190,12 @@ impl Metrics {
         registry.register_collector(Box::new(QueriesCollector(self.queries.clone())));
         registry.register(
             "flashdns_serial",
-            "Serial number that is served",
+            "Current zone serial",
             self.serial.clone(),
         );
         registry.register(
             "flashdns_names",
-            "Names in the tree that is served",
+            "Number of names served",
             self.names.clone(),
         );
         registry.register(
@@ -220,32 +220,32 @@ impl Metrics {
         );
         registry.register(
             "flashdns_tls_sessions",
-            "TLS sessions made for DNS",
+            "DNS-over-TLS sessions established",
             self.tls_sessions.clone(),
         );
         registry.register(
             "flashdns_send_failures",
-            "UDP replies that the system would not send",
+            "UDP responses that could not be sent",
             self.send_failures.clone(),
         );
         registry.register(
             "flashdns_limited",
-            "Replies over UDP above the rate, by what was done",
+            "Rate-limited UDP responses, by action",
             self.limited.clone(),
         );
         registry.register(
             "flashdns_cookies_good",
-            "Queries over UDP with a good cookie or signature",
+            "UDP queries with a valid cookie or signature",
             self.cookies_good.clone(),
         );
         registry.register(
             "flashdns_transfers",
-            "Transfers asked for, by what came of it",
+            "Zone transfer requests, by outcome",
             self.transfers.clone(),
         );
         registry.register(
             "flashdns_signatures_refused",
-            "Messages whose signature was not good",
+            "Messages with an invalid TSIG signature",
             self.signatures_refused.clone(),
         );
         registry.register(
@@ -260,7 +260,7 @@ impl Metrics {
         );
         registry.register(
             "flashdns_notify_unanswered",
-            "Times that a secondary answered no NOTIFY",
+            "NOTIFY messages that a secondary did not answer",
             self.notify_unanswered.clone(),
         );
         registry.register(
@@ -270,32 +270,32 @@ impl Metrics {
         );
         registry.register(
             "flashdns_refreshes",
-            "Looks at the primaries of copied zones, by what came of it",
+            "Secondary zone refreshes, by outcome",
             self.refreshes.clone(),
         );
         registry.register(
             "flashdns_forwarded",
-            "Questions about names that are kept elsewhere, by what came of it",
+            "Forwarded queries, by outcome",
             self.forwarded.clone(),
         );
         registry.register(
             "flashdns_dnstap_dropped",
-            "Messages that the dnstap listener did not take in time",
+            "dnstap messages dropped because the receiver was too slow",
             self.dnstap_dropped.clone(),
         );
         registry.register(
             "flashdns_signatures_made",
-            "Signatures of zones that were made",
+            "DNSSEC signatures generated",
             self.signatures_made.clone(),
         );
         registry.register(
             "flashdns_signatures_found",
-            "Signatures of zones that had been made before",
+            "DNSSEC signatures served from the cache",
             self.signatures_found.clone(),
         );
         registry.register(
             "flashdns_unsignable_zones",
-            "Zones that ought to be signed and cannot be",
+            "Signed zones whose keys are unusable",
             self.unsignable.clone(),
         );
     }

@@ -51,22 +51,22 @@ const PORT_ATTEMPTS: usize = 16;
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The configuration cannot be used.
-    #[error("the configuration cannot be used")]
+    #[error("invalid configuration")]
     Settings(#[from] SettingsError),
     /// The zones cannot be made from the configuration.
-    #[error("the zones cannot be made")]
+    #[error("cannot create the zones")]
     Zones(#[from] ZoneError),
     /// Certificate or key cannot be used.
-    #[error("the TLS identity cannot be used")]
+    #[error("cannot load the TLS identity")]
     Tls(#[from] TlsError),
     /// The file that seals TSIG secrets.
-    #[error("TSIG keys cannot be kept")]
+    #[error("cannot load the seal key")]
     Seal(#[from] SealError),
     /// A Chainfire endpoint is not an address.
-    #[error("the Chainfire endpoints cannot be used")]
+    #[error("invalid Chainfire endpoints")]
     Chainfire(#[source] chainfire_client::Error),
     /// A DNS port is taken.
-    #[error("cannot listen for DNS on {address}; `hearth doctor` says who holds the port")]
+    #[error("cannot listen for DNS on {address}; `hearth doctor` shows which process holds the port")]
     Dns {
         /// The address asked for.
         address: SocketAddr,
@@ -77,10 +77,10 @@ pub enum StartError {
     #[error(transparent)]
     Api(#[from] BindError),
     /// The system has no randomness.
-    #[error("cannot make secrets")]
+    #[error("cannot generate secrets")]
     Randomness(#[source] io::Error),
     /// The data folder cannot be made.
-    #[error("cannot make the data folder")]
+    #[error("cannot create the data directory")]
     Folder(#[source] io::Error),
 }
 
@@ -135,14 +135,14 @@ impl Server {
         let policy = AuthorizerConfig::new(&config.flashdns.aegis_url, &config.flashdns.domain);
         match persist::load(&folder) {
             Ok(Some(saved)) => {
-                tracing::info!(revision = saved.serial_revision, "answering from the last state");
+                tracing::info!(revision = saved.serial_revision, "answering from the saved state");
                 let parsed = parse_cache::load(&folder, &zones, &saved.entries);
                 state.restore(saved, parsed);
             }
             Ok(None) => {}
             Err(error) => {
                 let folder = folder.display();
-                tracing::error!(%folder, error = %chain(&error), "starting without the last state");
+                tracing::error!(%folder, error = %chain(&error), "starting without the saved state");
             }
         }
         let (mut udp, mut tcp, mut addresses) = (Vec::new(), Vec::new(), Vec::new());

@@ -253,7 +253,7 @@ impl App {
                 return Ok(());
             }
         }
-        tracing::warn!(zone = %update.zone(), "others keep changing what an update concerns");
+        tracing::warn!(zone = %update.zone(), "dynamic update failed: too many concurrent changes");
         Err(rcode::SERVFAIL)
     }
 

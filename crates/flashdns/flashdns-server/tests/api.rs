@@ -328,19 +328,19 @@ async fn impossible_requests_say_why() {
             "hearth.internal",
             json!({"name": "hearth.internal", "type": "NS", "data": "x."}),
             400,
-            "top of the zone",
+            "apex of the zone",
         ),
         (
             p,
             json!({"name": "b.p.hearth.internal", "type": "SOA", "data": "x."}),
             400,
-            "made by the server",
+            "managed by the server",
         ),
         (
             "hearth.internal",
             json!({"name": "hearth.internal", "type": "DNAME", "data": "x."}),
             400,
-            "top of the zone",
+            "apex of the zone",
         ),
         (
             p,
@@ -388,7 +388,7 @@ async fn impossible_requests_say_why() {
             p,
             json!({"name": "a.p.hearth.internal", "type": "CNAME", "data": "x."}),
             412,
-            "stand together",
+            "cannot coexist",
         ),
         (
             p,

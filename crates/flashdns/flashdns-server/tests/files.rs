@@ -245,7 +245,7 @@ async fn bad_input_changes_nothing_and_says_where() {
         (
             P,
             format!("{soa}a 60 CNAME b\na 60 TXT x"),
-            "a CNAME and other records would stand together",
+            "a CNAME cannot coexist with other records",
         ),
         (
             P,

@@ -157,7 +157,7 @@ async fn zones_of_other_servers_are_followed_and_forgotten_when_they_are_too_old
     let record = json!({"name": format!("x.{lasting}"), "type": "A", "data": "192.0.2.9"});
     let path = format!("/v1/zones/{lasting}/records");
     let (status, text) = world.call("POST", &path, Some(record)).await;
-    assert!(status == 412 && text.contains("kept at"), "{status} {text}");
+    assert!(status == 412 && text.contains("is a secondary zone"), "{status} {text}");
     let (_, text) = world.call("GET", "/v1/zones", None).await;
     let listed: Value = serde_json::from_str(&text).unwrap();
     let of_copies = listed["zones"].as_array().unwrap().iter();
@@ -201,15 +201,15 @@ async fn what_cannot_be_copied_is_said() {
     for (zone, why) in [
         (
             json!({"name": "a..b", "primaries": ["192.0.2.1"]}),
-            "not a zone's name",
+            "invalid zone name",
         ),
         (
             json!({"name": "x.hearth.internal", "primaries": ["192.0.2.1"]}),
-            "within one another",
+            "overlaps",
         ),
         (
             json!({"name": "10.in-addr.arpa", "primaries": ["192.0.2.1"]}),
-            "within one another",
+            "overlaps",
         ),
         (json!({"name": "a.example", "primaries": []}), "1 to 8"),
         (
@@ -350,7 +350,7 @@ async fn a_catalog_brings_its_zones() {
     world.same(&zone, &primary).await;
     let (status, text) = world.call("DELETE", &format!("/v1/zones/{zone}"), None).await;
     assert!(
-        status == 412 && text.contains("listed by a catalog"),
+        status == 412 && text.contains("member of a catalog"),
         "{status} {text}"
     );
     // After a restart without the primary, too.

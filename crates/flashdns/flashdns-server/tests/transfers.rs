@@ -225,7 +225,7 @@ async fn only_good_signatures_of_keys_for_transfers_get_a_zone() {
         ),
         (json!({"name": "d.", "secret": "AAAA"}), "16 to 128"),
         (json!({"name": "d.", "secret": "!"}), "base64"),
-        (json!({"name": "d..e"}), "not a key's name"),
+        (json!({"name": "d..e"}), "invalid key name"),
         (json!({"name": "."}), "needs a name"),
     ] {
         let (status, text) = call("POST", "/v1/keys", &world.root, Some(key)).await;

@@ -200,7 +200,7 @@ fn pair(item: &Item) -> kv::KvPair {
 fn described(error: &kv::KeyError) -> String {
     match &error.conflict {
         Some(conflict) => format!(
-            "somebody else writes to the database; stop them, and repeat (key `{}`)",
+            "another client is writing to the database; stop it and retry (key `{}`)",
             conflict.key.escape_ascii()
         ),
         None if !error.abort.is_empty() => error.abort.clone(),

@@ -114,7 +114,7 @@ impl<W: Write> Writer<W> {
     pub(super) fn add(&mut self, item: &Item) -> io::Result<()> {
         let place = (item.mode, item.key.clone());
         if self.last.as_ref().is_some_and(|last| *last >= place) {
-            return Err(io::Error::other("the stores gave keys out of order"));
+            return Err(io::Error::other("the stores returned keys out of order"));
         }
         self.last = Some(place);
         self.totals.count(item);

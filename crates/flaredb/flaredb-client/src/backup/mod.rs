@@ -37,13 +37,13 @@ pub enum BackupError {
     #[error("cannot read or write the file")]
     File(#[from] io::Error),
     /// It is something else.
-    #[error("the file is no backup of a FlareDB database")]
+    #[error("the file is not a FlareDB backup")]
     Foreign,
     /// A later release wrote it.
     #[error("the backup has format version {0}, but this build of Hearth reads only version {supported}", supported = format::FORMAT)]
     Format(u32),
     /// A part is missing at the end.
-    #[error("the file is not whole: it ends early")]
+    #[error("the file is truncated")]
     Cut,
     /// It is not what was written.
     #[error("the file is damaged: its checksum or its structure is wrong")]
@@ -80,7 +80,7 @@ impl Subject {
         let from = self.pd.hold(&request).await?;
         if ttl_s > 0 && from > ts {
             let why =
-                "the versions to be read are collected already; raise the placement driver's gc_life_time_s";
+                "the required versions were garbage-collected; raise the placement driver's gc_life_time_s";
             return Err(Error::Invalid(why.to_owned()));
         }
         Ok(())

@@ -103,11 +103,11 @@ pub enum Step {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RollError {
     /// A key of this role is already on its way.
-    #[error("a new key of this kind is already on its way; wait until it is active")]
+    #[error("a rollover of this key type is already in progress; wait until the new key is active")]
     Running,
     /// Resolvers may not know the key yet.
     #[error(
-        "the key {tag} is not ready: not every resolver may know it before {ready_s} (seconds since 1970)"
+        "the key {tag} is not ready: resolvers may not have it until {ready_s} (Unix time)"
     )]
     Early {
         /// The key.
@@ -116,13 +116,13 @@ pub enum RollError {
         ready_s: u64,
     },
     /// There is no such KSK waiting.
-    #[error("no key-signing key with the tag {0} waits for its DS")]
+    #[error("no KSK with the tag {0} is waiting for its DS")]
     NoKey(u16),
     /// The zone is being unsigned, or is not.
-    #[error("the zone is on its way to be unsigned")]
+    #[error("the zone is being unsigned")]
     Leaving,
     /// The DS is not to go.
-    #[error("the zone is not on its way to be unsigned")]
+    #[error("the zone is not being unsigned")]
     NotLeaving,
 }
 

@@ -92,9 +92,9 @@ pub(super) fn invalid(message: impl Into<String>) -> ApiError {
 pub(super) fn store_error(error: chainfire_client::Error) -> ApiError {
     let message = match error {
         chainfire_client::Error::UnknownOutcome { .. } => {
-            "the store did not say whether the change was made; list the records before trying again"
+            "Chainfire did not confirm the change; list the records before retrying"
         }
-        _ => "the store does not take changes at the moment; names are still answered",
+        _ => "Chainfire is not accepting writes; DNS queries are still answered",
     };
     let kind = match error.kind() {
         ErrorKind::DeadlineExceeded => ErrorKind::DeadlineExceeded,
@@ -102,7 +102,7 @@ pub(super) fn store_error(error: chainfire_client::Error) -> ApiError {
         _ => return ApiError::internal("changing the record", error),
     };
     ApiError::new(kind, message)
-        .hint("`hearth status` shows whether Chainfire answers")
+        .hint("check Chainfire with `hearth status`")
         .source(error)
 }
 
@@ -153,7 +153,7 @@ impl App {
     ) -> Result<DnsName, ApiError> {
         let zone: DnsName = name
             .parse()
-            .map_err(|error| invalid(format!("`{name}` is not a zone's name: {error}")))?;
+            .map_err(|error| invalid(format!("invalid zone name `{name}`: {error}")))?;
         if zone == self.zones.domain || self.zones.reverse.contains(&zone) {
             ctx.check(action, &ResourceRef::Root)?;
             return Ok(zone);
@@ -282,7 +282,7 @@ impl App {
                     .hint("names two or more labels below the domain belong to a project's zone"))
             }
             _ => Err(invalid(format!("`{parsed}` is not in the zone `{zone}`"))
-                .hint(format!("write the whole name, such as `www.{zone}`"))),
+                .hint(format!("use the fully qualified name, such as `www.{zone}`"))),
         }
     }
 
@@ -351,16 +351,16 @@ fn add(
     if rdatas.iter().any(|known| same_record(rtype, known, &rdata)) {
         return Err(ApiError::new(
             ErrorKind::AlreadyExists,
-            format!("`{name}` has this {shown} record already"),
+            format!("`{name}` already has this {shown} record"),
         ));
     }
     let has_alias = sets.iter().any(|set| set.rtype() == Rtype::CNAME);
     if (rtype == Rtype::CNAME && !sets.is_empty()) || (has_alias && rtype != Rtype::CNAME) {
         return Err(ApiError::new(
             ErrorKind::FailedPrecondition,
-            format!("at `{name}` a CNAME and other records would stand together"),
+            format!("a CNAME cannot coexist with other records at `{name}`"),
         )
-        .hint("delete the records that stand there first (RFC 1034, 3.6.2)"));
+        .hint("delete the existing records first (RFC 1034, 3.6.2)"));
     }
     rdatas.push(rdata);
     let set = RrSet::new(rtype, ttl_s, rdatas).map_err(|error| {
@@ -370,7 +370,7 @@ fn add(
     })?;
     if at.is_none() && sets.len() >= MAX_SETS_PER_NAME {
         return Err(invalid(format!(
-            "`{name}` has {MAX_SETS_PER_NAME} types, more are not stored"
+            "`{name}` has reached the limit of {MAX_SETS_PER_NAME} record types"
         )));
     }
     sets.retain(|old| old.rtype() != rtype);
@@ -383,9 +383,9 @@ fn remove(sets: &mut Vec<RrSet>, name: &DnsName, rtype: Rtype, rdata: Option<&[u
         let shown = text::show_type(rtype);
         ApiError::new(
             ErrorKind::NotFound,
-            format!("`{name}` has no such {shown} record that was stored"),
+            format!("`{name}` has no such stored {shown} record"),
         )
-        .hint("records of running VMs go with the VM")
+        .hint("a VM's records are removed when the VM stops")
     };
     let at = sets
         .iter()

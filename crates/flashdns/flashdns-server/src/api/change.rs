@@ -63,7 +63,7 @@ impl App {
     ) -> Result<Option<Done>, ApiError> {
         if names.len() > MAX_CHANGED_NAMES {
             return Err(invalid(format!(
-                "one change may concern {MAX_CHANGED_NAMES} names; this one has {}",
+                "a change may affect at most {MAX_CHANGED_NAMES} names; this one affects {}",
                 names.len()
             )));
         }
@@ -89,7 +89,7 @@ impl App {
             }
             let mut ops = self.ops(zone, &edits).await?;
             let noted = self.noted(edits, author);
-            let (notes, id) = noted.map_err(|error| ApiError::internal("noting the change", error))?;
+            let (notes, id) = noted.map_err(|error| ApiError::internal("recording the change", error))?;
             ops.extend(notes);
             let done = self.store.txn(Txn::new().when(unchanged).then(ops)).await;
             let done = done.map_err(store_error)?;
@@ -100,7 +100,7 @@ impl App {
         }
         Err(ApiError::new(
             ErrorKind::Conflict,
-            format!("others keep changing names of `{zone}`"),
+            format!("too many concurrent changes to `{zone}`"),
         )
         .hint("try again"))
     }
@@ -116,7 +116,7 @@ impl App {
             }
             if edit.after.len() > MAX_SETS_PER_NAME {
                 return Err(invalid(format!(
-                    "`{}` has {MAX_SETS_PER_NAME} types, more are not stored",
+                    "`{}` exceeds the limit of {MAX_SETS_PER_NAME} record types",
                     edit.name
                 )));
             }
@@ -127,14 +127,14 @@ impl App {
             ops.push(Op::put(&key, value));
         }
         if size > MAX_BYTES {
-            return Err(invalid("the records of one change are together at most 1 MiB"));
+            return Err(invalid("the records of one change must not exceed 1 MiB"));
         }
         if added > 0 && self.names(zone, None, 0).await?.stored + added > MAX_NAMES_PER_ZONE {
             return Err(ApiError::new(
                 ErrorKind::ResourceExhausted,
-                format!("the zone `{zone}` has {MAX_NAMES_PER_ZONE} names, more are not stored"),
+                format!("the zone `{zone}` has reached the limit of {MAX_NAMES_PER_ZONE} names"),
             )
-            .hint("delete records that are not needed"));
+            .hint("delete unused records"));
         }
         Ok(ops)
     }
@@ -173,13 +173,13 @@ impl App {
                 ErrorKind::NotFound,
                 format!("the zone `{zone}` has no change `{id}` in its history"),
             )
-            .hint("`hearth dns history ZONE` lists them; the last thousand are kept")
+            .hint("list changes with `hearth dns history ZONE`; the last 1000 are retained")
         })?;
         let change = found.map_err(|error| ApiError::internal("reading the history", error))?;
         let Some(edits) = change.edits else {
             return Err(ApiError::new(
                 ErrorKind::FailedPrecondition,
-                format!("the change `{id}` was too large to be kept: it cannot be taken back"),
+                format!("the change `{id}` cannot be undone: it was too large to record in full"),
             ));
         };
         let names: BTreeSet<DnsName> = edits.iter().map(|edit| edit.name.clone()).collect();
@@ -190,7 +190,7 @@ impl App {
         let done = self.change_names(&author, &zone, &names, |names| back(names, &edits, id));
         let done = done
             .await?
-            .ok_or_else(|| invalid("that change changed nothing"))?;
+            .ok_or_else(|| invalid("that change had no effect, so there is nothing to undo"))?;
         tracing::info!(
             actor = ctx.actor().name(), request = ctx.request_id(), %zone, undone = id, id = done.id,
             revision = done.revision, "change undone"
@@ -223,7 +223,7 @@ fn back(names: &mut Names, edits: &[Edit], id: &str) -> Result<(), ApiError> {
                 ErrorKind::FailedPrecondition,
                 format!("`{}` was changed again after the change `{id}`", edit.name),
             )
-            .hint("take the later changes back first, or change the records by hand; nothing was changed"));
+            .hint("undo the later changes first, or edit the records directly; nothing was changed"));
         }
         now.clone_from(&edit.before);
     }
@@ -234,7 +234,7 @@ fn check_id(id: &str) -> Result<(), ApiError> {
     if id.len() == 20 && id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Ok(());
     }
-    Err(invalid(format!("`{id}` is not the id of a change")).hint("`hearth dns history ZONE` shows them"))
+    Err(invalid(format!("invalid change ID `{id}`")).hint("list change IDs with `hearth dns history ZONE`"))
 }
 
 fn shown(change: Change) -> ZoneChange {

@@ -26,18 +26,18 @@ fn broken(error: DnssecError) -> ApiError {
 }
 
 fn no_seal_key() -> ApiError {
-    ApiError::new(ErrorKind::FailedPrecondition, "this cluster keeps no keys")
-        .hint("the operator sets `seal_key_file` in the `[flashdns]` table of every FlashDNS")
+    ApiError::new(ErrorKind::FailedPrecondition, "DNSSEC is unavailable: no seal key is configured")
+        .hint("set `seal_key_file` in the `[flashdns]` table of every FlashDNS server")
 }
 
 fn refused(error: RollError) -> ApiError {
     let refused = ApiError::new(ErrorKind::FailedPrecondition, error.to_string());
-    refused.hint("`hearth dns keys ZONE` shows where the zone's keys stand")
+    refused.hint("check the state of the zone's keys with `hearth dns keys ZONE`")
 }
 
 fn not_signed(zone: &DnsName) -> ApiError {
     ApiError::new(ErrorKind::NotFound, format!("the zone `{zone}` is not signed"))
-        .hint("`hearth dns sign ZONE` signs it")
+        .hint("sign it with `hearth dns sign ZONE`")
 }
 
 impl App {
@@ -48,8 +48,8 @@ impl App {
             return Ok(zone);
         }
         Err(
-            invalid(format!("`{zone}` is a part of the zone `{}`", self.zones.domain))
-                .hint("that one is signed as a whole"),
+            invalid(format!("`{zone}` is part of the zone `{}`", self.zones.domain))
+                .hint("sign that zone instead; its signatures cover the project zones"),
         )
     }
 
@@ -105,7 +105,7 @@ impl App {
         if !done.succeeded {
             return Err(ApiError::new(
                 ErrorKind::AlreadyExists,
-                format!("the zone `{zone}` is signed already"),
+                format!("the zone `{zone}` is already signed"),
             ));
         }
         tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "zone signed");
@@ -124,7 +124,7 @@ impl App {
             self.served(done.revision).await;
             return Ok(());
         }
-        let left = self.change_keys(ctx, &zone, "zone is to be unsigned", |stored| {
+        let left = self.change_keys(ctx, &zone, "unsigning started", |stored| {
             let mut keys = stored.keys();
             keys.leave().map_err(refused)?;
             stored.set(&keys);
@@ -145,7 +145,7 @@ impl App {
             KeyRole::Zsk => Role::Zsk,
         };
         let (sealer, now_s) = (self.sealer()?, self.clock.now_s());
-        self.change_keys(ctx, &zone, "key made", |stored| {
+        self.change_keys(ctx, &zone, "rollover started", |stored| {
             let mut keys = stored.keys();
             keys.may_roll(role).map_err(refused)?;
             let made = stored.add(&zone, role, sealer).map_err(broken)?;
@@ -164,7 +164,7 @@ impl App {
     ) -> Result<SignedZone, ApiError> {
         let zone = self.signable(ctx, "dns.zone.sign", zone)?;
         let now_s = self.clock.now_s();
-        self.change_keys(ctx, &zone, "DS noted", |stored| {
+        self.change_keys(ctx, &zone, "DS confirmed", |stored| {
             let mut keys = stored.keys();
             let done = match tag {
                 Some(tag) => keys.ds_seen(tag, now_s, &self.timing),
@@ -196,14 +196,14 @@ impl App {
             let done = self.store.txn(Txn::new().when([unchanged]).then([op])).await;
             let done = done.map_err(store_error)?;
             if done.succeeded {
-                tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, what, "zone's keys changed");
+                tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, what, "DNSSEC keys changed");
                 self.served(done.revision).await;
                 return self.shown(zone, &stored);
             }
         }
         Err(ApiError::new(
             ErrorKind::Conflict,
-            format!("others keep changing the keys of `{zone}`"),
+            format!("too many concurrent changes to the keys of `{zone}`"),
         )
         .hint("try again"))
     }

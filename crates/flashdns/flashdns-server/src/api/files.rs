@@ -157,7 +157,7 @@ impl App {
                 None => {
                     return Err(ApiError::new(
                         ErrorKind::Conflict,
-                        format!("others keep changing the zone `{zone}`; nothing was imported"),
+                        format!("too many concurrent changes to the zone `{zone}`; nothing was imported"),
                     )
                     .hint("try again"));
                 }
@@ -249,7 +249,7 @@ impl App {
             let unchanged = Compare::mod_revision(&prefix).of_prefix().less(revision + 1);
             let edits = step.iter().map(|step| step.edit.clone()).collect();
             let noted = self.noted(edits, author);
-            let (notes, _) = noted.map_err(|error| ApiError::internal("noting the change", error))?;
+            let (notes, _) = noted.map_err(|error| ApiError::internal("recording the change", error))?;
             let ops = step.iter().map(Step::op).chain(notes);
             let txn = Txn::new().when([unchanged]).then(ops);
             let reply = self.store.txn(txn).await.map_err(|error| {
@@ -277,11 +277,11 @@ fn broken_off(zone: &DnsName, made: usize, all: usize, kind: ErrorKind) -> ApiEr
     ApiError::new(
         kind,
         format!(
-            "the import into `{zone}` broke off after {made} of {all} transactions; each name is as a whole as it \
-             was or as the file has it"
+            "the import into `{zone}` stopped after {made} of {all} transactions; each name has either its old \
+             records or those in the file"
         ),
     )
-    .hint("import the same file again: that completes it")
+    .hint("import the same file again to complete it")
 }
 
 /// Whether sets that are stored are those of the file, in whatever order.
@@ -320,9 +320,9 @@ fn wanted(zones: &Zones, zone: &DnsName, file: &str) -> Result<Wanted, ApiError>
         match zones.zone_of(name) {
             Some(owner) if owner == *zone => zones.refuse(zone, name, rtype),
             Some(owner) => Err(format!(
-                "`{name}` belongs to the zone `{owner}`: its records go into a file of that zone"
+                "`{name}` belongs to the zone `{owner}`: import it into that zone"
             )),
-            None => Err(format!("`{name}` is in none of the zones served here")),
+            None => Err(format!("`{name}` is not in any zone served here")),
         }
     };
     let read = ZoneFile::read_if(file, zone, &mut rule);
@@ -351,7 +351,7 @@ fn check_limits(zone: &DnsName, names: &Names) -> Result<(), ApiError> {
         return Err(ApiError::new(
             ErrorKind::ResourceExhausted,
             format!(
-                "the file has {} names for the zone `{zone}`; at most {MAX_NAMES_PER_ZONE} are stored",
+                "the file has {} names for the zone `{zone}`; the limit is {MAX_NAMES_PER_ZONE}",
                 names.len()
             ),
         ));
@@ -359,14 +359,14 @@ fn check_limits(zone: &DnsName, names: &Names) -> Result<(), ApiError> {
     for (name, sets) in names {
         if sets.len() > MAX_SETS_PER_NAME {
             return Err(invalid(format!(
-                "`{name}` has {} types; at most {MAX_SETS_PER_NAME} are stored",
+                "`{name}` has {} record types; the limit is {MAX_SETS_PER_NAME}",
                 sets.len()
             )));
         }
         let size = record::value(sets).map_or(usize::MAX, |value| value.len());
         if size > MAX_TXN_BYTES / 2 {
             return Err(invalid(format!(
-                "the records of `{name}` are too large to be stored together"
+                "the records of `{name}` exceed the size limit for one name"
             )));
         }
     }

@@ -29,7 +29,7 @@ fn shown(name: &DnsName, known: &KnownKey) -> Key {
 fn parse_name(name: &str) -> Result<DnsName, ApiError> {
     let parsed: DnsName = name
         .parse()
-        .map_err(|error| invalid(format!("`{name}` is not a key's name: {error}")))?;
+        .map_err(|error| invalid(format!("invalid key name `{name}`: {error}")))?;
     if parsed == DnsName::root() {
         return Err(invalid("a key needs a name, such as `office.example`"));
     }
@@ -56,13 +56,13 @@ impl App {
 
     pub(super) async fn create_key(&self, ctx: &OpContext, new: NewKey) -> Result<MadeKey, ApiError> {
         let sealer = self.sealer.as_ref().ok_or_else(|| {
-            ApiError::new(ErrorKind::FailedPrecondition, "this cluster keeps no TSIG keys")
-                .hint("the operator sets `seal_key_file` in the `[flashdns]` table of every FlashDNS")
+            ApiError::new(ErrorKind::FailedPrecondition, "TSIG keys are unavailable: no seal key is configured")
+                .hint("set `seal_key_file` in the `[flashdns]` table of every FlashDNS server")
         })?;
         let name = parse_name(&new.name)?;
         let algorithm = Algorithm::named(&new.algorithm).ok_or_else(|| {
             let known = Algorithm::ALL.map(Algorithm::name).join(", ");
-            invalid(format!("the algorithm `{}` is none of {known}", new.algorithm))
+            invalid(format!("unsupported algorithm `{}`; use one of {known}", new.algorithm))
         })?;
         if new.transfer {
             ctx.check("dns.record.list", &ResourceRef::Root)?;
@@ -72,9 +72,9 @@ impl App {
         if ring.values().filter(|known| known.owner == *subject).count() >= MAX_KEYS_PER_OWNER {
             return Err(ApiError::new(
                 ErrorKind::ResourceExhausted,
-                format!("you have {MAX_KEYS_PER_OWNER} keys, more are not kept"),
+                format!("you have reached the limit of {MAX_KEYS_PER_OWNER} TSIG keys"),
             )
-            .hint("delete keys that are not used"));
+            .hint("delete unused keys"));
         }
         let secret = secret(algorithm, new.secret.as_deref())?;
         let owner = (subject, ctx.actor().name());
@@ -88,7 +88,7 @@ impl App {
         if !done.succeeded {
             return Err(ApiError::new(
                 ErrorKind::AlreadyExists,
-                format!("there is a key `{name}` already"),
+                format!("the key `{name}` already exists"),
             ));
         }
         tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %name, transfer = new.transfer, "key created");
@@ -120,14 +120,14 @@ fn secret(algorithm: Algorithm, given: Option<&str>) -> Result<Vec<u8>, ApiError
     let Some(given) = given else {
         let mut secret = vec![0; algorithm.length()];
         rand::fill(&mut secret)
-            .map_err(|_| ApiError::internal("making the key", std::io::Error::other("no randomness")))?;
+            .map_err(|_| ApiError::internal("creating the key", std::io::Error::other("no randomness")))?;
         return Ok(secret);
     };
     let secret = STANDARD.decode(given);
-    let secret = secret.map_err(|_| invalid("the secret is not base64"))?;
+    let secret = secret.map_err(|_| invalid("the secret is not valid base64"))?;
     if !(MIN_SECRET..=MAX_SECRET).contains(&secret.len()) {
         return Err(invalid(format!(
-            "a secret has {MIN_SECRET} to {MAX_SECRET} bytes; this one has {}",
+            "the secret must be {MIN_SECRET} to {MAX_SECRET} bytes long, but is {}",
             secret.len()
         )));
     }

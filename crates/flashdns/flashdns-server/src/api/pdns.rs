@@ -105,8 +105,8 @@ impl FromRequestParts<App> for Caller {
 
     async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Self, Failed> {
         let unknown = || {
-            let error = ApiError::new(ErrorKind::Unauthenticated, "the API key is not one that is known");
-            Failed(error.hint("send `X-API-Key: NAME:SECRET` of a key made by `hearth dns key create`"))
+            let error = ApiError::new(ErrorKind::Unauthenticated, "invalid API key");
+            Failed(error.hint("send `X-API-Key: NAME:SECRET` with a key from `hearth dns key create`"))
         };
         let given = parts.headers.get(API_KEY).and_then(|value| value.to_str().ok());
         let (name, secret) = given
@@ -188,7 +188,7 @@ async fn zones(
 
 fn fixed(what: &str) -> Failed {
     let error = ApiError::new(ErrorKind::InvalidArgument, format!("zones are not {what} here"));
-    Failed(error.hint("they come with projects and with the server's configuration"))
+    Failed(error.hint("zones are defined by projects and by the server's configuration"))
 }
 
 async fn make_zone(
@@ -202,7 +202,7 @@ async fn make_zone(
     match app.zone(&ctx, "dns.zone.get", name) {
         Ok(zone) => Err(Failed(ApiError::new(
             ErrorKind::AlreadyExists,
-            format!("there is a zone `{zone}` already"),
+            format!("the zone `{zone}` already exists"),
         ))),
         Err(_) => Err(fixed("made")),
     }
@@ -309,7 +309,7 @@ async fn read(app: &App, zone: &DnsName, patch: &Patch) -> Result<Vec<SetChange>
         let name: DnsName = rrset
             .name
             .parse()
-            .map_err(|error| invalid(format!("`{}` is not a name: {error}", rrset.name)))?;
+            .map_err(|error| invalid(format!("invalid name `{}`: {error}", rrset.name)))?;
         let rtype = text::parse_type(&rrset.rtype).map_err(|error| invalid(error.to_string()))?;
         let set = match (rrset.changetype, rrset.records.as_deref()) {
             (ChangeType::Delete, _) | (ChangeType::Replace, Some([])) => None,
@@ -333,7 +333,7 @@ async fn read(app: &App, zone: &DnsName, patch: &Patch) -> Result<Vec<SetChange>
             }
             app.zones.refuse(zone, &name, rtype).map_err(invalid)?;
             return Err(invalid(format!(
-                "the {} records of `{name}` are made by the server",
+                "the {} records of `{name}` are managed by the server",
                 rrset.rtype
             )));
         }
@@ -365,7 +365,7 @@ fn new_set(
     for record in records {
         if record.disabled == Some(true) {
             return Err(
-                invalid(format!("a record of `{name}` is disabled; such are not kept")).hint("leave it out"),
+                invalid(format!("a record of `{name}` is disabled; disabled records are not supported")).hint("leave it out"),
             );
         }
         let rdata = text::parse_rdata(rtype, &record.content);

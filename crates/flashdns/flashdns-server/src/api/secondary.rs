@@ -52,9 +52,9 @@ impl App {
         let primary = copies.get(zone)?.definition.primaries.first()?;
         let refused = ApiError::new(
             ErrorKind::FailedPrecondition,
-            format!("`{zone}` is a copy: its records are kept at {primary}"),
+            format!("`{zone}` is a secondary zone; its primary is {primary}"),
         );
-        Some(refused.hint("change them there; they come here by themselves"))
+        Some(refused.hint("change the records on the primary; they are transferred automatically"))
     }
 
     pub(super) async fn create_zone(&self, ctx: &OpContext, new: NewZone) -> Result<Zone, ApiError> {
@@ -71,9 +71,9 @@ impl App {
         if !done.succeeded {
             return Err(ApiError::new(
                 ErrorKind::AlreadyExists,
-                format!("there is a zone `{zone}` already"),
+                format!("the zone `{zone}` already exists"),
             )
-            .hint("to copy it from elsewhere, delete it first"));
+            .hint("to change its primaries, delete the zone first"));
         }
         tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "secondary zone created");
         self.served(done.revision).await;
@@ -85,25 +85,25 @@ impl App {
         let zone: DnsName = new
             .name
             .parse()
-            .map_err(|error| invalid(format!("`{}` is not a zone's name: {error}", new.name)))?;
+            .map_err(|error| invalid(format!("invalid zone name `{}`: {error}", new.name)))?;
         if let Some(ours) = self.zones.overlap(&zone) {
             return Err(invalid(format!(
-                "`{zone}` and `{ours}`, which is kept here, lie within one another"
+                "`{zone}` overlaps the primary zone `{ours}`"
             ))
-            .hint("only zones apart from those kept here can be copied"));
+            .hint("a secondary zone must not contain, or be inside, another zone"));
         }
         let copies = self.copies.load();
         let is_around =
             |other: &&DnsName| **other != zone && (other.is_within(&zone) || zone.is_within(other));
         if let Some(other) = copies.keys().find(is_around) {
             return Err(invalid(format!(
-                "`{zone}` and `{other}`, which is copied already, lie within one another"
+                "`{zone}` overlaps the secondary zone `{other}`"
             )));
         }
         if copies.len() >= MAX_ZONES {
             return Err(ApiError::new(
                 ErrorKind::ResourceExhausted,
-                format!("{MAX_ZONES} zones are copied, more are not"),
+                format!("the limit of {MAX_ZONES} secondary zones is reached"),
             ));
         }
         let addresses = new.primaries.iter().map(|text| {
@@ -117,15 +117,15 @@ impl App {
         let mut seen = BTreeSet::new();
         primaries.retain(|primary| seen.insert(*primary));
         if !(1..=MAX_PRIMARIES).contains(&primaries.len()) {
-            return Err(invalid(format!("a zone has 1 to {MAX_PRIMARIES} primaries")));
+            return Err(invalid(format!("a secondary zone needs 1 to {MAX_PRIMARIES} primaries")));
         }
         let key = new.key.as_deref().map(str::parse::<DnsName>).transpose();
-        let key = key.map_err(|error| invalid(format!("the key's name is none: {error}")))?;
+        let key = key.map_err(|error| invalid(format!("invalid key name: {error}")))?;
         if let Some(name) = &key
             && !self.keys.load().contains_key(name)
         {
             return Err(invalid(format!("there is no key `{name}`"))
-                .hint("`hearth dns key create NAME --secret-stdin` takes the secret that the primary has"));
+                .hint("import the primary's secret with `hearth dns key create NAME --secret-stdin`"));
         }
         let definition = SecondaryConfig {
             since: 0,
@@ -140,10 +140,10 @@ impl App {
         ctx.check("dns.record.delete", &ResourceRef::Root)?;
         let zone: DnsName = zone
             .parse()
-            .map_err(|error| invalid(format!("`{zone}` is not a zone's name: {error}")))?;
+            .map_err(|error| invalid(format!("invalid zone name `{zone}`: {error}")))?;
         if self.zones.zone_of(&zone).is_some() {
-            return Err(invalid(format!("`{zone}` is kept here"))
-                .hint("such zones come and go with projects and with the server's configuration"));
+            return Err(invalid(format!("`{zone}` is not a secondary zone"))
+                .hint("primary zones are defined by projects and by the server's configuration"));
         }
         let done = self
             .store
@@ -151,14 +151,14 @@ impl App {
             .await
             .map_err(store_error)?;
         if done.deleted == 0 && self.copies.load().contains_key(&zone) {
-            let refused = format!("`{zone}` is listed by a catalog zone that is copied here");
+            let refused = format!("`{zone}` is a member of a catalog zone");
             return Err(ApiError::new(ErrorKind::FailedPrecondition, refused)
-                .hint("it goes when the catalog no longer lists it, or with the catalog"));
+                .hint("remove it from the catalog on the primary, or delete the catalog zone"));
         }
         if done.deleted == 0 {
             return Err(
-                ApiError::new(ErrorKind::NotFound, format!("no zone `{zone}` is copied here"))
-                    .hint("`hearth dns zones` lists them"),
+                ApiError::new(ErrorKind::NotFound, format!("secondary zone `{zone}` not found"))
+                    .hint("list zones with `hearth dns zones`"),
             );
         }
         tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "secondary zone deleted");

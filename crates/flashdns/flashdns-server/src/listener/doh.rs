@@ -68,7 +68,7 @@ async fn by_get(
         Ok(query) if query.len() <= MAX_QUERY => answer(&shared, &query, remote).await,
         Ok(_) => refused(
             StatusCode::URI_TOO_LONG,
-            "the query is longer than a query can be",
+            "the query is too long",
         ),
         Err(_) => refused(
             StatusCode::BAD_REQUEST,
@@ -86,7 +86,7 @@ async fn by_post(
     if headers.get(CONTENT_TYPE).is_none_or(|given| given != MESSAGE) {
         return refused(
             StatusCode::UNSUPPORTED_MEDIA_TYPE,
-            "the body has to be application/dns-message",
+            "the body must be application/dns-message",
         );
     }
     answer(&shared, &query, remote).await
@@ -119,7 +119,7 @@ async fn answer(shared: &ServerContext, query: &[u8], remote: SocketAddr) -> Res
     };
     shared.metrics.queries.count(Transport::Tcp, outcome);
     if outcome == Outcome::Silence || reply.is_empty() {
-        return refused(StatusCode::BAD_REQUEST, "that is not a DNS query");
+        return refused(StatusCode::BAD_REQUEST, "not a DNS query");
     }
     shared.note(&client, &reply);
     let fresh = format!("max-age={}", flashdns_core::freshness(&reply));

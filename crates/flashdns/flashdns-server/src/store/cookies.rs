@@ -70,7 +70,7 @@ pub(crate) enum SecretsError {
     Record(#[from] RecordError),
     #[error("there is no seal key; set `seal_key_file`")]
     NoSealKey,
-    #[error("a secret cannot be unsealed, or there is none")]
+    #[error("the cookie secrets are missing or cannot be decrypted")]
     Sealed,
 }
 
@@ -179,7 +179,7 @@ async fn roll(client: &Client, sealer: &Sealer, now_s: u64) -> Result<(), TaskEr
     client
         .txn(Txn::new().when([unchanged]).then([Op::put(KEY, value)]))
         .await?;
-    tracing::info!("a new secret for DNS cookies was made");
+    tracing::info!("rotated the DNS cookie secret");
     Ok(())
 }
 

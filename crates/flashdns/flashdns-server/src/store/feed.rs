@@ -66,7 +66,7 @@ async fn forever(client: &Client, events: &mpsc::Sender<Event>) {
         };
         // Once per outage; answers go on from what is known.
         if pause == FIRST_PAUSE {
-            tracing::warn!(error = %chain(&error), "cannot follow Chainfire");
+            tracing::warn!(error = %chain(&error), "cannot watch Chainfire");
         }
         // The loop's condition says whether anybody listens.
         let _ = events.send(Event::Live([false; 2])).await;
@@ -183,7 +183,7 @@ async fn once(client: &Client, events: &mpsc::Sender<Event>, pause: &mut Duratio
             (base, entries)
         }
         None => {
-            tracing::info!("the store does not tell the last changes: other servers get whole zones");
+            tracing::info!("recent history is unavailable in Chainfire; secondaries get full transfers");
             // What came after the lists is told again, without what came before.
             drop(changes);
             lines = Source::ALL.map(|source| SourceWatch::new(client, source, listed[source as usize]));
@@ -323,7 +323,7 @@ pub(crate) async fn keep_mark(
         let revision = *due.borrow_and_update();
         if let Err(error) = write_mark(&client, revision).await {
             // The next deletion or list makes it due again.
-            tracing::warn!(error = %chain(&error), "the serial's mark could not be written");
+            tracing::warn!(error = %chain(&error), "cannot write the serial marker");
         }
     }
 }
@@ -346,7 +346,7 @@ pub(crate) async fn settle(
         asked.mark_unchanged();
         let mut pause = FIRST_PAUSE;
         while let Err(error) = client.put(SETTLE_KEY, "").await {
-            tracing::warn!(error = %chain(&error), "the serial cannot be settled yet");
+            tracing::warn!(error = %chain(&error), "cannot synchronize the serial yet");
             tokio::select! {
                 () = tasks.stopping() => return Ok(()),
                 () = tokio::time::sleep(pause) => {}

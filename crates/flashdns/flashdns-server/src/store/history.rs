@@ -99,17 +99,17 @@ pub(crate) struct Change {
 /// Why an entry cannot be read or written.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HistoryError {
-    #[error("the entry is not a change")]
+    #[error("the history entry is invalid")]
     Json(#[from] serde_json::Error),
     #[error(transparent)]
     Version(#[from] VersionError),
     #[error(transparent)]
     Record(#[from] RecordError),
-    #[error("the entry holds something that is no name")]
+    #[error("the history entry has an invalid name")]
     Name(#[from] flashdns_core::name::NameError),
-    #[error("the system gives no randomness")]
+    #[error("no system randomness")]
     Randomness,
-    #[error("the entry's key is not one")]
+    #[error("the history entry has an invalid key")]
     Key,
 }
 
@@ -219,7 +219,7 @@ pub(crate) async fn list(
         Ok(change) => Some(change),
         Err(error) => {
             let key = String::from_utf8_lossy(&kv.key);
-            tracing::warn!(%key, error = %chain(&error), "an entry of the history cannot be read");
+            tracing::warn!(%key, error = %chain(&error), "cannot read a history entry");
             None
         }
     };

@@ -70,7 +70,7 @@ pub(crate) type Keyring = HashMap<DnsName, KnownKey>;
 /// Why a stored key cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum KeyError {
-    #[error("the key's name has not its one spelling")]
+    #[error("the key name is not in canonical form")]
     Name,
     #[error(transparent)]
     Record(#[from] RecordError),
@@ -78,11 +78,11 @@ pub(crate) enum KeyError {
     Json(#[from] serde_json::Error),
     #[error(transparent)]
     Version(#[from] VersionError),
-    #[error("the algorithm `{0}` is not known")]
+    #[error("unknown algorithm `{0}`")]
     Algorithm(String),
     #[error("there is no seal key; set `seal_key_file`")]
     NoSealKey,
-    #[error("the secret cannot be unsealed: the seal key is another one, or the record is damaged")]
+    #[error("cannot decrypt the secret: wrong seal key, or the record is corrupt")]
     Sealed,
 }
 

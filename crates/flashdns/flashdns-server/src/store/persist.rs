@@ -86,11 +86,11 @@ impl SavedAsJson {
 /// Why there is no saved state.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LoadError {
-    #[error("the file of the last state cannot be read")]
+    #[error("cannot read the state file")]
     Read(#[source] io::Error),
-    #[error("the file of the last state is damaged ({0})")]
+    #[error("the state file is corrupt ({0})")]
     Damaged(&'static str),
-    #[error("the file of the last state was written by another version")]
+    #[error("the state file was written by another version")]
     Foreign,
 }
 

@@ -45,7 +45,7 @@ pub(crate) fn zone_prefix(zone: &DnsName) -> String {
 /// Why a stored key or value cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RecordError {
-    #[error("the key has not the form `{ZONES}ZONE/names/NAME`")]
+    #[error("the key does not have the form `{ZONES}ZONE/names/NAME`")]
     Key,
     #[error("the key holds no domain name")]
     Name(#[from] NameError),
@@ -53,9 +53,9 @@ pub(crate) enum RecordError {
     Json(#[from] serde_json::Error),
     #[error(transparent)]
     Version(#[from] VersionError),
-    #[error("the value holds something other than hexadecimal digits")]
+    #[error("the value is not hexadecimal")]
     Hex,
-    #[error("the value holds records that do not go together")]
+    #[error("the value holds an invalid record set")]
     Set(#[from] RrSetError),
     #[error("the value holds a type twice, or a CNAME beside other records")]
     Together,

@@ -28,7 +28,7 @@ pub enum SealError {
         source: std::io::Error,
     },
     /// The file is not a seal key.
-    #[error("the seal key `{path}` has {length} bytes; it must have 32 random ones")]
+    #[error("the seal key `{path}` has {length} bytes; it must be 32 random bytes")]
     Length {
         /// The file.
         path: PathBuf,

@@ -60,15 +60,15 @@ struct StoredSecondary {
 /// Why a stored definition cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SecondaryError {
-    #[error("the zone's name has not its one spelling")]
+    #[error("the zone name is not in canonical form")]
     Name,
-    #[error("the value does not say where a zone is kept")]
+    #[error("the value is not a secondary zone configuration")]
     Json(#[from] serde_json::Error),
     #[error(transparent)]
     Version(#[from] VersionError),
-    #[error("the name of the key is not one")]
+    #[error("invalid key name")]
     Key(#[from] flashdns_core::name::NameError),
-    #[error("the zone is within one that is kept here, or around it")]
+    #[error("the zone overlaps a primary zone")]
     Overlap,
 }
 

@@ -162,13 +162,13 @@ enum EntryError {
     Secrets(#[from] SecretsError),
     #[error("the TSIG key cannot be used")]
     Key(#[from] KeyError),
-    #[error("the zone ought to be signed and cannot be: who asks for signatures gets SERVFAIL")]
+    #[error("cannot sign the zone; queries with DO set get SERVFAIL")]
     Dnssec(#[from] DnssecError),
-    #[error("the zone is not copied")]
+    #[error("the secondary zone is ignored")]
     Secondary(#[from] SecondaryError),
-    #[error("the mark is not a revision")]
+    #[error("the serial marker is not a revision")]
     Mark,
-    #[error("nothing of FlashDNS's has this prefix")]
+    #[error("unknown key prefix")]
     Prefix,
 }
 
@@ -291,7 +291,7 @@ impl State {
             SecondaryData::Loaded(copy) => self.catalog.put_copy(zone, &copy),
         };
         if let Err(error) = &done {
-            tracing::error!(%zone, %error, "the copy of a zone cannot be used");
+            tracing::error!(%zone, %error, "the secondary zone's data is unusable");
         }
         if wanted.is_catalog {
             self.follow_catalog(zone, &wanted);
@@ -307,7 +307,7 @@ impl State {
         let listed = match incoming::members(catalog, &copy) {
             Ok(listed) => listed,
             Err(error) => {
-                tracing::error!(%catalog, %error, "the catalog cannot be followed: the zones that it listed stay");
+                tracing::error!(%catalog, %error, "cannot process the catalog zone; keeping its previous members");
                 return;
             }
         };
@@ -462,7 +462,7 @@ impl State {
         let is_same_cluster = self.cluster == cluster;
         if self.cluster != 0 && !is_same_cluster {
             tracing::warn!(
-                "Chainfire is another cluster than before: serials start again from its revisions"
+                "Chainfire's cluster ID changed; serials restart from its revisions"
             );
         }
         let mut next = Self {
@@ -659,7 +659,7 @@ impl State {
     fn report(&self, key: &[u8], why: &str) {
         self.metrics.bad_entries.inc();
         let key = String::from_utf8_lossy(key);
-        tracing::error!(%key, error = why, "an entry in Chainfire cannot be read and is passed over");
+        tracing::error!(%key, error = why, "skipping an unreadable entry in Chainfire");
     }
 
     fn take_key(&mut self, key: &[u8], value: &[u8]) -> Result<(), EntryError> {

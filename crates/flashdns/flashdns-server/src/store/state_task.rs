@@ -247,9 +247,9 @@ impl StateTask {
         let was_live = std::mem::replace(&mut self.live, live);
         for source in Source::ALL {
             match (was_live[source as usize], live[source as usize]) {
-                (false, true) => tracing::info!(?source, "following Chainfire"),
+                (false, true) => tracing::info!(?source, "watching Chainfire"),
                 (true, false) => {
-                    tracing::warn!(?source, "Chainfire is silent; answering from the last state");
+                    tracing::warn!(?source, "Chainfire is not responding; answering from the last known state");
                 }
                 _ => {}
             }
@@ -271,7 +271,7 @@ impl StateTask {
             let stored = persist::store(&folder, &saved)
                 .and_then(|()| parse_cache::store(&folder, &saved.entries, parsed));
             if let Err(error) = stored {
-                tracing::error!(folder = %folder.display(), error = %chain(&error), "the last state cannot be saved");
+                tracing::error!(folder = %folder.display(), error = %chain(&error), "cannot save the state to disk");
             }
         })
     }

@@ -33,21 +33,21 @@ const LOOK: Duration = Duration::from_secs(600);
 pub(super) enum TransferError {
     #[error("cannot connect to {0}")]
     Connect(SocketAddr, #[source] io::Error),
-    #[error("{0} broke off")]
+    #[error("the connection to {0} failed")]
     Broken(SocketAddr, #[source] io::Error),
     #[error("{0} does not answer")]
     Silent(SocketAddr),
-    #[error("{0} does not come to an end")]
+    #[error("the transfer from {0} did not finish")]
     Slow(SocketAddr),
-    #[error("{0} cannot be trusted")]
+    #[error("cannot authenticate {0}")]
     Signature(SocketAddr, #[source] ReplyError),
-    #[error("{0} does not give the zone")]
+    #[error("the transfer from {0} failed")]
     Reply(SocketAddr, #[source] IncomingError),
-    #[error("there is no key `{0}` here; `hearth dns key create` takes a secret that the primary has")]
+    #[error("there is no key `{0}` here; import the primary's secret with `hearth dns key create`")]
     Key(DnsName),
-    #[error("the copy cannot be read")]
+    #[error("cannot read the transferred zone")]
     Read(#[source] tokio::task::JoinError),
-    #[error("the zone is not wanted any more, or its SOA cannot be used")]
+    #[error("the zone was deleted, or its SOA is invalid")]
     Unwanted,
     #[error("the zone has no primary")]
     Nobody,
@@ -105,7 +105,7 @@ impl Asked<'_> {
                 Some(Ordering::Less) => {}
                 Some(Ordering::Equal) => return Ok(None),
                 _ => {
-                    tracing::warn!(zone = %self.zone, primary = %self.primary, have, serial, "the primary has an older serial than the copy here, which stays");
+                    tracing::warn!(zone = %self.zone, primary = %self.primary, have, serial, "the primary's serial is older than ours; keeping the current data");
                     return Ok(None);
                 }
             }

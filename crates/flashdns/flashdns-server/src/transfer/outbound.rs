@@ -68,7 +68,7 @@ fn begin(
     };
     if !may(shared, key, client) {
         count(shared, key, "refused");
-        tracing::info!(%client, zone = %asked.zone, key = ?key.map(|key| key.key.name()), "a transfer is refused");
+        tracing::info!(%client, zone = %asked.zone, key = ?key.map(|key| key.key.name()), "zone transfer refused");
         transfer::refuse(query, REFUSED, out);
         return None;
     }
@@ -81,7 +81,7 @@ fn begin(
         Ok(begun) => begun,
         Err(error) => {
             count(shared, key, "refused");
-            tracing::warn!(zone = %asked.zone, %error, "a transfer is refused");
+            tracing::warn!(zone = %asked.zone, %error, "zone transfer refused");
             transfer::refuse(query, SERVFAIL, out);
             return None;
         }

@@ -214,7 +214,7 @@ impl ZoneRefresher {
                 }
                 Err(error) => {
                     if failures == 0 {
-                        tracing::warn!(zone = %self.zone, error = %chain(&error), "no primary of the zone can be used");
+                        tracing::warn!(zone = %self.zone, error = %chain(&error), "cannot refresh the secondary zone from any primary");
                     }
                     self.count("failed");
                     self.copied
@@ -260,7 +260,7 @@ impl ZoneRefresher {
             // Not later than it ends.
             return Some(seconds(held.timers.retry_s).min(Duration::from_secs(left_s)));
         }
-        tracing::error!(zone = %self.zone, "no primary answered for too long: the zone is answered for no more");
+        tracing::error!(zone = %self.zone, "the secondary zone expired; its queries are refused");
         (self.held, self.unsaved) = (None, None);
         self.publish(None).await;
         let _ = fs::remove_file(&self.path);
@@ -326,11 +326,11 @@ impl ZoneRefresher {
             Ok(Ok(Some(read))) => read,
             Ok(Ok(None)) => return,
             Ok(Err(error)) => {
-                tracing::warn!(zone = %self.zone, error = %chain(&error), "the copy on disk cannot be used");
+                tracing::warn!(zone = %self.zone, error = %chain(&error), "the saved secondary zone is unusable");
                 return;
             }
             Err(error) => {
-                tracing::error!(zone = %self.zone, %error, "the copy on disk cannot be read");
+                tracing::error!(zone = %self.zone, %error, "cannot read the saved secondary zone");
                 return;
             }
         };
@@ -351,7 +351,7 @@ impl ZoneRefresher {
         let (path, zone) = (self.path.clone(), self.zone.clone());
         let saved = tokio::task::spawn_blocking(move || write(&path, &zone, &snapshot)).await;
         if let Err(error) = saved.map_err(io::Error::other).flatten() {
-            tracing::error!(zone = %self.zone, %error, "the copy of a zone cannot be saved");
+            tracing::error!(zone = %self.zone, %error, "cannot save the secondary zone");
         }
     }
 }

@@ -42,21 +42,21 @@ const ATTEMPTS: usize = 16;
 pub(crate) enum DnssecError {
     #[error("the entry's key does not name a zone that is served here")]
     Zone,
-    #[error("the value is not a signed zone's")]
+    #[error("the value is not a valid DNSSEC key set")]
     Json(#[from] serde_json::Error),
     #[error(transparent)]
     Version(#[from] VersionError),
-    #[error("there is no seal key; set `seal_key_file` to the file that the other servers have")]
+    #[error("no seal key is configured; set `seal_key_file` to the same key as on the other servers")]
     NoSealKey,
-    #[error("the key {0} cannot be unsealed: the seal key is another one, or the entry is damaged")]
+    #[error("cannot decrypt the key {0}: wrong seal key, or the entry is corrupt")]
     Sealed(u16),
-    #[error("the key {0} is not a key of its tag, or not one of ECDSA P-256")]
+    #[error("the key {0} does not match its tag, or is not an ECDSA P-256 key")]
     Key(u16),
     #[error(
-        "the zone has not exactly one key that signs its data and some that sign its keys, each with its own tag"
+        "the zone needs exactly one active ZSK and at least one KSK, with distinct tags"
     )]
     Unsound,
-    #[error("the system gives no randomness to make keys with")]
+    #[error("cannot generate a key: no system randomness")]
     Randomness,
     #[error(transparent)]
     Record(#[from] RrSetError),

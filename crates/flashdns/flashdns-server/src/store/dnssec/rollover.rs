@@ -82,7 +82,7 @@ fn advance(
         let Some(step) = keys.next(now_s, timing) else {
             break;
         };
-        tracing::info!(%zone, ?step, "a step in the life of a zone's keys");
+        tracing::info!(%zone, ?step, "DNSSEC key rollover step");
         let made = match step {
             Step::Unsign => return Ok(Some(Change::Delete)),
             Step::Make(role) => Some(stored.add(zone, role, sealer)?),
