@@ -19,7 +19,7 @@ pub const AREAS: [(&str, &[&str]); 5] = [
         "powerdns",
         &[
             "crates/flashdns/flashdns-server/src/api",
-            "crates/flashdns/flashdns-server/src/doh.rs",
+            "crates/flashdns/flashdns-server/src/listener/doh.rs",
         ],
     ),
     (

@@ -21,15 +21,15 @@ const FLASHDNS: Server = Server {
     hint: "`hearth status` shows what runs",
 };
 
-/// A client of one FlashDNS server.
+/// A client of the FlashDNS REST API.
 #[derive(Clone, Debug)]
 pub struct DnsClient {
     rest: RestClient,
 }
 
 impl DnsClient {
-    /// A client of the server at `url` (such as `https://127.0.0.1:8081`) that trusts the CA in `ca` and signs in
-    /// with `token`.
+    /// A client that trusts the CA in `ca` and authenticates with `token`. `url` is a base URL such as
+    /// `https://127.0.0.1:8081`, or a comma-separated list of them to fail over between.
     ///
     /// # Errors
     /// [`RestError`] when the CA's file cannot be used.
@@ -37,6 +37,14 @@ impl DnsClient {
         let tls = anonymous_client_config(ca)?;
         let rest = RestClient::new(FLASHDNS, url, tls, Some(token), CALL_TIMEOUT)?;
         Ok(Self { rest })
+    }
+
+    /// The same client, whose mutations carry this idempotency key.
+    #[must_use]
+    pub fn with_idempotency_key(self, key: &str) -> Self {
+        Self {
+            rest: self.rest.with_idempotency_key(key),
+        }
     }
 
     /// The zones that the caller may see.

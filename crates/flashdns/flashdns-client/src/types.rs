@@ -4,131 +4,132 @@ use hearth_types::Name;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// What a zone is for.
+/// The kind of a zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ZoneKind {
     /// The cluster's internal zone.
     Domain,
-    /// The names below a project's own.
+    /// A project's names, below `PROJECT.DOMAIN`.
     Project,
-    /// The names of a network's addresses.
+    /// The reverse zone of a network.
     Reverse,
-    /// A copy of a zone that is kept elsewhere: this server is its secondary.
+    /// A secondary zone, transferred from other servers.
     Secondary,
 }
 
-/// A zone.
+/// A DNS zone.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Zone {
-    /// Its name, with the last dot.
+    /// Fully qualified name, with the trailing dot.
     pub name: String,
-    /// What it is for.
+    /// The kind of zone.
     pub kind: ZoneKind,
-    /// The project that it belongs to; none: the cluster.
+    /// The owning project. Absent for zones of the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub project: Option<Name>,
-    /// Serial number that this server answers with; 0 while it has no copy of a secondary zone.
+    /// The serial that this server answers with. 0 for a secondary zone that has not been transferred.
+    #[schema(format = Int64)]
     pub serial: u32,
-    /// Where a secondary zone is kept.
+    /// Configuration and status of a secondary zone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy: Option<ZoneCopy>,
 }
 
-/// Where a secondary zone is kept, and how its copy on this server fares.
+/// The configuration of a secondary zone, and its status on this server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ZoneCopy {
-    /// Addresses and ports of servers that have it.
+    /// Addresses and ports of the primary servers.
     pub primaries: Vec<String>,
-    /// The key that they are asked with.
+    /// Name of the TSIG key used for transfers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
-    /// When one of them last said that the copy is up to date, in seconds since 1970; none: never.
+    /// Time of the last successful refresh, in Unix seconds. Absent if there has been none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refreshed_s: Option<u64>,
-    /// Why none of them is of use now.
+    /// Why the last refresh failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
 
-/// A zone to copy from other servers.
+/// Parameters for creating a secondary zone.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewZone {
-    /// Its name; the last dot may be missing.
+    /// Name of the zone. The trailing dot is optional.
     pub name: String,
-    /// Addresses of servers that have it, such as `192.0.2.1` or `192.0.2.1:5300`. All are asked whether something is new.
+    /// Addresses of 1 to 8 primary servers, such as `192.0.2.1` or `192.0.2.1:5300`. All are checked at each refresh.
+    #[schema(min_items = 1)]
     pub primaries: Vec<String>,
-    /// Name of the key to ask them with. It has the secret that they know (see `create_key`).
+    /// Name of a TSIG key that the primaries also have.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
-    /// It is a catalog (RFC 9432): the zones that it lists are copied too, from the same servers.
+    /// Treat it as a catalog zone (RFC 9432): also transfer its member zones from the same primaries.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub catalog: bool,
 }
 
-/// Zones by name.
+/// A list of zones, sorted by name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ZoneList {
     /// The zones that the caller may see.
     pub zones: Vec<Zone>,
 }
 
-/// What the import of a zone file changed, or would change.
+/// The result of a zone file import.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ZoneImport {
-    /// Names that were not there before.
+    /// Number of names added.
     pub added: usize,
-    /// Names whose records are others now.
+    /// Number of names whose records changed.
     pub changed: usize,
-    /// Names that stand in the zone and not in the file, and are gone now.
+    /// Number of names deleted because they are not in the file.
     pub removed: usize,
-    /// Names that were already as the file has them.
+    /// Number of names that already matched the file.
     pub unchanged: usize,
-    /// Record sets of the file that the server makes itself and so did not take: SOA, the zone's NS, and the
-    /// addresses of its name server.
+    /// Number of record sets skipped because the server manages them: the SOA, the zone's NS, and the name server's addresses.
     pub passed_over: usize,
-    /// Transactions that the change takes: with one it is wholly made or not at all. With more, each name is as a
-    /// whole before or after at any time, and the same import again completes one that broke off.
+    /// Number of transactions used. With one, the import is atomic. With more, each name is updated atomically, and importing the
+    /// file again completes an interrupted import.
     pub transactions: usize,
-    /// Nothing was changed: it was only asked for.
+    /// True if nothing was changed because this was a dry run.
     pub dry_run: bool,
 }
 
 /// A TSIG key, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Key {
-    /// Its name, with the last dot.
+    /// Name of the key, with the trailing dot.
     pub name: String,
     /// `hmac-sha256`, `hmac-sha384` or `hmac-sha512`.
     pub algorithm: String,
-    /// Who made it, and whose rights it has.
+    /// The principal that created the key and whose permissions it has.
     pub owner: String,
-    /// It may transfer whole zones.
+    /// Whether the key may transfer zones.
     pub transfer: bool,
 }
 
-/// Keys by name.
+/// A list of TSIG keys, sorted by name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct KeyList {
-    /// The caller's keys; everybody's, for those who edit the cluster's own zones.
+    /// The caller's keys, or all keys if the caller may edit the cluster's own zones.
     pub keys: Vec<Key>,
 }
 
-/// A key to make. It has the rights of whoever makes it.
+/// Parameters for creating a TSIG key. The key has the permissions of its creator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewKey {
-    /// Its name, a domain name such as `office.example`.
+    /// Name of the key: a domain name such as `office.example`.
     pub name: String,
-    /// `hmac-sha256`, `hmac-sha384` or `hmac-sha512`.
+    /// `hmac-sha256` (default), `hmac-sha384` or `hmac-sha512`.
     #[serde(default = "default_algorithm")]
     pub algorithm: String,
-    /// The secret in base64; without it one is made up.
+    /// A secret of 16 to 128 bytes, in base64. Default: a random one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<String>,
-    /// Let it transfer whole zones. That needs the right to see the cluster's own zones.
+    /// Allow zone transfers. Requires permission to list the records of the cluster's own zones.
     #[serde(default)]
     pub transfer: bool,
 }
@@ -137,138 +138,139 @@ fn default_algorithm() -> String {
     "hmac-sha256".to_owned()
 }
 
-/// A key that was made. The secret is shown this once.
+/// A new TSIG key with its secret, which cannot be retrieved later.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MadeKey {
-    /// Its name, with the last dot.
+    /// Name of the key, with the trailing dot.
     pub name: String,
-    /// Its algorithm.
+    /// The HMAC algorithm.
     pub algorithm: String,
     /// The secret in base64.
     pub secret: String,
-    /// It may transfer whole zones.
+    /// Whether the key may transfer zones.
     pub transfer: bool,
 }
 
-/// What a key of a signed zone is for.
+/// The role of a DNSSEC key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum KeyRole {
-    /// Signs the zone's keys; the DS in the zone above refers to it.
+    /// Key-signing key. The DS in the parent zone refers to it.
     Ksk,
-    /// Signs all else.
+    /// Zone-signing key.
     Zsk,
 }
 
-/// Where a key of a signed zone stands in its life.
+/// The rollover phase of a DNSSEC key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum KeyPhase {
-    /// In the zone, and not yet known to every resolver.
+    /// Published in the zone, but not yet known to every resolver.
     Published,
-    /// Its DS can be put into the zone above.
+    /// Its DS can be added to the parent zone.
     Ready,
     /// In use.
     Active,
-    /// Followed by another one; it goes by itself.
+    /// Replaced by a newer key, and removed automatically.
     Retired,
 }
 
-/// A key of a signed zone.
+/// A DNSSEC key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SigningKey {
-    /// Its tag.
+    /// The key tag.
     pub tag: u16,
-    /// What it is for.
+    /// KSK or ZSK.
     pub role: KeyRole,
-    /// Where it stands.
+    /// The rollover phase.
     pub phase: KeyPhase,
-    /// Since when, in seconds since 1970.
+    /// When the key entered this phase, in Unix seconds.
     pub since_s: u64,
-    /// When its DS can be put into the zone above at the earliest, in seconds since 1970; only for a key that waits.
+    /// Earliest time at which its DS can be added to the parent zone, in Unix seconds. Only for a published KSK.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready_s: Option<u64>,
-    /// Data of its DNSKEY record.
+    /// Data of the DNSKEY record.
     pub dnskey: String,
-    /// Data of its DS record; only for keys that the zone above refers to.
+    /// Data of the DS record. Only for a KSK.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ds: Option<String>,
 }
 
-/// A signed zone.
+/// The DNSSEC state of a signed zone.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SignedZone {
-    /// Its name, with the last dot.
+    /// Name of the zone, with the trailing dot.
     pub zone: String,
-    /// Its keys, oldest first.
+    /// The zone's keys, oldest first.
     pub keys: Vec<SigningKey>,
-    /// DS records, as lines of a zone file, that the zone above shall have now; none: no change is to be made there.
+    /// The DS records that the parent zone should have now, in zone file format. Empty if no change is needed there.
     pub ds: Vec<String>,
-    /// The zone is to be signed no longer: the DS in the zone above has to go.
+    /// True while the zone is being unsigned: its DS must be removed from the parent zone.
     pub leaving: bool,
 }
 
-/// A key to follow the one in use.
+/// Parameters for starting a key rollover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewRoll {
-    /// Which.
+    /// The key to roll.
     pub role: KeyRole,
 }
 
-/// What the zone above has.
+/// The DS record that the parent zone has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DsSeen {
-    /// Tag of the one DS there is; none: there is none any more.
+    /// Key tag of the parent zone's only DS record, or null if it has been removed.
+    #[schema(maximum = 65535)]
     pub tag: Option<u16>,
 }
 
-/// A name before and after a change.
+/// The records of a name before and after a change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ChangedName {
-    /// Its whole name, with the last dot.
+    /// Fully qualified name, with the trailing dot.
     pub name: String,
-    /// What stood there: time to live, type and data of each record.
+    /// TTL, type and data of each record before the change.
     pub before: Vec<String>,
-    /// What stood there then.
+    /// TTL, type and data of each record after the change.
     pub after: Vec<String>,
 }
 
-/// One change of a zone's records.
+/// An entry of a zone's change history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ZoneChange {
-    /// Its id.
+    /// ID of the change.
     pub id: String,
-    /// When, in seconds since 1970.
+    /// Time of the change, in Unix seconds.
     pub when_s: u64,
-    /// Who.
+    /// The principal that made the change.
     pub actor: String,
-    /// The request as it stands in the server's log, or the key that signed it.
+    /// The request ID, or the TSIG key that signed the update.
     pub request: String,
-    /// What was done.
+    /// A short description of the operation.
     pub what: String,
-    /// The change that this one took back.
+    /// ID of the change that this one undid.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub undoes: Option<String>,
-    /// How many names.
+    /// Number of names changed.
     pub names: usize,
-    /// What stood at each; not kept of changes that are too large.
+    /// The records before and after. Empty if the change was too large to record.
     pub changed: Vec<ChangedName>,
-    /// Whether it can be taken back.
+    /// Whether the change was recorded in full, so that it can be undone.
     pub can_undo: bool,
 }
 
-/// Changes of a zone, newest first.
+/// A list of changes, newest first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ChangeList {
     /// The changes.
     pub changes: Vec<ZoneChange>,
 }
 
-/// A change that was taken back.
+/// The result of undoing a change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Undone {
-    /// Id of the change that did so.
+    /// ID of the new change.
     pub id: String,
 }

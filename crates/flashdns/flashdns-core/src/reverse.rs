@@ -6,14 +6,13 @@ use std::{
     str::FromStr,
 };
 
+use ipnet::IpNet;
+
 use crate::name::{DnsName, NameError, parent};
 
 /// A network whose addresses have their names in one reverse zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReverseNetwork {
-    address: IpAddr,
-    prefix: u8,
-}
+pub struct ReverseNetwork(IpNet);
 
 /// Why a text is not a network with a reverse zone of its own.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -37,29 +36,22 @@ impl FromStr for ReverseNetwork {
         let (address, prefix) = text.split_once('/').ok_or_else(syntax)?;
         let address: IpAddr = address.parse().map_err(|_| syntax())?;
         let prefix: u8 = prefix.parse().map_err(|_| syntax())?;
-        let (aligned, rest) = match address {
-            IpAddr::V4(v4) => {
-                let rest = u32::from(v4).checked_shl(prefix.into()).unwrap_or(0);
-                (matches!(prefix, 8 | 16 | 24), rest != 0)
-            }
-            IpAddr::V6(v6) => {
-                let rest = u128::from(v6).checked_shl(prefix.into()).unwrap_or(0);
-                (prefix.is_multiple_of(4) && (4..128).contains(&prefix), rest != 0)
-            }
+        let aligned = match address {
+            IpAddr::V4(_) => matches!(prefix, 8 | 16 | 24),
+            IpAddr::V6(_) => prefix.is_multiple_of(4) && (4..128).contains(&prefix),
         };
-        if !aligned {
-            return Err(NetworkError::Alignment(text.to_owned()));
-        }
-        if rest {
+        let network = IpNet::new(address, prefix).ok().filter(|_| aligned);
+        let network = network.ok_or_else(|| NetworkError::Alignment(text.to_owned()))?;
+        if network.trunc() != network {
             return Err(NetworkError::HostBits(text.to_owned()));
         }
-        Ok(Self { address, prefix })
+        Ok(Self(network))
     }
 }
 
 impl fmt::Display for ReverseNetwork {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.address, self.prefix)
+        self.0.fmt(f)
     }
 }
 
@@ -69,10 +61,10 @@ impl ReverseNetwork {
     /// # Errors
     /// Never for a network that was parsed; the name's limits cannot be reached.
     pub fn zone(&self) -> Result<DnsName, NameError> {
-        let mut name = pointer_name(self.address)?;
-        let cut = match self.address {
-            IpAddr::V4(_) => (32 - self.prefix) / 8,
-            IpAddr::V6(_) => (128 - self.prefix) / 4,
+        let mut name = pointer_name(self.0.addr())?;
+        let cut = match self.0.addr() {
+            IpAddr::V4(_) => (32 - self.0.prefix_len()) / 8,
+            IpAddr::V6(_) => (128 - self.0.prefix_len()) / 4,
         };
         for _ in 0..cut {
             name = name.parent().ok_or(NameError::BadWire)?;

@@ -218,7 +218,9 @@ impl Reader<'_> {
                 "`$INCLUDE` is not supported; paste the included records into the file",
             )),
             ("$GENERATE", _) => Err(fault("`$GENERATE` is not supported; write the records out")),
-            _ => Err(fault("unknown directive; only `$ORIGIN` and `$TTL` are supported")),
+            _ => Err(fault(
+                "unknown directive; only `$ORIGIN` and `$TTL` are supported",
+            )),
         }
     }
 

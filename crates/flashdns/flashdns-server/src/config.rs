@@ -15,17 +15,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::network::{Network, NetworkTextError};
 
-/// The whole configuration file of a FlashDNS process.
+/// The configuration file of a FlashDNS process.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// Name, data folder, logging.
+    /// Process name, data directory and logging.
     pub service: ServiceConfig,
-    /// Our certificate; it also is our identity at Chainfire.
+    /// The server's certificate, which is also its identity at Chainfire.
     pub tls: TlsConfig,
-    /// Where Chainfire is.
+    /// Chainfire endpoints.
     pub chainfire_client: ClientConfig,
-    /// What FlashDNS itself needs.
+    /// FlashDNS settings.
     pub flashdns: FlashDnsConfig,
 }
 
@@ -33,10 +33,10 @@ pub struct Config {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FlashDnsConfig {
-    /// Addresses that answer DNS, each over UDP and TCP. Replies to a query sent to a wildcard address leave
-    /// from whatever address the kernel picks, so name the addresses that clients use.
+    /// Addresses that serve DNS over UDP and TCP. On a wildcard address the kernel picks the source address of responses, so list
+    /// the addresses that clients use.
     pub listen_dns: Vec<SocketAddr>,
-    /// Addresses that answer DNS in TLS (DoT, RFC 7858; port 853 is the usual one), with the certificate of `[tls]`.
+    /// Addresses that serve DNS over TLS (RFC 7858, usually port 853), with the certificate in `[tls]`.
     #[serde(default)]
     pub listen_dot: Vec<SocketAddr>,
     /// Addresses that answer DNS over HTTPS (DoH, RFC 8484) at `/dns-query`, with the certificate of `[tls]`.
@@ -51,45 +51,45 @@ pub struct FlashDnsConfig {
     pub reverse_networks: Vec<String>,
     /// Public URL of Aegis: the issuer that tokens must name.
     pub aegis_url: String,
-    /// Addresses of the zones' name server `ns.domain`, the same in every server's file. Empty: the
-    /// addresses of `listen_dns`.
+    /// Addresses of the name server `ns.DOMAIN`, the same on every server. Default: those of `listen_dns`.
     #[serde(default)]
     pub nameserver_addresses: Vec<IpAddr>,
-    /// Threads that answer UDP on each address. 0: one per core, at most two.
+    /// UDP threads per address. Default (0): one per core, at most two.
     #[serde(default)]
     pub udp_threads: usize,
-    /// File with 32 random bytes that seals TSIG secrets, the same on every server. Empty: there are no keys.
+    /// File with 32 random bytes that encrypts TSIG and DNSSEC secrets, the same on every server. Without it no keys can be
+    /// created.
     #[serde(default)]
     pub seal_key_file: Option<PathBuf>,
-    /// Unix socket of a program that wants to be told what is asked and answered (dnstap). Empty: nobody does.
+    /// Unix socket of a dnstap receiver. Default: no query logging.
     #[serde(default)]
     pub dnstap_socket: Option<PathBuf>,
-    /// Limits of replies over UDP to addresses that are not proven.
+    /// Response rate limiting for UDP.
     #[serde(default)]
     pub response_rate: ResponseRateConfig,
-    /// Zones to other servers.
+    /// Zone transfers to secondaries.
     #[serde(default)]
     pub transfers: TransfersConfig,
-    /// Keys of signed zones.
+    /// DNSSEC key rollover.
     #[serde(default)]
     pub dnssec: DnssecConfig,
-    /// Questions about names that are kept elsewhere.
+    /// Forwarding of queries for other zones.
     #[serde(default)]
     pub forward: ForwardConfig,
 }
 
-/// The `[flashdns.forward]` table. Without networks every question about a name that is not kept here is refused.
+/// The `[flashdns.forward]` table. Without `networks`, queries for names outside the served zones are refused.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ForwardConfig {
-    /// Networks whose questions are passed on, such as `127.0.0.0/8`: guests ask through their node. Never networks of
-    /// strangers.
+    /// Client networks whose queries are forwarded, such as `127.0.0.0/8` (guests query through their node). Do not list
+    /// untrusted networks.
     #[serde(default)]
     pub networks: Vec<String>,
-    /// Resolvers to ask, such as `192.0.2.1` or `192.0.2.1:53`. None: those of this machine (`/etc/resolv.conf`).
+    /// Upstream resolvers, such as `192.0.2.1` or `192.0.2.1:53`. Default: those in `/etc/resolv.conf`.
     #[serde(default)]
     pub upstreams: Vec<String>,
-    /// Zones about which others are asked.
+    /// Zones with their own upstreams (conditional forwarding).
     #[serde(default)]
     pub zones: Vec<ForwardZoneConfig>,
 }
@@ -100,19 +100,18 @@ pub struct ForwardConfig {
 pub struct ForwardZoneConfig {
     /// The zone, such as `office.example`.
     pub name: String,
-    /// Servers to ask about its names.
+    /// Upstream servers for this zone.
     pub upstreams: Vec<String>,
 }
 
-/// The `[flashdns.dnssec]` table, the same on every server. Zones are signed by `hearth dns sign`; this is how their keys
-/// are followed by new ones.
+/// The `[flashdns.dnssec]` table: key rollover timing, the same on every server. Sign zones with `hearth dns sign`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DnssecConfig {
-    /// Days after which a zone-signing key is followed by a new one. 0: only when somebody asks for it.
+    /// Days between automatic ZSK rollovers. 0: manual rollovers only.
     #[serde(default = "default_zsk_days")]
     pub zsk_lifetime_days: u32,
-    /// Longest time to live of DS records in the zones above, in seconds.
+    /// Longest TTL of the DS records in parent zones, in seconds.
     #[serde(default = "default_ds_ttl_s")]
     pub ds_ttl_s: u32,
 }
@@ -148,14 +147,14 @@ impl DnssecConfig {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ResponseRateConfig {
-    /// Replies a second that each UDP thread sends to one /24 (IPv6: /56) for one kind of reply (answers, names that do
-    /// not exist, errors), for clients without a cookie. 0: no limit.
+    /// Responses per second to clients without a cookie, per UDP thread, /24 (IPv6: /56) and kind (answers, NXDOMAIN, errors). 0:
+    /// no limit.
     #[serde(default)]
     pub per_second: u32,
-    /// Every how manieth reply above that is sent cut short, so that honest clients come over TCP. 0: none.
+    /// Send every Nth limited response truncated, so that legitimate clients retry over TCP. 0: drop all.
     #[serde(default = "default_slip")]
     pub slip: u32,
-    /// Networks that are not limited.
+    /// Networks exempt from rate limiting.
     #[serde(default)]
     pub exempt_networks: Vec<String>,
 }
@@ -184,15 +183,14 @@ impl ResponseRateConfig {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TransfersConfig {
-    /// Networks that may transfer every zone without a key, such as `192.0.2.0/24`. A key that was made for transfers
-    /// needs no entry here.
+    /// Networks that may transfer every zone without a key, such as `192.0.2.0/24`. A transfer key needs no entry here.
     #[serde(default)]
     pub allow_networks: Vec<String>,
-    /// Secondaries that are told of every change.
+    /// Secondaries that receive a NOTIFY after every change.
     #[serde(default)]
     pub notify: Vec<SocketAddr>,
-    /// Name of a catalog zone (RFC 9432) that lists the other zones, such as `catalog.invalid`: secondaries that read it take
-    /// up each zone by themselves. The same on every server. None: there is no such zone.
+    /// Name of a catalog zone (RFC 9432) that lists the other zones, such as `catalog.invalid`. The same on every server.
+    /// Default: none.
     #[serde(default)]
     pub catalog_zone: Option<String>,
 }

@@ -10,7 +10,7 @@ use std::{
     net::IpAddr,
     path::{Path, PathBuf},
     sync::Arc,
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::Duration,
 };
 
 use hearth_service::tasks::{TaskError, Tasks, chain};
@@ -182,7 +182,7 @@ impl Tap {
             return;
         };
         place.send(Seen {
-            at: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
+            at: hearth_service::clock::since_epoch(),
             address: client.address,
             port: client.peer.port(),
             protocol: client.protocol,

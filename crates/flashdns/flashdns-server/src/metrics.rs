@@ -188,16 +188,8 @@ pub(crate) struct TransferLabels {
 impl Metrics {
     pub(crate) fn register(&self, registry: &mut Registry) {
         registry.register_collector(Box::new(QueriesCollector(self.queries.clone())));
-        registry.register(
-            "flashdns_serial",
-            "Current zone serial",
-            self.serial.clone(),
-        );
-        registry.register(
-            "flashdns_names",
-            "Number of names served",
-            self.names.clone(),
-        );
+        registry.register("flashdns_serial", "Current zone serial", self.serial.clone());
+        registry.register("flashdns_names", "Number of names served", self.names.clone());
         registry.register(
             "flashdns_bad_entries",
             "Keys or values in Chainfire that could not be read",

@@ -423,7 +423,7 @@ impl Api {
         };
         let run = updates::run(app.clone(), self.shared, self.jobs, tasks.clone());
         tasks.spawn("updates", Kind::Critical, run);
-        let router = api::router(app, health::router(self.health));
+        let router = api::router(app, &tasks, health::router(self.health));
         let options = ServeOptions::tls(self.identity, ClientAuth::Optional);
         Ok(serve(self.listener, router, options, tasks).await?)
     }

@@ -12,7 +12,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use chainfire_client::{Compare, Op, Txn};
+use chainfire_client::{Compare, Op, Retry, Txn};
 use flashdns_core::{
     DnsName, RrSet, transfer,
     tsig::Signer,
@@ -41,8 +41,6 @@ use crate::{
 pub(crate) const QUEUE: usize = 128;
 /// Updates that are worked on at once.
 const MAX_RUNNING: usize = 16;
-/// Times an update is tried again when others change the same names meanwhile.
-const ATTEMPTS: usize = 8;
 /// Signatures that are remembered, so that a message that comes again is not done again.
 const MAX_SEEN: usize = 8192;
 /// Bytes of values that one update may write; the store takes requests of 1.5 MiB.
@@ -202,10 +200,10 @@ pub(crate) async fn run(
 
 async fn finish(app: &App, shared: &ServerContext, seen: &Mutex<Seen>, mut job: UpdateJob) {
     let lock = || seen.lock().unwrap_or_else(PoisonError::into_inner);
-    let now_s = now_s();
+    let started_s = now_s();
     let (known, has_room) = {
         let mut seen = lock();
-        (seen.find(&job.message), seen.has_room(now_s))
+        (seen.find(&job.message), seen.has_room(started_s))
     };
     let code = match known {
         // A repetition, by the sender for want of a reply, or by somebody else: the same reply, nothing done.
@@ -214,7 +212,7 @@ async fn finish(app: &App, shared: &ServerContext, seen: &Mutex<Seen>, mut job: 
         None => {
             let code = app.update(&job).await.err().unwrap_or(rcode::NOERROR);
             if code != rcode::SERVFAIL {
-                lock().note(&job.message, now_s, code);
+                lock().note(&job.message, started_s, code);
             }
             code
         }
@@ -248,7 +246,8 @@ impl App {
             return Err(rcode::NOTAUTH);
         }
         self.permit(&update, job)?;
-        for _ in 0..ATTEMPTS {
+        let mut retry = Retry::new();
+        while retry.attempt().await.is_ok() {
             if self.attempt(&update, job).await? {
                 return Ok(());
             }

@@ -94,9 +94,7 @@ impl Zones {
                 ));
             }
             Rtype::NS | Rtype::DS if name.is_wildcard() => "a wildcard cannot be delegated (RFC 4592, 4.2)",
-            Rtype::DNAME if name.is_wildcard() => {
-                "a wildcard cannot have a DNAME (RFC 6672, 3.3)"
-            }
+            Rtype::DNAME if name.is_wildcard() => "a wildcard cannot have a DNAME (RFC 6672, 3.3)",
             _ => return Ok(()),
         };
         Err(reason.to_owned())

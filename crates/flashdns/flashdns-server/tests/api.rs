@@ -23,6 +23,7 @@ fn the_committed_openapi_file_is_fresh() {
         committed == actual,
         "openapi/flashdns.json is stale; run this test with UPDATE_EXPECT=1"
     );
+    assert_eq!(hearth_api::lint(&serde_json::from_str(&actual).unwrap()), [""; 0]);
 }
 
 /// Callers, in the order of the columns of [`TABLE`].
@@ -39,6 +40,9 @@ const CALLERS: [&str; 9] = [
 ];
 
 const ZONES: &str = "GET /v1/zones";
+const ZONE: &str = "GET /v1/zones/{zone}";
+const KEY: &str = "GET /v1/keys/{name}";
+const SET: &str = "GET /v1/zones/{zone}/records/{name}/{type}";
 const NEW_ZONE: &str = "POST /v1/zones";
 const NO_ZONE: &str = "DELETE /v1/zones/{zone}";
 const LIST: &str = "GET /v1/zones/{zone}/records";
@@ -63,6 +67,8 @@ const DELETE: &str = "DELETE /v1/zones/{zone}/records/{name}/{type}";
 const TABLE: &[(&str, &str, [u16; 9])] = &[
     //                                      nobody exp  unb  view oper adm  oth  r-vi r-ad
     (ZONES,  "",                           [401, 401, 200, 200, 200, 200, 200, 200, 200]),
+    (ZONE,   "p.hearth.internal.",         [401, 401, 404, 200, 200, 200, 404, 200, 200]),
+    (ZONE,   "hearth.internal.",           [401, 401, 404, 404, 404, 404, 404, 200, 200]),
     // A zone without a primary; what becomes of others stands in `secondary`.
     (NEW_ZONE, "",                         [401, 401, 403, 403, 403, 403, 403, 403, 400]),
     (NO_ZONE, "example.",                  [401, 401, 403, 403, 403, 403, 403, 403, 404]),
@@ -70,6 +76,7 @@ const TABLE: &[(&str, &str, [u16; 9])] = &[
     // This server has no seal key; what keys may do stands in `transfers` and `updates`.
     (KEYS,    "",                          [401, 401, 200, 200, 200, 200, 200, 200, 200]),
     (NEW_KEY, "",                          [401, 401, 412, 412, 412, 412, 412, 412, 412]),
+    (KEY,     "",                          [401, 401, 404, 404, 404, 404, 404, 404, 404]),
     (NO_KEY,  "",                          [401, 401, 404, 404, 404, 404, 404, 404, 404]),
     // Nor has it keys of signed zones, for the same reason; what they may do stands in `dnssec`.
     (SIGNING, "hearth.internal.",          [401, 401, 403, 403, 403, 403, 403, 404, 404]),
@@ -84,6 +91,7 @@ const TABLE: &[(&str, &str, [u16; 9])] = &[
     (UNDO,    "hearth.internal.",          [401, 401, 403, 403, 403, 403, 403, 403, 404]),
     (LIST,   "p.hearth.internal.",         [401, 401, 404, 200, 200, 200, 404, 200, 200]),
     (CREATE, "p.hearth.internal.",         [401, 401, 404, 403, 201, 201, 404, 403, 201]),
+    (SET,    "p.hearth.internal.",         [401, 401, 404, 200, 200, 200, 404, 200, 200]),
     (DELETE, "p.hearth.internal.",         [401, 401, 404, 403, 204, 204, 404, 403, 204]),
     (EXPORT, "p.hearth.internal.",         [401, 401, 404, 200, 200, 200, 404, 200, 200]),
     (IMPORT, "p.hearth.internal.",         [401, 401, 404, 403, 200, 200, 404, 403, 200]),
@@ -105,7 +113,9 @@ const TABLE: &[(&str, &str, [u16; 9])] = &[
 fn every_endpoint_is_in_the_table() {
     let api: Value = serde_json::from_str(&flashdns_server::openapi_json().unwrap()).unwrap();
     let mut described = BTreeSet::new();
-    for (path, methods) in api["paths"].as_object().unwrap() {
+    let paths = api["paths"].as_object().unwrap();
+    // The PowerDNS API takes other credentials; `powerdns` tests it.
+    for (path, methods) in paths.iter().filter(|(path, _)| !path.starts_with("/api/")) {
         for method in methods.as_object().unwrap().keys() {
             described.insert(format!("{} {path}", method.to_uppercase()));
         }
@@ -190,7 +200,7 @@ async fn every_caller_gets_what_the_table_says() {
         let collection = format!("/v1/zones/{zone}/records");
         let record = json!({"name": name, "type": "TXT", "data": "\"x\""});
         for (caller, expected) in CALLERS.iter().zip(expected) {
-            if *endpoint == DELETE {
+            if [DELETE, SET].contains(endpoint) {
                 // 409 when the one before was not allowed to delete it.
                 let made = server
                     .call(&bed.pki, "POST", &collection, root, Some(record.clone()))
@@ -290,6 +300,158 @@ async fn records_are_served_when_the_call_returns() {
     server.stop().await;
 }
 
+/// Sends a request with one more header. Returns the status, the ETag and the body.
+async fn send_with(
+    bed: &Bed,
+    server: &Running,
+    token: &str,
+    request: &str,
+    header: (&str, &str),
+    body: &str,
+) -> (u16, String, String) {
+    let (method, path) = request.split_once(' ').unwrap();
+    let url = format!("https://127.0.0.1:{}{path}", server.api.port());
+    let request = bed
+        .pki
+        .browser()
+        .request(method.parse().unwrap(), url)
+        .bearer_auth(token);
+    let request = request
+        .header("content-type", "application/json")
+        .header(header.0, header.1);
+    let reply = request.body(body.to_owned()).send().await.unwrap();
+    let etag = reply
+        .headers()
+        .get("etag")
+        .map(|etag| etag.to_str().unwrap().to_owned());
+    (
+        reply.status().as_u16(),
+        etag.unwrap_or_default(),
+        reply.text().await.unwrap(),
+    )
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
+    const ZONE: &str = "/v1/zones/p.hearth.internal";
+    const PLAIN: (&str, &str) = ("accept", "*/*");
+    let Some((bed, server, callers)) = api_bed().await else {
+        return;
+    };
+    let token = callers.token("root-admin").unwrap();
+    let send = async |request: &str, header: (&str, &str), body: &str| {
+        send_with(&bed, &server, token, request, header, body).await
+    };
+    let get = async |path: &str| {
+        serde_json::from_str::<Value>(&send(&format!("GET {path}"), PLAIN, "").await.2).unwrap()
+    };
+    let record = |name: &str, data: &str| json!({"name": name, "type": "A", "data": data}).to_string();
+
+    // A retry gets the first response, where a second request would get 409.
+    let (create, www) = (
+        format!("POST {ZONE}/records"),
+        record("www.p.hearth.internal", "192.0.2.1"),
+    );
+    let first = send(&create, ("idempotency-key", "one"), &www).await;
+    assert_eq!(first.0, 201, "{first:?}");
+    assert_eq!(send(&create, ("idempotency-key", "one"), &www).await, first);
+    assert_eq!(send(&create, PLAIN, &www).await.0, 409);
+
+    // A record set is deleted only as it was read.
+    let set = format!("{ZONE}/records/www.p.hearth.internal/A");
+    let (read, delete) = (format!("GET {set}"), format!("DELETE {set}"));
+    let stale = send(&read, PLAIN, "").await.1;
+    assert_eq!(
+        send(&create, PLAIN, &record("www.p.hearth.internal", "192.0.2.2"))
+            .await
+            .0,
+        201
+    );
+    assert_eq!(send(&delete, ("if-match", &stale), "").await.0, 412);
+    assert_eq!(get(&set).await["records"].as_array().unwrap().len(), 2);
+
+    // A zone file's ETag survives changes to other zones, but not its own. The file is larger than a JSON body may be.
+    let (_, etag, mut file) = send(&format!("GET {ZONE}/file"), PLAIN, "").await;
+    file += &"; padding\n".repeat(10_000);
+    file += "new.p.hearth.internal. 60 IN A 192.0.2.3\n";
+    let elsewhere = record("www.hearth.internal", "192.0.2.9");
+    assert_eq!(
+        send("POST /v1/zones/hearth.internal/records", PLAIN, &elsewhere)
+            .await
+            .0,
+        201
+    );
+    let import = format!("PUT {ZONE}/file");
+    assert_eq!(send(&import, ("if-match", &etag), &file).await.0, 200);
+    assert_eq!(send(&import, ("if-match", &etag), &file).await.0, 412);
+    assert_eq!(send(&import, ("idempotency-key", "two"), &file).await.0, 200);
+    assert_eq!(
+        send(&create, PLAIN, &(www.clone() + &" ".repeat(100_000)))
+            .await
+            .0,
+        400
+    );
+    let current = send(&read, PLAIN, "").await.1;
+    assert_eq!(send(&delete, ("if-match", &current), "").await.0, 204);
+
+    assert_eq!(send(&create, PLAIN, &www).await.0, 201);
+    for (path, field) in [
+        ("/v1/zones".to_owned(), "zones"),
+        (format!("{ZONE}/records"), "records"),
+        (format!("{ZONE}/history"), "changes"),
+    ] {
+        let (mut items, mut query) = (Vec::new(), Some(String::new()));
+        while let Some(next) = query {
+            let page = get(&format!("{path}?limit=1{next}")).await;
+            assert_eq!(page[field].as_array().unwrap().len(), 1, "{page}");
+            items.push(page[field][0].clone());
+            query = page["next_page_token"]
+                .as_str()
+                .map(|token| format!("&page_token={token}"));
+        }
+        assert!(items.len() > 1, "{path}");
+        assert_eq!(get(&path).await[field], json!(items));
+    }
+    let change = &get(&format!("{ZONE}/history")).await["changes"][0];
+    let when = hearth_service::clock::rfc3339(Duration::from_secs(change["when_s"].as_u64().unwrap()));
+    assert_eq!(change["created_at"], json!(when));
+
+    // FlashDNS takes every key under its watched prefix for DNS data.
+    let stored = bed.store.list("/flashdns/").await.unwrap().kvs;
+    let keys = stored
+        .iter()
+        .map(|kv| kv.key_text())
+        .filter(|key| key.contains("/requests/"));
+    assert_eq!(
+        keys.map(|key| key.starts_with("/flashdns/v1/"))
+            .collect::<Vec<_>>(),
+        [false; 2]
+    );
+
+    // The proxy routes by the served document, so it has to list the PowerDNS API, which has its own errors.
+    let (_, served) = server.call(&bed.pki, "GET", "/openapi.json", None, None).await;
+    let served: Value = serde_json::from_str(&served).unwrap();
+    let paths = served["paths"].as_object().unwrap();
+    let powerdns: Vec<_> = paths
+        .iter()
+        .filter(|(path, _)| path.starts_with("/api/"))
+        .collect();
+    assert_eq!(powerdns.len(), 9);
+    for (path, methods) in powerdns {
+        for method in methods.as_object().unwrap().keys() {
+            let path = path
+                .replace("{server}", "localhost")
+                .replace("{zone}", "hearth.internal");
+            let (status, _, body) = send(&format!("{} {path}", method.to_uppercase()), PLAIN, "").await;
+            assert!(
+                status == 401 && body.starts_with(r#"{"error":"invalid API key"#),
+                "{path}: {status} {body}"
+            );
+        }
+    }
+    server.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn impossible_requests_say_why() {
     let Some((bed, server, callers)) = api_bed().await else {
@@ -376,7 +538,7 @@ async fn impossible_requests_say_why() {
             p,
             json!({"name": "b.p.hearth.internal", "type": "TXT", "data": "( a"}),
             400,
-            "quotes",
+            "must be quoted",
         ),
         (
             p,
@@ -419,7 +581,7 @@ async fn impossible_requests_say_why() {
         let (status, text) = server.call(&bed.pki, "GET", path, root, None).await;
         assert!(status == 404 || status == 400, "{path}: {status} {text}");
     }
-    assert_eq!(server.call(&bed.pki, "PUT", "/v1/zones", root, None).await.0, 501);
+    assert_eq!(server.call(&bed.pki, "PUT", "/v1/zones", root, None).await.0, 405);
     server.stop().await;
 }
 

@@ -220,7 +220,7 @@ async fn bad_input_changes_nothing_and_says_where() {
         (
             P,
             format!("{soa}$INCLUDE /etc/shadow"),
-            "line 2, column 1: `$INCLUDE` is refused",
+            "line 2, column 1: `$INCLUDE` is not supported",
         ),
         (
             P,
@@ -267,7 +267,7 @@ async fn bad_input_changes_nothing_and_says_where() {
         (
             "hearth.internal.",
             format!("{soa}@ 60 DNAME x."),
-            "line 2, column 6: at the top of the zone",
+            "line 2, column 6: cannot add NS, CNAME, DNAME or DS at the apex of the zone",
         ),
     ] {
         let (status, reply) = world.import(zone, text.clone()).await;

@@ -157,7 +157,10 @@ async fn zones_of_other_servers_are_followed_and_forgotten_when_they_are_too_old
     let record = json!({"name": format!("x.{lasting}"), "type": "A", "data": "192.0.2.9"});
     let path = format!("/v1/zones/{lasting}/records");
     let (status, text) = world.call("POST", &path, Some(record)).await;
-    assert!(status == 412 && text.contains("is a secondary zone"), "{status} {text}");
+    assert!(
+        status == 412 && text.contains("is a secondary zone"),
+        "{status} {text}"
+    );
     let (_, text) = world.call("GET", "/v1/zones", None).await;
     let listed: Value = serde_json::from_str(&text).unwrap();
     let of_copies = listed["zones"].as_array().unwrap().iter();

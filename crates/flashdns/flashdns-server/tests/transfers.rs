@@ -221,7 +221,7 @@ async fn only_good_signatures_of_keys_for_transfers_get_a_zone() {
         (json!({"name": "a."}), "already"),
         (
             json!({"name": "d.", "algorithm": "hmac-md5"}),
-            "none of hmac-sha256",
+            "use one of hmac-sha256",
         ),
         (json!({"name": "d.", "secret": "AAAA"}), "16 to 128"),
         (json!({"name": "d.", "secret": "!"}), "base64"),

@@ -106,9 +106,7 @@ pub enum RollError {
     #[error("a rollover of this key type is already in progress; wait until the new key is active")]
     Running,
     /// Resolvers may not know the key yet.
-    #[error(
-        "the key {tag} is not ready: resolvers may not have it until {ready_s} (Unix time)"
-    )]
+    #[error("the key {tag} is not ready: resolvers may not have it until {ready_s} (Unix time)")]
     Early {
         /// The key.
         tag: u16,

@@ -4,21 +4,23 @@ use std::{sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use axum::extract::FromRef;
-use chainfire_client::Client;
+use chainfire_client::{Client, TableError};
 use flashdns_client::types::{Zone, ZoneKind, ZoneList};
 use flashdns_core::{DnsName, RrSet, Rtype, Snapshot, dnssec::roll::Timing, rr::same_record, text};
+use hearth_api::Pagination;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PageToken;
 use iam_client::{Authorizer, Denied, OpContext, ResourceRef};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
-use super::wire::{ListQuery, NewRecord, Record, RecordList, Source};
+use super::wire::{NewRecord, Record, RecordList, RecordSet, Source};
 use crate::{
     clock::Clock,
     config::Zones,
     store::{
         history::Author,
         keys::Keyring,
+        record,
         seal::Sealer,
         secondary::SecondaryZones,
         state::{Listed, NamePage},
@@ -28,9 +30,6 @@ use crate::{
 
 /// Names on a page of records.
 const DEFAULT_PAGE: u32 = 500;
-const MAX_PAGE: u32 = 1000;
-/// Times a change is tried again when others change the same name meanwhile.
-pub(super) const ATTEMPTS: usize = 8;
 /// Longest wait for this server to serve what was written; the write stands either way.
 const SERVE_DEADLINE: Duration = Duration::from_secs(1);
 /// Stored names of one zone, so that a tenant cannot fill the store.
@@ -89,6 +88,20 @@ pub(super) fn invalid(message: impl Into<String>) -> ApiError {
     ApiError::new(ErrorKind::InvalidArgument, message)
 }
 
+fn parse_zone(name: &str) -> Result<DnsName, ApiError> {
+    name.parse()
+        .map_err(|error| invalid(format!("invalid zone name `{name}`: {error}")))
+}
+
+/// A compare-and-swap loop gave up. Nothing was written.
+pub(super) fn contended(zone: &DnsName) -> ApiError {
+    ApiError::new(
+        ErrorKind::Conflict,
+        format!("too many concurrent changes to `{zone}`; nothing was changed"),
+    )
+    .hint("try again")
+}
+
 pub(super) fn store_error(error: chainfire_client::Error) -> ApiError {
     let message = match error {
         chainfire_client::Error::UnknownOutcome { .. } => {
@@ -144,6 +157,16 @@ impl App {
         Ok(ZoneList { zones })
     }
 
+    pub(super) fn get_zone(&self, ctx: &OpContext, name: &str) -> Result<Zone, ApiError> {
+        let name = parse_zone(name)?.to_string();
+        let found = self
+            .list_zones(ctx)?
+            .zones
+            .into_iter()
+            .find(|zone| zone.name == name);
+        found.ok_or_else(|| Denied::Invisible.into())
+    }
+
     /// The zone of that name, when the caller may do `action` in it.
     pub(super) fn zone(
         &self,
@@ -151,9 +174,7 @@ impl App {
         action: &'static str,
         name: &str,
     ) -> Result<DnsName, ApiError> {
-        let zone: DnsName = name
-            .parse()
-            .map_err(|error| invalid(format!("invalid zone name `{name}`: {error}")))?;
+        let zone = parse_zone(name)?;
         if zone == self.zones.domain || self.zones.reverse.contains(&zone) {
             ctx.check(action, &ResourceRef::Root)?;
             return Ok(zone);
@@ -190,16 +211,11 @@ impl App {
         &self,
         ctx: &OpContext,
         zone: &str,
-        query: ListQuery,
+        page: Pagination,
     ) -> Result<RecordList, ApiError> {
         let zone = self.zone(ctx, "dns.record.list", zone)?;
-        let limit = query.limit.unwrap_or(DEFAULT_PAGE);
-        if !(1..=MAX_PAGE).contains(&limit) {
-            return Err(invalid(format!("`limit` must be 1 to {MAX_PAGE}")));
-        }
-        let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-        let after = query.page.map(|page| page.position().to_owned());
-        let page = self.names(&zone, after, limit).await?;
+        let limit = usize::try_from(page.limit.unwrap_or(DEFAULT_PAGE)).unwrap_or(usize::MAX);
+        let page = self.names(&zone, page.after().map(str::to_owned), limit).await?;
         let last = page.names.last().map(|listed| listed.name.to_string());
         let next_page = last
             .filter(|_| page.more)
@@ -208,6 +224,41 @@ impl App {
         Ok(RecordList {
             records: page.names.iter().flat_map(records).collect(),
             next_page: next_page.map_err(|error| ApiError::internal("paging", error))?,
+        })
+    }
+
+    /// Reads from Chainfire, because the result is the basis of `If-Match`.
+    pub(super) async fn get_record_set(
+        &self,
+        ctx: &OpContext,
+        zone: &str,
+        name: &str,
+        rtype: &str,
+    ) -> Result<RecordSet, ApiError> {
+        let zone = self.zone(ctx, "dns.record.list", zone)?;
+        let name = self.name_in(&zone, name)?;
+        let rtype = text::parse_type(rtype).map_err(|error| invalid(error.to_string()))?;
+        let found = self
+            .store
+            .get(record::key(&zone, &name))
+            .await
+            .map_err(TableError::from)?;
+        let sets = found.map(|kv| record::parse_value(&kv.value)).transpose();
+        let mut sets = sets
+            .map_err(|error| ApiError::internal("reading the stored name", error))?
+            .unwrap_or_default();
+        sets.retain(|set| set.rtype() == rtype);
+        if sets.is_empty() {
+            let message = format!("`{name}` has no stored {} records", text::show_type(rtype));
+            return Err(ApiError::new(ErrorKind::NotFound, message));
+        }
+        let listed = Listed {
+            name,
+            sets,
+            is_vm: false,
+        };
+        Ok(RecordSet {
+            records: records(&listed).collect(),
         })
     }
 

@@ -2,15 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use chainfire_client::{Compare, Op, Txn};
-use flashdns_client::types::{ChangeList, ChangedName, Undone, ZoneChange};
+use chainfire_client::{Compare, Op, Retry, Txn};
+use flashdns_client::types::{ChangedName, Undone, ZoneChange};
 use flashdns_core::{DnsName, RrSet, text};
 use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::PageToken;
 use iam_client::OpContext;
 
 use super::{
-    app::{ATTEMPTS, App, MAX_NAMES_PER_ZONE, MAX_SETS_PER_NAME, author, invalid, store_error},
-    wire::HistoryQuery,
+    app::{App, MAX_NAMES_PER_ZONE, MAX_SETS_PER_NAME, author, contended, invalid, store_error},
+    wire::{ChangePage, HistoryQuery},
 };
 use crate::store::{
     history::{self, Author, Change, Edit},
@@ -67,7 +68,9 @@ impl App {
                 names.len()
             )));
         }
-        for _ in 0..ATTEMPTS {
+        let mut retry = Retry::new();
+        loop {
+            retry.attempt().await.map_err(|_| contended(zone))?;
             let (mut held, mut unchanged) = (Names::new(), Vec::with_capacity(names.len()));
             for name in names {
                 let key = record::key(zone, name);
@@ -98,11 +101,6 @@ impl App {
                 return Ok(Some(Done { revision, id }));
             }
         }
-        Err(ApiError::new(
-            ErrorKind::Conflict,
-            format!("too many concurrent changes to `{zone}`"),
-        )
-        .hint("try again"))
     }
 
     /// The writes that make edits, when the zone may become so.
@@ -145,19 +143,25 @@ impl App {
         ctx: &OpContext,
         zone: &str,
         query: HistoryQuery,
-    ) -> Result<ChangeList, ApiError> {
+    ) -> Result<ChangePage, ApiError> {
         let zone = self.zone(ctx, "dns.record.list", zone)?;
         let limit = query.limit.unwrap_or(DEFAULT_CHANGES);
         if !(1..=MAX_CHANGES).contains(&limit) {
             return Err(invalid(format!("`limit` must be 1 to {MAX_CHANGES}")));
         }
-        if let Some(before) = &query.before {
+        let before = query
+            .page_token
+            .as_ref()
+            .map(PageToken::position)
+            .or(query.before.as_deref());
+        if let Some(before) = before {
             check_id(before)?;
         }
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-        let changes = history::list(&self.store, &zone, query.before.as_deref(), limit).await;
-        let changes = changes.map_err(store_error)?;
-        Ok(ChangeList {
+        let changes = history::list(&self.store, &zone, before, limit).await;
+        let (changes, last) = changes.map_err(store_error)?;
+        Ok(ChangePage {
+            next_page_token: last.and_then(|id| PageToken::after(&id).ok()),
             changes: changes.into_iter().map(shown).collect(),
         })
     }

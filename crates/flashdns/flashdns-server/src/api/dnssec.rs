@@ -2,7 +2,7 @@
 //!
 //! Only zones that are ones on the wire are signed: the domain and the reverse zones. A project's is a part of the domain.
 
-use chainfire_client::{Compare, Op, Txn};
+use chainfire_client::Update;
 use flashdns_client::types::{KeyPhase, KeyRole, SignedZone, SigningKey};
 use flashdns_core::{
     DnsName, Rtype,
@@ -12,7 +12,7 @@ use flashdns_core::{
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
 
-use super::app::{ATTEMPTS, App, invalid, store_error};
+use super::app::{App, invalid, store_error};
 use crate::store::{
     dnssec::{self, DnssecError, StoredZone},
     seal::Sealer,
@@ -26,8 +26,11 @@ fn broken(error: DnssecError) -> ApiError {
 }
 
 fn no_seal_key() -> ApiError {
-    ApiError::new(ErrorKind::FailedPrecondition, "DNSSEC is unavailable: no seal key is configured")
-        .hint("set `seal_key_file` in the `[flashdns]` table of every FlashDNS server")
+    ApiError::new(
+        ErrorKind::FailedPrecondition,
+        "DNSSEC is unavailable: no seal key is configured",
+    )
+    .hint("set `seal_key_file` in the `[flashdns]` table of every FlashDNS server")
 }
 
 fn refused(error: RollError) -> ApiError {
@@ -38,6 +41,11 @@ fn refused(error: RollError) -> ApiError {
 fn not_signed(zone: &DnsName) -> ApiError {
     ApiError::new(ErrorKind::NotFound, format!("the zone `{zone}` is not signed"))
         .hint("sign it with `hearth dns sign ZONE`")
+}
+
+/// The keys of a zone that must be signed.
+fn existing(zone: &DnsName, found: Option<StoredZone>) -> Result<StoredZone, ApiError> {
+    found.ok_or_else(|| not_signed(zone))?.validated().map_err(broken)
 }
 
 impl App {
@@ -89,27 +97,25 @@ impl App {
 
     pub(super) async fn signed_zone(&self, ctx: &OpContext, zone: &str) -> Result<SignedZone, ApiError> {
         let zone = self.signable(ctx, "dns.zone.get", zone)?;
-        let found = self.store.get(dnssec::key(&zone)).await.map_err(store_error)?;
-        let found = found.ok_or_else(|| not_signed(&zone))?;
-        self.shown(&zone, &StoredZone::parse(&found.value).map_err(broken)?)
+        let found = dnssec::table(&self.store).get(&zone.to_string()).await?;
+        self.shown(&zone, &existing(&zone, found.map(|found| found.value))?)
     }
 
     pub(super) async fn sign_zone(&self, ctx: &OpContext, zone: &str) -> Result<SignedZone, ApiError> {
         let zone = self.signable(ctx, "dns.zone.sign", zone)?;
         let stored = StoredZone::new(&zone, self.sealer()?, self.clock.now_s()).map_err(broken)?;
-        let (key, value) = (dnssec::key(&zone), stored.value().map_err(broken)?);
-        let txn = Txn::new()
-            .when([Compare::absent(&key)])
-            .then([Op::put(&key, value)]);
-        let done = self.store.txn(txn).await.map_err(store_error)?;
-        if !done.succeeded {
-            return Err(ApiError::new(
+        let create = |found| match found {
+            None => Ok((Update::Put(stored.clone()), ())),
+            Some(_) => Err(ApiError::new(
                 ErrorKind::AlreadyExists,
                 format!("the zone `{zone}` is already signed"),
-            ));
-        }
+            )),
+        };
+        let ((), revision) = dnssec::table(&self.store)
+            .update(&zone.to_string(), create)
+            .await?;
         tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "zone signed");
-        self.served(done.revision).await;
+        self.served(revision).await;
         self.shown(&zone, &stored)
     }
 
@@ -185,27 +191,17 @@ impl App {
         what: &'static str,
         edit: impl Fn(&mut StoredZone) -> Result<(), ApiError>,
     ) -> Result<SignedZone, ApiError> {
-        let key = dnssec::key(zone);
-        for _ in 0..ATTEMPTS {
-            let found = self.store.get(&key).await.map_err(store_error)?;
-            let found = found.ok_or_else(|| not_signed(zone))?;
-            let mut stored = StoredZone::parse(&found.value).map_err(broken)?;
+        let change = |found| {
+            let mut stored = existing(zone, found)?;
             edit(&mut stored)?;
-            let unchanged = Compare::mod_revision(&key).equal(found.mod_revision);
-            let op = Op::put(&key, stored.value().map_err(broken)?);
-            let done = self.store.txn(Txn::new().when([unchanged]).then([op])).await;
-            let done = done.map_err(store_error)?;
-            if done.succeeded {
-                tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, what, "DNSSEC keys changed");
-                self.served(done.revision).await;
-                return self.shown(zone, &stored);
-            }
-        }
-        Err(ApiError::new(
-            ErrorKind::Conflict,
-            format!("too many concurrent changes to the keys of `{zone}`"),
-        )
-        .hint("try again"))
+            Ok::<_, ApiError>((Update::Put(stored.clone()), stored))
+        };
+        let (stored, revision) = dnssec::table(&self.store)
+            .update(&zone.to_string(), change)
+            .await?;
+        tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, what, "DNSSEC keys changed");
+        self.served(revision).await;
+        self.shown(zone, &stored)
     }
 }
 

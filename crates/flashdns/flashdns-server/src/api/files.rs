@@ -11,14 +11,16 @@
 
 use std::collections::BTreeMap;
 
+use axum::http::HeaderValue;
 use bytes::Bytes;
-use chainfire_client::{Compare, Op, Txn};
+use chainfire_client::{Compare, Op, Retry, TableError, Txn};
 use flashdns_client::types::ZoneImport;
 use flashdns_core::{DnsName, RrSet, Rtype, zonefile::ZoneFile};
+use hearth_api::etag_of;
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
 
-use super::app::{ATTEMPTS, App, MAX_NAMES_PER_ZONE, MAX_SETS_PER_NAME, author, invalid, store_error};
+use super::app::{App, MAX_NAMES_PER_ZONE, MAX_SETS_PER_NAME, author, contended, invalid, store_error};
 use crate::{
     config::Zones,
     store::{
@@ -33,6 +35,18 @@ pub(super) const MAX_FILE_BYTES: usize = 16 << 20;
 const MAX_OPS: usize = 126;
 /// Keys and values of one transaction; the store takes requests of 1.5 MiB.
 const MAX_TXN_BYTES: usize = 1 << 20;
+
+/// Attempts of an import. Each reads the whole zone.
+const ATTEMPTS: u32 = 8;
+
+/// Where a zone's records are read from.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Read {
+    /// This server's state: it may lag by a moment, and needs no Chainfire.
+    Local,
+    /// Chainfire. `If-Match` must see a change that another server has just made.
+    Linearizable,
+}
 
 /// Records by name, as a file has them.
 type Names = BTreeMap<DnsName, Vec<RrSet>>;
@@ -101,20 +115,56 @@ fn stored(value: Option<&Bytes>) -> Vec<RrSet> {
 }
 
 impl App {
-    /// The zone as a file.
-    pub(super) async fn export_zone(&self, ctx: &OpContext, zone: &str) -> Result<String, ApiError> {
+    /// The zone as a file, and its ETag. That leaves out the SOA, whose serial also changes with other zones.
+    pub(super) async fn export_zone(
+        &self,
+        ctx: &OpContext,
+        zone: &str,
+        read: Read,
+    ) -> Result<(String, HeaderValue), ApiError> {
         let zone = self.zone(ctx, "dns.record.list", zone)?;
-        let WholeZone { soa, names, .. } = self.whole(&zone).await?;
-        let file = ZoneFile::new(zone, soa, names);
-        let written = tokio::task::spawn_blocking(move || file.write()).await;
-        written.map_err(|error| ApiError::internal("writing the zone file", error))
+        let WholeZone { soa, names, .. } = self.whole(&zone, read).await?;
+        let written = tokio::task::spawn_blocking(move || {
+            let sets = names.iter().flat_map(|(name, sets)| {
+                sets.iter()
+                    .map(move |set| (name.wire(), set.rtype().0, set.ttl_s(), set.rdatas()))
+            });
+            let etag = etag_of(&sets.collect::<Vec<_>>());
+            (ZoneFile::new(zone, soa, names).write(), etag)
+        });
+        written
+            .await
+            .map_err(|error| ApiError::internal("writing the zone file", error))
     }
 
-    /// A zone's stored records, and what the server makes beside them.
-    pub(super) async fn whole(&self, zone: &DnsName) -> Result<WholeZone, ApiError> {
-        let page = self.names(zone, None, usize::MAX).await?;
-        let stored = page.names.into_iter().filter(|listed| !listed.is_vm);
-        let mut names: Names = stored.map(|listed| (listed.name, listed.sets)).collect();
+    async fn stored_names(&self, zone: &DnsName, read: Read) -> Result<Names, ApiError> {
+        Ok(match read {
+            Read::Local => {
+                let page = self.names(zone, None, usize::MAX).await?;
+                let stored = page.names.into_iter().filter(|listed| !listed.is_vm);
+                stored.map(|listed| (listed.name, listed.sets)).collect()
+            }
+            Read::Linearizable => {
+                let listing = self
+                    .store
+                    .list(record::zone_prefix(zone))
+                    .await
+                    .map_err(TableError::from)?;
+                // Like the local state, this skips unreadable entries.
+                let parsed = listing.kvs.iter().filter_map(|kv| {
+                    Some((
+                        record::parse_key(&kv.key).ok()?.1,
+                        record::parse_value(&kv.value).ok()?,
+                    ))
+                });
+                parsed.collect()
+            }
+        })
+    }
+
+    /// A zone's stored records, with those that the server manages.
+    pub(super) async fn whole(&self, zone: &DnsName, read: Read) -> Result<WholeZone, ApiError> {
+        let mut names = self.stored_names(zone, read).await?;
         let serial = self.published.load().serial();
         let internal = |error: &dyn std::fmt::Display| {
             ApiError::internal("exporting the zone", std::io::Error::other(error.to_string()))
@@ -148,19 +198,11 @@ impl App {
         self.zone(ctx, "dns.record.delete", &zone.to_string())?;
         let wanted = self.read(&zone, file).await?;
         let author = author(ctx, "zone file imported");
-        let mut attempt = 0;
+        let mut retry = Retry::with_limit(ATTEMPTS);
         let (done, revision) = loop {
-            attempt += 1;
-            match self.replace(&zone, &wanted, dry_run, &author).await? {
-                Some(done) => break done,
-                None if attempt < ATTEMPTS => {}
-                None => {
-                    return Err(ApiError::new(
-                        ErrorKind::Conflict,
-                        format!("too many concurrent changes to the zone `{zone}`; nothing was imported"),
-                    )
-                    .hint("try again"));
-                }
+            retry.attempt().await.map_err(|_| contended(&zone))?;
+            if let Some(done) = self.replace(&zone, &wanted, dry_run, &author).await? {
+                break done;
             }
         };
         if let Some(revision) = revision {

@@ -3,7 +3,7 @@
 use aws_lc_rs::rand;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use chainfire_client::{Compare, Op, Txn};
-use flashdns_client::types::{Key, KeyList, MadeKey, NewKey};
+use flashdns_client::types::{Key, MadeKey, NewKey};
 use flashdns_core::{DnsName, tsig::Algorithm};
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{OpContext, ResourceRef};
@@ -42,27 +42,30 @@ impl App {
         ctx.check("dns.record.delete", &ResourceRef::Root).is_ok()
     }
 
-    pub(super) fn list_keys(&self, ctx: &OpContext) -> KeyList {
+    pub(super) fn list_keys(&self, ctx: &OpContext) -> Vec<Key> {
         let all = Self::minds_all_keys(ctx);
         let ring = self.keys.load();
-        let mut keys: Vec<Key> = ring
-            .iter()
+        ring.iter()
             .filter(|(_, known)| all || known.owner == *ctx.actor().subject())
             .map(|(name, known)| shown(name, known))
-            .collect();
-        keys.sort_by(|a, b| a.name.cmp(&b.name));
-        KeyList { keys }
+            .collect()
     }
 
     pub(super) async fn create_key(&self, ctx: &OpContext, new: NewKey) -> Result<MadeKey, ApiError> {
         let sealer = self.sealer.as_ref().ok_or_else(|| {
-            ApiError::new(ErrorKind::FailedPrecondition, "TSIG keys are unavailable: no seal key is configured")
-                .hint("set `seal_key_file` in the `[flashdns]` table of every FlashDNS server")
+            ApiError::new(
+                ErrorKind::FailedPrecondition,
+                "TSIG keys are unavailable: no seal key is configured",
+            )
+            .hint("set `seal_key_file` in the `[flashdns]` table of every FlashDNS server")
         })?;
         let name = parse_name(&new.name)?;
         let algorithm = Algorithm::named(&new.algorithm).ok_or_else(|| {
             let known = Algorithm::ALL.map(Algorithm::name).join(", ");
-            invalid(format!("unsupported algorithm `{}`; use one of {known}", new.algorithm))
+            invalid(format!(
+                "unsupported algorithm `{}`; use one of {known}",
+                new.algorithm
+            ))
         })?;
         if new.transfer {
             ctx.check("dns.record.list", &ResourceRef::Root)?;
@@ -101,13 +104,22 @@ impl App {
         })
     }
 
+    /// A key that the caller may see and delete.
+    fn own_key(&self, ctx: &OpContext, name: &DnsName) -> Result<KnownKey, ApiError> {
+        let known = self.keys.load().get(name).cloned();
+        known
+            .filter(|known| known.owner == *ctx.actor().subject() || Self::minds_all_keys(ctx))
+            .ok_or_else(|| ApiError::new(ErrorKind::NotFound, format!("you have no key `{name}`")))
+    }
+
+    pub(super) fn get_key(&self, ctx: &OpContext, name: &str) -> Result<Key, ApiError> {
+        let name = parse_name(name)?;
+        Ok(shown(&name, &self.own_key(ctx, &name)?))
+    }
+
     pub(super) async fn delete_key(&self, ctx: &OpContext, name: &str) -> Result<(), ApiError> {
         let name = parse_name(name)?;
-        let missing = || ApiError::new(ErrorKind::NotFound, format!("you have no key `{name}`"));
-        let known = self.keys.load().get(&name).cloned().ok_or_else(missing)?;
-        if known.owner != *ctx.actor().subject() && !Self::minds_all_keys(ctx) {
-            return Err(missing());
-        }
+        self.own_key(ctx, &name)?;
         let done = self.store.delete(keys::key(&name)).await.map_err(store_error)?;
         tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %name, "key deleted");
         self.served(done.revision).await;

@@ -1,4 +1,4 @@
-//! The REST interface: routes, and how requests are read.
+//! The REST API: its routes and their OpenAPI descriptions.
 
 mod app;
 mod change;
@@ -11,360 +11,446 @@ mod secondary;
 mod wire;
 
 use axum::{
-    Json, Router,
+    Router,
     body::Bytes,
-    extract::{
-        DefaultBodyLimit, FromRequest, FromRequestParts, Path, Query, Request, State,
-        rejection::{BytesRejection, JsonRejection, PathRejection, QueryRejection},
+    extract::{DefaultBodyLimit, FromRequest, Request, State},
+    http::{
+        HeaderMap, HeaderName, HeaderValue, StatusCode,
+        header::{CONTENT_TYPE, ETAG, IF_MATCH},
     },
-    http::{HeaderName, StatusCode, header::CONTENT_TYPE, request::Parts},
 };
 use flashdns_client::types::{
-    ChangeList, DsSeen, KeyList, MadeKey, NewKey, NewRoll, NewZone, SignedZone, Undone, Zone, ZoneImport,
-    ZoneList,
+    DsSeen, Key, MadeKey, NewKey, NewRoll, NewZone, SignedZone, Undone, Zone, ZoneImport,
 };
-use hearth_service::error::{ApiError, ErrorKind};
+// Under the name `Path`, utoipa would describe its parameters a second time.
+use hearth_api::Path as PathParams;
+use hearth_api::{Api, Json, ListQuery, PageAlias, Pagination, Query, RequestStore, TimeUnit, etag_of};
+use hearth_service::{error::ApiError, tasks::Tasks};
 use iam_client::OpContext;
-use serde::de::DeserializeOwned;
-use utoipa::OpenApi;
 use utoipa_axum::{router::OpenApiRouter, routes};
 
+use app::invalid;
 pub(crate) use app::{App, MAX_NAMES_PER_ZONE, MAX_SETS_PER_NAME};
 use wire::{
-    DeleteQuery, ErrorBody, HistoryQuery, ImportQuery, ListQuery, NewRecord, Record, RecordList, UnsignQuery,
+    ChangePage, DeleteQuery, HistoryQuery, ImportQuery, KeyPage, KeyPath, NewRecord, NoParameters, Record,
+    RecordList, RecordSet, RecordSetPath, UnsignQuery, ZonePage, ZonePath,
 };
 
 /// Largest JSON body: the longest record data with room for escapes.
 const MAX_JSON_BYTES: usize = 64 * 1024;
 /// Media type of zone files (RFC 4027).
 const ZONE_FILE: &str = "text/dns";
-const DESCRIBED: &str = "the interface is described in openapi/flashdns.json";
+/// Idempotency records and locks. They are outside the watched prefix `/flashdns/v1/`, so they do not change the serial.
+const REQUESTS: &str = "/flashdns/requests/v1/";
 
-#[derive(OpenApi)]
-#[openapi(
-    info(
-        title = "FlashDNS",
-        description = "Zones and their records. Every request needs a bearer token of Aegis. Errors have the body \
-            `ErrorBody`: what happened, why, and what to do.",
-        license(name = "Apache-2.0", identifier = "Apache-2.0")
-    ),
-    modifiers(&Bearer)
-)]
-struct Api;
-
-struct Bearer;
-
-impl utoipa::Modify for Bearer {
-    fn modify(&self, api: &mut utoipa::openapi::OpenApi) {
-        use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme};
-        let scheme = SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer));
-        let components = api.components.get_or_insert_default();
-        components.add_security_scheme("bearer", scheme);
-        api.security = Some(vec![SecurityRequirement::new::<_, [&str; 0], &str>("bearer", [])]);
-    }
-}
-
-fn api() -> (Router<App>, utoipa::openapi::OpenApi) {
-    let files = OpenApiRouter::new()
-        .routes(routes!(export_zone, import_zone))
-        .layer(DefaultBodyLimit::max(files::MAX_FILE_BYTES));
-    OpenApiRouter::with_openapi(Api::openapi())
+fn api() -> Api<App> {
+    let routes = OpenApiRouter::with_openapi(pdns::openapi())
         .routes(routes!(list_zones, create_zone))
-        .routes(routes!(delete_zone))
+        .routes(routes!(get_zone, delete_zone))
         .routes(routes!(list_records, create_record))
-        .routes(routes!(delete_record))
+        .routes(routes!(get_record_set, delete_record))
         .routes(routes!(list_keys, create_key))
-        .routes(routes!(delete_key))
+        .routes(routes!(get_key, delete_key))
         .routes(routes!(list_changes))
         .routes(routes!(undo_change))
         .routes(routes!(get_signing, sign_zone, unsign_zone))
         .routes(routes!(roll_key))
         .routes(routes!(note_ds))
-        .merge(files)
-        .split_for_parts()
-}
-
-/// All routes of the REST interface, and `others` beside them.
-pub(crate) fn router(app: App, others: Router) -> Router {
-    let (router, _) = api();
-    let others = others.merge(pdns::router(app.clone()));
-    router
+        // Applies to the routes above; only zone files may be larger.
         .layer(DefaultBodyLimit::max(MAX_JSON_BYTES))
-        .method_not_allowed_fallback(async || {
-            ApiError::new(ErrorKind::Unimplemented, "this address does not take that method").hint(DESCRIBED)
-        })
-        .with_state(app)
-        .merge(others)
-        .fallback(async || {
-            ApiError::new(ErrorKind::NotFound, "there is nothing at this address").hint(DESCRIBED)
-        })
+        .routes(routes!(export_zone, import_zone));
+    let description = "DNS zones, records, TSIG keys and DNSSEC. The paths under `/api/v1/servers` implement a part of the \
+        PowerDNS API, with its authentication and its error format.";
+    Api::new("FlashDNS", description, routes)
+        .body_limit(files::MAX_FILE_BYTES)
+        .protocol(pdns::PREFIX)
+        .edit_document(pdns::complete_document)
+        .alias("next_page", "next_page_token")
+        .timestamp("when_s", TimeUnit::Seconds, "created_at")
+        .timestamp("refreshed_s", TimeUnit::Seconds, "refreshed_at")
+        .timestamp("since_s", TimeUnit::Seconds, "phase_started_at")
+        .timestamp("ready_s", TimeUnit::Seconds, "ready_at")
 }
 
-/// The OpenAPI description, JSON, as it is committed in `openapi/flashdns.json`.
+/// The REST API, with `others` beside it.
+pub(crate) fn router(app: App, tasks: &Tasks, others: Router) -> Router {
+    let authorizer = app.authorizer.clone();
+    let mut requests = RequestStore::new(&app.store, REQUESTS, tasks, move |parts| {
+        authorizer.caller_scope(parts)
+    });
+    // A response carries a TSIG secret only if there is a seal key.
+    if let Some(sealer) = &app.sealer {
+        requests = requests.sealed(sealer.request_key());
+    }
+    let others = others.merge(pdns::router(app.clone()));
+    api().into_router(app, requests, others)
+}
+
+/// The OpenAPI document, as it is committed in `openapi/flashdns.json`.
 ///
 /// # Errors
 /// Never in practice: every part of it has a JSON form.
 pub fn openapi_json() -> Result<String, serde_json::Error> {
-    let (_, openapi) = api();
-    Ok(openapi.to_pretty_json()? + "\n")
+    Ok(api().into_document_text())
 }
 
-/// Lists the zones that the caller may see.
+/// List zones
+///
+/// Returns the zones that the caller may see, sorted by name. Without `limit` all are returned.
 #[utoipa::path(
-    get, path = "/v1/zones", operation_id = "list_zones", tag = "zones",
-    responses((status = 200, body = ZoneList), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    get, path = "/v1/zones", operation_id = "list_zones", tag = "zones", params(Pagination),
+    responses((status = 200, body = ZonePage))
 )]
-async fn list_zones(ctx: OpContext, State(app): State<App>) -> Result<Json<ZoneList>, ApiError> {
-    app.list_zones(&ctx).map(Json)
+async fn list_zones(
+    ctx: OpContext,
+    State(app): State<App>,
+    query: ListQuery,
+) -> Result<Json<ZonePage>, ApiError> {
+    let (zones, next_page_token) = query
+        .page
+        .select(app.list_zones(&ctx)?.zones, |zone| zone.name.clone());
+    Ok(Json(ZonePage {
+        zones,
+        next_page_token,
+    }))
 }
 
-/// Makes the servers secondaries of a zone that is kept elsewhere: each copies it and answers from the copy. Other zones
-/// come with projects and with the configuration.
+/// Get zone
+#[utoipa::path(
+    get, path = "/v1/zones/{zone}", operation_id = "get_zone", tag = "zones", params(ZonePath),
+    responses((status = 200, body = Zone))
+)]
+async fn get_zone(
+    ctx: OpContext,
+    State(app): State<App>,
+    PathParams(zone): PathParams<String>,
+) -> Result<([(HeaderName, HeaderValue); 1], Json<Zone>), ApiError> {
+    let zone = app.get_zone(&ctx, &zone)?;
+    // The serial and the refresh status change by themselves.
+    let etag = etag_of(&(
+        &zone.name,
+        zone.copy.as_ref().map(|copy| (&copy.primaries, &copy.key)),
+    ));
+    Ok(([(ETAG, etag)], Json(zone)))
+}
+
+/// Create secondary zone
+///
+/// Every FlashDNS server transfers the zone from its primaries. Primary zones are defined by projects and by the
+/// configuration.
 #[utoipa::path(
     post, path = "/v1/zones", operation_id = "create_zone", tag = "zones", request_body = NewZone,
-    responses((status = 201, body = Zone), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 201, body = Zone))
 )]
 async fn create_zone(
     ctx: OpContext,
     State(app): State<App>,
-    Body(zone): Body<NewZone>,
+    Json(zone): Json<NewZone>,
 ) -> Result<(StatusCode, Json<Zone>), ApiError> {
     Ok((StatusCode::CREATED, Json(app.create_zone(&ctx, zone).await?)))
 }
 
-/// Deletes a zone that is kept elsewhere: the copies go.
+/// Delete secondary zone
+///
+/// Every server discards its data of the zone.
 #[utoipa::path(
     delete, path = "/v1/zones/{zone}", operation_id = "delete_zone", tag = "zones",
-    params(("zone" = String, Path, description = "Name of the zone")),
-    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    params(ZonePath),
+    responses((status = 204))
 )]
 async fn delete_zone(
     ctx: OpContext,
     State(app): State<App>,
-    Parameters(zone): Parameters<String>,
+    PathParams(zone): PathParams<String>,
 ) -> Result<StatusCode, ApiError> {
     app.delete_zone(&ctx, &zone).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Lists the records of a zone by name: stored ones and those of running VMs, without the zone's own SOA and NS.
+/// List records
+///
+/// Returns stored records and those of running VMs, sorted by name, without the zone's own SOA and NS. `limit` counts names
+/// (default: 500).
 #[utoipa::path(
     get, path = "/v1/zones/{zone}/records", operation_id = "list_records", tag = "records",
-    params(("zone" = String, Path, description = "Name of the zone"), ListQuery),
-    responses((status = 200, body = RecordList), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    params(ZonePath, Pagination, PageAlias),
+    responses((status = 200, body = RecordList))
 )]
 async fn list_records(
     ctx: OpContext,
     State(app): State<App>,
-    Parameters(zone): Parameters<String>,
-    Params(query): Params<ListQuery>,
+    PathParams(zone): PathParams<String>,
+    query: ListQuery<NoParameters>,
 ) -> Result<Json<RecordList>, ApiError> {
-    app.list_records(&ctx, &zone, query).await.map(Json)
+    app.list_records(&ctx, &zone, query.page).await.map(Json)
 }
 
-/// Adds a record. All records of one name and type share the time to live given last. When the call returns, this
-/// server answers with it.
+/// Create record
+///
+/// All records of a name and type share the TTL that was given last. When the call returns, this server answers with the
+/// record.
 #[utoipa::path(
     post, path = "/v1/zones/{zone}/records", operation_id = "create_record", tag = "records",
-    params(("zone" = String, Path, description = "Name of the zone")), request_body = NewRecord,
-    responses((status = 201, body = Record), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    params(ZonePath), request_body = NewRecord,
+    responses((status = 201, body = Record))
 )]
 async fn create_record(
     ctx: OpContext,
     State(app): State<App>,
-    Parameters(zone): Parameters<String>,
-    Body(record): Body<NewRecord>,
+    PathParams(zone): PathParams<String>,
+    Json(record): Json<NewRecord>,
 ) -> Result<(StatusCode, Json<Record>), ApiError> {
     let created = app.create_record(&ctx, &zone, record).await?;
     Ok((StatusCode::CREATED, Json(created)))
 }
 
-/// Deletes one record, or without `data` all records of a name and type.
+/// Get record set
+///
+/// Returns the stored records of one name and type. Records of running VMs are not included.
+#[utoipa::path(
+    get, path = "/v1/zones/{zone}/records/{name}/{type}", operation_id = "get_record_set", tag = "records",
+    params(RecordSetPath), responses((status = 200, body = RecordSet))
+)]
+async fn get_record_set(
+    ctx: OpContext,
+    State(app): State<App>,
+    PathParams((zone, name, rtype)): PathParams<(String, String, String)>,
+) -> Result<Json<RecordSet>, ApiError> {
+    app.get_record_set(&ctx, &zone, &name, &rtype).await.map(Json)
+}
+
+/// Delete records
+///
+/// Deletes the record that `data` selects, or all records of the name and type.
 #[utoipa::path(
     delete, path = "/v1/zones/{zone}/records/{name}/{type}", operation_id = "delete_record", tag = "records",
-    params(
-        ("zone" = String, Path, description = "Name of the zone"),
-        ("name" = String, Path, description = "Whole name of the record"),
-        ("type" = String, Path, description = "Type of the record"),
-        DeleteQuery
-    ),
-    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    params(RecordSetPath, DeleteQuery),
+    responses((status = 204))
 )]
 async fn delete_record(
     ctx: OpContext,
     State(app): State<App>,
-    Parameters((zone, name, rtype)): Parameters<(String, String, String)>,
-    Params(query): Params<DeleteQuery>,
+    PathParams((zone, name, rtype)): PathParams<(String, String, String)>,
+    Query(query): Query<DeleteQuery>,
 ) -> Result<StatusCode, ApiError> {
     app.delete_record(&ctx, &zone, &name, &rtype, query.data.as_deref())
         .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// The zone's stored records as a zone file (RFC 1035, section 5), with the SOA, NS and name server's addresses that
-/// make it a whole zone. Records of running VMs are not in it.
+/// Export zone file
+///
+/// Returns the stored records in the format of RFC 1035, with the SOA, the NS and the name server's addresses. Records of
+/// running VMs are not included.
 #[utoipa::path(
     get, path = "/v1/zones/{zone}/file", operation_id = "export_zone", tag = "zones",
-    params(("zone" = String, Path, description = "Name of the zone")),
+    params(ZonePath),
     responses(
-        (status = 200, body = String, content_type = ZONE_FILE),
-        (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody)
+        (status = 200, body = String, content_type = ZONE_FILE,
+            headers(("ETag" = String, description = "The version of the records, for `If-Match`.")))
     )
 )]
 async fn export_zone(
     ctx: OpContext,
     State(app): State<App>,
-    Parameters(zone): Parameters<String>,
-) -> Result<([(HeaderName, &'static str); 1], String), ApiError> {
-    let file = app.export_zone(&ctx, &zone).await?;
-    Ok(([(CONTENT_TYPE, ZONE_FILE)], file))
+    PathParams(zone): PathParams<String>,
+    headers: HeaderMap,
+) -> Result<([(HeaderName, HeaderValue); 2], String), ApiError> {
+    let read = if headers.contains_key(IF_MATCH) {
+        files::Read::Linearizable
+    } else {
+        files::Read::Local
+    };
+    let (file, etag) = app.export_zone(&ctx, &zone, read).await?;
+    Ok((
+        [(CONTENT_TYPE, HeaderValue::from_static(ZONE_FILE)), (ETAG, etag)],
+        file,
+    ))
 }
 
-/// Replaces the zone's stored records by those of a zone file. The file is checked as a whole first: with anything wrong
-/// in it nothing is changed, and the error names line and column. Up to 126 names that change are one transaction.
+/// Import zone file
+///
+/// Replaces the stored records with those in the file. The file is validated first: on an error nothing changes, and the
+/// message gives the line and column. Up to 126 changed names are applied in one transaction.
 #[utoipa::path(
     put, path = "/v1/zones/{zone}/file", operation_id = "import_zone", tag = "zones",
-    params(("zone" = String, Path, description = "Name of the zone"), ImportQuery),
+    params(ZonePath, ImportQuery),
     request_body(content = String, content_type = ZONE_FILE, description = "At most 16 MiB"),
-    responses((status = 200, body = ZoneImport), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 200, body = ZoneImport))
 )]
 async fn import_zone(
     ctx: OpContext,
     State(app): State<App>,
-    Parameters(zone): Parameters<String>,
-    Params(query): Params<ImportQuery>,
+    PathParams(zone): PathParams<String>,
+    Query(query): Query<ImportQuery>,
     Text(file): Text,
 ) -> Result<Json<ZoneImport>, ApiError> {
     app.import_zone(&ctx, &zone, file, query.dry_run).await.map(Json)
 }
 
-/// Lists the caller's TSIG keys, without their secrets.
+/// List TSIG keys
+///
+/// Returns the caller's keys without their secrets. Without `limit` all are returned.
 #[utoipa::path(
-    get, path = "/v1/keys", operation_id = "list_keys", tag = "keys",
-    responses((status = 200, body = KeyList), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    get, path = "/v1/keys", operation_id = "list_keys", tag = "keys", params(Pagination),
+    responses((status = 200, body = KeyPage))
 )]
-async fn list_keys(ctx: OpContext, State(app): State<App>) -> Json<KeyList> {
-    Json(app.list_keys(&ctx))
+async fn list_keys(ctx: OpContext, State(app): State<App>, query: ListQuery) -> Json<KeyPage> {
+    let (keys, next_page_token) = query.page.select(app.list_keys(&ctx), |key| key.name.clone());
+    Json(KeyPage {
+        keys,
+        next_page_token,
+    })
 }
 
-/// Makes a TSIG key that has the caller's rights. Its secret is in this answer and never shown again.
+/// Get TSIG key
+///
+/// Returns the key without its secret.
+#[utoipa::path(
+    get, path = "/v1/keys/{name}", operation_id = "get_key", tag = "keys", params(KeyPath),
+    responses((status = 200, body = Key))
+)]
+async fn get_key(
+    ctx: OpContext,
+    State(app): State<App>,
+    PathParams(name): PathParams<String>,
+) -> Result<Json<Key>, ApiError> {
+    app.get_key(&ctx, &name).map(Json)
+}
+
+/// Create TSIG key
+///
+/// The key has the caller's permissions. Its secret cannot be retrieved later.
 #[utoipa::path(
     post, path = "/v1/keys", operation_id = "create_key", tag = "keys", request_body = NewKey,
-    responses((status = 201, body = MadeKey), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 201, body = MadeKey))
 )]
 async fn create_key(
     ctx: OpContext,
     State(app): State<App>,
-    Body(key): Body<NewKey>,
+    Json(key): Json<NewKey>,
 ) -> Result<(StatusCode, Json<MadeKey>), ApiError> {
     Ok((StatusCode::CREATED, Json(app.create_key(&ctx, key).await?)))
 }
 
-/// Deletes a TSIG key: what it signs is refused from then on.
+/// Delete TSIG key
+///
+/// Messages signed with it are refused from then on.
 #[utoipa::path(
     delete, path = "/v1/keys/{name}", operation_id = "delete_key", tag = "keys",
-    params(("name" = String, Path, description = "Name of the key")),
-    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    params(KeyPath),
+    responses((status = 204))
 )]
 async fn delete_key(
     ctx: OpContext,
     State(app): State<App>,
-    Parameters(name): Parameters<String>,
+    PathParams(name): PathParams<String>,
 ) -> Result<StatusCode, ApiError> {
     app.delete_key(&ctx, &name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Lists the last changes of a zone's records, newest first: who, when, what, and what stood there before.
+/// List zone changes
+///
+/// Returns the zone's change history, newest first, with the records before and after each change.
 #[utoipa::path(
     get, path = "/v1/zones/{zone}/history", operation_id = "list_changes", tag = "history",
-    params(("zone" = String, Path, description = "Name of the zone"), HistoryQuery),
-    responses((status = 200, body = ChangeList), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    params(ZonePath, HistoryQuery),
+    responses((status = 200, body = ChangePage))
 )]
 async fn list_changes(
     ctx: OpContext,
     State(app): State<App>,
-    Parameters(zone): Parameters<String>,
-    Params(query): Params<HistoryQuery>,
-) -> Result<Json<ChangeList>, ApiError> {
+    PathParams(zone): PathParams<String>,
+    Query(query): Query<HistoryQuery>,
+) -> Result<Json<ChangePage>, ApiError> {
     app.history(&ctx, &zone, query).await.map(Json)
 }
 
-/// Takes a change back, in one transaction: each name becomes what it was before. When a name was changed again since,
-/// nothing is done. Taking back is a change too, and can be taken back.
+/// Undo zone change
+///
+/// Restores the previous records in one transaction. Fails if any of the names has changed since. An undo can itself be
+/// undone.
 #[utoipa::path(
     post, path = "/v1/zones/{zone}/history/{id}/undo", operation_id = "undo_change", tag = "history",
     params(
-        ("zone" = String, Path, description = "Name of the zone"),
-        ("id" = String, Path, description = "Id of the change")
+        ZonePath,
+        ("id" = String, Path, description = "ID of the change.", pattern = "^[0-9a-f]{20}$")
     ),
-    responses((status = 200, body = Undone), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 200, body = Undone))
 )]
 async fn undo_change(
     ctx: OpContext,
     State(app): State<App>,
-    Parameters((zone, id)): Parameters<(String, String)>,
+    PathParams((zone, id)): PathParams<(String, String)>,
 ) -> Result<Json<Undone>, ApiError> {
     app.undo(&ctx, &zone, &id).await.map(Json)
 }
 
-/// Shows the keys of a signed zone, and the DS records that the zone above shall have.
+/// Get DNSSEC status
+///
+/// Returns the zone's keys and the DS records that the parent zone should have.
 #[utoipa::path(
     get, path = "/v1/zones/{zone}/dnssec", operation_id = "get_signing", tag = "dnssec",
-    params(("zone" = String, Path, description = "Name of the zone")),
-    responses((status = 200, body = SignedZone), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    params(ZonePath),
+    responses((status = 200, body = SignedZone))
 )]
 async fn get_signing(
     ctx: OpContext,
     State(app): State<App>,
-    Parameters(zone): Parameters<String>,
+    PathParams(zone): PathParams<String>,
 ) -> Result<Json<SignedZone>, ApiError> {
     app.signed_zone(&ctx, &zone).await.map(Json)
 }
 
-/// Signs a zone: makes a key that signs keys and one that signs the rest. Nobody relies on it before the zone above has
-/// the DS.
+/// Enable DNSSEC
+///
+/// Creates a KSK and a ZSK and starts signing. Resolvers validate the zone once the parent zone has its DS.
 #[utoipa::path(
     post, path = "/v1/zones/{zone}/dnssec", operation_id = "sign_zone", tag = "dnssec",
-    params(("zone" = String, Path, description = "Name of the zone")),
-    responses((status = 201, body = SignedZone), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    params(ZonePath),
+    responses((status = 201, body = SignedZone))
 )]
 async fn sign_zone(
     ctx: OpContext,
     State(app): State<App>,
-    Parameters(zone): Parameters<String>,
+    PathParams(zone): PathParams<String>,
 ) -> Result<(StatusCode, Json<SignedZone>), ApiError> {
     Ok((StatusCode::CREATED, Json(app.sign_zone(&ctx, &zone).await?)))
 }
 
-/// Begins to unsign a zone: CDS tells the zone above to drop its DS. When that was seen (`note_ds` without a tag) and is
-/// forgotten everywhere, the zone is unsigned.
+/// Disable DNSSEC
+///
+/// Publishes a CDS record that asks the parent zone to remove its DS. The zone becomes unsigned after the removal is
+/// confirmed (`note_ds` with a null tag) and the DS has expired from caches.
 #[utoipa::path(
     delete, path = "/v1/zones/{zone}/dnssec", operation_id = "unsign_zone", tag = "dnssec",
-    params(("zone" = String, Path, description = "Name of the zone"), UnsignQuery),
-    responses((status = 204), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    params(ZonePath, UnsignQuery),
+    responses((status = 204))
 )]
 async fn unsign_zone(
     ctx: OpContext,
     State(app): State<App>,
-    Parameters(zone): Parameters<String>,
-    Params(query): Params<UnsignQuery>,
+    PathParams(zone): PathParams<String>,
+    Query(query): Query<UnsignQuery>,
 ) -> Result<StatusCode, ApiError> {
     app.unsign_zone(&ctx, &zone, query.force).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Makes a key that will follow the one in use. A `zsk` does so by itself, a `ksk` when its DS was seen (`note_ds`).
+/// Start key rollover
+///
+/// A ZSK rollover completes automatically. A KSK rollover completes after the new DS is confirmed (`note_ds`).
 #[utoipa::path(
     post, path = "/v1/zones/{zone}/dnssec/rolls", operation_id = "roll_key", tag = "dnssec",
-    params(("zone" = String, Path, description = "Name of the zone")), request_body = NewRoll,
-    responses((status = 201, body = SignedZone), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    params(ZonePath), request_body = NewRoll,
+    responses((status = 201, body = SignedZone))
 )]
 async fn roll_key(
     ctx: OpContext,
     State(app): State<App>,
-    Parameters(zone): Parameters<String>,
-    Body(roll): Body<NewRoll>,
+    PathParams(zone): PathParams<String>,
+    Json(roll): Json<NewRoll>,
 ) -> Result<(StatusCode, Json<SignedZone>), ApiError> {
     Ok((
         StatusCode::CREATED,
@@ -372,40 +458,21 @@ async fn roll_key(
     ))
 }
 
-/// Notes what the zone above has: the DS of a key that is ready, in place of the one before; or none any more.
+/// Confirm DS in parent zone
+///
+/// Records that the parent zone now has only the DS of the key with this tag, or no DS.
 #[utoipa::path(
     put, path = "/v1/zones/{zone}/dnssec/ds", operation_id = "note_ds", tag = "dnssec",
-    params(("zone" = String, Path, description = "Name of the zone")), request_body = DsSeen,
-    responses((status = 200, body = SignedZone), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    params(ZonePath), request_body = DsSeen,
+    responses((status = 200, body = SignedZone))
 )]
 async fn note_ds(
     ctx: OpContext,
     State(app): State<App>,
-    Parameters(zone): Parameters<String>,
-    Body(seen): Body<DsSeen>,
+    PathParams(zone): PathParams<String>,
+    Json(seen): Json<DsSeen>,
 ) -> Result<Json<SignedZone>, ApiError> {
     app.note_ds(&ctx, &zone, seen.tag).await.map(Json)
-}
-
-fn unreadable(what: &str, why: &str) -> ApiError {
-    ApiError::new(
-        ErrorKind::InvalidArgument,
-        format!("the {what} cannot be read: {why}"),
-    )
-    .hint(DESCRIBED)
-}
-
-/// A JSON body.
-struct Body<T>(T);
-
-impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
-    type Rejection = ApiError;
-
-    async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
-        let read = Json::<T>::from_request(request, state).await;
-        let Json(value) = read.map_err(|why: JsonRejection| unreadable("request", &why.body_text()))?;
-        Ok(Self(value))
-    }
 }
 
 /// A body of text.
@@ -416,42 +483,16 @@ impl<S: Send + Sync> FromRequest<S> for Text {
 
     async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
         let read = Bytes::from_request(request, state).await;
-        let bytes = read.map_err(|why: BytesRejection| unreadable("request", &why.body_text()))?;
+        let bytes = read.map_err(|why| invalid(format!("invalid request body: {}", why.body_text())))?;
         String::from_utf8(bytes.into()).map(Self).map_err(|error| {
             let good = error
                 .as_bytes()
                 .get(..error.utf8_error().valid_up_to())
                 .unwrap_or(&[]);
             let line = 1 + good.iter().filter(|byte| **byte == b'\n').count();
-            app::invalid(format!(
+            invalid(format!(
                 "line {line}: the file is not UTF-8; write such bytes as `\\` and three digits"
             ))
         })
-    }
-}
-
-/// The query string.
-struct Params<T>(T);
-
-impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Params<T> {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
-        let read = Query::<T>::from_request_parts(parts, state).await;
-        let Query(value) = read.map_err(|why: QueryRejection| unreadable("query", &why.body_text()))?;
-        Ok(Self(value))
-    }
-}
-
-/// The variable parts of the path.
-struct Parameters<T>(T);
-
-impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for Parameters<T> {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
-        let read = Path::<T>::from_request_parts(parts, state).await;
-        let Path(value) = read.map_err(|why: PathRejection| unreadable("address", &why.body_text()))?;
-        Ok(Self(value))
     }
 }

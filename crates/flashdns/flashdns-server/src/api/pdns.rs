@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, time::Instant};
 
 use axum::{
     Json, Router,
-    extract::{DefaultBodyLimit, FromRequestParts, Path, State, rejection::JsonRejection},
+    extract::{DefaultBodyLimit, FromRequestParts, State, rejection::JsonRejection},
     http::{HeaderName, StatusCode, header::CONTENT_TYPE, request::Parts},
     response::{IntoResponse, Response},
     routing::{get, put},
@@ -22,12 +22,18 @@ use hearth_service::{
     tasks::chain,
 };
 use iam_client::OpContext;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use utoipa::OpenApi;
 
 use super::{
     app::{App, author, invalid},
     change::Names,
-    pdns_wire::{ChangeType, Patch, RecordPatch, RrSetPatch},
+    files::Read,
+    pdns_wire::{
+        ChangeType, Patch, PowerDnsCryptokey, PowerDnsError, PowerDnsResult, PowerDnsRrSet, PowerDnsServer,
+        PowerDnsSetting, PowerDnsZone, RecordPatch, RrSetPatch, ServerPath, ZonePath,
+    },
 };
 use crate::store::keys;
 
@@ -38,6 +44,44 @@ const VERSION: &str = "4.9.0";
 const SERVER: &str = "/api/v1/servers/localhost";
 /// Header with the key.
 const API_KEY: &str = "x-api-key";
+
+/// All paths begin with this.
+pub(super) const PREFIX: &str = "/api/v1/servers";
+
+/// Creating, configuring and deleting zones always fail, so they are routed but not described.
+#[derive(OpenApi)]
+#[openapi(
+    paths(
+        servers, server, config, zones, zone, patch, export, notify, metadata, cryptokeys
+    ),
+    components(schemas(PowerDnsError))
+)]
+struct Document;
+
+/// The operations of [`router`].
+pub(super) fn openapi() -> utoipa::openapi::OpenApi {
+    Document::openapi()
+}
+
+/// Adds PowerDNS's authentication and error body to its operations.
+pub(super) fn complete_document(document: &mut Value) {
+    document["components"]["securitySchemes"]["powerdns"] = json!({
+        "type": "apiKey", "in": "header", "name": "X-API-Key", "description": "`NAME:SECRET` of a TSIG key.",
+    });
+    let paths = document["paths"].as_object_mut().into_iter().flatten();
+    let items = paths
+        .filter(|(path, _)| path.starts_with(PREFIX))
+        .filter_map(|(_, item)| item.as_object_mut());
+    for operation in items.flat_map(|item| item.values_mut()) {
+        operation["security"] = json!([{"powerdns": []}]);
+        for (status, description) in [("4XX", "Client error"), ("5XX", "Server error")] {
+            operation["responses"][status] = json!({
+                "description": description,
+                "content": {"application/json": {"schema": {"$ref": "#/components/schemas/PowerDnsError"}}},
+            });
+        }
+    }
+}
 
 /// The routes.
 pub(super) fn router(app: App) -> Router {
@@ -62,15 +106,15 @@ pub(super) fn router(app: App) -> Router {
 }
 
 /// An error as PowerDNS's API has it.
-struct Failed(ApiError);
+struct PdnsError(ApiError);
 
-impl From<ApiError> for Failed {
+impl From<ApiError> for PdnsError {
     fn from(error: ApiError) -> Self {
         Self(error)
     }
 }
 
-impl IntoResponse for Failed {
+impl IntoResponse for PdnsError {
     fn into_response(self) -> Response {
         let Self(error) = self;
         let status = match error.kind {
@@ -93,7 +137,7 @@ impl IntoResponse for Failed {
             Some(hint) => format!("{}; {hint}", error.message),
             None => error.message,
         };
-        (status, Json(json!({ "error": text }))).into_response()
+        (status, Json(PowerDnsError { error: text })).into_response()
     }
 }
 
@@ -101,12 +145,12 @@ impl IntoResponse for Failed {
 struct Caller(OpContext);
 
 impl FromRequestParts<App> for Caller {
-    type Rejection = Failed;
+    type Rejection = PdnsError;
 
-    async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Self, Failed> {
+    async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Self, PdnsError> {
         let unknown = || {
             let error = ApiError::new(ErrorKind::Unauthenticated, "invalid API key");
-            Failed(error.hint("send `X-API-Key: NAME:SECRET` with a key from `hearth dns key create`"))
+            PdnsError(error.hint("send `X-API-Key: NAME:SECRET` with a key from `hearth dns key create`"))
         };
         let given = parts.headers.get(API_KEY).and_then(|value| value.to_str().ok());
         let (name, secret) = given
@@ -117,7 +161,9 @@ impl FromRequestParts<App> for Caller {
         let known = ring.get(&name).filter(|known| known.is_secret(secret));
         let known = known.ok_or_else(unknown)?;
         let actor = app.authorizer.vouch(&known.owner).map_err(|error| {
-            Failed(ApiError::new(ErrorKind::Unauthenticated, error.to_string()).hint("ask an administrator"))
+            PdnsError(
+                ApiError::new(ErrorKind::Unauthenticated, error.to_string()).hint("ask an administrator"),
+            )
         })?;
         let request = parts.extensions.get::<RequestId>().map_or("", |id| &id.0);
         let deadline = Instant::now() + keys::CALL_DEADLINE;
@@ -126,54 +172,124 @@ impl FromRequestParts<App> for Caller {
     }
 }
 
+/// Path parameters, rejected with PowerDNS's error body.
+struct PathParams<T>(T);
+
+impl<T: DeserializeOwned + Send> FromRequestParts<App> for PathParams<T> {
+    type Rejection = (StatusCode, Json<PowerDnsError>);
+
+    async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Self, Self::Rejection> {
+        match axum::extract::Path::from_request_parts(parts, app).await {
+            Ok(axum::extract::Path(value)) => Ok(Self(value)),
+            Err(error) => Err((
+                error.status(),
+                Json(PowerDnsError {
+                    error: error.body_text(),
+                }),
+            )),
+        }
+    }
+}
+
 /// Path parameters; the only server is `localhost`.
-fn only_localhost(server: &str) -> Result<(), Failed> {
+fn only_localhost(server: &str) -> Result<(), PdnsError> {
     if server == "localhost" {
         return Ok(());
     }
     let error = ApiError::new(ErrorKind::NotFound, format!("there is no server `{server}`"));
-    Err(Failed(error.hint("the only one is `localhost`")))
+    Err(PdnsError(error.hint("the only one is `localhost`")))
 }
 
-fn this_server() -> Value {
-    json!({
-        "type": "Server", "id": "localhost", "daemon_type": "authoritative", "version": VERSION, "url": SERVER,
-        "config_url": format!("{SERVER}/config{{/config_setting}}"), "zones_url": format!("{SERVER}/zones{{/zone}}"),
-    })
+fn this_server() -> PowerDnsServer {
+    PowerDnsServer {
+        object: "Server",
+        id: "localhost",
+        daemon_type: "authoritative",
+        version: VERSION,
+        url: SERVER,
+        config_url: format!("{SERVER}/config{{/config_setting}}"),
+        zones_url: format!("{SERVER}/zones{{/zone}}"),
+    }
 }
 
-async fn servers(_: Caller) -> Json<Value> {
-    Json(json!([this_server()]))
+/// List servers
+///
+/// There is one, `localhost`.
+#[utoipa::path(
+    get, path = "/api/v1/servers", operation_id = "powerdns_list_servers", tag = "powerdns",
+    responses((status = 200, description = "Success", body = Vec<PowerDnsServer>))
+)]
+async fn servers(_: Caller) -> Json<[PowerDnsServer; 1]> {
+    Json([this_server()])
 }
 
-async fn server(_: Caller, Path(server): Path<String>) -> Result<Json<Value>, Failed> {
+/// Get server
+#[utoipa::path(
+    get, path = "/api/v1/servers/{server}", operation_id = "powerdns_get_server", tag = "powerdns",
+    params(ServerPath),
+    responses((status = 200, description = "Success", body = PowerDnsServer))
+)]
+async fn server(
+    _: Caller,
+    PathParams(server): PathParams<String>,
+) -> Result<Json<PowerDnsServer>, PdnsError> {
     only_localhost(&server)?;
     Ok(Json(this_server()))
 }
 
-async fn config(_: Caller, Path(server): Path<String>) -> Result<Json<Value>, Failed> {
+/// List server settings
+#[utoipa::path(
+    get, path = "/api/v1/servers/{server}/config", operation_id = "powerdns_list_settings", tag = "powerdns",
+    params(ServerPath),
+    responses((status = 200, description = "Success", body = Vec<PowerDnsSetting>))
+)]
+async fn config(
+    _: Caller,
+    PathParams(server): PathParams<String>,
+) -> Result<Json<[PowerDnsSetting; 3]>, PdnsError> {
     only_localhost(&server)?;
-    let setting = |name: &str, value: &str| json!({"type": "ConfigSetting", "name": name, "value": value});
-    Ok(Json(json!([
+    let setting = |name, value| PowerDnsSetting {
+        object: "ConfigSetting",
+        name,
+        value,
+    };
+    Ok(Json([
         setting("default-soa-edit-api", "DEFAULT"),
         setting("default-soa-edit", ""),
         setting("expand-alias", "yes"),
-    ])))
+    ]))
 }
 
-fn described(name: &str, serial: u32, is_signed: bool) -> Value {
-    json!({
-        "id": name, "name": name, "type": "Zone", "kind": "Native", "url": format!("{SERVER}/zones/{name}"),
-        "serial": serial, "edited_serial": serial, "notified_serial": serial, "dnssec": is_signed, "masters": [],
-        "account": "", "last_check": 0,
-    })
+fn described(name: &str, serial: u32, is_signed: bool) -> PowerDnsZone {
+    PowerDnsZone {
+        id: name.to_owned(),
+        name: name.to_owned(),
+        object: "Zone",
+        kind: "Native",
+        url: format!("{SERVER}/zones/{name}"),
+        serial,
+        edited_serial: serial,
+        notified_serial: serial,
+        dnssec: is_signed,
+        masters: Vec::new(),
+        account: "",
+        last_check: 0,
+        rrsets: None,
+        soa_edit_api: None,
+    }
 }
 
+/// List primary zones
+#[utoipa::path(
+    get, path = "/api/v1/servers/{server}/zones", operation_id = "powerdns_list_zones", tag = "powerdns",
+    params(ServerPath),
+    responses((status = 200, description = "Success", body = Vec<PowerDnsZone>))
+)]
 async fn zones(
     Caller(ctx): Caller,
     State(app): State<App>,
-    Path(server): Path<String>,
-) -> Result<Json<Value>, Failed> {
+    PathParams(server): PathParams<String>,
+) -> Result<Json<Vec<PowerDnsZone>>, PdnsError> {
     only_localhost(&server)?;
     let snapshot = app.published.load();
     let mut zones = app.list_zones(&ctx)?.zones;
@@ -186,68 +302,82 @@ async fn zones(
     Ok(Json(zones.iter().map(zone).collect()))
 }
 
-fn fixed(what: &str) -> Failed {
-    let error = ApiError::new(ErrorKind::InvalidArgument, format!("zones are not {what} here"));
-    Failed(error.hint("zones are defined by projects and by the server's configuration"))
+fn fixed(what: &str) -> PdnsError {
+    let error = ApiError::new(
+        ErrorKind::InvalidArgument,
+        format!("zones cannot be {what} through this API"),
+    );
+    PdnsError(error.hint("zones are defined by projects and by the server's configuration"))
 }
 
 async fn make_zone(
     Caller(ctx): Caller,
     State(app): State<App>,
-    Path(server): Path<String>,
+    PathParams(server): PathParams<String>,
     Json(asked): Json<Value>,
-) -> Result<Response, Failed> {
+) -> Result<Response, PdnsError> {
     only_localhost(&server)?;
     let name = asked.get("name").and_then(Value::as_str).unwrap_or("");
     match app.zone(&ctx, "dns.zone.get", name) {
-        Ok(zone) => Err(Failed(ApiError::new(
+        Ok(zone) => Err(PdnsError(ApiError::new(
             ErrorKind::AlreadyExists,
             format!("the zone `{zone}` already exists"),
         ))),
-        Err(_) => Err(fixed("made")),
+        Err(_) => Err(fixed("created")),
     }
 }
 
 async fn set_zone(
     Caller(ctx): Caller,
     State(app): State<App>,
-    Path((server, zone)): Path<(String, String)>,
-) -> Result<Response, Failed> {
+    PathParams((server, zone)): PathParams<(String, String)>,
+) -> Result<Response, PdnsError> {
     only_localhost(&server)?;
     app.zone(&ctx, "dns.zone.get", &zone)?;
-    Err(fixed("set up"))
+    Err(fixed("configured"))
 }
 
 async fn remove_zone(
     Caller(ctx): Caller,
     State(app): State<App>,
-    Path((server, zone)): Path<(String, String)>,
-) -> Result<Response, Failed> {
+    PathParams((server, zone)): PathParams<(String, String)>,
+) -> Result<Response, PdnsError> {
     only_localhost(&server)?;
     app.zone(&ctx, "dns.zone.get", &zone)?;
     Err(fixed("deleted"))
 }
 
-fn rrset(name: &DnsName, set: &RrSet) -> Value {
+fn rrset(name: &DnsName, set: &RrSet) -> PowerDnsRrSet {
     let rtype = set.rtype();
-    let contents = set.rdatas().iter().map(|rdata| text::show_rdata(rtype, rdata));
-    let records: Vec<Value> = contents
-        .map(|content| json!({"content": content, "disabled": false}))
-        .collect();
-    json!({
-        "name": name.to_string(), "type": text::show_type(rtype), "ttl": set.ttl_s(), "comments": [],
-        "records": records,
-    })
+    let records = set.rdatas().iter().map(|rdata| RecordPatch {
+        content: text::show_rdata(rtype, rdata),
+        disabled: Some(false),
+    });
+    PowerDnsRrSet {
+        name: name.to_string(),
+        rtype: text::show_type(rtype),
+        ttl: set.ttl_s(),
+        comments: Vec::new(),
+        records: records.collect(),
+    }
 }
 
+/// Get zone with RRsets
+///
+/// Records of running VMs are not included.
+#[utoipa::path(
+    get, path = "/api/v1/servers/{server}/zones/{zone}", operation_id = "powerdns_get_zone", tag = "powerdns",
+    params(ZonePath),
+    responses((status = 200, description = "Success", body = PowerDnsZone))
+)]
 async fn zone(
     Caller(ctx): Caller,
     State(app): State<App>,
-    Path((server, zone)): Path<(String, String)>,
-) -> Result<Json<Value>, Failed> {
+    PathParams((server, zone)): PathParams<(String, String)>,
+) -> Result<Json<PowerDnsZone>, PdnsError> {
     only_localhost(&server)?;
     let zone = app.zone(&ctx, "dns.record.list", &zone)?;
-    let file = app.whole(&zone).await?;
+    let file = app.whole(&zone, Read::Local).await?;
     let sets = file
         .names
         .iter()
@@ -255,24 +385,37 @@ async fn zone(
     let mut rrsets = vec![rrset(&zone, &file.soa)];
     rrsets.extend(sets);
     let snapshot = app.published.load();
-    let mut described = described(&zone.to_string(), snapshot.serial(), snapshot.is_signed(&zone));
-    if let Some(fields) = described.as_object_mut() {
-        fields.insert("rrsets".to_owned(), rrsets.into());
-        fields.insert("soa_edit_api".to_owned(), "DEFAULT".into());
-    }
-    Ok(Json(described))
+    Ok(Json(PowerDnsZone {
+        rrsets: Some(rrsets),
+        soa_edit_api: Some("DEFAULT"),
+        ..described(&zone.to_string(), snapshot.serial(), snapshot.is_signed(&zone))
+    }))
 }
 
+/// Change RRsets
+///
+/// All changes are validated first and applied in one transaction.
+#[utoipa::path(
+    patch, path = "/api/v1/servers/{server}/zones/{zone}", operation_id = "powerdns_patch_zone", tag = "powerdns",
+    params(ZonePath), request_body = Patch,
+    responses((status = 204, description = "The changes were applied"))
+)]
 async fn patch(
     Caller(ctx): Caller,
     State(app): State<App>,
-    Path((server, zone)): Path<(String, String)>,
+    PathParams((server, zone)): PathParams<(String, String)>,
     body: Result<Json<Patch>, JsonRejection>,
-) -> Result<Response, Failed> {
+) -> Result<Response, PdnsError> {
     let patch = match body {
         Ok(Json(patch)) => patch,
         Err(error) => {
-            return Ok((error.status(), Json(json!({ "error": error.body_text() }))).into_response());
+            return Ok((
+                error.status(),
+                Json(PowerDnsError {
+                    error: error.body_text(),
+                }),
+            )
+                .into_response());
         }
     };
     only_localhost(&server)?;
@@ -303,7 +446,7 @@ struct SetChange {
 
 /// Checks the whole request before anything is changed.
 async fn read(app: &App, zone: &DnsName, patch: &Patch) -> Result<Vec<SetChange>, ApiError> {
-    let whole = app.whole(zone).await?;
+    let whole = app.whole(zone, Read::Local).await?;
     let mut changes: Vec<SetChange> = Vec::with_capacity(patch.rrsets.len());
     for rrset in &patch.rrsets {
         let name: DnsName = rrset
@@ -364,9 +507,10 @@ fn new_set(
     let mut rdatas = Vec::with_capacity(records.len());
     for record in records {
         if record.disabled == Some(true) {
-            return Err(
-                invalid(format!("a record of `{name}` is disabled; disabled records are not supported")).hint("leave it out"),
-            );
+            return Err(invalid(format!(
+                "a record of `{name}` is disabled; disabled records are not supported"
+            ))
+            .hint("leave it out"));
         }
         let rdata = text::parse_rdata(rtype, &record.content);
         rdatas.push(
@@ -401,59 +545,93 @@ fn apply(names: &mut Names, changes: &[SetChange]) -> Result<(), ApiError> {
     Ok(())
 }
 
+/// Export zone as text
+#[utoipa::path(
+    get, path = "/api/v1/servers/{server}/zones/{zone}/export", operation_id = "powerdns_export_zone", tag = "powerdns",
+    params(ZonePath),
+    responses((status = 200, description = "Success", body = String))
+)]
 async fn export(
     Caller(ctx): Caller,
     State(app): State<App>,
-    Path((server, zone)): Path<(String, String)>,
-) -> Result<([(HeaderName, &'static str); 1], String), Failed> {
+    PathParams((server, zone)): PathParams<(String, String)>,
+) -> Result<([(HeaderName, &'static str); 1], String), PdnsError> {
     only_localhost(&server)?;
-    let file = app.export_zone(&ctx, &zone).await?;
+    let (file, _) = app.export_zone(&ctx, &zone, Read::Local).await?;
     Ok(([(CONTENT_TYPE, "text/plain")], file))
 }
 
+/// Send NOTIFY to secondaries
+#[utoipa::path(
+    put, path = "/api/v1/servers/{server}/zones/{zone}/notify", operation_id = "powerdns_notify_zone", tag = "powerdns",
+    params(ZonePath),
+    responses((status = 200, description = "Success", body = PowerDnsResult))
+)]
 async fn notify(
     Caller(ctx): Caller,
     State(app): State<App>,
-    Path((server, zone)): Path<(String, String)>,
-) -> Result<Json<Value>, Failed> {
+    PathParams((server, zone)): PathParams<(String, String)>,
+) -> Result<Json<PowerDnsResult>, PdnsError> {
     only_localhost(&server)?;
     app.zone(&ctx, "dns.record.create", &zone)?;
     app.renotify.send_modify(|asked| *asked += 1);
-    Ok(Json(json!({"result": "Notification queued"})))
+    Ok(Json(PowerDnsResult {
+        result: "Notification queued",
+    }))
 }
 
+/// List zone metadata
+///
+/// The list is always empty.
+#[utoipa::path(
+    get, path = "/api/v1/servers/{server}/zones/{zone}/metadata", operation_id = "powerdns_list_metadata", tag = "powerdns",
+    params(ZonePath),
+    responses((status = 200, description = "Success", body = Vec<Object>))
+)]
 async fn metadata(
     Caller(ctx): Caller,
     State(app): State<App>,
-    Path((server, zone)): Path<(String, String)>,
-) -> Result<Json<Value>, Failed> {
+    PathParams((server, zone)): PathParams<(String, String)>,
+) -> Result<Json<Vec<Value>>, PdnsError> {
     only_localhost(&server)?;
     app.zone(&ctx, "dns.zone.get", &zone)?;
-    Ok(Json(json!([])))
+    Ok(Json(Vec::new()))
 }
 
+/// List DNSSEC keys
+#[utoipa::path(
+    get, path = "/api/v1/servers/{server}/zones/{zone}/cryptokeys", operation_id = "powerdns_list_cryptokeys", tag = "powerdns",
+    params(ZonePath),
+    responses((status = 200, description = "Success", body = Vec<PowerDnsCryptokey>))
+)]
 async fn cryptokeys(
     Caller(ctx): Caller,
     State(app): State<App>,
-    Path((server, zone)): Path<(String, String)>,
-) -> Result<Json<Value>, Failed> {
+    PathParams((server, zone)): PathParams<(String, String)>,
+) -> Result<Json<Vec<PowerDnsCryptokey>>, PdnsError> {
     only_localhost(&server)?;
     let zone = app.zone(&ctx, "dns.zone.get", &zone)?;
     let signed = match app.signed_zone(&ctx, &zone.to_string()).await {
         Ok(signed) => signed,
         Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::InvalidArgument) => {
-            return Ok(Json(json!([])));
+            return Ok(Json(Vec::new()));
         }
-        Err(error) => return Err(Failed(error)),
+        Err(error) => return Err(PdnsError(error)),
     };
     let key = |key: &flashdns_client::types::SigningKey| {
         let is_ksk = key.role == KeyRole::Ksk;
-        json!({
-            "type": "Cryptokey", "id": key.tag, "keytype": if is_ksk { "ksk" } else { "zsk" },
-            "flags": if is_ksk { 257 } else { 256 }, "algorithm": "ECDSAP256SHA256", "bits": 256,
-            "active": is_ksk || key.phase == KeyPhase::Active, "published": true, "dnskey": key.dnskey,
-            "ds": key.ds.iter().collect::<Vec<_>>(),
-        })
+        PowerDnsCryptokey {
+            object: "Cryptokey",
+            id: key.tag,
+            keytype: if is_ksk { "ksk" } else { "zsk" },
+            flags: if is_ksk { 257 } else { 256 },
+            algorithm: "ECDSAP256SHA256",
+            bits: 256,
+            active: is_ksk || key.phase == KeyPhase::Active,
+            published: true,
+            dnskey: key.dnskey.clone(),
+            ds: key.ds.iter().cloned().collect(),
+        }
     };
     Ok(Json(signed.keys.iter().map(key).collect()))
 }

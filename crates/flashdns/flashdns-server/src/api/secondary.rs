@@ -87,18 +87,14 @@ impl App {
             .parse()
             .map_err(|error| invalid(format!("invalid zone name `{}`: {error}", new.name)))?;
         if let Some(ours) = self.zones.overlap(&zone) {
-            return Err(invalid(format!(
-                "`{zone}` overlaps the primary zone `{ours}`"
-            ))
-            .hint("a secondary zone must not contain, or be inside, another zone"));
+            return Err(invalid(format!("`{zone}` overlaps the primary zone `{ours}`"))
+                .hint("a secondary zone must not contain, or be inside, another zone"));
         }
         let copies = self.copies.load();
         let is_around =
             |other: &&DnsName| **other != zone && (other.is_within(&zone) || zone.is_within(other));
         if let Some(other) = copies.keys().find(is_around) {
-            return Err(invalid(format!(
-                "`{zone}` overlaps the secondary zone `{other}`"
-            )));
+            return Err(invalid(format!("`{zone}` overlaps the secondary zone `{other}`")));
         }
         if copies.len() >= MAX_ZONES {
             return Err(ApiError::new(
@@ -117,7 +113,9 @@ impl App {
         let mut seen = BTreeSet::new();
         primaries.retain(|primary| seen.insert(*primary));
         if !(1..=MAX_PRIMARIES).contains(&primaries.len()) {
-            return Err(invalid(format!("a secondary zone needs 1 to {MAX_PRIMARIES} primaries")));
+            return Err(invalid(format!(
+                "a secondary zone needs 1 to {MAX_PRIMARIES} primaries"
+            )));
         }
         let key = new.key.as_deref().map(str::parse::<DnsName>).transpose();
         let key = key.map_err(|error| invalid(format!("invalid key name: {error}")))?;

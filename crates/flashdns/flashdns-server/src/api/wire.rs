@@ -1,5 +1,6 @@
-//! What goes over the REST interface.
+//! Bodies and parameters of the REST API that are not in `flashdns-client`.
 
+use flashdns_client::types::{Key, Zone, ZoneChange};
 use hearth_types::PageToken;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -7,20 +8,20 @@ use utoipa::{IntoParams, ToSchema};
 /// Time to live of a record when the request names none, in seconds.
 const DEFAULT_TTL_S: u32 = 300;
 
-/// Where a record comes from.
+/// The origin of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Source {
-    /// Somebody added it here.
+    /// Created through the API, a zone file or a dynamic update.
     Stored,
-    /// A running VM has this name.
+    /// Published for a running VM.
     Vm,
 }
 
-/// A record.
+/// A DNS record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub(super) struct Record {
-    /// Whole name, with the last dot.
+    /// Fully qualified name, with the trailing dot.
     pub(super) name: String,
     /// Type: `A`, `TXT`, `TYPE65280`.
     #[serde(rename = "type")]
@@ -29,32 +30,33 @@ pub(super) struct Record {
     pub(super) ttl_s: u32,
     /// Data in presentation format (RFC 1035, RFC 3597).
     pub(super) data: String,
-    /// Where it comes from.
+    /// The origin of the record.
     pub(super) source: Source,
 }
 
 /// A page of records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub(super) struct RecordList {
-    /// Records by name; all of a name are on one page.
+    /// Records sorted by name. All records of a name are on the same page.
     pub(super) records: Vec<Record>,
-    /// Give this as `page` for the next page; none: this is the last one.
+    /// The `page_token` of the next page. Absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub(super) next_page: Option<PageToken>,
 }
 
-/// A record to add.
+/// Parameters for creating a record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct NewRecord {
-    /// Whole name; the last dot may be missing.
+    /// Fully qualified name. The trailing dot is optional.
     pub(super) name: String,
     /// Type: `A`, `TXT`, `TYPE65280`.
     #[serde(rename = "type")]
     pub(super) rtype: String,
-    /// Time to live in seconds, 0 to 2147483647.
+    /// TTL in seconds. Default: 300.
     #[serde(default = "default_ttl_s")]
+    #[schema(maximum = 2147483647)]
     pub(super) ttl_s: u32,
     /// Data in presentation format (RFC 1035, RFC 3597).
     pub(super) data: String,
@@ -64,24 +66,12 @@ const fn default_ttl_s() -> u32 {
     DEFAULT_TTL_S
 }
 
-/// Which page of a list.
-#[derive(Clone, Debug, Deserialize, IntoParams)]
-#[into_params(parameter_in = Query)]
-#[serde(deny_unknown_fields)]
-pub(super) struct ListQuery {
-    /// Names on a page, 1 to 1000; 500 when not given.
-    pub(super) limit: Option<u32>,
-    /// `next_page` of the page before.
-    #[param(value_type = Option<String>)]
-    pub(super) page: Option<PageToken>,
-}
-
-/// What to delete.
+/// Selects the record to delete.
 #[derive(Clone, Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub(super) struct DeleteQuery {
-    /// Data of the one record to delete; without it all records of the name and type go.
+    /// Data of the record to delete. Default: all records of the name and type.
     pub(super) data: Option<String>,
 }
 
@@ -90,19 +80,26 @@ pub(super) struct DeleteQuery {
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub(super) struct ImportQuery {
-    /// Only say what would change.
+    /// Report what would change without changing anything.
     #[serde(default)]
     pub(super) dry_run: bool,
 }
 
-/// Which changes of a zone.
+/// A page of a zone's history. Changes are large, so the limit is lower than that of other lists.
 #[derive(Clone, Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub(super) struct HistoryQuery {
-    /// Changes on a page, 1 to 100; 20 when not given.
+    /// Maximum number of changes to return. Default: 20.
+    #[serde(alias = "page_size")]
+    #[param(minimum = 1, maximum = 100)]
     pub(super) limit: Option<u32>,
-    /// Only changes older than the one with this id.
+    /// The `next_page_token` of the previous page. It takes precedence over `before`.
+    #[serde(alias = "page")]
+    #[param(value_type = Option<String>)]
+    pub(super) page_token: Option<PageToken>,
+    /// Return only changes older than the one with this ID.
+    #[param(pattern = "^[0-9a-f]{20}$")]
     pub(super) before: Option<String>,
 }
 
@@ -111,35 +108,88 @@ pub(super) struct HistoryQuery {
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub(super) struct UnsignQuery {
-    /// At once, without waiting for the zone above: while that has a DS, the zone's names do not resolve.
+    /// Unsign immediately. While the parent zone still has a DS, validating resolvers cannot resolve the zone.
     #[serde(default)]
     pub(super) force: bool,
 }
 
-/// An error.
-#[derive(ToSchema)]
-#[expect(
-    dead_code,
-    reason = "describes hearth_service::error::ErrorBody, which knows no OpenAPI"
-)]
-pub(super) struct ErrorBody {
-    /// The error.
-    error: ErrorDetail,
+/// A page of zones.
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(as = ZoneList)]
+pub(super) struct ZonePage {
+    /// The zones that the caller may see, sorted by name.
+    pub(super) zones: Vec<Zone>,
+    /// The `page_token` of the next page. Absent on the last page.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub(super) next_page_token: Option<PageToken>,
 }
 
-/// What went wrong.
-#[derive(ToSchema)]
-#[expect(
-    dead_code,
-    reason = "describes hearth_service::error::ErrorDetail, which knows no OpenAPI"
-)]
-pub(super) struct ErrorDetail {
-    /// One of a closed set, such as `not_found`.
-    kind: String,
-    /// What happened and why.
-    message: String,
-    /// What to do next.
-    hint: Option<String>,
-    /// The request, as it stands in the server's log.
-    request_id: Option<String>,
+/// A page of TSIG keys.
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(as = KeyList)]
+pub(super) struct KeyPage {
+    /// The caller's keys, or all keys if the caller may edit the cluster's own zones.
+    pub(super) keys: Vec<Key>,
+    /// The `page_token` of the next page. Absent on the last page.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub(super) next_page_token: Option<PageToken>,
+}
+
+/// A page of a zone's history.
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(as = ChangeList)]
+pub(super) struct ChangePage {
+    /// The changes, newest first.
+    pub(super) changes: Vec<ZoneChange>,
+    /// The `page_token` of the next page. Absent on the last page.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub(super) next_page_token: Option<PageToken>,
+}
+
+/// The stored records of one name and type.
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct RecordSet {
+    /// The records, which share one TTL.
+    pub(super) records: Vec<Record>,
+}
+
+/// Rejects query parameters other than those of paging.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct NoParameters {}
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Path)]
+#[expect(dead_code, reason = "only describes the path")]
+pub(super) struct ZonePath {
+    /// Name of the zone. The trailing dot is optional.
+    #[param(min_length = 1, max_length = 1024, example = "default.hearth.internal")]
+    zone: String,
+}
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Path)]
+#[expect(dead_code, reason = "only describes the path")]
+pub(super) struct KeyPath {
+    /// Name of the key.
+    #[param(min_length = 1, max_length = 1024)]
+    name: String,
+}
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Path)]
+#[expect(dead_code, reason = "only describes the path")]
+pub(super) struct RecordSetPath {
+    /// Name of the zone. The trailing dot is optional.
+    #[param(min_length = 1, max_length = 1024, example = "default.hearth.internal")]
+    zone: String,
+    /// Fully qualified name of the record.
+    #[param(min_length = 1, max_length = 1024)]
+    name: String,
+    /// Record type, such as `A` or `TYPE65280`.
+    #[param(pattern = "^[A-Za-z][A-Za-z0-9]*$")]
+    r#type: String,
 }

@@ -66,10 +66,7 @@ async fn by_get(
 ) -> Response {
     match URL_SAFE_NO_PAD.decode(asked.dns.trim_end_matches('=')) {
         Ok(query) if query.len() <= MAX_QUERY => answer(&shared, &query, remote).await,
-        Ok(_) => refused(
-            StatusCode::URI_TOO_LONG,
-            "the query is too long",
-        ),
+        Ok(_) => refused(StatusCode::URI_TOO_LONG, "the query is too long"),
         Err(_) => refused(
             StatusCode::BAD_REQUEST,
             "`dns` is not a message in base64url (RFC 8484, 4.1)",

@@ -194,13 +194,14 @@ fn read(zone: &DnsName, key: &[u8], value: &[u8]) -> Result<Change, HistoryError
     })
 }
 
-/// Changes of a zone, newest first, older than `before`. What cannot be read is left out and said in the log.
+/// Changes of a zone, newest first, older than `before`. Unreadable entries are logged and skipped. If more
+/// follow, also returns the ID to continue from.
 pub(crate) async fn list(
     client: &Client,
     zone: &DnsName,
     before: Option<&str>,
     limit: usize,
-) -> Result<Vec<Change>, chainfire_client::Error> {
+) -> Result<(Vec<Change>, Option<String>), chainfire_client::Error> {
     let start = prefix(zone);
     let end = before.map_or_else(
         || chainfire_client::prefix_end(start.as_bytes()),
@@ -223,7 +224,15 @@ pub(crate) async fn list(
             None
         }
     };
-    Ok(reply.kvs.iter().filter_map(change).collect())
+    let last = reply.kvs.last().filter(|_| reply.more);
+    let last = last.and_then(|kv| {
+        std::str::from_utf8(&kv.key)
+            .ok()?
+            .rsplit('/')
+            .next()
+            .map(str::to_owned)
+    });
+    Ok((reply.kvs.iter().filter_map(change).collect(), last))
 }
 
 /// One change of a zone.

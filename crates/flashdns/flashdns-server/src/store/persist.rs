@@ -140,17 +140,13 @@ pub(crate) fn store(folder: &Path, saved: &Saved) -> io::Result<()> {
 
 /// Replaces a file, whose name has no extension.
 pub(crate) fn write(path: &Path, magic: &str, body: &[u8]) -> io::Result<()> {
+    // Written in parts: joining them would hold the body, which can be hundreds of MiB, in memory twice.
     let fresh = path.with_extension("new");
     let mut file = File::create(&fresh)?;
-    file.write_all(header_of(magic, body).as_bytes())?;
-    file.write_all(b"\n")?;
+    writeln!(file, "{}", header_of(magic, body))?;
     file.write_all(body)?;
     file.sync_all()?;
-    fs::rename(&fresh, path)?;
-    match path.parent() {
-        Some(folder) => File::open(folder)?.sync_all(),
-        None => Ok(()),
-    }
+    hearth_service::fs::rename_durably(&fresh, path)
 }
 
 #[cfg(test)]

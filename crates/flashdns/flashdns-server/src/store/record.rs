@@ -9,6 +9,7 @@
 //! /flashdns/v1/keys/NAME               a TSIG key (see `keys`)
 //! /flashdns/v1/dnssec/ZONE             keys of a signed zone (see `dnssec`)
 //! /flashdns/v1/secondary/ZONE          where a zone is kept that is copied here (see `secondary`)
+//! /flashdns/requests/v1/...            idempotency records and locks of the API (see `hearth_api::RequestStore`)
 //! ```
 //! ZONE and NAME are in presentation format with the last dot; a slash inside a label is escaped, so keys
 //! split at slashes. All sets of a name are one value: "nothing stands beside a CNAME" is then a matter of

@@ -10,7 +10,7 @@ use std::{
 
 use aws_lc_rs::{
     aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey},
-    rand,
+    hmac, rand,
 };
 
 /// Bytes of a seal key.
@@ -38,7 +38,10 @@ pub enum SealError {
 }
 
 /// Seals and opens.
-pub(crate) struct Sealer(LessSafeKey);
+pub(crate) struct Sealer {
+    cipher: LessSafeKey,
+    request_key: hmac::Tag,
+}
 
 impl fmt::Debug for Sealer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -60,8 +63,17 @@ impl Sealer {
         if key.len() != KEY_LEN {
             return Err(length());
         }
+        let request_key = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), b"flashdns requests");
         let key = UnboundKey::new(&AES_256_GCM, &key).map_err(|_| length())?;
-        Ok(Self(LessSafeKey::new(key)))
+        Ok(Self {
+            cipher: LessSafeKey::new(key),
+            request_key,
+        })
+    }
+
+    /// A key derived from the seal key, which encrypts idempotency records.
+    pub(crate) fn request_key(&self) -> &[u8] {
+        self.request_key.as_ref()
     }
 
     /// Seals a secret for a purpose: it opens for no other. `None`: the system has no randomness.
@@ -70,7 +82,7 @@ impl Sealer {
         rand::fill(&mut nonce).ok()?;
         let mut sealed = secret.to_vec();
         let aad = Aad::from(purpose.as_bytes());
-        self.0
+        self.cipher
             .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), aad, &mut sealed)
             .ok()?;
         Some([&nonce[..], &sealed].concat())
@@ -82,7 +94,7 @@ impl Sealer {
         let mut body = body.to_vec();
         let aad = Aad::from(purpose.as_bytes());
         let opened = self
-            .0
+            .cipher
             .open_in_place(Nonce::assume_unique_for_key(*nonce), aad, &mut body)
             .ok()?;
         Some(opened.to_vec())

@@ -461,9 +461,7 @@ impl State {
     pub(crate) fn anew(&self, cluster: u64, revision: i64, entries: Entries) -> Self {
         let is_same_cluster = self.cluster == cluster;
         if self.cluster != 0 && !is_same_cluster {
-            tracing::warn!(
-                "Chainfire's cluster ID changed; serials restart from its revisions"
-            );
+            tracing::warn!("Chainfire's cluster ID changed; serials restart from its revisions");
         }
         let mut next = Self {
             cluster,

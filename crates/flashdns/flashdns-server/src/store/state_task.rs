@@ -22,7 +22,7 @@ use crate::{
         keys::Keyring,
         parse_cache, persist,
         secondary::DesiredZones,
-        state::{Change, Listed, NamePage, SecondaryData, Source, State},
+        state::{Change, NamePage, SecondaryData, Source, State},
     },
 };
 
@@ -249,7 +249,10 @@ impl StateTask {
             match (was_live[source as usize], live[source as usize]) {
                 (false, true) => tracing::info!(?source, "watching Chainfire"),
                 (true, false) => {
-                    tracing::warn!(?source, "Chainfire is not responding; answering from the last known state");
+                    tracing::warn!(
+                        ?source,
+                        "Chainfire is not responding; answering from the last known state"
+                    );
                 }
                 _ => {}
             }

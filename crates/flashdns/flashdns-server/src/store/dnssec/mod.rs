@@ -13,6 +13,7 @@ use aws_lc_rs::{
     encoding::AsBigEndian as _,
     signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _},
 };
+use chainfire_client::{Client, Table};
 use flashdns_core::{
     DnsName,
     dnssec::{
@@ -52,9 +53,7 @@ pub(crate) enum DnssecError {
     Sealed(u16),
     #[error("the key {0} does not match its tag, or is not an ECDSA P-256 key")]
     Key(u16),
-    #[error(
-        "the zone needs exactly one active ZSK and at least one KSK, with distinct tags"
-    )]
+    #[error("the zone needs exactly one active ZSK and at least one KSK, with distinct tags")]
     Unsound,
     #[error("cannot generate a key: no system randomness")]
     Randomness,
@@ -110,6 +109,11 @@ pub(crate) struct StoredZone {
     keys: Vec<StoredKey>,
     #[serde(default)]
     leaving: Option<StoredLeaving>,
+}
+
+/// The signed zones by name. Records must be [validated](StoredZone::validated).
+pub(crate) fn table(client: &Client) -> Table<StoredZone> {
+    Table::new(client, PREFIX).versioned(FORMAT, "version")
 }
 
 pub(crate) fn key(zone: &DnsName) -> String {
@@ -223,9 +227,13 @@ impl StoredZone {
 
     pub(crate) fn parse(value: &[u8]) -> Result<Self, DnssecError> {
         FORMAT.check_json("", "version", value)?;
-        let stored: Self = serde_json::from_slice(value)?;
-        if stored.keys().is_sound() {
-            Ok(stored)
+        serde_json::from_slice::<Self>(value)?.validated()
+    }
+
+    /// Checks the invariants that decoding does not.
+    pub(crate) fn validated(self) -> Result<Self, DnssecError> {
+        if self.keys().is_sound() {
+            Ok(self)
         } else {
             Err(DnssecError::Unsound)
         }
