@@ -26,28 +26,28 @@ pub fn client_identity(project: Option<&str>, name: &str, generation: u64) -> St
     format!("database/{}/{name}/{generation:x}", project.unwrap_or("root"))
 }
 
-/// A tenant's database.
+/// A tenant database.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DatabaseView {
-    /// Its name, also its keyspace's.
+    /// Name of the database and of its keyspace.
     pub name: String,
-    /// The project whose roles count for it; null: only roles on the whole cluster do.
+    /// The project whose roles control access. Null: only cluster-wide roles apply.
     pub project: Option<String>,
     /// `making`, `ready`, `full` or `deleting`.
     pub state: String,
-    /// Its keyspace's number.
+    /// The keyspace ID.
     pub keyspace: u32,
-    /// What it holds, about, each byte counted once.
+    /// Approximate size in bytes, not counting replicas.
     pub used_bytes: u64,
-    /// What it may hold; null: no limit.
+    /// Size quota in bytes. Null: no limit.
     pub quota_bytes: Option<u64>,
-    /// Requests a second that it takes; null: no limit.
+    /// Quota in requests per second. Null: no limit.
     pub quota_rps: Option<u64>,
-    /// How many regions it has.
+    /// Number of regions.
     pub regions: u32,
-    /// Of its clients' certificates: those of another one are refused. Below 2^53.
+    /// Generation of its client certificates; those of other generations are rejected. Below 2^53.
     pub generation: u64,
-    /// Paths of further certificates' identities that reach it.
+    /// Paths of additional certificate identities that have access.
     pub identities: Vec<String>,
 }
 
@@ -75,14 +75,14 @@ impl From<Database> for DatabaseView {
     }
 }
 
-/// The databases that the caller may see; a cluster has at most 10 000.
+/// A list of databases. A cluster has at most 10 000.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DatabaseList {
-    /// In the order of their names.
+    /// The databases that the caller may see, sorted by name.
     pub items: Vec<DatabaseView>,
 }
 
-/// A database, and the way to it for TiKV's clients.
+/// A database, with the endpoints for TiKV clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DatabaseDetail {
     /// The database.
@@ -91,12 +91,12 @@ pub struct DatabaseDetail {
     pub pd: Vec<String>,
 }
 
-/// Some keys of a database.
+/// A page of keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct KeyList {
-    /// In the order of their bytes.
+    /// The keys, in byte order.
     pub keys: Vec<String>,
-    /// There are more: ask again with the last one as `after`.
+    /// Whether more keys follow.
     pub more: bool,
 }
 
@@ -105,7 +105,8 @@ pub struct KeyList {
 pub struct GatewayClient(RestClient);
 
 impl GatewayClient {
-    /// A client of the gateway at `url` (such as `https://127.0.0.1:8448`) that trusts the CA in the file `ca`.
+    /// A client of the gateway at `url` (such as `https://127.0.0.1:8448`) that trusts the CA in the file `ca`. `url` may be
+    /// a comma-separated list to fail over between.
     ///
     /// # Errors
     /// [`RestError`] when that file cannot be used.
@@ -118,6 +119,12 @@ impl GatewayClient {
             CALL_TIMEOUT,
         )
         .map(Self)
+    }
+
+    /// The same client, whose mutations carry this idempotency key.
+    #[must_use]
+    pub fn with_idempotency_key(self, key: &str) -> Self {
+        Self(self.0.with_idempotency_key(key))
     }
 
     /// The databases that the caller may see.

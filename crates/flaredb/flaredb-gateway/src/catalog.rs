@@ -89,7 +89,8 @@ impl Catalog {
     async fn entries(&self, ctx: &OpContext, max_age: Duration) -> Result<Entries, ApiError> {
         let called = Instant::now();
         let turn = tokio::time::timeout_at(ctx.deadline().into(), self.known.lock()).await;
-        let silent = |_| flaredb_client::Error::Unavailable("the placement driver is not responding".to_owned());
+        let silent =
+            |_| flaredb_client::Error::Unavailable("the placement driver is not responding".to_owned());
         let (asked, entries) = &mut *turn.map_err(silent)?;
         if asked.is_none_or(|asked| asked + max_age < called) {
             let now = Instant::now();

@@ -10,13 +10,13 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// The process.
+    /// Process name, data directory and logging.
     pub service: ServiceConfig,
-    /// Its certificate.
+    /// The gateway's certificate.
     pub tls: TlsConfig,
-    /// Where it follows Aegis's policy.
+    /// Chainfire endpoints, for Aegis's policy and for idempotency records.
     pub chainfire_client: ClientConfig,
-    /// The gateway.
+    /// Gateway settings.
     pub flaredb_gateway: Gateway,
 }
 
@@ -24,11 +24,11 @@ pub struct Config {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Gateway {
-    /// Where it serves HTTPS.
+    /// Address of the REST API (HTTPS).
     pub listen: SocketAddr,
     /// `host:port` of each placement driver.
     pub pd: Vec<String>,
-    /// The issuer of the tokens that it takes.
+    /// Public URL of Aegis: the issuer that tokens must name.
     pub aegis_url: String,
     /// The cluster's domain: the trust domain of certificates.
     pub domain: String,

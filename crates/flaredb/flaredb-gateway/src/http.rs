@@ -1,89 +1,93 @@
-//! The REST interface, and its calls about databases.
+//! The REST API, and its operations on databases.
 
-use std::sync::Arc;
-
-use axum::extract::rejection::PathRejection;
-use axum::extract::{FromRef, Path, State};
-use axum::{Json, Router};
-use flaredb_client::gateway::{DatabaseDetail, DatabaseList};
-use hearth_service::error::{ApiError, ErrorKind};
-use iam_client::{Authorizer, OpContext};
-use utoipa::OpenApi;
+use axum::Router;
+use axum::extract::State;
+use chainfire_client::Client;
+use flaredb_client::gateway::{DatabaseDetail, DatabaseView};
+use hearth_api::{Api, Json, ListQuery, Pagination, Path, RequestStore};
+use hearth_service::error::ApiError;
+use hearth_service::tasks::Tasks;
+use hearth_types::PageToken;
+use iam_client::OpContext;
+use serde::Serialize;
+use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::catalog::Catalog;
+use crate::app::App;
 use crate::keys;
 
-const DESCRIBED: &str = "the interface is described in openapi/flaredb.json";
+/// Idempotency records: the only prefix in Chainfire that the gateway may write.
+const REQUESTS: &str = "/flaredb/v1/requests/";
 
-/// What handlers share.
-#[derive(Clone, FromRef)]
-pub(crate) struct App {
-    pub(crate) authorizer: Authorizer,
-    pub(crate) catalog: Arc<Catalog>,
-    pub(crate) public_pd: Arc<[String]>,
-}
-
-#[derive(OpenApi)]
-#[openapi(info(
-    title = "FlareDB",
-    description = "Tenants' databases and their raw keys. Requests need a bearer token or an API key of Aegis. Errors have \
-        the body `{\"error\": {kind, message, hint, request_id}}`.",
-    license(name = "Apache-2.0", identifier = "Apache-2.0")
-))]
-struct Api;
-
-fn api() -> OpenApiRouter<App> {
-    OpenApiRouter::with_openapi(Api::openapi())
+fn api() -> Api<App> {
+    let routes = OpenApiRouter::new()
         .routes(routes!(list_databases))
         .routes(routes!(get_database))
         .routes(routes!(keys::list_keys))
-        .routes(routes!(keys::get_key, keys::put_key, keys::delete_key))
-}
-
-/// All routes, and `others` beside them.
-pub(crate) fn router(app: App, others: Router) -> Router {
-    Router::from(api())
-        .with_state(app)
-        .merge(others)
-        .fallback(async || {
-            ApiError::new(ErrorKind::NotFound, "there is nothing at this address")
-                .hint(format!("a slash in a key is written %2F; {DESCRIBED}"))
+        .routes(routes!(keys::get_key, keys::put_key, keys::delete_key));
+    Api::new("FlareDB", "Tenant databases and their raw keys.", routes)
+        .body_limit(keys::MAX_VALUE_BYTES)
+        // A request without a body stores the empty value.
+        .edit_document(|document| {
+            document["paths"]["/v1/databases/{name}/keys/{key}"]["put"]["requestBody"]["required"] =
+                false.into();
         })
 }
 
-pub(crate) fn unreadable(why: impl std::fmt::Display) -> ApiError {
-    ApiError::new(
-        ErrorKind::InvalidArgument,
-        format!("the request cannot be read: {why}"),
-    )
-    .hint(DESCRIBED)
+/// The REST API, with `others` beside it.
+pub(crate) fn router(app: App, chainfire: &Client, tasks: &Tasks, others: Router) -> Router {
+    let authorizer = app.authorizer.clone();
+    let requests = RequestStore::new(chainfire, REQUESTS, tasks, move |parts| {
+        authorizer.caller_scope(parts)
+    });
+    api().into_router(app, requests, others)
 }
 
-/// Lists the databases that the caller may see (`db.database.get`).
-#[utoipa::path(get, path = "/v1/databases", tag = "databases", responses((status = 200, body = DatabaseList)))]
-async fn list_databases(ctx: OpContext, State(app): State<App>) -> Result<Json<DatabaseList>, ApiError> {
-    let items = app
-        .catalog
-        .list(&ctx)
-        .await?
-        .into_iter()
-        .map(Into::into)
-        .collect();
-    Ok(Json(DatabaseList { items }))
+/// A page of databases.
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(as = DatabaseList)]
+struct DatabasePage {
+    /// The databases that the caller may see, sorted by name.
+    items: Vec<DatabaseView>,
+    /// The `page_token` of the next page. Absent on the last page.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    next_page_token: Option<PageToken>,
 }
 
-/// Shows a database: its limits, what it holds, where TiKV's clients reach it (`db.database.get`).
-#[utoipa::path(get, path = "/v1/databases/{name}", tag = "databases", params(("name" = String, Path)),
-    responses((status = 200, body = DatabaseDetail), (status = 404, description = "There is none that the caller may see")))]
+/// List databases
+///
+/// Returns the databases on which the caller has `db.database.get`. Without `limit` all are returned.
+#[utoipa::path(get, path = "/v1/databases", tag = "databases", params(Pagination),
+    responses((status = 200, body = DatabasePage)))]
+async fn list_databases(
+    ctx: OpContext,
+    State(app): State<App>,
+    query: ListQuery,
+) -> Result<Json<DatabasePage>, ApiError> {
+    let databases = app.catalog.list(&ctx).await?;
+    let (page, next_page_token) = query.page.select(databases, |database| database.name.clone());
+    Ok(Json(DatabasePage {
+        items: page.into_iter().map(Into::into).collect(),
+        next_page_token,
+    }))
+}
+
+/// Get database
+///
+/// Returns its quotas, its usage and the endpoints for TiKV clients. Requires `db.database.get`.
+#[utoipa::path(get, path = "/v1/databases/{name}", tag = "databases",
+    params(("name" = String, Path, description = "Name of the database.")),
+    responses((status = 200, body = DatabaseDetail),
+        (status = 404, description = "The database does not exist, or the caller may not see it")))]
 async fn get_database(
     ctx: OpContext,
     State(app): State<App>,
-    name: Result<Path<String>, PathRejection>,
+    Path(name): Path<String>,
 ) -> Result<Json<DatabaseDetail>, ApiError> {
     Ok(Json(DatabaseDetail {
-        database: app.catalog.find(&ctx, &name.map_err(unreadable)?).await?.into(),
+        database: app.catalog.find(&ctx, &name).await?.into(),
         pd: app.public_pd.to_vec(),
     }))
 }
@@ -93,7 +97,8 @@ mod tests {
     /// `UPDATE_EXPECT=1` writes it anew.
     #[test]
     fn the_committed_description_is_current() {
-        let text = super::api().into_openapi().to_pretty_json().unwrap() + "\n";
+        let text = super::api().into_document_text();
         expect_test::expect_file!["../../../../openapi/flaredb.json"].assert_eq(&text);
+        assert_eq!(hearth_api::lint(&super::api().into_document()), [""; 0]);
     }
 }

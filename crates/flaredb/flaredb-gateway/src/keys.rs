@@ -1,30 +1,77 @@
 //! Raw keys as resources of HTTP. A value's entity tag is its SHA-256, so that a conditional request (RFC 9110, section 13) is a
 //! compare-and-swap.
 
-use axum::Json;
 use axum::body::{Body, Bytes};
-use axum::extract::rejection::{PathRejection, QueryRejection};
-use axum::extract::{FromRequestParts, Path, Query, State};
-use axum::http::header::{ETAG, IF_MATCH, IF_NONE_MATCH};
+use axum::extract::{FromRequestParts, State};
+use axum::http::header::{CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH, X_CONTENT_TYPE_OPTIONS};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, StatusCode};
 use flaredb_client::Raw;
-use flaredb_client::gateway::KeyList;
+use hearth_api::{Json, Path, Query};
 use hearth_service::error::{ApiError, ErrorKind};
 use http_body_util::BodyExt;
 use iam_client::OpContext;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use utoipa::ToSchema;
 
-use crate::http::{App, unreadable};
+use crate::app::App;
 
-const MAX_VALUE_BYTES: usize = 1 << 20;
+pub(crate) const MAX_VALUE_BYTES: usize = 1 << 20;
 const MAX_LISTED: usize = 1000;
 const READ: &str = "db.key.read";
 const WRITE: &str = "db.key.write";
 
-/// How keys are written, in the request and in the answer.
+const BINARY: &str = "application/octet-stream";
+
+fn invalid(why: impl std::fmt::Display) -> ApiError {
+    ApiError::new(ErrorKind::InvalidArgument, format!("invalid request: {why}"))
+}
+
+/// A value: arbitrary bytes, at most 1 MiB.
+#[derive(ToSchema)]
+#[schema(as = StoredValue, value_type = String, format = Binary)]
+#[expect(dead_code, reason = "only describes the body")]
+struct BinaryValue(Vec<u8>);
+
+/// A page of keys.
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(as = KeyList)]
+pub(crate) struct KeyPage {
+    /// The keys, in byte order.
+    keys: Vec<String>,
+    /// Whether more keys follow.
+    more: bool,
+    /// The `page_token` of the next page. Absent on the last page.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next_page_token: Option<String>,
+}
+
+#[derive(utoipa::IntoParams)]
+#[into_params(parameter_in = Path)]
+#[expect(dead_code, reason = "only describes the path")]
+struct KeyPath {
+    /// Name of the database.
+    name: String,
+    /// The key, percent-encoded: a slash is `%2F`.
+    #[param(min_length = 1)]
+    key: String,
+}
+
+/// Declaring `If-Match` leaves it to the handler, which evaluates it by compare-and-swap.
+#[derive(utoipa::IntoParams)]
+#[into_params(parameter_in = Header)]
+#[expect(dead_code, reason = "only describes the headers")]
+struct Preconditions {
+    /// Write only if the current value has this `ETag`, or with `*` if the key exists. The check is atomic with the write.
+    #[param(rename = "If-Match", nullable = false)]
+    if_match: Option<String>,
+    /// With `*`, write only if the key does not exist. The check is atomic with the write.
+    #[param(rename = "If-None-Match", nullable = false)]
+    if_none_match: Option<String>,
+}
+
+/// How keys are written in the request and the response: as UTF-8 text or in hexadecimal.
 #[derive(Clone, Copy, Default, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 enum Encoding {
@@ -37,8 +84,9 @@ impl Encoding {
     fn read(self, key: &str) -> Result<Vec<u8>, ApiError> {
         match self {
             Encoding::Text => Ok(key.into()),
-            Encoding::Hex => hex::decode(key)
-                .map_err(|_| unreadable(format!("`{key}` is not valid hexadecimal"))),
+            Encoding::Hex => {
+                hex::decode(key).map_err(|_| invalid(format!("`{key}` is not valid hexadecimal")))
+            }
         }
     }
 
@@ -53,15 +101,21 @@ impl Encoding {
     }
 }
 
+/// Keys are binary and longer than a `PageToken` can be, so this list has its own token: the last key in hexadecimal.
 #[derive(Default, Deserialize, utoipa::IntoParams)]
 #[serde(default, deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct Listing {
-    /// Only keys that begin with this.
+    /// Return only keys with this prefix.
     prefix: String,
-    /// Only keys behind this one.
+    /// Return only keys after this one.
     after: Option<String>,
-    /// At most so many: 1 to 1000, which is the default.
+    /// The `next_page_token` of the previous page. It takes precedence over `after`.
+    #[serde(alias = "page")]
+    page_token: Option<String>,
+    /// Maximum number of keys to return. Default: 1000.
+    #[serde(alias = "page_size")]
+    #[param(minimum = 1, maximum = 1000)]
     limit: Option<usize>,
     #[param(inline)]
     encoding: Encoding,
@@ -71,7 +125,8 @@ pub(crate) struct Listing {
 #[serde(default, deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct Options {
-    /// Seconds for which a value that is put lives; 0: for ever.
+    /// Time to live of the written value, in seconds. Default (0): no expiry.
+    #[param(format = Int64, maximum = 4294967295_u32)]
     ttl_s: u32,
     #[param(inline)]
     encoding: Encoding,
@@ -88,9 +143,8 @@ impl FromRequestParts<App> for Target {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Target, ApiError> {
-        let path = Path::<(String, String)>::from_request_parts(parts, app).await;
-        let Path((database, key)) = path.map_err(unreadable)?;
-        let options = Query::<Options>::try_from_uri(&parts.uri).map_err(unreadable)?;
+        let Path((database, key)) = Path::<(String, String)>::from_request_parts(parts, app).await?;
+        let Query(options) = Query::<Options>::from_request_parts(parts, app).await?;
         Ok(Target {
             database,
             key: options.encoding.read(&key)?,
@@ -137,13 +191,15 @@ fn needs(headers: &HeaderMap) -> &'static [&'static str] {
 async fn read_value(mut body: Body) -> Result<Vec<u8>, ApiError> {
     let mut value = Vec::new();
     while let Some(frame) = body.frame().await {
-        let data = frame.map_err(unreadable)?.into_data().unwrap_or_default();
+        let data = frame.map_err(invalid)?.into_data().unwrap_or_default();
         if value.len() <= MAX_VALUE_BYTES {
             value.extend_from_slice(&data);
         }
     }
     if value.len() > MAX_VALUE_BYTES {
-        return Err(unreadable(format!("a value must not exceed {MAX_VALUE_BYTES} bytes")));
+        return Err(invalid(format!(
+            "a value must not exceed {MAX_VALUE_BYTES} bytes"
+        )));
     }
     Ok(value)
 }
@@ -174,67 +230,94 @@ async fn write(
     .hint("read the key again to get its current ETag"))
 }
 
-/// Lists keys (`db.key.read`).
-#[utoipa::path(get, path = "/v1/databases/{name}/keys", tag = "keys", params(("name" = String, Path), Listing),
-    responses((status = 200, body = KeyList)))]
+/// List keys
+///
+/// Requires `db.key.read`.
+#[utoipa::path(get, path = "/v1/databases/{name}/keys", tag = "keys",
+    params(("name" = String, Path, description = "Name of the database."), Listing),
+    responses((status = 200, body = KeyPage)))]
 pub(crate) async fn list_keys(
     ctx: OpContext,
     State(app): State<App>,
-    name: Result<Path<String>, PathRejection>,
-    listing: Result<Query<Listing>, QueryRejection>,
-) -> Result<Json<KeyList>, ApiError> {
-    let opened = app
-        .catalog
-        .open(&ctx, &[READ], &name.map_err(unreadable)?)
+    Path(name): Path<String>,
+    Query(listing): Query<Listing>,
+) -> Result<Json<KeyPage>, ApiError> {
+    let opened = app.catalog.open(&ctx, &[READ], &name).await?;
+    let found = opened
+        .raw
+        .keys(&listing.start()?, b"", listing.limit()? + 1)
         .await?;
-    listing.map_err(unreadable)?.read(&opened.raw).await.map(Json)
+    listing.page(found).map(Json)
 }
 
 impl Listing {
-    async fn read(&self, raw: &Raw) -> Result<KeyList, ApiError> {
-        let limit = self.limit.unwrap_or(MAX_LISTED);
-        if !(1..=MAX_LISTED).contains(&limit) {
-            return Err(unreadable(format!(
+    fn limit(&self) -> Result<usize, ApiError> {
+        match self.limit.unwrap_or(MAX_LISTED) {
+            limit @ 1..=MAX_LISTED => Ok(limit),
+            limit => Err(invalid(format!(
                 "the limit {limit} is not between 1 and {MAX_LISTED}"
-            )));
+            ))),
         }
-        let prefix = self.encoding.read(&self.prefix)?;
-        let behind = match &self.after {
-            Some(after) => [self.encoding.read(after)?, vec![0]].concat(),
-            None => Vec::new(),
+    }
+
+    /// The first key that the page may contain.
+    fn start(&self) -> Result<Vec<u8>, ApiError> {
+        let after = match (&self.page_token, &self.after) {
+            (Some(token), _) => Some(hex::decode(token).map_err(|_| invalid(hearth_types::PageTokenError))?),
+            (None, Some(after)) => Some(self.encoding.read(after)?),
+            (None, None) => None,
         };
-        let mut found = raw.keys((&prefix).max(&behind), b"", limit + 1).await?;
+        let next = after.map_or_else(Vec::new, |after| [after, vec![0]].concat());
+        Ok(self.encoding.read(&self.prefix)?.max(next))
+    }
+
+    /// The page, given the keys from [`Self::start`] on: one more than the limit, if there are as many.
+    fn page(&self, mut found: Vec<Bytes>) -> Result<KeyPage, ApiError> {
+        let (prefix, limit) = (self.encoding.read(&self.prefix)?, self.limit()?);
         found.retain(|key| key.starts_with(&prefix));
-        let keys = found.iter().take(limit).map(|key| self.encoding.write(key));
-        Ok(KeyList {
-            keys: keys.collect::<Result<_, _>>()?,
-            more: found.len() > limit,
+        let more = found.len() > limit;
+        found.truncate(limit);
+        Ok(KeyPage {
+            keys: found
+                .iter()
+                .map(|key| self.encoding.write(key))
+                .collect::<Result<_, _>>()?,
+            more,
+            next_page_token: found.last().filter(|_| more).map(hex::encode),
         })
     }
 }
 
-/// Reads a value (`db.key.read`).
-#[utoipa::path(get, path = "/v1/databases/{name}/keys/{key}", tag = "keys",
-    params(("name" = String, Path), ("key" = String, Path), Options),
-    responses((status = 200, content_type = "application/octet-stream", headers(("ETag" = String))),
-        (status = 404, description = "There is no such key")))]
+/// Get value
+///
+/// Requires `db.key.read`.
+#[utoipa::path(get, path = "/v1/databases/{name}/keys/{key}", operation_id = "get_key", tag = "keys",
+    params(KeyPath, Options),
+    responses((status = 200, body = inline(BinaryValue), content_type = BINARY,
+            headers(("ETag" = String, description = "The SHA-256 of the value."))),
+        (status = 404, description = "The key or the database does not exist")))]
 pub(crate) async fn get_key(
     ctx: OpContext,
     State(app): State<App>,
     target: Target,
-) -> Result<(Tagged, Bytes), ApiError> {
+) -> Result<([(HeaderName, &'static str); 2], Tagged, Bytes), ApiError> {
     let opened = app.catalog.open(&ctx, &[READ], &target.database).await?;
     let value = opened.raw.get(&target.key).await?;
     let value = value.ok_or_else(|| ApiError::new(ErrorKind::NotFound, "there is no such key"))?;
-    Ok(([(ETAG, tag(&value))], value))
+    // A tenant's bytes must never be rendered as a page of the cluster's origin.
+    let kind = [(CONTENT_TYPE, BINARY), (X_CONTENT_TYPE_OPTIONS, "nosniff")];
+    Ok((kind, [(ETAG, tag(&value))], value))
 }
 
-/// Sets a key to the body, of at most 1 MiB (`db.key.write`; with `If-Match` or `If-None-Match` also `db.key.read`).
+/// Set value
+///
+/// Stores the body, of at most 1 MiB. Requires `db.key.write`, and with a precondition also `db.key.read`.
 #[utoipa::path(put, path = "/v1/databases/{name}/keys/{key}", tag = "keys",
-    params(("name" = String, Path), ("key" = String, Path), Options),
-    request_body(content(("application/octet-stream"))),
-    responses((status = 204, headers(("ETag" = String))), (status = 412, description = "A condition does not hold"),
-        (status = 504, description = "It may or may not be set")))]
+    params(KeyPath, Options, Preconditions),
+    request_body(content = inline(BinaryValue), content_type = BINARY),
+    responses((status = 204, headers(("ETag" = String, description = "The SHA-256 of the value."))),
+        (status = 412, description = "The precondition failed"),
+        (status = 504, description = "The outcome is unknown: the value may have been set")))]
 pub(crate) async fn put_key(
     ctx: OpContext,
     State(app): State<App>,
@@ -244,16 +327,18 @@ pub(crate) async fn put_key(
 ) -> Result<(StatusCode, Tagged), ApiError> {
     let opened = app.catalog.open(&ctx, needs(&headers), &target.database).await?;
     let value = tokio::time::timeout_at(ctx.deadline().into(), read_value(body)).await;
-    let value = value.map_err(unreadable)??;
+    let value = value.map_err(invalid)??;
     write(&opened.raw, &target, &headers, Some(&value)).await?;
     Ok((StatusCode::NO_CONTENT, [(ETAG, tag(&value))]))
 }
 
-/// Removes a key, if it is there (`db.key.write`; with `If-Match` also `db.key.read`).
+/// Delete key
+///
+/// Succeeds also if the key does not exist. Requires `db.key.write`, and with a precondition also `db.key.read`.
 #[utoipa::path(delete, path = "/v1/databases/{name}/keys/{key}", tag = "keys",
-    params(("name" = String, Path), ("key" = String, Path), Options),
-    responses((status = 204), (status = 412, description = "A condition does not hold"),
-        (status = 504, description = "It may or may not be removed")))]
+    params(KeyPath, Options, Preconditions),
+    responses((status = 204), (status = 412, description = "The precondition failed"),
+        (status = 504, description = "The outcome is unknown: the key may have been deleted")))]
 pub(crate) async fn delete_key(
     ctx: OpContext,
     State(app): State<App>,
@@ -263,4 +348,35 @@ pub(crate) async fn delete_key(
     let opened = app.catalog.open(&ctx, needs(&headers), &target.database).await?;
     write(&opened.raw, &target, &headers, None).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn page_tokens_walk_binary_keys_within_the_prefix() {
+        let stored: [&[u8]; 6] = [b"", b"a", b"a\0", b"a\xff", b"a\xff\0", b"b"];
+        let mut listing = Listing {
+            prefix: "61".to_owned(),
+            limit: Some(2),
+            encoding: Encoding::Hex,
+            ..Listing::default()
+        };
+        let mut pages = Vec::new();
+        loop {
+            let start = listing.start().unwrap();
+            let found = stored.into_iter().filter(|key| **key >= *start).take(3);
+            let page = listing.page(found.map(Bytes::from_static).collect()).unwrap();
+            assert_eq!(page.more, page.next_page_token.is_some());
+            pages.push(page.keys);
+            listing.page_token = page.next_page_token;
+            if !page.more {
+                break;
+            }
+        }
+        assert_eq!(pages, [["61", "6100"], ["61ff", "61ff00"]]);
+        listing.page_token = Some("not a token".to_owned());
+        assert_eq!(listing.start().unwrap_err().kind, ErrorKind::InvalidArgument);
+    }
 }

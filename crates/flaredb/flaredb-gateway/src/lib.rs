@@ -7,8 +7,9 @@
 //! Invariants:
 //! - no key is touched but through `Catalog::open`, which asks Aegis's policy;
 //! - a database that the caller may not see is answered as one that does not exist;
-//! - it keeps nothing: any number of them serve, and TiKV's clients need none.
+//! - it has no local state (idempotency records are in Chainfire): any number of them serve, and TiKV's clients need none.
 
+mod app;
 mod catalog;
 mod config;
 mod http;

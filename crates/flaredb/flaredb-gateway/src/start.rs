@@ -11,9 +11,10 @@ use hearth_service::tasks::{Kind, Tasks};
 use hearth_service::tls::{ClientAuth, Identity, TlsError};
 use iam_client::{Authorizer, AuthorizerConfig, StartError};
 
+use crate::app::App;
 use crate::catalog::Catalog;
 use crate::config::Config;
-use crate::http::{self, App};
+use crate::http;
 
 /// Why a gateway cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -49,16 +50,16 @@ pub async fn run(config: Config, tasks: Tasks) -> Result<(), ServerError> {
     }
     let port = Listener::bind_with(own.listen, config.service.address).await?;
     let pd = Pd::connect(&own.pd, Some(identity.clone()))?;
-    let policy = Client::connect(&config.chainfire_client, Some(identity.clone()))?;
+    let chainfire = Client::connect(&config.chainfire_client, Some(identity.clone()))?;
     let rights = AuthorizerConfig::new(&own.aegis_url, &own.domain);
     let app = App {
-        authorizer: Authorizer::start(policy, rights, &tasks).await?,
+        authorizer: Authorizer::start(chainfire.clone(), rights, &tasks).await?,
         catalog: Arc::new(Catalog::new(Raw::new(pd, Some(identity.clone()), DEFAULT))),
         public_pd: config.public_pd().into(),
     };
     let health = Health::new(&config.service.name);
     health.ready();
-    let router = http::router(app, health::router(health));
+    let router = http::router(app, &chainfire, &tasks, health::router(health));
     let (options, stop) = (ServeOptions::tls(identity, ClientAuth::Optional), tasks.clone());
     tasks.spawn("port", Kind::Critical, async move {
         Ok(serve(port, router, options, stop).await?)

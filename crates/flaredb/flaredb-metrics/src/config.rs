@@ -9,11 +9,11 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// The process.
+    /// Process name, data directory and logging.
     pub service: ServiceConfig,
-    /// Its certificate.
+    /// The process's certificate.
     pub tls: TlsConfig,
-    /// The recorder.
+    /// The metrics collector.
     pub metrics: Metrics,
 }
 
@@ -21,27 +21,27 @@ pub struct Config {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Metrics {
-    /// Where it says how it is.
+    /// Listen address for health probes.
     pub listen: SocketAddr,
     /// FlareDB's placement drivers, `host:port`.
     pub pd: Vec<String>,
     /// Seconds between two samples, at least 1.
     #[serde(default = "default_period_s")]
     pub period_s: u64,
-    /// Samples are kept for so many days, at least 1.
+    /// Retention in days, at least 1.
     #[serde(default = "default_keep_days")]
     pub keep_days: u64,
-    /// Whose metrics are kept.
+    /// The processes to scrape.
     pub scrape: Vec<Scrape>,
 }
 
-/// `[[metrics.scrape]]`: a process that shows metrics.
+/// `[[metrics.scrape]]`: a scrape target.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Scrape {
-    /// What its samples bear as the label `process`.
+    /// Value of the label `process` on its samples.
     pub process: String,
-    /// Where it serves `/metrics` over TLS, `host:port`.
+    /// Address that serves `/metrics` over TLS, as `host:port`.
     pub address: String,
 }
 

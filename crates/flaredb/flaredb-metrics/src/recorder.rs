@@ -1,12 +1,13 @@
 //! Asking, and keeping.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use flaredb_client::metrics::{BLOCK_MS, Block, KEYSPACE, Meaning};
 use flaredb_client::{Error, Raw};
 use futures::future::join_all;
 use hearth_service::client::{AddressError, ChannelOptions, channel};
+use hearth_service::clock::now_ms;
 use hearth_service::tasks::Tasks;
 use hearth_service::tls::Identity;
 use http_body_util::{BodyExt, Limited};
@@ -38,11 +39,6 @@ pub(crate) struct Recorder {
     blocks: BTreeMap<String, Block>,
     meanings: BTreeMap<String, Meaning>,
     begin_ms: u64,
-}
-
-fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 impl Recorder {

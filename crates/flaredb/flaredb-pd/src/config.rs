@@ -9,11 +9,11 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// The process.
+    /// Process name, data directory and logging.
     pub service: ServiceConfig,
-    /// Its certificate.
+    /// The process's certificate.
     pub tls: TlsConfig,
-    /// Where its state is.
+    /// Chainfire endpoints.
     pub chainfire_client: chainfire_client::ClientConfig,
     /// The placement driver.
     pub flaredb_pd: Pd,
@@ -23,43 +23,43 @@ pub struct Config {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Pd {
-    /// Its name, unique among placement drivers.
+    /// Name, unique among placement drivers.
     pub name: String,
-    /// Where it serves: gRPC, and HTTP/1 for `/pd/api/v1/regions`.
+    /// Listen address for gRPC, and for HTTP/1 at `/pd/api/v1/regions`.
     pub listen: SocketAddr,
-    /// Where others reach it, `host:port`; by default where it listens, or at the process's address for other machines.
+    /// Address for clients, as `host:port`. Default: the listen port at `service.address`, or the listen address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
-    /// Serve plain text to this machine; it reaches the keyspace DEFAULT only.
+    /// Accept plain text on loopback, with access to the keyspace DEFAULT only.
     #[serde(default)]
     pub plaintext_loopback: bool,
-    /// Every region has so many replicas, each on another store; fewer (an odd number) as long as there are fewer stores.
+    /// Replicas per region, each on a different store. With fewer stores, the largest odd number that fits.
     #[serde(default = "default_replicas")]
     pub replicas: usize,
-    /// The first regions are laid out when so many stores have come; by default as many as `replicas`.
+    /// Number of stores needed to bootstrap the initial regions. Default: `replicas`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_stores: Option<usize>,
-    /// A store that is silent for so long is dead: its replicas are made elsewhere. At least 10.
+    /// Seconds without a heartbeat after which a store's replicas are recreated elsewhere. At least 10.
     #[serde(default = "default_dead_after_s")]
     pub dead_after_s: u64,
-    /// Two neighbouring regions that hold little become one when both have had their borders for so long. 0: never.
+    /// Seconds for which the boundaries of two small neighboring regions must be stable before they merge. 0: never merge.
     #[serde(default = "default_merge_after_s")]
     pub merge_after_s: u64,
-    /// Versions of transactional keys can be read for so long after they were overwritten. At least 1.
+    /// Seconds for which an overwritten version of a transactional key stays readable. At least 1.
     #[serde(default = "default_gc_life_time_s")]
     pub gc_life_time_s: u64,
-    /// Which identities reach which keyspaces, besides what is fixed. The same as the stores'.
+    /// Additional keyspace grants. Must match those of the stores.
     #[serde(default)]
     pub access: Vec<Grant>,
 }
 
-/// `[[flaredb_pd.access]]`: a holder of a certificate and what it reaches.
+/// `[[flaredb_pd.access]]`: grants a certificate identity access to keyspaces.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Grant {
     /// The path of the certificate's `spiffe://` identity, for example `tenant/acme`.
     pub identity: String,
-    /// Numbers of keyspaces.
+    /// Keyspace IDs.
     pub keyspaces: Vec<u32>,
 }
 

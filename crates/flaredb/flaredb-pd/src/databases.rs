@@ -19,6 +19,7 @@ use flaredb_client::wire::own::{
 use flaredb_client::{Eraser, Pd, gateway};
 use flaredb_core::access::{Access, Grants};
 use flaredb_core::keys::{BUILT_IN, KeyspaceId, MAX_KEYSPACE_ID, Mode, bounds};
+use hearth_service::clock::now_ms;
 use hearth_service::tls::{Identity, PeerIdentity};
 use hearth_types::{Name, ProjectId};
 use tokio::time::{Instant, sleep};
@@ -27,7 +28,7 @@ use tonic::{Request, Response, Status};
 use crate::cluster::{Cluster, DatabaseRecord, ProjectRecord, SILENT, Stage};
 use crate::gc::{BarrierWish, Wish};
 use crate::keep::KeepError;
-use crate::leader::{Event, Owner, Shared, Term, now_ms};
+use crate::leader::{Event, Owner, Shared, Term};
 use crate::pd::access;
 
 /// Databases at once.
@@ -344,8 +345,7 @@ fn check_readers(identities: &[String], project: Option<&Project>) -> Result<(),
         let parts: Vec<&str> = identity.split('/').collect();
         let whole = parts.len() >= 2 && parts.iter().all(|part| !part.is_empty());
         if !whole || identity.len() > MAX_IDENTITY_BYTES {
-            let why =
-                format!("`{identity}` is not a certificate identity path such as `tenant/acme`");
+            let why = format!("`{identity}` is not a certificate identity path such as `tenant/acme`");
             return Err(bad(why));
         }
     }

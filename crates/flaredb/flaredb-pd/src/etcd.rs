@@ -28,9 +28,7 @@ pub(crate) struct EtcdService {
 }
 
 fn elsewhere() -> Status {
-    Status::unimplemented(
-        "the placement driver does not store client data; use Chainfire for the etcd API",
-    )
+    Status::unimplemented("the placement driver does not store client data; use Chainfire for the etcd API")
 }
 
 #[tonic::async_trait]

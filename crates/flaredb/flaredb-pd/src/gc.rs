@@ -5,11 +5,12 @@ use flaredb_client::wire::own::{SafePoint, SettleReply, SettleRequest};
 use flaredb_core::access::Access;
 use flaredb_core::keys::KeyspaceId;
 use flaredb_core::safepoint;
+use hearth_service::clock::now_ms;
 use tonic::Status;
 
 use crate::cluster::{BarrierRecord, Cluster};
 use crate::keep::KeepError;
-use crate::leader::{Owner, now_ms};
+use crate::leader::Owner;
 
 /// Barriers at once for one set of keyspaces; each is a record in Chainfire. A limit for all together would let the clients
 /// of one keyspace prevent the backups of the others.

@@ -7,7 +7,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use bytes::Bytes;
 use chainfire_client::{Client, KeepAlive, LeaseState};
@@ -21,6 +21,7 @@ use flaredb_core::keys::{BUILT_IN, KeyspaceId};
 use flaredb_core::map::{Entry, Report};
 use flaredb_core::region::{Region, layout};
 use flaredb_core::tso::{Grant, Oracle, TsoError, compose};
+use hearth_service::clock::now_ms;
 use hearth_service::tasks::Tasks;
 use hearth_service::tls::Identity;
 use prost::Message;
@@ -104,12 +105,6 @@ struct Inner {
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// The clock: milliseconds since 1970.
-pub(crate) fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 impl Term {
@@ -463,9 +458,7 @@ impl Owner {
         }
         for report in request.regions {
             let Some(entry) = entry(request.store, report, self.term.now_ms()) else {
-                return Ok(Err(Status::invalid_argument(
-                    "cannot decode a region report",
-                )));
+                return Ok(Err(Status::invalid_argument("cannot decode a region report")));
             };
             let judged = self.term.cluster().regions.judge(&entry);
             if let Report::Changed { gone } = &judged {

@@ -23,6 +23,7 @@
 //!   /flaredb/v1/restore         the Chainfire cluster that all this was written in (`restore.rs`)
 //!   /flaredb/v1/stores/ID       a store: name, disk, address
 //!   /flaredb/v1/regions/ID      a region, as its leader reported it last
+//!   /flaredb/v1/requests/...    the gateway's idempotency records; the placement driver never reads them
 //! ```
 
 mod cluster;

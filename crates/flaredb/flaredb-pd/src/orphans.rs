@@ -11,13 +11,14 @@ use flaredb_client::wire::own::{
     ListOrphansReply, ListOrphansRequest, OrphanDatabase, ReconcileRequest, Rules,
 };
 use flaredb_core::keys::KeyspaceId;
+use hearth_service::clock::now_ms;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use crate::cluster::{DatabaseRecord, ProjectRecord, Stage};
 use crate::databases::{DatabaseService, check, deleted, new_generation};
 use crate::keep::KeepError;
-use crate::leader::{Event, Owner, now_ms};
+use crate::leader::{Event, Owner};
 use crate::placement::check_store;
 
 #[tonic::async_trait]

@@ -223,7 +223,9 @@ impl PdApi for PdService {
         let kept = self.client.get(LEADER).await.map_err(unavailable)?;
         let leader: Option<Member> = kept.and_then(|kv| serde_json::from_slice(&kv.value).ok());
         let Some(leader) = leader else {
-            return Err(Status::unavailable("no placement driver is the leader at the moment"));
+            return Err(Status::unavailable(
+                "no placement driver is the leader at the moment",
+            ));
         };
         let mut members = vec![shown_member(&leader)];
         if leader.name != self.own.name {

@@ -12,12 +12,13 @@ use flaredb_client::wire::own::{
 };
 use flaredb_core::access::{Access, Grants};
 use flaredb_core::deadlock::Wait;
+use hearth_service::clock::now_ms;
 use hearth_service::tls::PeerIdentity;
 use prost::Message;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use crate::leader::{Event, Shared, now_ms};
+use crate::leader::{Event, Shared};
 use crate::pd::access;
 
 /// The certificate of stores.

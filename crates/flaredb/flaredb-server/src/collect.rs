@@ -18,10 +18,11 @@ use flaredb_core::keys::{self, KeyspaceId, Mode};
 use flaredb_core::region::Region;
 use flaredb_core::tso::{compose, physical_ms};
 use flaredb_core::txn::{Survey, Write};
+use hearth_service::clock::now_s;
 use prost::Message;
 
 use crate::mvcc::{self, Mvcc};
-use crate::store::{Store, now_s};
+use crate::store::Store;
 use crate::tables::{StorageError, Tables, borrow};
 use crate::txn::put_through;
 use crate::txn_record::{self, Resolve, TxnAct};

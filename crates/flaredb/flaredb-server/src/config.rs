@@ -5,13 +5,13 @@ use std::net::{IpAddr, SocketAddr};
 use hearth_service::config::{ServiceConfig, TlsConfig};
 use serde::{Deserialize, Serialize};
 
-/// `hearthd flaredb --config FILE`.
+/// `hearthd flaredb-server --config FILE`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// The process.
+    /// Process name, data directory and logging.
     pub service: ServiceConfig,
-    /// Its certificate.
+    /// The process's certificate.
     pub tls: TlsConfig,
     /// The store.
     pub flaredb: FlareDb,
@@ -23,61 +23,60 @@ pub struct Config {
 pub struct FlareDb {
     /// The store's name, unique in the cluster.
     pub store: String,
-    /// Where it serves clients and other stores.
+    /// Listen address for clients and other stores.
     pub listen: SocketAddr,
-    /// Where others reach it, `host:port`; by default where it listens, or at the process's address for other machines.
+    /// Address for clients and other stores, as `host:port`. Default: the listen port at `service.address`, or the listen
+    /// address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
-    /// What it fails together with: a rack, a room. A region's replicas are spread over zones; stores without one count as one zone.
+    /// Failure domain, such as a rack or a room. Replicas are spread over zones; stores without one count as one zone.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub zone: String,
     /// The placement drivers, `host:port`.
     pub pd: Vec<String>,
-    /// Serve plain text to this machine; it reaches the keyspace DEFAULT only.
+    /// Accept plain text on loopback, with access to the keyspace DEFAULT only.
     #[serde(default)]
     pub plaintext_loopback: bool,
-    /// A region is split when it holds more, bytes.
+    /// Split a region that is larger than this.
     #[serde(default = "default_region_max_bytes")]
     pub region_max_bytes: u64,
-    /// A region is split when it holds more keys (versions count, too).
+    /// Split a region that has more keys than this, counting versions.
     #[serde(default = "default_region_max_keys")]
     pub region_max_keys: u64,
-    /// A region that gets more requests a second is split in the middle of them. 0: not by its load.
+    /// Split a region that gets more requests per second than this. 0: no load-based splits.
     #[serde(default = "default_region_max_rps")]
     pub region_max_rps: u64,
-    /// How often regions are looked at for a split.
+    /// Interval between split checks.
     #[serde(default = "default_split_check_ms")]
     pub split_check_ms: u64,
-    /// How often ended values and old versions are collected.
+    /// Interval between sweeps of expired values and old versions.
     #[serde(default = "default_sweep_ms")]
     pub sweep_ms: u64,
-    /// A region without requests for so long sleeps: it sends no messages until there is news. 0: regions never sleep. The same
-    /// for all stores.
+    /// Idle time after which a region hibernates and sends no messages. 0: never. Use the same value on all stores.
     #[serde(default)]
     pub sleep_after_ms: u64,
-    /// The leader of a region reads without asking the others for a second after they have confirmed it. Not safe in a virtual
-    /// machine that may be stopped and continued: its clock stands still, and it can answer with old values then. The same for all
-    /// stores.
+    /// Let a leader serve reads without a quorum check for a second after the last one. Unsafe in a VM that may be paused: its
+    /// clock stops, and reads can be stale. Use the same value on all stores.
     #[serde(default)]
     pub lease_reads: bool,
-    /// Raft entries kept for replicas that lag, for each region.
+    /// Raft log entries retained per region for lagging replicas.
     #[serde(default = "default_keep_log_entries")]
     pub keep_log_entries: u64,
-    /// Cache of blocks read, bytes.
+    /// Size of the block cache.
     #[serde(default = "default_cache_bytes")]
     pub cache_bytes: u64,
-    /// Which identities reach which keyspaces, besides what is fixed.
+    /// Additional keyspace grants.
     #[serde(default)]
     pub access: Vec<Grant>,
 }
 
-/// `[[flaredb.access]]`: a holder of a certificate and what it reaches.
+/// `[[flaredb.access]]`: grants a certificate identity access to keyspaces.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Grant {
     /// The path of the certificate's `spiffe://` identity, for example `tenant/acme`.
     pub identity: String,
-    /// Numbers of keyspaces (`hearth db status` shows them).
+    /// Keyspace IDs, as `hearth db status` shows them.
     pub keyspaces: Vec<u32>,
 }
 

@@ -9,11 +9,12 @@ use flaredb_core::keys::{self, Mode};
 use flaredb_core::raw::RawValue;
 use flaredb_core::region::Region;
 use flaredb_core::txn::{self, KeyError};
+use hearth_service::clock::now_s;
 use prost::Message;
 use tonic::{Request, Response, Status};
 
 use crate::mvcc::Mvcc;
-use crate::store::{Reading, Refusal, Store, now_s};
+use crate::store::{Reading, Refusal, Store};
 use crate::tables::{StorageError, borders, borrow};
 
 /// A page ends behind so many bytes.

@@ -265,11 +265,7 @@ impl Heart {
     async fn act(&self, reply: HeartbeatReply) {
         for operator in reply.operators {
             if let Err(why) = self.carry_out(&operator).await {
-                tracing::info!(
-                    region = operator.region,
-                    why,
-                    "a placement operation failed"
-                );
+                tracing::info!(region = operator.region, why, "a placement operation failed");
             }
         }
     }

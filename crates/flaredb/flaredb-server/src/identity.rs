@@ -1,7 +1,7 @@
 //! Who this store is: a file in its data folder.
 
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -43,12 +43,11 @@ pub(crate) fn load(dir: &Path, fresh: u64) -> io::Result<StoreFile> {
 
 /// Writes the file, whole or not at all.
 pub(crate) fn save(dir: &Path, file: &StoreFile) -> io::Result<()> {
-    let new = dir.join("store.new");
-    let mut out = File::create(&new)?;
-    out.write_all(&serde_json::to_vec(file).map_err(io::Error::other)?)?;
-    out.sync_all()?;
-    fs::rename(&new, path(dir))?;
-    File::open(dir)?.sync_all()
+    hearth_service::fs::write_atomic(
+        &path(dir),
+        &serde_json::to_vec(file).map_err(io::Error::other)?,
+        0o666,
+    )
 }
 
 #[cfg(test)]

@@ -5,9 +5,10 @@ use flaredb_client::wire::kvrpcpb as kv;
 use flaredb_core::access::Access;
 use flaredb_core::keys::Mode;
 use flaredb_core::raw::{RawValue, end_of};
+use hearth_service::clock::now_s;
 
 use crate::record::{Act, KeyRange, Put, RawCas, RawWrite};
-use crate::store::{Reading, Refusal, Store, now_s};
+use crate::store::{Reading, Refusal, Store};
 use crate::tables::{StorageError, borders, borrow};
 
 /// Pairs of one scan, at most (what clients allow themselves, too).

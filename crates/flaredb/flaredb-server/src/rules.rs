@@ -2,17 +2,17 @@
 //! tenants. The rules are kept on disk, so that a store which starts without the driver goes by those that it had.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use flaredb_client::wire::own;
 use flaredb_core::access::{Access, Grants};
 use flaredb_core::keys::KeyspaceId;
 use flaredb_core::quota::{Bucket, share};
 use flaredb_core::region::Region;
+use hearth_service::clock::now_ms;
 use hearth_service::tls::{PeerIdentity, Plaintext};
 use http::Extensions;
 use prost::Message;
@@ -56,11 +56,6 @@ impl Current {
         }
         current
     }
-}
-
-fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// What this store goes by.
@@ -118,12 +113,7 @@ impl Rules {
 
     /// Goes by other rules from now on.
     pub(crate) fn set(&self, rules: own::Rules) -> io::Result<()> {
-        let new = self.dir.join("rules.new");
-        let mut out = File::create(&new)?;
-        out.write_all(&rules.encode_to_vec())?;
-        out.sync_all()?;
-        fs::rename(&new, self.dir.join(FILE))?;
-        File::open(&self.dir)?.sync_all()?;
+        hearth_service::fs::write_atomic(&self.dir.join(FILE), &rules.encode_to_vec(), 0o666)?;
         *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(Current::new(rules));
         Ok(())
     }

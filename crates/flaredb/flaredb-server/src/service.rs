@@ -8,12 +8,13 @@ use flaredb_client::wire::tikvpb::tikv_server::Tikv;
 use flaredb_client::wire::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use flaredb_core::access::Access;
 use futures::Stream;
+use hearth_service::clock::now_s;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::batch;
 use crate::raw;
 use crate::refused::Refused;
-use crate::store::{Refusal, Store, now_s};
+use crate::store::{Refusal, Store};
 use crate::{txn, txn_service};
 
 /// Most keys of one batch.

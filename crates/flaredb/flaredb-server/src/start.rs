@@ -206,7 +206,11 @@ pub async fn run(config: Config, tasks: Tasks) -> Result<(), ServerError> {
         Ok(sweep::run(sweeper, period, stop).await?)
     });
     serve_in(&foundation, port, &config, identity, store, own, health).await;
-    tracing::info!(store = file.store, name = config.flaredb.store, "FlareDB store started");
+    tracing::info!(
+        store = file.store,
+        name = config.flaredb.store,
+        "FlareDB store started"
+    );
     Ok(())
 }
 

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use flaredb_client::wire::errorpb;
@@ -12,6 +11,7 @@ use flaredb_core::access::Access;
 use flaredb_core::keys::Mode;
 use flaredb_core::region::Region;
 use hearth_service::SyncArc;
+use hearth_service::clock::now_s;
 use kv_engine::Snapshot;
 use prost::Message;
 use raft_host::{HostHandle, ProposeError, ReadError, Role};
@@ -98,13 +98,6 @@ impl std::ops::Deref for Store {
 pub(crate) struct Reading {
     pub(crate) picture: Snapshot,
     pub(crate) region: Region,
-}
-
-/// The clock of expiry: seconds since 1970.
-pub(crate) fn now_s() -> u64 {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .map_or(0, |since| since.as_secs())
 }
 
 impl Store {

@@ -8,12 +8,13 @@ use bytes::Bytes;
 use flaredb_core::keys::Mode;
 use flaredb_core::raw::RawValue;
 use flaredb_core::region::Region;
+use hearth_service::clock::now_s;
 use hearth_service::tasks::Tasks;
 use tokio::time::sleep;
 
 use crate::collect::Collector;
 use crate::record::{Act, Expire};
-use crate::store::{Store, now_s};
+use crate::store::Store;
 use crate::tables::{StorageError, borders, borrow};
 
 /// Keys of one command.
