@@ -23,7 +23,6 @@ use nix::fcntl::{Flock, FlockArg};
 use plasmavmc_client::{PlasmaClient, TokenProvider};
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::layout::{GATEWAY_PORT, KINDLING_PORT};
 use crate::failure::fail;
 
 const FORMAT: Format = Format::new("the context file", 1);
@@ -259,14 +258,17 @@ impl Context {
         let settings = self.settings()?;
         let url = settings
             .flaredb
-            .unwrap_or_else(|| beside(&settings.aegis, GATEWAY_PORT));
+            .unwrap_or_else(|| beside(&settings.aegis, hearth_node::roles::FLAREDB_GATEWAY.standard));
         Ok(GatewayClient::new(&url, &settings.ca, &token)?)
     }
 
     /// Kindling, as whoever is signed in: on Aegis's host.
     pub(crate) async fn kindling(&self) -> Result<KindlingClient> {
-        self.kindling_at(&beside(&self.settings()?.aegis, KINDLING_PORT))
-            .await
+        self.kindling_at(&beside(
+            &self.settings()?.aegis,
+            hearth_node::roles::KINDLING.standard,
+        ))
+        .await
     }
 
     /// That of another machine.

@@ -76,6 +76,9 @@ pub(crate) fn kind(error: &anyhow::Error) -> Option<ErrorKind> {
         if cause.is::<hearth_service::format::VersionError>() {
             return Some(ErrorKind::FailedPrecondition);
         }
+        if let Some(node) = cause.downcast_ref::<hearth_node::NodeError>() {
+            return Some(node.kind());
+        }
         if let Some(store) = cause.downcast_ref::<chainfire_client::Error>() {
             return Some(store.kind());
         }

@@ -76,7 +76,7 @@ pub(crate) fn holder_of(port: u16) -> Option<String> {
         Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
             Some(listener_name(port).unwrap_or_else(|| "a process of another user".to_owned()))
         }
-        Err(error) => Some(format!("nobody, but the system refuses it: {error}")),
+        Err(error) => Some(format!("no process, but binding it fails: {error}")),
     }
 }
 

@@ -15,6 +15,8 @@ use clap::Subcommand;
 use hearth_service::format::VersionError;
 use serde::Serialize;
 
+use crate::source::Source;
+
 #[derive(Subcommand)]
 pub(crate) enum Tool {
     /// Verify a backup
@@ -136,10 +138,11 @@ fn answer(tool: Tool) -> Result<String> {
 }
 
 fn load(paths: &[PathBuf]) -> Result<Vec<Config>> {
+    let role = hearth_node::roles::find("chainfire").context("the role table lacks Chainfire")?;
     paths
         .iter()
         .map(|path| {
-            let config: Config = hearth_service::config::load(path)?;
+            let config: Config = Source::of_config(role, path)?.load()?;
             crate::data_format::CHAINFIRE.check_directory(&config.service.data_dir)?;
             Ok(config)
         })

@@ -1,21 +1,25 @@
 //! `hearthd`: every server of Hearth, one process per role, and the supervisor that starts them.
 //!
-//! Does not know: what a role does. It reads a role's configuration file, starts logging, hands both
-//! to the role's crate, and turns signals into an ordered stop.
-//! Entry points: `hearthd ROLE --config FILE` (see `roles`), `hearthd supervise --data-dir DIR`,
-//! `hearthd process NAME --data-dir DIR`.
-//! Invariants: one role per process; a role's failure is a non-zero exit, so that the supervisor or
-//! systemd sees it.
+//! Does not know: what a role does. It derives a role's configuration from the node spec, starts logging, hands the
+//! configuration to the role's crate, and turns signals into an orderly shutdown.
+//! Entry points: `hearthd ROLE --node FILE` or `--config FILE` (see `roles`), `hearthd supervise --data-dir DIR`,
+//! `hearthd process NAME --data-dir DIR`, `hearthd validate --node FILE`.
+//! Invariants: one role per process; a role's failure is a non-zero exit, so that the supervisor or systemd sees it.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{Args, Parser, Subcommand};
+use anyhow::Result;
+use clap::{ArgGroup, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use hearth_node::roles::ROLES;
 
 mod allocator;
+mod certificate;
 mod chainfire_tool;
 mod data_format;
+mod launch;
 mod roles;
+mod source;
 mod supervise;
 
 #[derive(Parser)]
@@ -26,102 +30,116 @@ mod supervise;
 )]
 struct Cli {
     #[command(subcommand)]
-    role: Role,
+    command: Command,
 }
 
+/// The subcommands that are not roles.
 #[derive(Subcommand)]
-enum Role {
-    /// Run a Chainfire member
-    Chainfire(RoleArgs),
-    /// Run Aegis: sign-in, permissions and certificates
-    Aegis(RoleArgs),
-    /// Run the DNS server
-    Flashdns(RoleArgs),
-    /// Run FlareDB's placement driver
-    FlaredbPd(RoleArgs),
-    /// Run a FlareDB store
-    FlaredbServer(RoleArgs),
-    /// Run FlareDB's REST gateway
-    FlaredbGateway(RoleArgs),
-    /// Run the metrics collector
-    Metrics(RoleArgs),
-    /// Run Kindling, which joins and removes machines
-    Kindling(RoleArgs),
-    /// Run PlasmaVMC's control plane
-    Plasmavmc(RoleArgs),
-    /// Run a node's agent, which runs its VMs
-    Agent(RoleArgs),
-    /// Run a node's fencing agent, which stops HA guests when the node loses its lease
-    Guard(RoleArgs),
-    /// Work on stopped Chainfire members (used by `hearth chainfire`)
-    #[command(subcommand, hide = true)]
-    ChainfireTool(chainfire_tool::Tool),
-    /// Start and supervise the processes of DIR/conf/processes.toml
+enum Command {
+    /// Start and supervise this node's processes
     Supervise {
-        /// The data directory that `hearth cluster init` created
+        /// The node's data directory
         #[arg(long)]
         data_dir: PathBuf,
-        /// Leave the caller's session, so that closing its terminal stops nothing
+        /// Start a new session, so that closing the terminal stops nothing
         #[arg(long)]
         detach: bool,
     },
-    /// Run one process of DIR/conf/processes.toml as the supervisor would, for systemd's units
+    /// Run one of this node's processes without the supervisor, for systemd units
     Process {
-        /// Its name there, such as `aegis`
+        /// The process, such as `aegis`
         name: String,
-        /// The data directory that `hearth cluster init` created
+        /// The node's data directory
         #[arg(long)]
         data_dir: PathBuf,
     },
+    /// Validate a node spec and the configuration of all its processes, and list them with their roles
+    Validate {
+        /// The node spec
+        #[arg(long, value_name = "FILE")]
+        node: PathBuf,
+        /// The node's data directory (default: the one whose `conf/` holds the spec)
+        #[arg(long)]
+        data_dir: Option<PathBuf>,
+        /// Ignore edits in `conf/NAME.toml`
+        #[arg(long)]
+        spec_only: bool,
+    },
+    /// Update `conf/` and print the processes that this build runs (used by the supervisor)
+    #[command(hide = true)]
+    Plan {
+        #[arg(long)]
+        data_dir: PathBuf,
+    },
+    /// Work on stopped Chainfire members (used by `hearth chainfire`)
+    #[command(subcommand, hide = true)]
+    ChainfireTool(chainfire_tool::Tool),
 }
 
-/// What every role understands.
+// The arguments of every role.
 #[derive(Args)]
+#[command(group = ArgGroup::new("source").required(true))]
 struct RoleArgs {
-    /// The configuration file
-    #[arg(long)]
-    config: PathBuf,
+    /// The configuration file. For one in a node's `conf/`, the node spec applies too
+    #[arg(long, value_name = "FILE", group = "source")]
+    config: Option<PathBuf>,
+    /// The node spec (`conf/node.toml`) to derive the configuration from
+    #[arg(long, value_name = "FILE", group = "source")]
+    node: Option<PathBuf>,
+    /// Which process to run, if the node has several of this role
+    #[arg(long, value_name = "NAME", conflicts_with = "config")]
+    process: Option<String>,
     /// Validate the configuration and exit
     #[arg(long)]
     check_config: bool,
     /// Print the configuration with all defaults and exit
     #[arg(long, conflicts_with = "check_config")]
     dump_config: bool,
-    /// Leave the supervisor's session (the supervisor passes this)
+    /// Start a new session (the supervisor passes this)
     #[arg(long, hide = true)]
     own_session: bool,
 }
 
-fn main() -> ExitCode {
-    let outcome = match Cli::parse().role {
-        Role::Chainfire(args) => roles::chainfire(&args),
-        Role::Aegis(args) => roles::aegis(&args),
-        Role::Flashdns(args) => roles::flashdns(&args),
-        Role::FlaredbPd(args) => roles::flaredb_pd(&args),
-        Role::FlaredbServer(args) => roles::flaredb_server(&args),
-        Role::FlaredbGateway(args) => roles::flaredb_gateway(&args),
-        Role::Metrics(args) => roles::metrics(&args),
-        Role::Kindling(args) => roles::kindling(&args),
-        Role::Plasmavmc(args) => roles::plasmavmc(&args),
-        Role::Agent(args) => roles::agent(&args),
-        Role::Guard(args) => roles::guard(&args),
-        Role::ChainfireTool(tool) => match chainfire_tool::run(tool) {
-            Ok(true) => Ok(()),
-            // It has said why, for the program that called it.
-            Ok(false) => return ExitCode::FAILURE,
-            Err(error) => Err(error),
-        },
-        Role::Supervise { data_dir, detach } => supervise::run(&data_dir, detach),
-        Role::Process { name, data_dir } => supervise::become_process(&data_dir, &name),
-    };
-    match outcome {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            // The one place where the whole chain is printed.
-            eprintln!("error: {error:#}");
-            ExitCode::FAILURE
+fn command() -> clap::Command {
+    let roles = ROLES
+        .iter()
+        .map(|role| RoleArgs::augment_args(clap::Command::new(role.name)).about(role.about));
+    Cli::command().subcommands(roles)
+}
+
+fn run() -> Result<ExitCode> {
+    let matches = command().get_matches();
+    if let Some((name, args)) = matches.subcommand()
+        && let Some(role) = hearth_node::roles::find(name)
+    {
+        launch::run(role, &RoleArgs::from_arg_matches(args)?)?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    match Cli::from_arg_matches(&matches)?.command {
+        Command::Supervise { data_dir, detach } => supervise::run(&data_dir, detach)?,
+        Command::Process { name, data_dir } => supervise::become_process(&data_dir, &name)?,
+        Command::Validate {
+            node,
+            data_dir,
+            spec_only,
+        } => launch::validate(&node, data_dir.as_deref(), spec_only)?,
+        Command::Plan { data_dir } => supervise::print_plan(&data_dir)?,
+        Command::ChainfireTool(tool) => {
+            // It has already reported the reason to the program that called it.
+            if !chainfire_tool::run(tool)? {
+                return Ok(ExitCode::FAILURE);
+            }
         }
     }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn main() -> ExitCode {
+    run().unwrap_or_else(|error| {
+        // The one place where the whole chain is printed.
+        eprintln!("error: {error:#}");
+        ExitCode::FAILURE
+    })
 }
 
 #[cfg(test)]
@@ -130,7 +148,7 @@ mod tests {
 
     #[test]
     fn the_command_line_keeps_the_baseline() {
-        let current = api_baseline::command_line::describe(<Cli as clap::CommandFactory>::command());
+        let current = api_baseline::command_line::describe(command());
         api_baseline::assert_compatible(&api_baseline::baseline("hearthd").unwrap().breaks(&current));
     }
 }

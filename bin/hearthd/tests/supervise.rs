@@ -205,8 +205,8 @@ fn an_init_system_may_look_after_a_process() {
     });
 
     for (name, why) in [
-        ("first", "runs already"),
-        ("nobody", "there are: late, first, second"),
+        ("first", "already running"),
+        ("nobody", "are: late, first, second"),
     ] {
         let output = alone(name, folder.dir.path()).output().unwrap();
         let said = String::from_utf8(output.stderr).unwrap();

@@ -23,7 +23,7 @@ enum Layer {
 }
 
 /// Every crate of the house: layer and the service that it belongs to (empty: nobody's own).
-/// A new crate is entered here, which makes its place a decision.
+/// A new crate is entered here, which makes its place a decision. A role that only `hearthd` links needs no row.
 const TABLE: &[(&str, Layer, &str)] = &[
     ("hearth-types", Layer::Types, ""),
     ("chainfire-core", Layer::Core, "chainfire"),
@@ -35,6 +35,7 @@ const TABLE: &[(&str, Layer, &str)] = &[
     ("kv-engine", Layer::Frame, ""),
     ("raft-host", Layer::Frame, ""),
     ("hearth-service", Layer::Frame, ""),
+    ("hearth-node", Layer::Frame, ""),
     ("api-baseline", Layer::Frame, ""),
     ("test-env", Layer::Frame, ""),
     ("testkit", Layer::Frame, ""),
@@ -155,7 +156,11 @@ fn place(name: &str) -> Option<(Layer, &'static str)> {
 pub(crate) fn check(packages: &[Package]) -> Vec<Finding> {
     let mut findings = vec![];
     for package in packages {
-        let Some((layer, service)) = place(&package.name) else {
+        let users = packages
+            .iter()
+            .filter(|user| user.built_on().any(|name| name == package.name));
+        let is_role = users.map(|user| user.name.as_str()).eq(["hearthd"]);
+        let Some((layer, service)) = place(&package.name).or(is_role.then_some((Layer::Server, ""))) else {
             findings.push(format!(
                 "`{}` is not in the layer table (xtask/src/tidy/layers.rs): say where it stands",
                 package.name

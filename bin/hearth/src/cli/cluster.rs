@@ -3,12 +3,24 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
+use hearth_node::RoleSet;
+use hearth_types::Name;
 use kindling_client::Token;
 
-#[derive(Args, Clone)]
+#[derive(Args, Clone, Default)]
 pub(crate) struct ClusterOptions {
-    /// Number of nodes to run on this machine, 1 to 16 (default: 3; cannot be changed later)
+    /// Name of this node (default: `node01`; cannot be changed later)
+    #[arg(long)]
+    pub(crate) name: Option<Name>,
+    /// Run only these services, and what they depend on
+    #[arg(long, value_name = "SERVICE", value_delimiter = ',', value_parser = role_sets())]
+    pub(crate) only: Vec<RoleSet>,
+    /// DNS name at which clients reach the cluster
+    #[arg(long, value_name = "NAME")]
+    pub(crate) public_name: Option<String>,
+    /// Number of nodes to run on this machine, 1 to 16 (default: 3, or 1 with --only; cannot be changed later)
     #[arg(long)]
     pub(crate) nodes: Option<u32>,
     /// DNS domain of the cluster (default: `hearth.internal`; cannot be changed later)
@@ -20,6 +32,11 @@ pub(crate) struct ClusterOptions {
     /// Address at which other machines can join this one (cannot be changed later)
     #[arg(long)]
     pub(crate) address: Option<IpAddr>,
+}
+
+fn role_sets() -> impl TypedValueParser<Value = RoleSet> {
+    PossibleValuesParser::new(["dns", "store", "database", "identity", "control-plane"])
+        .try_map(|name| name.parse::<RoleSet>())
 }
 
 /// Passes a token where the list of processes does not show it.
@@ -60,7 +77,7 @@ pub(crate) struct Up {
 
 #[derive(Subcommand)]
 pub(crate) enum Cluster {
-    /// Create missing certificates and configuration files
+    /// Create the node spec, certificates and configuration files without starting anything
     Init(ClusterOptions),
     /// Show which build of `hearthd` each machine runs
     Releases,

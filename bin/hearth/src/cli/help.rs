@@ -8,7 +8,10 @@ use super::Cli;
 
 /// The headings of `hearth help`, each with its commands.
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
-    ("This machine", &["up", "join", "down", "status", "doctor"]),
+    (
+        "This machine",
+        &["up", "join", "down", "status", "doctor", "config"],
+    ),
     ("Session", &["login", "logout", "whoami"]),
     (
         "Compute",

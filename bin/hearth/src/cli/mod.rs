@@ -2,6 +2,7 @@
 
 pub(crate) mod chainfire;
 pub(crate) mod cluster;
+pub(crate) mod config;
 pub(crate) mod db;
 pub(crate) mod dns;
 mod help;
@@ -90,6 +91,9 @@ pub(crate) enum Command {
     Status,
     /// Check this machine for common problems
     Doctor(ClusterOptions),
+    /// Show, change or validate this node's configuration
+    #[command(subcommand)]
+    Config(config::Config),
     /// Initialise, upgrade or roll back the cluster
     #[command(subcommand)]
     Cluster(Cluster),

@@ -1,15 +1,15 @@
-//! The control sockets of agents and guards: HTTP over a Unix socket, for the operator of the machine only.
+//! The control sockets of agents and guards: HTTP over a Unix socket, for the local operator only.
 
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use hearth_service::socket::connect;
+use http_body_util::{BodyExt, Limited};
+use hyper_util::rt::TokioIo;
 use serde::Deserialize;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-/// Longest answer that is read.
-const MAX_ANSWER: u64 = 4 << 20;
+const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
 /// What became of the guests, by their ids.
 #[derive(Debug, Default, Deserialize)]
@@ -33,8 +33,8 @@ pub(crate) async fn stop_guests(socket: &Path, deadline: Duration) -> Result<Sto
     let call = exchange(socket, "POST", &path);
     let body = tokio::time::timeout(deadline + Duration::from_secs(20), call)
         .await
-        .context("the agent did not answer in time")??;
-    serde_json::from_str(&body).with_context(|| format!("the agent's answer is not understood: {body}"))
+        .context("the agent did not respond in time")??;
+    serde_json::from_str(&body).with_context(|| format!("cannot parse the agent's response: {body}"))
 }
 
 /// What a guard says of itself.
@@ -59,14 +59,14 @@ impl GuardStanding {
     /// In one line, for people.
     pub(crate) fn line(&self) -> String {
         let lease = match (self.fenced, self.lease_held) {
-            (true, _) => "fenced: its movable guests may run elsewhere".to_owned(),
+            (true, _) => "fenced: its HA guests may run elsewhere".to_owned(),
             (false, true) => "holds its lease".to_owned(),
             (false, false) => format!("does not hold its lease: {}", self.trouble),
         };
         let guests = match (self.movable_guests, self.guests_still) {
-            (0, _) => "no movable guest".to_owned(),
-            (all, 0) => format!("{all} movable guests"),
-            (all, still) => format!("{all} movable guests, {still} of them stand still"),
+            (0, _) => "no HA guests".to_owned(),
+            (all, 0) => format!("{all} HA guests"),
+            (all, still) => format!("{all} HA guests, {still} paused"),
         };
         format!("{lease}; {guests}")
     }
@@ -77,22 +77,35 @@ pub(crate) async fn guard_status(socket: &Path) -> Result<GuardStatus> {
     let call = exchange(socket, "GET", "/status");
     let body = tokio::time::timeout(Duration::from_secs(2), call)
         .await
-        .context("the guard did not answer in time")??;
-    serde_json::from_str(&body).with_context(|| format!("the guard's answer is not understood: {body}"))
+        .context("the guard did not respond in time")??;
+    serde_json::from_str(&body).with_context(|| format!("cannot parse the guard's response: {body}"))
 }
 
 async fn exchange(socket: &Path, method: &str, path: &str) -> Result<String> {
-    let mut stream = connect(socket).await.context("cannot reach the control socket")?;
-    let request = format!("{method} {path} HTTP/1.0\r\nhost: node\r\ncontent-length: 0\r\n\r\n");
-    stream.write_all(request.as_bytes()).await?;
-    let mut answer = String::new();
-    stream.take(MAX_ANSWER).read_to_string(&mut answer).await?;
-    let (head, body) = answer
-        .split_once("\r\n\r\n")
-        .context("the connection ended before the answer")?;
-    let status = head.split(' ').nth(1).unwrap_or_default();
-    if status != "200" {
-        bail!("the answer is {status}: {}", body.trim());
+    let stream = connect(socket)
+        .await
+        .context("cannot connect to the control socket")?;
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+    let request = hyper::Request::builder()
+        .method(method)
+        .uri(path)
+        .header("host", "node")
+        .body(String::new())?;
+    // The connection ends when the sender is dropped.
+    let exchange = async move {
+        let (head, body) = sender.send_request(request).await?.into_parts();
+        let body = Limited::new(body, MAX_RESPONSE_BYTES)
+            .collect()
+            .await
+            .map_err(anyhow::Error::from_boxed)?;
+        anyhow::Ok((
+            head.status,
+            String::from_utf8_lossy(&body.to_bytes()).into_owned(),
+        ))
+    };
+    let (status, body) = tokio::join!(exchange, connection).0?;
+    if !status.is_success() {
+        bail!("the request failed with {status}: {}", body.trim());
     }
-    Ok(body.to_owned())
+    Ok(body)
 }

@@ -8,7 +8,6 @@ use flaredb_client::{Pd, summary};
 use hearth_service::tls::Identity;
 use hearth_types::ErrorKind;
 
-use super::init::tls_files;
 use super::layout::Layout;
 use crate::failure::fail;
 use crate::output::{Progress, note};
@@ -32,7 +31,7 @@ enum Readiness {
 
 /// The placement drivers, as the operator of this machine.
 pub(crate) fn placement_driver(layout: &Layout) -> Result<Pd> {
-    let identity = Identity::load(&tls_files(layout, layout.database_operator()))?;
+    let identity = Identity::load(&layout.tls(layout.database_operator()))?;
     Ok(Pd::with_deadline(
         &layout.placement_drivers(),
         Some(identity),
@@ -42,6 +41,9 @@ pub(crate) fn placement_driver(layout: &Layout) -> Result<Pd> {
 
 /// Waits until `hearth db create` works, or says why it does not.
 pub(crate) async fn wait_ready(layout: &Layout) -> Result<()> {
+    if !layout.spec.runs("flaredb-pd") {
+        return Ok(());
+    }
     let pd = placement_driver(layout)?;
     let begin = Instant::now();
     let mut progress = Progress::new();
@@ -80,7 +82,7 @@ pub(crate) async fn wait_ready(layout: &Layout) -> Result<()> {
 async fn readiness(pd: &Pd) -> Readiness {
     match tokio::try_join!(pd.orphans(), pd.status()) {
         Ok((orphans, status)) => judge(&status, &orphans.not_ready),
-        Err(error) => Readiness::Unavailable(format!("no placement driver leads ({error})")),
+        Err(error) => Readiness::Unavailable(format!("no placement driver is the leader ({error})")),
     }
 }
 
@@ -111,7 +113,7 @@ fn judge(status: &StatusReply, not_ready: &str) -> Readiness {
     problems.extend(
         silent
             .iter()
-            .map(|store| format!("store {} ({}) is silent", store.name, store.store)),
+            .map(|store| format!("store {} ({}) is not responding", store.name, store.store)),
     );
     if blocks_creation || !status.bootstrapped || !not_ready.is_empty() {
         Readiness::Unavailable(problems.join("; "))
@@ -152,7 +154,7 @@ mod tests {
         );
         assert_eq!(
             judge(&status(1, Some(60)), ""),
-            unavailable("1 of 1 regions have no leader; store flaredb-1 (1) is silent")
+            unavailable("1 of 1 regions have no leader; store flaredb-1 (1) is not responding")
         );
         assert_eq!(
             judge(&StatusReply::default(), ""),

@@ -1,4 +1,4 @@
-//! `hearth doctor`: looks for what commonly stands in the way; each finding comes with its cure.
+//! `hearth doctor`: checks for common problems, each with its fix.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,10 +9,10 @@ use nix::sys::statvfs::statvfs;
 use serde::Serialize;
 
 use super::control;
-use super::files::machine_mib;
-use super::init::Wanted;
-use super::layout::{Choices, Layout};
+use super::init;
+use super::layout::Layout;
 use super::orphans;
+use crate::cli::ClusterOptions;
 use crate::context::Context;
 use crate::failure::fail;
 use crate::output::{Output, Row, bytes};
@@ -42,7 +42,7 @@ struct Finding {
 }
 
 impl Row for Finding {
-    const HEADER: &'static [&'static str] = &["check", "verdict", "found", "cure"];
+    const HEADER: &'static [&'static str] = &["check", "result", "details", "fix"];
 
     fn cells(&self) -> Vec<String> {
         let verdict = match self.verdict {
@@ -73,12 +73,36 @@ fn finding(check: &'static str, verdict: Verdict, found: impl Into<String>, cure
     }
 }
 
-pub(crate) async fn run(data: &Path, wanted: &Wanted, context: &Context, out: Output) -> Result<()> {
-    let layout = layout(data, wanted);
-    let mut findings = vec![packages(), kvm(), memory(), disk(data), clock()];
+pub(crate) async fn run(data: &Path, options: &ClusterOptions, context: &Context, out: Output) -> Result<()> {
+    // The options describe only a node that does not exist yet.
+    let options = if Layout::exists(data) {
+        &ClusterOptions::default()
+    } else {
+        options
+    };
+    let mut findings = vec![];
+    let layout = match init::resolve(data, options) {
+        Ok(layout) => layout,
+        Err(error) => {
+            let fix = "correct it; `hearth config validate` checks the node spec";
+            findings.push(finding(
+                "configuration",
+                Verdict::Fault,
+                format!("{error:#}"),
+                fix,
+            ));
+            Layout::new(data, hearth_node::NodeSpec::new("unknown".parse()?))?
+        }
+    };
+    if layout.spec.runs("agent") {
+        findings.extend([packages(), kvm(), memory(layout.memory_mib)]);
+    }
+    findings.extend([disk(data), clock()]);
     findings.extend(ports(&layout));
     findings.extend(guards(&layout).await);
-    findings.extend(nodes(context).await);
+    if layout.spec.runs("plasmavmc") {
+        findings.extend(nodes(context).await);
+    }
     if Known::from_file(&layout.pid_file("supervisor")).is_some() || context.settings().is_ok() {
         let orphans = orphans::findings(&layout, context).await.into_iter();
         findings.extend(orphans.map(|found| finding("orphans", Verdict::Warning, found, orphans::CURE)));
@@ -90,27 +114,9 @@ pub(crate) async fn run(data: &Path, wanted: &Wanted, context: &Context, out: Ou
     }
     Err(fail(
         ErrorKind::FailedPrecondition,
-        format!("{faults} faults were found"),
-        "each line above names its cure",
+        format!("{faults} checks failed"),
+        "the column FIX says what to do",
     ))
-}
-
-/// The existing cluster's, or that of one that would be made now.
-fn layout(data: &Path, wanted: &Wanted) -> Layout {
-    Layout::load(data).unwrap_or_else(|_| {
-        let nodes = wanted.nodes.unwrap_or(3);
-        let choices = Choices {
-            domain: "hearth.internal".to_owned(),
-            nodes,
-            members: Choices::members_for(nodes),
-            base_port: wanted.base_port,
-            machine: None,
-        };
-        Layout {
-            data: data.into(),
-            choices,
-        }
-    })
 }
 
 fn packages() -> Finding {
@@ -148,18 +154,17 @@ fn packages() -> Finding {
 fn kvm() -> Finding {
     match std::fs::File::options().read(true).write(true).open("/dev/kvm") {
         // Whether real kernels run under it is tried by the agents; see the line about nodes.
-        Ok(_) => finding("/dev/kvm", Verdict::Ok, "can be opened", ""),
+        Ok(_) => finding("/dev/kvm", Verdict::Ok, "available", ""),
         Err(error) => finding(
             "/dev/kvm",
             Verdict::Warning,
-            format!("cannot be opened: {error}"),
-            "guests run emulated (slower); switch virtualisation on in the firmware and join the group kvm",
+            format!("not available: {error}"),
+            "guests are emulated (slower); enable virtualization in the firmware and join the group kvm",
         ),
     }
 }
 
-fn memory() -> Finding {
-    let mib = machine_mib();
+fn memory(mib: u64) -> Finding {
     let verdict = if mib < LEAST_MEMORY_MIB {
         Verdict::Warning
     } else {
@@ -188,14 +193,14 @@ fn disk(data: &Path) -> Finding {
                 "disk",
                 verdict,
                 found,
-                "make room: images, disks and logs need 5 GiB or more",
+                "free up space: images, disks and logs need at least 5 GiB",
             )
         }
         Err(error) => finding(
             "disk",
             Verdict::Warning,
-            format!("cannot look: {error}"),
-            "check the data folder",
+            format!("cannot read the free space: {error}"),
+            "check the data directory",
         ),
     }
 }
@@ -211,7 +216,7 @@ fn clock() -> Finding {
         Verdict::Ok
     };
     let found = if now < EARLIEST_CLOCK_S {
-        "lies in the past"
+        "set in the past"
     } else {
         "plausible"
     };
@@ -225,9 +230,9 @@ fn clock() -> Finding {
 
 fn ports(layout: &Layout) -> Vec<Finding> {
     let mut findings = vec![];
-    for part in layout.parts() {
-        let own = Known::from_file(&layout.pid_file(&part.name));
-        for port in &part.ports {
+    for process in layout.processes() {
+        let own = Known::from_file(&layout.pid_file(&process.name));
+        for port in &process.ports {
             let Some(holder) = holder_of(*port) else { continue };
             if own.is_some_and(|k| {
                 holder.contains(&format!("pid {}", k.pid)) || holder.contains("another user")
@@ -237,8 +242,8 @@ fn ports(layout: &Layout) -> Vec<Finding> {
             findings.push(finding(
                 "ports",
                 Verdict::Fault,
-                format!("{port}, which {} needs, is held by {holder}", part.name),
-                "stop that process, or make the cluster with --base-port",
+                format!("{port}, which {} needs, is held by {holder}", process.name),
+                "stop that process, or create the cluster with --base-port",
             ));
         }
     }
@@ -256,21 +261,20 @@ fn ports(layout: &Layout) -> Vec<Finding> {
 /// The nodes' guards, if the cluster runs here.
 async fn guards(layout: &Layout) -> Vec<Finding> {
     let mut findings = vec![];
-    for part in layout.parts().iter().filter(|part| part.role == "guard") {
-        if Known::from_file(&layout.pid_file(&part.name)).is_none() {
+    for process in layout.processes_of("guard") {
+        if Known::from_file(&layout.pid_file(&process.name)).is_none() {
             continue;
         }
-        let (verdict, found) = match control::guard_status(&layout.control_socket(&part.name)).await {
+        let (verdict, found) = match control::guard_status(&layout.control_socket(&process.name)).await {
             Ok(status) => {
                 let standing = status.standing;
-                let well = standing.lease_held && standing.level == "run" && !standing.fenced;
-                let line = format!("{}: {}; memory {}", part.name, standing.line(), status.memory);
-                (if well { Verdict::Ok } else { Verdict::Warning }, line)
+                let healthy = standing.lease_held && standing.level == "run" && !standing.fenced;
+                let line = format!("{}: {}; memory {}", process.name, standing.line(), status.memory);
+                (if healthy { Verdict::Ok } else { Verdict::Warning }, line)
             }
-            Err(error) => (Verdict::Fault, format!("{}: {error:#}", part.name)),
+            Err(error) => (Verdict::Fault, format!("{}: {error:#}", process.name)),
         };
-        let cure = "without the lease, guests that may be restarted elsewhere cannot run here; `hearth status` shows \
-                    the store, the guard's log says more";
+        let cure = "HA guests cannot run here without the lease; check Chainfire with `hearth status`, and the guard's log";
         findings.push(finding("guard", verdict, found, cure));
     }
     findings
@@ -297,7 +301,7 @@ async fn nodes(context: &Context) -> Vec<Finding> {
                 "{}: {} ({})",
                 node.name, node.accelerator, node.accelerator_reason
             ),
-            "guests work, but emulated: on real hardware switch virtualisation on in the firmware",
+            "guests are emulated; on physical hardware, enable virtualization in the firmware",
         )
     });
     nodes.collect()

@@ -1,4 +1,4 @@
-//! `hearth down`: guests stopped in good order, then every process, then a look whether all are gone.
+//! `hearth down`: shuts the guests down, stops every process, and verifies that all are gone.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ use crate::processes::{Known, that_use};
 /// How long the supervisor may take for all its processes.
 const SUPERVISOR_LIMIT: Duration = Duration::from_secs(120);
 const PROCESS_LIMIT: Duration = Duration::from_secs(20);
-const LOOK: Duration = Duration::from_millis(100);
+const POLL: Duration = Duration::from_millis(100);
 
 pub(crate) async fn run(data: &Path, guest_deadline: Duration) -> Result<()> {
     let layout = Layout::load(data)?;
@@ -28,14 +28,20 @@ pub(crate) async fn run(data: &Path, guest_deadline: Duration) -> Result<()> {
         supervisor.signal(Signal::SIGTERM);
         wait_gone(supervisor, SUPERVISOR_LIMIT).await;
     }
-    // Without a supervisor (it was killed) its processes live on: last stage first.
-    for name in layout
-        .parts()
-        .iter()
-        .map(|part| part.name.as_str())
-        .chain(["dhcp"])
-        .rev()
-    {
+    // The processes of a killed supervisor keep running. Those that the spec does not name stop first, then the stages.
+    let pid_files = std::fs::read_dir(layout.data.join("run"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let mut names: Vec<String> = pid_files
+        .filter_map(|file| Some(file.file_name().to_str()?.strip_suffix(".pid")?.to_owned()))
+        .collect();
+    names.sort_by_key(|name| {
+        layout
+            .process(name)
+            .map_or(u32::MAX, |process| process.role.stage)
+    });
+    for name in names.iter().rev() {
         if let Some(process) = Known::from_file(&layout.pid_file(name)) {
             process.signal(Signal::SIGTERM);
             if !wait_gone(process, PROCESS_LIMIT).await {
@@ -47,7 +53,7 @@ pub(crate) async fn run(data: &Path, guest_deadline: Duration) -> Result<()> {
     drop(progress);
     verify(&layout)?;
     note(format!(
-        "everything has ended; data stays in {}",
+        "all services have stopped; the data remains in {}",
         layout.data.display()
     ));
     Ok(())
@@ -55,7 +61,7 @@ pub(crate) async fn run(data: &Path, guest_deadline: Duration) -> Result<()> {
 
 async fn stop_guests(layout: &Layout, deadline: Duration, progress: &mut Progress) {
     progress.show("stopping the guests");
-    let agents: Vec<_> = layout.parts().into_iter().filter(|p| p.role == "agent").collect();
+    let agents = layout.processes_of("agent");
     let stops = agents.iter().map(|agent| async {
         let socket = layout.control_socket(&agent.name);
         if !control::answers(&socket).await {
@@ -71,29 +77,29 @@ async fn stop_guests(layout: &Layout, deadline: Duration, progress: &mut Progres
             None => {}
             Some(Ok(report)) => {
                 if !report.stopped.is_empty() {
-                    progress.done(format!("{agent}: {} guests switched off", report.stopped.len()));
+                    progress.done(format!("{agent}: {} guests shut down", report.stopped.len()));
                 }
                 for vm in &report.forced {
                     progress.done(format!(
-                        "{agent}: guest {vm} did not react in time and was switched off"
+                        "{agent}: guest {vm} did not shut down in time and was powered off"
                     ));
                 }
                 for vm in &report.failed {
                     progress.done(format!("{agent}: guest {vm} could not be stopped"));
                 }
             }
-            Some(Err(error)) => progress.done(format!("{agent}: its guests could not be stopped: {error:#}")),
+            Some(Err(error)) => progress.done(format!("{agent}: cannot stop its guests: {error:#}")),
         }
     }
 }
 
-async fn wait_gone(process: Known, limit: Duration) -> bool {
+pub(super) async fn wait_gone(process: Known, limit: Duration) -> bool {
     let begin = Instant::now();
     while process.is_alive() {
         if begin.elapsed() > limit {
             return false;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL).await;
     }
     true
 }
@@ -108,9 +114,9 @@ fn verify(layout: &Layout) -> Result<()> {
     Err(fail(
         ErrorKind::FailedPrecondition,
         format!(
-            "these processes of the cluster are still there: {}",
+            "these processes of the cluster are still running: {}",
             pids.join(" ")
         ),
-        "an agent that is down cannot stop its guests: run `hearth up` and `hearth down` again, or end them yourself",
+        "an agent that is down cannot stop its guests: run `hearth up` and `hearth down` again, or stop them yourself",
     ))
 }

@@ -49,7 +49,7 @@ pub(crate) fn is_decided(layout: &Layout) -> bool {
 
 pub(crate) fn note_decided(layout: &Layout) -> Result<()> {
     std::fs::write(marker(layout), b"the first VM was shown or left out\n")
-        .context("cannot leave a note in the data folder")
+        .context("cannot write to the data directory")
 }
 
 fn marker(layout: &Layout) -> std::path::PathBuf {

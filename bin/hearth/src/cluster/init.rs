@@ -1,104 +1,81 @@
-//! `hearth cluster init`: everything that must exist before the first process runs.
+//! `hearth cluster init`: creates everything that must exist before the first process runs.
 //!
-//! Idempotent and resumable: what exists is kept, what lacks is made, each file whole or absent, and
-//! conf/cluster.toml, which says that a cluster is here, is written last.
+//! Idempotent and resumable: existing files are kept, missing ones are created atomically, and conf/cluster.toml,
+//! which marks a finished node, is written last.
 
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, UdpSocket};
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::path::Path;
+use std::time::SystemTime;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
+use hearth_node::{NodeSpec, RoleSet, SpecFile, pki};
 use hearth_service::config::TlsConfig;
-use hearth_service::machines;
-use hearth_service::pki::{Authority, Issued, LEAF_LIFETIME, LeafRequest, write_private};
-use hearth_service::tls::Identity;
-use hearth_types::{ErrorKind, Name};
+use hearth_service::pki::{Authority, write_private};
+use hearth_types::ErrorKind;
 use rand::distr::{Alphanumeric, SampleString};
 
-use super::files;
-use super::layout::{AEGIS_PORT, Choices, Layout, Machine, check};
+use super::layout::Layout;
+use crate::cli::ClusterOptions;
 use crate::failure::fail;
 use crate::processes::holder_of;
 
-/// A certificate with less than this left is made anew: its owner was off too long to renew it itself.
-const RENEW_BELOW: Duration = Duration::from_secs(3 * 24 * 3600);
-/// Agents take a directory for the one of all nodes while it bears this file.
+const DEFAULT_NAME: &str = "node01";
+/// Agents use the directory of shared volumes only while it contains this file.
 const SHARED_MARK: &str = ".hearth-shared";
-const SHARED_WORDS: &str = "Volumes of the class `shared` are kept here; every node sees this directory.\n";
+const SHARED_TEXT: &str = "Volumes of the class `shared` are kept here; every node sees this directory.\n";
 
-/// What the user asked for; None: as it is, or the default.
-#[derive(Debug, Default, Clone)]
-pub(crate) struct Wanted {
-    pub(crate) domain: Option<String>,
-    pub(crate) nodes: Option<u32>,
-    pub(crate) base_port: Option<u16>,
-    /// Where other machines reach this one.
-    pub(crate) address: Option<IpAddr>,
-}
-
-/// Makes what lacks; true when the cluster is new.
-pub(crate) fn run(data: &Path, wanted: &Wanted) -> Result<(Layout, bool)> {
-    if Layout::exists(data) {
-        let layout = Layout::load(data)?;
-        same_choices(&layout, wanted)?;
-        complete(&layout)?;
-        return Ok((layout, false));
+/// Creates whatever is missing. Returns the node, and whether it is new.
+pub(crate) fn run(data: &Path, options: &ClusterOptions) -> Result<(Layout, bool)> {
+    let (layout, is_new) = (resolve(data, options)?, !Layout::exists(data));
+    if is_new {
+        if layout.spec.joined {
+            return Err(fail(
+                ErrorKind::FailedPrecondition,
+                format!(
+                    "the node spec in `{}` is that of a node that joins a cluster, and it has not joined yet",
+                    data.display()
+                ),
+                "run `hearth join`",
+            ));
+        }
+        layout.spec.address.map(is_own).transpose()?;
+        ports_are_free(&layout)?;
     }
-    let nodes = wanted
-        .nodes
-        .unwrap_or(if wanted.address.is_some() { 1 } else { 3 });
-    let choices = Choices {
-        domain: wanted
-            .domain
-            .clone()
-            .unwrap_or_else(|| "hearth.internal".to_owned()),
-        nodes,
-        members: Choices::members_for(nodes),
-        base_port: wanted.base_port,
-        machine: wanted.address.map(first_machine).transpose()?,
-    };
-    check(&choices)?;
-    let data = sound_path(data)?;
-    let layout = Layout { data, choices };
-    ports_are_free(&layout)?;
     complete(&layout)?;
-    keep_choices(&layout)?;
-    Ok((layout, true))
+    Ok((layout, is_new))
 }
 
-/// From then on there is a cluster here.
-pub(crate) fn keep_choices(layout: &Layout) -> Result<()> {
-    let text = toml::to_string(&layout.choices).context("cannot write the choices")?;
-    Ok(write_private(&layout.conf("cluster"), text.as_bytes())?)
+/// The node in the data directory, or the one that its spec or the options describe. Writes nothing.
+pub(crate) fn resolve(data: &Path, options: &ClusterOptions) -> Result<Layout> {
+    let layout = if Layout::exists(data) {
+        Layout::load(data)?
+    } else if let Some(file) = SpecFile::read(&SpecFile::path(data))? {
+        Layout::new(data, file.spec()?)?
+    } else {
+        return Ok(Layout::new(data, new_spec(options)?)?);
+    };
+    check_options(&layout, options)?;
+    Ok(layout)
 }
 
-/// The data folder's absolute path, if configuration files can carry it.
-pub(crate) fn sound_path(data: &Path) -> Result<PathBuf> {
-    let data = std::path::absolute(data)
-        .with_context(|| format!("cannot use `{}` as the data folder", data.display()))?;
-    if data.display().to_string().contains(['"', '\\', '\n']) {
-        bail!(
-            "the data folder `{}` has characters that configuration files cannot carry",
-            data.display()
-        );
+fn new_spec(options: &ClusterOptions) -> Result<NodeSpec> {
+    let name = options.name.clone().map_or_else(|| DEFAULT_NAME.parse(), Ok)?;
+    let mut spec = NodeSpec::new(name);
+    let simulates_cluster = options.address.is_none() && options.only.is_empty();
+    spec.local_nodes = options.nodes.unwrap_or(if simulates_cluster { 3 } else { 1 });
+    // Never two members: they would stop when either stops.
+    spec.local_members = if spec.local_nodes >= 3 { 3 } else { 1 };
+    spec.domain = options.domain.clone().unwrap_or(spec.domain);
+    spec.base_port = options.base_port;
+    spec.address = options.address;
+    spec.public.name.clone_from(&options.public_name);
+    if !options.only.is_empty() {
+        spec.roles.clone_from(&options.only);
     }
-    Ok(data)
-}
-
-/// The machine that begins a cluster of several.
-fn first_machine(address: IpAddr) -> Result<Machine> {
-    is_own(address)?;
-    let node: Name = "node01".parse().context("the node's name")?;
-    Ok(Machine {
-        // Those that join have random names; there is one first machine.
-        name: format!("{node}-first"),
-        node,
-        address,
-        issuer: format!("https://{}", SocketAddr::new(address, AEGIS_PORT)),
-        others: vec![],
-    })
+    spec.validate()?;
+    Ok(spec)
 }
 
 /// Refuses an address that is not this machine's, or that others cannot reach.
@@ -108,58 +85,69 @@ pub(crate) fn is_own(address: IpAddr) -> Result<()> {
     }
     Err(fail(
         ErrorKind::InvalidArgument,
-        format!("{address} is not an address by which other machines reach this one"),
-        "`ip -brief address` shows this machine's addresses",
+        format!("{address} is not an address at which other machines can reach this one"),
+        "`ip -brief address` lists this machine's addresses",
     ))
 }
 
-/// Choices are made once: members and their addresses are part of the store.
-fn same_choices(layout: &Layout, wanted: &Wanted) -> Result<()> {
-    let own = &layout.choices;
-    let differs = wanted.domain.as_ref().is_some_and(|d| *d != own.domain)
-        || wanted.nodes.is_some_and(|n| n != own.nodes)
-        || wanted.base_port.is_some_and(|p| Some(p) != own.base_port);
-    if let Some(address) = wanted.address
-        && own.machine.as_ref().map(|machine| machine.address) != Some(address)
-    {
-        let known = match &own.machine {
-            Some(machine) => format!("is reached at {}", machine.address),
-            None => "was made for this machine alone".to_owned(),
+/// Options only describe a new node; for an existing one they must match its spec.
+fn check_options(layout: &Layout, options: &ClusterOptions) -> Result<()> {
+    fn text(value: Option<impl ToString>) -> Option<String> {
+        value.map(|value| value.to_string())
+    }
+    let list = |sets: &[RoleSet]| {
+        let names: std::collections::BTreeSet<_> = sets.iter().map(|set| set.as_str()).collect();
+        (!names.is_empty()).then(|| Vec::from_iter(names).join(","))
+    };
+    let spec = &layout.spec;
+    for (flag, key, given, own) in [
+        (
+            "--name",
+            None,
+            text(options.name.as_ref()),
+            text(Some(&spec.name)),
+        ),
+        ("--address", None, text(options.address), text(spec.address)),
+        ("--nodes", None, text(options.nodes), text(Some(spec.local_nodes))),
+        ("--domain", None, options.domain.clone(), text(Some(&spec.domain))),
+        ("--base-port", None, text(options.base_port), text(spec.base_port)),
+        ("--only", Some("roles"), list(&options.only), list(&spec.roles)),
+        (
+            "--public-name",
+            Some("public.name"),
+            options.public_name.clone(),
+            spec.public.name.clone(),
+        ),
+    ] {
+        let Some(given) = given.filter(|given| Some(given) != own.as_ref()) else {
+            continue;
+        };
+        let own = own.map_or_else(|| format!("without {flag}"), |own| format!("with {flag} {own}"));
+        let alternative = match key {
+            Some(key) => format!("change it with `hearth config set {key} {given}`"),
+            None => "stop it with `hearth down` and create another with --data-dir".to_owned(),
         };
         return Err(fail(
             ErrorKind::FailedPrecondition,
-            format!("the cluster in `{}` {known}", layout.data.display()),
-            "leave --address out to continue with it; a cluster for several machines begins in another folder \
-             (--data-dir), once this one is stopped (`hearth down`)",
+            format!("the cluster in `{}` was created {own}", layout.data.display()),
+            format!("omit {flag} to use it, or {alternative}"),
         ));
     }
-    if !differs {
-        return Ok(());
-    }
-    Err(fail(
-        ErrorKind::FailedPrecondition,
-        format!(
-            "the cluster in `{}` was made with {} nodes and the domain `{}`, and cannot be made again otherwise",
-            layout.data.display(),
-            own.nodes,
-            own.domain
-        ),
-        "leave the options out to continue with it, or name another folder with --data-dir",
-    ))
+    Ok(())
 }
 
-/// Refuses before anything is written when a port is taken.
+/// Refuses when a port is in use.
 pub(crate) fn ports_are_free(layout: &Layout) -> Result<()> {
-    for part in layout.parts() {
-        for port in &part.ports {
+    for process in layout.processes() {
+        for port in &process.ports {
             if let Some(holder) = holder_of(*port) {
                 return Err(fail(
                     ErrorKind::FailedPrecondition,
                     format!(
                         "port {port} on 127.0.0.1, which {} needs, is held by {holder}",
-                        part.name
+                        process.name
                     ),
-                    "stop that process, or give all of Hearth's ports another place with --base-port at the first start",
+                    "stop that process, or create the cluster with --base-port to move all of Hearth's ports",
                 ));
             }
         }
@@ -167,132 +155,65 @@ pub(crate) fn ports_are_free(layout: &Layout) -> Result<()> {
     Ok(())
 }
 
-/// Makes whatever is missing of the folders, certificates and configuration files.
+/// Creates the missing directories and certificates, and brings the configuration files up to date.
 pub(crate) fn complete(layout: &Layout) -> Result<()> {
     layout.check_config_versions()?;
-    folders(layout)?;
-    // A machine that joined has its certificates from the others, and they renew themselves.
-    if !layout.joined() {
+    directories(layout)?;
+    // A joined node gets its certificates from the cluster.
+    if !layout.spec.joined {
         secrets(layout)?;
     }
-    for part in layout.parts() {
-        absent_then(&layout.conf(&part.name), || files::of_part(layout, &part))?;
-    }
-    absent_then(&layout.conf("processes"), || files::processes(layout))?;
-    add_new_processes(layout)
+    Ok(layout.sync()?)
 }
 
-pub(crate) fn folders(layout: &Layout) -> Result<()> {
-    // Keys, password hashes, guests' disks: nobody else looks inside. A folder that was there before
-    // keeps its mode (it may be the parent of other things), but for the keys' own.
-    let made_here = !layout.data.exists();
-    for folder in ["", "conf", "pki", "log", "run", "shared"] {
-        let path = layout.data.join(folder);
-        fs::create_dir_all(&path).with_context(|| format!("cannot make the folder `{}`", path.display()))?;
+pub(crate) fn directories(layout: &Layout) -> Result<()> {
+    // They hold keys, password hashes and guests' disks. An existing data directory keeps its mode, because it may
+    // hold other things too.
+    let is_new = !layout.data.exists();
+    for name in ["", "conf", "pki", "log", "run", "shared"] {
+        let path = layout.data.join(name);
+        fs::create_dir_all(&path)
+            .with_context(|| format!("cannot create the directory `{}`", path.display()))?;
     }
-    for (folder, ours) in [("", made_here), ("pki", true)] {
-        if ours {
-            fs::set_permissions(layout.data.join(folder), fs::Permissions::from_mode(0o700))?;
+    for (name, is_ours) in [("", is_new), ("pki", true)] {
+        if is_ours {
+            fs::set_permissions(layout.data.join(name), fs::Permissions::from_mode(0o700))?;
         }
     }
-    // Of several machines each has its own directory, unless somebody mounts one for all.
-    if layout.choices.machine.is_none() {
+    // With several machines, the directory is shared only if the operator mounts it on all.
+    if layout.spec.address.is_none() {
         let mark = layout.shared().join(SHARED_MARK);
-        fs::write(&mark, SHARED_WORDS).with_context(|| format!("cannot write `{}`", mark.display()))?;
+        fs::write(&mark, SHARED_TEXT).with_context(|| format!("cannot write `{}`", mark.display()))?;
     }
     Ok(())
 }
 
-/// What the machine that begins a cluster makes for it.
+/// What the first node creates for the cluster.
 fn secrets(layout: &Layout) -> Result<()> {
-    let authority = authority(layout)?;
-    for part in layout.parts() {
-        certificate(layout, &authority, &part.certificate, &part.identity)?;
+    let (cert, key) = (layout.pki("ca.crt"), layout.pki("ca.key"));
+    if !cert.exists() {
+        // The certificate comes last: while it is absent, nothing was signed.
+        let authority = Authority::create(&layout.spec.domain, SystemTime::now())?;
+        write_private(&key, authority.key_pem().as_bytes())?;
+        write_private(&cert, authority.cert_pem().as_bytes())?;
+        fs::set_permissions(&cert, fs::Permissions::from_mode(0o644))?;
     }
-    certificate(layout, &authority, "root", "operator/root")?;
+    for process in layout.processes() {
+        pki::ensure_process(layout, &process)?;
+    }
+    pki::ensure_operator(layout)?;
     secret(&layout.pki("seal.key"), &rand::random::<[u8; 32]>())?;
     secret(&layout.pki("dns-seal.key"), &rand::random::<[u8; 32]>())?;
     let token = Alphanumeric.sample_string(&mut rand::rng(), 43);
     secret(&layout.pki("bootstrap.token"), token.as_bytes())
 }
 
-/// A cluster that an earlier version has made lacks what came later.
-fn add_new_processes(layout: &Layout) -> Result<()> {
-    let path = layout.conf("processes");
-    let mut text = fs::read_to_string(&path).with_context(|| format!("cannot read `{}`", path.display()))?;
-    let parts = layout.parts();
-    let missing: Vec<_> = parts
-        .iter()
-        .filter(|part| !text.contains(&files::process_name(part)))
-        .collect();
-    if missing.is_empty() {
-        return Ok(());
-    }
-    missing
-        .iter()
-        .for_each(|part| text.push_str(&files::process(layout, part)));
-    Ok(write_private(&path, text.as_bytes())?)
-}
-
-/// The cluster's root, made once.
-fn authority(layout: &Layout) -> Result<Authority> {
-    let (cert, key) = (layout.pki("ca.crt"), layout.pki("ca.key"));
-    if cert.exists() {
-        let read = |path: &Path| {
-            fs::read_to_string(path).with_context(|| format!("cannot read `{}`", path.display()))
-        };
-        return Ok(Authority::load(&read(&cert)?, &read(&key)?)?);
-    }
-    // The certificate comes last: as long as it is absent, nothing was signed.
-    let authority = Authority::create(&layout.choices.domain, SystemTime::now())?;
-    write_private(&key, authority.key_pem().as_bytes())?;
-    write_private(&cert, authority.cert_pem().as_bytes())?;
-    fs::set_permissions(&cert, fs::Permissions::from_mode(0o644))?;
-    Ok(authority)
-}
-
-/// A leaf, unless there is one with some life left.
-fn certificate(layout: &Layout, authority: &Authority, name: &str, identity: &str) -> Result<()> {
-    let files = tls_files(layout, name);
-    if files.cert.exists()
-        && let Ok(current) = Identity::load(&files)
-        && current.validity().1 > SystemTime::now() + RENEW_BELOW
-    {
-        return Ok(());
-    }
-    let issued = leaf(layout, authority, identity)?;
-    // The old pair stays usable until both new files are in place; a mix is mended by the next run.
-    write_private(&files.key, issued.key_pem.as_bytes())?;
-    write_private(&files.cert, issued.cert_pem.as_bytes())?;
-    Ok(())
-}
-
-fn leaf(layout: &Layout, authority: &Authority, identity: &str) -> Result<Issued> {
-    let mut request = LeafRequest {
-        trust_domain: layout.choices.domain.clone(),
-        path: identity.to_owned(),
-        dns: vec!["localhost".to_owned()],
-        ips: vec![IpAddr::V4(Ipv4Addr::LOCALHOST)],
-        lifetime: LEAF_LIFETIME,
-    };
-    if let Some(machine) = &layout.choices.machine {
-        request
-            .dns
-            .push(machines::dns_name(&machine.name, &layout.choices.domain));
-        request.ips.push(machine.address);
-    }
-    Ok(authority.issue(&request, SystemTime::now())?)
-}
-
-/// The files of a certificate made here.
+/// The files of one of this node's certificates.
 pub(crate) fn tls_files(layout: &Layout, name: &str) -> TlsConfig {
-    TlsConfig {
-        ca: layout.pki("ca.crt"),
-        cert: layout.pki(&format!("{name}.crt")),
-        key: layout.pki(&format!("{name}.key")),
-    }
+    layout.tls(name)
 }
 
+/// Writes a private file unless it exists.
 pub(crate) fn secret(path: &Path, contents: &[u8]) -> Result<()> {
     if path.exists() {
         return Ok(());
@@ -300,18 +221,20 @@ pub(crate) fn secret(path: &Path, contents: &[u8]) -> Result<()> {
     Ok(write_private(path, contents)?)
 }
 
-fn absent_then(path: &Path, text: impl FnOnce() -> String) -> Result<()> {
-    secret(path, text().as_bytes())
-}
-
 #[cfg(test)]
 mod tests {
+    use hearth_service::tls::Identity;
+
     use super::*;
 
     fn folder_state(data: &Path) -> Vec<(String, Vec<u8>)> {
         let mut all = vec![];
         for folder in ["pki", "conf"] {
-            for entry in fs::read_dir(data.join(folder)).unwrap().flatten() {
+            for entry in fs::read_dir(data.join(folder))
+                .unwrap()
+                .flatten()
+                .filter(|entry| entry.path().is_file())
+            {
                 let name = entry.file_name().to_string_lossy().into_owned();
                 all.push((name, fs::read(entry.path()).unwrap()));
             }
@@ -320,11 +243,11 @@ mod tests {
         all
     }
 
-    fn wanted() -> Wanted {
-        Wanted {
+    fn options() -> ClusterOptions {
+        ClusterOptions {
             nodes: Some(3),
             base_port: Some(free_range()),
-            ..Wanted::default()
+            ..ClusterOptions::default()
         }
     }
 
@@ -339,11 +262,11 @@ mod tests {
     #[test]
     fn init_twice_changes_nothing_and_a_half_finished_one_is_completed() {
         let dir = tempfile::tempdir().unwrap();
-        let wanted = wanted();
-        let (_, new) = run(dir.path(), &wanted).unwrap();
+        let options = options();
+        let (_, new) = run(dir.path(), &options).unwrap();
         assert!(new);
         let first = folder_state(dir.path());
-        let (_, new) = run(dir.path(), &wanted).unwrap();
+        let (_, new) = run(dir.path(), &options).unwrap();
         assert!(!new);
         assert_eq!(folder_state(dir.path()), first);
 
@@ -351,7 +274,7 @@ mod tests {
         for lost in ["conf/cluster.toml", "conf/aegis.toml", "pki/plasmavmc.crt"] {
             fs::remove_file(dir.path().join(lost)).unwrap();
         }
-        run(dir.path(), &wanted).unwrap();
+        run(dir.path(), &options).unwrap();
         let names = |state: &[(String, Vec<u8>)]| state.iter().map(|(n, _)| n.clone()).collect::<Vec<_>>();
         let again = folder_state(dir.path());
         assert_eq!(names(&again), names(&first));
@@ -367,9 +290,9 @@ mod tests {
     #[test]
     fn keys_are_private_and_certificates_carry_their_identity() {
         let dir = tempfile::tempdir().unwrap();
-        let (layout, _) = run(dir.path(), &wanted()).unwrap();
-        for part in layout.parts() {
-            let files = tls_files(&layout, &part.certificate);
+        let (layout, _) = run(dir.path(), &options()).unwrap();
+        for part in layout.processes() {
+            let files = tls_files(&layout, &part.name);
             let mode = fs::metadata(&files.key).unwrap().permissions().mode();
             assert_eq!(mode & 0o077, 0, "{}", files.key.display());
             assert_eq!(Identity::load(&files).unwrap().own().path, part.identity);
@@ -380,26 +303,29 @@ mod tests {
     #[test]
     fn other_choices_for_an_existing_cluster_are_refused() {
         let dir = tempfile::tempdir().unwrap();
-        run(dir.path(), &wanted()).unwrap();
+        run(dir.path(), &options()).unwrap();
         let error = run(
             dir.path(),
-            &Wanted {
+            &ClusterOptions {
                 nodes: Some(1),
-                ..Wanted::default()
+                ..ClusterOptions::default()
             },
         )
         .unwrap_err();
-        assert!(error.to_string().contains("was made with 3 nodes"), "{error}");
-        run(dir.path(), &Wanted::default()).unwrap();
+        assert!(
+            error.to_string().contains("was created with --nodes 3"),
+            "{error}"
+        );
+        run(dir.path(), &ClusterOptions::default()).unwrap();
     }
 
     #[test]
     fn a_taken_port_is_named_and_nothing_is_made() {
         let dir = tempfile::tempdir().unwrap();
-        let wanted = wanted();
-        let port = wanted.base_port.unwrap() + 10;
+        let options = options();
+        let port = options.base_port.unwrap() + 10;
         let _listener = std::net::TcpListener::bind(("127.0.0.1", port)).unwrap();
-        let error = run(&dir.path().join("data"), &wanted).unwrap_err().to_string();
+        let error = run(&dir.path().join("data"), &options).unwrap_err().to_string();
         assert!(
             error.contains(&port.to_string()) && error.contains("aegis") && error.contains("pid"),
             "{error}"

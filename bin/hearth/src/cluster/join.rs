@@ -17,6 +17,7 @@ use anyhow::{Context as _, Result};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use chainfire_client::{Client, ClientConfig, Member};
+use hearth_node::{NodeSpec, Peer, roles};
 use hearth_service::pki::{signing_request, write_private};
 use hearth_service::rest::RestError;
 use hearth_service::tls::Identity;
@@ -25,12 +26,13 @@ use kindling_client::types::{JoinAnswer, JoinRequest, SigningRequest, identities
 use kindling_client::{KindlingClient, Token};
 
 use super::init::{self, tls_files};
-use super::layout::{Choices, KINDLING_PORT, Layout, Machine, Other};
+use super::layout::Layout;
 use super::up;
 use crate::context::{Context, Settings};
 use crate::failure::fail;
 use crate::output::{Progress, note, print, table};
 
+const KINDLING_PORT: u16 = roles::KINDLING.standard;
 /// How long the store may take to let this machine's member in, and to give it a vote.
 const STORE_LIMIT: Duration = Duration::from_secs(180);
 /// How long the cluster may take to answer at all: its members may be electing a leader.
@@ -60,7 +62,7 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
 /// The layout of a machine that has joined already with a token for the same node.
 fn known(data: &Path, token: &Token) -> Result<Layout> {
     let layout = Layout::load(data)?;
-    if layout.joined() && layout.choices.machine.as_ref().map(|m| &m.node) == Some(&token.node) {
+    if layout.spec.joined && layout.spec.name == token.node {
         return Ok(layout);
     }
     Err(fail(
@@ -78,10 +80,10 @@ fn known(data: &Path, token: &Token) -> Result<Layout> {
 pub(crate) async fn start(layout: &Layout, image: Option<&Path>, context: &Context) -> Result<()> {
     if context.settings().is_err() {
         context.save(&Settings {
-            aegis: layout.aegis_url(),
-            plasmavmc: layout.plasmavmc_url(),
-            flashdns: Some(layout.flashdns_url()),
-            flaredb: Some(layout.gateway_url()),
+            aegis: layout.url(roles::AEGIS),
+            plasmavmc: layout.url(roles::PLASMAVMC),
+            flashdns: Some(layout.url(roles::FLASHDNS_API)),
+            flaredb: Some(layout.url(roles::FLAREDB_GATEWAY)),
             ca: layout.pki("ca.crt"),
             project: super::sign_in::PROJECT.to_owned(),
             session: None,
@@ -117,26 +119,16 @@ async fn admitted(data: &Path, options: &Options) -> Result<Layout> {
     };
     init::is_own(address)?;
     let node = &options.token.node;
-    let mut layout = Layout {
-        data: init::sound_path(data)?,
-        choices: Choices {
-            domain: String::new(),
-            nodes: 1,
-            members: 1,
-            base_port: None,
-            machine: Some(Machine {
-                node: node.clone(),
-                name: String::new(),
-                address,
-                issuer: String::new(),
-                others: vec![],
-            }),
-        },
+    let spec = NodeSpec {
+        address: Some(address),
+        joined: true,
+        ..NodeSpec::new(node.clone())
     };
+    let mut layout = Layout::new(data, spec)?;
     init::ports_are_free(&layout)?;
     let url = format!("https://{server}");
     let authority = kindling_client::authority(&url, &options.token.authority).await?;
-    init::folders(&layout)?;
+    init::directories(&layout)?;
     let ca = layout.pki("ca.crt");
     write_private(&ca, authority.as_bytes())?;
     fs::set_permissions(&ca, fs::Permissions::from_mode(0o644))?;
@@ -163,9 +155,9 @@ async fn admitted(data: &Path, options: &Options) -> Result<Layout> {
         let key = STANDARD.decode(seal.key).context("a seal key is not readable")?;
         write_private(&layout.pki(file), &key)?;
     }
-    layout.choices = choices(node, address, answer)?;
+    adopt(&mut layout.spec, answer);
+    layout.save_spec()?;
     init::complete(&layout)?;
-    init::keep_choices(&layout)?;
     for (process, _) in identities(node) {
         let _ = fs::remove_file(csr_file(&layout, &file_name(process, node)));
     }
@@ -190,29 +182,16 @@ async fn patiently<T>(call: impl AsyncFn() -> Result<T, RestError>) -> Result<T,
     }
 }
 
-fn choices(node: &Name, address: IpAddr, answer: JoinAnswer) -> Result<Choices> {
-    let others: Vec<Other> = answer
-        .others
-        .into_iter()
-        .map(|other| Other {
-            node: other.node,
+fn adopt(spec: &mut NodeSpec, answer: JoinAnswer) {
+    let peers = answer.others.into_iter();
+    spec.peers = peers
+        .map(|other| Peer {
+            name: other.node,
             address: other.address,
         })
         .collect();
-    anyhow::ensure!(!others.is_empty(), "the cluster names no other machine");
-    Ok(Choices {
-        domain: answer.domain,
-        nodes: 1,
-        members: 1,
-        base_port: None,
-        machine: Some(Machine {
-            node: node.clone(),
-            name: answer.machine,
-            address,
-            issuer: answer.issuer,
-            others,
-        }),
-    })
+    spec.domain = answer.domain;
+    spec.issuer = Some(answer.issuer);
 }
 
 fn csr_file(layout: &Layout, name: &str) -> PathBuf {
@@ -286,14 +265,10 @@ fn store(layout: &Layout) -> Result<Client> {
 }
 
 fn peer_url(layout: &Layout) -> Result<String> {
-    let machine = layout
-        .choices
-        .machine
-        .as_ref()
-        .context("this machine has no address")?;
+    let address = layout.spec.address.context("this machine has no address")?;
     Ok(format!(
         "https://{}",
-        SocketAddr::new(machine.address, layout.member_ports(1).1)
+        SocketAddr::new(address, layout.port(roles::CHAINFIRE_PEER))
     ))
 }
 
@@ -304,7 +279,7 @@ fn own<'a>(members: &'a [Member], url: &str) -> Option<&'a Member> {
 
 /// Has the store expect this machine's member, as a learner. Not again once it has been one: who was removed stays so.
 async fn enter_store(layout: &Layout) -> Result<()> {
-    if layout.state(&layout.member_name(1)).join("member").exists() {
+    if layout.state(&layout.operator()).join("member").exists() {
         return Ok(());
     }
     let (client, url) = (store(layout)?, peer_url(layout)?);
@@ -358,18 +333,15 @@ async fn until_done(what: &str, attempt: impl AsyncFn() -> chainfire_client::Res
 }
 
 fn summary(layout: &Layout) -> Result<()> {
-    let machine = layout
-        .choices
-        .machine
-        .as_ref()
-        .context("this machine has no address")?;
-    let others: Vec<String> = machine
-        .others
+    let address = layout.spec.address.context("this machine has no address")?;
+    let others: Vec<String> = layout
+        .spec
+        .peers
         .iter()
-        .map(|other| format!("{} at {}", other.node, other.address))
+        .map(|other| format!("{} at {}", other.name, other.address))
         .collect();
     let rows = [
-        ("this machine", format!("{} at {}", machine.node, machine.address)),
+        ("this machine", format!("{} at {address}", layout.spec.name)),
         ("joined", others.join(", ")),
         ("data", layout.data.display().to_string()),
         ("logs", layout.data.join("log").display().to_string()),

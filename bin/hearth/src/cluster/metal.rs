@@ -126,7 +126,7 @@ pub(crate) async fn serve_dhcp(data: &Path, wanted: &Dhcp) -> Result<()> {
         "\n[[process]]\nname = \"dhcp\"\nprogram = \"{DNSMASQ}\"\nargs = [\"--conf-file={}\"]\nstage = 5\n\
          ready = \"https://127.0.0.1:{}/readyz\"\n",
         conf.display(),
-        layout.kindling_port()
+        layout.port(hearth_node::roles::KINDLING)
     );
     let processes = fs::read_to_string(&list).with_context(|| format!("cannot read `{}`", list.display()))?;
     if !processes.contains("\nname = \"dhcp\"\n") {
@@ -154,14 +154,13 @@ pub(crate) async fn serve_dhcp(data: &Path, wanted: &Dhcp) -> Result<()> {
 
 /// The machine's address for others.
 fn address(layout: &Layout) -> Result<IpAddr> {
-    let machine = layout.choices.machine.as_ref().ok_or_else(|| {
+    layout.spec.address.ok_or_else(|| {
         fail(
             ErrorKind::FailedPrecondition,
             "this cluster stays on its machine, so that no other can join",
             "one for several machines begins with `hearth up --address IP`, in a data folder of its own",
         )
-    })?;
-    Ok(machine.address)
+    })
 }
 
 /// Copies a file, whole or not at all.

@@ -1,10 +1,10 @@
-//! A cluster on this machine: what it consists of, its files, its start and its end.
+//! The node on this machine: creating, configuring, starting and stopping it.
 
+pub(crate) mod config;
 pub(crate) mod control;
 pub(crate) mod database;
 pub(crate) mod doctor;
 pub(crate) mod down;
-mod files;
 pub(crate) mod first_vm;
 pub(crate) mod init;
 pub(crate) mod join;

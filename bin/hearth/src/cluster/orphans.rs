@@ -27,18 +27,20 @@ pub(crate) fn awaiting(nodes: &[Name]) -> String {
 }
 
 /// `None` unless an administrator is signed in and PlasmaVMC answers.
-async fn of_nodes(context: &Context) -> Option<OrphanList> {
+async fn of_nodes(layout: &Layout, context: &Context) -> Option<OrphanList> {
+    layout.spec.runs("plasmavmc").then_some(())?;
     context.plasmavmc().await.ok()?.list_orphans().await.ok()
 }
 
 async fn databases(layout: &Layout) -> Option<usize> {
+    layout.spec.runs("flaredb-pd").then_some(())?;
     let listed = database::placement_driver(layout).ok()?.orphans().await.ok()?;
     Some(listed.orphans.len())
 }
 
 /// One line for each thing that needs an administrator.
 pub(crate) async fn findings(layout: &Layout, context: &Context) -> Vec<String> {
-    let (listed, databases) = tokio::join!(of_nodes(context), databases(layout));
+    let (listed, databases) = tokio::join!(of_nodes(layout, context), databases(layout));
     let count = |kind| {
         listed
             .iter()
@@ -75,7 +77,7 @@ pub(crate) async fn findings(layout: &Layout, context: &Context) -> Vec<String> 
 pub(crate) async fn report(layout: &Layout, context: &Context) {
     let begin = Instant::now();
     while begin.elapsed() < REPORT_LIMIT
-        && of_nodes(context)
+        && of_nodes(layout, context)
             .await
             .is_some_and(|list| !list.awaited_nodes.is_empty())
     {

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, Result};
+use hearth_node::roles;
 use hearth_service::pki::write_private;
 use hearth_types::{ErrorKind, Name};
 use iam_client::wire::{BootstrapRequest, NewProject, SessionRequest};
@@ -31,24 +32,24 @@ pub(crate) fn credentials_file(layout: &Layout) -> PathBuf {
 /// Makes the administrator when there is none and signs the command line in. False when that needs
 /// the user (the password was changed).
 pub(crate) async fn run(layout: &Layout, context: &Context) -> Result<bool> {
-    let aegis = AegisClient::new(&layout.aegis_url(), &layout.pki("ca.crt"))?;
+    let aegis = AegisClient::new(&layout.url(roles::AEGIS), &layout.pki("ca.crt"))?;
     let password = password(layout)?;
     let Some(session) = session(layout, &aegis, &password).await? else {
         note("the administrator's password was changed: sign in with `hearth login`");
         return Ok(false);
     };
     let settings = Settings {
-        aegis: layout.aegis_url(),
-        plasmavmc: layout.plasmavmc_url(),
-        flashdns: Some(layout.flashdns_url()),
-        flaredb: Some(layout.gateway_url()),
+        aegis: layout.url(roles::AEGIS),
+        plasmavmc: layout.url(roles::PLASMAVMC),
+        flashdns: Some(layout.url(roles::FLASHDNS_API)),
+        flaredb: Some(layout.url(roles::FLAREDB_GATEWAY)),
         ca: layout.pki("ca.crt"),
         project: PROJECT.to_owned(),
         session: Some(session),
     };
     context.save(&settings)?;
     project(context).await?;
-    wait_until_known(context).await?;
+    wait_until_known(layout, context).await?;
     Ok(true)
 }
 
@@ -136,16 +137,26 @@ async fn project(context: &Context) -> Result<()> {
     }
 }
 
-/// PlasmaVMC decides by its own copy of the rights, which follows Aegis by a moment.
-async fn wait_until_known(context: &Context) -> Result<()> {
-    let client = context.plasmavmc().await?;
+/// Each service authorizes from its own copy of the policy, which lags Aegis briefly.
+async fn wait_until_known(layout: &Layout, context: &Context) -> Result<()> {
+    let request = async || {
+        if layout.spec.runs("plasmavmc") {
+            context.plasmavmc().await?.list_images().await?;
+        } else if layout.spec.runs("flashdns") {
+            context.flashdns().await?.list_zones().await?;
+        } else if layout.spec.runs("flaredb-gateway") {
+            context.flaredb().await?.databases().await?;
+        }
+        anyhow::Ok(())
+    };
     let begin = Instant::now();
     loop {
-        let answer = client.list_images().await;
-        match answer {
-            Ok(_) => return Ok(()),
+        match request().await {
+            Ok(()) => return Ok(()),
             Err(_) if begin.elapsed() < SPREAD => tokio::time::sleep(Duration::from_millis(100)).await,
-            Err(error) => return Err(error).context("PlasmaVMC does not accept the administrator's sign-in"),
+            Err(error) => {
+                return Err(error).context("the services do not accept the administrator's session");
+            }
         }
     }
 }

@@ -1,17 +1,17 @@
-//! `hearth status`: what runs, asked live from every process.
+//! `hearth status`: the live state of every process.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use chainfire_client::{Client, ClientConfig, Member};
 use futures::StreamExt;
+use hearth_node::Process;
 use hearth_service::tls::Identity;
 use hearth_types::ErrorKind;
 use serde::Serialize;
 
 use super::control;
-use super::init::tls_files;
-use super::layout::{Layout, Part};
+use super::layout::Layout;
 use crate::failure::fail;
 use crate::output::{Output, Row, bytes, note};
 use crate::processes::Known;
@@ -20,11 +20,11 @@ use crate::processes::Known;
 const LIMIT: Duration = Duration::from_secs(3);
 /// Processes asked at a time. On a slow machine all handshakes at once take too long together, and none succeeds.
 const AT_ONCE: usize = 3;
-const SILENT: &str = "does not answer in time";
+const TIMED_OUT: &str = "timed out";
 
 /// One process as it is now.
 #[derive(Debug, Serialize)]
-pub(crate) struct PartStatus {
+pub(crate) struct ProcessStatus {
     pub(crate) name: String,
     pub(crate) ready: bool,
     pub(crate) pid: Option<u32>,
@@ -36,7 +36,7 @@ pub(crate) struct PartStatus {
     pub(crate) detail: String,
 }
 
-impl Row for PartStatus {
+impl Row for ProcessStatus {
     const HEADER: &'static [&'static str] = &[
         "service", "state", "pid", "up", "memory", "version", "ports", "detail",
     ];
@@ -72,15 +72,15 @@ fn duration(seconds: u64) -> String {
 }
 
 /// Asks the processes, as the operator of this machine.
-pub(crate) struct Asker {
+pub(crate) struct Prober {
     http: reqwest::Client,
     chainfire: Client,
     identity: Identity,
 }
 
-impl Asker {
-    pub(crate) fn new(layout: &Layout) -> Result<Asker> {
-        let identity = Identity::load(&tls_files(layout, &layout.operator()))?;
+impl Prober {
+    pub(crate) fn new(layout: &Layout) -> Result<Prober> {
+        let identity = Identity::load(&layout.tls(&layout.operator()))?;
         let mut config = rustls::ClientConfig::clone(&identity.client_config());
         config.alpn_protocols.clear();
         let http = reqwest::Client::builder()
@@ -93,7 +93,7 @@ impl Asker {
             &ClientConfig::new(layout.chainfire_endpoints()),
             Some(identity.clone()),
         )?;
-        Ok(Asker {
+        Ok(Prober {
             http,
             chainfire,
             identity,
@@ -101,55 +101,56 @@ impl Asker {
     }
 
     /// Ready, or why not.
-    async fn readiness(&self, layout: &Layout, part: &Part) -> std::result::Result<(), String> {
-        let Some(port) = part.ports.first() else {
-            let there = control::answers(&layout.control_socket(&part.name)).await;
+    async fn readiness(&self, layout: &Layout, process: &Process) -> std::result::Result<(), String> {
+        let Some(port) = process.ports.first() else {
+            let there = control::answers(&layout.control_socket(&process.name)).await;
             return there
                 .then_some(())
-                .ok_or_else(|| "its control socket does not answer".to_owned());
+                .ok_or_else(|| "control socket not responding".to_owned());
         };
         let url = format!("https://127.0.0.1:{port}/readyz");
         match self.http.get(url).send().await {
             Ok(answer) if answer.status().is_success() => Ok(()),
             Ok(answer) => Err(answer.text().await.unwrap_or_default().trim().to_owned()),
-            Err(error) if error.is_timeout() => Err(SILENT.to_owned()),
-            Err(error) if error.is_connect() => Err("does not listen".to_owned()),
+            Err(error) if error.is_timeout() => Err(TIMED_OUT.to_owned()),
+            Err(error) if error.is_connect() => Err("not listening".to_owned()),
             Err(error) => Err(hearth_service::tasks::chain(&error)),
         }
     }
 
-    async fn version(&self, part: &Part) -> Option<String> {
-        let url = format!("https://127.0.0.1:{}/version", part.ports.first()?);
+    async fn version(&self, process: &Process) -> Option<String> {
+        let url = format!("https://127.0.0.1:{}/version", process.ports.first()?);
         let answer = self.http.get(url).send().await.ok()?;
         let value: serde_json::Value = answer.json().await.ok()?;
         Some(value.get("version")?.as_str()?.to_owned())
     }
 
-    /// Every process of this machine, in the order of starting.
-    pub(crate) async fn parts(&self, layout: &Layout) -> Vec<PartStatus> {
-        let parts = layout.parts();
-        let asked = futures::stream::iter(&parts).map(|part| self.part(layout, part));
-        asked.buffered(AT_ONCE).collect().await
+    /// The state of these processes, in start order.
+    pub(crate) async fn processes(&self, layout: &Layout, processes: &[Process]) -> Vec<ProcessStatus> {
+        let mut processes: Vec<_> = processes.iter().collect();
+        processes.sort_by_key(|process| process.role.stage);
+        let probes = futures::stream::iter(processes).map(|process| self.process(layout, process));
+        probes.buffered(AT_ONCE).collect().await
     }
 
-    async fn part(&self, layout: &Layout, part: &Part) -> PartStatus {
-        let known = Known::from_file(&layout.pid_file(&part.name));
+    async fn process(&self, layout: &Layout, process: &Process) -> ProcessStatus {
+        let known = Known::from_file(&layout.pid_file(&process.name));
         // One after the other, over one connection.
-        let readiness = self.readiness(layout, part).await;
+        let readiness = self.readiness(layout, process).await;
         let version = match &readiness {
-            Err(why) if why == SILENT => None,
-            _ => self.version(part).await,
+            Err(why) if why == TIMED_OUT => None,
+            _ => self.version(process).await,
         };
-        PartStatus {
-            name: part.name.clone(),
+        ProcessStatus {
+            name: process.name.clone(),
             ready: readiness.is_ok() && known.is_some(),
             pid: known.map(|k| k.pid),
             uptime_s: known.and_then(Known::age_s),
             memory_bytes: known.and_then(Known::resident_bytes),
             version,
-            ports: part.ports.clone(),
+            ports: process.ports.clone(),
             detail: match readiness {
-                Ok(()) if part.role == "guard" => guard_line(layout, part).await,
+                Ok(()) if process.role.name == "guard" => guard_line(layout, process).await,
                 Ok(()) => String::new(),
                 Err(why) => why,
             },
@@ -158,7 +159,7 @@ impl Asker {
 
     /// How many members answer, and how many there are: machines have come and gone since this one's files were written.
     async fn listed_members(&self, layout: &Layout) -> Option<(usize, usize)> {
-        layout.choices.machine.as_ref()?;
+        layout.spec.address?;
         let listed = self.chainfire.with_deadline(LIMIT).member_list().await.ok()?;
         let addresses = ClientConfig::new(listed.iter().filter_map(Member::client_address));
         let answers = Client::connect(&addresses, Some(self.identity.clone()))
@@ -172,8 +173,11 @@ impl Asker {
     }
 
     /// The same, with what the store says of its members.
-    pub(crate) async fn all(&self, layout: &Layout) -> Vec<PartStatus> {
-        let mut all = self.parts(layout).await;
+    pub(crate) async fn all(&self, layout: &Layout) -> Vec<ProcessStatus> {
+        let mut all = self.processes(layout, &layout.processes()).await;
+        if !layout.spec.runs("chainfire") {
+            return all;
+        }
         let members = self.chainfire.status().await;
         let configured = (
             members.iter().filter(|(_, answer)| answer.is_ok()).count(),
@@ -196,7 +200,7 @@ impl Asker {
                 .find(|row| port.is_some() && row.ports.first().copied() == port && row.ready)
             {
                 row.detail = format!(
-                    "{role}, term {}, revision {}, {answering} of {expected} members answer",
+                    "{role}, term {}, revision {}, {answering} of {expected} members reachable",
                     status.raft_term, status.revision
                 );
             }
@@ -205,8 +209,8 @@ impl Asker {
     }
 }
 
-async fn guard_line(layout: &Layout, part: &Part) -> String {
-    match control::guard_status(&layout.control_socket(&part.name)).await {
+async fn guard_line(layout: &Layout, process: &Process) -> String {
+    match control::guard_status(&layout.control_socket(&process.name)).await {
         Ok(status) => status.standing.line(),
         Err(error) => format!("{error:#}"),
     }
@@ -215,17 +219,27 @@ async fn guard_line(layout: &Layout, part: &Part) -> String {
 /// Prints the table; fails when something is not ready, so that scripts can wait on it.
 pub(crate) async fn run(data: &std::path::Path, out: Output) -> Result<()> {
     let layout = Layout::load(data)?;
-    let all = Asker::new(&layout)?.all(&layout).await;
+    let all = Prober::new(&layout)?.all(&layout).await;
     out.list(&all)?;
     let supervisor = Known::from_file(&layout.pid_file("supervisor"));
     match supervisor {
         Some(known) => note(format!(
-            "supervisor: pid {}; data {}; logs {}",
+            "node {} ({}); supervisor: pid {}; data {}; logs {}",
+            layout.spec.name,
+            layout
+                .spec
+                .roles
+                .iter()
+                .map(|set| set.as_str())
+                .collect::<Vec<_>>()
+                .join(", "),
             known.pid,
             layout.data.display(),
             layout.data.join("log").display()
         )),
-        None => note("the supervisor does not run: nothing restarts what dies (`hearth up` starts it)"),
+        None => note(
+            "the supervisor is not running, so it will not restart failed processes; `hearth up` starts it",
+        ),
     }
     let down: Vec<&str> = all.iter().filter(|p| !p.ready).map(|p| p.name.as_str()).collect();
     if down.is_empty() {

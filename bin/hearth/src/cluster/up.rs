@@ -1,4 +1,4 @@
-//! `hearth up`: from whatever state to a running cluster that this command line is signed in to.
+//! `hearth up`: creates the node if needed, starts it, and signs the CLI in.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -6,17 +6,19 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
+use hearth_node::plan::{RELOAD_FILE, supervisor_follows_spec};
+use hearth_node::{Process, roles};
 use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::types::{ImageFormat, NodeState, Vm};
 use plasmavmc_client::{ImageUpload, PlasmaClient};
 
 use super::first_vm;
-use super::init::{self, Wanted};
+use super::init;
 use super::join;
 use super::layout::Layout;
 use super::sign_in::{self, PROJECT, credentials_file};
-use super::status::{Asker, PartStatus};
-use crate::cli::TOKEN_VARIABLE;
+use super::status::{Prober, ProcessStatus};
+use crate::cli::{ClusterOptions, TOKEN_VARIABLE};
 use crate::context::Context;
 use crate::failure::fail;
 use crate::output::{Progress, note, print, table};
@@ -26,26 +28,31 @@ use crate::processes::Known;
 const READY_LIMIT: Duration = Duration::from_secs(180);
 /// A machine that joins waits so long for its store of the database, when everything else is ready.
 const DATABASE_LIMIT: Duration = Duration::from_secs(30);
-const LOOK: Duration = Duration::from_millis(200);
+const POLL: Duration = Duration::from_millis(200);
 /// Lines of a log that are shown when its process does not come up.
 const LOG_LINES: usize = 12;
 
 pub(crate) struct Options {
-    pub(crate) wanted: Wanted,
+    pub(crate) cluster: ClusterOptions,
     pub(crate) first_vm: bool,
     pub(crate) image: Option<PathBuf>,
 }
 
 pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Result<()> {
     let begin = Instant::now();
-    let (layout, new) = init::run(data, &options.wanted)?;
+    let (layout, new) = init::run(data, &options.cluster)?;
     if new {
-        note(format!("made a new cluster in {}", layout.data.display()));
+        note(format!("created a new cluster in {}", layout.data.display()));
     }
-    if layout.joined() {
+    if layout.spec.joined {
         return join::start(&layout, options.image.as_deref(), context).await;
     }
-    let tiny = super::tiny_image::provide(&layout, options.image.as_deref())?;
+    let runs_guests = layout.spec.runs("agent");
+    let tiny = if runs_guests {
+        super::tiny_image::provide(&layout, options.image.as_deref())?
+    } else {
+        None
+    };
     start_supervisor(&layout)?;
     wait_ready(&layout).await?;
     super::database::wait_ready(&layout).await?;
@@ -53,7 +60,8 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
         "all services are ready after {:.1} s",
         begin.elapsed().as_secs_f64()
     ));
-    if !sign_in::run(&layout, context).await? {
+    let signed_in = layout.spec.runs("aegis") && sign_in::run(&layout, context).await?;
+    if !(signed_in && runs_guests) {
         super::orphans::report(&layout, context).await;
         return summary(&layout, None);
     }
@@ -72,13 +80,14 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
     summary(&layout, vm.as_ref())
 }
 
-/// Starts the supervisor in a session of its own, unless it runs.
+/// Starts the supervisor in its own session, or makes the running one reload its list of processes.
 pub(crate) fn start_supervisor(layout: &Layout) -> Result<()> {
     if let Some(running) = Known::from_file(&layout.pid_file("supervisor")) {
-        if !is_outdated(layout, running) {
-            return Ok(());
+        if supervisor_follows_spec(&layout.data) {
+            return std::fs::write(layout.data.join(RELOAD_FILE), "")
+                .context("cannot ask the supervisor to reload");
         }
-        // Its processes go on, and the next one takes them over.
+        // That of release 0.1.0 cannot reload. Its processes keep running, and the next one adopts them.
         running.signal(nix::sys::signal::Signal::SIGKILL);
         let begin = Instant::now();
         while running.is_alive() && begin.elapsed() < Duration::from_secs(5) {
@@ -86,7 +95,7 @@ pub(crate) fn start_supervisor(layout: &Layout) -> Result<()> {
         }
     }
     let adopted = layout
-        .parts()
+        .processes()
         .iter()
         .any(|p| Known::from_file(&layout.pid_file(&p.name)).is_some());
     // Processes that outlived their supervisor hold their ports rightly; the supervisor takes them over.
@@ -112,53 +121,48 @@ pub(crate) fn start_supervisor(layout: &Layout) -> Result<()> {
     Ok(())
 }
 
-/// Whether a newer version has added to the list of processes since the supervisor read it.
-fn is_outdated(layout: &Layout, supervisor: Known) -> bool {
-    let written = std::fs::metadata(layout.conf("processes")).and_then(|file| file.modified());
-    let since = written.ok().and_then(|written| written.elapsed().ok());
-    let ages = since.map(|since| since.as_secs()).zip(supervisor.age_s());
-    ages.is_some_and(|(list_s, supervisor_s)| list_s + 1 < supervisor_s)
-}
-
 /// The server program beside this one.
 pub(crate) fn hearthd() -> Result<PathBuf> {
-    let own = std::env::current_exe().context("cannot find this program")?;
+    let own = std::env::current_exe().context("cannot find the path of this executable")?;
     let program = own.with_file_name("hearthd");
     if program.exists() {
         return Ok(program);
     }
     Err(fail(
         ErrorKind::FailedPrecondition,
-        format!("the server program `{}` is not there", program.display()),
-        "`./hearth up` builds both programs; with `cargo install`, name the package `hearthd` as well",
+        format!("the server binary `{}` does not exist", program.display()),
+        "`./hearth up` builds both binaries; with `cargo install`, install the package `hearthd` too",
     ))
 }
 
 pub(crate) async fn wait_ready(layout: &Layout) -> Result<()> {
-    let asker = Asker::new(layout)?;
+    wait_for(layout, &layout.processes()).await
+}
+
+/// Waits until these processes are ready.
+pub(crate) async fn wait_for(layout: &Layout, processes: &[Process]) -> Result<()> {
+    let prober = Prober::new(layout)?;
     let begin = Instant::now();
     let mut progress = Progress::new();
     let mut reported = vec![];
     loop {
         let round = Instant::now();
-        let all = asker.parts(layout).await;
+        let all = prober.processes(layout, processes).await;
         for part in all.iter().filter(|p| p.ready) {
             if !reported.contains(&part.name) {
                 progress.done(format!("  {:<15} ready", part.name));
                 reported.push(part.name.clone());
             }
         }
-        let waiting: Vec<&PartStatus> = all.iter().filter(|p| !p.ready).collect();
+        let waiting: Vec<&ProcessStatus> = all.iter().filter(|p| !p.ready).collect();
         if waiting.is_empty() {
             return Ok(());
         }
         // In a cluster that an earlier version began, the first machine has to be set up for other machines' stores.
         let is_rest_ready = waiting.iter().all(|part| part.name == "flaredb-1");
-        if layout.joined() && is_rest_ready && begin.elapsed() > DATABASE_LIMIT {
+        if layout.spec.joined && is_rest_ready && begin.elapsed() > DATABASE_LIMIT {
             drop(progress);
-            note(
-                "the database does not take this machine's store yet: see docs/guides/machines.md, \"The database\"",
-            );
+            note("FlareDB has not accepted this node's store yet; check `hearth db status`");
             return Ok(());
         }
         let supervised = Known::from_file(&layout.pid_file("supervisor")).is_some();
@@ -169,11 +173,11 @@ pub(crate) async fn wait_ready(layout: &Layout) -> Result<()> {
         let names: Vec<&str> = waiting.iter().map(|p| p.name.as_str()).collect();
         progress.show(format!("waiting for {}", names.join(", ")));
         // On a slow machine, asking must not take the time that the services need.
-        tokio::time::sleep((4 * round.elapsed()).clamp(LOOK, 25 * LOOK)).await;
+        tokio::time::sleep((4 * round.elapsed()).clamp(POLL, 25 * POLL)).await;
     }
 }
 
-fn not_ready(layout: &Layout, waiting: &[&PartStatus], supervised: bool) -> anyhow::Error {
+fn not_ready(layout: &Layout, waiting: &[&ProcessStatus], supervised: bool) -> anyhow::Error {
     let mut logs: Vec<String> = waiting.iter().take(3).map(|p| p.name.clone()).collect();
     if !supervised {
         logs.insert(0, "supervisor".to_owned());
@@ -182,7 +186,7 @@ fn not_ready(layout: &Layout, waiting: &[&PartStatus], supervised: bool) -> anyh
         let path = layout.log(name);
         let text = std::fs::read_to_string(&path).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
-        note(format!("--- the end of {}", path.display()));
+        note(format!("--- last lines of {}", path.display()));
         for line in lines.iter().skip(lines.len().saturating_sub(LOG_LINES)) {
             note(format!("  | {line}"));
         }
@@ -193,8 +197,8 @@ fn not_ready(layout: &Layout, waiting: &[&PartStatus], supervised: bool) -> anyh
         .collect();
     fail(
         ErrorKind::Unavailable,
-        format!("not everything became ready: {}", why.join(", ")),
-        "the logs above say why; `hearth doctor` looks for common causes; `hearth up` tries again",
+        format!("some services did not become ready: {}", why.join(", ")),
+        "see the logs above; `hearth doctor` checks for common causes; `hearth up` retries",
     )
 }
 
@@ -205,7 +209,7 @@ async fn wait_nodes(layout: &Layout, client: &PlasmaClient) -> Result<()> {
     loop {
         let nodes = client.list_nodes().await.context("cannot list the nodes")?.items;
         let ready = nodes.iter().filter(|n| n.state == NodeState::Ready).count();
-        if u32::try_from(ready).unwrap_or(u32::MAX) >= layout.choices.nodes {
+        if u32::try_from(ready).unwrap_or(u32::MAX) >= layout.spec.local_nodes {
             if let Some(node) = nodes.first() {
                 progress.done(format!(
                     "nodes: {ready}; guests run with {} ({}), network: {}",
@@ -217,15 +221,15 @@ async fn wait_nodes(layout: &Layout, client: &PlasmaClient) -> Result<()> {
         if begin.elapsed() > READY_LIMIT {
             return Err(fail(
                 ErrorKind::Unavailable,
-                format!(
-                    "{ready} of {} nodes have reported themselves",
-                    layout.choices.nodes
-                ),
+                format!("{ready} of {} nodes have registered", layout.spec.local_nodes),
                 format!("the agents' logs are in {}", layout.data.join("log").display()),
             ));
         }
-        progress.show(format!("waiting for nodes: {ready} of {}", layout.choices.nodes));
-        tokio::time::sleep(LOOK).await;
+        progress.show(format!(
+            "waiting for nodes: {ready} of {}",
+            layout.spec.local_nodes
+        ));
+        tokio::time::sleep(POLL).await;
     }
 }
 
@@ -235,7 +239,7 @@ async fn register_image(client: &PlasmaClient, tiny: Option<PathBuf>) -> Result<
     match client.get_image(&name).await {
         Ok(_) => return Ok(true),
         Err(error) if error.is_not_found() => {}
-        Err(error) => return Err(error).context("cannot look for the image `tiny`"),
+        Err(error) => return Err(error).context("cannot look up the image `tiny`"),
     }
     let Some(path) = tiny else {
         note(
@@ -261,50 +265,64 @@ async fn register_image(client: &PlasmaClient, tiny: Option<PathBuf>) -> Result<
 }
 
 fn summary(layout: &Layout, vm: Option<&Vm>) -> Result<()> {
-    let mut rows = vec![
-        ("sign-in and rights", layout.aegis_url()),
-        ("virtual machines", layout.plasmavmc_url()),
-        ("store (etcd v3)", layout.chainfire_endpoints().join(", ")),
+    let spec = &layout.spec;
+    let (pd, dns) = (layout.port(roles::FLAREDB_PD), layout.port(roles::DNS));
+    let host = spec.address.unwrap_or(std::net::Ipv4Addr::LOCALHOST.into());
+    let api = layout.public_url().unwrap_or_else(|| {
+        format!(
+            "https://{}",
+            std::net::SocketAddr::new(host, layout.port(roles::API))
+        )
+    });
+    let services = [
+        ("api", "API", api),
+        ("aegis", "identity", layout.url(roles::AEGIS)),
+        ("plasmavmc", "virtual machines", layout.url(roles::PLASMAVMC)),
         (
+            "chainfire",
+            "store (etcd v3)",
+            layout.chainfire_endpoints().join(", "),
+        ),
+        (
+            "flaredb-pd",
             "database",
-            format!("127.0.0.1:{} (TiKV), {}", layout.pd_port(), layout.gateway_url()),
+            format!("127.0.0.1:{pd} (TiKV), {}", layout.url(roles::FLAREDB_GATEWAY)),
         ),
+        ("flashdns", "DNS", format!("127.0.0.1:{dns} for {}", spec.domain)),
         (
-            "DNS",
-            format!("127.0.0.1:{} for {}", layout.dns_port(), layout.choices.domain),
-        ),
-        (
+            "aegis",
             "administrator",
-            format!("name and password in {}", credentials_file(layout).display()),
+            format!("username and password in {}", credentials_file(layout).display()),
         ),
-        ("data", layout.data.display().to_string()),
-        ("logs", layout.data.join("log").display().to_string()),
     ];
+    let running = services.into_iter().filter(|(role, ..)| spec.runs(role));
+    let mut rows: Vec<_> = running.map(|(_, name, value)| (name, value)).collect();
+    rows.push(("data directory", layout.data.display().to_string()));
+    rows.push(("logs", layout.data.join("log").display().to_string()));
     if let Some(vm) = vm {
         let address = vm.address.map_or_else(|| "-".to_owned(), |a| a.to_string());
         rows.push(("first VM", format!("{} at {address}, {}", vm.name, vm.dns_name)));
         rows.push((
-            "its console",
-            format!("hearth vm console {} (leave with Ctrl-])", vm.name),
+            "console",
+            format!("hearth vm console {} (exit with Ctrl-])", vm.name),
         ));
+        rows.push(("DNS lookup", format!("dig @127.0.0.1 -p {dns} {}", vm.dns_name)));
+    }
+    if spec.runs("kindling") {
         rows.push((
-            "its name",
-            format!("dig @127.0.0.1 -p {} {}", layout.dns_port(), vm.dns_name),
+            "add a node",
+            format!("hearth node token create; on that machine: hearth join {host} --token TOKEN"),
         ));
     }
-    if let Some(machine) = &layout.choices.machine {
-        rows.push((
-            "another machine",
-            format!(
-                "hearth node token create; on that machine: hearth join {} --token TOKEN",
-                machine.address
-            ),
-        ));
-    }
-    rows.push((
-        "next",
-        "hearth vm create web --image tiny --wait; hearth status; hearth down".to_owned(),
-    ));
+    let examples = [
+        ("agent", "hearth vm create web --image tiny --wait"),
+        ("flashdns", "hearth dns zones"),
+        ("flaredb-pd", "hearth db status"),
+        ("aegis", "hearth whoami"),
+    ];
+    let example = examples.into_iter().find(|(role, _)| spec.runs(role));
+    let example = example.map_or("hearth chainfire status", |(_, command)| command);
+    rows.push(("next", format!("{example}; hearth status; hearth down")));
     let rows = rows.into_iter().map(|(name, value)| vec![name.to_owned(), value]);
     print(&table(&["what", "where"], rows))
 }

@@ -40,9 +40,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use plasmavmc_client::PlasmaClient;
 
-use crate::cli::{Cli, Cluster, ClusterOptions, Command, Global, Join, TOKEN_VARIABLE, Up};
-use crate::cluster::init::Wanted;
-use crate::cluster::{doctor, down, init, join, status, up};
+use crate::cli::{Cli, Cluster, Command, Global, Join, TOKEN_VARIABLE, Up};
+use crate::cluster::{config, doctor, down, init, join, status, up};
 use crate::context::Context;
 use crate::output::{Output, note};
 
@@ -77,10 +76,11 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         Command::Up(options) => up::run(&data, &up_options(options), &env.context).await,
         Command::Join(options) => join_cluster(&data, options, &env.context).await,
         Command::Down { guest_timeout } => down::run(&data, Duration::from_secs(guest_timeout)).await,
+        Command::Config(command) => config::run(&data, command, env.out).await,
         Command::Status => status::run(&data, env.out).await,
-        Command::Doctor(options) => doctor::run(&data, &wanted(&options), &env.context, env.out).await,
+        Command::Doctor(options) => doctor::run(&data, &options, &env.context, env.out).await,
         Command::Cluster(Cluster::Init(options)) => {
-            let (layout, new) = init::run(&data, &wanted(&options))?;
+            let (layout, new) = init::run(&data, &options)?;
             note(format!(
                 "{} in {}; start it with `hearth up`, or each process with `hearthd ROLE --config {}/conf/NAME.toml`",
                 if new {
@@ -134,7 +134,7 @@ fn up_options(options: Up) -> up::Options {
     // `--yes` concerns the packages that the script ./hearth installs.
     let _ = options.yes;
     up::Options {
-        wanted: wanted(&options.cluster),
+        cluster: options.cluster,
         first_vm: !options.no_first_vm,
         image: options.tiny_image,
     }
@@ -172,15 +172,6 @@ fn hide_token() -> Result<()> {
         .env(TOKEN_VARIABLE, token)
         .exec();
     Err(error).context("cannot start this program again without the token on its command line")
-}
-
-fn wanted(options: &ClusterOptions) -> Wanted {
-    Wanted {
-        domain: options.domain.clone(),
-        nodes: options.nodes,
-        base_port: options.base_port,
-        address: options.address,
-    }
 }
 
 /// The folder named; else /var/lib/hearth for root, and a folder of the user's own for others.

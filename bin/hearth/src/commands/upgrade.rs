@@ -1,5 +1,5 @@
-//! Machines go over to another build of `hearthd`, one after the other. Each decides about its own trial, so this command may be cut
-//! off anywhere; the same command goes on where it was.
+//! Rolling upgrades of `hearthd`. Each machine runs and rolls back its own trial, so this command can be interrupted at
+//! any point and run again.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -12,7 +12,6 @@ use serde::Serialize;
 use sha2::{Digest, Sha256};
 
 use super::Env;
-use crate::cluster::layout::KINDLING_PORT;
 use crate::failure::fail;
 use crate::output::{Progress, Row, note};
 
@@ -20,7 +19,7 @@ use crate::output::{Progress, Row, note};
 const GATE_LIMIT: Duration = Duration::from_secs(30);
 /// How long one machine may take, there and back.
 const TRIAL_LIMIT: Duration = Duration::from_secs(1800);
-const LOOK: Duration = Duration::from_millis(500);
+const POLL: Duration = Duration::from_millis(500);
 
 struct Machine {
     node: Name,
@@ -36,7 +35,7 @@ struct Shown {
 }
 
 impl Row for Shown {
-    const HEADER: &'static [&'static str] = &["node", "runs", "before", "not ready", "trouble"];
+    const HEADER: &'static [&'static str] = &["node", "running", "previous", "not ready", "error"];
 
     fn cells(&self) -> Vec<String> {
         let known = self.releases.as_ref();
@@ -57,7 +56,10 @@ impl Machine {
     async fn all(env: &Env) -> Result<Vec<Machine>> {
         let all = env.context.kindling().await?.machines().await?.machines;
         let reached = all.into_iter().filter_map(|machine| {
-            let url = format!("https://{}", SocketAddr::new(machine.address?, KINDLING_PORT));
+            let url = format!(
+                "https://{}",
+                SocketAddr::new(machine.address?, hearth_node::roles::KINDLING.standard)
+            );
             Some(Machine {
                 node: machine.node,
                 url,
@@ -68,7 +70,7 @@ impl Machine {
 
     async fn releases(&self, env: &Env) -> Result<Releases> {
         let answer = env.context.kindling_at(&self.url).await?.releases().await;
-        answer.with_context(|| format!("{} does not say what it runs", self.node))
+        answer.with_context(|| format!("cannot get the release status of {}", self.node))
     }
 }
 
@@ -103,8 +105,8 @@ pub(super) async fn rollback(env: &Env, to: Option<Release>) -> Result<()> {
     let release = release.ok_or_else(|| {
         fail(
             ErrorKind::FailedPrecondition,
-            "the first machine has run no other release",
-            "`hearth cluster releases` shows all machines; --to names a release",
+            "the first machine has no previous release",
+            "`hearth cluster releases` shows all machines; select a release with --to",
         )
     })?;
     // The first machine last: until then it says where the way leads.
@@ -122,16 +124,16 @@ async fn roll(env: &Env, machines: &[Machine], release: Release, program: Option
                 .await
                 .is_ok_and(|known| known.running == release)
         {
-            progress.show(format!("{node} gets {release}"));
+            progress.show(format!("uploading {release} to {node}"));
             let kindling = env.context.kindling_at(&machine.url).await?;
             kindling
                 .send_release(&release, program.to_vec())
                 .await
-                .with_context(|| format!("cannot send the program to {node}"))?;
+                .with_context(|| format!("cannot upload the binary to {node}"))?;
         }
         gate(env, machines, machine).await?;
         if machine.releases(env).await?.running != release {
-            progress.show(format!("{node} tries {release}"));
+            progress.show(format!("restarting {node} with {release}"));
             try_on(env, machine, &release).await?;
         }
         progress.done(format!("{node} runs {release}"));
@@ -143,7 +145,7 @@ async fn roll(env: &Env, machines: &[Machine], release: Release, program: Option
 
 /// Every process of all other machines is ready, their members of the store among them: the quorum does without this one.
 async fn gate(env: &Env, machines: &[Machine], next: &Machine) -> Result<()> {
-    let are_well = async || {
+    let are_healthy = async || {
         for machine in machines {
             let unready = machine.releases(env).await?.unready;
             ensure!(
@@ -155,14 +157,14 @@ async fn gate(env: &Env, machines: &[Machine], next: &Machine) -> Result<()> {
         }
         Ok(())
     };
-    within(GATE_LIMIT, are_well).await.map_err(|why| {
+    within(GATE_LIMIT, are_healthy).await.map_err(|why| {
         fail(
             ErrorKind::FailedPrecondition,
             format!(
-                "{} is left as it is, since the cluster is not well: {why:#}",
+                "{} was not upgraded, because the cluster is not healthy: {why:#}",
                 next.node
             ),
-            "`hearth status` on that machine says more; then run the same command again",
+            "check `hearth status` on that machine, then run this command again",
         )
     })
 }
@@ -183,13 +185,13 @@ async fn try_on(env: &Env, machine: &Machine, release: &Release) -> Result<()> {
     Err(fail(
         ErrorKind::FailedPrecondition,
         format!(
-            "{} went back to {}, and no further machine was touched: with {release}, {}",
+            "{} rolled back to {}, and the upgrade has stopped: with {release}, {}",
             machine.node,
             after.running,
             after.failure.unwrap_or_default()
         ),
         format!(
-            "the log of that process says why; `hearth cluster rollback --to {}` takes back any machines before it",
+            "see the log of that process; `hearth cluster rollback --to {}` rolls back the machines that were already upgraded",
             after.running
         ),
     ))
@@ -199,7 +201,7 @@ async fn within<T>(limit: Duration, attempt: impl AsyncFn() -> Result<T>) -> Res
     let begin = Instant::now();
     loop {
         match attempt().await {
-            Err(_) if begin.elapsed() < limit => tokio::time::sleep(LOOK).await,
+            Err(_) if begin.elapsed() < limit => tokio::time::sleep(POLL).await,
             outcome => return outcome,
         }
     }

@@ -1,4 +1,4 @@
-//! One process of the plan for an init system that looks after it in the supervisor's place.
+//! Runs one process of the plan under an init system instead of the supervisor.
 
 use std::fs;
 use std::os::unix::process::CommandExt;
@@ -6,9 +6,9 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
+use hearth_node::plan::{Entry, Plan};
 
 use super::pidfile;
-use super::plan::{Plan, Wanted};
 
 /// With it a process leaves the supervisor's session; an init system has given it one of its own.
 const OWN_SESSION: &str = "--own-session";
@@ -16,21 +16,21 @@ const OWN_SESSION: &str = "--own-session";
 /// Becomes the process that the plan calls `name`, with the pid file by which `hearth status` and `hearth down` know it.
 /// Returns only when it cannot.
 pub(crate) fn become_process(data_dir: &Path, name: &str) -> Result<()> {
-    let mut processes = Plan::load(data_dir)?.process;
+    let mut processes = Plan::prepare(data_dir)?.process;
     let Some(at) = processes.iter().position(|process| process.name == name) else {
         let known: Vec<&str> = processes.iter().map(|process| process.name.as_str()).collect();
         bail!(
-            "this machine has no process `{name}`; there are: {}",
+            "this node has no process `{name}`; its processes are: {}",
             known.join(", ")
         );
     };
-    let Wanted { args, program, .. } = processes.swap_remove(at);
+    let Entry { args, program, .. } = processes.swap_remove(at);
     let run = data_dir.join("run");
-    fs::create_dir_all(&run).with_context(|| format!("cannot make {}", run.display()))?;
+    fs::create_dir_all(&run).with_context(|| format!("cannot create {}", run.display()))?;
     let pid_file = run.join(format!("{name}.pid"));
     if let Some(known) = pidfile::read(&pid_file) {
         bail!(
-            "`{name}` runs already, with pid {}; `hearth down` stops what `hearth up` has started",
+            "`{name}` is already running with pid {}; stop the supervised processes with `hearth down`",
             known.pid
         );
     }

@@ -1,26 +1,29 @@
-//! Starts the processes of one machine in order and restarts what dies, where no systemd does that.
+//! Starts a node's processes in order and restarts those that exit, where systemd does not.
 //!
 //! ```text
 //! stage 1 ready -> stage 2 ready -> ...        SIGTERM: last stage first, each with a deadline
 //! each process:  Down --start--> Running --exit--> Waiting(back-off) --time--> Running
 //! ```
 //!
-//! Processes live in sessions of their own and are known by pid and start time (DATA/run/NAME.pid): a
-//! supervisor that was killed leaves them running, and the next one takes them over. Signals go to one
-//! process each, never to a group, so guests of an agent are not touched.
+//! Processes run in their own sessions and are identified by pid and start time (DATA/run/NAME.pid): a supervisor that
+//! is killed leaves them running, and the next one adopts them. Signals go to one process each, never to a group, so
+//! an agent's guests are not affected.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use futures::FutureExt as _;
+use hearth_node::plan::{Entry, FOLLOWS_SPEC_FILE, Plan, RELOAD_FILE};
 use hearth_service::config::ServiceConfig;
+use kindling_client::release::Release;
 use nix::fcntl::{Flock, FlockArg};
 use tokio::net::UnixListener;
 use tokio::signal::unix::{SignalKind, signal};
 
+mod added_roles;
 mod alone;
 mod pidfile;
 mod plan;
@@ -29,55 +32,56 @@ mod process;
 mod releases;
 mod trial;
 
+pub(crate) use added_roles::spawn_added_roles;
 pub(crate) use alone::become_process;
-use plan::Plan;
-use process::Process;
-use releases::Shelf;
+pub(crate) use plan::print_plan;
+use process::{Process, STOP_TIMEOUT, TICK, stop_all};
+pub(crate) use releases::KINDLING;
+use releases::ReleaseStore;
 
-/// How often processes are looked at.
-const TICK: Duration = Duration::from_millis(100);
-/// How long a stage may take to become ready before the next is started all the same: services wait
-/// for one another by themselves, the order only makes the start quiet.
-const STAGE_LIMIT: Duration = Duration::from_secs(60);
-/// How long a process gets between SIGTERM and SIGKILL.
-const STOP_LIMIT: Duration = Duration::from_secs(20);
+/// How long a stage may take to become ready before the next one starts anyway. Services wait for each other by
+/// themselves; the order only keeps their logs quiet.
+const STAGE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The processes that forward upgrade requests to the supervisor.
+const UPGRADE_CLIENTS: [&str; 2] = [KINDLING, "relay"];
 
 pub(crate) fn run(data_dir: &Path, detach: bool) -> Result<()> {
     if detach {
-        nix::unistd::setsid().context("cannot open a session of its own")?;
+        nix::unistd::setsid().context("cannot start a new session")?;
     }
     hearth_service::telemetry::init(&ServiceConfig {
         name: "supervisor".into(),
         data_dir: data_dir.into(),
         log_level: "info".into(),
-        shutdown_grace_s: STOP_LIMIT.as_secs(),
+        shutdown_grace_s: STOP_TIMEOUT.as_secs(),
         renew_certificate_at: None,
         address: None,
     });
-    for folder in ["run", "log"] {
-        fs::create_dir_all(data_dir.join(folder))
-            .with_context(|| format!("cannot make {}", data_dir.join(folder).display()))?;
+    for directory in ["run", "log"].map(|name| data_dir.join(name)) {
+        fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
     }
-    let plan = Plan::load(data_dir)?;
     let _lock = lock(data_dir)?;
+    let _ = fs::remove_file(data_dir.join(RELOAD_FILE));
     let pid_file = data_dir.join("run/supervisor.pid");
+    // The marker first: `hearth up` replaces a supervisor that has none.
+    pidfile::write(&data_dir.join(FOLLOWS_SPEC_FILE), std::process::id())?;
     pidfile::write(&pid_file, std::process::id())?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let outcome = runtime.block_on(Supervisor::new(data_dir, plan)?.run());
+    let outcome = runtime.block_on(async { Supervisor::new(data_dir).await?.run().await });
     let _ = fs::remove_file(pid_file);
     outcome
 }
 
-/// One supervisor per data folder.
+/// One supervisor per data directory.
 fn lock(data_dir: &Path) -> Result<Flock<File>> {
     let path = data_dir.join("run/supervisor.lock");
     let file = File::options().create(true).append(true).open(&path)?;
     match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
         Ok(lock) => Ok(lock),
         Err((_, nix::errno::Errno::EWOULDBLOCK)) => bail!(
-            "another supervisor already runs the data folder {}; `hearth status` shows it, `hearth down` stops it",
+            "another supervisor already uses the data directory {}; `hearth status` shows it, `hearth down` stops it",
             data_dir.display()
         ),
         Err((_, error)) => Err(error).with_context(|| format!("cannot lock {}", path.display())),
@@ -85,135 +89,153 @@ fn lock(data_dir: &Path) -> Result<Flock<File>> {
 }
 
 struct Supervisor {
-    stages: Vec<Vec<Process>>,
+    /// In start order.
+    processes: Vec<Process>,
     probe: probe::Probe,
-    shelf: Shelf,
+    releases: ReleaseStore,
     data_dir: PathBuf,
 }
 
 impl Supervisor {
-    fn new(data_dir: &Path, plan: Plan) -> Result<Supervisor> {
-        let probe = probe::Probe::new(&plan.tls)?;
-        let shelf = Shelf::open(data_dir)?;
-        let mut stages: Vec<Vec<Process>> = vec![];
-        let mut processes = plan.process;
-        // A stable sort: the order within a stage is the file's.
-        processes.sort_by_key(|p| p.stage);
-        let mut last = None;
-        for wanted in processes {
-            if last != Some(wanted.stage) {
-                stages.push(vec![]);
-            }
-            last = Some(wanted.stage);
-            if let Some(stage) = stages.last_mut() {
-                stage.push(Process::new(wanted, data_dir, shelf.running()));
-            }
-        }
-        Ok(Supervisor {
-            stages,
-            probe,
-            shelf,
+    async fn new(data_dir: &Path) -> Result<Supervisor> {
+        let releases = ReleaseStore::open(data_dir)?;
+        let program = releases.running();
+        let plan = if releases.selection.running == Release::default() {
+            Plan::prepare(data_dir)?
+        } else {
+            plan::of_program(&program, data_dir).await?
+        };
+        let mut supervisor = Supervisor {
+            processes: vec![],
+            probe: probe::Probe::new(&plan.tls)?,
+            releases,
             data_dir: data_dir.into(),
-        })
+        };
+        supervisor.apply(plan.process, &program).await;
+        Ok(supervisor)
+    }
+
+    /// Stops the processes that `entries` lacks, and adds the new ones, to be started with `program`.
+    async fn apply(&mut self, mut entries: Vec<Entry>, program: &Path) {
+        // A stable sort: within a stage, the order is the plan's.
+        entries.sort_by_key(|entry| entry.stage);
+        let mut old = std::mem::take(&mut self.processes);
+        for entry in entries {
+            self.processes.push(
+                match old.iter().position(|process| process.entry.name == entry.name) {
+                    Some(at) => old.remove(at).with_entry(entry),
+                    None => Process::new(entry, &self.data_dir, program.to_owned()),
+                },
+            );
+        }
+        for process in old.iter_mut().rev() {
+            tracing::info!(
+                process = process.entry.name,
+                "no longer part of this node; stopping it"
+            );
+            stop_all(std::slice::from_mut(process)).await;
+        }
+    }
+
+    async fn reload(&mut self) {
+        let program = self.releases.running();
+        match plan::of_program(&program, &self.data_dir).await {
+            Ok(plan) => self.apply(plan.process, &program).await,
+            Err(error) => tracing::error!(
+                error = format!("{error:#}"),
+                "cannot reload; keeping the current processes"
+            ),
+        }
     }
 
     async fn run(mut self) -> Result<()> {
-        let has_kindling = self
-            .stages
+        let takes_upgrades = self
+            .processes
             .iter()
-            .flatten()
-            .any(|process| process.wanted.name == releases::KINDLING);
-        let questions = has_kindling.then(|| self.shelf.listen()).transpose()?;
+            .any(|process| UPGRADE_CLIENTS.contains(&process.entry.name.as_str()));
+        let requests = takes_upgrades.then(|| self.releases.listen()).transpose()?;
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
-        let stopped = async move {
-            tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} }
-        };
-        tokio::pin!(stopped);
         tokio::select! {
-            () = &mut stopped => {}
-            () = self.keep(questions) => {}
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+            () = self.supervise(requests) => {}
         }
         tracing::info!("stopping");
-        self.stop().await
+        let _ = fs::remove_file(self.data_dir.join("run/started"));
+        for stage in self
+            .processes
+            .chunk_by_mut(|a, b| a.entry.stage == b.entry.stage)
+            .rev()
+        {
+            stop_all(stage).await;
+        }
+        tracing::info!("all processes have stopped");
+        Ok(())
     }
 
-    /// Starts the stages in order, then keeps everything running; ends only by being dropped.
-    async fn keep(&mut self, questions: Option<UnixListener>) {
-        for started in 1..=self.stages.len() {
+    /// Starts the stages in order, then keeps everything running. Ends only by being dropped.
+    async fn supervise(&mut self, requests: Option<UnixListener>) {
+        let stages: BTreeSet<u32> = self.processes.iter().map(|process| process.entry.stage).collect();
+        for stage in stages {
             let begin = Instant::now();
-            while begin.elapsed() < STAGE_LIMIT {
-                self.tick(started);
-                if self.stage_is_ready(started).await {
+            while begin.elapsed() < STAGE_TIMEOUT {
+                self.tick(stage);
+                if self.stage_is_ready(stage).await {
                     break;
                 }
                 tokio::time::sleep(TICK).await;
             }
-            let ready = begin.elapsed() < STAGE_LIMIT;
+            let ready = begin.elapsed() < STAGE_TIMEOUT;
             tracing::info!(
-                stage = started,
+                stage,
                 ready,
                 took_ms = begin.elapsed().as_millis(),
                 "stage started"
             );
         }
-        let marker = self.data_dir.join("run/started");
-        if let Err(error) = File::create(marker).and_then(|mut f| f.write_all(b"all stages were started\n")) {
-            tracing::warn!(%error, "cannot leave a note that all stages were started");
+        if let Err(error) = fs::write(self.data_dir.join("run/started"), b"all stages were started\n") {
+            tracing::warn!(%error, "cannot write run/started");
         }
-        self.end_cut_off_trial().await;
+        self.roll_back_interrupted_trial().await;
         loop {
-            self.tick(self.stages.len());
+            self.tick(u32::MAX);
             tokio::time::sleep(TICK).await;
-            if let Some(Ok((stream, _))) = questions
+            if fs::remove_file(self.data_dir.join(RELOAD_FILE)).is_ok() {
+                self.reload().await;
+            }
+            if let Some(Ok((stream, _))) = requests
                 .as_ref()
                 .and_then(|socket| socket.accept().now_or_never())
-                && let Err(error) = self.answer(stream).await
+                && let Err(error) = self.handle_request(stream).await
             {
-                tracing::debug!(error = format!("{error:#}"), "a question was not answered");
+                tracing::debug!(error = format!("{error:#}"), "cannot handle an upgrade request");
             }
         }
     }
 
-    fn tick(&mut self, stages: usize) {
+    /// Keeps the processes up to this stage running.
+    fn tick(&mut self, last_stage: u32) {
         let now = Instant::now();
-        for process in self.stages.iter_mut().take(stages).flatten() {
+        for process in self
+            .processes
+            .iter_mut()
+            .filter(|process| process.entry.stage <= last_stage)
+        {
             process.tick(now);
         }
     }
 
-    async fn stage_is_ready(&mut self, number: usize) -> bool {
-        let Some(stage) = self.stages.get(number - 1) else {
-            return true;
-        };
-        for process in stage {
-            if !self.probe.is_ready(&process.wanted.ready).await {
+    async fn stage_is_ready(&self, stage: u32) -> bool {
+        for process in self
+            .processes
+            .iter()
+            .filter(|process| process.entry.stage == stage)
+        {
+            if !self.probe.is_ready(&process.entry.ready).await {
                 return false;
             }
         }
         true
     }
-
-    /// Last stage first; a stage's processes together.
-    async fn stop(mut self) -> Result<()> {
-        let _ = fs::remove_file(self.data_dir.join("run/started"));
-        while let Some(mut stage) = self.stages.pop() {
-            end(&mut stage).await;
-        }
-        tracing::info!("all processes have ended");
-        Ok(())
-    }
-}
-
-/// Asks processes to end, and kills those that do not in time.
-async fn end(processes: &mut [Process]) {
-    processes.iter_mut().for_each(Process::ask_to_stop);
-    let begin = Instant::now();
-    while processes.iter_mut().any(Process::is_alive) {
-        if begin.elapsed() > STOP_LIMIT {
-            processes.iter_mut().for_each(Process::kill);
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    processes.iter_mut().for_each(Process::forget);
 }

@@ -34,7 +34,7 @@ impl Known {
 
 /// Writes `PID START` through a rename: the file is whole or absent.
 pub(crate) fn write(path: &Path, pid: u32) -> Result<()> {
-    let known = Known::now(pid).with_context(|| format!("process {pid} has ended already"))?;
+    let known = Known::now(pid).with_context(|| format!("process {pid} has already exited"))?;
     let new = path.with_extension("new");
     fs::write(&new, format!("{} {}\n", known.pid, known.start))
         .and_then(|()| fs::rename(&new, path))

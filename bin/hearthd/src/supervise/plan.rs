@@ -1,41 +1,45 @@
-//! DATA/conf/processes.toml: what runs on this machine, in which order.
+//! The supervisor stays the installed build during an upgrade, so it asks each release which processes it runs.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
 
-use anyhow::Result;
-use hearth_service::config::TlsConfig;
-use serde::Deserialize;
+use anyhow::{Context, Result, ensure};
+use hearth_node::plan::Plan;
+use tokio::process::Command;
 
-/// The whole file.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct Plan {
-    /// What readiness questions are asked with.
-    pub(crate) tls: TlsConfig,
-    pub(crate) process: Vec<Wanted>,
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The exit code for an unknown subcommand.
+const USAGE_ERROR: i32 = 2;
+
+/// `hearthd plan`. Older supervisors parse this output, so its format must not change.
+pub(crate) fn print_plan(data_dir: &Path) -> Result<()> {
+    print!("{}", toml::to_string(&Plan::prepare(data_dir)?)?);
+    Ok(())
 }
 
-/// One process.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct Wanted {
-    /// Name of its log and pid files.
-    pub(crate) name: String,
-    /// What `hearthd` is called with.
-    pub(crate) args: Vec<String>,
-    /// Processes of a lower stage are started, and ready, before those of a higher one.
-    pub(crate) stage: u32,
-    /// `http(s)://ADDRESS/PATH` (answers 200) or `unix:PATH` (accepts a connection).
-    pub(crate) ready: String,
-    /// Another program than this one, such as dnsmasq.
-    #[serde(default)]
-    pub(crate) program: Option<PathBuf>,
-}
-
-impl Plan {
-    pub(crate) fn load(data_dir: &Path) -> Result<Plan> {
-        Ok(hearth_service::config::load(
-            &data_dir.join("conf/processes.toml"),
-        )?)
+/// The plan of a build of `hearthd`.
+pub(super) async fn of_program(program: &Path, data_dir: &Path) -> Result<Plan> {
+    let mut command = Command::new(program);
+    command
+        .args(["plan", "--data-dir"])
+        .arg(data_dir)
+        .stdin(Stdio::null())
+        .kill_on_drop(true);
+    let output = tokio::time::timeout(TIMEOUT, command.output())
+        .await
+        .context("`hearthd plan` timed out")?
+        .with_context(|| format!("cannot run {}", program.display()))?;
+    if output.status.code() == Some(USAGE_ERROR) {
+        // Release 0.1.0, whose processes are those in the file.
+        return Ok(Plan::read(data_dir)?);
     }
+    let reason = String::from_utf8_lossy(&output.stderr);
+    ensure!(
+        output.status.success(),
+        "`hearthd plan` failed ({}): {}",
+        output.status,
+        reason.trim()
+    );
+    toml::from_slice(&output.stdout).context("cannot parse the output of `hearthd plan`")
 }

@@ -1,4 +1,4 @@
-//! Asks a process whether it can do its work.
+//! Readiness probes.
 
 use std::path::Path;
 use std::time::Duration;
@@ -16,7 +16,7 @@ pub(crate) struct Probe {
 
 impl Probe {
     pub(crate) fn new(tls: &TlsConfig) -> Result<Probe> {
-        let identity = Identity::load(tls).context("readiness questions need a certificate")?;
+        let identity = Identity::load(tls).context("cannot load the certificate for readiness probes")?;
         Ok(Probe { identity })
     }
 

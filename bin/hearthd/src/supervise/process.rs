@@ -1,4 +1,4 @@
-//! One supervised process: started, looked at, restarted with a growing delay, stopped.
+//! One supervised process: started, polled, restarted with exponential backoff, stopped.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -6,12 +6,16 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use hearth_node::plan::Entry;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::pidfile::{self, Known};
-use super::plan::Wanted;
 
+/// How often processes are polled.
+pub(super) const TICK: Duration = Duration::from_millis(100);
+/// How long a process gets between SIGTERM and SIGKILL.
+pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// First delay before a restart; doubles up to `LONGEST_DELAY`.
 const FIRST_DELAY: Duration = Duration::from_millis(250);
 const LONGEST_DELAY: Duration = Duration::from_secs(15);
@@ -33,7 +37,7 @@ enum State {
 }
 
 pub(crate) struct Process {
-    pub(crate) wanted: Wanted,
+    pub(crate) entry: Entry,
     /// The build that it is started with.
     pub(crate) hearthd: PathBuf,
     state: State,
@@ -43,11 +47,11 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    pub(crate) fn new(wanted: Wanted, data_dir: &Path, hearthd: PathBuf) -> Process {
-        let pid_file = data_dir.join(format!("run/{}.pid", wanted.name));
-        let log = data_dir.join(format!("log/{}.log", wanted.name));
+    pub(crate) fn new(entry: Entry, data_dir: &Path, hearthd: PathBuf) -> Process {
+        let pid_file = data_dir.join(format!("run/{}.pid", entry.name));
+        let log = data_dir.join(format!("log/{}.log", entry.name));
         Process {
-            wanted,
+            entry,
             hearthd,
             state: State::Down,
             delay: FIRST_DELAY,
@@ -56,12 +60,17 @@ impl Process {
         }
     }
 
+    /// A running process keeps its arguments until its next start.
+    pub(crate) fn with_entry(self, entry: Entry) -> Process {
+        Process { entry, ..self }
+    }
+
     /// Starts it if it should run and does not; notices its end.
     pub(crate) fn tick(&mut self, now: Instant) {
         match &mut self.state {
             State::Down => match pidfile::read(&self.pid_file) {
                 Some(known) => {
-                    tracing::info!(process = self.wanted.name, pid = known.pid, "taken over");
+                    tracing::info!(process = self.entry.name, pid = known.pid, "adopted");
                     self.state = State::Running {
                         known,
                         child: None,
@@ -84,7 +93,7 @@ impl Process {
     fn start(&mut self, now: Instant) {
         match self.spawn() {
             Ok((known, child)) => {
-                tracing::info!(process = self.wanted.name, pid = known.pid, "started");
+                tracing::info!(process = self.entry.name, pid = known.pid, "started");
                 self.state = State::Running {
                     known,
                     child: Some(child),
@@ -93,7 +102,7 @@ impl Process {
             }
             Err(error) => {
                 tracing::error!(
-                    process = self.wanted.name,
+                    process = self.entry.name,
                     error = format!("{error:#}"),
                     "cannot start"
                 );
@@ -107,9 +116,9 @@ impl Process {
             fs::rename(&self.log, self.log.with_extension("log.1"))?;
         }
         let log = File::options().create(true).append(true).open(&self.log)?;
-        let program = self.wanted.program.as_ref().unwrap_or(&self.hearthd);
+        let program = self.entry.program.as_ref().unwrap_or(&self.hearthd);
         let mut child = Command::new(program)
-            .args(&self.wanted.args)
+            .args(&self.entry.args)
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
@@ -120,7 +129,7 @@ impl Process {
             let _ = child.wait();
             return Err(error);
         }
-        let known = Known::now(child.id()).context("it ended at once; its log says why")?;
+        let known = Known::now(child.id()).context("it exited immediately; see its log")?;
         Ok((known, child))
     }
 
@@ -133,11 +142,11 @@ impl Process {
         };
         let status = status.map_or_else(|| "unknown".to_owned(), |s| s.to_string());
         tracing::warn!(
-            process = self.wanted.name,
+            process = self.entry.name,
             status,
             ran_s = ran.as_secs(),
             log = %self.log.display(),
-            "ended by itself; it is started again"
+            "exited; restarting it"
         );
         if ran > SOUND_AFTER {
             self.delay = FIRST_DELAY;
@@ -171,13 +180,13 @@ impl Process {
         self.is_alive().then_some(since)
     }
 
-    pub(crate) fn ask_to_stop(&mut self) {
+    fn terminate(&mut self) {
         self.signal(Signal::SIGTERM);
     }
 
-    pub(crate) fn kill(&mut self) {
+    fn kill(&mut self) {
         if self.is_alive() {
-            tracing::warn!(process = self.wanted.name, "did not end in time and is killed");
+            tracing::warn!(process = self.entry.name, "did not stop in time; killing it");
             self.signal(Signal::SIGKILL);
         }
     }
@@ -193,8 +202,21 @@ impl Process {
     }
 
     /// After it has ended for good.
-    pub(crate) fn forget(&mut self) {
+    fn forget(&mut self) {
         self.state = State::Down;
         let _ = fs::remove_file(&self.pid_file);
     }
+}
+
+/// Sends SIGTERM to all, and SIGKILL to those that do not stop in time.
+pub(super) async fn stop_all(processes: &mut [Process]) {
+    processes.iter_mut().for_each(Process::terminate);
+    let begin = Instant::now();
+    while processes.iter_mut().any(Process::is_alive) {
+        if begin.elapsed() > STOP_TIMEOUT {
+            processes.iter_mut().for_each(Process::kill);
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    processes.iter_mut().for_each(Process::forget);
 }

@@ -1,4 +1,4 @@
-//! The builds of `hearthd` that a machine has, and which one counts.
+//! The builds of `hearthd` that a machine has, and which one is selected.
 
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -12,13 +12,13 @@ use serde::{Deserialize, Serialize};
 use tokio::net::UnixListener;
 
 /// The process that takes releases in, and its folder.
-pub(super) const KINDLING: &str = "kindling";
+pub(crate) const KINDLING: &str = "kindling";
 const CHOICE: &str = "choice.json";
 const CHOICE_FORMAT: Format = Format::new("the release selection", 1);
 
 /// What outlives a power cut.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(super) struct Choice {
+pub(super) struct Selection {
     /// Size and time of the installed program. Whoever installs another one wants that to run.
     pub(super) installed: (u64, i64),
     pub(super) running: Release,
@@ -28,36 +28,36 @@ pub(super) struct Choice {
     pub(super) is_trying: bool,
 }
 
-pub(super) struct Shelf {
+pub(super) struct ReleaseStore {
     folder: PathBuf,
     installed: PathBuf,
-    pub(super) choice: Choice,
+    pub(super) selection: Selection,
 }
 
-impl Shelf {
-    pub(super) fn open(data_dir: &Path) -> Result<Shelf> {
+impl ReleaseStore {
+    pub(super) fn open(data_dir: &Path) -> Result<ReleaseStore> {
         let folder = data_dir.join(KINDLING).join(FOLDER);
         let installed = std::env::current_exe().context("cannot find this program")?;
         let stamp = fs::metadata(&installed).map(|file| (file.len(), file.mtime()))?;
         let path = folder.join(CHOICE);
-        let mut choice = match fs::read(&path) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Choice::default(),
+        let mut selection = match fs::read(&path) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Selection::default(),
             text => {
                 let text = text?;
                 CHOICE_FORMAT.check_json(path.display(), "version", &text)?;
                 serde_json::from_slice(&text).with_context(|| format!("cannot read {}", path.display()))?
             }
         };
-        if choice.installed != stamp {
-            choice = Choice {
+        if selection.installed != stamp {
+            selection = Selection {
                 installed: stamp,
-                ..Choice::default()
+                ..Selection::default()
             };
         }
-        Ok(Shelf {
+        Ok(ReleaseStore {
             folder,
             installed,
-            choice,
+            selection,
         })
     }
 
@@ -74,25 +74,25 @@ impl Shelf {
     }
 
     pub(super) fn running(&self) -> PathBuf {
-        self.program(&self.choice.running)
+        self.program(&self.selection.running)
     }
 
-    /// Changes the choice, on the disk first.
-    pub(super) fn choose(&mut self, change: impl FnOnce(&mut Choice)) -> Result<()> {
-        let mut choice = self.choice.clone();
-        change(&mut choice);
-        write_private(&self.folder.join(CHOICE), &serde_json::to_vec(&choice)?)?;
-        self.choice = choice;
+    /// Changes the selection, on the disk first.
+    pub(super) fn select(&mut self, change: impl FnOnce(&mut Selection)) -> Result<()> {
+        let mut selection = self.selection.clone();
+        change(&mut selection);
+        write_private(&self.folder.join(CHOICE), &serde_json::to_vec(&selection)?)?;
+        self.selection = selection;
         Ok(())
     }
 
     /// Removes all programs but the running one and the one before.
     pub(super) fn prune(&self) {
-        let previous = self.choice.previous.as_ref().and_then(Release::file_name);
+        let previous = self.selection.previous.as_ref().and_then(Release::file_name);
         let kept = [
             Some(CHOICE),
             Some(SOCKET),
-            self.choice.running.file_name(),
+            self.selection.running.file_name(),
             previous,
         ];
         for entry in fs::read_dir(&self.folder).into_iter().flatten().flatten() {
@@ -113,7 +113,7 @@ mod tests {
         let folder = dir.path().join(KINDLING).join(FOLDER);
         fs::create_dir_all(&folder).unwrap();
         fs::write(folder.join(CHOICE), r#"{"version":2}"#).unwrap();
-        let error = Shelf::open(dir.path()).err().unwrap().to_string();
+        let error = ReleaseStore::open(dir.path()).err().unwrap().to_string();
         assert!(error.contains("choice.json` has format version 2"), "{error}");
     }
 }

@@ -1,83 +1,84 @@
-//! Another release is tried: one process after the other starts again with it (decision 0070).
+//! Tries another release by restarting one process after the other with it (decision 0070).
 //!
 //! ```text
-//! noted ──> each: end, start, ready ──> all stay so for a while ──> it counts
-//!                     └── one ends, or is not ready in time ──> those that were touched start with the old one
+//! recorded ──> its plan ──> each process: stop, start, ready ──> all stay ready ──> selected
+//!                  └── a process exits, or is not ready in time ──> old plan, old release
 //! ```
 //!
-//! The supervisor itself stays the installed program, so no release can take the way back away.
+//! The supervisor itself stays the installed program, so no release can prevent its own rollback.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use futures::future::join_all;
+use hearth_node::plan::Entry;
 use kindling_client::release::{Release, Releases, Trial};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-use super::process::Process;
-use super::{Supervisor, TICK, end};
+use super::process::{Process, TICK, stop_all};
+use super::{Supervisor, plan};
 
 /// How long a process may take to become ready.
-const READY_LIMIT: Duration = Duration::from_secs(120);
-/// So long must all of them live on.
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long all processes must then keep running.
 const PROBATION: Duration = Duration::from_secs(5);
-/// Longest question, and the longest wait for it.
-const MAX_QUESTION: u64 = 1024;
-const QUESTION_LIMIT: Duration = Duration::from_secs(2);
-
-/// A process by its stage and its place there.
-type Place = (usize, usize);
+const MAX_REQUEST_BYTES: u64 = 1024;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Supervisor {
-    /// Answers one question of Kindling, and then makes the trial that it asks for.
-    pub(super) async fn answer(&mut self, mut stream: UnixStream) -> Result<()> {
-        let mut question = Vec::new();
+    /// Responds to one request from Kindling, and then runs the trial that it asks for.
+    pub(super) async fn handle_request(&mut self, mut stream: UnixStream) -> Result<()> {
+        let mut request = Vec::new();
         tokio::time::timeout(
-            QUESTION_LIMIT,
-            (&mut stream).take(MAX_QUESTION).read_to_end(&mut question),
+            REQUEST_TIMEOUT,
+            (&mut stream).take(MAX_REQUEST_BYTES).read_to_end(&mut request),
         )
         .await??;
-        let trial: Option<Trial> = serde_json::from_slice(&question)?;
-        let answer = match &trial {
-            Some(Trial { release }) if !self.shelf.program(release).is_file() => {
+        let trial: Option<Trial> = serde_json::from_slice(&request)?;
+        let response = match &trial {
+            Some(Trial { release }) if !self.releases.program(release).is_file() => {
                 Err(format!("this machine has no release {release}"))
             }
-            _ => Ok(self.releases().await),
+            _ => Ok(self.status().await),
         };
-        // This fails when the asker has given up, and then nothing is tried.
-        stream.write_all(&serde_json::to_vec(&answer)?).await?;
+        // This fails when the client has given up, and then nothing is tried.
+        stream.write_all(&serde_json::to_vec(&response)?).await?;
         drop(stream);
-        if let (Some(Trial { release }), Ok(_)) = (trial, answer) {
-            let mut touched = Vec::new();
-            match self.go_over(&release, &mut touched).await {
-                Ok(()) => tracing::info!(%release, "the release stays"),
-                Err(why) => self.go_back(&touched, format!("{why:#}")).await,
+        if let (Some(Trial { release }), Ok(_)) = (trial, response) {
+            let (before, mut touched) = (self.entries(), Vec::new());
+            match self.try_release(&release, &mut touched).await {
+                Ok(()) => tracing::info!(%release, "upgrade complete"),
+                Err(error) => self.roll_back(before, &touched, format!("{error:#}")).await,
             }
-            self.shelf.prune();
+            self.releases.prune();
         }
         Ok(())
     }
 
-    /// The supervisor before this one has ended during a trial.
-    pub(super) async fn end_cut_off_trial(&mut self) {
-        if self.shelf.choice.is_trying {
-            self.go_back(&self.own_places(), "the trial was cut off".to_owned())
-                .await;
+    /// Rolls back if the previous supervisor ended during a trial.
+    pub(super) async fn roll_back_interrupted_trial(&mut self) {
+        if self.releases.selection.is_trying {
+            self.roll_back(
+                self.entries(),
+                &self.hearthd_processes(),
+                "the upgrade was interrupted".to_owned(),
+            )
+            .await;
         }
     }
 
-    async fn releases(&self) -> Releases {
+    async fn status(&self) -> Releases {
         let unready = async |process: &Process| {
-            let is_ready = self.probe.is_ready(&process.wanted.ready).await;
-            (!is_ready).then(|| process.wanted.name.clone())
+            let is_ready = self.probe.is_ready(&process.entry.ready).await;
+            (!is_ready).then(|| process.entry.name.clone())
         };
-        let choice = self.shelf.choice.clone();
+        let selection = self.releases.selection.clone();
         Releases {
-            running: choice.running,
-            previous: choice.previous,
-            failure: choice.failure,
-            unready: join_all(self.stages.iter().flatten().map(unready))
+            running: selection.running,
+            previous: selection.previous,
+            failure: selection.failure,
+            unready: join_all(self.processes.iter().map(unready))
                 .await
                 .into_iter()
                 .flatten()
@@ -85,83 +86,100 @@ impl Supervisor {
         }
     }
 
-    /// The processes that are `hearthd`, in the order of starting.
-    fn own_places(&self) -> Vec<Place> {
-        let stages = self.stages.iter().enumerate();
-        let all = stages.flat_map(|(stage, processes)| (0..processes.len()).map(move |at| (stage, at)));
-        all.filter(|(stage, at)| self.stages[*stage][*at].wanted.program.is_none())
+    fn entries(&self) -> Vec<Entry> {
+        self.processes
+            .iter()
+            .map(|process| process.entry.clone())
             .collect()
     }
 
-    fn at(&mut self, (stage, at): Place) -> &mut Process {
-        &mut self.stages[stage][at]
+    /// The names of the processes that run `hearthd`, in start order.
+    fn hearthd_processes(&self) -> Vec<String> {
+        let own = self.entries().into_iter().filter(|entry| entry.program.is_none());
+        own.map(|entry| entry.name).collect()
     }
 
-    async fn go_over(&mut self, release: &Release, touched: &mut Vec<Place>) -> Result<()> {
-        self.shelf.choose(|choice| choice.is_trying = true)?;
+    fn process(&mut self, name: &str) -> Result<&mut Process> {
+        let found = self
+            .processes
+            .iter_mut()
+            .find(|process| process.entry.name == name);
+        found.with_context(|| format!("`{name}` is not part of this node"))
+    }
+
+    async fn try_release(&mut self, release: &Release, touched: &mut Vec<String>) -> Result<()> {
+        let program = self.releases.program(release);
+        self.releases.select(|selection| selection.is_trying = true)?;
+        let plan = plan::of_program(&program, &self.data_dir).await?;
+        self.apply(plan.process, &program).await;
         let mut started = Vec::new();
-        for place in self.own_places() {
-            touched.push(place);
-            self.at(place).hearthd = self.shelf.program(release);
-            started.push((place, self.restart(place).await?));
+        for name in self.hearthd_processes() {
+            touched.push(name.clone());
+            self.process(&name)?.hearthd.clone_from(&program);
+            started.push((self.restart(&name).await?, name));
         }
         tokio::time::sleep(PROBATION).await;
-        for (place, since) in started {
-            self.wait_ready(place, since).await?;
+        for (since, name) in started {
+            self.wait_ready(&name, since).await?;
         }
-        self.shelf.choose(|choice| {
-            choice.previous = Some(std::mem::replace(&mut choice.running, release.clone()));
-            (choice.failure, choice.is_trying) = (None, false);
+        self.releases.select(|selection| {
+            selection.previous = Some(std::mem::replace(&mut selection.running, release.clone()));
+            (selection.failure, selection.is_trying) = (None, false);
         })
     }
 
-    async fn go_back(&mut self, touched: &[Place], why: String) {
-        tracing::warn!(why, release = %self.shelf.choice.running, "the trial has failed; going back");
-        for place in touched {
-            self.at(*place).hearthd = self.shelf.running();
+    async fn roll_back(&mut self, before: Vec<Entry>, touched: &[String], reason: String) {
+        tracing::warn!(reason, release = %self.releases.selection.running, "the upgrade failed; rolling back");
+        let program = self.releases.running();
+        self.apply(before, &program).await;
+        for process in &mut self.processes {
+            process.hearthd.clone_from(&program);
         }
-        for place in touched {
-            if let Err(error) = self.restart(*place).await {
-                tracing::error!(%error, "the old release does not work either");
+        for name in self
+            .hearthd_processes()
+            .iter()
+            .filter(|name| touched.contains(name))
+        {
+            if let Err(error) = self.restart(name).await {
+                tracing::error!(%error, "the previous release fails too");
             }
         }
-        if let Err(error) = self
-            .shelf
-            .choose(|choice| (choice.failure, choice.is_trying) = (Some(why), false))
-        {
-            tracing::error!(error = format!("{error:#}"), "cannot note the end of the trial");
+        let recorded = self
+            .releases
+            .select(|selection| (selection.failure, selection.is_trying) = (Some(reason), false));
+        if let Err(error) = recorded {
+            tracing::error!(error = format!("{error:#}"), "cannot record the rollback");
         }
     }
 
-    /// Ends a process and starts it; once it is ready, gives the time of that start.
-    async fn restart(&mut self, place: Place) -> Result<Instant> {
-        let process = self.at(place);
-        end(std::slice::from_mut(process)).await;
+    /// Restarts a process and waits until it is ready. Returns its start time.
+    async fn restart(&mut self, name: &str) -> Result<Instant> {
+        let process = self.process(name)?;
+        stop_all(std::slice::from_mut(process)).await;
         process.tick(Instant::now());
         let since = process
             .running_since()
-            .with_context(|| format!("`{}` does not start", process.wanted.name))?;
-        self.wait_ready(place, since).await?;
+            .with_context(|| format!("`{name}` does not start"))?;
+        self.wait_ready(name, since).await?;
         Ok(since)
     }
 
-    async fn wait_ready(&mut self, place: Place, since: Instant) -> Result<()> {
-        let (begin, wanted) = (Instant::now(), &self.at(place).wanted);
-        let (name, target) = (wanted.name.clone(), wanted.ready.clone());
+    async fn wait_ready(&mut self, name: &str, since: Instant) -> Result<()> {
+        let (begin, target) = (Instant::now(), self.process(name)?.entry.ready.clone());
         loop {
             ensure!(
-                self.at(place).running_since() == Some(since),
-                "`{name}` has ended"
+                self.process(name)?.running_since() == Some(since),
+                "`{name}` exited"
             );
             if self.probe.is_ready(&target).await {
                 return Ok(());
             }
             ensure!(
-                begin.elapsed() < READY_LIMIT,
-                "`{name}` is not ready after {READY_LIMIT:?}"
+                begin.elapsed() < READY_TIMEOUT,
+                "`{name}` is not ready after {READY_TIMEOUT:?}"
             );
             tokio::time::sleep(TICK).await;
-            self.tick(self.stages.len());
+            self.tick(u32::MAX);
         }
     }
 }

@@ -112,6 +112,6 @@ fn configs(data: &Path, named: &[PathBuf]) -> Result<Vec<PathBuf>> {
         ));
     }
     let layout = Layout::load(data)?;
-    let members = layout.parts().into_iter().filter(|part| part.role == "chainfire");
+    let members = layout.processes_of("chainfire").into_iter();
     Ok(members.map(|part| layout.conf(&part.name)).collect())
 }

@@ -1,57 +1,18 @@
-//! Who may touch which keys by the way they come in: a fixed table (ARCHITECTURE.md, "Identities and certificates").
+//! Who may touch which keys by the way they come in: a fixed table. The rows of services come from `hearth_node::roles`.
 //!
 //! It is fixed because everything else (Aegis included) stores its own rules in Chainfire: rights here cannot depend
 //! on anything that starts later.
 
 use chainfire_core::{KeyRange, Op, OpError, Txn};
+use hearth_node::roles::{ROLES, StoreAccess};
 use hearth_service::{
     server::LoopbackUser,
     tls::{CommonName, PeerIdentity, Plaintext},
 };
 use http::Extensions;
 
-/// What a service may touch.
-struct Service {
-    path: &'static str,
-    read_write: &'static [&'static str],
-    read: &'static [&'static str],
-}
-
-const SERVICES: &[Service] = &[
-    Service {
-        path: "service/aegis",
-        read_write: &["/aegis/"],
-        read: &[],
-    },
-    Service {
-        path: "service/flashdns",
-        read_write: &["/flashdns/"],
-        read: &["/aegis/v1/public/", "/plasmavmc/v1/names/"],
-    },
-    Service {
-        path: "service/flaredb-pd",
-        read_write: &["/flaredb/"],
-        read: &[],
-    },
-    Service {
-        path: "service/flaredb-gateway",
-        read_write: &[],
-        read: &["/aegis/v1/public/"],
-    },
-    Service {
-        path: "service/kindling",
-        read_write: &["/kindling/"],
-        read: &["/aegis/v1/public/"],
-    },
-    Service {
-        path: "service/plasmavmc",
-        read_write: &["/plasmavmc/"],
-        read: &["/aegis/v1/public/"],
-    },
-];
-
-/// Identities that may touch everything.
-const UNLIMITED: &[&str] = &["service/chainfire", "operator/root"];
+/// May access everything.
+const OPERATOR: &str = "operator/root";
 /// Who removes the members of machines that leave the cluster.
 const CHANGES_MEMBERS: &str = "service/kindling";
 /// The keys of Hearth's services: tools may read them but not write them, local users neither.
@@ -114,15 +75,23 @@ impl Rights {
     }
 
     pub(super) fn identity(path: &str) -> Rights {
-        if UNLIMITED.contains(&path) {
+        if path == OPERATOR {
             return Rights::Unlimited;
         }
-        if let Some(service) = SERVICES.iter().find(|service| service.path == path) {
-            return Rights::Service {
-                read_write: service.read_write,
-                read: service.read,
-                changes_members: path == CHANGES_MEMBERS,
-            };
+        match ROLES
+            .iter()
+            .find(|role| role.identity == path)
+            .map(|role| role.store)
+        {
+            Some(StoreAccess::Full) => return Rights::Unlimited,
+            Some(StoreAccess::Prefixes { write, read }) => {
+                return Rights::Service {
+                    read_write: write,
+                    read,
+                    changes_members: path == CHANGES_MEMBERS,
+                };
+            }
+            Some(StoreAccess::Node | StoreAccess::None) | None => {}
         }
         match path.strip_prefix(NODE) {
             Some(node) if !node.is_empty() && !node.contains('/') => Rights::Node {
@@ -308,9 +277,19 @@ mod tests {
 
     #[test]
     fn a_local_user_reaches_no_key_of_any_service() {
-        for service in SERVICES.iter().flat_map(|service| service.read_write) {
-            assert!(HEARTH_PREFIXES.contains(service), "{service}");
-            assert!(OpError::KeyReserved.text().contains(service), "{service}");
+        for role in ROLES {
+            let StoreAccess::Prefixes { write, .. } = role.store else {
+                continue;
+            };
+            for prefix in write {
+                let reserved = HEARTH_PREFIXES
+                    .iter()
+                    .find(|reserved| prefix.starts_with(**reserved));
+                assert!(
+                    reserved.is_some_and(|reserved| OpError::KeyReserved.text().contains(reserved)),
+                    "{prefix}"
+                );
+            }
         }
         let refused = Err(OpError::KeyReserved);
         for (range, expected) in [
@@ -350,6 +329,14 @@ mod tests {
             assert!(Rights::identity(other).change_members().is_err(), "{other}");
         }
         assert!(Rights::identity("operator/root").change_members().is_ok());
+    }
+
+    #[test]
+    fn the_flaredb_gateway_writes_only_its_idempotency_records() {
+        let gateway = Rights::identity("service/flaredb-gateway");
+        assert!(gateway.write(&keys("/flaredb/v1/requests/x")).is_ok());
+        assert!(gateway.read(&keys("/flaredb/v1/tso")).is_err());
+        assert_eq!(Rights::identity("service/flaredb"), Rights::Nobody);
     }
 
     #[test]

@@ -1,0 +1,349 @@
+//! `hearth config`: shows, changes and validates the node spec.
+
+use std::fs::File;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use hearth_node::{Process, Setting, Source, SpecFile};
+use hearth_service::pki::write_private;
+use hearth_types::ErrorKind;
+use nix::sys::signal::Signal;
+use toml::Value;
+
+use super::layout::Layout;
+use super::{down, init, up};
+use crate::cli::config::Config;
+use crate::failure::fail;
+use crate::output::{Format, Output, Row, note, print};
+use crate::processes::Known;
+
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+
+impl Row for Setting {
+    const HEADER: &'static [&'static str] = &["key", "source", "value"];
+
+    fn cells(&self) -> Vec<String> {
+        let source = match self.source {
+            Source::Derived => "derived",
+            Source::Override => "override",
+            Source::FileEdit => "file edit",
+        };
+        let value = self
+            .value
+            .as_ref()
+            .map_or_else(|| "(removed)".to_owned(), Value::to_string);
+        vec![self.key.clone(), source.to_owned(), value]
+    }
+}
+
+pub(crate) async fn run(data: &Path, command: Config, out: Output) -> Result<()> {
+    match command {
+        Config::Show { process: None } => show_spec(&Layout::load(data)?, out),
+        Config::Show { process: Some(name) } => show_settings(&Layout::load(data)?, &name, out),
+        Config::Set { settings, restart } => {
+            let changes: Vec<_> = pairs(&settings)?
+                .into_iter()
+                .map(|(key, text)| (key, Some(text)))
+                .collect();
+            change(data, &changes, restart).await
+        }
+        Config::Unset { keys, restart } => {
+            let changes: Vec<_> = keys.iter().map(|key| (key.as_str(), None)).collect();
+            change(data, &changes, restart).await
+        }
+        Config::Validate => {
+            let processes = validate(&SpecFile::path(data), &[])?;
+            note(format!(
+                "the node spec and the configuration of all {processes} processes are valid"
+            ));
+            Ok(())
+        }
+    }
+}
+
+fn show_spec(layout: &Layout, out: Output) -> Result<()> {
+    if out.format != Format::Table {
+        return out.one(&layout.spec, &[]);
+    }
+    print(toml::to_string(&layout.spec)?.trim_end())?;
+    for process in layout.processes() {
+        for setting in layout
+            .settings(&process)?
+            .iter()
+            .filter(|setting| setting.source == Source::FileEdit)
+        {
+            note(format!(
+                "`{}` is edited in {}",
+                setting.key,
+                layout.conf(&process.name).display()
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn show_settings(layout: &Layout, name: &str, out: Output) -> Result<()> {
+    let all = layout.processes();
+    let mut settings = vec![];
+    for process in all
+        .iter()
+        .filter(|process| ["all", &process.name, process.role.name].contains(&name))
+    {
+        settings.extend(layout.settings(process)?);
+    }
+    if settings.is_empty() {
+        let message = format!("this node has no process or role `{name}`");
+        return Err(fail(
+            ErrorKind::NotFound,
+            message,
+            format!("its processes are {}", names(&all)),
+        ));
+    }
+    out.list(&settings)
+}
+
+fn names(processes: &[Process]) -> String {
+    processes
+        .iter()
+        .map(|process| process.name.as_str())
+        .collect::<Vec<_>>()
+        .join(", ")
+}
+
+fn pairs(words: &[String]) -> Result<Vec<(&str, &str)>> {
+    let (mut words, mut pairs) = (words.iter(), vec![]);
+    while let Some(word) = words.next() {
+        let pair = word.split_once('=').or_else(|| Some((word, words.next()?)));
+        pairs.push(pair.ok_or_else(|| {
+            let hint = "write KEY VALUE or KEY=VALUE; `hearth config unset` removes a setting";
+            fail(ErrorKind::InvalidArgument, format!("`{word}` has no value"), hint)
+        })?);
+    }
+    Ok(pairs)
+}
+
+/// The ways to read a value, most specific first: as TOML, as text, and as a comma-separated list of either.
+fn readings(text: &str) -> Vec<Value> {
+    let scalar = |text: &str| text.parse().unwrap_or_else(|_| Value::from(text));
+    let list = text
+        .split(',')
+        .map(str::trim)
+        .filter(|item| !item.is_empty())
+        .map(scalar);
+    let mut all = vec![scalar(text)];
+    // Brackets and quotes show that TOML was meant; a mistake in it must not be stored as text.
+    if !text.starts_with(['[', '{', '"', '\'']) || text.parse::<std::net::SocketAddr>().is_ok() {
+        all.extend([Value::from(text), Value::Array(list.collect())]);
+    }
+    all.dedup();
+    all
+}
+
+/// Runs `hearthd validate`, and returns the number of processes.
+fn validate(spec: &Path, options: &[&str]) -> Result<usize> {
+    let program = up::hearthd()?;
+    let output = Command::new(&program)
+        .args(["validate", "--node"])
+        .arg(spec)
+        .args(options)
+        .stdin(Stdio::null())
+        .output()
+        .with_context(|| format!("cannot run `{}`", program.display()))?;
+    if output.status.success() {
+        return Ok(String::from_utf8_lossy(&output.stdout).lines().count());
+    }
+    let reason = String::from_utf8_lossy(&output.stderr);
+    Err(fail(
+        ErrorKind::InvalidArgument,
+        reason.trim().trim_start_matches("error: "),
+        "docs/guides/configuration.md lists all keys",
+    ))
+}
+
+/// Checks a changed spec as a whole, without writing it to its place.
+fn check(old: &Layout, file: &SpecFile) -> Result<Layout> {
+    let new = Layout::new(&old.data, file.parse()?)?;
+    new.check_unchanged()?;
+    new.spec.validate()?;
+    if new.spec.networks != old.spec.networks && old.state("plasmavmc").exists() {
+        return Err(fail(
+            ErrorKind::FailedPrecondition,
+            "this node has already run with its current networks, and guests would lose their addresses",
+            "delete all VMs, run `hearth down`, then edit `[networks]` in conf/node.toml on every node",
+        ));
+    }
+    for path in new
+        .spec
+        .public
+        .certificate
+        .iter()
+        .chain(&new.spec.public.key)
+        .filter(|_| new.spec.public != old.spec.public)
+    {
+        File::open(path).with_context(|| format!("cannot read `{}`", path.display()))?;
+    }
+    let candidate = old.data.join("conf/node.toml.candidate");
+    write_private(&candidate, file.text().as_bytes())?;
+    let outcome = validate(&candidate, &["--spec-only"]);
+    let _ = std::fs::remove_file(&candidate);
+    outcome.map(|_| new)
+}
+
+/// Sets `key` to the first reading of `text` that `accept` takes. Fails with the error of the first reading.
+fn set(file: &mut SpecFile, key: &str, text: &str, accept: impl Fn(&SpecFile) -> Result<()>) -> Result<()> {
+    let mut first_error = None;
+    for value in readings(text) {
+        let mut changed = file.clone();
+        match changed
+            .set(key, &value)
+            .map_err(Into::into)
+            .and_then(|()| accept(&changed))
+        {
+            Ok(()) => {
+                *file = changed;
+                return Ok(());
+            }
+            Err(error) => drop(first_error.get_or_insert(error)),
+        }
+    }
+    Err(first_error.unwrap_or_else(|| anyhow::anyhow!("`{key}` has no value")))
+}
+
+/// The spec with the changes; a value of `None` unsets its key.
+fn changed_spec(old: &Layout, changes: &[(&str, Option<&str>)]) -> Result<Layout> {
+    let mut file = SpecFile::of(&old.data, &old.spec)?;
+    for (key, text) in changes {
+        let Some(text) = text else {
+            if !file.unset(key)? && !old.has_edits(key)? {
+                let hint = "`hearth config show` lists what is set";
+                return Err(fail(ErrorKind::NotFound, format!("`{key}` is not set"), hint));
+            }
+            continue;
+        };
+        // Only `hearthd` knows the type of an override. Keys that are valid only together are checked at the end.
+        let checked = set(&mut file, key, text, |changed| check(old, changed).map(drop));
+        if checked.is_err() {
+            set(&mut file, key, text, |_| Ok(()))?;
+        }
+    }
+    check(old, &file)
+}
+
+async fn change(data: &Path, changes: &[(&str, Option<&str>)], restart: bool) -> Result<()> {
+    // One change at a time, or one of two concurrent changes would be lost.
+    let lock = File::open(data).and_then(|directory| directory.lock().map(|()| directory));
+    let old = Layout::load(data)?;
+    let lock = lock.with_context(|| format!("cannot lock `{}`", data.display()))?;
+    old.check_config_versions()?;
+    let before: Vec<_> = old
+        .processes()
+        .into_iter()
+        .map(|process| (old.config(&process).ok(), process.name))
+        .collect();
+    let new = changed_spec(&old, changes)?;
+    new.save_spec()?;
+    for (key, _) in changes {
+        if new.drop_edits(key)? {
+            note(format!(
+                "reverted an edit of `{key}` in conf/, which would have taken precedence"
+            ));
+        }
+    }
+    init::complete(&new)?;
+    drop(lock);
+
+    let mut affected = new.processes();
+    for process in &affected {
+        let (was, is) = (old.config_from_spec(process), new.config_from_spec(process));
+        for key in new.hidden_changes(process, &was, &is).unwrap_or_default() {
+            note(format!(
+                "warning: an edit in conf/ hides the new value of `{key}`; `hearth config unset {key}` reverts it"
+            ));
+        }
+    }
+    let has_other_processes = !before
+        .iter()
+        .map(|(_, name)| name)
+        .eq(affected.iter().map(|process| &process.name));
+    affected.retain(|process| {
+        let is_running = Known::from_file(&new.pid_file(&process.name)).is_some();
+        is_running && !before.contains(&(new.config(process).ok(), process.name.clone()))
+    });
+    affected.sort_by_key(|process| process.role.stage);
+    apply(&new, &affected, has_other_processes, restart).await
+}
+
+/// Restarts the affected processes, or says how to.
+async fn apply(
+    layout: &Layout,
+    affected: &[Process],
+    has_other_processes: bool,
+    restart: bool,
+) -> Result<()> {
+    let supervised = Known::from_file(&layout.pid_file("supervisor")).is_some();
+    if !(restart && supervised) {
+        note("saved");
+        if !affected.is_empty() {
+            let how = if supervised {
+                "run `hearth down` and `hearth up`, or use --restart next time"
+            } else {
+                "restart their systemd units"
+            };
+            note(format!(
+                "these processes must be restarted to use the change: {}; {how}",
+                names(affected)
+            ));
+        }
+        if has_other_processes {
+            note("the node's set of processes has changed; `hearth up` starts and stops them");
+        }
+        return Ok(());
+    }
+    up::start_supervisor(layout)?;
+    for process in affected {
+        // The supervisor starts it again.
+        if let Some(running) = Known::from_file(&layout.pid_file(&process.name)) {
+            running.signal(Signal::SIGTERM);
+            if !down::wait_gone(running, STOP_TIMEOUT).await {
+                running.signal(Signal::SIGKILL);
+            }
+        }
+        up::wait_for(layout, std::slice::from_ref(process)).await?;
+    }
+    if has_other_processes {
+        up::wait_ready(layout).await?;
+    }
+    note("saved and applied");
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_are_read_as_toml_then_as_text_then_as_a_list() {
+        for (text, expected) in [
+            ("8", r#"8 "8" [8]"#),
+            ("tcg", r#""tcg" ["tcg"]"#),
+            ("dns, database", r#""dns, database" ["dns", "database"]"#),
+            ("[22, 80]", "[22, 80]"),
+            ("[::1]:53", r#""[::1]:53" ["[::1]:53"]"#),
+        ] {
+            let found: Vec<_> = readings(text).iter().map(Value::to_string).collect();
+            assert_eq!(found.join(" "), expected);
+        }
+    }
+
+    #[test]
+    fn pairs_are_two_words_or_one_with_an_equals_sign() {
+        let words = ["a.b", "info,raft=warn", "c.d=x=y"].map(str::to_owned);
+        assert_eq!(
+            pairs(&words).unwrap(),
+            [("a.b", "info,raft=warn"), ("c.d", "x=y")]
+        );
+        assert_eq!(pairs(&words[..1]).unwrap_err().to_string(), "`a.b` has no value");
+    }
+}

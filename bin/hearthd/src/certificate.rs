@@ -1,0 +1,87 @@
+//! Gets a process the certificate that it lacks: its role is new on this node, or the public name has changed.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use hearth_node::{Layout, Process, pki, roles};
+use hearth_service::pki::{signing_request, write_private};
+use hearth_service::tls::Identity;
+use iam_client::AegisClient;
+use iam_client::wire::{IssueRequest, RenewRequest};
+
+/// How long to wait for Aegis before the process exits and is restarted.
+const AEGIS_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Fails only if the process is left without any certificate.
+pub(crate) async fn ensure(layout: &Layout, process: &Process) -> Result<()> {
+    let has_one = Identity::load(&layout.tls(&process.name)).is_ok();
+    // Renewing is the job of the running process.
+    if has_one && (!process.role.public || pki::is_current(layout, process)) {
+        return Ok(());
+    }
+    let begin = Instant::now();
+    loop {
+        let outcome = if layout.spec.joined {
+            request(layout, process).await
+        } else {
+            pki::ensure_process(layout, process).map_err(Into::into)
+        };
+        match outcome {
+            Ok(()) => break,
+            Err(error) if has_one => {
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "cannot replace the certificate; using the current one"
+                );
+                return Ok(());
+            }
+            Err(error) if error.is::<iam_client::ClientError>() && begin.elapsed() < AEGIS_TIMEOUT => {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+            Err(error) => {
+                return Err(error.context(format!("cannot get a certificate for `{}`", process.name)));
+            }
+        }
+    }
+    if pki::is_current(layout, process) {
+        tracing::info!(identity = process.identity, "issued a certificate");
+    } else {
+        tracing::warn!("the new certificate lacks the public name; restart Aegis, then this process");
+    }
+    Ok(())
+}
+
+/// A joined node has no CA key. Aegis issues any service's certificate to Kindling, and a node's to that node.
+async fn request(layout: &Layout, process: &Process) -> Result<()> {
+    let (key, csr) = signing_request(&process.identity)?;
+    let client = |certificate: &str| {
+        let identity = Identity::load(&layout.tls(certificate))?;
+        anyhow::Ok(AegisClient::with_identity(&layout.url(roles::AEGIS), &identity)?)
+    };
+    let response = if layout.spec.runs("kindling") {
+        let request = IssueRequest {
+            path: process.identity.clone(),
+            machine: pki::machine_name(layout),
+            address: layout.spec.address.context("this node has no address")?,
+            csr,
+        };
+        client("kindling")?.issue_certificate(&request).await?
+    } else {
+        let holder = layout
+            .process(&layout.operator())
+            .filter(|holder| holder.identity == process.identity);
+        let holder = holder.context("a compute-only node holds no service certificates")?;
+        let peers = layout
+            .endpoints(roles::AEGIS)
+            .into_iter()
+            .map(|peer| format!("https://{peer}"));
+        let identity = Identity::load(&layout.tls(&holder.name))?;
+        let aegis = AegisClient::with_identity(&peers.collect::<Vec<_>>().join(","), &identity)?;
+        aegis.renew_certificate(&RenewRequest { csr }).await?
+    };
+    // A crash in between leaves a pair that does not load, which the next start replaces.
+    let files = layout.tls(&process.name);
+    write_private(&files.key, key.as_bytes())?;
+    Ok(write_private(&files.cert, response.certificate.as_bytes())?)
+}

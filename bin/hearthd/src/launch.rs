@@ -1,0 +1,169 @@
+//! Validates, prints or runs the configuration of one process.
+
+use std::future::Future;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use hearth_node::Role;
+use hearth_service::config::{ServiceConfig, TlsConfig};
+use hearth_service::format::Format;
+use hearth_service::tasks::{Kind, Tasks};
+use hearth_service::tls::Identity;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::source::{self, Source};
+use crate::{RoleArgs, certificate, roles, supervise};
+
+/// What to do with a process's configuration, once its type is known.
+pub(crate) struct Job<'a> {
+    pub(crate) role: &'static Role,
+    source: &'a Source,
+    action: Action,
+}
+
+#[derive(Clone, Copy)]
+enum Action {
+    Check,
+    Dump,
+    Serve { supervised: bool },
+}
+
+/// The tables that every role has.
+#[derive(Deserialize)]
+struct Common {
+    service: ServiceConfig,
+    tls: TlsConfig,
+}
+
+/// `hearthd ROLE`.
+pub(crate) fn run(role: &'static Role, args: &RoleArgs) -> Result<()> {
+    let (source, path) = match (&args.config, &args.node) {
+        (Some(file), _) => (Source::of_config(role, file)?, file),
+        (None, Some(spec)) => (Source::of_spec(role, spec, args.process.as_deref())?, spec),
+        (None, None) => bail!("specify --node or --config"),
+    };
+    let action = match (args.check_config, args.dump_config) {
+        (true, _) => Action::Check,
+        (_, true) => Action::Dump,
+        _ => Action::Serve {
+            supervised: args.own_session,
+        },
+    };
+    roles::dispatch(Job {
+        role,
+        source: &source,
+        action,
+    })?;
+    if args.check_config {
+        println!("{} is valid", path.display());
+    }
+    Ok(())
+}
+
+/// `hearthd validate`.
+pub(crate) fn validate(spec: &Path, data: Option<&Path>, spec_only: bool) -> Result<()> {
+    let layout = source::load_node(spec, data)?;
+    let processes = layout.processes();
+    for process in &processes {
+        let source = Source::node(layout.clone(), process.clone(), !spec_only);
+        roles::dispatch(Job {
+            role: process.role,
+            source: &source,
+            action: Action::Check,
+        })?;
+    }
+    for process in processes {
+        println!("{} {}", process.name, process.role.name);
+    }
+    Ok(())
+}
+
+impl Job<'_> {
+    pub(crate) fn run<C, R, F, E>(self, format: Format, run: R) -> Result<()>
+    where
+        C: DeserializeOwned + Serialize + Send + 'static,
+        R: FnOnce(C, Tasks) -> F + Send + 'static,
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: std::error::Error + Send + Sync + 'static,
+    {
+        let config: C = self.source.load()?;
+        match self.action {
+            Action::Check => Ok(()),
+            Action::Dump => {
+                print!(
+                    "{}",
+                    toml::to_string(&config).context("cannot print the configuration")?
+                );
+                Ok(())
+            }
+            Action::Serve { supervised } => self.serve(format, supervised, |tasks| {
+                let group = tasks.clone();
+                tasks.spawn("role", Kind::Critical, async move {
+                    run(config, group.clone()).await?;
+                    // A role may return once its tasks run; they end with the group.
+                    group.stopping().await;
+                    Ok(())
+                });
+            }),
+        }
+    }
+
+    /// Runs the role until a signal or the failure of a critical task.
+    fn serve(&self, format: Format, supervised: bool, start: impl FnOnce(&Tasks)) -> Result<()> {
+        let Common { service, tls } = self.source.load()?;
+        if supervised {
+            nix::unistd::setsid().context("cannot start a new session")?;
+        }
+        format.check_directory(&service.data_dir)?;
+        hearth_service::telemetry::init(&service);
+        std::fs::create_dir_all(&service.data_dir)
+            .with_context(|| format!("cannot create the data directory {}", service.data_dir.display()))?;
+        // A crash may have left a renewed certificate half in place.
+        iam_client::certs::recover(&tls).context("cannot finish the renewal of the certificate")?;
+        tracing::info!(
+            service = service.name,
+            version = hearth_service::VERSION,
+            "starting"
+        );
+        let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+        let node = match self.source {
+            Source::Node(node) => Some(node),
+            Source::File(_) => None,
+        };
+        if let Some(node) = node.filter(|node| node.layout.tls(&node.process.name) == tls) {
+            runtime.block_on(certificate::ensure(&node.layout, &node.process))?;
+        }
+        let outcome = runtime.block_on(async {
+            let tasks = Tasks::new();
+            if let Some(aegis) = &service.renew_certificate_at {
+                match Identity::load(&tls) {
+                    Ok(identity) => iam_client::certs::spawn_renewer(identity, &service.name, aegis, &tasks),
+                    // The role reads the same files and fails for the same reason.
+                    Err(error) => tracing::debug!(%error, "no renewal"),
+                }
+            }
+            if let Some(node) = node.filter(|_| supervised && self.role.name == supervise::KINDLING) {
+                supervise::spawn_added_roles(&node.layout.data, &tasks);
+            }
+            start(&tasks);
+            tasks
+                .run_until_signal(Duration::from_secs(service.shutdown_grace_s))
+                .await
+        });
+        // Leftover blocking work, such as a file read, must not hold the process.
+        runtime.shutdown_timeout(Duration::from_secs(1));
+        match &outcome {
+            Ok(()) => tracing::info!(service = service.name, "stopped"),
+            Err(failure) => {
+                tracing::error!(
+                    service = service.name,
+                    error = hearth_service::tasks::chain(failure),
+                    "failed"
+                );
+            }
+        }
+        Ok(outcome?)
+    }
+}

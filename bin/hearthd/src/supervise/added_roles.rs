@@ -1,0 +1,52 @@
+//! Runs the roles that a supervisor of release 0.1.0 does not know.
+//!
+//! `hearth cluster upgrade` leaves the supervisor as it is, and that of 0.1.0 never reloads its plan. Under it, the
+//! upgraded Kindling supervises the added roles. They stop with Kindling, so a rollback removes them.
+
+use std::path::Path;
+use std::time::Instant;
+
+use anyhow::Result;
+use hearth_node::plan::{Plan, supervisor_follows_spec};
+use hearth_service::tasks::{Kind, Tasks};
+
+use super::process::{Process, TICK, stop_all};
+
+pub(crate) fn spawn_added_roles(data_dir: &Path, tasks: &Tasks) {
+    if supervisor_follows_spec(data_dir) {
+        return;
+    }
+    let mut processes = match added(data_dir) {
+        Ok(processes) => processes,
+        Err(error) => {
+            return tracing::error!(
+                error = format!("{error:#}"),
+                "cannot start the roles that this release adds"
+            );
+        }
+    };
+    let (data_dir, group) = (data_dir.to_owned(), tasks.clone());
+    tasks.spawn("added-roles", Kind::Background, async move {
+        // A newer supervisor adopts the processes.
+        while !supervisor_follows_spec(&data_dir) {
+            processes
+                .iter_mut()
+                .for_each(|process| process.tick(Instant::now()));
+            if tokio::time::timeout(5 * TICK, group.stopping()).await.is_ok() {
+                stop_all(&mut processes).await;
+                break;
+            }
+        }
+        Ok(())
+    });
+}
+
+fn added(data_dir: &Path) -> Result<Vec<Process>> {
+    let (mut entries, known) = (Plan::prepare(data_dir)?.process, Plan::read(data_dir)?);
+    entries.retain(|entry| known.entry(&entry.name).is_none());
+    let program = std::env::current_exe()?;
+    Ok(entries
+        .into_iter()
+        .map(|entry| Process::new(entry, data_dir, program.clone()))
+        .collect())
+}

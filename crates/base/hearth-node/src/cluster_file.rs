@@ -1,0 +1,159 @@
+//! `conf/cluster.toml`: the choices that a node was created with, in the format of release 0.1.0.
+//!
+//! It is written once and last, so it marks a finished node. It is the source of the spec of a 0.1.0 node, and the
+//! record that the spec's immutable settings are checked against.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use hearth_types::Name;
+use serde::{Deserialize, Serialize};
+
+use crate::{Layout, NodeError, NodeSpec, Peer, document};
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ClusterFile {
+    domain: String,
+    nodes: u32,
+    /// 0 on a compute-only node.
+    members: u32,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    base_port: Option<u16>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    machine: Option<Machine>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Machine {
+    node: Name,
+    /// The machine's name in its certificates.
+    name: String,
+    address: IpAddr,
+    issuer: String,
+    /// Empty on the first node.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    others: Vec<Other>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Other {
+    node: Name,
+    address: IpAddr,
+}
+
+/// Release 0.1.0 named the nodes of a single machine `node01`, `node02`...
+const FIRST_RELEASE_NAME: &str = "node01";
+
+impl ClusterFile {
+    pub(crate) fn path(data: &Path) -> PathBuf {
+        data.join("conf/cluster.toml")
+    }
+
+    pub(crate) fn read(data: &Path) -> Result<Option<Self>, NodeError> {
+        document::load(&Self::path(data))
+    }
+
+    pub(crate) fn of(layout: &Layout) -> Self {
+        let spec = &layout.spec;
+        let others = spec.peers.iter().filter(|_| spec.joined);
+        Self {
+            domain: spec.domain.clone(),
+            nodes: spec.local_nodes,
+            members: members(spec),
+            base_port: spec.base_port,
+            machine: spec.address.map(|address| Machine {
+                node: spec.name.clone(),
+                name: crate::pki::machine_name(layout),
+                address,
+                issuer: layout.internal_issuer(),
+                others: others
+                    .map(|peer| Other {
+                        node: peer.name.clone(),
+                        address: peer.address,
+                    })
+                    .collect(),
+            }),
+        }
+    }
+
+    /// The spec of a node that release 0.1.0 created.
+    pub(crate) fn spec(&self) -> Result<NodeSpec, NodeError> {
+        let name = match &self.machine {
+            Some(machine) => machine.node.clone(),
+            None => FIRST_RELEASE_NAME
+                .parse()
+                .map_err(|_| NodeError::invalid("name", FIRST_RELEASE_NAME))?,
+        };
+        let others = self.machine.iter().flat_map(|machine| &machine.others);
+        let mut spec = NodeSpec {
+            domain: self.domain.clone(),
+            address: self.machine.as_ref().map(|machine| machine.address),
+            joined: self.joined(),
+            issuer: self.machine.as_ref().map(|machine| machine.issuer.clone()),
+            local_nodes: self.nodes,
+            local_members: self.members.max(1),
+            base_port: self.base_port,
+            peers: others
+                .map(|other| Peer {
+                    name: other.node.clone(),
+                    address: other.address,
+                })
+                .collect(),
+            ..NodeSpec::new(name)
+        };
+        // A node that never had a store member must not start one because its spec was deleted.
+        if self.members == 0 {
+            spec.roles = vec![crate::RoleSet::Compute];
+        }
+        Ok(spec)
+    }
+
+    fn joined(&self) -> bool {
+        self.machine
+            .as_ref()
+            .is_some_and(|machine| !machine.others.is_empty())
+    }
+
+    pub(crate) fn check_unchanged(&self, spec: &NodeSpec) -> Result<(), NodeError> {
+        fn same<T: PartialEq + ToString>(
+            key: &'static str,
+            old: Option<T>,
+            new: Option<T>,
+        ) -> Result<(), NodeError> {
+            if old == new {
+                return Ok(());
+            }
+            let value = old.map_or_else(|| "(unset)".to_owned(), |value| value.to_string());
+            Err(NodeError::Immutable { key, value })
+        }
+        same("domain", Some(&self.domain), Some(&spec.domain))?;
+        same(
+            "address",
+            self.machine.as_ref().map(|machine| machine.address),
+            spec.address,
+        )?;
+        same("base_port", self.base_port, spec.base_port)?;
+        same("joined", Some(self.joined()), Some(spec.joined))?;
+        same("local_nodes", Some(self.nodes), Some(spec.local_nodes))?;
+        if (self.members == 0) != (members(spec) == 0) {
+            let reason = "a joined node cannot gain or lose `control-plane`; remove it with `hearth node remove` and join it again";
+            return Err(NodeError::invalid("roles", reason));
+        }
+        same("local_members", Some(self.members), Some(members(spec)))?;
+        match &self.machine {
+            Some(machine) => same("name", Some(&machine.node), Some(&spec.name)),
+            None => Ok(()),
+        }
+    }
+}
+
+fn members(spec: &NodeSpec) -> u32 {
+    if spec.runs("chainfire") {
+        spec.local_members
+    } else {
+        0
+    }
+}

@@ -1,0 +1,118 @@
+//! Reads TOML files, and rewrites them without losing their comments and layout.
+
+use std::io::{ErrorKind, Read};
+use std::path::Path;
+
+use hearth_service::config::FORMAT;
+use hearth_service::format::parse_toml;
+use serde::de::DeserializeOwned;
+use toml::{Table, Value};
+use toml_edit::{DocumentMut, Item, TableLike};
+
+use crate::NodeError;
+
+/// The largest configuration file.
+const MAX_BYTES: u64 = 4 << 20;
+
+/// The text of a file; `None` if it does not exist.
+pub(crate) fn read(path: &Path) -> Result<Option<String>, NodeError> {
+    let mut bytes = vec![];
+    match std::fs::File::open(path).and_then(|file| file.take(MAX_BYTES + 1).read_to_end(&mut bytes)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(NodeError::io("read", path)(error)),
+        Ok(length) if length as u64 > MAX_BYTES => {
+            return Err(NodeError::parse(path, "it is larger than 4 MiB"));
+        }
+        Ok(_) => {}
+    }
+    match String::from_utf8(bytes) {
+        Ok(text) if !text.contains('\0') => Ok(Some(text.trim_start_matches('\u{feff}').to_owned())),
+        _ => Err(NodeError::parse(
+            path,
+            "it is not UTF-8 text; save it with the encoding UTF-8",
+        )),
+    }
+}
+
+/// The contents of a file in `conf/`, without its `version`.
+pub(crate) fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, NodeError> {
+    let Some(text) = read(path)? else {
+        return Ok(None);
+    };
+    FORMAT.check_toml(path, &text)?;
+    parse_toml(&text)
+        .map(Some)
+        .map_err(|error| NodeError::parse(path, error))
+}
+
+/// Changes `text`, whose contents are `old`, to have the contents `new`. New top-level keys are added in `order`.
+pub(crate) fn update(
+    text: &str,
+    old: &Table,
+    new: &Table,
+    order: &[&str],
+) -> Result<String, toml_edit::TomlError> {
+    let mut document: DocumentMut = text.parse()?;
+    update_table(document.as_table_mut(), old, new, order, false);
+    Ok(document.to_string())
+}
+
+fn update_table(target: &mut dyn TableLike, old: &Table, new: &Table, order: &[&str], inline: bool) {
+    for key in old.keys().filter(|key| !new.contains_key(*key)) {
+        target.remove(key);
+    }
+    let mut entries: Vec<_> = new
+        .iter()
+        .filter(|(key, value)| old.get(*key) != Some(value))
+        .collect();
+    entries.sort_by_key(|(key, _)| order.iter().position(|first| first == key).unwrap_or(usize::MAX));
+    for (key, value) in entries {
+        match (target.get_mut(key), old.get(key), value) {
+            (Some(item), Some(Value::Table(old)), Value::Table(new)) => {
+                let inline = item.is_inline_table();
+                if let Some(table) = item.as_table_like_mut() {
+                    update_table(table, old, new, &[], inline);
+                }
+            }
+            (Some(Item::Value(slot)), _, _) => {
+                // The decor is the comment at the end of the line.
+                let decor = slot.decor().clone();
+                *slot = inline_value(value);
+                *slot.decor_mut() = decor;
+            }
+            _ if inline => drop(target.insert(key, Item::Value(inline_value(value)))),
+            _ => drop(target.insert(key, item(value))),
+        }
+    }
+}
+
+fn item(value: &Value) -> Item {
+    let table = |contents: &Table| {
+        let mut table = toml_edit::Table::new();
+        table.set_implicit(!contents.is_empty());
+        update_table(&mut table, &Table::new(), contents, &["name"], false);
+        table
+    };
+    match value {
+        Value::Table(contents) => Item::Table(table(contents)),
+        Value::Array(items) if !items.is_empty() && items.iter().all(Value::is_table) => {
+            Item::ArrayOfTables(items.iter().filter_map(Value::as_table).map(table).collect())
+        }
+        _ => Item::Value(inline_value(value)),
+    }
+}
+
+fn inline_value(value: &Value) -> toml_edit::Value {
+    match value {
+        Value::String(text) => text.into(),
+        Value::Integer(number) => (*number).into(),
+        Value::Float(number) => (*number).into(),
+        Value::Boolean(flag) => (*flag).into(),
+        Value::Datetime(time) => (*time).into(),
+        Value::Array(items) => items.iter().map(inline_value).collect(),
+        Value::Table(table) => table
+            .iter()
+            .map(|(key, value)| (key.as_str(), inline_value(value)))
+            .collect(),
+    }
+}

@@ -1,0 +1,306 @@
+//! A spec in its data directory: processes, ports, URLs and paths.
+
+use std::fs;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Component, Path, PathBuf};
+
+use hearth_service::config::TlsConfig;
+
+use crate::cluster_file::ClusterFile;
+use crate::roles::{self, Port, Role, Scale};
+use crate::{NodeError, NodeSpec, SpecFile};
+
+/// A node: its spec and its data directory.
+#[derive(Clone, Debug)]
+pub struct Layout {
+    /// The data directory, as an absolute path.
+    pub data: PathBuf,
+    /// The spec.
+    pub spec: NodeSpec,
+    /// The machine's memory.
+    pub memory_mib: u64,
+    /// Leaves out the roles that release 0.1.0 did not have, to reproduce the files that it wrote.
+    pub(crate) first_release_only: bool,
+}
+
+/// One process of a node.
+#[derive(Clone, Debug)]
+pub struct Process {
+    /// Its name on this machine: that of its configuration file, certificate, log, pid file and data directory.
+    pub name: String,
+    /// Its name in logs and metrics, unique in the cluster.
+    pub cluster_name: String,
+    /// Its row of the role table.
+    pub role: &'static Role,
+    /// The node that it belongs to.
+    pub node: String,
+    /// The path in its certificate.
+    pub identity: String,
+    /// Its ports, in the order of [`Role::ports`].
+    pub ports: Vec<u16>,
+}
+
+impl Process {
+    /// The loopback address of its port number `index`.
+    #[must_use]
+    pub fn listen(&self, index: usize) -> Option<SocketAddr> {
+        self.ports
+            .get(index)
+            .map(|port| (Ipv4Addr::LOCALHOST, *port).into())
+    }
+}
+
+impl Layout {
+    /// A node that need not exist yet. Does not validate the spec.
+    ///
+    /// # Errors
+    /// When the path cannot be made absolute, or is not UTF-8.
+    pub fn new(data: &Path, spec: NodeSpec) -> Result<Self, NodeError> {
+        let mut absolute =
+            std::path::absolute(data).map_err(NodeError::io("use the data directory", data))?;
+        if absolute.components().any(|part| part == Component::ParentDir) {
+            absolute = absolute.canonicalize().unwrap_or(absolute);
+        }
+        if absolute.to_str().is_none() {
+            let reason = format!("`{}` is not UTF-8; choose another path", absolute.display());
+            return Err(NodeError::invalid("--data-dir", reason));
+        }
+        Ok(Self {
+            data: absolute.components().collect(),
+            spec,
+            memory_mib: machine_memory_mib(),
+            first_release_only: false,
+        })
+    }
+
+    /// Whether `hearth up`, `hearth cluster init` or `hearth join` has finished creating a node here.
+    #[must_use]
+    pub fn exists(data: &Path) -> bool {
+        ClusterFile::path(data).exists()
+    }
+
+    /// The node in a data directory. Infers the spec of one from release 0.1.0, and writes nothing.
+    ///
+    /// # Errors
+    /// When there is no node, or its spec is unreadable, invalid, or differs in a setting that cannot change.
+    pub fn load(data: &Path) -> Result<Self, NodeError> {
+        let created = ClusterFile::read(data)?.ok_or_else(|| NodeError::NotInitialized(data.to_owned()))?;
+        let Some(file) = SpecFile::read(&SpecFile::path(data))? else {
+            return Self::new(data, created.spec()?);
+        };
+        let spec = file.spec()?;
+        created.check_unchanged(&spec)?;
+        Self::new(data, spec)
+    }
+
+    /// Checks that the spec keeps the settings that the node was created with, if it exists.
+    ///
+    /// # Errors
+    /// [`NodeError::Immutable`].
+    pub fn check_unchanged(&self) -> Result<(), NodeError> {
+        ClusterFile::read(&self.data)?.map_or(Ok(()), |created| created.check_unchanged(&self.spec))
+    }
+
+    /// All processes, in the order of the role table.
+    #[must_use]
+    pub fn processes(&self) -> Vec<Process> {
+        let (spec, nodes) = (&self.spec, self.spec.node_names());
+        let mut roles = spec.active_roles();
+        roles.retain(|role| !self.first_release_only || role.is_in_first_release());
+        let mut all = vec![];
+        for role in roles {
+            let stride = u16::try_from(role.ports.len()).unwrap_or_default();
+            for (name, index) in spec.process_names(role).into_iter().zip(0_u16..) {
+                let node = match (role.scale, nodes.get(usize::from(index))) {
+                    (Scale::Nodes, Some(node)) => node.clone(),
+                    _ => spec.name.to_string(),
+                };
+                let cluster_name = match role.scale {
+                    Scale::One | Scale::Stores if spec.address.is_some() => format!("{name}-{node}"),
+                    _ => name.clone(),
+                };
+                all.push(Process {
+                    name,
+                    cluster_name,
+                    role,
+                    identity: role.identity_on(&node),
+                    node,
+                    ports: role
+                        .ports
+                        .iter()
+                        .map(|port| self.port(*port) + stride * index)
+                        .collect(),
+                });
+            }
+        }
+        all
+    }
+
+    /// The processes of one role.
+    #[must_use]
+    pub fn processes_of(&self, role: &str) -> Vec<Process> {
+        let mut all = self.processes();
+        all.retain(|process| process.role.name == role);
+        all
+    }
+
+    /// The process of this name.
+    #[must_use]
+    pub fn process(&self, name: &str) -> Option<Process> {
+        self.processes().into_iter().find(|process| process.name == name)
+    }
+
+    /// The number of a port on this node.
+    #[must_use]
+    pub fn port(&self, port: Port) -> u16 {
+        self.spec
+            .base_port
+            .map_or(port.standard, |base| base.saturating_add(port.offset))
+    }
+
+    /// The loopback URL of a port.
+    #[must_use]
+    pub fn url(&self, port: Port) -> String {
+        format!("https://127.0.0.1:{}", self.port(port))
+    }
+
+    /// `host:port` on this machine, then on each peer.
+    #[must_use]
+    pub fn endpoints(&self, port: Port) -> Vec<String> {
+        let peers = self.spec.peers.iter().map(|peer| peer.address);
+        let hosts = std::iter::once(Ipv4Addr::LOCALHOST.into()).chain(peers);
+        hosts
+            .map(|host| SocketAddr::new(host, self.port(port)).to_string())
+            .collect()
+    }
+
+    /// `host:port` of every Chainfire member, this machine's first.
+    #[must_use]
+    pub fn chainfire_endpoints(&self) -> Vec<String> {
+        if self.spec.address.is_some() {
+            return self.endpoints(roles::CHAINFIRE_CLIENT);
+        }
+        let members = self.processes_of("chainfire");
+        members
+            .iter()
+            .filter_map(|member| Some(member.listen(0)?.to_string()))
+            .collect()
+    }
+
+    /// `host:port` of every placement driver, this machine's first.
+    #[must_use]
+    pub fn placement_drivers(&self) -> Vec<String> {
+        self.endpoints(roles::FLAREDB_PD)
+    }
+
+    /// The URL under the cluster's public name, if it has one.
+    #[must_use]
+    pub fn public_url(&self) -> Option<String> {
+        let public = &self.spec.public;
+        let url = public
+            .url
+            .as_ref()
+            .map(|url| url.trim_end_matches('/').to_owned());
+        url.or_else(|| {
+            Some(format!(
+                "https://{}:{}",
+                public.name.as_ref()?,
+                self.port(roles::API)
+            ))
+        })
+    }
+
+    /// The issuer of user tokens.
+    #[must_use]
+    pub fn issuer(&self) -> String {
+        self.public_url().unwrap_or_else(|| self.internal_issuer())
+    }
+
+    /// The issuer without a public name.
+    #[must_use]
+    pub fn internal_issuer(&self) -> String {
+        self.spec.issuer.clone().unwrap_or_else(|| {
+            let host = self.spec.address.unwrap_or(Ipv4Addr::LOCALHOST.into());
+            format!("https://{}", SocketAddr::new(host, self.port(roles::AEGIS)))
+        })
+    }
+
+    /// The certificate that local tools use. A joined node has none for operators and uses its first process's.
+    #[must_use]
+    pub fn operator(&self) -> String {
+        let first = self.processes().into_iter().next().filter(|_| self.spec.joined);
+        first.map_or_else(|| "root".to_owned(), |process| process.name)
+    }
+
+    /// The certificate that local tools use for FlareDB.
+    #[must_use]
+    pub const fn database_operator(&self) -> &'static str {
+        if self.spec.joined { "flaredb-pd" } else { "root" }
+    }
+
+    /// The files of the certificate `name`.
+    #[must_use]
+    pub fn tls(&self, name: &str) -> TlsConfig {
+        TlsConfig {
+            ca: self.pki("ca.crt"),
+            cert: self.pki(&format!("{name}.crt")),
+            key: self.pki(&format!("{name}.key")),
+        }
+    }
+
+    /// A file in `pki/`.
+    #[must_use]
+    pub fn pki(&self, file: &str) -> PathBuf {
+        self.data.join("pki").join(file)
+    }
+
+    /// `conf/NAME.toml`.
+    #[must_use]
+    pub fn conf(&self, name: &str) -> PathBuf {
+        self.data.join(format!("conf/{name}.toml"))
+    }
+
+    /// The log of a process.
+    #[must_use]
+    pub fn log(&self, name: &str) -> PathBuf {
+        self.data.join(format!("log/{name}.log"))
+    }
+
+    /// The pid file of a process.
+    #[must_use]
+    pub fn pid_file(&self, name: &str) -> PathBuf {
+        self.data.join(format!("run/{name}.pid"))
+    }
+
+    /// The data directory of a process.
+    #[must_use]
+    pub fn state(&self, name: &str) -> PathBuf {
+        self.data.join(name)
+    }
+
+    /// The control socket of an agent or a guard.
+    #[must_use]
+    pub fn control_socket(&self, name: &str) -> PathBuf {
+        self.state(name).join("control.sock")
+    }
+
+    /// The image whose kernel agents test KVM with.
+    #[must_use]
+    pub fn probe_image(&self) -> PathBuf {
+        self.data.join("probe.qcow2")
+    }
+
+    /// The directory of shared volumes.
+    #[must_use]
+    pub fn shared(&self) -> PathBuf {
+        self.data.join("shared")
+    }
+}
+
+/// 4 GiB where the system does not report it.
+fn machine_memory_mib() -> u64 {
+    let text = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"));
+    let kib = total.and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok());
+    kib.map_or(4096, |kib| kib >> 10)
+}

@@ -1,0 +1,91 @@
+//! Differences between TOML tables. Tables are compared key by key; an array is one value.
+
+use toml::{Table, Value};
+
+/// The path of a key, from the top of the file.
+pub(crate) type Key = Vec<String>;
+
+/// A key that was set, or removed.
+pub(crate) type Change = (Key, Option<Value>);
+
+/// The changes that turn `old` into `new`.
+pub(crate) fn diff(old: &Table, new: &Table) -> Vec<Change> {
+    let removed = old.keys().filter(|key| !new.contains_key(*key));
+    let mut changes: Vec<Change> = removed.map(|key| (vec![key.clone()], None)).collect();
+    let empty = Table::new();
+    for (key, value) in new {
+        let inner = match (old.get(key), value) {
+            (Some(Value::Table(old)), Value::Table(new)) => diff(old, new),
+            (None, Value::Table(new)) if !new.is_empty() => diff(&empty, new),
+            (Some(old), new) if old == new => vec![],
+            _ => vec![(vec![], Some(value.clone()))],
+        };
+        changes.extend(
+            inner
+                .into_iter()
+                .map(|(rest, value)| ([vec![key.clone()], rest].concat(), value)),
+        );
+    }
+    changes
+}
+
+/// The changes that set every key of `table`.
+pub(crate) fn leaves(table: &Table) -> Vec<Change> {
+    diff(&Table::new(), table)
+}
+
+pub(crate) fn apply(table: &mut Table, changes: &[Change]) {
+    for (key, value) in changes {
+        put(table, key, value.as_ref());
+    }
+}
+
+pub(crate) fn put(table: &mut Table, key: &[String], value: Option<&Value>) {
+    match (key, value) {
+        ([], _) => {}
+        ([last], Some(Value::Table(new)))
+            if new.is_empty() && table.get(last).is_some_and(Value::is_table) => {}
+        ([last], Some(value)) => drop(table.insert(last.clone(), value.clone())),
+        ([last], None) => drop(table.remove(last)),
+        ([first, rest @ ..], _) => {
+            if value.is_some() && !table.get(first).is_some_and(Value::is_table) {
+                table.insert(first.clone(), Table::new().into());
+            }
+            if let Some(Value::Table(inner)) = table.get_mut(first) {
+                put(inner, rest, value);
+            }
+        }
+    }
+}
+
+pub(crate) fn get<'a>(table: &'a Table, key: &[String]) -> Option<&'a Value> {
+    let (first, rest) = key.split_first()?;
+    rest.iter()
+        .try_fold(table.get(first)?, |value, part| value.get(part))
+}
+
+/// Whether one key is the other or lies below it.
+pub(crate) fn overlap(a: &[String], b: &[String]) -> bool {
+    a.iter().zip(b).all(|(a, b)| a == b)
+}
+
+/// The TOML form of a JSON value, without its `null`s.
+pub(crate) fn from_json(value: serde_json::Value) -> Option<Value> {
+    use serde_json::Value as Json;
+    Some(match value {
+        Json::Null => return None,
+        Json::Bool(flag) => flag.into(),
+        Json::Number(number) => number
+            .as_i64()
+            .map(Value::from)
+            .or_else(|| number.as_f64().map(Value::from))?,
+        Json::String(text) => text.into(),
+        Json::Array(items) => Value::Array(items.into_iter().filter_map(from_json).collect()),
+        Json::Object(fields) => Value::Table(
+            fields
+                .into_iter()
+                .filter_map(|(key, value)| Some((key, from_json(value)?)))
+                .collect(),
+        ),
+    })
+}

@@ -1,0 +1,126 @@
+//! What the supervisor starts: the spec's processes, and any that `conf/processes.toml` adds or changes.
+
+use std::path::{Path, PathBuf};
+
+use hearth_service::config::TlsConfig;
+use serde::{Deserialize, Serialize};
+
+use crate::{Layout, NodeError, document};
+
+/// The supervisor reloads its plan when this file in the data directory appears, and then removes it.
+pub const RELOAD_FILE: &str = "run/reload";
+/// A copy of the pid file of a supervisor that follows the node spec; that of release 0.1.0 does not write it.
+pub const FOLLOWS_SPEC_FILE: &str = "run/supervisor.follows-spec";
+
+/// The contents of `conf/processes.toml`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Plan {
+    /// The certificate for readiness probes.
+    pub tls: TlsConfig,
+    /// The processes.
+    pub process: Vec<Entry>,
+}
+
+/// One process of a plan.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Entry {
+    /// Name of its log and pid files.
+    pub name: String,
+    /// Its arguments.
+    pub args: Vec<String>,
+    /// Lower stages start, and become ready, first.
+    pub stage: u32,
+    /// Its readiness probe: `http(s)://ADDRESS/PATH` (returns 200) or `unix:PATH` (accepts a connection).
+    pub ready: String,
+    /// The program, such as dnsmasq. Default: `hearthd`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub program: Option<PathBuf>,
+}
+
+impl Plan {
+    /// Reads `conf/processes.toml`, which lists no role that is newer than release 0.1.0.
+    ///
+    /// # Errors
+    /// When it is missing, malformed or from a newer build.
+    pub fn read(data: &Path) -> Result<Self, NodeError> {
+        document::load(&data.join("conf/processes.toml"))?
+            .ok_or_else(|| NodeError::NotInitialized(data.to_owned()))
+    }
+
+    /// Brings a node's files up to date and returns its full plan. A directory without a node has only its
+    /// `conf/processes.toml`.
+    ///
+    /// # Errors
+    /// As [`Layout::load`] and [`Layout::sync`].
+    pub fn prepare(data: &Path) -> Result<Self, NodeError> {
+        if !Layout::exists(data) {
+            return Self::read(data);
+        }
+        let layout = Layout::load(data)?;
+        layout.sync()?;
+        let mut plan = Self::read(data)?;
+        plan.add_missing(Self::derive(&layout).process);
+        Ok(plan)
+    }
+
+    pub(crate) fn derive(layout: &Layout) -> Self {
+        let entries = layout.processes().into_iter().map(|process| {
+            // `--config`, not `--node`: the supervisor may have to roll back to a release without the latter.
+            let config = layout.conf(&process.name).display().to_string();
+            Entry {
+                args: [process.role.name, "--config", &config, "--own-session"]
+                    .map(str::to_owned)
+                    .into(),
+                stage: process.role.stage,
+                ready: match process.listen(0) {
+                    Some(address) => format!("https://{address}/readyz"),
+                    None => format!("unix:{}", layout.control_socket(&process.name).display()),
+                },
+                program: None,
+                name: process.name,
+            }
+        });
+        Self {
+            tls: layout.tls(&layout.operator()),
+            process: entries.collect(),
+        }
+    }
+
+    /// This plan, last generated as `old`, with the changes from `old` to `new` wherever it was not edited.
+    pub(crate) fn rebased(mut self, old: &Self, new: &Self) -> Self {
+        if self.tls == old.tls {
+            self.tls = new.tls.clone();
+        }
+        self.process
+            .retain_mut(|entry| match (old.entry(&entry.name), new.entry(&entry.name)) {
+                (Some(_), None) => false,
+                (Some(old), Some(new)) if entry == old => {
+                    new.clone_into(entry);
+                    true
+                }
+                _ => true,
+            });
+        self.add_missing(new.process.clone());
+        self
+    }
+
+    /// The process of this name.
+    #[must_use]
+    pub fn entry(&self, name: &str) -> Option<&Entry> {
+        self.process.iter().find(|entry| entry.name == name)
+    }
+
+    fn add_missing(&mut self, mut entries: Vec<Entry>) {
+        entries.retain(|entry| self.entry(&entry.name).is_none());
+        self.process.extend(entries);
+    }
+}
+
+/// Whether the supervisor that was started last follows the node spec.
+#[must_use]
+pub fn supervisor_follows_spec(data: &Path) -> bool {
+    let read = |file| std::fs::read(data.join(file)).ok();
+    read(FOLLOWS_SPEC_FILE).is_some_and(|copy| Some(copy) == read("run/supervisor.pid"))
+}

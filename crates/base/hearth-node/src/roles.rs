@@ -1,0 +1,538 @@
+//! The role table: every kind of process that a node can run, and the settings that each derives from the spec.
+//!
+//! To add a role, add a row here and an arm in `bin/hearthd/src/roles.rs`. Certificates, Chainfire's access rules, the
+//! start order, `hearthd`'s subcommands, `hearth status` and metrics collection all follow from the row.
+
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::str::FromStr;
+
+use ipnet::Ipv4Net;
+use serde::de::IntoDeserializer;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::{Layout, NodeSpec, Process};
+
+/// What a spec selects. A set names a purpose, so an upgraded node also runs the roles that a new build adds to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RoleSet {
+    /// All cluster services.
+    ControlPlane,
+    /// Runs VMs.
+    Compute,
+    /// Chainfire alone.
+    Store,
+    /// FlashDNS.
+    Dns,
+    /// FlareDB and its REST gateway.
+    Database,
+    /// Aegis.
+    Identity,
+}
+
+impl RoleSet {
+    /// The name in the spec.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::ControlPlane => "control-plane",
+            Self::Compute => "compute",
+            Self::Store => "store",
+            Self::Dns => "dns",
+            Self::Database => "database",
+            Self::Identity => "identity",
+        }
+    }
+}
+
+impl fmt::Display for RoleSet {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+impl FromStr for RoleSet {
+    type Err = serde::de::value::Error;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        Self::deserialize(text.into_deserializer())
+    }
+}
+
+/// A port of a role.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Port {
+    /// The standard port.
+    pub standard: u16,
+    /// Its distance from the spec's `base_port`, where that is set.
+    pub offset: u16,
+}
+
+impl Port {
+    const fn new(standard: u16, offset: u16) -> Self {
+        Self { standard, offset }
+    }
+}
+
+/// Chainfire's client port.
+pub const CHAINFIRE_CLIENT: Port = Port::new(2379, 0);
+/// Chainfire's Raft port.
+pub const CHAINFIRE_PEER: Port = Port::new(2380, 1);
+/// The one address of all REST APIs.
+pub const API: Port = Port::new(8440, 8);
+/// FlareDB's REST gateway.
+pub const FLAREDB_GATEWAY: Port = Port::new(8448, 9);
+/// Aegis.
+pub const AEGIS: Port = Port::new(8443, 10);
+/// PlasmaVMC.
+pub const PLASMAVMC: Port = Port::new(8444, 11);
+/// DNS over UDP and TCP.
+pub const DNS: Port = Port::new(5300, 12);
+/// FlashDNS's REST API.
+pub const FLASHDNS_API: Port = Port::new(8081, 13);
+/// FlareDB's placement driver.
+pub const FLAREDB_PD: Port = Port::new(2389, 14);
+/// The first FlareDB store.
+pub const FLAREDB_STORE: Port = Port::new(20160, 15);
+/// The metrics collector.
+pub const METRICS: Port = Port::new(8447, 18);
+/// Kindling.
+pub const KINDLING: Port = Port::new(8445, 19);
+
+/// How many processes of a role a machine runs, and their names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scale {
+    /// One, named like the role.
+    One,
+    /// `local_members` of them: `ROLE-1`..., or `ROLE-NODE` on a node with an address.
+    Members,
+    /// `local_members` of them: `TABLE-1`...
+    Stores,
+    /// One for each local node: `ROLE-NODE`.
+    Nodes,
+}
+
+/// What a role's identity may do in Chainfire.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StoreAccess {
+    /// Nothing; it is not a Chainfire client.
+    None,
+    /// Everything.
+    Full,
+    /// The keys of its own node.
+    Node,
+    /// The keys below these prefixes.
+    Prefixes {
+        /// It may read and write these.
+        write: &'static [&'static str],
+        /// It may only read these.
+        read: &'static [&'static str],
+    },
+}
+
+/// A row of the role table.
+#[derive(Debug)]
+pub struct Role {
+    /// The subcommand of `hearthd`.
+    pub name: &'static str,
+    /// Its help text.
+    pub about: &'static str,
+    /// The role's own table in its configuration file.
+    pub table: &'static str,
+    /// The path in its certificate. [`NODE_IDENTITY`] stands for the node's own.
+    pub identity: &'static str,
+    /// The role sets that select it.
+    pub sets: &'static [RoleSet],
+    /// A further condition for being selected.
+    pub when: fn(&NodeSpec) -> bool,
+    /// The roles that must run on the same node.
+    pub needs: &'static [&'static str],
+    /// Lower stages start, and become ready, first.
+    pub stage: u32,
+    /// How many processes it has.
+    pub scale: Scale,
+    /// Its ports. The first serves `/readyz` and `/metrics` over TLS; a role without any has a control socket.
+    pub ports: &'static [Port],
+    /// Whether its TLS ports are also opened on the node's address.
+    pub exposed: bool,
+    /// Whether its certificate carries the cluster's public name.
+    pub public: bool,
+    /// Its permissions in Chainfire.
+    pub store: StoreAccess,
+    /// The contents of its own table; `null` omits a key.
+    pub settings: fn(&Layout, &Process) -> Value,
+    /// Derived keys that release 0.1.0 does not know. They take effect but are not written to `conf/NAME.toml`.
+    pub newer_keys: &'static [&'static str],
+}
+
+/// The identity of roles that act for their node.
+pub const NODE_IDENTITY: &str = "node/NODE";
+/// The first rows of the table are the roles of release 0.1.0.
+const FIRST_RELEASE_ROLES: usize = 11;
+const POLICY: &str = "/aegis/v1/public/";
+/// Memory that guests never get when several nodes share a machine, in MiB.
+const RESERVE_MIB: u64 = 1536;
+
+/// What most rows have in common.
+const SERVICE: Role = Role {
+    name: "",
+    about: "",
+    table: "",
+    identity: "",
+    sets: &[RoleSet::ControlPlane],
+    when: |_| true,
+    needs: &["chainfire", "aegis"],
+    stage: 3,
+    scale: Scale::One,
+    ports: &[],
+    exposed: true,
+    public: false,
+    store: StoreAccess::None,
+    settings: |_, _| json!({}),
+    newer_keys: &[],
+};
+
+/// All roles. Append new ones: Kindling's stored join records depend on this order.
+pub static ROLES: &[Role] = &[
+    Role {
+        name: "chainfire",
+        about: "Run a Chainfire member",
+        table: "chainfire",
+        identity: "service/chainfire",
+        sets: &[RoleSet::ControlPlane, RoleSet::Store],
+        needs: &[],
+        stage: 1,
+        scale: Scale::Members,
+        ports: &[CHAINFIRE_CLIENT, CHAINFIRE_PEER],
+        store: StoreAccess::Full,
+        settings: chainfire,
+        ..SERVICE
+    },
+    Role {
+        name: "aegis",
+        about: "Run Aegis: sign-in, permissions and certificates",
+        table: "aegis",
+        identity: "service/aegis",
+        sets: &[RoleSet::ControlPlane, RoleSet::Identity],
+        needs: &["chainfire"],
+        stage: 2,
+        ports: &[AEGIS],
+        store: StoreAccess::Prefixes {
+            write: &["/aegis/"],
+            read: &[],
+        },
+        settings: aegis,
+        ..SERVICE
+    },
+    Role {
+        name: "flashdns",
+        about: "Run the DNS server",
+        table: "flashdns",
+        identity: "service/flashdns",
+        sets: &[RoleSet::ControlPlane, RoleSet::Dns],
+        ports: &[FLASHDNS_API, DNS],
+        store: StoreAccess::Prefixes {
+            write: &["/flashdns/"],
+            read: &[POLICY, "/plasmavmc/v1/names/"],
+        },
+        settings: flashdns,
+        ..SERVICE
+    },
+    Role {
+        name: "plasmavmc",
+        about: "Run PlasmaVMC's control plane",
+        table: "plasmavmc",
+        identity: "service/plasmavmc",
+        ports: &[PLASMAVMC],
+        store: StoreAccess::Prefixes {
+            write: &["/plasmavmc/"],
+            read: &[POLICY],
+        },
+        settings: plasmavmc,
+        ..SERVICE
+    },
+    Role {
+        name: "kindling",
+        about: "Run Kindling, which joins and removes machines",
+        table: "kindling",
+        identity: "service/kindling",
+        when: |spec| spec.address.is_some(),
+        ports: &[KINDLING],
+        store: StoreAccess::Prefixes {
+            write: &["/kindling/"],
+            read: &[POLICY],
+        },
+        settings: kindling,
+        ..SERVICE
+    },
+    Role {
+        name: "flaredb-pd",
+        about: "Run FlareDB's placement driver",
+        table: "flaredb_pd",
+        identity: "service/flaredb-pd",
+        sets: &[RoleSet::ControlPlane, RoleSet::Database],
+        stage: 2,
+        ports: &[FLAREDB_PD],
+        store: StoreAccess::Prefixes {
+            write: &["/flaredb/"],
+            read: &[],
+        },
+        settings: flaredb_pd,
+        ..SERVICE
+    },
+    Role {
+        name: "flaredb-server",
+        about: "Run a FlareDB store",
+        table: "flaredb",
+        identity: "service/flaredb",
+        sets: &[RoleSet::ControlPlane, RoleSet::Database],
+        needs: &["flaredb-pd"],
+        scale: Scale::Stores,
+        ports: &[FLAREDB_STORE],
+        settings: flaredb_server,
+        ..SERVICE
+    },
+    Role {
+        name: "flaredb-gateway",
+        about: "Run FlareDB's REST gateway",
+        table: "flaredb_gateway",
+        identity: "service/flaredb-gateway",
+        sets: &[RoleSet::ControlPlane, RoleSet::Database],
+        needs: &["flaredb-server"],
+        ports: &[FLAREDB_GATEWAY],
+        store: StoreAccess::Prefixes {
+            write: &["/flaredb/v1/requests/"],
+            read: &[POLICY],
+        },
+        settings: flaredb_gateway,
+        ..SERVICE
+    },
+    Role {
+        name: "metrics",
+        about: "Run the metrics collector",
+        table: "metrics",
+        identity: "service/metrics",
+        needs: &["flaredb-server"],
+        stage: 4,
+        ports: &[METRICS],
+        exposed: false,
+        settings: metrics,
+        ..SERVICE
+    },
+    Role {
+        name: "guard",
+        about: "Run a node's fencing agent, which stops HA guests when the node loses its lease",
+        table: "guard",
+        identity: NODE_IDENTITY,
+        sets: &[RoleSet::Compute],
+        needs: &[],
+        // The guard starts before the agent and stops after it.
+        stage: 4,
+        scale: Scale::Nodes,
+        exposed: false,
+        store: StoreAccess::Node,
+        settings: guard,
+        ..SERVICE
+    },
+    Role {
+        name: "agent",
+        about: "Run a node's agent, which runs its VMs",
+        table: "agent",
+        identity: NODE_IDENTITY,
+        sets: &[RoleSet::Compute],
+        needs: &["guard"],
+        stage: 5,
+        scale: Scale::Nodes,
+        exposed: false,
+        store: StoreAccess::Node,
+        settings: agent,
+        ..SERVICE
+    },
+];
+
+/// The role of this name.
+#[must_use]
+pub fn find(name: &str) -> Option<&'static Role> {
+    ROLES.iter().find(|role| role.name == name)
+}
+
+impl Role {
+    /// The path in the certificate of this role's process on `node`.
+    #[must_use]
+    pub fn identity_on(&self, node: &str) -> String {
+        self.identity.replace("NODE", node)
+    }
+
+    /// Whether release 0.1.0 can run it.
+    #[must_use]
+    pub fn is_in_first_release(&self) -> bool {
+        ROLES
+            .iter()
+            .take(FIRST_RELEASE_ROLES)
+            .any(|role| role.name == self.name)
+    }
+}
+
+fn chainfire(layout: &Layout, process: &Process) -> Value {
+    let spec = &layout.spec;
+    let member = |name: &str, address: IpAddr, index: u16| {
+        let at = |port: Port| SocketAddr::new(address, layout.port(port) + 2 * index);
+        json!({ "name": name, "client": at(CHAINFIRE_CLIENT), "peer": at(CHAINFIRE_PEER) })
+    };
+    let address = spec.address.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
+    let local = spec.process_names(process.role);
+    let local = local
+        .iter()
+        .zip(0..)
+        .map(|(name, index)| member(name, address, index));
+    // The cluster's id is derived from the first node's list, which therefore names only its own members.
+    let peers = spec.peers.iter().filter(|_| spec.joined);
+    let peers = peers.map(|peer| member(&format!("chainfire-{}", peer.name), peer.address, 0));
+    json!({
+        "member": process.name,
+        "cluster": "hearth",
+        "listen_client": process.listen(0),
+        "listen_peer": process.listen(1),
+        "plaintext_loopback": true,
+        "initial_cluster_state": spec.joined.then_some("existing"),
+        "members": local.chain(peers).collect::<Vec<_>>(),
+    })
+}
+
+fn aegis(layout: &Layout, process: &Process) -> Value {
+    json!({
+        "listen": process.listen(0),
+        "public_url": layout.issuer(),
+        "domain": layout.spec.domain,
+        "ca_key": layout.pki("ca.key"),
+        "bootstrap_token_file": layout.pki("bootstrap.token"),
+        "seal_key_file": layout.pki("seal.key"),
+        "audit_pd": layout.spec.runs("flaredb-pd").then(|| layout.placement_drivers()),
+    })
+}
+
+fn flashdns(layout: &Layout, process: &Process) -> Value {
+    let spec = &layout.spec;
+    let outside = spec
+        .address
+        .map(|address| SocketAddr::new(address, layout.port(DNS)));
+    // Reverse zones end at octet boundaries.
+    let zones = |network: Ipv4Net| {
+        network
+            .subnets(network.prefix_len().next_multiple_of(8))
+            .into_iter()
+            .flatten()
+    };
+    let networks = [spec.networks.routed, spec.networks.user];
+    json!({
+        "listen_dns": process.listen(1).into_iter().chain(outside).collect::<Vec<_>>(),
+        "listen_api": process.listen(0),
+        "domain": spec.domain,
+        "reverse_networks": networks.into_iter().flat_map(zones).map(|zone| zone.to_string()).collect::<Vec<_>>(),
+        "aegis_url": layout.issuer(),
+        "seal_key_file": layout.pki("dns-seal.key"),
+        // Guests send all queries through their node's agent, which asks on loopback.
+        "forward": { "networks": ["127.0.0.0/8"] },
+    })
+}
+
+fn plasmavmc(layout: &Layout, process: &Process) -> Value {
+    json!({
+        "listen": process.listen(0),
+        "domain": layout.spec.domain,
+        "routed_network": layout.spec.networks.routed.to_string(),
+        "user_network": layout.spec.networks.user.to_string(),
+        "aegis_url": layout.issuer(),
+    })
+}
+
+fn kindling(layout: &Layout, process: &Process) -> Value {
+    json!({
+        "node": process.node,
+        "listen": process.listen(0),
+        "domain": layout.spec.domain,
+        "aegis_url": layout.issuer(),
+        "sign_at": layout.url(AEGIS),
+        "seal_key_file": layout.pki("seal.key"),
+        "dns_seal_key_file": layout.pki("dns-seal.key"),
+    })
+}
+
+fn flaredb_pd(layout: &Layout, process: &Process) -> Value {
+    // A cluster of machines starts with one store and reaches three replicas when the third machine joins.
+    let grows = layout.spec.address.is_some();
+    json!({
+        "name": process.cluster_name,
+        "listen": process.listen(0),
+        "replicas": if grows { 3 } else { layout.spec.local_members },
+        "first_stores": grows.then_some(1),
+        "plaintext_loopback": true,
+    })
+}
+
+fn flaredb_server(layout: &Layout, process: &Process) -> Value {
+    json!({
+        "store": process.cluster_name,
+        "listen": process.listen(0),
+        "pd": layout.placement_drivers(),
+        "plaintext_loopback": true,
+    })
+}
+
+fn flaredb_gateway(layout: &Layout, process: &Process) -> Value {
+    json!({
+        "listen": process.listen(0),
+        "pd": layout.placement_drivers(),
+        "aegis_url": layout.issuer(),
+        "domain": layout.spec.domain,
+    })
+}
+
+fn metrics(layout: &Layout, process: &Process) -> Value {
+    let others = layout
+        .processes()
+        .into_iter()
+        .filter(|other| other.name != process.name);
+    let scrape = others
+        .filter_map(|other| Some(json!({ "process": other.cluster_name, "address": other.listen(0)? })));
+    json!({
+        "listen": process.listen(0),
+        "pd": layout.placement_drivers(),
+        "scrape": scrape.collect::<Vec<_>>(),
+    })
+}
+
+fn guard(layout: &Layout, process: &Process) -> Value {
+    json!({
+        "node": process.node,
+        "agent_data_dir": layout.state(&format!("agent-{}", process.node)),
+    })
+}
+
+fn agent(layout: &Layout, process: &Process) -> Value {
+    let spec = &layout.spec;
+    // Nodes on one machine split its memory; CPUs are time-shared anyway.
+    let memory_mib = match spec.local_nodes {
+        0 | 1 => 0,
+        nodes => layout.memory_mib.saturating_sub(RESERVE_MIB).max(512) / u64::from(nodes),
+    };
+    let guests = spec.networks.routed;
+    json!({
+        "node": process.node,
+        "hubs": layout.endpoints(PLASMAVMC),
+        "network": "auto",
+        "accelerator": "auto",
+        "resolver": SocketAddr::from((Ipv4Addr::LOCALHOST, layout.port(DNS))),
+        "vcpus": 0,
+        "memory_mib": memory_mib,
+        "probe_image": layout.probe_image(),
+        "verdict_dir": layout.data.join("accelerator"),
+        "guard_dir": layout.state(&format!("guard-{}", process.node)),
+        "shared_dir": layout.shared(),
+        "lan": spec.address.map(|address| {
+            json!({ "address": address, "guests": guests.network(), "guests_prefix": guests.prefix_len() })
+        }),
+    })
+}

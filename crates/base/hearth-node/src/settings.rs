@@ -1,0 +1,214 @@
+//! The configuration of one process: derived settings, then the spec's overrides, then edits in its file.
+//!
+//! `conf/NAME.toml` is a complete file that release 0.1.0 can read. `conf/.generated/NAME.toml` is what that file
+//! would be without edits, so the difference between the two is what the operator changed.
+
+use std::path::PathBuf;
+
+use serde::Serialize;
+use serde_json::json;
+use toml::{Table, Value};
+
+use crate::cluster_file::ClusterFile;
+use crate::merge::{self, Change, Key};
+use crate::roles::{self, StoreAccess};
+use crate::spec::ALL;
+use crate::{Layout, NodeError, Process, document};
+
+/// The tables that roles share, in the order of a file. Any other key of an override belongs to the role's own table.
+pub(crate) const SHARED_TABLES: [&str; 3] = ["service", "tls", "chainfire_client"];
+
+/// Where a setting comes from, in ascending precedence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Source {
+    /// Derived from the spec.
+    Derived,
+    /// `[overrides]` in the spec.
+    Override,
+    /// An edit in `conf/NAME.toml`.
+    FileEdit,
+}
+
+/// One setting of a process.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct Setting {
+    /// The key as `hearth config set` takes it, such as `agent-node01.vcpus`.
+    pub key: String,
+    /// `None` when an edit removed it.
+    pub value: Option<Value>,
+    /// What decided the value.
+    pub source: Source,
+}
+
+impl Layout {
+    /// The configuration that a process runs with.
+    ///
+    /// # Errors
+    /// When its file in `conf/` is unreadable, malformed or from a newer build.
+    pub fn config(&self, process: &Process) -> Result<Table, NodeError> {
+        let _lock = self.lock(false)?;
+        let mut config = self.config_from_spec(process);
+        merge::apply(&mut config, &self.edits(process)?);
+        Ok(config)
+    }
+
+    /// The same without the edits in its file.
+    #[must_use]
+    pub fn config_from_spec(&self, process: &Process) -> Table {
+        let mut config = self.derived(process);
+        merge::apply(&mut config, &self.overrides(process));
+        config
+    }
+
+    /// The settings of [`Layout::config`], each with its source.
+    ///
+    /// # Errors
+    /// As [`Layout::config`].
+    pub fn settings(&self, process: &Process) -> Result<Vec<Setting>, NodeError> {
+        let (overrides, edits) = (self.overrides(process), self.edits(process)?);
+        let touches =
+            |changes: &[Change], key: &Key| changes.iter().any(|(changed, _)| merge::overlap(changed, key));
+        let removed = edits.iter().filter(|(_, value)| value.is_none()).cloned();
+        let all = merge::leaves(&self.config(process)?).into_iter().chain(removed);
+        let setting = |(key, value): Change| {
+            let source = match (touches(&edits, &key), touches(&overrides, &key)) {
+                (true, _) => Source::FileEdit,
+                (false, true) => Source::Override,
+                (false, false) => Source::Derived,
+            };
+            Setting {
+                key: dotted(process, &key),
+                value,
+                source,
+            }
+        };
+        Ok(all.map(setting).collect())
+    }
+
+    /// The keys that differ between two results of [`Layout::config_from_spec`] but are hidden by an edit.
+    ///
+    /// # Errors
+    /// As [`Layout::config`].
+    pub fn hidden_changes(
+        &self,
+        process: &Process,
+        old: &Table,
+        new: &Table,
+    ) -> Result<Vec<String>, NodeError> {
+        let edits = self.edits(process)?;
+        let mut changes = merge::diff(old, new);
+        changes.retain(|(key, _)| edits.iter().any(|(edited, _)| merge::overlap(edited, key)));
+        Ok(changes.iter().map(|(key, _)| dotted(process, key)).collect())
+    }
+
+    fn derived(&self, process: &Process) -> Table {
+        let role = process.role;
+        // Aegis renews its own certificate; without Aegis, `hearth up` renews them.
+        let renews = role.name != "aegis" && (self.spec.joined || self.spec.runs("aegis"));
+        let is_client = matches!(role.store, StoreAccess::Node | StoreAccess::Prefixes { .. });
+        let config = json!({
+            "service": {
+                "name": process.cluster_name,
+                "data_dir": self.state(&process.name),
+                "log_level": "info",
+                "shutdown_grace_s": 10,
+                "renew_certificate_at": renews.then(|| self.url(roles::AEGIS)),
+                "address": self.spec.address.filter(|_| role.exposed),
+            },
+            "tls": self.tls(&process.name),
+            "chainfire_client": is_client.then(|| json!({ "endpoints": self.chainfire_endpoints() })),
+            role.table: (role.settings)(self, process),
+        });
+        match merge::from_json(config) {
+            Some(Value::Table(table)) => table,
+            _ => Table::new(),
+        }
+    }
+
+    fn overrides(&self, process: &Process) -> Vec<Change> {
+        let mut changes = vec![];
+        for target in [ALL, process.role.name, &process.name] {
+            for (key, value) in self
+                .spec
+                .overrides
+                .get(target)
+                .map(merge::leaves)
+                .unwrap_or_default()
+            {
+                changes.extend(file_key(process, target, &key).map(|key| (key, value)));
+            }
+        }
+        changes
+    }
+
+    /// The contents of `conf/NAME.toml` without edits: the derived keys that release 0.1.0 knows, with their
+    /// effective values.
+    pub(crate) fn generated(&self, process: &Process) -> Table {
+        let (mut table, effective) = (self.derived(process), self.config_from_spec(process));
+        for key in process.role.newer_keys {
+            merge::put(
+                &mut table,
+                &[process.role.table.to_owned(), (*key).to_owned()],
+                None,
+            );
+        }
+        for (key, _) in merge::leaves(&table) {
+            merge::put(&mut table, &key, merge::get(&effective, &key));
+        }
+        table
+    }
+
+    pub(crate) fn baseline_path(&self, name: &str) -> PathBuf {
+        self.data.join(format!("conf/.generated/{name}.toml"))
+    }
+
+    /// What release 0.1.0 derived from this directory's `cluster.toml`.
+    pub(crate) fn first_release(&self) -> Result<Option<Self>, NodeError> {
+        let Some(created) = ClusterFile::read(&self.data)? else {
+            return Ok(None);
+        };
+        Ok(Some(Self {
+            spec: created.spec()?,
+            first_release_only: true,
+            ..self.clone()
+        }))
+    }
+
+    /// What the operator changed in `conf/NAME.toml` since it was last generated.
+    pub(crate) fn edits(&self, process: &Process) -> Result<Vec<Change>, NodeError> {
+        let Some(current) = document::load::<Table>(&self.conf(&process.name))? else {
+            return Ok(vec![]);
+        };
+        let baseline = match document::load(&self.baseline_path(&process.name))? {
+            Some(baseline) => baseline,
+            None => {
+                let old = self.first_release()?;
+                let old = old.and_then(|old| Some(old.generated(&old.process(&process.name)?)));
+                old.unwrap_or_else(|| self.generated(process))
+            }
+        };
+        Ok(merge::diff(&baseline, &current))
+    }
+}
+
+/// A key in a process's file, as `hearth config set` takes it.
+fn dotted(process: &Process, key: &[String]) -> String {
+    let is_own = key.first().is_some_and(|table| table == process.role.table);
+    key.iter()
+        .skip(usize::from(is_own))
+        .fold(process.name.clone(), |dotted, part| format!("{dotted}.{part}"))
+}
+
+/// The key in a process's file that the override `target.key` stands for, if it applies to that process.
+pub(crate) fn file_key(process: &Process, target: &str, key: &[String]) -> Option<Key> {
+    let first = key.first()?.as_str();
+    let has_no_client = matches!(process.role.store, StoreAccess::None | StoreAccess::Full);
+    if ![ALL, process.role.name, &process.name].contains(&target)
+        || (target == ALL && first == "chainfire_client" && has_no_client)
+    {
+        return None;
+    }
+    let own = (!SHARED_TABLES.contains(&first)).then(|| process.role.table.to_owned());
+    Some(own.into_iter().chain(key.iter().cloned()).collect())
+}

@@ -1,0 +1,458 @@
+//! The node spec and its rules.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::PathBuf;
+
+use hearth_types::Name;
+use ipnet::{IpNet, Ipv4Net};
+use serde::{Deserialize, Serialize};
+use toml::Table;
+use url::Url;
+
+use crate::NodeError;
+use crate::roles::{self, ROLES, Role, RoleSet, Scale};
+
+/// The most nodes that one machine simulates.
+pub const MAX_LOCAL_NODES: u32 = 16;
+/// The ports of further members would collide with those of other roles.
+const MAX_LOCAL_MEMBERS: u32 = 3;
+/// The target of overrides that apply to every process.
+pub(crate) const ALL: &str = "all";
+
+/// Everything that is particular to one node: the contents of `conf/node.toml`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NodeSpec {
+    /// Name of the node. Cannot be changed.
+    pub name: Name,
+    /// DNS domain of the cluster, and the trust domain of its certificates. Cannot be changed.
+    #[serde(default = "default_domain")]
+    pub domain: String,
+    /// Address at which other machines reach this one. Without it, everything listens on loopback only. Cannot be changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address: Option<IpAddr>,
+    /// What the node runs: any of `control-plane`, `compute`, `store`, `dns`, `database` and `identity`.
+    #[serde(default = "default_roles")]
+    pub roles: Vec<RoleSet>,
+    /// Whether the node joined an existing cluster. Such a node has no CA key. Cannot be changed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub joined: bool,
+    /// Issuer of user tokens while `[public]` sets none. Default: the URL of this node's Aegis.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub issuer: Option<String>,
+    /// Number of nodes to simulate on this machine, 1 to 16. Their names count up from `name`. Cannot be changed.
+    #[serde(default = "one")]
+    pub local_nodes: u32,
+    /// Number of Chainfire members and FlareDB stores on this machine, 1 to 3. Cannot be changed.
+    #[serde(default = "one")]
+    pub local_members: u32,
+    /// Use consecutive ports from this one instead of the standard ports. Cannot be changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub base_port: Option<u16>,
+    /// Address ranges of guests. Use the same on all nodes.
+    #[serde(default)]
+    pub networks: Networks,
+    /// The cluster's public name. Use the same on all nodes.
+    #[serde(default, skip_serializing_if = "Public::is_unset")]
+    pub public: Public,
+    /// The other control-plane nodes that this node's processes connect to.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub peers: Vec<Peer>,
+    /// Settings that replace derived ones, by role name, process name or `all`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub overrides: BTreeMap<String, Table>,
+}
+
+/// Another control-plane node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Peer {
+    /// Its node name.
+    pub name: Name,
+    /// Its address.
+    pub address: IpAddr,
+}
+
+/// The `[networks]` table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Networks {
+    /// Guests on the routed network, /8 to /24.
+    #[serde(with = "cidr")]
+    pub routed: Ipv4Net,
+    /// Loopback addresses of guests with user-mode networking, /16 to /24 within 127.0.0.0/8.
+    #[serde(with = "cidr")]
+    pub user: Ipv4Net,
+}
+
+mod cidr {
+    use ipnet::Ipv4Net;
+    use serde::de::Error;
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(network: &Ipv4Net, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(network)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Ipv4Net, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        text.parse()
+            .map_err(|_| Error::custom(format!("`{text}` is not an IPv4 network such as 10.77.0.0/16")))
+    }
+}
+
+impl Default for Networks {
+    fn default() -> Self {
+        Self {
+            routed: Ipv4Net::new_assert(Ipv4Addr::new(10, 77, 0, 0), 16),
+            user: Ipv4Net::new_assert(Ipv4Addr::new(127, 77, 0, 0), 16),
+        }
+    }
+}
+
+/// The `[public]` table.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Public {
+    /// DNS name that resolves to the control-plane nodes. The token issuer becomes `https://NAME:8440`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// URL that clients use when a reverse proxy is in front of the cluster. It becomes the token issuer.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub url: Option<String>,
+    /// Your own certificate chain for the name (PEM). Default: a certificate from the cluster CA.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub certificate: Option<PathBuf>,
+    /// Private key of `certificate` (PEM).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key: Option<PathBuf>,
+    /// Addresses or networks of reverse proxies whose forwarded client addresses are trusted.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub trusted_proxies: Vec<String>,
+}
+
+fn default_domain() -> String {
+    "hearth.internal".to_owned()
+}
+
+fn default_roles() -> Vec<RoleSet> {
+    vec![RoleSet::ControlPlane, RoleSet::Compute]
+}
+
+const fn one() -> u32 {
+    1
+}
+
+fn require(holds: bool, key: &str, reason: impl Into<String>) -> Result<(), NodeError> {
+    if holds {
+        Ok(())
+    } else {
+        Err(NodeError::invalid(key, reason))
+    }
+}
+
+impl NodeSpec {
+    /// A control-plane and compute node that listens on loopback only.
+    #[must_use]
+    pub fn new(name: Name) -> Self {
+        Self {
+            name,
+            domain: default_domain(),
+            address: None,
+            roles: default_roles(),
+            joined: false,
+            issuer: None,
+            local_nodes: 1,
+            local_members: 1,
+            base_port: None,
+            networks: Networks::default(),
+            public: Public::default(),
+            peers: vec![],
+            overrides: BTreeMap::new(),
+        }
+    }
+
+    /// The roles that the node runs, in table order: those of its role sets and everything that they need.
+    #[must_use]
+    pub fn active_roles(&self) -> Vec<&'static Role> {
+        let selected =
+            |role: &&Role| role.sets.iter().any(|set| self.roles.contains(set)) && (role.when)(self);
+        let mut pending: Vec<&Role> = ROLES.iter().filter(selected).collect();
+        let mut names = BTreeSet::new();
+        while let Some(role) = pending.pop() {
+            if names.insert(role.name) {
+                pending.extend(role.needs.iter().filter_map(|name| roles::find(name)));
+            }
+        }
+        ROLES.iter().filter(|role| names.contains(role.name)).collect()
+    }
+
+    /// Whether the node runs the role of this name.
+    #[must_use]
+    pub fn runs(&self, role: &str) -> bool {
+        self.active_roles().iter().any(|active| active.name == role)
+    }
+
+    /// The nodes on this machine: `name`, then names that count up from it (`node01`, `node02`; `lab`, `lab2`).
+    #[must_use]
+    pub fn node_names(&self) -> Vec<String> {
+        let name = self.name.as_str();
+        let (stem, digits) = name.split_at(name.trim_end_matches(|c: char| c.is_ascii_digit()).len());
+        let (stem, width, first) = match digits.parse::<u32>() {
+            Ok(first) => (stem, digits.len(), u64::from(first)),
+            Err(_) => (name, 0, 1),
+        };
+        let further = (1..self.local_nodes.min(MAX_LOCAL_NODES))
+            .map(|n| format!("{stem}{:0width$}", first + u64::from(n)));
+        std::iter::once(name.to_owned()).chain(further).collect()
+    }
+
+    /// The names of a role's processes on this node.
+    pub(crate) fn process_names(&self, role: &Role) -> Vec<String> {
+        let numbered = |stem: &str| {
+            (1..=self.local_members.min(MAX_LOCAL_MEMBERS))
+                .map(|n| format!("{stem}-{n}"))
+                .collect()
+        };
+        match role.scale {
+            Scale::One => vec![role.name.to_owned()],
+            Scale::Members if self.address.is_some() => vec![format!("{}-{}", role.name, self.name)],
+            Scale::Members => numbered(role.name),
+            Scale::Stores => numbered(role.table),
+            Scale::Nodes => self
+                .node_names()
+                .iter()
+                .map(|node| format!("{}-{node}", role.name))
+                .collect(),
+        }
+    }
+
+    /// Checks everything except the contents of overrides, which only `hearthd` can check.
+    ///
+    /// # Errors
+    /// [`NodeError::Invalid`] for the first setting at fault.
+    pub fn validate(&self) -> Result<(), NodeError> {
+        self.validate_topology()?;
+        self.validate_roles()?;
+        self.networks.validate(self.address)?;
+        self.public.validate()?;
+        if let Some(issuer) = &self.issuer {
+            validate_url("issuer", issuer)?;
+        }
+        for target in self.overrides.keys() {
+            let names_role = |role: &Role| role.name == target || self.process_names(role).contains(target);
+            if target != ALL && !ROLES.iter().any(names_role) {
+                let roles: Vec<_> = ROLES.iter().map(|role| role.name).collect();
+                let reason = format!(
+                    "no such setting, role or process; use a key of the node spec, `{ALL}`, a process from `hearth status`, or one of {}",
+                    roles.join(", ")
+                );
+                return Err(NodeError::invalid(target, reason));
+            }
+        }
+        Ok(())
+    }
+
+    fn validate_topology(&self) -> Result<(), NodeError> {
+        require(
+            (1..=MAX_LOCAL_NODES).contains(&self.local_nodes),
+            "local_nodes",
+            format!(
+                "{} is out of range; use 1 to {MAX_LOCAL_NODES} (--nodes)",
+                self.local_nodes
+            ),
+        )?;
+        require(
+            (1..=MAX_LOCAL_MEMBERS).contains(&self.local_members),
+            "local_members",
+            format!(
+                "{} is out of range; use 1 to {MAX_LOCAL_MEMBERS}",
+                self.local_members
+            ),
+        )?;
+        for name in self.node_names() {
+            name.parse::<Name>()
+                .map_err(|error| NodeError::invalid("name", error.to_string()))?;
+        }
+        require(
+            self.domain.contains('.') && self.domain.split('.').all(|label| label.parse::<Name>().is_ok()),
+            "domain",
+            format!(
+                "`{}` is not a domain of two or more labels, such as `hearth.internal`",
+                self.domain
+            ),
+        )?;
+        require(
+            self.base_port.is_none_or(|base| (1024..=65000).contains(&base)),
+            "base_port",
+            "out of range; use 1024 to 65000",
+        )?;
+        let Some(address) = self.address else {
+            return require(
+                !self.joined && self.peers.is_empty(),
+                "address",
+                "a node with peers needs an address at which they reach it",
+            );
+        };
+        require(
+            !address.is_loopback() && !address.is_unspecified() && !address.is_multicast(),
+            "address",
+            format!(
+                "other machines cannot reach {address}; `ip -brief address` lists this machine's addresses"
+            ),
+        )?;
+        require(
+            self.local_nodes == 1 && self.local_members == 1 && self.base_port.is_none(),
+            "address",
+            "a machine with an address is one node and uses the standard ports; omit --nodes and --base-port",
+        )?;
+        require(
+            !self.joined || !self.peers.is_empty(),
+            "peers",
+            "a joined node needs at least one control-plane node to connect to",
+        )?;
+        let mut names = BTreeSet::from([&self.name]);
+        require(
+            self.peers
+                .iter()
+                .all(|peer| names.insert(&peer.name) && peer.address != address),
+            "peers",
+            "list each other node once, and do not list this node",
+        )
+    }
+
+    fn validate_roles(&self) -> Result<(), NodeError> {
+        require(
+            !self.roles.is_empty(),
+            "roles",
+            "select at least one, such as `control-plane`",
+        )?;
+        let full = |set: &RoleSet| matches!(set, RoleSet::ControlPlane | RoleSet::Compute);
+        require(
+            !self.joined || self.roles.iter().all(full),
+            "roles",
+            "a joined node runs `control-plane`, `compute` or both",
+        )?;
+        require(
+            self.joined
+                || !self.roles.contains(&RoleSet::Compute)
+                || self.roles.contains(&RoleSet::ControlPlane),
+            "roles",
+            "`compute` needs a control plane; add `control-plane`, or join a cluster with `hearth join`",
+        )
+    }
+}
+
+impl Networks {
+    fn validate(self, address: Option<IpAddr>) -> Result<(), NodeError> {
+        for (key, network, shortest) in [
+            ("networks.routed", self.routed, 8),
+            ("networks.user", self.user, 16),
+        ] {
+            require(
+                (shortest..=24).contains(&network.prefix_len()),
+                key,
+                format!("{network} has an unsupported size; use /{shortest} to /24"),
+            )?;
+            require(
+                network == network.trunc(),
+                key,
+                format!("{network} has host bits set; did you mean {}?", network.trunc()),
+            )?;
+        }
+        require(
+            self.user.addr().is_loopback() && !self.user.contains(&Ipv4Addr::LOCALHOST),
+            "networks.user",
+            "use a range within 127.0.0.0/8 that does not contain 127.0.0.1",
+        )?;
+        let first = self.routed.addr();
+        require(
+            !first.is_loopback() && !first.is_link_local() && (1..224).contains(&first.octets()[0]),
+            "networks.routed",
+            format!(
+                "{} is not routable; use a private range such as 10.77.0.0/16",
+                self.routed
+            ),
+        )?;
+        // Nodes of 0.1.0 inside the default range exist, and must keep starting.
+        require(
+            self.routed == Self::default().routed
+                || address.is_none_or(|address| !IpNet::V4(self.routed).contains(&address)),
+            "networks.routed",
+            format!(
+                "{} contains this node's own address; use a separate range",
+                self.routed
+            ),
+        )
+    }
+}
+
+impl Public {
+    fn is_unset(&self) -> bool {
+        *self == Self::default()
+    }
+
+    fn validate(&self) -> Result<(), NodeError> {
+        if let Some(name) = &self.name {
+            let is_label = |label: &str| {
+                (1..=63).contains(&label.len())
+                    && label
+                        .bytes()
+                        .all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'-'))
+                    && !label.starts_with('-')
+                    && !label.ends_with('-')
+            };
+            require(
+                name.len() <= 253 && name.split('.').all(is_label) && name.parse::<IpAddr>().is_err(),
+                "public.name",
+                format!(
+                    "`{name}` is not a lowercase DNS name such as `cloud.example.com`; for a URL, set `public.url`"
+                ),
+            )?;
+        }
+        if let Some(url) = &self.url {
+            validate_url("public.url", url)?;
+        }
+        require(
+            self.certificate.is_some() == self.key.is_some(),
+            "public.certificate",
+            "set `public.certificate` and `public.key` together",
+        )?;
+        for (key, path) in [
+            ("public.certificate", &self.certificate),
+            ("public.key", &self.key),
+        ] {
+            require(
+                path.as_ref().is_none_or(|path| path.is_absolute()),
+                key,
+                "use an absolute path",
+            )?;
+        }
+        for proxy in &self.trusted_proxies {
+            require(
+                proxy.parse::<IpNet>().is_ok() || proxy.parse::<IpAddr>().is_ok(),
+                "public.trusted_proxies",
+                format!("`{proxy}` is neither an IP address nor a network such as 192.0.2.0/24"),
+            )?;
+        }
+        Ok(())
+    }
+}
+
+fn validate_url(key: &str, text: &str) -> Result<(), NodeError> {
+    let is_origin = |url: Url| {
+        url.scheme() == "https"
+            && url.path() == "/"
+            && url.query().is_none()
+            && url.fragment().is_none()
+            && url.username().is_empty()
+    };
+    require(
+        text.starts_with("https://")
+            && !text.contains(char::is_whitespace)
+            && Url::parse(text).is_ok_and(is_origin),
+        key,
+        format!("`{text}` is not of the form https://HOST or https://HOST:PORT"),
+    )
+}

@@ -1,0 +1,187 @@
+//! `conf/node.toml` as text, so that a change keeps the operator's comments.
+
+use std::path::{Path, PathBuf};
+
+use hearth_service::format::{Format, parse_toml};
+use toml::{Table, Value};
+
+use crate::merge::{self, Key};
+use crate::{NodeError, NodeSpec, document};
+
+const VERSION: u32 = 1;
+const FORMAT: Format = Format::new("the node spec", VERSION);
+const HEADER: &str = "# The node spec: every process's configuration is derived from it at each start.\n\
+                      # Change it with `hearth config set`, or edit it and run `hearth config validate`.\n";
+/// The top-level keys, in the order of a new file.
+const KEYS: &[&str] = &[
+    "version",
+    "name",
+    "domain",
+    "address",
+    "roles",
+    "joined",
+    "issuer",
+    "local_nodes",
+    "local_members",
+    "base_port",
+    "networks",
+    "public",
+    "peers",
+    "overrides",
+];
+
+/// The text of a node spec.
+#[derive(Clone, Debug)]
+pub struct SpecFile {
+    path: PathBuf,
+    text: String,
+}
+
+impl SpecFile {
+    /// Where the spec of a data directory is.
+    #[must_use]
+    pub fn path(data: &Path) -> PathBuf {
+        data.join("conf/node.toml")
+    }
+
+    /// Reads a spec; `None` if the file does not exist.
+    ///
+    /// # Errors
+    /// When it is unreadable or has a newer format version.
+    pub fn read(path: &Path) -> Result<Option<Self>, NodeError> {
+        let Some(text) = document::read(path)? else {
+            return Ok(None);
+        };
+        FORMAT.check_toml(path, &text)?;
+        Ok(Some(Self {
+            path: path.to_owned(),
+            text,
+        }))
+    }
+
+    /// The text for `spec` in a data directory: the existing file with as few changes as possible, or a new one.
+    ///
+    /// # Errors
+    /// When the existing file is unreadable.
+    pub fn of(data: &Path, spec: &NodeSpec) -> Result<Self, NodeError> {
+        let path = Self::path(data);
+        let table = |spec: &NodeSpec| Table::try_from(spec).map_err(|error| NodeError::parse(&path, error));
+        let (mut file, changes) = match Self::read(&path)? {
+            Some(file) => {
+                let changes = merge::diff(&table(&file.parse()?)?, &table(spec)?);
+                (file, changes)
+            }
+            None => {
+                let text = format!("{HEADER}version = {VERSION}\n");
+                (
+                    Self {
+                        path: path.clone(),
+                        text,
+                    },
+                    merge::leaves(&table(spec)?),
+                )
+            }
+        };
+        file.change(|table| merge::apply(table, &changes))?;
+        Ok(file)
+    }
+
+    /// The text.
+    #[must_use]
+    pub fn text(&self) -> &str {
+        &self.text
+    }
+
+    /// The validated spec.
+    ///
+    /// # Errors
+    /// When the text is not a valid spec.
+    pub fn spec(&self) -> Result<NodeSpec, NodeError> {
+        let spec = self.parse()?;
+        spec.validate()
+            .map_err(|error| NodeError::parse(&self.path, error))?;
+        Ok(spec)
+    }
+
+    /// The spec, checked for its types only.
+    ///
+    /// # Errors
+    /// When the text has an unknown key or a value of the wrong type.
+    pub fn parse(&self) -> Result<NodeSpec, NodeError> {
+        parse_toml(&self.text).map_err(|error| NodeError::parse(&self.path, error))
+    }
+
+    /// Sets a dotted key. One that does not begin with a key of the spec is an override: `agent.vcpus` stands for
+    /// `overrides.agent.vcpus`.
+    ///
+    /// # Errors
+    /// When the key is malformed or the value has the wrong type; the text is unchanged then.
+    pub fn set(&mut self, key: &str, value: &Value) -> Result<(), NodeError> {
+        let path = full_key(key)?;
+        self.change_key(key, |table| merge::put(table, &path, Some(value)))
+    }
+
+    /// Removes a dotted key, and returns whether it was set.
+    ///
+    /// # Errors
+    /// When the key is malformed or required.
+    pub fn unset(&mut self, key: &str) -> Result<bool, NodeError> {
+        let (mut path, mut was_set) = (full_key(key)?, false);
+        self.change_key(key, |table| {
+            was_set = merge::get(table, &path).is_some();
+            merge::put(table, &path, None);
+            while path.pop().is_some()
+                && merge::get(table, &path)
+                    .and_then(Value::as_table)
+                    .is_some_and(Table::is_empty)
+            {
+                merge::put(table, &path, None);
+            }
+        })?;
+        Ok(was_set)
+    }
+
+    fn change_key(&mut self, key: &str, change: impl FnOnce(&mut Table)) -> Result<(), NodeError> {
+        let mut changed = self.clone();
+        changed.change(change)?;
+        parse_toml::<NodeSpec>(&changed.text).map_err(|error| NodeError::invalid(key, error.message()))?;
+        *self = changed;
+        Ok(())
+    }
+
+    fn change(&mut self, change: impl FnOnce(&mut Table)) -> Result<(), NodeError> {
+        let old: Table = self
+            .text
+            .parse()
+            .map_err(|error| NodeError::parse(&self.path, error))?;
+        let mut new = old.clone();
+        change(&mut new);
+        if new != old {
+            self.text = document::update(&self.text, &old, &new, KEYS)
+                .map_err(|error| NodeError::parse(&self.path, error))?;
+        }
+        Ok(())
+    }
+}
+
+/// The path of a dotted key in the spec.
+pub(crate) fn full_key(key: &str) -> Result<Key, NodeError> {
+    let parts = toml_edit::Key::parse(key)
+        .map_err(|_| NodeError::invalid(key, "use a dotted key, such as `agent.vcpus`"))?;
+    let mut path: Key = parts.iter().map(|part| part.get().to_owned()).collect();
+    match path.as_slice() {
+        [first, ..] if first == "version" => {
+            return Err(NodeError::invalid(key, "the format version is not a setting"));
+        }
+        [first, ..] if KEYS.contains(&first.as_str()) => {}
+        [_] => {
+            let reason = format!(
+                "no such setting; use ROLE.KEY, such as `agent.vcpus`, or one of {}",
+                KEYS[1..].join(", ")
+            );
+            return Err(NodeError::invalid(key, reason));
+        }
+        _ => path.insert(0, "overrides".to_owned()),
+    }
+    Ok(path)
+}

@@ -1,0 +1,208 @@
+//! Writes `conf/` from the spec.
+
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::path::Path;
+
+use hearth_service::pki::write_private;
+use serde::Serialize;
+use toml::Table;
+
+use crate::cluster_file::ClusterFile;
+use crate::merge::{self, Change};
+use crate::plan::Plan;
+use crate::settings::{SHARED_TABLES, file_key};
+use crate::spec_file::full_key;
+use crate::{Layout, NodeError, Process, SpecFile, document};
+
+const HEADER: &str = "# Generated from node.toml. Edits here are kept and take precedence over it.\n\
+                      # `hearth config show PROCESS` lists the effective settings.\n\n";
+const PLAN: &str = "processes";
+
+impl Layout {
+    /// Brings `conf/` up to date with the spec, keeping all edits, and marks the node as created. Writes the spec if
+    /// there is none. Call it once the node has its certificates.
+    ///
+    /// # Errors
+    /// When a file cannot be written. When one is from a newer build, nothing is written.
+    pub fn sync(&self) -> Result<(), NodeError> {
+        self.check_config_versions()?;
+        let generated = self.data.join("conf/.generated");
+        fs::create_dir_all(&generated).map_err(NodeError::io("create", &generated))?;
+        let _lock = self.lock(true)?;
+        if !SpecFile::path(&self.data).exists() {
+            self.write_spec(&SpecFile::of(&self.data, &self.spec)?)?;
+        }
+        for process in self.processes() {
+            match self.edits(&process) {
+                Ok(edits) => self.write_config(&process, &edits)?,
+                // Its process reports this when it starts; the others must still run.
+                Err(NodeError::Parse { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        self.write_plan()?;
+        if !Self::exists(&self.data) {
+            let path = ClusterFile::path(&self.data);
+            let header = "# The choices that this node was created with. Its settings are in node.toml.\n";
+            write_table(&path, header, &table(&path, &ClusterFile::of(self))?, &[])?;
+        }
+        Ok(())
+    }
+
+    /// Writes `self.spec` to `conf/node.toml`, keeping the comments there. [`Layout::sync`] should follow.
+    ///
+    /// # Errors
+    /// When the spec is invalid, changes an immutable setting, or differs from a file that is a symbolic link.
+    pub fn save_spec(&self) -> Result<(), NodeError> {
+        self.spec.validate()?;
+        self.check_unchanged()?;
+        let conf = self.data.join("conf");
+        fs::create_dir_all(&conf).map_err(NodeError::io("create", &conf))?;
+        let _lock = self.lock(true)?;
+        self.write_spec(&SpecFile::of(&self.data, &self.spec)?)
+    }
+
+    /// Whether an edit in a `conf/NAME.toml` hides the override `key`.
+    ///
+    /// # Errors
+    /// When such a file cannot be read.
+    pub fn has_edits(&self, key: &str) -> Result<bool, NodeError> {
+        Ok(!self.without_edits(key)?.is_empty())
+    }
+
+    /// Reverts those edits, and returns whether there were any.
+    ///
+    /// # Errors
+    /// When such a file cannot be read or written.
+    pub fn drop_edits(&self, key: &str) -> Result<bool, NodeError> {
+        let _lock = self.lock(true)?;
+        let edited = self.without_edits(key)?;
+        for (process, kept) in &edited {
+            self.write_config(process, kept)?;
+        }
+        Ok(!edited.is_empty())
+    }
+
+    /// The processes that have an edit of the override `key`, each with its other edits.
+    fn without_edits(&self, key: &str) -> Result<Vec<(Process, Vec<Change>)>, NodeError> {
+        let path = full_key(key)?;
+        let (target, rest) = match path.as_slice() {
+            [overrides, target, rest @ ..] if overrides == "overrides" => (target, rest),
+            _ => return Ok(vec![]),
+        };
+        let mut edited = vec![];
+        for process in self.processes() {
+            let Some(key) = file_key(&process, target, rest) else {
+                continue;
+            };
+            let (dropped, kept): (Vec<_>, Vec<_>) = self
+                .edits(&process)?
+                .into_iter()
+                .partition(|(edited, _)| merge::overlap(edited, &key));
+            if !dropped.is_empty() {
+                edited.push((process, kept));
+            }
+        }
+        Ok(edited)
+    }
+
+    /// Refuses when a newer build wrote one of the configuration files. Call it before changing anything.
+    ///
+    /// # Errors
+    /// [`NodeError::Version`].
+    pub fn check_config_versions(&self) -> Result<(), NodeError> {
+        let names = self.processes().into_iter().map(|process| process.name);
+        for name in names.chain([PLAN.to_owned()]) {
+            if let Err(error @ NodeError::Version(_)) = document::load::<Table>(&self.conf(&name)) {
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Locks `conf/`: systemd starts all processes at once, and each file must be read together with its baseline.
+    pub(crate) fn lock(&self, exclusive: bool) -> Result<Option<File>, NodeError> {
+        let path = self.data.join("conf");
+        let directory = match File::open(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            opened => opened.map_err(NodeError::io("open", &path))?,
+        };
+        let locked = if exclusive {
+            directory.lock()
+        } else {
+            directory.lock_shared()
+        };
+        locked.map_err(NodeError::io("lock", &path))?;
+        Ok(Some(directory))
+    }
+
+    fn write_spec(&self, file: &SpecFile) -> Result<(), NodeError> {
+        let path = SpecFile::path(&self.data);
+        if document::read(&path)?.as_deref() == Some(file.text()) {
+            return Ok(());
+        }
+        if path.is_symlink() {
+            return Err(NodeError::ManagedElsewhere(path));
+        }
+        Ok(write_private(&path, file.text().as_bytes())?)
+    }
+
+    fn write_config(&self, process: &Process, edits: &[Change]) -> Result<(), NodeError> {
+        let generated = self.generated(process);
+        let mut edited = generated.clone();
+        merge::apply(&mut edited, edits);
+        self.write_with_baseline(&process.name, &edited, &generated)
+    }
+
+    fn write_plan(&self) -> Result<(), NodeError> {
+        let path = self.conf(PLAN);
+        let generated = Plan::derive(&Self {
+            first_release_only: true,
+            ..self.clone()
+        });
+        let baseline = match document::load(&self.baseline_path(PLAN))? {
+            Some(baseline) => Some(baseline),
+            None => self.first_release()?.as_ref().map(Plan::derive),
+        };
+        let edited = match document::load::<Plan>(&path)? {
+            Some(current) => current.rebased(baseline.as_ref().unwrap_or(&generated), &generated),
+            None => generated.clone(),
+        };
+        self.write_with_baseline(PLAN, &table(&path, &edited)?, &table(&path, &generated)?)
+    }
+
+    fn write_with_baseline(&self, name: &str, edited: &Table, generated: &Table) -> Result<(), NodeError> {
+        let path = self.conf(name);
+        // A link belongs to another tool. Its baseline stays too, so that its edits stay the same.
+        let baseline = self.baseline_path(name);
+        if path.is_symlink() && path.exists() {
+            return Ok(());
+        }
+        // The file first: after a crash in between, its new values count as edits until the next sync finds them
+        // equal to the generated ones. In the other order its old values would count as edits for good.
+        write_table(&path, HEADER, edited, &SHARED_TABLES)?;
+        write_table(
+            &baseline,
+            "# Used to detect edits in the parent directory. Do not edit.\n\n",
+            generated,
+            &SHARED_TABLES,
+        )
+    }
+}
+
+fn table(path: &Path, value: &impl Serialize) -> Result<Table, NodeError> {
+    Table::try_from(value).map_err(|error| NodeError::parse(path, error))
+}
+
+/// Gives a file these contents, changing as little of its text as possible.
+fn write_table(path: &Path, header: &str, contents: &Table, order: &[&str]) -> Result<(), NodeError> {
+    let (header, text, old) = match document::read(path)?.zip(document::load::<Table>(path)?) {
+        Some((_, old)) if old == *contents => return Ok(()),
+        Some((text, old)) => ("", text, old),
+        None => (header, String::new(), Table::new()),
+    };
+    let text =
+        document::update(&text, &old, contents, order).map_err(|error| NodeError::parse(path, error))?;
+    Ok(write_private(path, format!("{header}{text}").as_bytes())?)
+}

@@ -1,0 +1,368 @@
+//! The spec's rules, the role table, and the life of `conf/` across upgrades and edits.
+
+#![expect(clippy::unwrap_used, reason = "tests")]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::Path;
+
+use hearth_node::plan::Plan;
+use hearth_node::roles::{self, ROLES};
+use hearth_node::{Layout, NodeError, NodeSpec, RoleSet, Source, SpecFile};
+use tempfile::TempDir;
+use toml::Table;
+
+const SINGLE: &str = include_str!("fixtures/single.txt");
+const FIRST: &str = include_str!("fixtures/first.txt");
+const JOINED: &str = include_str!("fixtures/joined.txt");
+/// The memory of the machine that wrote the fixtures.
+const FIXTURE_MEMORY_MIB: u64 = 24102;
+
+fn unpack(fixture: &str) -> TempDir {
+    let data = tempfile::tempdir().unwrap();
+    fs::create_dir(data.path().join("conf")).unwrap();
+    for file in fixture
+        .replace("/DATA", data.path().to_str().unwrap())
+        .split("==> ")
+        .skip(1)
+    {
+        let (name, text) = file.split_once('\n').unwrap();
+        fs::write(data.path().join("conf").join(name), text).unwrap();
+    }
+    data
+}
+
+fn load(data: &TempDir) -> Layout {
+    let mut layout = Layout::load(data.path()).unwrap();
+    layout.memory_mib = FIXTURE_MEMORY_MIB;
+    layout
+}
+
+fn spec(text: &str) -> Result<NodeSpec, NodeError> {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("node.toml");
+    fs::write(&path, text).unwrap();
+    SpecFile::read(&path)?.unwrap().spec()
+}
+
+fn layout(text: &str) -> Layout {
+    Layout::new(Path::new("/d"), spec(text).unwrap()).unwrap()
+}
+
+fn names(layout: &Layout) -> String {
+    let old = layout
+        .processes()
+        .into_iter()
+        .filter(|process| process.role.is_in_first_release());
+    old.map(|process| process.name).collect::<Vec<_>>().join(" ")
+}
+
+fn replace(path: &Path, from: &str, to: &str) {
+    let text = fs::read_to_string(path).unwrap();
+    assert!(text.contains(from), "{text}");
+    fs::write(path, text.replacen(from, to, 1)).unwrap();
+}
+
+fn set(data: &TempDir, key: &str, value: &str) -> Layout {
+    let mut layout = load(data);
+    let mut file = SpecFile::of(data.path(), &layout.spec).unwrap();
+    file.set(key, &value.parse().unwrap()).unwrap();
+    layout.spec = file.spec().unwrap();
+    layout.save_spec().unwrap();
+    layout.sync().unwrap();
+    load(data)
+}
+
+/// The value and source of a setting.
+fn setting(layout: &Layout, key: &str) -> (String, Source) {
+    let process = layout.process(key.split('.').next().unwrap()).unwrap();
+    let found = layout
+        .settings(&process)
+        .unwrap()
+        .into_iter()
+        .find(|setting| setting.key == key)
+        .unwrap();
+    (
+        found.value.map(|value| value.to_string()).unwrap_or_default(),
+        found.source,
+    )
+}
+
+fn files(data: &TempDir) -> BTreeMap<String, String> {
+    let entries = fs::read_dir(data.path().join("conf"))
+        .unwrap()
+        .map(Result::unwrap);
+    let read = |entry: fs::DirEntry| {
+        Some((
+            entry.file_name().into_string().ok()?,
+            fs::read_to_string(entry.path()).ok()?,
+        ))
+    };
+    entries.filter_map(read).collect()
+}
+
+fn keys(text: &str) -> BTreeSet<String> {
+    let tables = text.parse::<Table>().unwrap().into_iter();
+    let inner = |(name, value): (String, toml::Value)| {
+        let keys = value.as_table().into_iter().flat_map(Table::keys);
+        keys.map(|key| format!("{name}.{key}")).collect::<Vec<_>>()
+    };
+    tables.flat_map(inner).collect()
+}
+
+/// Fails when a derived value changes, or a new derived key is missing from `newer_keys`.
+#[test]
+fn unedited_files_of_the_first_release_have_no_edits_and_stay_readable_for_it() {
+    for fixture in [SINGLE, FIRST, JOINED] {
+        let data = unpack(fixture);
+        let (before, layout) = (files(&data), load(&data));
+        layout.spec.validate().unwrap();
+        for _ in 0..2 {
+            for process in layout.processes() {
+                assert_eq!(
+                    layout.config(&process).unwrap(),
+                    layout.config_from_spec(&process)
+                );
+            }
+            layout.sync().unwrap();
+        }
+        assert_eq!(load(&data).spec, layout.spec);
+        set(&data, "public.name", "'cloud.example.com'");
+        set(&data, "aegis.key_of_a_later_release", "1");
+        let after = files(&data);
+        for (name, text) in &before {
+            assert_eq!(keys(&after[name]), keys(text), "{name}");
+        }
+        assert_eq!(after["processes.toml"], before["processes.toml"]);
+        assert_eq!(after["cluster.toml"], before["cluster.toml"]);
+        assert!(after["aegis.toml"].contains("public_url = \"https://cloud.example.com:"));
+        assert_eq!(
+            Plan::prepare(data.path()).unwrap().process.len(),
+            layout.processes().len()
+        );
+    }
+}
+
+#[test]
+fn edits_survive_the_upgrade_and_later_changes_of_the_spec() {
+    let data = unpack(FIRST);
+    let layout = load(&data);
+    replace(
+        &layout.conf("agent-node01"),
+        "vcpus = 0",
+        "# Measured.\nvcpus = 8 # not more",
+    );
+    replace(
+        &layout.conf("flashdns"),
+        "[flashdns.forward]\nnetworks = [\"127.0.0.0/8\"]",
+        "",
+    );
+    let dhcp =
+        "\n[[process]]\nname = 'dhcp'\nprogram = '/bin/dnsmasq'\nargs = []\nstage = 5\nready = 'unix:/x'\n";
+    fs::write(
+        layout.conf("processes"),
+        files(&data)["processes.toml"].clone() + dhcp,
+    )
+    .unwrap();
+    layout.sync().unwrap();
+    replace(
+        &layout.conf("aegis"),
+        "[aegis]\n",
+        "[aegis]\naudit_keep_days = 9\n",
+    );
+    set(&data, "networks.routed", "'10.9.2.0/23'");
+    set(&data, "all.service.log_level", "'debug'");
+    set(&data, "agent-node01.memory_mib", "1");
+    set(&data, "agent.memory_mib", "2");
+    let layout = set(&data, "agent.vcpus", "4");
+    for (key, value, source) in [
+        ("agent-node01.vcpus", "8", Source::FileEdit),
+        ("agent-node01.memory_mib", "1", Source::Override),
+        ("agent-node01.lan.guests", "\"10.9.2.0\"", Source::Derived),
+        ("flashdns.forward", "", Source::FileEdit),
+        (
+            "flashdns.reverse_networks",
+            r#"["10.9.2.0/24", "10.9.3.0/24", "127.77.0.0/16"]"#,
+            Source::Derived,
+        ),
+        ("aegis.audit_keep_days", "9", Source::FileEdit),
+        ("aegis.service.log_level", "\"debug\"", Source::Override),
+    ] {
+        assert_eq!(setting(&layout, key), (value.to_owned(), source), "{key}");
+    }
+    assert!(files(&data)["agent-node01.toml"].contains("# Measured.\nvcpus = 8 # not more"));
+
+    assert!(layout.drop_edits("agent.vcpus").unwrap());
+    assert_eq!(
+        setting(&layout, "agent-node01.vcpus"),
+        ("4".to_owned(), Source::Override)
+    );
+    set(&data, "roles", "['dns']");
+    let plan: Vec<_> = Plan::read(data.path())
+        .unwrap()
+        .process
+        .into_iter()
+        .map(|entry| entry.name)
+        .collect();
+    assert_eq!(plan, ["chainfire-node01", "aegis", "flashdns", "dhcp"]);
+}
+
+#[test]
+fn a_malformed_file_is_kept_and_fails_only_its_own_process() {
+    let data = unpack(SINGLE);
+    let layout = load(&data);
+    fs::write(layout.conf("aegis"), "[aegis\n").unwrap();
+    layout.sync().unwrap();
+    assert_eq!(files(&data)["aegis.toml"], "[aegis\n");
+    let error = layout
+        .config(&layout.process("aegis").unwrap())
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("aegis.toml") && error.contains("line 1"),
+        "{error}"
+    );
+}
+
+#[test]
+fn a_change_keeps_the_comments_of_the_spec_and_refuses_what_is_immutable() {
+    let data = unpack(JOINED);
+    load(&data).sync().unwrap();
+    let path = SpecFile::path(data.path());
+    replace(
+        &path,
+        "[networks]\n",
+        "# Agreed with the network team.\n[networks]\n",
+    );
+    set(&data, "public.trusted_proxies", "['192.0.2.1']");
+    assert!(files(&data)["node.toml"].contains("# Agreed with the network team.\n[networks]\n"));
+    for (from, to, expected) in [
+        (
+            "name = \"rack-b\"",
+            "name = \"rack-c\"",
+            "`name` cannot be changed",
+        ),
+        ("\"control-plane\", ", "", "cannot gain or lose `control-plane`"),
+        ("version = 1", "version = 2\nnew = 1", "has format version 2"),
+    ] {
+        let original = fs::read(&path).unwrap();
+        replace(&path, from, to);
+        let error = Layout::load(data.path()).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+        fs::write(&path, original).unwrap();
+    }
+}
+
+#[test]
+fn a_linked_spec_is_never_replaced() {
+    let data = unpack(FIRST);
+    fs::write(
+        data.path().join("spec"),
+        "name = 'node01'\naddress = '10.0.0.1'\n",
+    )
+    .unwrap();
+    std::os::unix::fs::symlink("../spec", SpecFile::path(data.path())).unwrap();
+    let mut layout = load(&data);
+    layout.save_spec().unwrap();
+    layout.sync().unwrap();
+    layout.spec.roles = vec![RoleSet::ControlPlane];
+    assert!(matches!(layout.save_spec(), Err(NodeError::ManagedElsewhere(_))));
+    assert!(SpecFile::path(data.path()).is_symlink());
+}
+
+#[test]
+fn role_sets_bring_what_they_need_under_any_name() {
+    let joined = "address = '10.0.0.2'\njoined = true\npeers = [{ name = 'a', address = '10.0.0.1' }]";
+    for (text, expected) in [
+        ("roles = ['store']", "chainfire-1"),
+        ("roles = ['identity']", "chainfire-1 aegis"),
+        ("roles = ['dns']", "chainfire-1 aegis flashdns"),
+        (
+            "roles = ['database']",
+            "chainfire-1 aegis flaredb-pd flaredb-1 flaredb-gateway",
+        ),
+        (&format!("roles = ['compute']\n{joined}"), "guard-lab agent-lab"),
+    ] {
+        assert_eq!(names(&layout(&format!("name = 'lab'\n{text}"))), expected);
+    }
+    assert_eq!(
+        layout("name = 'lab'\nlocal_nodes = 2").spec.node_names(),
+        ["lab", "lab2"]
+    );
+    assert_eq!(
+        layout("name = 'r09'\nlocal_nodes = 2").spec.node_names(),
+        ["r09", "r10"]
+    );
+    let dns = layout("name = 'dns'\naddress = '10.0.0.1'");
+    assert_eq!(dns.process("flashdns").unwrap().cluster_name, "flashdns-dns");
+}
+
+#[test]
+fn the_role_table_is_consistent() {
+    let three = "name = 'a'\nlocal_nodes = 3\nlocal_members = 3";
+    for text in [
+        three,
+        &format!("{three}\nbase_port = 20000"),
+        "name = 'a'\naddress = '10.0.0.1'",
+    ] {
+        let ports: Vec<u16> = layout(text)
+            .processes()
+            .into_iter()
+            .flat_map(|process| process.ports)
+            .collect();
+        assert_eq!(
+            ports.iter().collect::<BTreeSet<_>>().len(),
+            ports.len(),
+            "{ports:?}"
+        );
+    }
+    let three = layout(three);
+    assert_eq!(
+        three.chainfire_endpoints(),
+        ["127.0.0.1:2379", "127.0.0.1:2381", "127.0.0.1:2383"]
+    );
+    assert_eq!(three.process("chainfire-3").unwrap().ports, [2383, 2384]);
+    assert_eq!(three.process("flaredb-3").unwrap().ports, [20162]);
+    for role in ROLES {
+        assert!(
+            role.needs
+                .iter()
+                .all(|name| roles::find(name).unwrap().stage <= role.stage),
+            "{}",
+            role.name
+        );
+    }
+}
+
+#[test]
+fn invalid_specs_name_the_key_at_fault() {
+    for (text, expected) in [
+        ("local_nodes = 0", "`local_nodes`"),
+        ("local_nodes = 99", "`local_nodes`"),
+        ("local_members = 4", "`local_members`"),
+        ("domain = 'local'", "`domain`"),
+        ("domain = 'a..b'", "`domain`"),
+        ("base_port = 80", "`base_port`"),
+        ("address = '127.0.0.1'", "`address`"),
+        ("address = '10.0.0.1'\nlocal_nodes = 2", "`address`"),
+        ("address = '10.0.0.1'\njoined = true", "`peers`"),
+        ("roles = []", "`roles`"),
+        ("roles = ['compute']", "needs a control plane"),
+        ("roles = ['dsn']", "unknown variant `dsn`"),
+        ("networks.routed = '10.77.0.1/16'", "did you mean 10.77.0.0/16"),
+        ("networks.user = '10.1.0.0/16'", "`networks.user`"),
+        ("public.name = 'https://a.example'", "`public.name`"),
+        ("public.url = 'https://a.example/path'", "`public.url`"),
+        ("public.key = '/k'", "together"),
+        ("public.trusted_proxies = ['proxy']", "`public.trusted_proxies`"),
+        ("overrides.agnet.vcpus = 1", "`agnet`"),
+        ("colour = 1", "line 2"),
+    ] {
+        let error = spec(&format!("name = 'a'\n{text}")).unwrap_err().to_string();
+        assert!(error.contains(expected), "{text}: {error}");
+    }
+    assert_eq!(
+        spec("\u{feff}version = 1\r\nname = 'a'\r\n").unwrap(),
+        spec("name = 'a'").unwrap()
+    );
+}
