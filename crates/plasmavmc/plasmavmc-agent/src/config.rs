@@ -1,6 +1,6 @@
 //! Configuration of the agent (`hearthd agent`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
@@ -54,9 +54,13 @@ pub struct AgentConfig {
     /// Hypervisors beside QEMU, by name, each with settings that only its backend reads.
     #[serde(default)]
     pub hypervisors: BTreeMap<String, serde_json::Value>,
-    /// The FlashDNS that guests' questions are passed on to. It has to be on this machine, at a loopback address: only from there
-    /// is it believed which guest asks (a PROXY header says so).
-    pub resolver: SocketAddr,
+    /// A single FlashDNS server for guests' queries. It is tried before `resolvers`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resolver: Option<SocketAddr>,
+    /// FlashDNS servers for guests' queries, with failover in this order. A loopback address is queried directly. Any other
+    /// must be on a control-plane node, and is reached over mutual TLS through the PlasmaVMC server there.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub resolvers: Vec<SocketAddr>,
     /// Virtual CPUs that may be given to guests; 0: as many as the machine has.
     #[serde(default)]
     pub vcpus: u32,
@@ -101,6 +105,16 @@ pub struct AgentConfig {
     pub labels: BTreeMap<String, String>,
 }
 
+impl AgentConfig {
+    /// `resolver` followed by `resolvers`, without duplicates.
+    #[must_use]
+    pub fn all_resolvers(&self) -> Vec<SocketAddr> {
+        let mut seen = BTreeSet::new();
+        let all = self.resolver.iter().chain(&self.resolvers).copied();
+        all.filter(|address| seen.insert(*address)).collect()
+    }
+}
+
 /// The link that joins the machines of a cluster. Only routed networks use it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -139,6 +153,10 @@ mod tests {
         let config: Config = serde_json::from_str(text).unwrap();
         assert_eq!(config.agent.forward_ports, [22, 7]);
         assert_eq!(config.agent.network, NetworkPreference::Auto);
+        assert_eq!(config.agent.all_resolvers(), ["127.0.0.1:5300".parse().unwrap()]);
+        let both = text.replace("\"vcpus\"", r#""resolvers": ["127.0.0.2:53", "127.0.0.1:5300"], "vcpus""#);
+        let both = serde_json::from_str::<Config>(&both).unwrap().agent.all_resolvers();
+        assert_eq!(format!("{both:?}"), "[127.0.0.1:5300, 127.0.0.2:53]");
         assert!(serde_json::from_str::<Config>(&text.replace("\"vcpus\"", "\"vcpu\"")).is_err());
     }
 }

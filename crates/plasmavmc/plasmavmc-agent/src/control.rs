@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use tokio::net::UnixListener;
 
 use crate::node::Node;
-use crate::vm::Held;
+use crate::command::StopOutcome;
 
 const SOCKET: &str = "control.sock";
 const DEFAULT_DEADLINE_S: u64 = 30;
@@ -84,7 +84,7 @@ pub(crate) async fn serve(listener: UnixListener, node: Arc<Node>) -> io::Result
 
 async fn guests(State(node): State<Arc<Node>>) -> Json<Vec<GuestRow>> {
     let rows = node.observations.all().into_values().map(|o| GuestRow {
-        name: node.name_of(&o.vm_id),
+        name: node.vms.name_of(&o.vm_id),
         dropped: MachineId::try_from(o.vm_id.clone())
             .map(|id| node.drops(&id))
             .unwrap_or_default(),
@@ -105,11 +105,11 @@ async fn guests(State(node): State<Arc<Node>>) -> Json<Vec<GuestRow>> {
 async fn stop_guests(State(node): State<Arc<Node>>, Query(query): Query<StopQuery>) -> Json<StopReport> {
     let deadline_s = query.deadline_s.unwrap_or(DEFAULT_DEADLINE_S).min(MAX_DEADLINE_S);
     let mut report = StopReport::default();
-    for (id, held) in node.stop_guests(Duration::from_secs(deadline_s)).await {
+    for (id, held) in node.vms.stop_guests(Duration::from_secs(deadline_s)).await {
         let list = match held {
-            Some(Held::SwitchedOff) => &mut report.stopped,
-            Some(Held::Forced) => &mut report.forced,
-            Some(Held::WasOff) => &mut report.were_off,
+            Some(StopOutcome::SwitchedOff) => &mut report.stopped,
+            Some(StopOutcome::Forced) => &mut report.forced,
+            Some(StopOutcome::WasOff) => &mut report.were_off,
             None => &mut report.failed,
         };
         list.push(id.to_string());

@@ -50,7 +50,7 @@ pub(crate) async fn report(node: &Arc<Node>, channel: Channel) -> Result<(), Sta
 }
 
 async fn holdings(node: &Node, confirmed: &[String]) -> Result<Holdings, Status> {
-    let mut vms = node.assignments();
+    let mut vms = node.vms.assignments();
     for vm in vms.iter_mut().filter(|vm| !confirmed.contains(&vm.vm_id)) {
         if let Some(spec) = &mut vm.spec {
             spec.ssh_keys.clear();
@@ -72,14 +72,14 @@ async fn holdings(node: &Node, confirmed: &[String]) -> Result<Holdings, Status>
 
 /// Powers off guests that must not stay on the network. Their disks are kept.
 fn stop(node: &Arc<Node>, ids: &[String]) {
-    for mut vm in node.assignments() {
+    for mut vm in node.vms.assignments() {
         if ids.contains(&vm.vm_id) && vm.power() == Power::On {
             tracing::warn!(
                 vm = vm.vm_id,
                 "stopping an orphan whose address or network is in use"
             );
             vm.set_power(Power::OffForced);
-            if let Err(refused) = node.assign(vm) {
+            if let Err(refused) = crate::supervisor::assign(node, vm) {
                 tracing::error!(reason = %chain(&refused), "cannot stop the orphan");
             }
         }

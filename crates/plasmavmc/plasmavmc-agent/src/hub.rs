@@ -1,28 +1,25 @@
 //! The stream to the control plane: dialled by the agent, to any replica, again and again.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::{BoxFuture, FutureExt};
-use hearth_service::client::{ChannelOptions, channel};
 use hearth_service::tasks::{Kind, chain};
 use hearth_service::tls::Identity;
 use plasmavmc_client::agent::agent_hub_client::AgentHubClient;
 use plasmavmc_client::agent::{
-    Action, ActionResult, AgentMessage, Assignment, ConsoleChunk, FetchImageRequest, Hello, HubMessage,
-    ImageChunk, Inventory, OpenConsole, VmTokenRequest, VolumeWorkResult, action, agent_message, hub_message,
+    Action, ActionResult, AgentMessage, Assignment, ConsoleChunk, Hello, HubMessage,
+    Inventory, OpenConsole, VolumeWorkResult, action, agent_message, hub_message,
 };
 use plasmavmc_hypervisor::{MachineId, host_boot_id};
 use tokio::sync::{Semaphore, broadcast, mpsc};
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Streaming;
-use tonic::transport::Channel;
 
-use crate::images::{ImageSource, ImageStream};
-use crate::keeper::Keeper;
+use crate::hub_client::{CurrentHub, HUB_LIMIT, HubAddressError, dial};
+use crate::supervisor;
+use crate::volume_reconciler::VolumeReconciler;
 use crate::node::Node;
 
 /// Version of the protocol spoken here.
@@ -46,8 +43,6 @@ const FEATURES: [&str; 10] = [
 const STATUS_EVERY: Duration = Duration::from_secs(10);
 /// Messages waiting for the stream; a hub that does not read them loses the stream.
 const MAX_QUEUED: usize = 64;
-/// Longest wait for room in that queue, and for the hub's first answer.
-const HUB_LIMIT: Duration = Duration::from_secs(15);
 /// Longest wait for the first look at every VM.
 const OWNERS_LIMIT: Duration = Duration::from_secs(10);
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
@@ -61,8 +56,8 @@ const CONSOLE_QUEUE: usize = 16;
 /// Why a stream ended.
 #[derive(Debug, thiserror::Error)]
 enum SessionError {
-    #[error("the address of the hub is unusable: {0}")]
-    Address(String),
+    #[error(transparent)]
+    Address(#[from] HubAddressError),
     #[error("the hub does not answer in time")]
     Silent,
     #[error("the hub ended the stream")]
@@ -73,85 +68,6 @@ enum SessionError {
     Status(#[from] tonic::Status),
 }
 
-/// The channel of the stream that is open now, for everything else that is asked of a hub.
-#[derive(Debug, Clone)]
-pub(crate) struct CurrentHub {
-    channel: Arc<Mutex<Option<Channel>>>,
-    /// All replicas: an image's bytes lie where it was imported.
-    hubs: Arc<[String]>,
-    identity: Identity,
-}
-
-impl CurrentHub {
-    pub(crate) fn new(hubs: &[String], identity: &Identity) -> Self {
-        Self {
-            channel: Arc::default(),
-            hubs: hubs.into(),
-            identity: identity.clone(),
-        }
-    }
-
-    /// A token that says which VM its holder is.
-    pub(crate) async fn vm_token(&self, request: VmTokenRequest) -> Result<String, tonic::Status> {
-        let silent = || tonic::Status::unavailable("no control plane answers");
-        let mut hub = AgentHubClient::new(self.get().ok_or_else(silent)?);
-        Ok(timeout(HUB_LIMIT, hub.vm_token(request))
-            .await
-            .map_err(|_| silent())??
-            .into_inner()
-            .token)
-    }
-
-    fn set(&self, channel: Option<Channel>) {
-        *self.channel.lock().unwrap_or_else(PoisonError::into_inner) = channel;
-    }
-
-    fn get(&self) -> Option<Channel> {
-        self.channel
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
-    }
-}
-
-impl ImageSource for CurrentHub {
-    fn open(&self, sha256: &str, offset: u64) -> BoxFuture<'_, Result<Box<dyn ImageStream>, String>> {
-        let request = FetchImageRequest {
-            sha256: sha256.to_owned(),
-            offset,
-        };
-        async move {
-            let channel = self.get().ok_or("no control plane is connected")?;
-            let mut answer = AgentHubClient::new(channel).fetch_image(request.clone()).await;
-            let others = if self.hubs.len() > 1 { &*self.hubs } else { &[] };
-            for hub in others {
-                if answer.is_ok() {
-                    break;
-                }
-                let Ok(channel) = dial(hub, Some(&self.identity)) else {
-                    continue;
-                };
-                let other = AgentHubClient::new(channel).fetch_image(request.clone()).await;
-                // What the first one said is reported, unless another one has the image.
-                answer = other.or(answer);
-            }
-            let stream = answer.map_err(|s| s.message().to_owned())?.into_inner();
-            Ok(Box::new(stream) as Box<dyn ImageStream>)
-        }
-        .boxed()
-    }
-}
-
-impl ImageStream for Streaming<ImageChunk> {
-    fn next(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, String>> {
-        async move {
-            let chunk = self.message().await.map_err(|s| s.message().to_owned())?;
-            Ok(chunk.map(|c| Bytes::from(c.data)))
-        }
-        .boxed()
-    }
-}
-
 /// Keeps a stream open until the agent stops.
 pub(crate) async fn keep_connected(
     node: Arc<Node>,
@@ -160,6 +76,7 @@ pub(crate) async fn keep_connected(
     incarnation: String,
 ) {
     let tasks = node.tasks.clone();
+    let volumes = Arc::new(VolumeReconciler::new(node.clone()));
     let mut pause = FIRST_PAUSE;
     for attempt in 0_usize.. {
         let hubs = &node.config.hubs;
@@ -169,6 +86,7 @@ pub(crate) async fn keep_connected(
         let started = Instant::now();
         let session = Session {
             node: &node,
+volumes: &volumes,
             current: &current,
             incarnation: &incarnation,
             hub,
@@ -199,6 +117,7 @@ pub(crate) async fn keep_connected(
 
 struct Session<'a> {
     node: &'a Arc<Node>,
+    volumes: &'a Arc<VolumeReconciler>,
     current: &'a CurrentHub,
     incarnation: &'a str,
     hub: &'a str,
@@ -214,15 +133,6 @@ struct Side {
     slots: Arc<Semaphore>,
 }
 
-/// A connection of its own to a hub.
-fn dial(hub: &str, identity: Option<&Identity>) -> Result<Channel, SessionError> {
-    let options = ChannelOptions {
-        expect: Some("service/plasmavmc"),
-        ..ChannelOptions::default()
-    };
-    channel(hub, identity, &options).map_err(|e| SessionError::Address(e.to_string()))
-}
-
 fn message(kind: agent_message::Kind) -> AgentMessage {
     AgentMessage { kind: Some(kind) }
 }
@@ -235,7 +145,7 @@ impl Session<'_> {
         let (out, queue) = mpsc::channel(MAX_QUEUED);
         let mut changed = self.node.observations.subscribe();
         changed.mark_unchanged();
-        let mut worked = self.node.keeper.subscribe();
+        let mut worked = self.volumes.subscribe();
         let (mut sent, mut sent_results) = (BTreeMap::new(), BTreeMap::new());
         self.greet(&out, &mut sent).await?;
         let mut inbound = timeout(HUB_LIMIT, client.session(ReceiverStream::new(queue)))
@@ -308,7 +218,7 @@ impl Session<'_> {
         let all_seen = async {
             loop {
                 let seen = self.node.observations.all();
-                if self.node.vms().iter().all(|id| seen.contains_key(id)) || changed.changed().await.is_err()
+                if self.node.vms.ids().iter().all(|id| seen.contains_key(id)) || changed.changed().await.is_err()
                 {
                     break;
                 }
@@ -340,7 +250,7 @@ impl Session<'_> {
         out: &mpsc::Sender<AgentMessage>,
         sent: &mut BTreeMap<String, VolumeWorkResult>,
     ) -> Result<(), SessionError> {
-        let latest = self.node.keeper.results();
+        let latest = self.volumes.results();
         sent.retain(|id, _| latest.contains_key(id));
         for (id, result) in latest {
             if sent.get(&id) != Some(&result) {
@@ -380,7 +290,7 @@ impl Session<'_> {
                 send(&side.out, agent_message::Kind::AckRevision(delta.revision)).await?;
             }
             hub_message::Kind::Action(action) => self.spawn_side(side, "action", |side| act(side, action)),
-            hub_message::Kind::VolumeWork(work) => Keeper::take(self.node, work),
+            hub_message::Kind::VolumeWork(work) => self.volumes.apply(work),
             hub_message::Kind::Firewall(told) => {
                 if let Err(error) = self.node.network.firewall(told).await {
                     tracing::warn!(error = %chain(&error), "security groups were not taken over whole; trying again");
@@ -396,7 +306,7 @@ impl Session<'_> {
     fn assign(&self, assignments: Vec<Assignment>) {
         for assignment in assignments {
             let vm = assignment.vm_id.clone();
-            if let Err(refused) = self.node.assign(assignment) {
+            if let Err(refused) = supervisor::assign(self.node, assignment) {
                 tracing::warn!(vm, reason = %chain(&refused), "an assignment was refused");
             }
         }
@@ -435,7 +345,7 @@ async fn act(side: Side, action: Action) {
     let outcome = match action.kind {
         Some(action::Kind::Reset(_)) => {
             side.node
-                .reset_once(&action.action_id, &action.vm_id, action.epoch)
+                .vms.reset_once(&action.action_id, &action.vm_id, action.epoch)
                 .await
         }
         None => Err("this agent does not know that action".to_owned()),
@@ -469,7 +379,7 @@ async fn view(side: Side, open: OpenConsole) {
         data: data.into(),
         error,
     };
-    let viewer = side.node.console(&open.vm_id);
+    let viewer = side.node.vms.console(&open.vm_id);
     let (out, queue) = mpsc::channel(CONSOLE_QUEUE);
     let first = match &viewer {
         Ok(viewer) => chunk(viewer.history.clone(), String::new()),

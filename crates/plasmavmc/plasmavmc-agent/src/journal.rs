@@ -3,6 +3,8 @@
 //!
 //! One small file per VM, replaced atomically and synced before anything is done about it.
 
+mod progress;
+
 use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -16,7 +18,7 @@ use plasmavmc_hypervisor::MachineId;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-use crate::acts::Acts;
+pub(crate) use progress::{Incoming, Progress, TransferStats};
 
 /// Version of the files' format; newer ones are refused.
 const FORMAT: u32 = 1;
@@ -46,7 +48,7 @@ pub(crate) struct Entry {
     /// Nothing of the VM is left; only the epoch is kept.
     pub(crate) gone: bool,
     /// Pauses and resets.
-    pub(crate) acts: Acts,
+    pub(crate) progress: Progress,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -57,8 +59,8 @@ struct StoredEntry {
     assignment: Option<String>,
     guest_off: Option<(u64, u64)>,
     gone: bool,
-    #[serde(default)]
-    acts: Acts,
+    #[serde(default, rename = "acts")]
+    progress: Progress,
 }
 
 /// How an action ended; `None` while it is being done.
@@ -126,7 +128,7 @@ impl Journal {
             assignment: entry.assignment.as_ref().map(|a| hex::encode(a.encode_to_vec())),
             guest_off: entry.guest_off,
             gone: entry.gone,
-            acts: entry.acts.clone(),
+            progress: entry.progress.clone(),
         };
         self.write(&format!("{id}.vm"), &stored)
     }
@@ -187,7 +189,7 @@ fn read_entry(path: &Path) -> io::Result<Entry> {
         assignment,
         guest_off: stored.guest_off,
         gone: stored.gone,
-        acts: stored.acts,
+        progress: stored.progress,
     })
 }
 
@@ -211,8 +213,6 @@ pub(crate) fn write_durably(folder: &Path, name: &str, bytes: &[u8]) -> io::Resu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::acts::Came;
-    use crate::link::Sent;
 
     #[test]
     fn records_come_back_whole() {
@@ -229,18 +229,18 @@ mod tests {
             assignment: Some(assignment),
             guest_off: Some((4, 8)),
             gone: false,
-            acts: Acts {
+            progress: Progress {
                 resets: 2,
-                begun: Some((3, 4711)),
-                held: true,
-                handed: Some((
+                pending_reset: Some((3, 4711)),
+                paused_by_agent: true,
+                handed_over: Some((
                     5,
-                    Sent {
+                    TransferStats {
                         sent_bytes: 1 << 20,
                         stood_ms: 90,
                     },
                 )),
-                came: Some(Came {
+                incoming: Some(Incoming {
                     epoch: 4,
                     at_ms: Some(1000),
                     stood_ms: Some(30),

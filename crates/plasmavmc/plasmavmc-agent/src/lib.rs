@@ -7,10 +7,13 @@
 //! Entry points: [`Config`], [`run`].
 //!
 //! ```text
-//!   hub stream ──assign──> Node (journal) ──watch──> one task per VM ──> Hypervisor, Network, ImageCache
+//!   hub stream ──assign──> VmTable (journal) ──────> one task per VM ──> Hypervisor, Network, ImageCache
 //!        ^                                               │
 //!        └───────────── Observations <──observed─────────┘
 //! ```
+//!
+//! Layers, each importing only from those after it: `hub`, `control` (inputs); `supervisor`, `volume_reconciler`; `vm`;
+//! `disks`; `node` (shared resources); `vm_table`, `net`, `images`, `volumes`, `journal`.
 //!
 //! Invariants:
 //! * An assignment is in the journal, synced, before it is acted on or acknowledged; an epoch lower than
@@ -20,34 +23,35 @@
 //!   what should run, with or without a control plane.
 //! * Nothing is destroyed but by an assignment with `delete`.
 
-mod acts;
-#[cfg(test)]
-mod acts_tests;
 mod capacity;
+mod command;
 mod config;
 mod console;
 mod control;
-mod gate;
+mod disks;
+mod error;
+mod fencing;
 mod holdings;
 mod hub;
+mod hub_client;
 mod images;
 mod journal;
-mod keeper;
-mod link;
 mod metrics;
 mod net;
 mod node;
 mod observations;
-mod peer;
-mod plugs;
-mod seed;
+#[cfg(test)]
+mod power_tests;
 mod session;
+mod supervisor;
 mod tunnel;
 mod vm;
+mod vm_table;
 #[cfg(test)]
 mod vm_tests;
 #[cfg(test)]
 mod volume_tests;
+mod volume_reconciler;
 mod volumes;
 
 use std::fs;
@@ -63,7 +67,7 @@ use plasmavmc_hypervisor::{Host, HypervisorError, HypervisorRegistry};
 
 pub use config::{AgentConfig, Config, MEMORY_RESERVE_MIB, NetworkPreference};
 
-use hub::CurrentHub;
+use hub_client::CurrentHub;
 use images::ImageCache;
 use journal::Journal;
 use net::Network;
@@ -112,6 +116,9 @@ pub enum AgentError {
     /// The list of hubs is empty.
     #[error("`hubs` is empty: the agent needs the address of a control plane")]
     NoHubs,
+    /// No resolver is configured.
+    #[error("no DNS resolver is configured; set `resolvers` in `[agent]` to the addresses of the cluster's FlashDNS servers")]
+    NoResolvers,
 }
 
 fn start_error<E: std::error::Error + Send + Sync + 'static>(
@@ -127,6 +134,9 @@ fn start_error<E: std::error::Error + Send + Sync + 'static>(
 pub async fn run(config: Config, tasks: Tasks) -> Result<(), AgentError> {
     if config.agent.hubs.is_empty() {
         return Err(AgentError::NoHubs);
+    }
+    if config.agent.all_resolvers().is_empty() {
+        return Err(AgentError::NoResolvers);
     }
     let identity = Identity::load(&config.tls)?;
     let (found, node_name) = (identity.own().path, config.agent.node.to_string());
@@ -234,7 +244,7 @@ async fn open_node(
         Arc::new(current.clone()),
     )
     .map_err(start_error("open the image cache"))?;
-    let network = Network::open(&agent, data_dir, tasks)
+    let network = Network::open(&agent, data_dir, Some(identity), tasks)
         .await
         .map_err(start_error("set up the guests' network"))?
         .with_hub(current.clone());
@@ -252,7 +262,7 @@ async fn open_node(
         fail_points: FailPoints::below(data_dir),
         identity: Some(identity.clone()),
     };
-    let node = Node::start(parts, entries);
+    let node = supervisor::start(parts, entries);
     let health = Health::new(&config.service.name);
     metrics::register(&health, &node);
     Ok((node, health))

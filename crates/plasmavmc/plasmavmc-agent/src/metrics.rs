@@ -56,7 +56,7 @@ impl Collector for Guests {
         )?;
         memory.encode(metric)?;
         let dropped = Family::<Vec<(String, String)>, Counter>::default();
-        for vm in node.vms() {
+        for vm in node.vms.ids() {
             for (reason, packets) in node.drops(&vm) {
                 let labels = vec![
                     ("vm".to_owned(), vm.to_string()),

@@ -14,7 +14,7 @@ use tonic::Streaming;
 use tonic::transport::Channel;
 
 use crate::node::Node;
-use crate::vm::Command;
+use crate::command::Command;
 
 /// Bytes in one chunk, and chunks that wait for the hub.
 const PIECE: usize = 64 << 10;
@@ -119,7 +119,7 @@ async fn back_up(node: &Node, vm_id: &str, wanted: &Backup, out: &Out<'_>) -> Re
     let made = async {
         loop {
             if let Some(file) = node
-                .ask(vm_id, |done| Command::Backup {
+                .vms.ask(vm_id, |done| Command::Backup {
                     spec: spec.clone(),
                     done,
                 })

@@ -1,175 +1,111 @@
-//! One VM on this node: one task owns it and makes true what is assigned.
+//! The task that owns one VM and reconciles it with its assignment.
 //!
 //! ```text
 //!  assignment ON                                    assignment OFF
-//!   PREPARING --image, network--> STARTING --> RUNNING --button--> STOPPING --deadline: ended--> STOPPED
+//!   PREPARING --image, network--> STARTING --> RUNNING --button--> STOPPING --deadline: kill---> STOPPED
 //!       ^                             |           |                    |
-//!       |          back-off           v           | process vanished   | guest switched off
+//!       |          back-off           v           | process vanished   | guest shut down
 //!       +-------------------------- FAILED <------+                    +------------------> STOPPED
 //!
-//!  assignment with `delete`: from everywhere, forced --> GONE, the task ends
+//!  assignment with `delete`: from any state, by force --> GONE, the task ends
 //! ```
 //!
-//! Pauses and resets of a running guest are in `acts.rs`, its way to and from other nodes in `vm/migration.rs`.
+//! `power` has pause and reset, `hotplug` volumes, `migration` and `transfer` live migration.
 //!
-//! Level-triggered: every step looks at what is wanted and what is, and does the next thing. It may be
-//! interrupted anywhere by the death of the process; [`Hypervisor::adopt`] tells the next one what is.
+//! Level-triggered: each step compares the desired with the actual state and does the next thing. The process may die at
+//! any point; [`Hypervisor::adopt`] recovers the actual state.
 
+mod hotplug;
 mod migration;
+mod peer;
+mod power;
+mod transfer;
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, Meter, Observed, Power, Restart, VmSpec, VmState, Volume};
 use plasmavmc_hypervisor::{
-    Adopted, BackupSpec, DiskId, DiskSpec, Ended, Hypervisor, HypervisorError, ImageFormat, Machine,
+    Adopted, DiskSpec, Ended, Hypervisor, HypervisorError, Machine,
     MachineId, MachineInfo, MachineSpec, RunState, VolumeDisk, cpu_time_ms,
 };
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use crate::acts::{self, Acts, Cpus, Look};
+use crate::command::{Command, StopOutcome};
 use crate::console::{Console, HISTORY_BYTES};
-use crate::gate::Shut;
-use crate::images::ImageError;
-use crate::journal::{Entry, JournalError};
-use crate::link::Broken;
-use crate::net::{Attachment, NetError};
+use crate::disks;
+use crate::error::VmError;
+use crate::journal::Progress;
+use crate::net::Attachment;
 use crate::node::Node;
-use crate::plugs::Plugs;
-use crate::volumes::{Ready, VolumeError};
+use crate::vm_table::Mailbox;
+use crate::volumes::Ready;
+use hotplug::Hotplug;
+use power::{CpuAction, GuestStatus};
 
-/// How often a VM is looked at when nothing happens.
-const LOOK: Duration = Duration::from_secs(5);
-/// How often the power button is pressed again: a guest that is still booting does not notice it.
-const PRESS_AGAIN: Duration = Duration::from_secs(3);
-/// Grace of a stop whose assignment names none.
+/// How often an idle VM is polled.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// How often the power button is pressed again: a guest that is still booting ignores it.
+const POWER_BUTTON_INTERVAL: Duration = Duration::from_secs(3);
+/// Shutdown timeout if the assignment sets none.
 const DEFAULT_GRACE: Duration = Duration::from_secs(30);
-/// Longest grace that an assignment can ask for.
+/// Maximum shutdown timeout.
 const MAX_GRACE: Duration = Duration::from_secs(3600);
 const MAX_BACK_OFF: Duration = Duration::from_secs(60);
 
-/// How often the counters of a guest that just runs are told.
-const READING: Duration = Duration::from_secs(15 * 60);
+/// How often the usage counters of a running guest are reported.
+const METER_INTERVAL: Duration = Duration::from_secs(15 * 60);
 
-/// Requests that are not assignments.
-#[derive(Debug)]
-pub(crate) enum Command {
-    /// Stop the guest because this node is going down; stay so until the agent ends.
-    Hold {
-        grace: Duration,
-        done: oneshot::Sender<Held>,
-    },
-    /// Copy a volume of it as it is at this moment. `false`: it does not run, and nothing of it is open.
-    Copy {
-        source: DiskId,
-        to: PathBuf,
-        done: oneshot::Sender<Result<bool, String>>,
-    },
-    /// Begin a backup, or say how far it is.
-    Backup {
-        spec: BackupSpec,
-        done: oneshot::Sender<Result<Option<std::fs::File>, String>>,
-    },
-    /// Reset it, in this epoch only.
-    Reset {
-        epoch: u64,
-        done: oneshot::Sender<Result<(), String>>,
-    },
-}
-
-/// How a hold ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Held {
-    /// It did not run.
-    WasOff,
-    /// It switched itself off.
-    SwitchedOff,
-    /// It was ended by force.
-    Forced,
-}
-
-/// Why a step failed; shown to the user as the reason of FAILED.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum Trouble {
-    #[error(transparent)]
-    Hypervisor(#[from] HypervisorError),
-    #[error(transparent)]
-    Image(#[from] ImageError),
-    #[error(transparent)]
-    Net(#[from] NetError),
-    #[error(transparent)]
-    Journal(#[from] JournalError),
-    #[error(transparent)]
-    Gate(#[from] Shut),
-    #[error(transparent)]
-    Volume(#[from] VolumeError),
-    #[error(transparent)]
-    Migration(#[from] Broken),
-    #[error("{0}")]
-    Spec(String),
-    #[error("the guest's process vanished")]
-    Vanished,
-    #[error("the guest switched itself off; its restart policy is `always`")]
-    SwitchedOff,
-}
-
-/// What follows a step.
+/// What to do after a step.
 enum Next {
-    /// Look again at once.
+    /// Run the next step immediately.
     Again,
-    /// Wait for something to happen, at most until then.
+    /// Wait for an event, at most until this instant.
     Wait(Instant),
-    /// Nothing is left of the VM.
+    /// The VM has been removed.
     Gone,
 }
 
-/// A stop under way.
+/// A graceful shutdown in progress.
 #[derive(Debug)]
 struct Stopping {
     deadline: Instant,
     press_at: Instant,
 }
 
-/// The owner of a VM.
+/// The task that owns one VM and reconciles it with its assignment.
 #[derive(Debug)]
-pub(crate) struct Actor {
+pub(crate) struct VmTask {
     node: Arc<Node>,
     id: MachineId,
     desired: watch::Receiver<Assignment>,
     commands: mpsc::Receiver<Command>,
     console: Console,
     guest_off: Option<(u64, u64)>,
-    /// The last guest's process or its host has failed.
+    /// The last guest ended because its process or its host crashed.
     crashed: bool,
-    acts: Acts,
-    plugs: Plugs,
+    progress: Progress,
+    hotplug: Hotplug,
     machine: Option<Box<dyn Machine>>,
     adopted: bool,
     stopping: Option<Stopping>,
-    /// The button was pressed in this run of the machine: if it switches off, that was our wish.
+    /// The agent pressed the power button since the guest started, so a power-off is expected.
     pressed: bool,
-    hold: Option<(Duration, Vec<oneshot::Sender<Held>>)>,
-    /// The last migration that has failed here, by its epoch, and why.
-    broken: Option<(u64, String)>,
-    how: Held,
-    /// What the last guest's counters showed, and when they were read.
+    hold: Option<(Duration, Vec<oneshot::Sender<StopOutcome>>)>,
+    /// The epoch and error of the last failed migration.
+    failed_migration: Option<(u64, String)>,
+    stop_outcome: StopOutcome,
+    /// The last usage counters, and when they were read.
     meter: Option<(Meter, Instant)>,
     failures: u32,
     retry_at: Option<Instant>,
 }
 
-impl Actor {
-    pub(crate) fn new(
-        node: Arc<Node>,
-        id: MachineId,
-        desired: watch::Receiver<Assignment>,
-        commands: mpsc::Receiver<Command>,
-        console: Console,
-        entry: &Entry,
-    ) -> Self {
+impl VmTask {
+    pub(crate) fn new(node: Arc<Node>, mailbox: Mailbox) -> Self {
+        let Mailbox { id, entry, desired, commands, console, going_down } = mailbox;
         Self {
             node,
             id,
@@ -178,27 +114,22 @@ impl Actor {
             console,
             guest_off: entry.guest_off,
             crashed: false,
-            acts: entry.acts.clone(),
-            plugs: Plugs::default(),
+            progress: entry.progress,
+            hotplug: Hotplug::default(),
             machine: None,
             adopted: false,
             stopping: None,
             pressed: false,
-            hold: None,
-            broken: None,
-            how: Held::WasOff,
+            hold: going_down.then(|| (Duration::ZERO, Vec::new())),
+            failed_migration: None,
+            stop_outcome: StopOutcome::WasOff,
             meter: None,
             failures: 0,
             retry_at: None,
         }
     }
 
-    /// This owner starts no guest; the next agent's will.
-    pub(crate) fn hold_from_the_start(&mut self) {
-        self.hold = Some((Duration::ZERO, Vec::new()));
-    }
-
-    /// Runs until the VM is gone or the agent stops. Guests go on running without it.
+    /// Runs until the VM is removed or the agent stops. The guest keeps running without it.
     pub(crate) async fn run(mut self) {
         let tasks = self.node.tasks.clone();
         loop {
@@ -208,13 +139,13 @@ impl Actor {
                 Ok(Next::Wait(until)) => until,
                 Ok(Next::Gone) => {
                     self.report(&wanted, VmState::Gone, String::new());
-                    if self.node.retire(&self.id, &mut self.desired) {
+                    if self.node.vms.retire(&self.id, &mut self.desired) {
                         return;
                     }
                     self.adopted = false;
                     continue;
                 }
-                Err(trouble) => self.note_trouble(&wanted, &trouble),
+                Err(error) => self.record_failure(&wanted, &error),
             };
             tokio::select! {
                 changed = self.desired.changed() => {
@@ -224,16 +155,16 @@ impl Actor {
                     self.retry_at = None;
                     self.failures = 0;
                 }
-                Some(command) = self.commands.recv() => self.obey(command).await,
-                () = happening(&mut self.machine) => {}
+                Some(command) = self.commands.recv() => self.handle_command(command).await,
+                () = machine_changed(&mut self.machine) => {}
                 () = tokio::time::sleep_until(wait) => {}
                 () = tasks.stopping() => return,
             }
         }
     }
 
-    /// One look and the next act.
-    async fn advance(&mut self, wanted: &Assignment) -> Result<Next, Trouble> {
+    /// Compares the assignment with the actual state and takes one step.
+    async fn advance(&mut self, wanted: &Assignment) -> Result<Next, VmError> {
         if let Some(at) = self.retry_at.filter(|at| *at > Instant::now()) {
             return Ok(Next::Wait(at));
         }
@@ -244,29 +175,29 @@ impl Actor {
         if wanted.delete {
             return self.remove(wanted, &*hypervisor).await;
         }
-        if let Some(next) = self.between_nodes(wanted, &*hypervisor).await? {
+        if let Some(next) = self.advance_migration(wanted, &*hypervisor).await? {
             return Ok(next);
         }
-        self.look_at_machine(wanted).await?;
+        self.reap_machine(wanted).await?;
         if self.machine.is_none() {
-            // Before a start, not after it: a guest that has just come up is not reset.
-            self.note_acts(self.acts.without_guest(wanted))?;
+            // Before the start, so that a guest that has just booted is not reset.
+            self.save_progress(self.progress.without_guest(wanted))?;
             if wanted.power() != Power::On || self.hold.is_some() {
-                self.plugs.at_rest(wanted);
+                self.hotplug.clear(wanted);
             }
         }
         let on = wanted.power() == Power::On && self.hold.is_none();
         match (on, self.machine.is_some()) {
             (true, true) if self.is_outdated(wanted) => self.stop(wanted).await,
             (true, true) => {
-                if let Some(out) = self.way_out(wanted) {
-                    return self.depart(wanted, out).await;
+                if let Some(out) = self.pending_migration(wanted) {
+                    return self.migrate_out(wanted, out).await;
                 }
                 self.keep_running(wanted, hypervisor.capabilities().reset_in_place)
                     .await
             }
             (true, false) if self.guest_off == Some((wanted.epoch, power_generation(wanted))) => {
-                self.plugs.at_rest(wanted);
+                self.hotplug.clear(wanted);
                 let reason = if self.crashed {
                     "the guest's process or its node has failed; its restart policy is `never`"
                 } else {
@@ -285,42 +216,42 @@ impl Actor {
                     ""
                 };
                 self.report(wanted, VmState::Stopped, reason.to_owned());
-                self.tell_holders();
+                self.notify_stopped();
                 Ok(self.idle())
             }
         }
     }
 
-    fn hypervisor(&self, wanted: &Assignment) -> Result<Arc<dyn Hypervisor>, Trouble> {
+    fn hypervisor(&self, wanted: &Assignment) -> Result<Arc<dyn Hypervisor>, VmError> {
         let name = wanted.spec.as_ref().map_or("", |s| s.hypervisor.as_str());
         Ok(self.node.registry.get(name)?.clone())
     }
 
-    /// The guest that runs has booted from something else than it should.
+    /// Whether the running guest booted from an outdated disk configuration.
     fn is_outdated(&self, wanted: &Assignment) -> bool {
         self.machine
             .as_ref()
             .is_some_and(|machine| machine.info().generation < wanted.boot_generation)
     }
 
-    /// No guest is started until somebody asks for it again.
-    fn leave_off(&mut self, wanted: &Assignment) -> Result<(), Trouble> {
+    /// Keeps the guest off until it is started again explicitly.
+    fn leave_off(&mut self, wanted: &Assignment) -> Result<(), VmError> {
         self.guest_off = Some((wanted.epoch, power_generation(wanted)));
-        Ok(self.node.note_guest_off(&self.id, self.guest_off)?)
+        Ok(self.node.vms.save_guest_off(&self.id, self.guest_off)?)
     }
 
     fn idle(&mut self) -> Next {
         self.failures = 0;
-        Next::Wait(Instant::now() + LOOK)
+        Next::Wait(Instant::now() + POLL_INTERVAL)
     }
 
-    async fn adopt(&mut self, wanted: &Assignment, hypervisor: &dyn Hypervisor) -> Result<(), Trouble> {
+    async fn adopt(&mut self, wanted: &Assignment, hypervisor: &dyn Hypervisor) -> Result<(), VmError> {
         match hypervisor.adopt(&self.id).await? {
             Adopted::Running(mut machine) => {
-                // The agent before may have been sending it, and nobody carries that any more.
+                // Cancel any outgoing migration that the previous agent process left behind.
                 if wanted.migrate_in.is_none()
-                    && self.acts.handed.is_none()
-                    && self.acts.came.is_none_or(|came| came.stood_ms.is_some())
+                    && self.progress.handed_over.is_none()
+                    && self.progress.incoming.is_none_or(|incoming| incoming.stood_ms.is_some())
                     && let Err(error) = machine.stay().await
                 {
                     tracing::warn!(vm = %self.id, error = %chain(&error), "cannot end what is left of a migration");
@@ -347,7 +278,7 @@ impl Actor {
                     self.leave_off(wanted)?;
                 }
                 tracing::info!(vm = %self.id, ?ended, "found an ended guest");
-                // The next guest would go on with the counters of this one's card, and pay twice.
+                // Otherwise the next guest would inherit this one's traffic counters and be billed twice.
                 self.node.network.detach(&self.port()).await?;
             }
             Adopted::Absent => {}
@@ -356,8 +287,8 @@ impl Actor {
         Ok(())
     }
 
-    /// Takes note of a machine that is not running any more, or is of an older incarnation.
-    async fn look_at_machine(&mut self, wanted: &Assignment) -> Result<(), Trouble> {
+    /// Cleans up after a guest that has exited or belongs to an older epoch.
+    async fn reap_machine(&mut self, wanted: &Assignment) -> Result<(), VmError> {
         let (port, outdated) = (self.port(), self.is_outdated(wanted));
         let Some(machine) = self.machine.as_mut() else {
             return Ok(());
@@ -375,10 +306,10 @@ impl Actor {
         self.machine = None;
         let pressed = std::mem::take(&mut self.pressed);
         self.stopping = None;
-        self.how = if ended == Ended::Forced {
-            Held::Forced
+        self.stop_outcome = if ended == Ended::Forced {
+            StopOutcome::Forced
         } else {
-            Held::SwitchedOff
+            StopOutcome::SwitchedOff
         };
         tracing::info!(vm = %self.id, ?ended, stale, "the guest has ended");
         self.node.network.detach(&self.port()).await?;
@@ -390,15 +321,15 @@ impl Actor {
             (Ended::PoweredOff, Restart::OnFailure | Restart::Never) | (Ended::Crashed, Restart::Never) => {
                 self.leave_off(wanted)
             }
-            (Ended::PoweredOff, Restart::Always) if should_run => Err(Trouble::SwitchedOff),
-            (Ended::Crashed, _) if should_run => Err(Trouble::Vanished),
+            (Ended::PoweredOff, Restart::Always) if should_run => Err(VmError::SwitchedOff),
+            (Ended::Crashed, _) if should_run => Err(VmError::Vanished),
             _ => Ok(()),
         }
     }
 
-    async fn keep_running(&mut self, wanted: &Assignment, in_place: bool) -> Result<Next, Trouble> {
+    async fn keep_running(&mut self, wanted: &Assignment, in_place: bool) -> Result<Next, VmError> {
         self.stopping = None;
-        if self.meter.is_none_or(|(_, at)| at.elapsed() >= READING) {
+        if self.meter.is_none_or(|(_, at)| at.elapsed() >= METER_INTERVAL) {
             self.note_meter();
         }
         if let Some(spec) = &wanted.spec {
@@ -414,33 +345,33 @@ impl Actor {
         let soon = match machine.status().await? {
             RunState::PoweredOff | RunState::Gone => None,
             RunState::Running | RunState::Paused(_) => {
-                self.plugs.tend(&self.node, &mut **machine, wanted).await?
+                self.hotplug.reconcile(&self.node, &mut **machine, wanted).await?
             }
         };
         let state = machine.status().await?;
-        match acts::judge(wanted.paused, state, self.acts.held) {
-            Cpus::Leave(Look::Ended) => return Ok(Next::Again),
-            Cpus::Leave(Look::Here { paused, reason }) => {
+        match power::cpu_action(wanted.paused, state, self.progress.paused_by_agent) {
+            CpuAction::Report(GuestStatus::Ended) => return Ok(Next::Again),
+            CpuAction::Report(GuestStatus::Here { paused, reason }) => {
                 self.report_guest(wanted, VmState::Running, paused, reason);
             }
-            Cpus::Retry => {
+            CpuAction::Retry => {
                 machine.resume().await?;
-                self.report(wanted, VmState::Running, acts::disk());
+                self.report(wanted, VmState::Running, power::disk_error());
             }
-            Cpus::Stop => {
-                self.note_held(true)?;
+            CpuAction::Pause => {
+                self.save_paused(true)?;
                 if let Some(machine) = self.machine.as_mut() {
                     machine.pause().await?;
                 }
                 return Ok(Next::Again);
             }
-            Cpus::Wake => {
+            CpuAction::Resume => {
                 machine.resume().await?;
-                self.note_held(false)?;
+                self.save_paused(false)?;
                 return Ok(Next::Again);
             }
-            Cpus::Forget => {
-                self.note_held(false)?;
+            CpuAction::ClearPaused => {
+                self.save_paused(false)?;
                 return Ok(Next::Again);
             }
         }
@@ -448,43 +379,43 @@ impl Actor {
         Ok(soon.map_or(idle, |soon| Next::Wait(Instant::now() + soon)))
     }
 
-    /// Resets the guest if one is asked for that has not been done.
-    async fn reset_when_due(&mut self, wanted: &Assignment, in_place: bool) -> Result<(), Trouble> {
+    /// Resets the guest if a reset is pending.
+    async fn reset_when_due(&mut self, wanted: &Assignment, in_place: bool) -> Result<(), VmError> {
         let Some(machine) = self.machine.as_mut() else {
             return Ok(());
         };
-        let Some(begun) = self.acts.begin_reset(wanted, machine.info().pid, in_place) else {
+        let Some(begun) = self.progress.begin_reset(wanted, machine.info().pid, in_place) else {
             return Ok(());
         };
-        self.note_acts(begun)?;
+        self.save_progress(begun)?;
         if let Some(machine) = self.machine.as_mut() {
-            acts::reset(&self.acts, &mut **machine, in_place).await?;
+            power::reset(&self.progress, &mut **machine, in_place).await?;
         }
         tracing::info!(vm = %self.id, resets = wanted.resets, "the guest was reset");
-        self.note_acts(self.acts.reset_done(wanted))
+        self.save_progress(self.progress.reset_done(wanted))
     }
 
-    fn note_held(&mut self, held: bool) -> Result<(), Trouble> {
-        self.note_acts(Acts {
-            held,
-            ..self.acts.clone()
+    fn save_paused(&mut self, paused_by_agent: bool) -> Result<(), VmError> {
+        self.save_progress(Progress {
+            paused_by_agent,
+            ..self.progress.clone()
         })
     }
 
-    /// In the journal when this returns.
-    fn note_acts(&mut self, acts: Acts) -> Result<(), Trouble> {
-        if self.acts != acts {
-            self.node.note_acts(&self.id, &acts)?;
-            self.acts = acts;
+    /// Journals `progress` before it takes effect.
+    fn save_progress(&mut self, progress: Progress) -> Result<(), VmError> {
+        if self.progress != progress {
+            self.node.vms.save_progress(&self.id, &progress)?;
+            self.progress = progress;
         }
         Ok(())
     }
 
-    async fn start(&mut self, wanted: &Assignment, hypervisor: &dyn Hypervisor) -> Result<Next, Trouble> {
+    async fn start(&mut self, wanted: &Assignment, hypervisor: &dyn Hypervisor) -> Result<Next, VmError> {
         let spec = wanted
             .spec
             .as_ref()
-            .ok_or_else(|| Trouble::Spec("the assignment has no specification".into()))?;
+            .ok_or_else(|| VmError::Spec("the assignment has no specification".into()))?;
         self.node.fail_points.reach("agent.start.journaled").await;
         if spec.movable {
             self.node.may_start_movable(&self.id)?;
@@ -492,27 +423,27 @@ impl Actor {
         self.report(wanted, VmState::Preparing, String::new());
         let guest = self.guest(wanted)?;
         let node = self.node.clone();
-        let fetched = async { Ok((node.rescue_disk(spec).await?, node.root_disk(spec).await?)) };
+        let fetched = async { Ok((disks::rescue_disk(&node, spec).await?, disks::root_disk(&node, spec).await?)) };
         let (rescue, (disk, boot)) = tokio::select! {
             root = fetched => match root {
                 Ok(root) => root,
-                Err(trouble) => {
+                Err(error) => {
                     if let Some(volume) = &spec.boot_volume {
-                        self.plugs.note_trouble(volume, &trouble);
+                        self.hotplug.record_failure(volume, &error);
                     }
-                    return Err(trouble);
+                    return Err(error);
                 }
             },
-            () = self.node.tasks.stopping() => return Ok(Next::Wait(Instant::now() + LOOK)),
-            // The fetch may take minutes; whoever changed his mind is not kept waiting.
+            () = self.node.tasks.stopping() => return Ok(Next::Wait(Instant::now() + POLL_INTERVAL)),
+            // The download may take minutes; a new assignment interrupts it.
             changed = self.desired.changed() => {
                 self.desired.mark_changed();
-                return Ok(if changed.is_ok() { Next::Again } else { Next::Wait(Instant::now() + LOOK) });
+                return Ok(if changed.is_ok() { Next::Again } else { Next::Wait(Instant::now() + POLL_INTERVAL) });
             }
         };
         self.node.fail_points.reach("agent.start.image").await;
         if spec.movable {
-            // The image may have taken minutes.
+            // Check again: the download may have taken minutes.
             self.node.may_start_movable(&self.id)?;
         }
         let volumes = self.ready_volumes(&spec.volumes).await?;
@@ -520,18 +451,18 @@ impl Actor {
         let attachment = self.node.network.attach(&guest, groups, false).await?;
         self.node.fail_points.reach("agent.start.network").await;
         self.report(wanted, VmState::Starting, String::new());
-        let disks = (
+        let all_disks = (
             disk,
             boot.as_ref().map(|ready| ready.disk.clone()),
             volumes.iter().map(|ready| ready.disk.clone()).collect(),
         );
         let machine_spec = MachineSpec {
             rescue,
-            ..machine_spec((&self.id, wanted, spec), disks, attachment)
+            ..machine_spec((&self.id, wanted, spec), all_disks, attachment)
         };
-        self.plugs.unknown();
+        self.hotplug.invalidate();
         let started = hypervisor.start(&machine_spec).await;
-        // Their locks, which are held until the guest has them.
+        // Release the volume locks, which the guest holds by now.
         drop((boot, volumes));
         match started {
             Ok(machine) => {
@@ -541,7 +472,7 @@ impl Actor {
                 Ok(Next::Again)
             }
             Err(error) => {
-                // An earlier owner's machine may have come to light.
+                // The start may have found a guest left by an earlier task.
                 self.adopted = false;
                 if !matches!(error, HypervisorError::AlreadyRunning(_))
                     && let Err(error) = self.node.network.detach(&self.port()).await
@@ -553,23 +484,23 @@ impl Actor {
         }
     }
 
-    /// Claims the volumes of a guest that is to be started.
-    async fn ready_volumes(&mut self, wanted: &[Volume]) -> Result<Vec<Ready>, Trouble> {
+    /// Claims the volumes of a guest that is about to start.
+    async fn ready_volumes(&mut self, wanted: &[Volume]) -> Result<Vec<Ready>, VmError> {
         let mut ready = Vec::with_capacity(wanted.len());
         for volume in wanted {
-            match self.node.volume_ready(volume).await {
+            match disks::volume_ready(&self.node, volume).await {
                 Ok(one) => ready.push(one),
-                Err(trouble) => {
-                    self.plugs.note_trouble(volume, &trouble);
-                    return Err(trouble);
+                Err(error) => {
+                    self.hotplug.record_failure(volume, &error);
+                    return Err(error);
                 }
             }
         }
         Ok(ready)
     }
 
-    /// Presses the button, again and again until the deadline; then ends the guest.
-    async fn stop(&mut self, wanted: &Assignment) -> Result<Next, Trouble> {
+    /// Presses the power button repeatedly until the deadline, then kills the guest.
+    async fn stop(&mut self, wanted: &Assignment) -> Result<Next, VmError> {
         let port = self.port();
         let Some(machine) = self.machine.as_mut() else {
             return Ok(Next::Again);
@@ -586,16 +517,16 @@ impl Actor {
             deadline: latest,
             press_at: now,
         });
-        // A later wish may only shorten the wait.
+        // A later request can only shorten the timeout.
         stopping.deadline = stopping.deadline.min(latest);
         if now >= stopping.deadline {
             self.meter = read_meter(&self.node, &port, machine.info()).or(self.meter);
             let ended = machine.end().await?;
             tracing::info!(vm = %self.id, ?ended, "ended a guest at its deadline");
-            self.how = if ended == Ended::Forced {
-                Held::Forced
+            self.stop_outcome = if ended == Ended::Forced {
+                StopOutcome::Forced
             } else {
-                Held::SwitchedOff
+                StopOutcome::SwitchedOff
             };
             self.machine = None;
             self.stopping = None;
@@ -604,10 +535,10 @@ impl Actor {
             return Ok(Next::Again);
         }
         if now >= stopping.press_at {
-            stopping.press_at = now + PRESS_AGAIN;
+            stopping.press_at = now + POWER_BUTTON_INTERVAL;
             self.pressed = true;
-            // A guest that was paused could not hear the button.
-            if self.acts.held && matches!(machine.status().await?, RunState::Paused(_)) {
+            // A paused guest cannot react to the button.
+            if self.progress.paused_by_agent && matches!(machine.status().await?, RunState::Paused(_)) {
                 machine.resume().await?;
             }
             machine.press_power_button().await?;
@@ -617,7 +548,7 @@ impl Actor {
         Ok(Next::Wait(wait))
     }
 
-    async fn remove(&mut self, wanted: &Assignment, hypervisor: &dyn Hypervisor) -> Result<Next, Trouble> {
+    async fn remove(&mut self, wanted: &Assignment, hypervisor: &dyn Hypervisor) -> Result<Next, VmError> {
         self.note_meter();
         self.report(wanted, VmState::Stopping, "being deleted".to_owned());
         if let Some(mut machine) = self.machine.take() {
@@ -628,15 +559,15 @@ impl Actor {
         self.node.fail_points.reach("agent.delete.files").await;
         self.node.network.detach(&self.port()).await?;
         self.node.fail_points.reach("agent.delete.network").await;
-        self.node.note_gone(&self.id)?;
-        self.acts = Acts::default();
+        self.node.vms.save_gone(&self.id)?;
+        self.progress = Progress::default();
         self.node.fail_points.reach("agent.delete.noted").await;
-        self.how = Held::WasOff;
-        self.tell_holders();
+        self.stop_outcome = StopOutcome::WasOff;
+        self.notify_stopped();
         Ok(Next::Gone)
     }
 
-    async fn obey(&mut self, command: Command) {
+    async fn handle_command(&mut self, command: Command) {
         match command {
             Command::Hold { grace, done } => match &mut self.hold {
                 Some((shorter, waiting)) => {
@@ -644,7 +575,7 @@ impl Actor {
                     waiting.push(done);
                 }
                 None => {
-                    self.how = Held::WasOff;
+                    self.stop_outcome = StopOutcome::WasOff;
                     self.retry_at = None;
                     self.hold = Some((grace, vec![done]));
                 }
@@ -653,12 +584,12 @@ impl Actor {
                 let result = match self.machine.as_mut() {
                     None if self.adopted => Ok(false),
                     None => Err("the VM is just being looked at; try again".to_owned()),
-                    Some(machine) => self.plugs.begin_copy(&mut **machine, &source, &to).await,
+                    Some(machine) => self.hotplug.begin_copy(&mut **machine, &source, &to).await,
                 };
                 match result {
-                    // Answered when it is whole.
-                    Ok(true) => self.plugs.note_copy(source, done),
-                    // Whoever asked may be gone by now.
+                    // The reply is sent when the copy completes.
+                    Ok(true) => self.hotplug.note_copy(source, done),
+                    // The requester may have gone away.
                     other => drop(done.send(other)),
                 }
             }
@@ -667,7 +598,7 @@ impl Actor {
                     Some(machine) => machine.back_up(&spec).await.map_err(|e| chain(&e)),
                     None => Err("the VM is not running".to_owned()),
                 };
-                // Whoever asked may be gone by now.
+                // The requester may have gone away.
                 let _ = done.send(result);
             }
             Command::Reset { epoch, done } => {
@@ -681,16 +612,16 @@ impl Actor {
                     )),
                     None => Err("the VM is not running".to_owned()),
                 };
-                // Whoever asked may be gone by now.
+                // The requester may have gone away.
                 let _ = done.send(result);
             }
         }
     }
 
-    fn tell_holders(&mut self) {
+    fn notify_stopped(&mut self) {
         if let Some((_, waiting)) = &mut self.hold {
             for done in waiting.drain(..) {
-                let _ = done.send(self.how);
+                let _ = done.send(self.stop_outcome);
             }
         }
     }
@@ -703,9 +634,9 @@ impl Actor {
         }
     }
 
-    fn note_trouble(&mut self, wanted: &Assignment, trouble: &Trouble) -> Instant {
-        let reason = match trouble {
-            Trouble::Hypervisor(error) if error.is_disk_full() => {
+    fn record_failure(&mut self, wanted: &Assignment, error: &VmError) -> Instant {
+        let reason = match error {
+            VmError::Hypervisor(error) if error.is_disk_full() => {
                 format!("the disk of this node is full ({})", chain(error))
             }
             other => chain(other),
@@ -730,7 +661,7 @@ impl Actor {
 
     fn observed(&self, wanted: &Assignment, state: VmState, paused: bool, reason: String) -> Observed {
         let info = self.machine.as_ref().map(|m| m.info());
-        let (volumes, volumes_known) = self.plugs.report(wanted);
+        let (volumes, volumes_known) = self.hotplug.report(wanted);
         Observed {
             vm_id: self.id.to_string(),
             epoch: wanted.epoch,
@@ -742,7 +673,7 @@ impl Actor {
             started_at_unix_ms: info.map_or(0, |i| i.started_at_unix_ms),
             accelerator: info.map_or_else(String::new, |i| i.accelerator.clone()),
             paused,
-            resets: self.acts.resets,
+            resets: self.progress.resets,
             volumes,
             volumes_known,
             passage: self.passage(wanted),
@@ -757,7 +688,7 @@ impl Actor {
     }
 }
 
-/// Reads the counters of a guest whose process is there.
+/// Reads the usage counters of a running guest.
 fn read_meter(node: &Node, port: &MachineId, info: &MachineInfo) -> Option<(Meter, Instant)> {
     let (received_bytes, sent_bytes) = node.network.traffic(port);
     let meter = Meter {
@@ -769,7 +700,7 @@ fn read_meter(node: &Node, port: &MachineId, info: &MachineInfo) -> Option<(Mete
     Some((meter, Instant::now()))
 }
 
-/// What the hypervisor has to know of a VM: its root disk, the volume that this may be, and its other volumes.
+/// Builds the hypervisor's specification from the root disk, the boot volume behind it (if any) and the other volumes.
 fn machine_spec(
     (id, wanted, spec): (&MachineId, &Assignment, &VmSpec),
     (disk, boot_volume, volumes): (DiskSpec, Option<VolumeDisk>, Vec<VolumeDisk>),
@@ -797,8 +728,7 @@ fn restart(wanted: &Assignment) -> Restart {
     wanted.spec.as_ref().map(VmSpec::restart).unwrap_or_default()
 }
 
-/// The generation that the guest's power was last decided in: only a newer one starts a guest that has switched itself
-/// off.
+/// The generation of the last power request. Only a newer one starts a guest that has shut itself down.
 fn power_generation(wanted: &Assignment) -> u64 {
     match wanted.power_generation {
         0 => wanted.generation,
@@ -806,16 +736,7 @@ fn power_generation(wanted: &Assignment) -> u64 {
     }
 }
 
-/// The format of an image, by its name in the protocol.
-pub(crate) fn image_format(name: &str) -> Result<ImageFormat, Trouble> {
-    match name {
-        "qcow2" | "" => Ok(ImageFormat::Qcow2),
-        "raw" => Ok(ImageFormat::Raw),
-        other => Err(Trouble::Spec(format!("image format `{other}`"))),
-    }
-}
-
-async fn happening(machine: &mut Option<Box<dyn Machine>>) {
+async fn machine_changed(machine: &mut Option<Box<dyn Machine>>) {
     match machine {
         Some(machine) => machine.changed().await,
         None => std::future::pending().await,

@@ -18,8 +18,10 @@ use crate::config::{AgentConfig, NetworkPreference};
 use crate::images::{ImageCache, ImageSource, ImageStream};
 use crate::journal::Journal;
 use crate::net::Network;
-use crate::node::{Node, Parts, Refused};
-use crate::vm::Held;
+use crate::command::StopOutcome;
+use crate::node::{Node, Parts};
+use crate::supervisor;
+use crate::vm_table::Refused;
 
 const IMAGE: &[u8] = b"an image";
 const LIMIT: Duration = Duration::from_secs(20);
@@ -64,7 +66,8 @@ pub(crate) async fn start_node(dir: &std::path::Path, host: &FakeHost) -> (Arc<N
         hubs: vec!["127.0.0.1:9".to_owned()],
         network: NetworkPreference::User,
         accelerator: plasmavmc_hypervisor::Preference::Tcg,
-        resolver: "127.0.0.1:9".parse().unwrap(),
+        resolver: None,
+ resolvers: vec!["127.0.0.1:9".parse().unwrap()],
         lan: None,
         vcpus: 2,
         memory_mib: 512,
@@ -77,7 +80,7 @@ pub(crate) async fn start_node(dir: &std::path::Path, host: &FakeHost) -> (Arc<N
         user_outbound: false,
         labels: BTreeMap::new(),
     };
-    let network = Network::open(&config, dir, &tasks).await.unwrap();
+    let network = Network::open(&config, dir, None, &tasks).await.unwrap();
     let images = ImageCache::open(&dir.join("images"), 1, Arc::new(OneImage)).unwrap();
     let (journal, entries) = Journal::open(&dir.join("journal")).unwrap();
     let mut registry = HypervisorRegistry::new();
@@ -94,7 +97,7 @@ pub(crate) async fn start_node(dir: &std::path::Path, host: &FakeHost) -> (Arc<N
         identity: None,
         fail_points: FailPoints::here(),
     };
-    (Node::start(parts, entries), tasks)
+    (supervisor::start(parts, entries), tasks)
 }
 
 impl World {
@@ -116,6 +119,10 @@ impl World {
             node,
             tasks,
         })
+    }
+
+    pub(crate) fn assign(&self, assignment: Assignment) -> Result<(), Refused> {
+        supervisor::assign(&self.node, assignment)
     }
 
     pub(crate) async fn restart(&mut self) {
@@ -187,7 +194,7 @@ async fn lower_epochs_are_refused_also_after_a_restart_and_after_deletion() {
     let Some(mut world) = World::new().await else {
         return;
     };
-    world.node.assign(wanted(Power::On)).unwrap();
+    world.assign(wanted(Power::On)).unwrap();
     world.observed(VmState::Running).await;
     let stale = Assignment {
         epoch: 4,
@@ -195,7 +202,7 @@ async fn lower_epochs_are_refused_also_after_a_restart_and_after_deletion() {
         ..wanted(Power::Off)
     };
     let refuses = |node: &Arc<Node>| {
-        let refused = node.assign(stale.clone()).unwrap_err();
+        let refused = supervisor::assign(node, stale.clone()).unwrap_err();
         assert!(
             matches!(
                 refused,
@@ -218,11 +225,11 @@ async fn lower_epochs_are_refused_also_after_a_restart_and_after_deletion() {
         })
         .unwrap();
     world.observed(VmState::Gone).await;
-    assert_eq!(world.node.vms(), []);
+    assert_eq!(world.node.vms.ids(), []);
     world.restart().await;
     refuses(&world.node);
     // A restored control plane assigns it again in the very epoch that it was removed in.
-    let again = world.node.assign(wanted(Power::On));
+    let again = world.assign(wanted(Power::On));
     assert!(matches!(again, Err(Refused::Removed)), "{again:?}");
     world.observed(VmState::Gone).await;
     assert_eq!(world.host.starts(), 1);
@@ -234,7 +241,7 @@ async fn metrics_count_what_is_observed() {
     let Some(world) = World::new().await else { return };
     let health = hearth_service::health::Health::new("agent");
     crate::metrics::register(&health, &world.node);
-    world.node.assign(wanted(Power::On)).unwrap();
+    world.assign(wanted(Power::On)).unwrap();
     world.observed(VmState::Running).await;
     let text = health.metrics();
     assert!(text.contains("hearth_agent_vms{state=\"running\"} 1\n"), "{text}");
@@ -246,7 +253,7 @@ async fn metrics_count_what_is_observed() {
 #[tokio::test]
 async fn a_higher_epoch_ends_the_older_incarnation_first() {
     let Some(world) = World::new().await else { return };
-    world.node.assign(wanted(Power::On)).unwrap();
+    world.assign(wanted(Power::On)).unwrap();
     let old = world.observed(VmState::Running).await;
     world
         .node
@@ -271,7 +278,7 @@ async fn a_guest_that_switched_itself_off_stays_off_until_something_else_is_want
     let Some(mut world) = World::new().await else {
         return;
     };
-    world.node.assign(wanted(Power::On)).unwrap();
+    world.assign(wanted(Power::On)).unwrap();
     world.observed(VmState::Running).await;
     world.host.power_off(&id());
     let off = world.observed(VmState::Stopped).await;
@@ -297,7 +304,7 @@ async fn a_guest_that_switched_itself_off_stays_off_until_something_else_is_want
 async fn a_vanished_process_and_failed_starts_are_said_and_tried_again() {
     let Some(world) = World::new().await else { return };
     world.host.fail_starts(1);
-    world.node.assign(wanted(Power::On)).unwrap();
+    world.assign(wanted(Power::On)).unwrap();
     let failed = world.observed(VmState::Failed).await;
     assert_eq!(failed.reason, "imitation failed: told to fail");
     let first = world.observed(VmState::Running).await;
@@ -313,7 +320,7 @@ async fn a_vanished_process_and_failed_starts_are_said_and_tried_again() {
 #[tokio::test]
 async fn a_deaf_guest_is_ended_at_its_deadline_and_a_stop_can_be_taken_back() {
     let Some(world) = World::new().await else { return };
-    world.node.assign(wanted(Power::On)).unwrap();
+    world.assign(wanted(Power::On)).unwrap();
     let running = world.observed(VmState::Running).await;
     world.host.deaf_guests(true);
     let patient = Assignment {
@@ -321,7 +328,7 @@ async fn a_deaf_guest_is_ended_at_its_deadline_and_a_stop_can_be_taken_back() {
         generation: 2,
         ..wanted(Power::Off)
     };
-    world.node.assign(patient).unwrap();
+    world.assign(patient).unwrap();
     world.observed(VmState::Stopping).await;
     world
         .node
@@ -361,19 +368,19 @@ async fn guests_are_adopted_and_held_guests_come_back_with_the_next_agent() {
     let Some(mut world) = World::new().await else {
         return;
     };
-    world.node.assign(wanted(Power::On)).unwrap();
+    world.assign(wanted(Power::On)).unwrap();
     let running = world.observed(VmState::Running).await;
     world.restart().await;
     assert_eq!(world.observed(VmState::Running).await.pid, running.pid);
     assert_eq!(world.host.starts(), 1);
-    let held = world.node.stop_guests(Duration::from_secs(5)).await;
-    assert_eq!(held, BTreeMap::from([(id(), Some(Held::SwitchedOff))]));
+    let held = world.node.vms.stop_guests(Duration::from_secs(5)).await;
+    assert_eq!(held, BTreeMap::from([(id(), Some(StopOutcome::SwitchedOff))]));
     assert!(world.host.running(&id()).is_none());
     world.host.deaf_guests(true);
     world.restart().await;
     world.observed(VmState::Running).await;
-    let held = world.node.stop_guests(Duration::ZERO).await;
-    assert_eq!(held, BTreeMap::from([(id(), Some(Held::Forced))]));
+    let held = world.node.vms.stop_guests(Duration::ZERO).await;
+    assert_eq!(held, BTreeMap::from([(id(), Some(StopOutcome::Forced))]));
     world.stop_agent().await;
 }
 
@@ -382,8 +389,8 @@ async fn a_vm_that_is_assigned_while_the_node_goes_down_waits_for_the_next_agent
     let Some(mut world) = World::new().await else {
         return;
     };
-    world.node.stop_guests(Duration::ZERO).await;
-    world.node.assign(wanted(Power::On)).unwrap();
+    world.node.vms.stop_guests(Duration::ZERO).await;
+    world.assign(wanted(Power::On)).unwrap();
     world.observed(VmState::Stopped).await;
     assert_eq!(world.host.starts(), 0);
     world.restart().await;
@@ -396,20 +403,20 @@ async fn an_action_has_one_effect_however_often_it_comes() {
     let Some(mut world) = World::new().await else {
         return;
     };
-    world.node.assign(wanted(Power::On)).unwrap();
+    world.assign(wanted(Power::On)).unwrap();
     world.observed(VmState::Running).await;
     for _ in 0..3 {
-        world.node.reset_once("a1", "vm-1", 5).await.unwrap();
+        world.node.vms.reset_once("a1", "vm-1", 5).await.unwrap();
     }
     world.restart().await;
-    world.node.reset_once("a1", "vm-1", 5).await.unwrap();
+    world.node.vms.reset_once("a1", "vm-1", 5).await.unwrap();
     assert_eq!(world.host.resets(&id()), 1);
     world.observed(VmState::Running).await;
     assert!(
-        world.node.reset_once("a2", "vm-1", 4).await.is_err(),
+        world.node.vms.reset_once("a2", "vm-1", 4).await.is_err(),
         "a stale epoch"
     );
-    assert!(world.node.reset_once("a3", "vm-2", 5).await.is_err(), "not here");
+    assert!(world.node.vms.reset_once("a3", "vm-2", 5).await.is_err(), "not here");
     assert_eq!(world.host.resets(&id()), 1);
     world.stop_agent().await;
 }
@@ -417,11 +424,11 @@ async fn an_action_has_one_effect_however_often_it_comes() {
 #[tokio::test]
 async fn what_is_not_assigned_any_more_is_left_alone_and_strangers_are_reported() {
     let Some(world) = World::new().await else { return };
-    world.node.assign(wanted(Power::On)).unwrap();
+    world.assign(wanted(Power::On)).unwrap();
     world.observed(VmState::Running).await;
     world.node.unassigned(&id());
     assert!(world.host.running(&id()).is_some());
-    assert_eq!(world.node.vms(), [id()]);
+    assert_eq!(world.node.vms.ids(), [id()]);
     world.stop_agent().await;
     // The journal is lost: the guest is nobody's. It is not touched.
     std::fs::remove_dir_all(world.dir.path().join("journal")).unwrap();
@@ -444,7 +451,7 @@ fn with_policy(restart: Restart, generation: u64) -> Assignment {
 #[tokio::test]
 async fn a_guest_that_is_always_restarted_comes_back_unless_it_was_stopped() {
     let Some(world) = World::new().await else { return };
-    world.node.assign(with_policy(Restart::Always, 1)).unwrap();
+    world.assign(with_policy(Restart::Always, 1)).unwrap();
     let first = world.observed(VmState::Running).await;
     world.host.power_off(&id());
     world
@@ -452,7 +459,7 @@ async fn a_guest_that_is_always_restarted_comes_back_unless_it_was_stopped() {
         .await;
     let mut off = with_policy(Restart::Always, 2);
     off.set_power(Power::Off);
-    world.node.assign(off).unwrap();
+    world.assign(off).unwrap();
     world.observed(VmState::Stopped).await;
     assert_eq!(world.host.starts(), 2);
     world.stop_agent().await;
@@ -489,7 +496,7 @@ async fn a_rescue_takes_one_new_start_also_when_the_agent_ends_in_the_middle() {
     let Some(mut world) = World::new().await else {
         return;
     };
-    world.node.assign(wanted(Power::On)).unwrap();
+    world.assign(wanted(Power::On)).unwrap();
     world.observed(VmState::Running).await;
     let mut rescue = Assignment {
         generation: 2,
@@ -500,7 +507,7 @@ async fn a_rescue_takes_one_new_start_also_when_the_agent_ends_in_the_middle() {
     let spec = rescue.spec.as_mut().unwrap();
     spec.rescue = spec.image.clone();
     world.host.deaf_guests(true);
-    world.node.assign(rescue).unwrap();
+    world.assign(rescue).unwrap();
     world.observed(VmState::Stopping).await;
     world.stop_agent().await;
     // The next agent does not know that the button was pressed.

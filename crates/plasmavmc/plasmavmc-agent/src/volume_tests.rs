@@ -6,7 +6,7 @@ use plasmavmc_client::agent::{Assignment, Observed, Power, VmSpec, VmState, Volu
 use plasmavmc_hypervisor::DiskId;
 use tokio::runtime::Runtime;
 
-use crate::keeper::Keeper;
+use crate::volume_reconciler::VolumeReconciler;
 use crate::vm_tests::{World, id, start_node, wanted};
 
 const MIB: u64 = 1 << 20;
@@ -63,7 +63,7 @@ async fn a_running_guest_gets_a_volume_sees_it_grow_and_lets_go() {
     let Some(mut world) = World::new().await.filter(|_| !no_qemu_img()) else {
         return;
     };
-    world.node.assign(having(1, Power::On, Vec::new())).unwrap();
+    world.assign(having(1, Power::On, Vec::new())).unwrap();
     told(&world, 1, |seen| seen.volumes.is_empty()).await;
     world
         .node
@@ -87,7 +87,7 @@ async fn a_running_guest_gets_a_volume_sees_it_grow_and_lets_go() {
     world.restart().await;
     told(&world, 3, |seen| seen.volumes.iter().any(|v| v.plugged)).await;
     world.host.clinging_guests(true);
-    world.node.assign(having(4, Power::On, Vec::new())).unwrap();
+    world.assign(having(4, Power::On, Vec::new())).unwrap();
     let seen = told(&world, 4, |seen| seen.volumes.iter().any(|v| v.kept)).await;
     assert!(
         seen.volumes[0].trouble.contains("did not let go of it"),
@@ -103,7 +103,7 @@ async fn a_running_guest_gets_a_volume_sees_it_grow_and_lets_go() {
     })
     .await;
     world.host.clinging_guests(false);
-    world.node.assign(having(6, Power::On, Vec::new())).unwrap();
+    world.assign(having(6, Power::On, Vec::new())).unwrap();
     told(&world, 6, |seen| seen.volumes.is_empty()).await;
     assert_eq!(world.host.disks(&id()), []);
     assert_eq!(world.host.starts(), 1);
@@ -122,7 +122,7 @@ async fn a_running_guest_gets_a_volume_sees_it_grow_and_lets_go() {
         power_generation: 8,
         ..having(8, Power::On, vec![volume(4, 3)])
     };
-    world.node.assign(on).unwrap();
+    world.assign(on).unwrap();
     told(&world, 8, |seen| seen.volumes.iter().any(|v| v.plugged)).await;
     assert_eq!(world.host.disks(&id()), [disk()]);
     world.stop_agent().await;
@@ -134,7 +134,7 @@ async fn what_another_has_opened_later_is_not_opened_and_the_guest_goes_on_witho
         return;
     };
     drop(world.node.volumes.claim(&volume(9, 1)).await.unwrap());
-    world.node.assign(having(1, Power::On, Vec::new())).unwrap();
+    world.assign(having(1, Power::On, Vec::new())).unwrap();
     told(&world, 1, |_| true).await;
     world
         .node
@@ -180,7 +180,7 @@ async fn an_agent_cut_off_anywhere_leaves_one_volume_plugged_or_none() {
         {
             // The VM's task begins there, too.
             let _inside = first.enter();
-            world.node.assign(having(1, Power::On, Vec::new())).unwrap();
+            world.assign(having(1, Power::On, Vec::new())).unwrap();
         }
         told(&world, 1, |_| true).await;
         if point.ends_with("unplugging") {
@@ -196,7 +196,7 @@ async fn an_agent_cut_off_anywhere_leaves_one_volume_plugged_or_none() {
         } else {
             vec![volume(2, 1)]
         };
-        world.node.assign(having(3, Power::On, next)).unwrap();
+        world.assign(having(3, Power::On, next)).unwrap();
         let reached = tokio::time::timeout(std::time::Duration::from_secs(20), reached).await;
         assert!(matches!(reached, Ok(Ok(()))), "`{point}` was not reached");
         first.shutdown_background();
@@ -207,7 +207,7 @@ async fn an_agent_cut_off_anywhere_leaves_one_volume_plugged_or_none() {
             .unwrap();
         told(&world, 4, |seen| seen.volumes.iter().any(|v| v.plugged)).await;
         assert_eq!(world.host.disks(&id()), [disk()], "{point}");
-        world.node.assign(having(5, Power::On, Vec::new())).unwrap();
+        world.assign(having(5, Power::On, Vec::new())).unwrap();
         told(&world, 5, |seen| seen.volumes.is_empty()).await;
         assert_eq!(
             (world.host.disks(&id()), world.host.starts()),
@@ -224,7 +224,7 @@ async fn work_on_a_volume_that_no_vm_has_is_done_and_done_again() {
     let Some(world) = World::new().await.filter(|_| !no_qemu_img()) else {
         return;
     };
-    let node: &Arc<_> = &world.node;
+    let reconciler = Arc::new(VolumeReconciler::new(world.node.clone()));
     let give = |epoch, generation, mib, delete| {
         let task = VolumeTask {
             volume: Some(volume(epoch, mib)),
@@ -235,13 +235,13 @@ async fn work_on_a_volume_that_no_vm_has_is_done_and_done_again() {
             tasks: vec![task],
             ..Default::default()
         };
-        Keeper::take(node, work);
+        reconciler.apply(work);
     };
     let result = async |generation: u64| {
-        let mut changed = node.keeper.subscribe();
+        let mut changed = reconciler.subscribe();
         let waiting = async {
             loop {
-                let results = node.keeper.results();
+                let results = reconciler.results();
                 if let Some(result) = results.values().find(|result| result.generation == generation) {
                     return result.clone();
                 }
@@ -261,14 +261,13 @@ async fn work_on_a_volume_that_no_vm_has_is_done_and_done_again() {
     give(3, 4, 4, true);
     let gone = result(4).await;
     assert!(gone.gone && gone.trouble.is_empty(), "{gone:?}");
-    Keeper::take(
-        node,
+    reconciler.apply(
         VolumeWork {
             full: true,
             ..VolumeWork::default()
         },
     );
-    assert!(node.keeper.results().is_empty());
+    assert!(reconciler.results().is_empty());
     assert_eq!(
         std::fs::read_dir(world.dir.path().join("volumes"))
             .unwrap()

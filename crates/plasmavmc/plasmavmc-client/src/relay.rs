@@ -7,9 +7,12 @@
 //! ```
 //! What the guest itself has sent stands behind the header, so no guest can say that it is another one.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 
 use hearth_types::Name;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpStream, UdpSocket};
 
 const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
 /// Version 2, a connection made for somebody else.
@@ -117,6 +120,38 @@ impl Origin {
             gateway: (*gateway).into(),
         })
     }
+}
+
+/// Sends a header and a query to the name server at a loopback address and returns its response. Over TCP, query and response
+/// include their length prefix. The caller sets the timeout.
+///
+/// # Errors
+/// If the server is not listening or closes the connection.
+pub async fn exchange(server: SocketAddr, message: &[u8], tcp: bool) -> io::Result<Vec<u8>> {
+    if tcp {
+        let mut stream = TcpStream::connect(server).await?;
+        stream.write_all(message).await?;
+        return read_frame(&mut stream).await;
+    }
+    // A new socket for each query: its random port makes responses hard to forge.
+    let socket = UdpSocket::bind((server.ip(), 0)).await?;
+    socket.connect(server).await?;
+    socket.send(message).await?;
+    let mut response = vec![0; u16::MAX.into()];
+    let length = socket.recv(&mut response).await?;
+    response.truncate(length);
+    Ok(response)
+}
+
+/// Reads one DNS message from a TCP stream, including its length prefix.
+///
+/// # Errors
+/// If the stream ends first.
+pub async fn read_frame(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+    let length = stream.read_u16().await?;
+    let mut message = vec![0; length.into()];
+    stream.read_exact(&mut message).await?;
+    Ok([&length.to_be_bytes()[..], &message].concat())
 }
 
 #[cfg(test)]

@@ -36,6 +36,9 @@ pub struct PlasmaConfig {
     pub user_network: Network,
     /// Aegis's public URL, the issuer of tokens.
     pub aegis_url: String,
+    /// Loopback address of the FlashDNS server on this host, for the guests of nodes that have none.
+    #[serde(default = "default_resolver")]
+    pub resolver: SocketAddr,
     /// Virtual CPUs that may be claimed per hundred that a node has.
     #[serde(default = "default_vcpu_percent")]
     pub vcpu_percent: u32,
@@ -66,6 +69,10 @@ pub struct PlasmaConfig {
     /// Seconds after which an operation that is not done has failed; what was asked for is still being tried.
     #[serde(default = "default_operation_limit_s")]
     pub operation_limit_s: u64,
+}
+
+fn default_resolver() -> SocketAddr {
+    ([127, 0, 0, 1], 5300).into()
 }
 
 fn default_vcpu_percent() -> u32 {

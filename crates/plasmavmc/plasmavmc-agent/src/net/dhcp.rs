@@ -8,7 +8,7 @@ use dhcproto::{Decodable, Decoder, Encodable, Encoder};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::UdpSocket;
 
-use super::Guest;
+use super::guest::Guest;
 
 const SERVER_PORT: u16 = 67;
 const CLIENT_PORT: u16 = 68;
@@ -121,7 +121,7 @@ fn mask(prefix: u8) -> Ipv4Addr {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::tests::guest;
+    use crate::net::guest::tests::guest;
 
     fn request(kind: MessageType, mac: &[u8], options: &[DhcpOption]) -> Message {
         let mut message = Message::new_with_id(

@@ -1,45 +1,42 @@
-//! DNS relay of one tap: questions of the guest go to the node's resolver, answers come back.
+//! The DNS relay of one tap device: passes a guest's queries to the node's resolvers.
 //!
-//! Messages are passed on as they are, with a header that says which guest asks; what they mean is the resolver's business.
+//! Messages are not parsed. Each gets a header that identifies the guest.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
 use hearth_types::Name;
-use plasmavmc_client::relay::Origin;
+use plasmavmc_client::relay::{Origin, read_frame};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 
-use super::Guest;
+use super::guest::Guest;
+use super::resolvers::Resolvers;
 
 /// Questions of one guest under way at once; further ones wait in the socket.
 const MAX_QUESTIONS: usize = 32;
 /// TCP connections of one guest at once.
 const MAX_CONNECTIONS: usize = 8;
-const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 const CONNECTION_LIMIT: Duration = Duration::from_secs(30);
-/// Largest UDP message: what EDNS can announce.
-const MAX_MESSAGE: usize = 65_535;
 const MAX_QUESTION: usize = 4096;
 
 /// Where a guest's questions go, and what is said of it there.
 #[derive(Debug, Clone)]
 pub(super) struct Relay {
-    resolver: SocketAddr,
+    resolvers: Resolvers,
     project: Option<Name>,
     network: u16,
     gateway: Ipv4Addr,
 }
 
 impl Relay {
-    pub(super) fn new(resolver: SocketAddr, guest: &Guest) -> Self {
+    pub(super) fn new(resolvers: Resolvers, guest: &Guest) -> Self {
         let first = guest.search_domain.split('.').next();
         Self {
-            resolver,
+            resolvers,
             project: first.and_then(|label| label.parse().ok()),
             network: guest.network,
             gateway: guest.gateway,
@@ -78,7 +75,6 @@ pub(super) fn bind(kind: Type, tap: &str, address: Ipv4Addr) -> io::Result<Socke
 
 /// Relays UDP until dropped.
 pub(super) async fn serve_udp(socket: UdpSocket, relay: Relay) -> io::Result<()> {
-    let socket = Arc::new(socket);
     let mut running = FuturesUnordered::new();
     let mut buffer = [0; MAX_QUESTION];
     loop {
@@ -87,7 +83,7 @@ pub(super) async fn serve_udp(socket: UdpSocket, relay: Relay) -> io::Result<()>
                 Ok((n, from)) => {
                     let mut question = relay.header(from, false);
                     question.extend_from_slice(buffer.get(..n).unwrap_or_default());
-                    running.push(pass_on(socket.clone(), relay.resolver, question, from));
+                    running.push(relay_datagram(&socket, &relay, question, from));
                 }
                 Err(error) => {
                     tracing::debug!(%error, "DNS receive");
@@ -95,30 +91,30 @@ pub(super) async fn serve_udp(socket: UdpSocket, relay: Relay) -> io::Result<()>
                 }
             },
             Some(relayed) = running.next() => if let Err(error) = relayed {
-                tracing::debug!(%error, resolver = %relay.resolver, "a DNS question was not answered");
+                tracing::debug!(%error, "a DNS question was not answered");
             },
         }
     }
 }
 
-async fn pass_on(
-    socket: Arc<UdpSocket>,
-    resolver: SocketAddr,
-    question: Vec<u8>,
-    from: SocketAddr,
-) -> io::Result<()> {
-    // A fresh socket per question: its random port makes answers hard to forge.
-    let local: SocketAddr = if resolver.is_ipv4() {
-        (Ipv4Addr::UNSPECIFIED, 0).into()
-    } else {
-        (std::net::Ipv6Addr::UNSPECIFIED, 0).into()
-    };
-    let upstream = UdpSocket::bind(local).await?;
-    upstream.connect(resolver).await?;
-    upstream.send(&question).await?;
-    let mut answer = vec![0; MAX_MESSAGE];
-    let n = tokio::time::timeout(ANSWER_LIMIT, upstream.recv(&mut answer)).await??;
-    socket.send_to(answer.get(..n).unwrap_or_default(), from).await?;
+async fn relay_datagram(socket: &UdpSocket, relay: &Relay, message: Vec<u8>, from: SocketAddr) -> io::Result<()> {
+    let response = relay.resolvers.query(&message, false).await?;
+    socket.send_to(&response, from).await.map(drop)
+}
+
+/// Splices the connection to a local resolver. Without one, relays it query by query.
+async fn relay_connection(mut guest: TcpStream, relay: &Relay, header: Vec<u8>) -> io::Result<()> {
+    for resolver in relay.resolvers.local() {
+        if let Ok(mut upstream) = TcpStream::connect(resolver).await {
+            upstream.write_all(&header).await?;
+            return tokio::io::copy_bidirectional(&mut guest, &mut upstream).await.map(drop);
+        }
+    }
+    // A guest that has no more queries closes the connection.
+    while let Ok(query) = read_frame(&mut guest).await {
+        let response = relay.resolvers.query(&[&header[..], &query].concat(), true).await?;
+        guest.write_all(&response).await?;
+    }
     Ok(())
 }
 
@@ -128,16 +124,9 @@ pub(super) async fn serve_tcp(listener: TcpListener, relay: Relay) -> io::Result
     loop {
         tokio::select! {
             accepted = listener.accept(), if running.len() < MAX_CONNECTIONS => match accepted {
-                Ok((mut guest, from)) => {
-                    let (resolver, header) = (relay.resolver, relay.header(from, true));
-                    running.push(async move {
-                        let relayed = async {
-                            let mut upstream = TcpStream::connect(resolver).await?;
-                            upstream.write_all(&header).await?;
-                            tokio::io::copy_bidirectional(&mut guest, &mut upstream).await
-                        };
-                        tokio::time::timeout(CONNECTION_LIMIT, relayed).await
-                    });
+                Ok((guest, from)) => {
+                    let relayed = relay_connection(guest, &relay, relay.header(from, true));
+                    running.push(tokio::time::timeout(CONNECTION_LIMIT, relayed));
                 }
                 Err(error) => {
                     tracing::debug!(%error, "DNS accept");
@@ -145,7 +134,7 @@ pub(super) async fn serve_tcp(listener: TcpListener, relay: Relay) -> io::Result
                 }
             },
             Some(ended) = running.next() => if let Ok(Err(error)) = ended {
-                tracing::debug!(%error, resolver = %relay.resolver, "a DNS connection broke");
+                tracing::debug!(%error, "a DNS connection broke");
             },
         }
     }
@@ -154,7 +143,8 @@ pub(super) async fn serve_tcp(listener: TcpListener, relay: Relay) -> io::Result
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::tests::guest;
+    use crate::net::guest::tests::guest;
+    use crate::net::resolvers::tests::loopback;
     use tokio::io::AsyncReadExt;
 
     const SOON: Duration = Duration::from_secs(5);
@@ -167,7 +157,7 @@ mod tests {
         let relay_udp = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let relay_tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (udp, tcp) = (relay_udp.local_addr().unwrap(), relay_tcp.local_addr().unwrap());
-        let relay = Relay::new(resolver, &guest("web"));
+        let relay = Relay::new(loopback(resolver), &guest("web"));
         // What is said of the guest, and what it said itself.
         let parts = |message: &[u8]| {
             let (origin, length) = Origin::read(message).unwrap().unwrap();

@@ -12,7 +12,7 @@ use plasmavmc_client::agent::{Firewall, FirewallRule, SecurityGroup};
 use prost::Message;
 use sha2::{Digest, Sha256};
 
-use super::NetError;
+use super::error::NetError;
 use super::table::Part;
 use crate::journal::write_durably;
 

@@ -15,8 +15,8 @@ use plasmavmc_client::agent::VmTokenRequest;
 use serde::Deserialize;
 use tokio::sync::Mutex;
 
-use super::Guest;
-use crate::hub::CurrentHub;
+use super::guest::Guest;
+use crate::hub_client::CurrentHub;
 
 const SESSION: &str = "x-aws-ec2-metadata-token";
 const LIFE: &str = "x-aws-ec2-metadata-token-ttl-seconds";

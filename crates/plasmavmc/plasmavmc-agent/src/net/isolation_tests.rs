@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 use hearth_service::tasks::Tasks;
 use plasmavmc_client::agent::{Firewall, FirewallRule, SecurityGroup};
 
-use super::Guest;
+use super::guest::Guest;
 use super::routed::{Routed, tap_name};
-use super::tests::guest;
+use super::guest::tests::guest;
 use crate::config::LanConfig;
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -294,7 +294,7 @@ fn networks_reach_from_machine_to_machine() {
 #[ignore = "run by `guests_are_kept_apart` in a network namespace of its own"]
 async fn guests_are_kept_apart_inside() {
     let (dir, tasks) = (tempfile::tempdir().unwrap(), Tasks::new());
-    let resolver = "127.0.0.1:9".parse().unwrap();
+    let resolver = super::resolvers::tests::loopback("127.0.0.1:9".parse().unwrap());
     let routed = Routed::open("node01", dir.path(), resolver, &tasks)
         .await
         .unwrap();
@@ -523,7 +523,7 @@ async fn namesakes_are_told_apart(node: &Node) {
 /// last of them.
 async fn an_agent_that_comes_back_finds_all(counted: u64, [ann, bob, eve]: [&Wire; 3], dir: &Path) {
     let tasks = Tasks::new();
-    let resolver = "127.0.0.1:9".parse().unwrap();
+    let resolver = super::resolvers::tests::loopback("127.0.0.1:9".parse().unwrap());
     let routed = Routed::open("node01", dir, resolver, &tasks).await.unwrap();
     let node = Node {
         routed,
@@ -667,7 +667,7 @@ async fn two_machines_inside() {
     let forged = [&[8, 0, 0, 0, 0, 0, 2, 0][..], &inner].concat();
     let forged = datagram(
         (five, 6000),
-        (Ipv4Addr::new(192, 0, 2, 2), super::tunnel::PORT),
+        (Ipv4Addr::new(192, 0, 2, 2), super::layout::TUNNEL_PORT),
         &forged,
     );
     let forged = frame(red5.host_mac, red5.guest.mac, IPV4, &forged);

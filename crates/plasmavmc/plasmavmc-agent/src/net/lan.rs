@@ -10,8 +10,9 @@ use rtnetlink::packet_route::address::AddressAttribute;
 use rtnetlink::packet_route::route::RouteScope;
 use rtnetlink::{Handle, RouteMessageBuilder};
 
-use super::routed::write_sysctl;
-use super::{NetError, tunnel};
+use super::sysctl::write_sysctl;
+use super::error::NetError;
+use super::layout;
 use crate::config::LanConfig;
 
 /// This machine's end of the link.
@@ -44,7 +45,7 @@ async fn interface(netlink: &Handle, address: IpAddr) -> Result<Link, NetError> 
                 if_indextoname(index).map_err(|error| failed("find the name of an interface", error))?;
             let name = name.to_string_lossy().into_owned();
             // Tunnels over the link have the same address.
-            if !name.starts_with(tunnel::PREFIX) {
+            if !name.starts_with(layout::TUNNEL_PREFIX) {
                 return Ok(Link { index, name, address });
             }
         }

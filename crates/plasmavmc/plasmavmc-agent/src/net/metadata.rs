@@ -14,8 +14,8 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use serde_json::json;
 
-use super::Guest;
-use crate::seed;
+use super::guest::Guest;
+use super::seed;
 
 /// Where a guest finds the files of its NoCloud seed.
 pub(super) const SEED_URL: &str = "http://169.254.169.254/nocloud/";
@@ -164,7 +164,7 @@ mod tests {
 
     use super::*;
     use crate::net::identity;
-    use crate::net::tests::guest;
+    use crate::net::guest::tests::guest;
 
     fn configured() -> Guest {
         Guest {

@@ -10,27 +10,21 @@ use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use rtnetlink::{Handle, IpVersion};
 use sha2::{Digest, Sha256};
 
-use super::{NetError, rules, tunnel};
+use super::error::NetError;
+use super::layout::{self, MARK, mark};
 
-/// Marks and tables of networks have this above their number: others use small ones.
-pub(super) const MARK: u32 = 0x4848_0000;
 /// Priorities of rules, in front of the main table's.
 const FIRST_PRIORITY: u32 = 1000;
 const PRIORITIES: u32 = 30_000;
 
-/// The mark and the routing table of a network.
-pub(super) const fn mark(network: u16) -> u32 {
-    MARK | network as u32
-}
-
-fn overlap((one, prefix): tunnel::Subnet, (other, other_prefix): tunnel::Subnet) -> bool {
+fn overlap((one, prefix): layout::Subnet, (other, other_prefix): layout::Subnet) -> bool {
     let wider = prefix.min(other_prefix);
-    rules::network(one, wider) == rules::network(other, wider)
+    layout::network(one, wider) == layout::network(other, wider)
 }
 
 /// Fails when this machine has neighbours with addresses of the network. Its gateway's address becomes this machine's own with
 /// the first guest: whoever has it in truth, perhaps another machine of the cluster, could not be reached any more.
-pub(super) fn check_addresses(subnet: tunnel::Subnet) -> Result<(), NetError> {
+pub(super) fn check_addresses(subnet: layout::Subnet) -> Result<(), NetError> {
     let all = getifaddrs().map_err(|error| NetError::Io {
         action: "list this machine's addresses",
         source: error.into(),
@@ -39,7 +33,7 @@ pub(super) fn check_addresses(subnet: tunnel::Subnet) -> Result<(), NetError> {
     for one in all {
         let name = one.interface_name;
         // Guests' gateways, and the ways to their neighbours.
-        if name.starts_with("hv") || name.starts_with(tunnel::PREFIX) {
+        if name.starts_with("hv") || name.starts_with(layout::TUNNEL_PREFIX) {
             continue;
         }
         let (Some(address), Some(mask)) = (ipv4(one.address), ipv4(one.netmask)) else {
@@ -128,7 +122,7 @@ pub(super) fn speaks(network: u16, subnet: &str) -> String {
 
 /// It speaks with nobody in other networks, and to the outside about nothing of its own.
 pub(super) fn sends(tap: &str, network: u16, subnet: &str) -> String {
-    let tunnel = tunnel::device(network);
+    let tunnel = layout::tunnel_device(network);
     format!(
         "oifname \"hv*\" ip daddr != {subnet} counter name {tap}_egress drop\n\
          oifname != \"hv*\" oifname != \"{tunnel}\" ip daddr {subnet} counter name {tap}_egress drop\n"

@@ -25,10 +25,14 @@ use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::groups::{self, Groups};
+use super::resolvers::Resolvers;
 use super::rules::GuestRules;
 use super::table::{self, Drops, Part, Table};
 use super::tunnel::{self, Tunnels};
-use super::{Attachment, Guest, NetError, announce, dhcp, dns, identity, lan, metadata, own, tap};
+use super::error::NetError;
+use super::guest::{Attachment, Guest};
+use super::sysctl::write_sysctl;
+use super::{announce, dhcp, dns, identity, lan, layout, metadata, own, seed, tap};
 use crate::config::LanConfig;
 
 /// Waiting connections of a guest's own services.
@@ -80,14 +84,14 @@ impl State {
             wanted.insert(Part::Guest(attached.rules.tap.clone()), text);
         }
         let guests = self.attached.values().map(|attached| &attached.guest);
-        let own: BTreeMap<u16, tunnel::Subnet> = guests
+        let own: BTreeMap<u16, layout::Subnet> = guests
             .filter(|guest| guest.network > 0)
             .map(|guest| (guest.network, guest.subnet()))
             .collect();
         if let Some(tunnels) = self.tunnels.as_ref().filter(|_| !own.is_empty()) {
             wanted.insert(Part::Link(tunnels.link().name.clone()), String::new());
             for network in own.keys() {
-                let device = tunnel::device(*network);
+                let device = layout::tunnel_device(*network);
                 let text = tunnel::text(self.table.name(), &device, *network);
                 wanted.insert(Part::Tunnel(device), text);
             }
@@ -102,7 +106,7 @@ impl State {
     async fn settle_as(
         &mut self,
         wanted: BTreeMap<Part, String>,
-        own: &BTreeMap<u16, tunnel::Subnet>,
+        own: &BTreeMap<u16, layout::Subnet>,
     ) -> Result<(), NetError> {
         let written = self.table.set(wanted).await;
         let strangers = !self.table.strangers().is_empty();
@@ -140,9 +144,9 @@ impl State {
 /// The node's taps.
 #[derive(Debug)]
 pub(crate) struct Routed {
-    pub(super) hub: Option<crate::hub::CurrentHub>,
+    pub(super) hub: Option<crate::hub_client::CurrentHub>,
     netlink: Handle,
-    resolver: SocketAddr,
+    resolvers: Resolvers,
     /// Directory of the guests' seed drives.
     pub(super) seeds: std::path::PathBuf,
     tasks: Tasks,
@@ -155,21 +159,6 @@ pub(crate) struct Routed {
 pub(super) fn tap_name(id: &MachineId) -> String {
     let digest = hex::encode(Sha256::digest(id.as_str()));
     format!("hv{}", digest.get(..12).unwrap_or(&digest))
-}
-
-pub(super) fn write_sysctl(path: &str, value: &str) -> Result<(), NetError> {
-    let path = Path::new("/proc/sys").join(path);
-    let same = std::fs::read_to_string(&path).is_ok_and(|t| t.trim() == value);
-    if same {
-        return Ok(());
-    }
-    std::fs::write(&path, value).map_err(|source| {
-        let text = format!("write `{}`: {source}", path.display());
-        NetError::Io {
-            action: "change a kernel setting",
-            source: io::Error::new(source.kind(), text),
-        }
-    })
 }
 
 fn tap_error(action: &'static str, tap: &str) -> impl FnOnce(rtnetlink::Error) -> NetError {
@@ -232,7 +221,7 @@ impl Routed {
     pub(super) async fn open(
         node: &str,
         data_dir: &Path,
-        resolver: SocketAddr,
+        resolvers: Resolvers,
         tasks: &Tasks,
     ) -> Result<Self, NetError> {
         let (connection, netlink, _) = rtnetlink::new_connection().map_err(|source| NetError::Io {
@@ -265,8 +254,8 @@ impl Routed {
         let routed = Self {
             hub: None,
             netlink,
-            resolver,
-            seeds: crate::seed::directory(data_dir),
+            resolvers,
+            seeds: seed::directory(data_dir),
             tasks: tasks.clone(),
             state: Arc::new(Mutex::new(state)),
             drops: Arc::default(),
@@ -335,7 +324,7 @@ impl Routed {
                 metadata_port: 1,
                 dns_udp_port: 1,
                 dns_tcp_port: 1,
-                resolver_port: 1,
+                resolver_ports: [1].into(),
             };
             let mut table = Table::open(format!("hearth_try_{}", node.replace('-', "_"))).await?;
             let text = table::guest_text(table.name(), &trial_rules, Some(&[]));
@@ -400,7 +389,7 @@ impl Routed {
         if let Some(tunnels) = &self.state.lock().await.tunnels {
             let device = match guest.network {
                 0 => tunnels.link().name.clone(),
-                own => tunnel::device(own),
+                own => layout::tunnel_device(own),
             };
             // Who does not hear it sends to the machine where the guest was, which sends it on.
             if let Err(error) = announce::announce(&device, guest.address) {
@@ -531,7 +520,7 @@ impl Routed {
             .scope(RouteScope::Link)
             .table_id(match guest.network {
                 0 => MAIN_TABLE,
-                own => own::mark(own),
+                own => layout::mark(own),
             })
             .build();
         self.netlink
@@ -570,11 +559,11 @@ impl Routed {
             metadata_port: port(web.local_addr())?,
             dns_udp_port: port(udp.local_addr())?,
             dns_tcp_port: port(tcp.local_addr())?,
-            resolver_port: self.resolver.port(),
+            resolver_ports: self.resolvers.ports(),
         };
         let stop = CancellationToken::new();
         let router = metadata::router(guest.clone()).merge(identity::router(guest, self.hub.clone()));
-        let relay = dns::Relay::new(self.resolver, guest);
+        let relay = dns::Relay::new(self.resolvers.clone(), guest);
         self.spawn("DHCP", &stop, dhcp::serve(dhcp_socket, guest.clone()));
         self.spawn("DNS relay (UDP)", &stop, dns::serve_udp(udp, relay.clone()));
         self.spawn("DNS relay (TCP)", &stop, dns::serve_tcp(tcp, relay));

@@ -4,9 +4,10 @@
 //! A conversation is judged by its beginning: packets that answer pass (`ct direction reply`), those of the side that
 //! began are judged each time. So a rule that is taken back ends what it had allowed, and nothing else.
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-use super::{own, tunnel};
+use super::{layout, own};
 
 /// Why packets are dropped; each has a counter per guest.
 pub(super) const REASONS: [&str; 9] = [
@@ -89,14 +90,8 @@ pub(super) struct GuestRules {
     pub(super) metadata_port: u16,
     pub(super) dns_udp_port: u16,
     pub(super) dns_tcp_port: u16,
-    /// Port of the machines' name servers.
-    pub(super) resolver_port: u16,
-}
-
-/// First address of the network that `address` is in.
-pub(super) fn network(address: Ipv4Addr, prefix: u8) -> Ipv4Addr {
-    let mask = u32::MAX.checked_shl(32 - u32::from(prefix.min(32))).unwrap_or(0);
-    Ipv4Addr::from(u32::from(address) & mask)
+    /// Ports of the cluster's name servers.
+    pub(super) resolver_ports: BTreeSet<u16>,
 }
 
 impl GuestRules {
@@ -113,14 +108,14 @@ impl GuestRules {
             metadata_port,
             dns_udp_port,
             dns_tcp_port,
-            resolver_port,
+            resolver_ports,
         } = self;
-        let subnet = format!("{}/{prefix}", network(*address, *prefix));
+        let subnet = format!("{}/{prefix}", layout::network(*address, *prefix));
         let mut marked = String::new();
         let (mut marks, mut answers, mut apart) = (String::new(), String::new(), String::new());
         if *own > 0 {
             marked = own::speaks(*own, &subnet);
-            marks = format!("ct mark set {}\n", own::mark(*own));
+            marks = format!("ct mark set {}\n", layout::mark(*own));
             answers = format!("ct zone set {own}\n");
             apart = own::sends(tap, *own, &subnet);
         }
@@ -151,12 +146,12 @@ impl GuestRules {
              counter name {tap}_host drop\n"
         );
         // What goes to other machines in tunnels comes out as a guest's there.
-        let forged = tunnel::PORT;
+        let forged = layout::TUNNEL_PORT;
         apart.push_str(&format!(
             "ip daddr != {subnet} udp dport {forged} counter name {tap}_egress drop\n"
         ));
         // The name server of another machine would take it for its node, who sees all names. (Port 53 is everybody's.)
-        if *resolver_port != 53 {
+        for resolver_port in resolver_ports.iter().filter(|port| **port != 53) {
             apart.push_str(&format!(
                 "ip daddr != {subnet} meta l4proto {{ tcp, udp }} th dport {resolver_port} counter name {tap}_egress drop\n"
             ));
@@ -195,7 +190,7 @@ impl GuestRules {
         // This machine answers for the neighbours that it has a way to: the one of the guest's network.
         let marked = match self.network {
             0 => String::new(),
-            own => format!("meta mark set {}\n", own::mark(own)),
+            own => format!("meta mark set {}\n", layout::mark(own)),
         };
         format!(
             "arp saddr ether != {mac} counter name {tap}_arp drop\n\

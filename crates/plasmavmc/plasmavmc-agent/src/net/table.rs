@@ -14,10 +14,10 @@ use serde_json::Value;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
-use super::NetError;
+use super::error::NetError;
 use super::own::RETURNS;
 use super::rules::{GuestRules, PLACES, REASONS};
-use super::tunnel;
+use super::layout;
 
 const LIMIT: Duration = Duration::from_secs(30);
 
@@ -198,7 +198,7 @@ fn foundation(table: &str) -> String {
             "add rule inet {table} at_marks {RETURNS}\n\
              add set inet {table} links {{ type ifname; }}\n\
              add rule inet {table} at_calls iifname != @links udp dport {} drop\n",
-            tunnel::PORT
+            layout::TUNNEL_PORT
         )
 }
 
@@ -388,7 +388,7 @@ fn parts_in(listing: &[u8]) -> BTreeSet<Part> {
             "ingress" => Some(Part::Ingress(owner.to_owned())),
             "egress" => Some(Part::Egress(owner.to_owned())),
             "receives" if owner != "at" => Some(Part::Guest(owner.to_owned())),
-            "answers" if owner.starts_with(tunnel::PREFIX) => Some(Part::Tunnel(owner.to_owned())),
+            "answers" if owner.starts_with(layout::TUNNEL_PREFIX) => Some(Part::Tunnel(owner.to_owned())),
             _ => None,
         }
     });

@@ -12,23 +12,10 @@ use rtnetlink::packet_route::link::LinkAttribute;
 use rtnetlink::packet_route::route::RouteScope;
 use rtnetlink::{Handle, LinkUnspec, LinkVxlan, RouteMessageBuilder};
 
-use super::NetError;
+use super::error::NetError;
 use super::lan::Link;
-use super::own::mark;
-use super::routed::write_sysctl;
-
-/// UDP port. Not VXLAN's own (4789): that may be in use for other things on the machine.
-pub(super) const PORT: u16 = 14789;
-/// How the devices' names begin.
-pub(super) const PREFIX: &str = "hx";
-
-/// First address of a network, and the length of its prefix.
-pub(super) type Subnet = (Ipv4Addr, u8);
-
-/// The device of a network.
-pub(super) fn device(network: u16) -> String {
-    format!("{PREFIX}{network}")
-}
+use super::layout::{Subnet, TUNNEL_PORT, TUNNEL_PREFIX, mark, tunnel_device};
+use super::sysctl::write_sysctl;
 
 /// The tunnels of one machine.
 #[derive(Debug)]
@@ -86,7 +73,7 @@ impl Tunnels {
         if !keep {
             let over: Vec<u16> = made.keys().filter(|n| !wanted.contains_key(n)).copied().collect();
             for network in over {
-                if let Ok(index) = if_nametoindex(device(network).as_str()) {
+                if let Ok(index) = if_nametoindex(tunnel_device(network).as_str()) {
                     let deleted = self.netlink.link().del(index).execute().await;
                     deleted.map_err(failed("delete the tunnel of a network"))?;
                 }
@@ -102,14 +89,14 @@ impl Tunnels {
         let links: Vec<_> = links.try_collect().await.map_err(failed("list the devices"))?;
         let names = links.iter().flat_map(|link| &link.attributes);
         let networks = names.filter_map(|attribute| match attribute {
-            LinkAttribute::IfName(name) => name.strip_prefix(PREFIX)?.parse().ok(),
+            LinkAttribute::IfName(name) => name.strip_prefix(TUNNEL_PREFIX)?.parse().ok(),
             _ => None,
         });
         Ok(networks.map(|network| (network, None)).collect())
     }
 
     async fn make(&self, network: u16, (first, prefix): Subnet) -> Result<(), NetError> {
-        let name = device(network);
+        let name = tunnel_device(network);
         let index = match if_nametoindex(name.as_str()) {
             Ok(index) => index,
             Err(_) => self.add(network, &name).await?,
@@ -144,7 +131,7 @@ impl Tunnels {
     async fn add(&self, network: u16, name: &str) -> Result<u32, NetError> {
         let tunnel = LinkVxlan::new(name, u32::from(network))
             .dev(self.link.index)
-            .port(PORT)
+            .port(TUNNEL_PORT)
             .ttl(1);
         // Groups that stay on the link: RFC 2365, section 6.1, and RFC 4291, section 2.7.
         let [high, low] = network.to_be_bytes();

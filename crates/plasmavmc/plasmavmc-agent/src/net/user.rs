@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 
 use plasmavmc_hypervisor::{Forward, MachineId, NetBackend, NicSpec};
 
-use super::{Attachment, Guest, NetError};
-use crate::seed::{self, Syntax};
+use super::error::NetError;
+use super::guest::{Attachment, Guest, Syntax};
+use super::seed;
 
 /// Added to a port that cannot be had (22 where this machine's own SSH server has it on every
 /// address, or where ports below 1024 take a privilege).
@@ -94,7 +95,7 @@ impl UserNetwork {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::tests::guest;
+    use crate::net::guest::tests::guest;
     use std::net::Ipv4Addr;
 
     #[test]

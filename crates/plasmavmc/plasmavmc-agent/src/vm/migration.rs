@@ -1,16 +1,16 @@
-//! A guest on its way to another node, or from one.
+//! The live-migration states of a VM, on the source and on the target.
 //!
 //! ```text
-//!   source:  RUNNING ──migrate_out──> sends, and runs on ──all is there──> HANDED OVER ──deleted──> (it runs there)
-//!               ^                          │ anything else                      │ given up
-//!               └──────────────────────────┴────────────────────────────────────┘
-//!   target:  migrate_in ──> listens ──> takes it in ──> ARRIVED ──assignment without migrate_in──> RUNNING
-//!                                             └─────────────┴── deleted ──> (it stays there)
+//!   source:  RUNNING ──migrate_out──> sends, still running ──complete──> HANDED OVER ──deleted──> (runs on the target)
+//!               ^                          │ any failure                      │ aborted
+//!               └──────────────────────────┴──────────────────────────────────┘
+//!   target:  migrate_in ──> listens ──> receives ──> ARRIVED ──assignment without migrate_in──> RUNNING
+//!                                          └────────────┴── deleted ──> (stays on the source)
 //! ```
 //!
-//! Neither node decides where the guest is. Handed over and arrived are in the journal before they are said, and a guest in
-//! either state stands still, its disks closed for writing, until the control plane has said which node it is on. An
-//! assignment from before that may still be on its way: a migration has been given up only when `spent_epoch` says so.
+//! Neither node decides where the guest runs. HANDED OVER and ARRIVED are journaled before they are reported, and a guest in
+//! either state is paused, with its disks closed for writing, until the control plane decides. An older assignment may still
+//! be in flight, so a migration counts as aborted only when `spent_epoch` says so.
 
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, MigrateIn, MigrateOut, Observed, Passage, Power, VmState};
@@ -19,14 +19,16 @@ use plasmavmc_hypervisor::{
 };
 use tokio::sync::watch;
 
-use super::{Actor, Held, Next, Trouble, machine_spec};
-use crate::acts::{Acts, Came};
-use crate::gate;
-use crate::link::{self, Broken, Greeting, Source, Waiting};
+use super::transfer::{self, Handshake, Source, Listener};
+use super::{Next, VmTask, machine_spec};
+use crate::command::StopOutcome;
+use crate::error::{MigrationError, VmError};
+use crate::journal::{Incoming, Progress};
+use crate::{disks, fencing};
 use crate::net::{Attachment, Guest};
 use crate::node::Node;
 
-/// Returns when something else is wanted than `same` describes.
+/// Returns when the assignment no longer satisfies `same`.
 async fn otherwise(desired: &mut watch::Receiver<Assignment>, same: impl Fn(&Assignment) -> bool) {
     while desired.changed().await.is_ok() {
         if !same(&desired.borrow_and_update()) {
@@ -36,7 +38,7 @@ async fn otherwise(desired: &mut watch::Receiver<Assignment>, same: impl Fn(&Ass
     }
 }
 
-/// Returns when the guest is not to go any more. Its security groups change at once, however long it takes to send it.
+/// Returns when the migration is cancelled. Security group changes are applied meanwhile.
 async fn taken_back(desired: &mut watch::Receiver<Assignment>, epoch: u64, node: &Node, port: &MachineId) {
     while desired.changed().await.is_ok() {
         let wanted = desired.borrow_and_update().clone();
@@ -60,16 +62,16 @@ fn comes(wanted: &Assignment, epoch: u64) -> bool {
     wanted.migrate_in.is_some() && !wanted.delete && wanted.epoch == epoch
 }
 
-impl Actor {
+impl VmTask {
     pub(super) fn port(&self) -> MachineId {
-        self.acts.port(&self.id)
+        self.progress.port(&self.id)
     }
 
-    pub(super) fn guest(&self, wanted: &Assignment) -> Result<Guest, Trouble> {
+    pub(super) fn guest(&self, wanted: &Assignment) -> Result<Guest, VmError> {
         let spec = wanted
             .spec
             .as_ref()
-            .ok_or_else(|| Trouble::Spec("the assignment has no specification".into()))?;
+            .ok_or_else(|| VmError::Spec("the assignment has no specification".into()))?;
         Ok(Guest {
             id: self.port(),
             standby: wanted.migrate_in.is_some(),
@@ -77,9 +79,9 @@ impl Actor {
         })
     }
 
-    /// What is said of a migration.
+    /// The migration status to report.
     pub(super) fn passage(&self, wanted: &Assignment) -> Option<Passage> {
-        if let Some((epoch, sent)) = self.acts.handed {
+        if let Some((epoch, sent)) = self.progress.handed_over {
             return Some(Passage {
                 epoch,
                 handed_over: true,
@@ -88,7 +90,7 @@ impl Actor {
                 ..Passage::default()
             });
         }
-        if let Some((epoch, why)) = &self.broken
+        if let Some((epoch, why)) = &self.failed_migration
             && (goes(wanted, *epoch) || comes(wanted, *epoch))
         {
             return Some(Passage {
@@ -98,74 +100,74 @@ impl Actor {
                 ..Passage::default()
             });
         }
-        let came = self.acts.came.filter(|came| came.epoch == wanted.epoch)?;
+        let incoming = self.progress.incoming.filter(|incoming| incoming.epoch == wanted.epoch)?;
         Some(Passage {
-            epoch: came.epoch,
+            epoch: incoming.epoch,
             arriving: wanted.migrate_in.is_some(),
-            stood_ms: came.stood_ms.unwrap_or(0),
+            stood_ms: incoming.stood_ms.unwrap_or(0),
             ..Passage::default()
         })
     }
 
-    /// Everything that comes before a look at the machine. `None`: the VM is on this node.
-    pub(super) async fn between_nodes(
+    /// Handles incoming and handed-over guests. Returns `None` if the VM runs on this node.
+    pub(super) async fn advance_migration(
         &mut self,
         wanted: &Assignment,
         hypervisor: &dyn Hypervisor,
-    ) -> Result<Option<Next>, Trouble> {
-        if let Some((epoch, _)) = self.acts.handed {
+    ) -> Result<Option<Next>, VmError> {
+        if let Some((epoch, _)) = self.progress.handed_over {
             if wanted.epoch < epoch && wanted.spent_epoch < epoch {
                 return self.handed_over(wanted).await.map(Some);
             }
-            // It stays `held`, and goes on by that.
+            // `paused_by_agent` stays set, so the next step resumes the guest.
             tracing::info!(vm = %self.id, epoch, "the migration was given up; the guest is here");
-            self.note_acts(Acts {
-                handed: None,
-                ..self.acts.clone()
+            self.save_progress(Progress {
+                handed_over: None,
+                ..self.progress.clone()
             })?;
         }
         if let Some(from) = &wanted.migrate_in {
             return self.await_guest(wanted, from, hypervisor).await.map(Some);
         }
         let arrived =
-            |came: &Came| came.epoch == wanted.epoch && came.at_ms.is_some() && came.stood_ms.is_none();
-        if let Some(came) = self.acts.came.filter(arrived)
+            |incoming: &Incoming| incoming.epoch == wanted.epoch && incoming.at_ms.is_some() && incoming.stood_ms.is_none();
+        if let Some(incoming) = self.progress.incoming.filter(arrived)
             && self.machine.is_some()
         {
-            self.go_on_here(wanted, came).await?;
+            self.go_on_here(wanted, incoming).await?;
         }
         Ok(None)
     }
 
-    async fn handed_over(&mut self, wanted: &Assignment) -> Result<Next, Trouble> {
+    async fn handed_over(&mut self, wanted: &Assignment) -> Result<Next, VmError> {
         if self.hold.is_some() {
-            // The node goes down, and this machine with it.
+            // The node is shutting down, so the paused copy is killed.
             if let Some(mut machine) = self.machine.take() {
                 machine.end().await?;
-                self.how = Held::Forced;
+                self.stop_outcome = StopOutcome::Forced;
             }
-            self.tell_holders();
+            self.notify_stopped();
         }
         self.report(wanted, VmState::Running, String::new());
         Ok(self.idle())
     }
 
-    /// The migration that a running guest has to go on now.
-    pub(super) fn way_out(&self, wanted: &Assignment) -> Option<MigrateOut> {
+    /// The outgoing migration to start now, if any.
+    pub(super) fn pending_migration(&self, wanted: &Assignment) -> Option<MigrateOut> {
         let out = wanted.migrate_out.as_ref()?;
-        let broken = self.broken.as_ref().is_some_and(|(epoch, _)| *epoch == out.epoch);
+        let broken = self.failed_migration.as_ref().is_some_and(|(epoch, _)| *epoch == out.epoch);
         (!out.address.is_empty() && !broken).then(|| out.clone())
     }
 
-    /// Sends the guest to another node. Whatever comes between: it stays.
-    pub(super) async fn depart(&mut self, wanted: &Assignment, out: MigrateOut) -> Result<Next, Trouble> {
+    /// Migrates the guest to another node. On any failure or interruption it stays here.
+    pub(super) async fn migrate_out(&mut self, wanted: &Assignment, out: MigrateOut) -> Result<Next, VmError> {
         let underway = self.observed(wanted, VmState::Running, false, String::new());
         let Some(mut machine) = self.machine.take() else {
             return Ok(Next::Again);
         };
         tracing::info!(vm = %self.id, epoch = out.epoch, to = out.node, "the guest goes to another node");
-        let (node, id, resets, port) = (self.node.clone(), self.id.clone(), self.acts.resets, self.port());
-        let greeting = |portrait| Greeting {
+        let (node, id, resets, port) = (self.node.clone(), self.id.clone(), self.progress.resets, self.port());
+        let greeting = |portrait| Handshake {
             vm_id: id.to_string(),
             epoch: out.epoch,
             portrait,
@@ -185,24 +187,24 @@ impl Actor {
         let tasks = node.tasks.clone();
         let mut command = None;
         let sent = tokio::select! {
-            sent = link::send(&node, &mut *machine, &out, greeting, tell) => sent,
-            () = taken_back(&mut self.desired, out.epoch, &node, &port) => Err(Broken::TakenBack),
+            sent = transfer::send(&node, &mut *machine, &out, greeting, tell) => sent,
+            () = taken_back(&mut self.desired, out.epoch, &node, &port) => Err(MigrationError::Cancelled),
             Some(asked) = self.commands.recv() => {
                 command = Some(asked);
-                Err(Broken::TakenBack)
+                Err(MigrationError::Cancelled)
             }
-            () = tasks.stopping() => Err(Broken::TakenBack),
+            () = tasks.stopping() => Err(MigrationError::Cancelled),
         };
         let sent = match sent {
             Ok(sent) => {
                 self.node.fail_points.reach("agent.migrate.sent").await;
-                // Only what is in the journal is said.
-                let handed = Acts {
-                    handed: Some((out.epoch, sent)),
-                    held: true,
-                    ..self.acts.clone()
+                // Journal the handover before reporting it.
+                let handed = Progress {
+                    handed_over: Some((out.epoch, sent)),
+                    paused_by_agent: true,
+                    ..self.progress.clone()
                 };
-                self.note_acts(handed).map_err(|error| chain(&error))
+                self.save_progress(handed).map_err(|error| chain(&error))
             }
             Err(broken) => Err(chain(&broken)),
         };
@@ -210,7 +212,7 @@ impl Actor {
             Ok(()) => self.node.fail_points.reach("agent.migrate.handed").await,
             Err(why) => {
                 tracing::warn!(vm = %self.id, epoch = out.epoch, why, "the guest stays: it did not get over");
-                self.broken = Some((out.epoch, why));
+                self.failed_migration = Some((out.epoch, why));
                 if let Err(error) = machine.stay().await {
                     tracing::warn!(vm = %self.id, error = %chain(&error), "after a migration that failed");
                 }
@@ -218,56 +220,56 @@ impl Actor {
         }
         self.machine = Some(machine);
         if let Some(command) = command {
-            self.obey(command).await;
+            self.handle_command(command).await;
         }
         Ok(Next::Again)
     }
 
-    /// Waits for the guest, and then for the word that it is here.
+    /// Receives the guest, then waits for the control plane to commit the migration.
     async fn await_guest(
         &mut self,
         wanted: &Assignment,
         from: &MigrateIn,
         hypervisor: &dyn Hypervisor,
-    ) -> Result<Next, Trouble> {
+    ) -> Result<Next, VmError> {
         let epoch = wanted.epoch;
-        let came = self.acts.came;
-        if came.is_some_and(|came| came.epoch == epoch && came.at_ms.is_some()) {
+        let incoming = self.progress.incoming;
+        if incoming.is_some_and(|incoming| incoming.epoch == epoch && incoming.at_ms.is_some()) {
             let state = match self.machine.as_mut() {
                 Some(machine) => machine.status().await?,
                 None => RunState::Gone,
             };
-            // One that has switched itself off on the way has come, too.
+            // A guest that shut down during the transfer has arrived too.
             if matches!(state, RunState::Paused(_) | RunState::PoweredOff) {
                 self.report_arrival(wanted);
                 return Ok(self.idle());
             }
-            self.broken = Some((epoch, Broken::Lost.to_string()));
-            // Its disk stays: the VM may have been given to this node already, and then there is no other copy.
+            self.failed_migration = Some((epoch, MigrationError::Lost.to_string()));
+            // Keep the disk: if the VM was already assigned to this node, there is no other copy.
             if let Some(mut machine) = self.machine.take() {
                 machine.end().await?;
             }
             self.node.network.detach(&self.port()).await?;
             self.report_arrival(wanted);
-            self.tell_holders();
+            self.notify_stopped();
             return Ok(self.idle());
         }
-        // Remains of an earlier incarnation, or of an attempt that was cut off.
+        // Remove leftovers of an earlier epoch or an interrupted attempt.
         self.clear(hypervisor).await?;
-        if self.broken.as_ref().is_some_and(|(broken, _)| *broken == epoch) || self.hold.is_some() {
+        if self.failed_migration.as_ref().is_some_and(|(broken, _)| *broken == epoch) || self.hold.is_some() {
             self.report_arrival(wanted);
-            self.tell_holders();
+            self.notify_stopped();
             return Ok(self.idle());
         }
-        self.note_acts(Acts {
-            came: Some(Came {
+        self.save_progress(Progress {
+            incoming: Some(Incoming {
                 epoch,
                 at_ms: None,
                 stood_ms: None,
             }),
-            ..Acts::default()
+            ..Progress::default()
         })?;
-        let waiting = Waiting::open(&self.node.config).await;
+        let waiting = Listener::open(&self.node.config).await;
         let address = waiting.as_ref().ok().and_then(|waiting| waiting.address().ok());
         let listening = self.arrival(wanted, address.unwrap_or_default());
         let guest = self.guest(wanted)?;
@@ -275,10 +277,10 @@ impl Actor {
         let mut command = None;
         let coming = async {
             let overlay = match wanted.spec.as_ref().filter(|spec| spec.boot_volume.is_none()) {
-                Some(spec) => Some(node.root_disk(spec).await?.0),
+                Some(spec) => Some(disks::root_disk(&node, spec).await?.0),
                 None => None,
             };
-            // Not before the image is here: the source does not wait long.
+            // Announce the address only once the image is cached: the source's timeout is short.
             node.observations.put(&self.id, listening);
             let taking = Taking {
                 overlay,
@@ -288,34 +290,34 @@ impl Actor {
                 hypervisor,
             };
             taking
-                .take_in(waiting.map_err(Broken::from)?, &from.node, guest)
+                .take_in(waiting.map_err(MigrationError::from)?, &from.node, guest)
                 .await
         };
         let taken = tokio::select! {
             taken = coming => taken,
-            () = otherwise(&mut self.desired, |wanted| comes(wanted, epoch)) => Err(Broken::TakenBack.into()),
+            () = otherwise(&mut self.desired, |wanted| comes(wanted, epoch)) => Err(MigrationError::Cancelled.into()),
             Some(asked) = self.commands.recv() => {
                 command = Some(asked);
-                Err(Broken::TakenBack.into())
+                Err(MigrationError::Cancelled.into())
             }
-            () = node.tasks.stopping() => Err(Broken::TakenBack.into()),
+            () = node.tasks.stopping() => Err(MigrationError::Cancelled.into()),
         };
         match taken {
             Ok(taken) => self.arrived(epoch, taken).await?,
             Err(why) => {
                 let why = chain(&why);
                 tracing::warn!(vm = %self.id, epoch, why, "the guest has not come");
-                self.broken = Some((epoch, why));
+                self.failed_migration = Some((epoch, why));
                 self.clear(hypervisor).await?;
             }
         }
         if let Some(command) = command {
-            self.obey(command).await;
+            self.handle_command(command).await;
         }
         Ok(Next::Again)
     }
 
-    async fn arrived(&mut self, epoch: u64, taken: Taken) -> Result<(), Trouble> {
+    async fn arrived(&mut self, epoch: u64, taken: Taken) -> Result<(), VmError> {
         let Taken {
             machine,
             mut source,
@@ -324,31 +326,31 @@ impl Actor {
         self.open_console(&*machine).await;
         self.machine = Some(machine);
         self.node.fail_points.reach("agent.migrate.loaded").await;
-        self.note_acts(Acts {
+        self.save_progress(Progress {
             resets,
-            held: true,
-            came: Some(Came {
+            paused_by_agent: true,
+            incoming: Some(Incoming {
                 epoch,
-                at_ms: Some(gate::boot_ms()),
+                at_ms: Some(fencing::boot_ms()),
                 stood_ms: None,
             }),
-            ..Acts::default()
+            ..Progress::default()
         })?;
         self.node.fail_points.reach("agent.migrate.arrived").await;
-        // If it is not heard, the guest stays where it was, and this one is taken away.
+        // If the source does not get this, it keeps the guest and this copy is deleted.
         if let Err(error) = source.answer(None).await {
             tracing::warn!(vm = %self.id, epoch, error = %chain(&error), "the other node was not told of the arrival");
         }
         Ok(())
     }
 
-    /// The control plane has given the VM to this node: its disks are claimed, and its guest goes on.
-    async fn go_on_here(&mut self, wanted: &Assignment, came: Came) -> Result<(), Trouble> {
+    /// Claims the disks and resumes the guest after the control plane has committed the migration.
+    async fn go_on_here(&mut self, wanted: &Assignment, incoming: Incoming) -> Result<(), VmError> {
         let Some(spec) = &wanted.spec else { return Ok(()) };
         if spec.movable {
             self.node.may_start_movable(&self.id)?;
         }
-        // Their locks are held until the guest has them.
+        // Hold the volume locks until the guest has taken them.
         let mut claimed = Vec::new();
         for volume in spec.boot_volume.iter().chain(&spec.volumes) {
             claimed.push(self.node.volumes.claim(volume).await?);
@@ -361,19 +363,19 @@ impl Actor {
         {
             machine.resume().await?;
         }
-        let stood_ms = came.at_ms.map(|at_ms| gate::boot_ms().saturating_sub(at_ms));
+        let stood_ms = incoming.at_ms.map(|at_ms| fencing::boot_ms().saturating_sub(at_ms));
         drop(claimed);
         self.node.fail_points.reach("agent.migrate.resumed").await;
-        tracing::info!(vm = %self.id, epoch = came.epoch, stood_ms, "the guest has come from another node and goes on");
-        self.note_acts(Acts {
-            held: wanted.paused,
-            came: Some(Came { stood_ms, ..came }),
-            ..self.acts.clone()
+        tracing::info!(vm = %self.id, epoch = incoming.epoch, stood_ms, "the guest has come from another node and goes on");
+        self.save_progress(Progress {
+            paused_by_agent: wanted.paused,
+            incoming: Some(Incoming { stood_ms, ..incoming }),
+            ..self.progress.clone()
         })
     }
 
-    /// Ends and removes what is here of a VM that is not on this node. Its volumes are not touched.
-    async fn clear(&mut self, hypervisor: &dyn Hypervisor) -> Result<(), Trouble> {
+    /// Kills and deletes the local copy of a VM that runs elsewhere. Volumes are not touched.
+    async fn clear(&mut self, hypervisor: &dyn Hypervisor) -> Result<(), VmError> {
         if let Some(mut machine) = self.machine.take() {
             machine.end().await?;
         }
@@ -400,17 +402,17 @@ impl Actor {
     }
 }
 
-/// A node that takes a guest in.
+/// The receiving side of a migration.
 struct Taking<'a> {
     node: &'a Node,
     id: &'a MachineId,
     wanted: &'a Assignment,
     hypervisor: &'a dyn Hypervisor,
-    /// Of a guest that brings its disk along.
+    /// The root disk to fill, if the guest does not boot from a shared volume.
     overlay: Option<DiskSpec>,
 }
 
-/// A guest that has come and stands still, and who waits for the word that it has.
+/// A received guest, still paused, and the source that awaits the acknowledgement.
 struct Taken {
     machine: Box<dyn Machine>,
     source: Source,
@@ -418,7 +420,7 @@ struct Taken {
 }
 
 impl Taking<'_> {
-    async fn take_in(&self, waiting: Waiting, from: &str, guest: Guest) -> Result<Taken, Trouble> {
+    async fn take_in(&self, waiting: Listener, from: &str, guest: Guest) -> Result<Taken, VmError> {
         let (mut source, greeting) = waiting.accept(self.node.identity.as_ref(), from).await?;
         match self.load((waiting, from), &mut source, &greeting, guest).await {
             Ok(machine) => Ok(Taken {
@@ -427,16 +429,16 @@ impl Taking<'_> {
                 resets: greeting.resets,
             }),
             Err(error) => {
-                // The source tells people why; if it does not hear it, it sees the end of the connection.
+                // The source reports the error to the user. If this fails, it sees the connection close.
                 let _ = source.answer(Some(chain(&error))).await;
                 Err(error)
             }
         }
     }
 
-    fn is_awaited(&self, greeting: &Greeting) -> Result<(), Trouble> {
+    fn is_awaited(&self, greeting: &Handshake) -> Result<(), VmError> {
         if greeting.vm_id != self.id.as_str() || greeting.epoch != self.wanted.epoch {
-            return Err(Trouble::Spec(format!(
+            return Err(VmError::Spec(format!(
                 "VM {} was sent in epoch {}, which is not awaited",
                 greeting.vm_id, greeting.epoch
             )));
@@ -446,11 +448,11 @@ impl Taking<'_> {
 
     async fn load(
         &self,
-        (waiting, from): (Waiting, &str),
+        (waiting, from): (Listener, &str),
         source: &mut Source,
-        greeting: &Greeting,
+        greeting: &Handshake,
         guest: Guest,
-    ) -> Result<Box<dyn Machine>, Trouble> {
+    ) -> Result<Box<dyn Machine>, VmError> {
         self.is_awaited(greeting)?;
         let guest = Guest {
             gateway_mac: greeting.gateway_mac,
@@ -467,11 +469,11 @@ impl Taking<'_> {
         let (mut machine, mut stream) = self.hypervisor.receive(&spec, &greeting.portrait).await?;
         self.node.fail_points.reach("agent.migrate.waiting").await;
         if self.overlay.is_none() {
-            // There is one way in, and it is taken.
+            // No second connection is expected.
             drop(waiting);
             source.answer(None).await?;
-            source.pour(&mut stream).await?;
-            link::loaded(&mut *machine).await?;
+            source.receive_memory(&mut stream).await?;
+            transfer::loaded(&mut *machine).await?;
             return Ok(machine);
         }
         let inlet = machine.disk_inlet().await?;
@@ -479,16 +481,16 @@ impl Taking<'_> {
         let (second, again) = waiting.accept(self.node.identity.as_ref(), from).await?;
         drop(waiting);
         self.is_awaited(&again)?;
-        second.pour_disk(inlet, source.pour(&mut stream)).await?;
-        link::loaded(&mut *machine).await?;
+        second.receive_disk(inlet, source.receive_memory(&mut stream)).await?;
+        transfer::loaded(&mut *machine).await?;
         machine.close_disk_inlet().await?;
         Ok(machine)
     }
 
-    /// The machine that it comes into. Its disks are not claimed: they are still the other one's.
-    fn spec(&self, attachment: Attachment) -> Result<MachineSpec, Trouble> {
+    /// The specification of the receiving machine. Its volumes are not claimed: the source still holds them.
+    fn spec(&self, attachment: Attachment) -> Result<MachineSpec, VmError> {
         let spec = self.wanted.spec.as_ref();
-        let spec = spec.ok_or_else(|| Trouble::Spec("the assignment has no specification".into()))?;
+        let spec = spec.ok_or_else(|| VmError::Spec("the assignment has no specification".into()))?;
         let volumes = &self.node.volumes;
         let boot = spec
             .boot_volume
@@ -501,7 +503,7 @@ impl Taking<'_> {
             size_bytes: 0,
         };
         let disk = self.overlay.clone().or_else(|| boot.as_ref().map(of_volume));
-        let disk = disk.ok_or_else(|| Trouble::Spec("the guest has no disk".into()))?;
+        let disk = disk.ok_or_else(|| VmError::Spec("the guest has no disk".into()))?;
         let others = spec.volumes.iter().map(|volume| volumes.disk(volume));
         let others = others.collect::<Result<_, _>>()?;
         Ok(machine_spec(

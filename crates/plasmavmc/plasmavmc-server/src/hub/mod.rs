@@ -5,6 +5,7 @@
 
 mod console;
 mod convert;
+mod dns;
 mod holdings;
 mod identity;
 mod service;
@@ -22,6 +23,7 @@ use hearth_service::tasks::Tasks;
 use hearth_types::Name;
 use iam_client::Authorizer;
 use plasmavmc_client::agent::agent_hub_server::AgentHubServer;
+use plasmavmc_client::agent::dns_relay_server::DnsRelayServer;
 use plasmavmc_client::agent::node_holdings_server::NodeHoldingsServer;
 use plasmavmc_client::agent::{Action, ActionResult, HubMessage, Reset, action, hub_message};
 use tokio::sync::{mpsc, oneshot};
@@ -45,6 +47,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_MESSAGE_BYTES: usize = 8 << 20;
 /// Largest report of a node's holdings: a thousand orphans with their user data.
 const MAX_HOLDINGS_BYTES: usize = 64 << 20;
+/// Largest relayed DNS query: a full TCP message and its header.
+const MAX_DNS_BYTES: usize = 65 << 10;
 
 type ToAgent = mpsc::Sender<Result<HubMessage, Status>>;
 
@@ -132,7 +136,9 @@ impl Hub {
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
         let holdings = NodeHoldingsServer::new(service::Service(self.clone()))
             .max_decoding_message_size(MAX_HOLDINGS_BYTES);
+        let dns = DnsRelayServer::new(service::Service(self.clone())).max_decoding_message_size(MAX_DNS_BYTES);
         tonic::service::Routes::new(service)
+            .add_service(dns)
             .add_service(holdings)
             .into_axum_router()
     }

@@ -2,8 +2,7 @@
 
 use plasmavmc_client::agent::{Assignment, Power, VmState};
 
-use crate::acts::Acts;
-use crate::journal::{Entry, Journal};
+use crate::journal::{Entry, Journal, Progress};
 use crate::vm_tests::{World, id, wanted};
 
 /// Something else about the guest's CPUs, without a change of power.
@@ -22,7 +21,7 @@ async fn a_pause_lasts_until_it_is_lifted_whoever_restarts() {
     let Some(mut world) = World::new().await else {
         return;
     };
-    world.node.assign(act(1, true, 0)).unwrap();
+    world.assign(act(1, true, 0)).unwrap();
     let paused = world.observed_with(VmState::Running, |o| o.paused).await;
     world.restart().await;
     let still = world.observed_with(VmState::Running, |o| o.paused).await;
@@ -30,20 +29,20 @@ async fn a_pause_lasts_until_it_is_lifted_whoever_restarts() {
     // The wish to go on comes while nobody listens.
     world.stop_agent().await;
     world.restart().await;
-    world.node.assign(act(2, false, 0)).unwrap();
+    world.assign(act(2, false, 0)).unwrap();
     let runs = world
         .observed_with(VmState::Running, |o| !o.paused && o.observed_generation == 2)
         .await;
     assert_eq!((runs.pid, world.host.starts()), (paused.pid, 1));
     // A graceful stop wakes a paused guest: it could not hear its button.
-    world.node.assign(act(3, true, 0)).unwrap();
+    world.assign(act(3, true, 0)).unwrap();
     world.observed_with(VmState::Running, |o| o.paused).await;
     let stop = Assignment {
         generation: 4,
         graceful_stop_timeout_s: 3600,
         ..wanted(Power::Off)
     };
-    world.node.assign(stop).unwrap();
+    world.assign(stop).unwrap();
     world.observed(VmState::Stopped).await;
     world.stop_agent().await;
 }
@@ -53,7 +52,7 @@ async fn a_guest_that_somebody_else_has_stopped_is_not_woken() {
     let Some(mut world) = World::new().await else {
         return;
     };
-    world.node.assign(act(1, false, 0)).unwrap();
+    world.assign(act(1, false, 0)).unwrap();
     world.observed(VmState::Running).await;
     world.host.freeze(&id());
     let frozen = world
@@ -72,21 +71,21 @@ async fn a_guest_that_somebody_else_has_stopped_is_not_woken() {
 
 #[tokio::test]
 async fn a_reset_is_one_reset_wherever_the_agent_is_cut_off() {
-    let begun = |number| Acts {
+    let begun = |number| Progress {
         resets: number - 1,
-        begun: Some((number, 1)),
-        held: true,
-        ..Acts::default()
+        pending_reset: Some((number, 1)),
+        paused_by_agent: true,
+        ..Progress::default()
     };
-    let done = |number| Acts {
+    let done = |number| Progress {
         resets: number,
-        held: true,
-        ..Acts::default()
+        paused_by_agent: true,
+        ..Progress::default()
     };
     let Some(mut world) = World::new().await else {
         return;
     };
-    world.node.assign(act(1, false, 0)).unwrap();
+    world.assign(act(1, false, 0)).unwrap();
     let first = world.observed(VmState::Running).await;
     // What stood in the journal, whether the guest stood still, whether it had been reset.
     let cuts = [
@@ -95,12 +94,12 @@ async fn a_reset_is_one_reset_wherever_the_agent_is_cut_off() {
         (begun(3), true, true),
         (done(4), true, true),
     ];
-    for (number, (acts, frozen, reset)) in (1..).zip(cuts) {
+    for (number, (progress, frozen, reset)) in (1..).zip(cuts) {
         world.stop_agent().await;
         let entry = Entry {
             highest_epoch: 5,
             assignment: Some(act(1 + number, false, number)),
-            acts,
+            progress,
             ..Entry::default()
         };
         let (journal, _) = Journal::open(&world.dir.path().join("journal")).unwrap();
@@ -118,7 +117,7 @@ async fn a_reset_is_one_reset_wherever_the_agent_is_cut_off() {
         assert_eq!((seen.pid, seen.paused), (first.pid, false));
         assert_eq!(u64::from(world.host.resets(&id())), number, "cut {number}");
         // Told again, it does nothing.
-        world.node.assign(act(1 + number, false, number)).unwrap();
+        world.assign(act(1 + number, false, number)).unwrap();
         world.restart().await;
         world
             .observed_with(VmState::Running, |o| o.resets == number)
@@ -126,12 +125,12 @@ async fn a_reset_is_one_reset_wherever_the_agent_is_cut_off() {
         assert_eq!(u64::from(world.host.resets(&id())), number, "told again {number}");
     }
     // A paused guest is reset and stays paused.
-    world.node.assign(act(9, true, 5)).unwrap();
+    world.assign(act(9, true, 5)).unwrap();
     world
         .observed_with(VmState::Running, |o| o.paused && o.resets == 5)
         .await;
     assert_eq!(world.host.resets(&id()), 4, "it notices when it goes on");
-    world.node.assign(act(10, false, 5)).unwrap();
+    world.assign(act(10, false, 5)).unwrap();
     world.observed_with(VmState::Running, |o| !o.paused).await;
     assert_eq!((world.host.resets(&id()), world.host.starts()), (5, 1));
     world.stop_agent().await;
@@ -143,17 +142,17 @@ async fn where_a_reset_makes_a_new_process_the_process_tells_whether_it_was_done
         return;
     };
     world.host.replace_on_reset(true);
-    world.node.assign(act(1, false, 0)).unwrap();
+    world.assign(act(1, false, 0)).unwrap();
     let mut pid = world.observed(VmState::Running).await.pid;
     for (number, done) in [(1, false), (2, true)] {
         world.stop_agent().await;
         let entry = Entry {
             highest_epoch: 5,
             assignment: Some(act(1 + number, false, number)),
-            acts: Acts {
+            progress: Progress {
                 resets: number - 1,
-                begun: Some((number, pid)),
-                ..Acts::default()
+                pending_reset: Some((number, pid)),
+                ..Progress::default()
             },
             ..Entry::default()
         };
@@ -176,11 +175,11 @@ async fn where_a_reset_makes_a_new_process_the_process_tells_whether_it_was_done
 #[tokio::test]
 async fn neither_a_pause_nor_a_reset_starts_a_guest_that_has_switched_itself_off() {
     let Some(world) = World::new().await else { return };
-    world.node.assign(act(1, false, 0)).unwrap();
+    world.assign(act(1, false, 0)).unwrap();
     world.observed(VmState::Running).await;
     world.host.power_off(&id());
     world.observed(VmState::Stopped).await;
-    world.node.assign(act(2, true, 1)).unwrap();
+    world.assign(act(2, true, 1)).unwrap();
     let off = world
         .observed_with(VmState::Stopped, |o| o.observed_generation == 2)
         .await;
@@ -190,7 +189,7 @@ async fn neither_a_pause_nor_a_reset_starts_a_guest_that_has_switched_itself_off
         power_generation: 3,
         ..act(3, false, 1)
     };
-    world.node.assign(start).unwrap();
+    world.assign(start).unwrap();
     world
         .observed_with(VmState::Running, |o| o.observed_generation == 3)
         .await;

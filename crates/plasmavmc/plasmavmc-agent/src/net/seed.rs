@@ -8,29 +8,12 @@ use std::time::Duration;
 use plasmavmc_hypervisor::MachineId;
 use tokio::process::Command;
 
-use crate::net::Guest;
+use super::error::SeedError;
+use super::guest::{Guest, Syntax};
 
 const LIMIT: Duration = Duration::from_secs(20);
 /// For a guest without user data: cloud-init takes an empty file for a mistake.
 pub(crate) const EMPTY_USER_DATA: &str = "#cloud-config\n";
-
-/// How the `meta-data` file of a drive is written.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Syntax {
-    /// Block-style YAML, for drives that are virtio disks: tiny images that are already imported look there and read nothing else.
-    Yaml,
-    /// JSON, which is YAML too, and the only form that CirrOS reads.
-    Json,
-}
-
-/// Why there is no seed drive.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum SeedError {
-    #[error("cannot write the seed drive")]
-    Io(#[from] std::io::Error),
-    #[error("genisoimage: {0}")]
-    Tool(String),
-}
 
 /// Where an agent keeps its guests' drives.
 pub(crate) fn directory(data_dir: &Path) -> PathBuf {
@@ -155,7 +138,7 @@ pub(crate) fn remove(folder: &Path, id: &MachineId) -> std::io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::tests::guest;
+    use crate::net::guest::tests::guest;
 
     #[test]
     fn json_meta_data_is_one_line_with_terminated_keys() {

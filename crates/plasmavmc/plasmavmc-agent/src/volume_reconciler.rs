@@ -1,8 +1,7 @@
-//! Work on volumes that no VM has: made, made larger, removed. One task per volume; level-triggered: a newer wish
-//! replaces an older one, and what fails is tried again until the control plane takes the work back.
+//! Creates, grows and deletes detached volumes. Each volume has one level-triggered task: a newer request replaces an
+//! older one, and failures are retried until the control plane withdraws the request.
 //!
-//! Nothing of it is in the journal. The control plane says everything again to a new stream, and every step finds what
-//! an earlier one has left.
+//! Nothing is journaled. The control plane repeats all requests on a new session, and every step is idempotent.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,17 +12,19 @@ use plasmavmc_client::agent::{VolumeTask, VolumeWork, VolumeWorkResult};
 use tokio::sync::{Semaphore, watch};
 
 use crate::node::Node;
-use crate::vm::Trouble;
+use crate::disks;
+use crate::error::VmError;
 
-/// Volumes that one node works on.
+/// Maximum number of volume tasks.
 const MAX_TASKS: usize = 4096;
-/// Of which so many at a time.
-const AT_ONCE: usize = 4;
+/// Maximum number of them that run at once.
+const MAX_CONCURRENT: usize = 4;
 const MAX_BACK_OFF: Duration = Duration::from_secs(30);
 
-/// The work of this node.
+/// The volume tasks of this node and their results.
 #[derive(Debug)]
-pub(crate) struct Keeper {
+pub(crate) struct VolumeReconciler {
+    node: Arc<Node>,
     tasks: Mutex<BTreeMap<String, watch::Sender<VolumeTask>>>,
     results: Mutex<BTreeMap<String, VolumeWorkResult>>,
     version: watch::Sender<u64>,
@@ -34,20 +35,20 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Keeper {
-    pub(crate) fn new() -> Self {
+impl VolumeReconciler {
+    pub(crate) fn new(node: Arc<Node>) -> Self {
         Self {
+ node,
             tasks: Mutex::default(),
             results: Mutex::default(),
             version: watch::channel(0).0,
-            slots: Semaphore::new(AT_ONCE),
+            slots: Semaphore::new(MAX_CONCURRENT),
         }
     }
 
-    /// Takes work over. What is not named in a full set is not wanted any more.
-    pub(crate) fn take(node: &Arc<Node>, work: VolumeWork) {
-        let keeper = &node.keeper;
-        let mut tasks = lock(&keeper.tasks);
+    /// Applies an update from the control plane. A full update cancels every task that it does not name.
+    pub(crate) fn apply(self: &Arc<Self>, work: VolumeWork) {
+        let mut tasks = lock(&self.tasks);
         let named: Vec<&str> = work.tasks.iter().filter_map(id_of).collect();
         if work.full {
             tasks.retain(|id, _| named.contains(&id.as_str()));
@@ -55,20 +56,20 @@ impl Keeper {
         for id in &work.removed_volume_ids {
             tasks.remove(id);
         }
-        lock(&keeper.results).retain(|id, _| tasks.contains_key(id) || named.contains(&id.as_str()));
+        lock(&self.results).retain(|id, _| tasks.contains_key(id) || named.contains(&id.as_str()));
         for task in work.tasks {
             let Some(id) = id_of(&task).map(str::to_owned) else {
                 continue;
             };
             if let Some(known) = tasks.get(&id) {
-                // The same again is a nudge: it is done again, and reported again.
+                // An identical request is executed and reported again.
                 known.send_replace(task);
             } else if tasks.len() < MAX_TASKS {
                 let (wanted, changes) = watch::channel(task);
                 tasks.insert(id, wanted);
-                let node = node.clone();
-                node.tasks.clone().spawn("volume", Kind::Background, async move {
-                    work_on(&node, changes).await;
+                let reconciler = self.clone();
+                self.node.tasks.spawn("volume", Kind::Background, async move {
+                    reconcile(&reconciler, changes).await;
                     Ok(())
                 });
             }
@@ -95,18 +96,19 @@ fn id_of(task: &VolumeTask) -> Option<&str> {
     task.volume.as_ref().map(|volume| volume.volume_id.as_str())
 }
 
-/// Until the work is taken back, or the agent stops.
-async fn work_on(node: &Arc<Node>, mut wanted: watch::Receiver<VolumeTask>) {
+/// Runs until the request is withdrawn or the agent stops.
+async fn reconcile(reconciler: &VolumeReconciler, mut wanted: watch::Receiver<VolumeTask>) {
+    let node = &reconciler.node;
     let mut failures = 0_u32;
     loop {
         let task = wanted.borrow_and_update().clone();
         let done = async {
-            let _slot = node.keeper.slots.acquire().await;
-            once(node, &task).await
+            let _slot = reconciler.slots.acquire().await;
+            attempt(node, &task).await
         };
         let result = tokio::select! {
             result = done => result,
-            // What is cut off here is found by the next attempt.
+            // The next attempt picks up whatever this one left.
             changed = wanted.changed() => {
                 if changed.is_err() {
                     return;
@@ -118,7 +120,7 @@ async fn work_on(node: &Arc<Node>, mut wanted: watch::Receiver<VolumeTask>) {
         };
         let failed = result.as_ref().is_ok_and(|result| !result.trouble.is_empty());
         if let Ok(result) = result {
-            node.keeper.put(result);
+            reconciler.put(result);
         }
         failures = if failed { failures + 1 } else { 0 };
         let back_off = Duration::from_secs(1 << failures.saturating_sub(1).min(5)).min(MAX_BACK_OFF);
@@ -143,7 +145,7 @@ async fn work_on(node: &Arc<Node>, mut wanted: watch::Receiver<VolumeTask>) {
 }
 
 /// One attempt. `Err`: there is nothing to report.
-async fn once(node: &Node, task: &VolumeTask) -> Result<VolumeWorkResult, ()> {
+async fn attempt(node: &Node, task: &VolumeTask) -> Result<VolumeWorkResult, ()> {
     let volume = task.volume.as_ref().ok_or(())?;
     let mut result = VolumeWorkResult {
         volume_id: volume.volume_id.clone(),
@@ -156,8 +158,8 @@ async fn once(node: &Node, task: &VolumeTask) -> Result<VolumeWorkResult, ()> {
             node.volumes.remove(volume).await?;
             return Ok((true, 0));
         }
-        let ready = node.volume_ready(volume).await?;
-        Ok::<_, Trouble>((false, ready.size_bytes))
+        let ready = disks::volume_ready(node, volume).await?;
+        Ok::<_, VmError>((false, ready.size_bytes))
     };
     match done.await {
         Ok((gone, size_bytes)) => {

@@ -1,7 +1,7 @@
-//! Byte streams between two agents, for what is no gRPC: encrypted, each side proved by its certificate.
+//! Mutual-TLS byte streams between two agents.
 //!
-//! Both say whom they expect; a peer with another identity gets no byte. The names and addresses in certificates do not
-//! matter here: the identity does.
+//! Each side checks the peer's identity before any data is exchanged. DNS names and IP addresses in the certificates
+//! are ignored.
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,18 +13,18 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
-/// Spoken on these streams alone, so that no other listener is mistaken for one.
+/// ALPN protocol of these streams, so that no other listener is mistaken for one.
 const PROTOCOL: &[u8] = b"hearth-peer/1";
-/// In every certificate of ours, wherever its holder is.
+/// A name that every cluster certificate contains.
 const NAME: &str = "localhost";
 
-/// Such a stream.
+/// An authenticated stream to another agent.
 pub(crate) type PeerStream = TlsStream<TcpStream>;
 
-/// Connects to a process that waits in [`accept`].
+/// Connects to an agent that waits in [`accept`].
 ///
 /// # Errors
-/// When it cannot be reached, or is not `expected` (an identity's path, such as `node/node01`).
+/// If the peer is unreachable or is not `expected` (an identity path such as `node/node01`).
 pub(crate) async fn connect(
     address: SocketAddr,
     identity: &Identity,
@@ -41,10 +41,10 @@ pub(crate) async fn connect(
     Ok(stream.into())
 }
 
-/// Makes an accepted connection one that is proved.
+/// Performs the TLS handshake on an accepted connection.
 ///
 /// # Errors
-/// When the peer is not `expected`.
+/// If the peer is not `expected`.
 pub(crate) async fn accept(tcp: TcpStream, identity: &Identity, expected: &str) -> io::Result<PeerStream> {
     tcp.set_nodelay(true)?;
     let mut config = (*identity.server_config(ClientAuth::Required)).clone();

@@ -1,17 +1,17 @@
-//! The way of a guest between two nodes: one connection, on which both agents are proved by their nodes' certificates.
+//! The migration stream between two agents, over mutual TLS with their node certificates.
 //!
 //! ```text
 //!   source                                                target
-//!     Greeting ──────────────────────────────────────────>  makes a machine that waits for the guest
-//!     <────────────────────────────────────────── Answer    it waits, or why it does not
-//!     pieces of the guest, an empty one at the end ──────>  loads them
-//!     <────────────────────────────────────────── Answer    all of it is here, and in the journal
+//!     Handshake ─────────────────────────────────────────>  starts a machine that waits for the guest
+//!     <──────────────────────────────────────── Response    ready, or an error
+//!     chunks of guest state, then an empty one ──────────>  loads them
+//!     <──────────────────────────────────────── Response    complete and journaled
 //! ```
 //!
-//! A disk that is on the source alone travels on a second connection, made after the first answer and greeted in the same way.
+//! A local root disk is copied over a second connection, opened after the first response with the same handshake.
 //!
-//! The end is said, not concluded from silence: what is cut off at any point has not arrived. The target listens only as
-//! long as it waits for a guest.
+//! The end of the stream is explicit, so a truncated transfer is never taken for a complete one. The target listens only
+//! while it expects a guest.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use hearth_service::tls::Identity;
 use plasmavmc_client::agent::MigrateOut;
-use plasmavmc_hypervisor::{HypervisorError, Machine, Passage, Portrait};
+use plasmavmc_hypervisor::{Machine, Passage, Portrait};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufWriter, copy_bidirectional, split};
@@ -27,80 +27,42 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::config::AgentConfig;
+use crate::error::MigrationError;
+use crate::journal::TransferStats;
 use crate::node::Node;
-use crate::peer::{self, PeerStream};
+use super::peer::{self, PeerStream};
 
-/// Largest piece of a guest.
-const PIECE: usize = 256 << 10;
-/// Largest message beside them.
+/// Maximum size of a chunk of guest state.
+const CHUNK: usize = 256 << 10;
+/// Maximum size of a control message.
 const MAX_MESSAGE: usize = 1 << 20;
-/// Longest time for a connection, its proof and its first words.
+/// Timeout for the connection, the TLS handshake and the first message.
 const HELLO_LIMIT: Duration = Duration::from_secs(15);
-/// How long the other side may take to start a machine, or to load the last of a guest.
+/// How long the peer may take to start a machine or to load the last chunks.
 const MACHINE_LIMIT: Duration = Duration::from_secs(90);
-/// A guest that has not got over in this time writes faster than the network takes it.
+/// A transfer that takes longer does not converge: the guest writes faster than the network copies.
 const SEND_LIMIT: Duration = Duration::from_secs(1800);
-/// One of which nothing has left for so long is stuck.
-const STALL: Duration = Duration::from_secs(120);
-/// How often it is told how far a guest is.
-const TELL: Duration = Duration::from_secs(2);
+/// A transfer without progress for this long has stalled.
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// How often progress is reported.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(5);
 
-/// Why a guest has not got over.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum Broken {
-    #[error("this agent has no certificate to prove itself with")]
-    NoIdentity,
-    #[error("`{0}` is no address of a node")]
-    Address(String),
-    #[error("the connection between the nodes")]
-    Io(#[source] io::Error),
-    #[error("the agent of the other node has hung up")]
-    HungUp,
-    #[error("{0} took too long")]
-    Late(&'static str),
-    #[error(transparent)]
-    Machine(#[from] HypervisorError),
-    #[error("the other node: {0}")]
-    Refused(String),
-    #[error(
-        "the other node runs an older version of Hearth that cannot give the guest its NoCloud drive; upgrade that node first"
-    )]
-    OlderAgent,
-    #[error("the hypervisor gave it up: {0}")]
-    GivenUp(String),
-    #[error("something else was wanted of the VM meanwhile")]
-    TakenBack,
-    #[error("the guest was lost after it had come")]
-    Lost,
-}
-
-impl From<io::Error> for Broken {
-    fn from(error: io::Error) -> Self {
-        match error.kind() {
-            io::ErrorKind::UnexpectedEof | io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset => {
-                Self::HungUp
-            }
-            _ => Self::Io(error),
-        }
-    }
-}
-
-/// What the target has to know before the first piece.
+/// The first message from the source.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Greeting {
+pub(crate) struct Handshake {
     pub(crate) vm_id: String,
-    /// Of the migration.
+    /// The epoch of the migration.
     pub(crate) epoch: u64,
     pub(crate) portrait: Portrait,
-    /// Resets done so far.
+    /// Number of completed resets.
     pub(crate) resets: u64,
-    /// The guest knows its gateway by this; it would take a minute to notice another one.
+    /// The gateway MAC address in the guest's ARP cache. The guest would take a minute to learn another.
     pub(crate) gateway_mac: Option<[u8; 6]>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Answer {
+struct Response {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     refused: Option<String>,
     /// The target recreates a guest's NoCloud CD-ROM. Older agents do not say so, and their QEMU would reject the guest's state
@@ -109,23 +71,15 @@ struct Answer {
     seed_cdrom: bool,
 }
 
-/// A guest that has been sent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Sent {
-    pub(crate) sent_bytes: u64,
-    /// How long it had stood still when all was sent.
-    pub(crate) stood_ms: u64,
-}
-
-async fn in_time<T, E>(
+async fn with_timeout<T, E>(
     limit: Duration,
     what: &'static str,
     work: impl Future<Output = Result<T, E>>,
-) -> Result<T, Broken>
+) -> Result<T, MigrationError>
 where
-    Broken: From<E>,
+    MigrationError: From<E>,
 {
-    Ok(timeout(limit, work).await.map_err(|_| Broken::Late(what))??)
+    Ok(timeout(limit, work).await.map_err(|_| MigrationError::Timeout(what))??)
 }
 
 async fn write_message(to: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> io::Result<()> {
@@ -149,15 +103,15 @@ async fn read_message<T: DeserializeOwned>(from: &mut (impl AsyncRead + Unpin)) 
     Ok(serde_json::from_slice(&bytes)?)
 }
 
-async fn hear(from: &mut (impl AsyncRead + Unpin)) -> Result<Answer, Broken> {
-    let mut answer: Answer = read_message(from).await?;
+async fn read_response(from: &mut (impl AsyncRead + Unpin)) -> Result<Response, MigrationError> {
+    let mut answer: Response = read_message(from).await?;
     answer
         .refused
         .take()
-        .map_or(Ok(answer), |why| Err(Broken::Refused(why)))
+        .map_or(Ok(answer), |why| Err(MigrationError::Refused(why)))
 }
 
-impl Answer {
+impl Response {
     fn new(refused: Option<String>) -> Self {
         Self {
             refused,
@@ -165,47 +119,47 @@ impl Answer {
         }
     }
 
-    fn check_devices(&self, portrait: &Portrait) -> Result<(), Broken> {
+    fn check_devices(&self, portrait: &Portrait) -> Result<(), MigrationError> {
         if portrait.has_seed_cdrom() && !self.seed_cdrom {
-            return Err(Broken::OlderAgent);
+            return Err(MigrationError::OlderAgent);
         }
         Ok(())
     }
 }
 
-/// Sends a guest, which runs on meanwhile. In the end it stands still here, as it does there.
+/// Sends a running guest. On success it is paused on both nodes.
 pub(crate) async fn send(
     node: &Node,
     machine: &mut dyn Machine,
     to: &MigrateOut,
-    greeting: impl FnOnce(Portrait) -> Greeting,
-    tell: impl Fn(u64, u64),
-) -> Result<Sent, Broken> {
-    let identity = node.identity.as_ref().ok_or(Broken::NoIdentity)?;
+    greeting: impl FnOnce(Portrait) -> Handshake,
+    report_progress: impl Fn(u64, u64),
+) -> Result<TransferStats, MigrationError> {
+    let identity = node.identity.as_ref().ok_or(MigrationError::NoIdentity)?;
     let address: SocketAddr = to
         .address
         .parse()
-        .map_err(|_| Broken::Address(to.address.clone()))?;
+        .map_err(|_| MigrationError::Address(to.address.clone()))?;
     let greeting = greeting(machine.portrait().await?);
     let expected = format!("node/{}", to.node);
     let greeted = async || {
         let connected = peer::connect(address, identity, &expected);
-        let mut stream = in_time(HELLO_LIMIT, "reaching the other node", connected).await?;
+        let mut stream = with_timeout(HELLO_LIMIT, "reaching the other node", connected).await?;
         write_message(&mut stream, &greeting).await?;
-        Ok::<_, Broken>(stream)
+        Ok::<_, MigrationError>(stream)
     };
     let mut stream = greeted().await?;
-    let answer = in_time(MACHINE_LIMIT, "the other node's start", hear(&mut stream)).await?;
+    let answer = with_timeout(MACHINE_LIMIT, "the other node's start", read_response(&mut stream)).await?;
     answer.check_devices(&greeting.portrait)?;
     let Some(outlet) = machine.disk_outlet()? else {
-        return send_over(node, machine, stream, tell).await;
+        return send_over(node, machine, stream, report_progress).await;
     };
     let mut second = greeted().await?;
     let disk = async move { copy_bidirectional(&mut outlet.accept().await?.0, &mut second).await };
-    beside(disk, send_over(node, machine, stream, tell)).await
+    beside(disk, send_over(node, machine, stream, report_progress)).await
 }
 
-/// Carries a disk for as long as `work` takes. When that connection breaks, the hypervisor notices and says so.
+/// Runs the disk copy alongside `work`. If the disk connection breaks, the hypervisor reports it.
 async fn beside<T>(disk: impl Future, work: impl Future<Output = T>) -> T {
     tokio::pin!(work);
     tokio::select! {
@@ -219,66 +173,66 @@ async fn send_over(
     node: &Node,
     machine: &mut dyn Machine,
     stream: PeerStream,
-    tell: impl Fn(u64, u64),
-) -> Result<Sent, Broken> {
+    report_progress: impl Fn(u64, u64),
+) -> Result<TransferStats, MigrationError> {
     let (mut from, mut to) = split(stream);
-    let mut guest = in_time(SEND_LIMIT, "copying the guest's disk", machine.send()).await?;
+    let mut guest = with_timeout(SEND_LIMIT, "copying the guest's disk", machine.send()).await?;
     node.fail_points.reach("agent.migrate.sending").await;
     let sent = async {
         let all = pump(&mut guest, &mut to).await;
-        Ok::<_, Broken>(all?)
+        Ok::<_, MigrationError>(all?)
     };
     let telling = async {
         let mut told = Instant::now();
         let (mut furthest, mut moved) = (0, told);
-        while moved.elapsed() < STALL {
-            // Often: a guest with its own disk stands still from its last page until it is looked at.
+        while moved.elapsed() < STALL_TIMEOUT {
+            // Poll often: a guest with a local disk stays paused from its last page until the next poll.
             sleep(4 * POLL).await;
             match machine.passage().await {
                 Ok(Passage::Underway {
                     sent_bytes,
                     left_bytes,
-                }) if told.elapsed() >= TELL => {
+                }) if told.elapsed() >= PROGRESS_INTERVAL => {
                     told = Instant::now();
-                    tell(sent_bytes, left_bytes);
+                    report_progress(sent_bytes, left_bytes);
                     if sent_bytes > furthest {
                         (furthest, moved) = (sent_bytes, told);
                     }
                 }
-                Ok(Passage::Failed(why)) => return Broken::GivenUp(why),
+                Ok(Passage::Failed(why)) => return MigrationError::Aborted(why),
                 _ => {}
             }
         }
-        Broken::Late("sending the next bytes of the guest")
+        MigrationError::Timeout("sending the next bytes of the guest")
     };
-    let heard = hear(&mut from);
+    let heard = read_response(&mut from);
     tokio::pin!(heard);
     tokio::select! {
-        sent = in_time(SEND_LIMIT, "sending a guest that writes all the time", sent) => sent?,
-        // Nothing can be whole yet: this says why it will not be.
-        early = &mut heard => return Err(early.err().unwrap_or(Broken::Lost)),
+        sent = with_timeout(SEND_LIMIT, "sending a guest that writes all the time", sent) => sent?,
+        // A response before the end of the transfer can only be an error.
+        early = &mut heard => return Err(early.err().unwrap_or(MigrationError::Lost)),
         broken = telling => return Err(broken),
     }
-    in_time(MACHINE_LIMIT, "the arrival of the guest", heard).await?;
+    with_timeout(MACHINE_LIMIT, "the arrival of the guest", heard).await?;
     let complete = async {
         loop {
             match machine.passage().await? {
                 Passage::Complete { sent_bytes, stood_ms } => {
-                    return Ok(Sent { sent_bytes, stood_ms });
+                    return Ok(TransferStats { sent_bytes, stood_ms });
                 }
                 Passage::Underway { .. } => sleep(POLL).await,
-                Passage::Failed(why) => return Err(Broken::GivenUp(why)),
-                Passage::Absent => return Err(Broken::Lost),
+                Passage::Failed(why) => return Err(MigrationError::Aborted(why)),
+                Passage::Absent => return Err(MigrationError::Lost),
             }
         }
     };
-    in_time(HELLO_LIMIT, "the end of sending", complete).await
+    with_timeout(HELLO_LIMIT, "the end of sending", complete).await
 }
 
 async fn pump(guest: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
-    // A piece and its length leave together.
-    let mut to = BufWriter::with_capacity(2 * PIECE, to);
-    let mut buffer = vec![0; PIECE];
+    // Send each chunk together with its length.
+    let mut to = BufWriter::with_capacity(2 * CHUNK, to);
+    let mut buffer = vec![0; CHUNK];
     loop {
         let read = guest.read(&mut buffer).await?;
         to.write_u32(u32::try_from(read).map_err(io::Error::other)?)
@@ -291,21 +245,20 @@ async fn pump(guest: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + 
     }
 }
 
-/// Where a node waits for one guest.
+/// The listener for one incoming migration.
 #[derive(Debug)]
-pub(crate) struct Waiting(TcpListener);
+pub(crate) struct Listener(TcpListener);
 
-/// The source of a guest that is on its way.
+/// The connection from the source node.
 #[derive(Debug)]
 pub(crate) struct Source(PeerStream);
 
-impl Waiting {
-    /// Listens where the configuration says, or else on the link that joins the machines. One that is alone listens where it
-    /// is reached from its control plane.
+impl Listener {
+    /// Listens on `migration_listen`, else on the cluster network, else on the address that reaches the control plane.
     pub(crate) async fn open(config: &AgentConfig) -> io::Result<Self> {
         let address = match (config.migration_listen, config.lan) {
             (Some(address), _) => address,
-            // The first hub is one of this machine, at its loopback address: nobody else gets there.
+            // The first hub may be at a loopback address, which other hosts cannot reach.
             (None, Some(lan)) => SocketAddr::new(lan.address, 0),
             (None, None) => SocketAddr::new(own_address(config).await?, 0),
         };
@@ -316,22 +269,22 @@ impl Waiting {
         Ok(self.0.local_addr()?.to_string())
     }
 
-    /// The first that proves to be the node. Anybody else is sent away.
+    /// Accepts the first connection that authenticates as `node` and rejects all others.
     pub(crate) async fn accept(
         &self,
         identity: Option<&Identity>,
         node: &str,
-    ) -> Result<(Source, Greeting), Broken> {
-        let identity = identity.ok_or(Broken::NoIdentity)?;
+    ) -> Result<(Source, Handshake), MigrationError> {
+        let identity = identity.ok_or(MigrationError::NoIdentity)?;
         let expected = format!("node/{node}");
         loop {
             let (tcp, from) = self.0.accept().await?;
             let greeted = async {
                 let mut stream = peer::accept(tcp, identity, &expected).await?;
-                let greeting: Greeting = read_message(&mut stream).await?;
+                let greeting: Handshake = read_message(&mut stream).await?;
                 Ok::<_, io::Error>((Source(stream), greeting))
             };
-            match in_time(HELLO_LIMIT, "a greeting", greeted).await {
+            match with_timeout(HELLO_LIMIT, "a greeting", greeted).await {
                 Ok(greeted) => return Ok(greeted),
                 Err(error) => {
                     let error = hearth_service::tasks::chain(&error);
@@ -342,7 +295,7 @@ impl Waiting {
     }
 }
 
-/// The address by which this machine reaches its first control plane; other nodes of this machine reach it there, too.
+/// The local address of the route to the first hub. Other agents on this host can reach it too.
 async fn own_address(config: &AgentConfig) -> io::Result<IpAddr> {
     let hub = config.hubs.first().map_or("", String::as_str);
     let mut addresses = tokio::net::lookup_host(hub).await?;
@@ -351,21 +304,21 @@ async fn own_address(config: &AgentConfig) -> io::Result<IpAddr> {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    // Nothing is sent: the kernel only chooses the way.
+    // No packet is sent: the kernel only selects the route.
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(hub).await?;
     Ok(socket.local_addr()?.ip())
 }
 
 impl Source {
-    /// Says that it goes on, or why not.
-    pub(crate) async fn answer(&mut self, refused: Option<String>) -> Result<(), Broken> {
-        let answer = Answer::new(refused);
-        in_time(HELLO_LIMIT, "an answer", write_message(&mut self.0, &answer)).await
+    /// Acknowledges a step, or refuses it with a reason.
+    pub(crate) async fn answer(&mut self, refused: Option<String>) -> Result<(), MigrationError> {
+        let answer = Response::new(refused);
+        with_timeout(HELLO_LIMIT, "an answer", write_message(&mut self.0, &answer)).await
     }
 
-    /// Brings the guest's disk, which comes on this connection, to the machine while `pouring` brings the rest.
-    pub(crate) async fn pour_disk<T>(
+    /// Copies the guest's disk from this connection to the machine while `pouring` copies the memory.
+    pub(crate) async fn receive_disk<T>(
         mut self,
         mut machine: impl AsyncRead + AsyncWrite + Unpin,
         pouring: impl Future<Output = T>,
@@ -377,9 +330,9 @@ impl Source {
         .await
     }
 
-    /// Brings all pieces to the machine that waits for them.
-    pub(crate) async fn pour(&mut self, machine: &mut (impl AsyncWrite + Unpin)) -> Result<(), Broken> {
-        let mut piece = vec![0; PIECE];
+    /// Copies all chunks to the receiving machine.
+    pub(crate) async fn receive_memory(&mut self, machine: &mut (impl AsyncWrite + Unpin)) -> Result<(), MigrationError> {
+        let mut piece = vec![0; CHUNK];
         loop {
             let length = usize::try_from(self.0.read_u32().await?).map_err(io::Error::other)?;
             if length == 0 {
@@ -395,19 +348,19 @@ impl Source {
     }
 }
 
-/// Waits until a guest whose pieces have all come is loaded.
-pub(crate) async fn loaded(machine: &mut dyn Machine) -> Result<(), Broken> {
+/// Waits until the hypervisor has loaded a completely received guest.
+pub(crate) async fn loaded(machine: &mut dyn Machine) -> Result<(), MigrationError> {
     let complete = async {
         loop {
             match machine.passage().await? {
                 Passage::Complete { .. } => return Ok(()),
                 Passage::Underway { .. } => sleep(POLL).await,
-                Passage::Failed(why) => return Err(Broken::GivenUp(why)),
-                Passage::Absent => return Err(Broken::Lost),
+                Passage::Failed(why) => return Err(MigrationError::Aborted(why)),
+                Passage::Absent => return Err(MigrationError::Lost),
             }
         }
     };
-    in_time(MACHINE_LIMIT, "loading the guest", complete).await
+    with_timeout(MACHINE_LIMIT, "loading the guest", complete).await
 }
 
 #[cfg(test)]
@@ -416,7 +369,7 @@ mod tests {
 
     #[tokio::test]
     async fn pieces_arrive_whole_and_the_end_is_said() {
-        let guest: Vec<u8> = (0..3 * PIECE + 17).map(|n| n.to_le_bytes()[0]).collect();
+        let guest: Vec<u8> = (0..3 * CHUNK + 17).map(|n| n.to_le_bytes()[0]).collect();
         let mut wire = Vec::new();
         pump(&mut &guest[..], &mut wire).await.unwrap();
         let (mut rest, mut heard) = (&wire[..], Vec::new());
@@ -437,30 +390,30 @@ mod tests {
         for (lan, expected) in [("", "127.0.0.1:"), (lan, "127.0.0.2:")] {
             let text = format!(r#"{{"node": "a", "hubs": ["127.0.0.1:9"], "resolver": "0.0.0.0:9"{lan}}}"#);
             let config: AgentConfig = serde_json::from_str(&text).unwrap();
-            let address = Waiting::open(&config).await.unwrap().address().unwrap();
+            let address = Listener::open(&config).await.unwrap().address().unwrap();
             assert!(address.starts_with(expected), "{address}");
         }
     }
 
     #[test]
     fn only_a_guest_with_a_seed_cdrom_is_kept_from_an_older_agent() {
-        let older: Answer = serde_json::from_str("{}").unwrap();
+        let older: Response = serde_json::from_str("{}").unwrap();
         let with: Portrait = serde_json::from_str(r#"{"board": "q35", "seed_cdrom": true}"#).unwrap();
         let without: Portrait = serde_json::from_str(r#"{"board": "q35"}"#).unwrap();
-        assert!(matches!(older.check_devices(&with), Err(Broken::OlderAgent)));
+        assert!(matches!(older.check_devices(&with), Err(MigrationError::OlderAgent)));
         older.check_devices(&without).unwrap();
-        Answer::new(None).check_devices(&with).unwrap();
+        Response::new(None).check_devices(&with).unwrap();
     }
 
     #[tokio::test]
     async fn a_message_that_is_too_long_or_cut_off_is_none() {
         let mut wire = Vec::new();
         let refused = Some("no room".to_owned());
-        write_message(&mut wire, &Answer::new(refused)).await.unwrap();
-        let heard = hear(&mut &wire[..]).await.unwrap_err().to_string();
+        write_message(&mut wire, &Response::new(refused)).await.unwrap();
+        let heard = read_response(&mut &wire[..]).await.unwrap_err().to_string();
         assert_eq!(heard, "the other node: no room");
-        assert!(hear(&mut &wire[..wire.len() - 1]).await.is_err());
+        assert!(read_response(&mut &wire[..wire.len() - 1]).await.is_err());
         let long = u32::MAX.to_be_bytes();
-        assert!(hear(&mut &long[..]).await.is_err());
+        assert!(read_response(&mut &long[..]).await.is_err());
     }
 }

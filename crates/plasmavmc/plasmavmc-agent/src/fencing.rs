@@ -1,5 +1,5 @@
-//! Whether a guest that may be restarted elsewhere may be started here: the node's guard must hold its lease, and the
-//! control plane must have assigned the guest since it does.
+//! Decides whether a highly available guest may start here: the node's guard must hold its lease, and the control
+//! plane must have assigned the guest since the guard acquired it.
 
 use std::path::Path;
 
@@ -7,9 +7,9 @@ use nix::time::{ClockId, clock_gettime};
 use plasmavmc_client::guard::{GuardState, read_state};
 use plasmavmc_hypervisor::host_boot_id;
 
-/// Why it may not.
+/// Why fencing prevents a start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Shut {
+pub(crate) enum FencingError {
     #[error("this node has no guard (`guard_dir`), and the guest may be restarted elsewhere")]
     NoGuard,
     #[error("the node's guard does not hold its lease, and the guest may run elsewhere by now")]
@@ -26,20 +26,20 @@ pub(crate) fn boot_ms() -> u64 {
     u64::try_from(now.tv_sec()).unwrap_or(0) * 1000 + u64::try_from(now.tv_nsec()).unwrap_or(0) / 1_000_000
 }
 
-/// Asks the guard's file. `assigned_ms`: when the control plane last assigned the guest.
-pub(crate) fn ask(guard_dir: Option<&Path>, assigned_ms: Option<u64>) -> Result<(), Shut> {
-    let state = read_state(guard_dir.ok_or(Shut::NoGuard)?).ok_or(Shut::NoLease)?;
+/// Checks the guard's state file. `assigned_ms` is when the control plane last assigned the guest.
+pub(crate) fn check_start(guard_dir: Option<&Path>, assigned_ms: Option<u64>) -> Result<(), FencingError> {
+    let state = read_state(guard_dir.ok_or(FencingError::NoGuard)?).ok_or(FencingError::NoLease)?;
     judge(&state, &host_boot_id(), boot_ms(), assigned_ms)
 }
 
-fn judge(state: &GuardState, boot_id: &str, now_ms: u64, assigned_ms: Option<u64>) -> Result<(), Shut> {
+fn judge(state: &GuardState, boot_id: &str, now_ms: u64, assigned_ms: Option<u64>) -> Result<(), FencingError> {
     let held = state.boot_id == boot_id && state.start_until_ms.is_some_and(|until| now_ms < until);
     if !held {
-        return Err(Shut::NoLease);
+        return Err(FencingError::NoLease);
     }
     match (state.held_since_ms, assigned_ms) {
         (Some(since), Some(assigned)) if assigned >= since => Ok(()),
-        _ => Err(Shut::NotAssignedSince),
+        _ => Err(FencingError::NotAssignedSince),
     }
 }
 
@@ -56,12 +56,12 @@ mod tests {
             ..GuardState::default()
         };
         assert_eq!(judge(&state, "b", 4999, Some(1000)), Ok(()));
-        assert_eq!(judge(&state, "b", 5000, Some(1000)), Err(Shut::NoLease));
-        assert_eq!(judge(&state, "a", 4999, Some(1000)), Err(Shut::NoLease));
-        assert_eq!(judge(&state, "b", 4999, Some(999)), Err(Shut::NotAssignedSince));
-        assert_eq!(judge(&state, "b", 4999, None), Err(Shut::NotAssignedSince));
-        assert_eq!(ask(None, Some(1)), Err(Shut::NoGuard));
+        assert_eq!(judge(&state, "b", 5000, Some(1000)), Err(FencingError::NoLease));
+        assert_eq!(judge(&state, "a", 4999, Some(1000)), Err(FencingError::NoLease));
+        assert_eq!(judge(&state, "b", 4999, Some(999)), Err(FencingError::NotAssignedSince));
+        assert_eq!(judge(&state, "b", 4999, None), Err(FencingError::NotAssignedSince));
+        assert_eq!(check_start(None, Some(1)), Err(FencingError::NoGuard));
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(ask(Some(dir.path()), Some(1)), Err(Shut::NoLease));
+        assert_eq!(check_start(Some(dir.path()), Some(1)), Err(FencingError::NoLease));
     }
 }

@@ -1,13 +1,12 @@
-//! The volumes of a running guest: those that it should have and has not are plugged in, those that it has and should
-//! not are asked back.
+//! Volume hotplug: attaches the assigned volumes to a running guest and detaches all others.
 //!
 //! ```text
-//!   wanted, not there:  claim, make, blockdev-add, device_add  ──> plugged
-//!   there, not wanted:  device_del ──the guest lets go──> blockdev-del ──> not named in the report any more
-//!                           └──not within UNPLUG_LIMIT──> kept: reported so, not asked again
+//!   assigned, not attached:  claim, create, blockdev-add, device_add  ──> attached
+//!   attached, not assigned:  device_del ──guest releases it──> blockdev-del ──> no longer reported
+//!                               └──not within UNPLUG_LIMIT──> reported as kept, not requested again
 //! ```
 //!
-//! What is there is asked of the hypervisor each time; nothing of it is remembered but how long a guest has been asked.
+//! The attached disks are read from the hypervisor every time. Only the unplug deadlines are kept in memory.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -20,31 +19,32 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::node::Node;
-use crate::vm::Trouble;
+use crate::disks;
+use crate::error::VmError;
 
-/// How long a guest may take to let go of a disk.
+/// How long a guest may take to release a disk.
 const UNPLUG_LIMIT: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 30 });
-/// Pause between two requests to it.
-const ASK_AGAIN: Duration = Duration::from_secs(3);
-/// How often it is looked after a disk that is to go.
-const LOOK: Duration = Duration::from_millis(200);
+/// Interval between unplug requests.
+const UNPLUG_RETRY: Duration = Duration::from_secs(3);
+/// Polling interval while an unplug or a copy is in progress.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A disk that the guest is asked for.
+/// A disk that the guest was asked to release.
 #[derive(Debug, Clone, Copy)]
-struct Asked {
+struct PendingUnplug {
     until: Instant,
     again_at: Instant,
 }
 
-/// What is known of a guest's volumes.
+/// The hotplug state of a guest's volumes.
 #[derive(Debug, Default)]
-pub(crate) struct Plugs {
-    asked: BTreeMap<DiskId, Asked>,
-    /// The last look, as it is reported.
+pub(crate) struct Hotplug {
+    unplugging: BTreeMap<DiskId, PendingUnplug>,
+    /// The volume states last observed.
     seen: Vec<VolumeSeen>,
-    /// The generation of the assignment that `seen` answers.
+    /// The assignment generation that `seen` corresponds to.
     generation: Option<u64>,
-    /// Copies under way, and who waits for them.
+    /// Copies in progress, with their reply channels.
     copies: Vec<(DiskId, oneshot::Sender<Result<bool, String>>)>,
 }
 
@@ -54,37 +54,37 @@ fn wanted_volumes(wanted: &Assignment) -> Vec<&Volume> {
         .collect()
 }
 
-impl Plugs {
-    /// There is no guest: nothing is open.
-    pub(crate) fn at_rest(&mut self, wanted: &Assignment) {
+impl Hotplug {
+    /// Resets the state when no guest runs.
+    pub(crate) fn clear(&mut self, wanted: &Assignment) {
         *self = Self {
             generation: Some(wanted.generation),
             ..Self::default()
         };
     }
 
-    /// Begins to copy a volume; `false`: the guest does not have it open.
+    /// Starts to copy a volume. Returns `false` if the guest does not have it open.
     pub(crate) async fn begin_copy(
         &mut self,
         machine: &mut dyn Machine,
         source: &DiskId,
         to: &Path,
     ) -> Result<bool, String> {
-        let there = machine.disks().await.map_err(|error| chain(&error))?;
-        if there.iter().all(|disk| disk.id != *source) {
+        let attached = machine.disks().await.map_err(|error| chain(&error))?;
+        if attached.iter().all(|disk| disk.id != *source) {
             return Ok(false);
         }
         machine.copy(source, to).await.map_err(|error| chain(&error))?;
         Ok(true)
     }
 
-    /// Remembers who waits for a copy.
+    /// Registers the reply channel of a copy.
     pub(crate) fn note_copy(&mut self, source: DiskId, done: oneshot::Sender<Result<bool, String>>) {
         self.copies.push((source, done));
     }
 
-    /// Answers who waits for a copy that has ended.
-    async fn tend_copies(&mut self, machine: &mut dyn Machine) {
+    /// Replies for the copies that have finished.
+    async fn poll_copies(&mut self, machine: &mut dyn Machine) {
         let mut open = Vec::new();
         for (source, done) in std::mem::take(&mut self.copies) {
             match machine.copied(&source).await {
@@ -96,48 +96,48 @@ impl Plugs {
         self.copies = open;
     }
 
-    /// Nothing is known until the next look.
-    pub(crate) fn unknown(&mut self) {
+    /// Marks the observed state as stale until the next reconciliation.
+    pub(crate) fn invalidate(&mut self) {
         self.generation = None;
     }
 
-    /// Notes why a volume keeps a guest from starting.
-    pub(crate) fn note_trouble(&mut self, volume: &Volume, why: &Trouble) {
+    /// Records why a volume prevents the guest from starting.
+    pub(crate) fn record_failure(&mut self, volume: &Volume, why: &VmError) {
         self.generation = None;
         self.seen.retain(|seen| seen.volume_id != volume.volume_id);
         self.seen.push(seen(volume, 0, Some(chain(why))));
     }
 
-    /// What is reported with an assignment, and whether that is everything.
+    /// The volume states to report, and whether they are complete for this assignment.
     pub(crate) fn report(&self, wanted: &Assignment) -> (Vec<VolumeSeen>, bool) {
         (self.seen.clone(), self.generation == Some(wanted.generation))
     }
 
-    /// Does what is due, and looks. When to look again, if soon.
-    pub(crate) async fn tend(
+    /// Attaches, grows and detaches volumes as assigned. Returns the polling interval while work is in progress.
+    pub(crate) async fn reconcile(
         &mut self,
         node: &Node,
         machine: &mut dyn Machine,
         wanted: &Assignment,
-    ) -> Result<Option<Duration>, Trouble> {
-        self.tend_copies(machine).await;
+    ) -> Result<Option<Duration>, VmError> {
+        self.poll_copies(machine).await;
         let volumes = wanted_volumes(wanted);
-        let mut there = machine.disks().await?;
-        if there.is_empty() && volumes.is_empty() {
-            self.at_rest(wanted);
+        let mut attached = machine.disks().await?;
+        if attached.is_empty() && volumes.is_empty() {
+            self.clear(wanted);
             return Ok(None);
         }
-        let mut troubles = BTreeMap::new();
+        let mut errors = BTreeMap::new();
         for volume in &volumes {
             let Ok(id) = DiskId::try_from(volume.volume_id.clone()) else {
                 continue;
             };
-            self.asked.remove(&id);
-            let plugged = there.iter().find(|disk| disk.id == id && disk.in_guest);
+            self.unplugging.remove(&id);
+            let plugged = attached.iter().find(|disk| disk.id == id && disk.in_guest);
             let done = match plugged {
-                None => plug(node, machine, volume, there.iter().any(|disk| disk.id == id)).await,
+                None => plug(node, machine, volume, attached.iter().any(|disk| disk.id == id)).await,
                 Some(disk) if disk.size_bytes < volume.size_bytes => {
-                    let grown = machine.grow(&id, volume.size_bytes).await.map_err(Trouble::from);
+                    let grown = machine.grow(&id, volume.size_bytes).await.map_err(VmError::from);
                     node.fail_points.reach("agent.volume.grown.live").await;
                     grown
                 }
@@ -145,33 +145,33 @@ impl Plugs {
             };
             if let Err(trouble) = done {
                 tracing::warn!(volume = volume.volume_id, why = %chain(&trouble), "the volume is not as it should be");
-                troubles.insert(id, chain(&trouble));
+                errors.insert(id, chain(&trouble));
             }
         }
         let surplus = |disk: &PluggedDisk| volumes.iter().all(|volume| volume.volume_id != disk.id.as_str());
-        let leaving: Vec<DiskId> = there
+        let leaving: Vec<DiskId> = attached
             .iter()
             .filter(|disk| surplus(disk))
             .map(|disk| disk.id.clone())
             .collect();
-        self.asked.retain(|id, _| leaving.contains(id));
+        self.unplugging.retain(|id, _| leaving.contains(id));
         for id in &leaving {
-            self.ask_back(node, machine, id).await?;
+            self.request_unplug(node, machine, id).await?;
         }
-        there = machine.disks().await?;
-        self.seen = self.looked(node, &volumes, &there, &troubles);
+        attached = machine.disks().await?;
+        self.seen = self.observe(node, &volumes, &attached, &errors);
         self.generation = Some(wanted.generation);
-        let waits = there.iter().any(|disk| {
-            self.asked
+        let waits = attached.iter().any(|disk| {
+            self.unplugging
                 .get(&disk.id)
-                .is_some_and(|asked| Instant::now() < asked.until)
+                .is_some_and(|unplugging| Instant::now() < unplugging.until)
         });
-        Ok((waits || !self.copies.is_empty()).then_some(LOOK))
+        Ok((waits || !self.copies.is_empty()).then_some(POLL_INTERVAL))
     }
 
-    async fn ask_back(&mut self, node: &Node, machine: &mut dyn Machine, id: &DiskId) -> Result<(), Trouble> {
+    async fn request_unplug(&mut self, node: &Node, machine: &mut dyn Machine, id: &DiskId) -> Result<(), VmError> {
         let now = Instant::now();
-        let asked = self.asked.entry(id.clone()).or_insert(Asked {
+        let unplugging = self.unplugging.entry(id.clone()).or_insert(PendingUnplug {
             until: now + UNPLUG_LIMIT,
             again_at: now,
         });
@@ -180,28 +180,28 @@ impl Plugs {
             .await?
             .iter()
             .any(|disk| disk.id == *id && disk.in_guest);
-        // A file that the guest has let go of is closed in any case.
-        if !in_guest || (now < asked.until && now >= asked.again_at) {
-            asked.again_at = now + ASK_AGAIN;
+        // A file that the guest has released is always closed.
+        if !in_guest || (now < unplugging.until && now >= unplugging.again_at) {
+            unplugging.again_at = now + UNPLUG_RETRY;
             machine.unplug(id).await?;
             node.fail_points.reach("agent.volume.unplugging").await;
         }
         Ok(())
     }
 
-    fn looked(
+    fn observe(
         &self,
         node: &Node,
         volumes: &[&Volume],
-        there: &[PluggedDisk],
-        troubles: &BTreeMap<DiskId, String>,
+        attached: &[PluggedDisk],
+        errors: &BTreeMap<DiskId, String>,
     ) -> Vec<VolumeSeen> {
         let mut all = Vec::new();
         for volume in volumes {
-            let disk = there
+            let disk = attached
                 .iter()
                 .find(|disk| disk.id.as_str() == volume.volume_id && disk.in_guest);
-            let trouble = troubles.iter().find(|(id, _)| id.as_str() == volume.volume_id);
+            let trouble = errors.iter().find(|(id, _)| id.as_str() == volume.volume_id);
             all.push(VolumeSeen {
                 plugged: disk.is_some(),
                 ..seen(
@@ -211,14 +211,14 @@ impl Plugs {
                 )
             });
         }
-        for disk in there
+        for disk in attached
             .iter()
             .filter(|disk| volumes.iter().all(|v| v.volume_id != disk.id.as_str()))
         {
             let kept = self
-                .asked
+                .unplugging
                 .get(&disk.id)
-                .is_some_and(|asked| Instant::now() >= asked.until);
+                .is_some_and(|unplugging| Instant::now() >= unplugging.until);
             let limit = UNPLUG_LIMIT.as_secs();
             all.push(VolumeSeen {
                 volume_id: disk.id.to_string(),
@@ -252,15 +252,15 @@ async fn plug(
     machine: &mut dyn Machine,
     volume: &Volume,
     half_open: bool,
-) -> Result<(), Trouble> {
+) -> Result<(), VmError> {
     if half_open {
-        // An earlier attempt has ended between the file and the guest: it begins anew.
+        // An earlier attempt opened the file but did not attach it; start over.
         machine
             .unplug(&DiskId::try_from(volume.volume_id.clone())?)
             .await?;
     }
-    // Its lock is held until the guest has it.
-    let ready = node.volume_ready(volume).await?;
+    // Holds the volume's lock until the guest has taken it.
+    let ready = disks::volume_ready(node, volume).await?;
     machine.plug(&ready.disk).await?;
     node.fail_points.reach("agent.volume.plugged").await;
     tracing::info!(volume = volume.volume_id, epoch = volume.epoch, "plugged in");

@@ -1,0 +1,44 @@
+//! Requests to a VM's task other than assignments.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use plasmavmc_hypervisor::{BackupSpec, DiskId};
+use tokio::sync::oneshot;
+
+/// A request to a VM's task, with the channel for its reply.
+#[derive(Debug)]
+pub(crate) enum Command {
+    /// Stop the guest because the node is shutting down, and keep it stopped until the agent exits.
+    Hold {
+        grace: Duration,
+        done: oneshot::Sender<StopOutcome>,
+    },
+    /// Make a point-in-time copy of an attached volume. Replies `false` if the guest does not have the volume open.
+    Copy {
+        source: DiskId,
+        to: PathBuf,
+        done: oneshot::Sender<Result<bool, String>>,
+    },
+    /// Start a backup or poll it. Replies with the file once it is complete.
+    Backup {
+        spec: BackupSpec,
+        done: oneshot::Sender<Result<Option<std::fs::File>, String>>,
+    },
+    /// Reset the guest if it runs in this epoch.
+    Reset {
+        epoch: u64,
+        done: oneshot::Sender<Result<(), String>>,
+    },
+}
+
+/// How a guest was stopped for [`Command::Hold`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StopOutcome {
+    /// It was not running.
+    WasOff,
+    /// It shut down cleanly.
+    SwitchedOff,
+    /// It was killed.
+    Forced,
+}

@@ -1,0 +1,76 @@
+//! Errors of VM, volume and migration steps. Users see their text as the status reason.
+
+use std::io;
+
+use plasmavmc_hypervisor::HypervisorError;
+
+use crate::fencing::FencingError;
+use crate::images::ImageError;
+use crate::journal::JournalError;
+use crate::net::NetError;
+use crate::volumes::VolumeError;
+
+/// Why a step of a VM failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum VmError {
+    #[error(transparent)]
+    Hypervisor(#[from] HypervisorError),
+    #[error(transparent)]
+    Image(#[from] ImageError),
+    #[error(transparent)]
+    Net(#[from] NetError),
+    #[error(transparent)]
+    Journal(#[from] JournalError),
+    #[error(transparent)]
+    Fencing(#[from] FencingError),
+    #[error(transparent)]
+    Volume(#[from] VolumeError),
+    #[error(transparent)]
+    Migration(#[from] MigrationError),
+    #[error("{0}")]
+    Spec(String),
+    #[error("the guest's process vanished")]
+    Vanished,
+    #[error("the guest switched itself off; its restart policy is `always`")]
+    SwitchedOff,
+}
+
+/// Why a live migration failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum MigrationError {
+    #[error("this agent has no certificate to prove itself with")]
+    NoIdentity,
+    #[error("`{0}` is no address of a node")]
+    Address(String),
+    #[error("the connection between the nodes")]
+    Io(#[source] io::Error),
+    #[error("the agent of the other node has hung up")]
+    Disconnected,
+    #[error("{0} took too long")]
+    Timeout(&'static str),
+    #[error(transparent)]
+    Machine(#[from] HypervisorError),
+    #[error("the other node: {0}")]
+    Refused(String),
+    #[error(
+        "the other node runs an older version of Hearth that cannot give the guest its NoCloud drive; upgrade that node first"
+    )]
+    OlderAgent,
+    #[error("the hypervisor gave it up: {0}")]
+    Aborted(String),
+    #[error("something else was wanted of the VM meanwhile")]
+    Cancelled,
+    #[error("the guest was lost after it had come")]
+    Lost,
+}
+
+impl From<io::Error> for MigrationError {
+    fn from(error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::UnexpectedEof | io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset => {
+                Self::Disconnected
+            }
+            _ => Self::Io(error),
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! Calls to the control plane outside the session stream: images and VM tokens.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::{BoxFuture, FutureExt};
+use hearth_service::client::{ChannelOptions, channel};
+use hearth_service::tls::Identity;
+use plasmavmc_client::agent::agent_hub_client::AgentHubClient;
+use plasmavmc_client::agent::{FetchImageRequest, ImageChunk, VmTokenRequest};
+use tokio::time::timeout;
+use tonic::Streaming;
+use tonic::transport::Channel;
+
+use crate::images::{ImageSource, ImageStream};
+
+/// Timeout for a hub's first response, and for room in the queue to it.
+pub(crate) const HUB_LIMIT: Duration = Duration::from_secs(15);
+
+/// A hub address that cannot be parsed.
+#[derive(Debug, thiserror::Error)]
+#[error("invalid control-plane address: {0}")]
+pub(crate) struct HubAddressError(String);
+
+/// Opens a new channel to a hub. It connects on first use.
+pub(crate) fn dial(hub: &str, identity: Option<&Identity>) -> Result<Channel, HubAddressError> {
+    let options = ChannelOptions {
+        expect: Some("service/plasmavmc"),
+        ..ChannelOptions::default()
+    };
+    channel(hub, identity, &options).map_err(|e| HubAddressError(e.to_string()))
+}
+
+/// The channel of the stream that is open now, for everything else that is asked of a hub.
+#[derive(Debug, Clone)]
+pub(crate) struct CurrentHub {
+    channel: Arc<Mutex<Option<Channel>>>,
+    /// All replicas: an image's bytes lie where it was imported.
+    hubs: Arc<[String]>,
+    identity: Identity,
+}
+
+impl CurrentHub {
+    pub(crate) fn new(hubs: &[String], identity: &Identity) -> Self {
+        Self {
+            channel: Arc::default(),
+            hubs: hubs.into(),
+            identity: identity.clone(),
+        }
+    }
+
+    /// A token that says which VM its holder is.
+    pub(crate) async fn vm_token(&self, request: VmTokenRequest) -> Result<String, tonic::Status> {
+        let silent = || tonic::Status::unavailable("no control plane answers");
+        let mut hub = AgentHubClient::new(self.get().ok_or_else(silent)?);
+        Ok(timeout(HUB_LIMIT, hub.vm_token(request))
+            .await
+            .map_err(|_| silent())??
+            .into_inner()
+            .token)
+    }
+
+    pub(crate) fn set(&self, channel: Option<Channel>) {
+        *self.channel.lock().unwrap_or_else(PoisonError::into_inner) = channel;
+    }
+
+    fn get(&self) -> Option<Channel> {
+        self.channel
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+    }
+}
+
+impl ImageSource for CurrentHub {
+    fn open(&self, sha256: &str, offset: u64) -> BoxFuture<'_, Result<Box<dyn ImageStream>, String>> {
+        let request = FetchImageRequest {
+            sha256: sha256.to_owned(),
+            offset,
+        };
+        async move {
+            let channel = self.get().ok_or("no control plane is connected")?;
+            let mut answer = AgentHubClient::new(channel).fetch_image(request.clone()).await;
+            let others = if self.hubs.len() > 1 { &*self.hubs } else { &[] };
+            for hub in others {
+                if answer.is_ok() {
+                    break;
+                }
+                let Ok(channel) = dial(hub, Some(&self.identity)) else {
+                    continue;
+                };
+                let other = AgentHubClient::new(channel).fetch_image(request.clone()).await;
+                // What the first one said is reported, unless another one has the image.
+                answer = other.or(answer);
+            }
+            let stream = answer.map_err(|s| s.message().to_owned())?.into_inner();
+            Ok(Box::new(stream) as Box<dyn ImageStream>)
+        }
+        .boxed()
+    }
+}
+
+impl ImageStream for Streaming<ImageChunk> {
+    fn next(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, String>> {
+        async move {
+            let chunk = self.message().await.map_err(|s| s.message().to_owned())?;
+            Ok(chunk.map(|c| Bytes::from(c.data)))
+        }
+        .boxed()
+    }
+}
+

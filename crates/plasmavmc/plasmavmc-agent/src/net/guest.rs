@@ -1,0 +1,229 @@
+//! A guest's validated network settings and metadata.
+
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+
+use plasmavmc_client::agent::VmSpec;
+use plasmavmc_hypervisor::{MachineId, NicSpec};
+
+use super::error::NetError;
+use super::layout;
+
+/// Maximum size of user data (EC2 allows 16 KiB; cloud-init reads more).
+const MAX_USER_DATA: usize = 64 << 10;
+
+/// How the `meta-data` file of a drive is written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Syntax {
+    /// Block-style YAML, for drives that are virtio disks: tiny images that are already imported look there and read nothing else.
+    Yaml,
+    /// JSON, which is YAML too, and the only form that CirrOS reads.
+    Json,
+}
+
+/// The network settings and metadata of a guest.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Guest {
+    /// The name of its network port on this host.
+    pub(crate) id: MachineId,
+    /// The VM's id.
+    pub(crate) instance: MachineId,
+    /// The guest is still migrating here, so no traffic is routed to it.
+    pub(crate) standby: bool,
+    /// The MAC address that its gateway must have; `None` for any.
+    pub(crate) gateway_mac: Option<[u8; 6]>,
+    pub(crate) hostname: String,
+    pub(crate) project: String,
+    pub(crate) ssh_keys: Vec<String>,
+    pub(crate) user_data: String,
+    /// The syntax of its seed drive on a routed network.
+    pub(crate) seed_syntax: Syntax,
+    pub(crate) mac: [u8; 6],
+    pub(crate) address: Ipv4Addr,
+    pub(crate) prefix: u8,
+    pub(crate) gateway: Ipv4Addr,
+    pub(crate) search_domain: String,
+    /// The number of its private network; 0 for the shared network.
+    pub(crate) network: u16,
+}
+
+impl Guest {
+    /// Builds it from a specification, validating everything that came over the network.
+    pub(crate) fn from_spec(id: &MachineId, spec: &VmSpec) -> Result<Self, NetError> {
+        let invalid = |what: &str, value: &str| NetError::Invalid(format!("{what} `{value}`"));
+        let nic = spec
+            .nic
+            .as_ref()
+            .ok_or_else(|| NetError::Invalid("it has no network card".to_owned()))?;
+        let address = nic
+            .address
+            .parse()
+            .map_err(|_| invalid("address", &nic.address))?;
+        // User-mode networks have no gateway of ours.
+        let gateway = if nic.gateway.is_empty() {
+            Ipv4Addr::UNSPECIFIED
+        } else {
+            nic.gateway
+                .parse()
+                .map_err(|_| invalid("gateway", &nic.gateway))?
+        };
+        let prefix = u8::try_from(nic.prefix_length).ok().filter(|p| *p <= 32);
+        let name = |text: &str| {
+            text.len() <= 253
+                && text
+                    .bytes()
+                    .all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'.')
+        };
+        if !name(&spec.hostname) || spec.hostname.is_empty() {
+            return Err(invalid("host name", &spec.hostname));
+        }
+        if !name(&nic.search_domain) {
+            return Err(invalid("search domain", &nic.search_domain));
+        }
+        if spec.user_data.len() > MAX_USER_DATA {
+            return Err(NetError::Invalid(format!(
+                "user data is longer than {MAX_USER_DATA} bytes"
+            )));
+        }
+        Ok(Self {
+            id: id.clone(),
+            instance: id.clone(),
+            standby: false,
+            gateway_mac: None,
+            hostname: spec.hostname.clone(),
+            project: spec.project.clone(),
+            ssh_keys: spec.ssh_keys.clone(),
+            user_data: spec.user_data.clone(),
+            // QEMU's q35 gets a CD-ROM, the other machine types a virtio disk.
+            seed_syntax: match spec.hypervisor.as_str() {
+                "" | "kvm" => Syntax::Json,
+                _ => Syntax::Yaml,
+            },
+            mac: parse_mac(&nic.mac).ok_or_else(|| invalid("MAC address", &nic.mac))?,
+            address,
+            prefix: prefix.ok_or_else(|| invalid("prefix length", &nic.prefix_length.to_string()))?,
+            gateway,
+            search_domain: nic.search_domain.clone(),
+            network: u16::try_from(nic.network).map_err(|_| invalid("network", &nic.network.to_string()))?,
+        })
+    }
+
+    /// Its subnet: network address and prefix length.
+    pub(super) fn subnet(&self) -> (Ipv4Addr, u8) {
+        (layout::network(self.address, self.prefix), self.prefix)
+    }
+
+    pub(crate) fn mac_text(&self) -> String {
+        self.mac.map(|b| format!("{b:02x}")).join(":")
+    }
+}
+
+fn parse_mac(text: &str) -> Option<[u8; 6]> {
+    let pairs: Vec<u8> = text
+        .split(':')
+        .map(|p| (p.len() == 2).then(|| u8::from_str_radix(p, 16).ok()).flatten())
+        .collect::<Option<_>>()?;
+    pairs.try_into().ok()
+}
+
+/// The network device and seed that a guest is started with.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Attachment {
+    pub(crate) nic: NicSpec,
+    pub(crate) seed: Option<PathBuf>,
+    pub(crate) seed_url: Option<String>,
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+    use plasmavmc_client::agent::Nic;
+
+    pub(crate) fn guest(id: &str) -> Guest {
+        Guest {
+            project: "default".into(),
+            id: MachineId::try_from(id.to_owned()).unwrap(),
+            instance: MachineId::try_from(id.to_owned()).unwrap(),
+            standby: false,
+            gateway_mac: None,
+            hostname: "web".to_owned(),
+            ssh_keys: Vec::new(),
+            user_data: String::new(),
+            seed_syntax: Syntax::Json,
+            mac: [2, 0, 0, 0, 0, 9],
+            address: Ipv4Addr::new(10, 77, 0, 9),
+            prefix: 16,
+            gateway: Ipv4Addr::new(10, 77, 0, 1),
+            search_domain: "default.hearth.internal".to_owned(),
+            network: 0,
+        }
+    }
+
+    #[test]
+    fn settings_from_the_network_are_checked() {
+        let id = MachineId::try_from("vm".to_owned()).unwrap();
+        let nic = Nic {
+            mac: "02:00:00:00:00:09".to_owned(),
+            address: "10.77.0.9".to_owned(),
+            prefix_length: 16,
+            gateway: "10.77.0.1".to_owned(),
+            ..Default::default()
+        };
+        let spec = VmSpec {
+            hostname: "web".to_owned(),
+            nic: Some(nic.clone()),
+            ..Default::default()
+        };
+        let good = Guest::from_spec(&id, &spec).unwrap();
+        assert_eq!((good.mac_text().as_str(), good.prefix), ("02:00:00:00:00:09", 16));
+        let bad = [
+            VmSpec {
+                hostname: "we\nb".to_owned(),
+                ..spec.clone()
+            },
+            VmSpec {
+                hostname: String::new(),
+                ..spec.clone()
+            },
+            VmSpec {
+                nic: None,
+                ..spec.clone()
+            },
+            VmSpec {
+                nic: Some(Nic {
+                    prefix_length: 33,
+                    ..nic.clone()
+                }),
+                ..spec.clone()
+            },
+            VmSpec {
+                nic: Some(Nic {
+                    mac: "02:00; drop".to_owned(),
+                    ..nic.clone()
+                }),
+                ..spec.clone()
+            },
+            VmSpec {
+                nic: Some(Nic {
+                    address: "web".to_owned(),
+                    ..nic.clone()
+                }),
+                ..spec.clone()
+            },
+            VmSpec {
+                nic: Some(Nic {
+                    search_domain: "a b".to_owned(),
+                    ..nic.clone()
+                }),
+                ..spec.clone()
+            },
+            VmSpec {
+                user_data: "x".repeat(MAX_USER_DATA + 1),
+                ..spec.clone()
+            },
+        ];
+        for spec in bad {
+            assert!(Guest::from_spec(&id, &spec).is_err(), "{spec:?}");
+        }
+    }
+}

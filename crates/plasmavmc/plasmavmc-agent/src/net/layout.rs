@@ -1,0 +1,28 @@
+//! The device names, ports and packet marks that routes, tunnels and firewall rules agree on.
+
+use std::net::Ipv4Addr;
+
+/// UDP port of the VXLAN tunnels. Not the standard 4789, which other software on the host may use.
+pub(super) const TUNNEL_PORT: u16 = 14789;
+/// Prefix of the tunnel device names.
+pub(super) const TUNNEL_PREFIX: &str = "hx";
+/// High bits of the marks and routing tables of private networks; other software uses small numbers.
+pub(super) const MARK: u32 = 0x4848_0000;
+
+/// A network address and its prefix length.
+pub(super) type Subnet = (Ipv4Addr, u8);
+
+/// The tunnel device of a private network.
+pub(super) fn tunnel_device(network: u16) -> String {
+    format!("{TUNNEL_PREFIX}{network}")
+}
+
+/// The packet mark and routing table of a private network.
+pub(super) const fn mark(network: u16) -> u32 {
+    MARK | network as u32
+}
+
+/// The address of the network that contains `address`.
+pub(super) fn network(address: Ipv4Addr, prefix: u8) -> Ipv4Addr {
+    ipnet::Ipv4Net::new(address, prefix).map_or(address, |net| net.network())
+}

@@ -1,0 +1,161 @@
+//! The FlashDNS servers that answer guests' queries, with failover.
+//!
+//! FlashDNS trusts the header that identifies a guest only from loopback. A server on another host is therefore reached
+//! through the PlasmaVMC server on that host, which authenticates this node by its certificate.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use futures::stream::{FuturesUnordered, StreamExt};
+use hearth_service::tls::Identity;
+use plasmavmc_client::agent::DnsQuery;
+use plasmavmc_client::agent::dns_relay_client::DnsRelayClient;
+use plasmavmc_client::relay::exchange;
+use tokio::time::{sleep, timeout};
+use tonic::transport::Channel;
+
+use super::error::NetError;
+use crate::hub_client::dial;
+
+/// How long a server may take before the next one is queried as well.
+const FAILOVER_DELAY: Duration = Duration::from_secs(1);
+/// Timeout of a query to one server.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+struct Server {
+    address: SocketAddr,
+    /// The PlasmaVMC server that relays to it; `None` on loopback.
+    hub: Option<Channel>,
+}
+
+impl Server {
+    async fn query(&self, message: &[u8], tcp: bool) -> io::Result<Vec<u8>> {
+        let Some(hub) = &self.hub else {
+            return exchange(self.address, message, tcp).await;
+        };
+        let query = DnsQuery { message: message.to_vec(), tcp };
+        let response = DnsRelayClient::new(hub.clone()).resolve(query).await;
+        Ok(response.map_err(io::Error::other)?.into_inner().message)
+    }
+}
+
+/// The node's resolvers. Clones share them.
+#[derive(Debug, Clone)]
+pub(crate) struct Resolvers {
+    servers: Arc<[Server]>,
+    /// Index of the server that responded last, which is queried first.
+    preferred: Arc<AtomicUsize>,
+}
+
+/// The PlasmaVMC endpoint on a resolver's host: its entry in `hubs`, or else the host with the port of the first entry.
+fn hub_of(resolver: SocketAddr, hubs: &[String]) -> Option<SocketAddr> {
+    let mut addresses = hubs.iter().filter_map(|hub| hub.parse::<SocketAddr>().ok());
+    addresses.find(|hub| hub.ip() == resolver.ip()).or_else(|| {
+        let port = hubs.first()?.rsplit_once(':')?.1.parse().ok()?;
+        Some(SocketAddr::new(resolver.ip(), port))
+    })
+}
+
+impl Resolvers {
+    /// Connects to nothing until the first query.
+    pub(crate) fn new(addresses: &[SocketAddr], hubs: &[String], identity: Option<&Identity>) -> Result<Self, NetError> {
+        let server = |&address: &SocketAddr| {
+            if address.ip().is_loopback() {
+                return Ok(Server { address, hub: None });
+            }
+            let hub = hub_of(address, hubs).and_then(|hub| dial(&hub.to_string(), identity).ok());
+            let hub = Some(hub.ok_or(NetError::Resolver(address))?);
+            Ok(Server { address, hub })
+        };
+        Ok(Self {
+            servers: addresses.iter().map(server).collect::<Result<_, NetError>>()?,
+            preferred: Arc::default(),
+        })
+    }
+
+    /// The ports of all servers, which guests must not reach directly.
+    pub(super) fn ports(&self) -> BTreeSet<u16> {
+        self.servers.iter().map(|server| server.address.port()).collect()
+    }
+
+    /// The servers on this host, to which a guest's TCP connection can be spliced.
+    pub(super) fn local(&self) -> impl Iterator<Item = SocketAddr> {
+        self.servers.iter().filter(|server| server.hub.is_none()).map(|server| server.address)
+    }
+
+    /// Returns the first response to `message`, a guest header followed by a query. The next server is queried as soon as one
+    /// fails or is slow. A slow one is still awaited: it may only be waiting for an upstream resolver.
+    pub(super) async fn query(&self, message: &[u8], tcp: bool) -> io::Result<Vec<u8>> {
+        let first = self.preferred.load(Ordering::Relaxed);
+        let mut untried = self.servers.iter().enumerate().cycle().skip(first).take(self.servers.len());
+        let attempt = async |index: usize, server: &Server| {
+            let response = timeout(QUERY_TIMEOUT, server.query(message, tcp)).await??;
+            Ok::<_, io::Error>((index, response))
+        };
+        let mut pending = FuturesUnordered::new();
+        let mut last_error = io::Error::other("no resolver is configured");
+        loop {
+            if let Some((index, server)) = untried.next() {
+                pending.push(attempt(index, server));
+            }
+            tokio::select! {
+                result = pending.next() => match result {
+                    Some(Ok((index, response))) => {
+                        self.preferred.store(index, Ordering::Relaxed);
+                        return Ok(response);
+                    }
+                    Some(Err(error)) => last_error = error,
+                    None => return Err(last_error),
+                },
+                () = sleep(FAILOVER_DELAY) => {}
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use tokio::net::UdpSocket;
+
+    use super::*;
+
+    pub(in crate::net) fn loopback(address: SocketAddr) -> Resolvers {
+        Resolvers::new(&[address], &[], None).unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_query_fails_over_past_closed_and_silent_servers_and_stays_there() {
+        let bind = async || UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let (closed, silent, live) = (bind().await, bind().await, bind().await);
+        let addresses = [&closed, &silent, &live].map(|socket| socket.local_addr().unwrap());
+        drop(closed);
+        let resolvers = Resolvers::new(&addresses, &[], None).unwrap();
+        let mut buffer = [0; 16];
+        for query in [b"one", b"two"] {
+            let respond = async {
+                let (length, from) = live.recv_from(&mut buffer).await.unwrap();
+                live.send_to(&buffer[..length], from).await.unwrap();
+            };
+            let (response, ()) = tokio::join!(resolvers.query(query, false), respond);
+            assert_eq!(response.unwrap(), query);
+            assert_eq!(resolvers.preferred.load(Ordering::Relaxed), 2);
+        }
+        let length = silent.recv(&mut buffer).await.unwrap();
+        assert_eq!(&buffer[..length], b"one");
+        let error = loopback(addresses[0]).query(b"three", false).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
+    }
+
+    #[test]
+    fn a_remote_resolver_is_reached_through_the_hub_on_its_host() {
+        let hubs = ["cp.example:8444", "192.0.2.2:9444"].map(str::to_owned);
+        let hub = |resolver: &str| hub_of(resolver.parse().unwrap(), &hubs).unwrap().to_string();
+        assert_eq!(hub("192.0.2.2:5300"), "192.0.2.2:9444");
+        assert_eq!(hub("192.0.2.1:5300"), "192.0.2.1:8444");
+    }
+}

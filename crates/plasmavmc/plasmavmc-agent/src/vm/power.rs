@@ -1,0 +1,138 @@
+//! Pause and reset of a running guest.
+//!
+//! Both are levels. A guest is paused for as long as its assignment says so. The assignment also counts the resets
+//! requested since the VM was created, and the journal counts those completed.
+//!
+//! ```text
+//!   requested > completed:  journal "pending" ─> pause ─> reset ─> journal "completed" ─> resume
+//! ```
+//!
+//! The guest executes nothing while a reset is pending, so repeating the reset after a crash cannot be told from doing it
+//! once. Where a reset starts a new process, a changed pid shows that it has been done.
+//!
+//! The agent resumes only guests that it paused itself, and journals that before it pauses. The same holds for a guest
+//! that is migrating, until the control plane has decided where it runs.
+
+use plasmavmc_hypervisor::{Machine, RunState};
+
+use crate::error::VmError;
+use crate::journal::Progress;
+
+/// QEMU's run state after a failed disk write.
+const IO_ERROR: &str = "io-error";
+/// QEMU's run state after a completed outgoing migration. Unless the guest was handed over, it still belongs here.
+const POST_MIGRATE: &str = "postmigrate";
+
+/// The status of a guest.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum GuestStatus {
+    /// It is running or paused, with the status reason.
+    Here { paused: bool, reason: String },
+    /// It has exited.
+    Ended,
+}
+
+/// Performs the reset that is journaled as pending.
+pub(crate) async fn reset(progress: &Progress, machine: &mut dyn Machine, in_place: bool) -> Result<(), VmError> {
+    let replaced = !in_place && progress.pending_reset.is_some_and(|(_, pid)| pid != machine.info().pid);
+    if replaced {
+        return Ok(());
+    }
+    if in_place {
+        machine.pause_for_reset().await?;
+    }
+    Ok(machine.reset().await?)
+}
+
+/// What to do with a guest's vCPUs.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum CpuAction {
+    /// Nothing; report this status.
+    Report(GuestStatus),
+    /// Journal the pause, then pause.
+    Pause,
+    /// Resume, then clear the journaled pause.
+    Resume,
+    /// Resume, so that the failed disk writes are retried.
+    Retry,
+    /// Clear the journaled pause: something else has resumed the guest.
+    ClearPaused,
+}
+
+/// Chooses the action from the desired state, the actual state and whether the agent paused the guest.
+pub(crate) fn cpu_action(paused: bool, state: RunState, paused_by_agent: bool) -> CpuAction {
+    let here = |paused, reason: String| CpuAction::Report(GuestStatus::Here { paused, reason });
+    match state {
+        RunState::Running if paused => CpuAction::Pause,
+        RunState::Running if paused_by_agent => CpuAction::ClearPaused,
+        RunState::Running => here(false, String::new()),
+        // QEMU pauses a guest whose disk fails or is full. Resuming retries the writes, so the guest recovers once
+        // there is space.
+        RunState::Paused(why) if why == IO_ERROR && paused => here(true, disk_error()),
+        RunState::Paused(why) if why == IO_ERROR => CpuAction::Retry,
+        RunState::Paused(_) if paused => here(true, String::new()),
+        RunState::Paused(why) if paused_by_agent || why == POST_MIGRATE => CpuAction::Resume,
+        RunState::Paused(why) => here(false, format!("the guest stands still: {why}")),
+        RunState::PoweredOff | RunState::Gone => CpuAction::Report(GuestStatus::Ended),
+    }
+}
+
+/// The status reason of a guest that was paused by a disk error.
+pub(crate) fn disk_error() -> String {
+    "the guest stands still: its disk failed, or this node's disk is full".to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_guests_that_the_agent_paused_are_resumed() {
+        let paused = |why: &str| RunState::Paused(why.to_owned());
+        let mut table = String::new();
+        for state in [
+            RunState::Running,
+            paused("paused"),
+            paused("prelaunch"),
+            paused(IO_ERROR),
+            paused(POST_MIGRATE),
+            RunState::PoweredOff,
+        ] {
+            for (wanted, paused_by_agent) in [(true, false), (true, true), (false, true), (false, false)] {
+                let verdict = match cpu_action(wanted, state.clone(), paused_by_agent) {
+                    CpuAction::Report(GuestStatus::Ended) => "ended".to_owned(),
+                    CpuAction::Report(GuestStatus::Here { paused, .. }) => format!("is paused: {paused}"),
+                    other => format!("{other:?}"),
+                };
+                table += &format!("{state:?}, wanted paused: {wanted}, paused_by_agent: {paused_by_agent} -> {verdict}\n");
+            }
+        }
+        expect_test::expect![[r#"
+            Running, wanted paused: true, paused_by_agent: false -> Pause
+            Running, wanted paused: true, paused_by_agent: true -> Pause
+            Running, wanted paused: false, paused_by_agent: true -> ClearPaused
+            Running, wanted paused: false, paused_by_agent: false -> is paused: false
+            Paused("paused"), wanted paused: true, paused_by_agent: false -> is paused: true
+            Paused("paused"), wanted paused: true, paused_by_agent: true -> is paused: true
+            Paused("paused"), wanted paused: false, paused_by_agent: true -> Resume
+            Paused("paused"), wanted paused: false, paused_by_agent: false -> is paused: false
+            Paused("prelaunch"), wanted paused: true, paused_by_agent: false -> is paused: true
+            Paused("prelaunch"), wanted paused: true, paused_by_agent: true -> is paused: true
+            Paused("prelaunch"), wanted paused: false, paused_by_agent: true -> Resume
+            Paused("prelaunch"), wanted paused: false, paused_by_agent: false -> is paused: false
+            Paused("io-error"), wanted paused: true, paused_by_agent: false -> is paused: true
+            Paused("io-error"), wanted paused: true, paused_by_agent: true -> is paused: true
+            Paused("io-error"), wanted paused: false, paused_by_agent: true -> Retry
+            Paused("io-error"), wanted paused: false, paused_by_agent: false -> Retry
+            Paused("postmigrate"), wanted paused: true, paused_by_agent: false -> is paused: true
+            Paused("postmigrate"), wanted paused: true, paused_by_agent: true -> is paused: true
+            Paused("postmigrate"), wanted paused: false, paused_by_agent: true -> Resume
+            Paused("postmigrate"), wanted paused: false, paused_by_agent: false -> Resume
+            PoweredOff, wanted paused: true, paused_by_agent: false -> ended
+            PoweredOff, wanted paused: true, paused_by_agent: true -> ended
+            PoweredOff, wanted paused: false, paused_by_agent: true -> ended
+            PoweredOff, wanted paused: false, paused_by_agent: false -> ended
+        "#]]
+        .assert_eq(&table);
+    }
+}

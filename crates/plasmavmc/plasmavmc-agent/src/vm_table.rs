@@ -1,0 +1,353 @@
+//! The VMs of this node: their journal entries and the channels to their tasks, under one lock.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use hearth_service::tasks::chain;
+use plasmavmc_client::agent::{Assignment, Observed, VmSpec, VmState};
+use plasmavmc_hypervisor::MachineId;
+use tokio::sync::{mpsc, oneshot, watch};
+
+use crate::command::{Command, StopOutcome};
+use crate::console::{Console, NoConsole, Viewer};
+use crate::fencing;
+use crate::journal::{ActionRecord, Entry, Journal, JournalError, Progress};
+use crate::observations::Observations;
+
+/// Maximum number of VMs on one node.
+const MAX_VMS: usize = 4096;
+/// Capacity of a VM task's command queue.
+const MAX_COMMANDS: usize = 8;
+/// Timeout of a command that should be quick.
+const COMMAND_LIMIT: Duration = Duration::from_secs(30);
+
+/// Why an assignment was rejected.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Refused {
+    #[error("`{0}` is no id of a VM")]
+    Id(String),
+    #[error("epoch {offered} is lower than {highest}, which this node has seen")]
+    Epoch { offered: u64, highest: u64 },
+    #[error("this node has removed the VM in that epoch")]
+    Removed,
+    #[error("this node has {MAX_VMS} VMs already")]
+    Full,
+    #[error(transparent)]
+    Journal(#[from] JournalError),
+}
+
+/// The sending ends of a VM task's channels.
+#[derive(Debug)]
+struct Handle {
+    desired: watch::Sender<Assignment>,
+    commands: mpsc::Sender<Command>,
+    console: Console,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    entries: BTreeMap<MachineId, Entry>,
+    handles: BTreeMap<MachineId, Handle>,
+    /// When the control plane last assigned each VM, on the guard's clock. Not journaled.
+    assigned_ms: BTreeMap<MachineId, u64>,
+    /// The node is shutting down: a guest started now would outlive the agent.
+    going_down: bool,
+}
+
+/// The receiving ends of a VM's channels. The caller must start a task with them.
+#[derive(Debug)]
+pub(crate) struct Mailbox {
+    pub(crate) id: MachineId,
+    pub(crate) entry: Entry,
+    pub(crate) desired: watch::Receiver<Assignment>,
+    pub(crate) commands: mpsc::Receiver<Command>,
+    pub(crate) console: Console,
+    /// The node is shutting down: the task must not start a guest.
+    pub(crate) going_down: bool,
+}
+
+impl State {
+    fn open_mailbox(&mut self, id: MachineId, assignment: Assignment, entry: Entry) -> Mailbox {
+        let (assign, desired) = watch::channel(assignment);
+        let (send, commands) = mpsc::channel(MAX_COMMANDS);
+        let console = Console::default();
+        let handle = Handle { desired: assign, commands: send, console: console.clone() };
+        self.handles.insert(id.clone(), handle);
+        Mailbox { id, entry, desired, commands, console, going_down: self.going_down }
+    }
+}
+
+/// The VMs of this node. Every change is journaled before it becomes visible.
+#[derive(Debug)]
+pub(crate) struct VmTable {
+    journal: Journal,
+    owned: Mutex<State>,
+}
+
+impl VmTable {
+    pub(crate) fn new(journal: Journal, entries: Vec<(MachineId, Entry)>) -> Self {
+        let owned = State { entries: entries.into_iter().collect(), ..State::default() };
+        Self { journal, owned: Mutex::new(owned) }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.owned.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Opens a mailbox for every journaled VM. Called once, at startup.
+    pub(crate) fn recover(&self) -> Vec<Mailbox> {
+        let mut owned = self.lock();
+        let present = owned.entries.clone().into_iter().filter(|(_, entry)| !entry.gone);
+        present
+            .filter_map(|(id, entry)| Some(owned.open_mailbox(id, entry.assignment.clone()?, entry)))
+            .collect()
+    }
+
+    /// Journals an assignment and passes it to the VM's task. Returns a mailbox if the VM has no task yet.
+    pub(crate) fn assign(&self, assignment: Assignment, observations: &Observations) -> Result<Option<Mailbox>, Refused> {
+        let id = MachineId::try_from(assignment.vm_id.clone())
+            .map_err(|_| Refused::Id(assignment.vm_id.clone()))?;
+        let mut owned = self.lock();
+        let known = owned.entries.get(&id).cloned();
+        let removed = !assignment.delete && known.as_ref().is_some_and(|e| e.gone && assignment.epoch <= e.highest_epoch);
+        if removed {
+            // The control plane was restored from a backup. An empty disk under the old name would hide the loss, or run
+            // alongside the real VM on the node that it migrated to.
+            let gone = Observed {
+                vm_id: assignment.vm_id.clone(),
+                epoch: assignment.epoch,
+                observed_generation: assignment.generation,
+                state: VmState::Gone.into(),
+                reason: "it was deleted or moved after the backup that was restored".to_owned(),
+                ..Observed::default()
+            };
+            observations.put(&id, gone);
+        }
+        if let Some(highest) = known.as_ref().map(|e| e.highest_epoch).filter(|h| *h > assignment.epoch) {
+            return Err(Refused::Epoch { offered: assignment.epoch, highest });
+        }
+        if removed {
+            return Err(Refused::Removed);
+        }
+        if known.is_none() && owned.entries.values().filter(|e| !e.gone).count() >= MAX_VMS {
+            return Err(Refused::Full);
+        }
+        let entry = Entry {
+            highest_epoch: assignment.epoch,
+            assignment: Some(assignment.clone()),
+            guest_off: known.as_ref().and_then(|e| e.guest_off),
+            gone: false,
+            progress: known.as_ref().map(|e| e.progress.clone()).unwrap_or_default(),
+        };
+        if known.as_ref() != Some(&entry) {
+            self.journal.put(&id, &entry)?;
+        }
+        owned.entries.insert(id.clone(), entry.clone());
+        owned.assigned_ms.insert(id.clone(), fencing::boot_ms());
+        let Some(handle) = owned.handles.get(&id) else {
+            return Ok(Some(owned.open_mailbox(id, assignment, entry)));
+        };
+        handle.desired.send_if_modified(|current| {
+            let differs = *current != assignment;
+            *current = assignment;
+            differs
+        });
+        Ok(None)
+    }
+
+    /// When the control plane last assigned the VM, in milliseconds since boot.
+    pub(crate) fn assigned_ms(&self, id: &MachineId) -> Option<u64> {
+        self.lock().assigned_ms.get(id).copied()
+    }
+
+    /// The name of the VM's network port.
+    pub(crate) fn port(&self, id: &MachineId) -> MachineId {
+        self.lock().entries.get(id).map_or_else(|| id.clone(), |entry| entry.progress.port(id))
+    }
+
+    /// The specification of a VM that has a task.
+    pub(crate) fn spec(&self, id: &MachineId) -> Option<VmSpec> {
+        self.lock().handles.get(id)?.desired.borrow().spec.clone()
+    }
+
+    /// The command queue of the VM that a volume is attached to.
+    pub(crate) fn commands_for_volume(&self, volume_id: &str) -> Option<mpsc::Sender<Command>> {
+        let owned = self.lock();
+        let has_volume = |entry: &Entry| {
+            let spec = entry.assignment.as_ref().and_then(|a| a.spec.as_ref());
+            let mut volumes = spec.into_iter().flat_map(|s| s.volumes.iter().chain(&s.boot_volume));
+            volumes.any(|v| v.volume_id == volume_id)
+        };
+        let (id, _) = owned.entries.iter().find(|(_, entry)| !entry.gone && has_volume(entry))?;
+        Some(owned.handles.get(id)?.commands.clone())
+    }
+
+    /// The ids of all VMs that have not been removed.
+    pub(crate) fn ids(&self) -> Vec<MachineId> {
+        self.lock()
+            .entries
+            .iter()
+            .filter(|(_, e)| !e.gone)
+            .map(|(id, _)| id.clone())
+            .collect()
+    }
+
+    /// The last assignment of every VM that has not been removed.
+    pub(crate) fn assignments(&self) -> Vec<Assignment> {
+        let owned = self.lock();
+        let entries = owned.entries.values().filter(|e| !e.gone);
+        entries.filter_map(|e| e.assignment.clone()).collect()
+    }
+
+    /// The display name of a VM; empty if unknown.
+    pub(crate) fn name_of(&self, vm_id: &str) -> String {
+        let Ok(id) = MachineId::try_from(vm_id.to_owned()) else {
+            return String::new();
+        };
+        let owned = self.lock();
+        let spec = owned
+            .entries
+            .get(&id)
+            .and_then(|e| e.assignment.as_ref()?.spec.as_ref());
+        spec.map_or_else(String::new, |s| s.name.clone())
+    }
+
+    /// Unregisters the task of a removed VM. Returns `false` if the VM was assigned again meanwhile.
+    pub(crate) fn retire(&self, id: &MachineId, desired: &mut watch::Receiver<Assignment>) -> bool {
+        let mut owned = self.lock();
+        if desired.has_changed().unwrap_or(false) {
+            return false;
+        }
+        owned.handles.remove(id);
+        owned.assigned_ms.remove(id);
+        true
+    }
+
+    /// Journals that the guest has shut down and stays off.
+    pub(crate) fn save_guest_off(&self, id: &MachineId, at: Option<(u64, u64)>) -> Result<(), JournalError> {
+        self.change_entry(id, |entry| entry.guest_off = at)
+    }
+
+    /// Journals the progress of pauses, resets and migrations.
+    pub(crate) fn save_progress(&self, id: &MachineId, progress: &Progress) -> Result<(), JournalError> {
+        self.change_entry(id, |entry| entry.progress = progress.clone())
+    }
+
+    /// Journals the removal of a VM. Only its highest epoch is kept; SSH keys and user data are erased.
+    pub(crate) fn save_gone(&self, id: &MachineId) -> Result<(), JournalError> {
+        self.change_entry(id, |entry| {
+            entry.gone = true;
+            entry.guest_off = None;
+            entry.assignment = None;
+            entry.progress = Progress::default();
+        })
+    }
+
+    fn change_entry(&self, id: &MachineId, change: impl FnOnce(&mut Entry)) -> Result<(), JournalError> {
+        let mut owned = self.lock();
+        let mut entry = owned.entries.get(id).cloned().unwrap_or_default();
+        change(&mut entry);
+        self.journal.put(id, &entry)?;
+        owned.entries.insert(id.clone(), entry);
+        Ok(())
+    }
+
+    /// The digests of the images that back this node's disks.
+    pub(crate) fn images_in_use(&self) -> BTreeSet<String> {
+        let owned = self.lock();
+        let assignments = owned
+            .entries
+            .values()
+            .filter(|e| !e.gone)
+            .filter_map(|e| e.assignment.as_ref());
+        let images = assignments
+            .flat_map(|a| &a.spec)
+            .flat_map(|spec| spec.image.iter().chain(&spec.rescue));
+        images.map(|i| i.sha256.to_ascii_lowercase()).collect()
+    }
+
+    /// Attaches a viewer to a VM's serial console.
+    pub(crate) fn console(&self, vm_id: &str) -> Result<Viewer, NoConsole> {
+        let id = MachineId::try_from(vm_id.to_owned()).map_err(|_| NoConsole)?;
+        let console = self.lock().handles.get(&id).map(|h| h.console.clone());
+        console.ok_or(NoConsole)?.attach()
+    }
+
+    /// Resets a VM once per action id, however often the action is delivered.
+    pub(crate) async fn reset_once(&self, action_id: &str, vm_id: &str, epoch: u64) -> Result<(), String> {
+        match self.journal.action(action_id) {
+            Some(ActionRecord {
+                outcome: Some(outcome),
+                ..
+            }) => return outcome,
+            Some(_) => {
+                return Err(
+                    "the agent was interrupted during this action; its effect is not known".to_owned(),
+                );
+            }
+            None => {}
+        }
+        let begun = ActionRecord {
+            id: action_id.to_owned(),
+            outcome: None,
+        };
+        self.journal.put_action(begun).map_err(|e| chain(&e))?;
+        let outcome = self.ask(vm_id, |done| Command::Reset { epoch, done }).await;
+        let ended = ActionRecord {
+            id: action_id.to_owned(),
+            outcome: Some(outcome.clone()),
+        };
+        self.journal.put_action(ended).map_err(|e| chain(&e))?;
+        outcome
+    }
+
+    /// Sends a command to a VM's task and waits for the reply.
+    pub(crate) async fn ask<T>(
+        &self,
+        vm_id: &str,
+        command: impl FnOnce(oneshot::Sender<Result<T, String>>) -> Command,
+    ) -> Result<T, String> {
+        let id = MachineId::try_from(vm_id.to_owned()).map_err(|e| e.to_string())?;
+        let commands = self.lock().handles.get(&id).map(|h| h.commands.clone());
+        let commands = commands.ok_or("this VM is not on this node")?;
+        let (done, answer) = oneshot::channel();
+        let asked = async {
+            commands
+                .send(command(done))
+                .await
+                .map_err(|_| "the VM is gone".to_owned())?;
+            answer.await.map_err(|_| "the agent is stopping".to_owned())?
+        };
+        tokio::time::timeout(COMMAND_LIMIT, asked)
+            .await
+            .map_err(|_| "the VM's owner is busy".to_owned())?
+    }
+
+    /// Stops every guest and starts none until the agent exits. Guests that ignore the power button are killed after
+    /// `grace`.
+    pub(crate) async fn stop_guests(&self, grace: Duration) -> BTreeMap<MachineId, Option<StopOutcome>> {
+        let owners: Vec<_> = {
+            let mut owned = self.lock();
+            owned.going_down = true;
+            owned
+                .handles
+                .iter()
+                .map(|(id, h)| (id.clone(), h.commands.clone()))
+                .collect()
+        };
+        let holds = owners.into_iter().map(|(id, commands)| async move {
+            let (done, answer) = oneshot::channel();
+            let asked = async {
+                commands.send(Command::Hold { grace, done }).await.ok()?;
+                answer.await.ok()
+            };
+            let held = tokio::time::timeout(grace + COMMAND_LIMIT, asked)
+                .await
+                .ok()
+                .flatten();
+            (id, held)
+        });
+        futures::future::join_all(holds).await.into_iter().collect()
+    }
+}
