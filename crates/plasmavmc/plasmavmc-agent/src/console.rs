@@ -19,7 +19,7 @@ const READ_BYTES: usize = 4096;
 
 /// Nobody can be connected, and why.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the VM is not running: it has no console")]
+#[error("the VM is not running, so it has no console")]
 pub(crate) struct NoConsole;
 
 /// A viewer's side.

@@ -25,9 +25,9 @@ const COPY_LIMIT: Duration = Duration::from_secs(6 * 3600);
                 let (source, to) = (copying.source.clone(), copying.part.clone());
                 let gone = |_| VmError::Spec("the agent is stopping".to_owned());
                 let asked = commands.send(Command::Copy { source, to, done }).await;
-                asked.map_err(|_| VmError::Spec("the VM of the copied volume is just going".to_owned()))?;
+                asked.map_err(|_| VmError::Spec("the VM that uses the source volume is being deleted".to_owned()))?;
                 let answer = tokio::time::timeout(COPY_LIMIT, answer).await;
-                let late = |_| VmError::Spec("the copy takes too long".to_owned());
+                let late = |_| VmError::Spec("the copy timed out".to_owned());
                 answer.map_err(late)?.map_err(gone)?.map_err(VmError::Spec)?
             }
         };

@@ -29,24 +29,24 @@ pub(crate) enum VmError {
     Migration(#[from] MigrationError),
     #[error("{0}")]
     Spec(String),
-    #[error("the guest's process vanished")]
+    #[error("the hypervisor process exited unexpectedly")]
     Vanished,
-    #[error("the guest switched itself off; its restart policy is `always`")]
+    #[error("the guest shut down; its restart policy is `always`")]
     SwitchedOff,
 }
 
 /// Why a live migration failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MigrationError {
-    #[error("this agent has no certificate to prove itself with")]
+    #[error("this agent has no certificate")]
     NoIdentity,
-    #[error("`{0}` is no address of a node")]
+    #[error("invalid node address `{0}`")]
     Address(String),
-    #[error("the connection between the nodes")]
+    #[error("the connection between the nodes failed")]
     Io(#[source] io::Error),
-    #[error("the agent of the other node has hung up")]
+    #[error("the other node closed the connection")]
     Disconnected,
-    #[error("{0} took too long")]
+    #[error("{0} timed out")]
     Timeout(&'static str),
     #[error(transparent)]
     Machine(#[from] HypervisorError),
@@ -56,11 +56,11 @@ pub(crate) enum MigrationError {
         "the other node runs an older version of Hearth that cannot give the guest its NoCloud drive; upgrade that node first"
     )]
     OlderAgent,
-    #[error("the hypervisor gave it up: {0}")]
+    #[error("the hypervisor aborted the migration: {0}")]
     Aborted(String),
-    #[error("something else was wanted of the VM meanwhile")]
+    #[error("cancelled by another request for the VM")]
     Cancelled,
-    #[error("the guest was lost after it had come")]
+    #[error("the guest was lost after it had arrived")]
     Lost,
 }
 

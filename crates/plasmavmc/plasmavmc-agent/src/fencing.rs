@@ -10,11 +10,11 @@ use plasmavmc_hypervisor::host_boot_id;
 /// Why fencing prevents a start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FencingError {
-    #[error("this node has no guard (`guard_dir`), and the guest may be restarted elsewhere")]
+    #[error("this node has no guard (`guard_dir`), which highly available VMs require")]
     NoGuard,
-    #[error("the node's guard does not hold its lease, and the guest may run elsewhere by now")]
+    #[error("the node's guard does not hold its lease, so the guest may be running elsewhere")]
     NoLease,
-    #[error("the node's lease was lost meanwhile; waits for the control plane to assign the guest again")]
+    #[error("the node's lease was lost; waiting for the control plane to assign the guest again")]
     NotAssignedSince,
 }
 

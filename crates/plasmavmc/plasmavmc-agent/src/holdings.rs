@@ -34,11 +34,11 @@ pub(crate) async fn report(node: &Arc<Node>, channel: Channel) -> Result<(), Sta
         let reply = match tokio::time::timeout(REPORT_LIMIT, client.report(holdings)).await {
             Ok(Ok(reply)) => reply.into_inner(),
             Ok(Err(status)) if matches!(status.code(), Code::Unimplemented | Code::Internal) => {
-                tracing::info!(%status, "the control plane does not take this node's holdings");
+                tracing::info!(%status, "the control plane does not accept inventory reports");
                 return Ok(());
             }
             Ok(Err(status)) => return Err(status),
-            Err(_) => return Err(Status::deadline_exceeded("no answer to the node's holdings")),
+            Err(_) => return Err(Status::deadline_exceeded("no response to the inventory report")),
         };
         stop(node, &reply.stop);
         if reply.unconfirmed.is_empty() {

@@ -58,11 +58,11 @@ const CONSOLE_QUEUE: usize = 16;
 enum SessionError {
     #[error(transparent)]
     Address(#[from] HubAddressError),
-    #[error("the hub does not answer in time")]
+    #[error("the control plane did not respond in time")]
     Silent,
-    #[error("the hub ended the stream")]
+    #[error("the control plane closed the stream")]
     Ended,
-    #[error("the hub speaks protocol {0}, this agent {PROTOCOL}")]
+    #[error("the control plane speaks protocol {0}, this agent {PROTOCOL}")]
     Protocol(u32),
     #[error(transparent)]
     Status(#[from] tonic::Status),
@@ -102,7 +102,7 @@ volumes: &volumes,
             hub,
             reason,
             lasted_s = lasted.as_secs(),
-            "no stream to the control plane; dialling again"
+            "not connected to the control plane; reconnecting"
         );
         if lasted > GOOD_STREAM {
             pause = FIRST_PAUSE;
@@ -225,7 +225,7 @@ impl Session<'_> {
             }
         };
         if timeout(OWNERS_LIMIT, all_seen).await.is_err() {
-            tracing::warn!("the inventory is sent although some VMs could not be looked at yet");
+            tracing::warn!("sending the inventory before all VMs were inspected");
         }
     }
 
@@ -293,7 +293,7 @@ impl Session<'_> {
             hub_message::Kind::VolumeWork(work) => self.volumes.apply(work),
             hub_message::Kind::Firewall(told) => {
                 if let Err(error) = self.node.network.firewall(told).await {
-                    tracing::warn!(error = %chain(&error), "security groups were not taken over whole; trying again");
+                    tracing::warn!(error = %chain(&error), "cannot apply all security groups; retrying");
                 }
             }
             hub_message::Kind::OpenConsole(open) => {
@@ -307,7 +307,7 @@ impl Session<'_> {
         for assignment in assignments {
             let vm = assignment.vm_id.clone();
             if let Err(refused) = supervisor::assign(self.node, assignment) {
-                tracing::warn!(vm, reason = %chain(&refused), "an assignment was refused");
+                tracing::warn!(vm, reason = %chain(&refused), "assignment rejected");
             }
         }
     }
@@ -317,7 +317,7 @@ impl Session<'_> {
         F: Future<Output = ()> + Send + 'static,
     {
         let Ok(slot) = side.slots.clone().try_acquire_owned() else {
-            tracing::warn!(name, "too much is under way; the hub will ask again");
+            tracing::warn!(name, "too many concurrent requests; the control plane will retry");
             return;
         };
         let work = work(side.clone());
@@ -348,7 +348,7 @@ async fn act(side: Side, action: Action) {
                 .vms.reset_once(&action.action_id, &action.vm_id, action.epoch)
                 .await
         }
-        None => Err("this agent does not know that action".to_owned()),
+        None => Err("this agent does not support that action".to_owned()),
     };
     let ok = outcome.is_ok();
     let result = ActionResult {
@@ -366,11 +366,11 @@ async fn view(side: Side, open: OpenConsole) {
     // Not on the session's connection: a viewer who does not read would in the end stop that one.
     let mut client = match dial(&side.hub, side.identity.as_ref()) {
         Ok(channel) => AgentHubClient::new(channel),
-        Err(error) => return tracing::warn!(%error, "no connection for a console"),
+        Err(error) => return tracing::warn!(%error, "cannot connect for a console"),
     };
     if let Some(tunnel) = &open.tunnel {
         if let Err(why) = crate::tunnel::serve(&side.node, client, &open, tunnel).await {
-            tracing::info!(vm = open.vm_id, why, "a screen or a backup was cut off");
+            tracing::info!(vm = open.vm_id, why, "VNC or backup stream interrupted");
         }
         return;
     }
@@ -390,7 +390,7 @@ async fn view(side: Side, open: OpenConsole) {
     let attached = timeout(HUB_LIMIT, client.console_attach(ReceiverStream::new(queue))).await;
     let mut inbound = match (attached, &viewer) {
         (Ok(Ok(answer)), Ok(_)) => answer.into_inner(),
-        (Ok(Err(status)), _) => return tracing::warn!(%status, "the hub refused a console"),
+        (Ok(Err(status)), _) => return tracing::warn!(%status, "the control plane refused a console"),
         _ => return,
     };
     let Ok(mut viewer) = viewer else { return };
@@ -399,7 +399,7 @@ async fn view(side: Side, open: OpenConsole) {
             let data = match viewer.output.recv().await {
                 Ok(data) => data,
                 Err(broadcast::error::RecvError::Lagged(_)) => {
-                    Bytes::from_static(b"\r\n[some output was too fast for this viewer]\r\n")
+                    Bytes::from_static(b"\r\n[output skipped: this client is too slow]\r\n")
                 }
                 Err(broadcast::error::RecvError::Closed) => {
                     let _ = out

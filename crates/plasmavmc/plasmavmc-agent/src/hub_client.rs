@@ -52,7 +52,7 @@ impl CurrentHub {
 
     /// A token that says which VM its holder is.
     pub(crate) async fn vm_token(&self, request: VmTokenRequest) -> Result<String, tonic::Status> {
-        let silent = || tonic::Status::unavailable("no control plane answers");
+        let silent = || tonic::Status::unavailable("the control plane is unreachable");
         let mut hub = AgentHubClient::new(self.get().ok_or_else(silent)?);
         Ok(timeout(HUB_LIMIT, hub.vm_token(request))
             .await

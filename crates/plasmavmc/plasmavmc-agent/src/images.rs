@@ -251,14 +251,14 @@ impl Job {
         let mut stream = match opened {
             Ok(Ok(stream)) => stream,
             Ok(Err(reason)) => return Ok(Err(reason)),
-            Err(_) => return Ok(Err("no answer in time".to_owned())),
+            Err(_) => return Ok(Err("no response in time".to_owned())),
         };
         loop {
             let piece = match timeout(CHUNK_LIMIT, stream.next()).await {
                 Ok(Ok(Some(piece))) => piece,
                 Ok(Ok(None)) => return Ok(Ok(())),
                 Ok(Err(reason)) => return Ok(Err(reason)),
-                Err(_) => return Ok(Err("the delivery stood still".to_owned())),
+                Err(_) => return Ok(Err("the download stalled".to_owned())),
             };
             *received += piece.len() as u64;
             if *received > self.size {
@@ -283,7 +283,7 @@ impl Job {
             });
         }
         file.sync_all().map_err(self.io("sync"))?;
-        let mut permissions = file.metadata().map_err(self.io("look at"))?.permissions();
+        let mut permissions = file.metadata().map_err(self.io("inspect"))?.permissions();
         permissions.set_readonly(true);
         file.set_permissions(permissions).map_err(self.io("protect"))?;
         let target = self.folder.join(&self.sha256);

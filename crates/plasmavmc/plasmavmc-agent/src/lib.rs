@@ -91,7 +91,7 @@ pub enum AgentError {
         node: String,
     },
     /// The data folder.
-    #[error("cannot use the data folder `{path}`")]
+    #[error("cannot use the data directory `{path}`")]
     DataDir {
         /// The folder.
         path: PathBuf,
@@ -99,7 +99,7 @@ pub enum AgentError {
         source: std::io::Error,
     },
     /// Another agent uses the data folder.
-    #[error("another agent uses the data folder `{0}`; stop it first")]
+    #[error("another agent uses the data directory `{0}`; stop it first")]
     Locked(PathBuf),
     /// The journal, the images or the network.
     #[error("cannot {0}")]
@@ -114,7 +114,7 @@ pub enum AgentError {
     #[error(transparent)]
     Chainfire(#[from] chainfire_client::Error),
     /// The list of hubs is empty.
-    #[error("`hubs` is empty: the agent needs the address of a control plane")]
+    #[error("`hubs` is empty; list the addresses of the control-plane nodes")]
     NoHubs,
     /// No resolver is configured.
     #[error("no DNS resolver is configured; set `resolvers` in `[agent]` to the addresses of the cluster's FlashDNS servers")]
@@ -235,7 +235,7 @@ async fn open_node(
             hypervisor = hypervisor.name(),
             accelerator = accelerator.kind.as_str(),
             reason = accelerator.reason,
-            "hypervisor of guests"
+            "hypervisor available"
         );
     }
     let images = ImageCache::open(
@@ -248,7 +248,7 @@ async fn open_node(
         .await
         .map_err(start_error("set up the guests' network"))?
         .with_hub(current.clone());
-    tracing::info!(mode = network.mode(), "network of guests");
+    tracing::info!(mode = network.mode(), "guest network ready");
     let (journal, entries) =
         Journal::open(&data_dir.join("journal")).map_err(start_error("open the journal"))?;
     let parts = Parts {

@@ -42,7 +42,7 @@ impl Collector for Guests {
         }
         let metric = encoder.encode_descriptor(
             "hearth_agent_vms",
-            "VMs of this node by observed state",
+            "VMs on this node by observed state",
             None,
             family.metric_type(),
         )?;
@@ -50,7 +50,7 @@ impl Collector for Guests {
         let memory = ConstGauge::new(node.status().memory_bytes.cast_signed());
         let metric = encoder.encode_descriptor(
             "hearth_agent_memory_bytes",
-            "Memory that may be given to guests",
+            "Memory available to guests",
             None,
             memory.metric_type(),
         )?;
@@ -67,7 +67,7 @@ impl Collector for Guests {
         }
         let metric = encoder.encode_descriptor(
             "hearth_agent_dropped_packets",
-            "Packets of or to a guest that its rules do not allow",
+            "Guest packets dropped by firewall rules",
             None,
             dropped.metric_type(),
         )?;

@@ -97,7 +97,7 @@ impl Node {
     /// explicit deletion destroys data.
     pub(crate) fn unassigned(&self, id: &MachineId) {
         if !self.observations.forget_gone(id) {
-            tracing::warn!(vm = %id, "no longer assigned to this node, but still here; left alone");
+            tracing::warn!(vm = %id, "the VM is no longer assigned to this node; leaving it untouched");
         }
     }
 
@@ -114,10 +114,10 @@ impl Node {
             match hypervisor.inventory() {
                 Ok(inventory) => {
                     let strangers = inventory.machines.into_iter().filter(|id| !known.contains(id));
-                    orphans.extend(strangers.map(|id| format!("machine {id} is assigned by nobody")));
+                    orphans.extend(strangers.map(|id| format!("machine {id} has no assignment")));
                     orphans.extend(inventory.orphans);
                 }
-                Err(error) => tracing::warn!(error = %chain(&error), "cannot take the inventory"),
+                Err(error) => tracing::warn!(error = %chain(&error), "cannot list the hypervisor's machines"),
             }
         }
         orphans
@@ -134,7 +134,7 @@ impl Node {
         hypervisor
             .screen(&id)
             .await
-            .map_err(|e| format!("it has no screen: {e}"))
+            .map_err(|e| format!("it has no VNC display: {e}"))
     }
 
     /// The node's capacity and capabilities.

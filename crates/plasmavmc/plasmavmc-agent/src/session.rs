@@ -39,8 +39,8 @@ pub(crate) async fn hold(client: Client, node: String, incarnation: String, task
             () = tasks.stopping() => return,
         };
         match held {
-            Ok(()) => tracing::warn!(key, "the node's lease was lost; taking a new one"),
-            Err(error) => tracing::warn!(key, error = %chain(&error), "no lease for this node; trying again"),
+            Ok(()) => tracing::warn!(key, "the node's lease was lost; acquiring a new one"),
+            Err(error) => tracing::warn!(key, error = %chain(&error), "cannot acquire the node's lease; retrying"),
         }
         tokio::select! {
             () = tokio::time::sleep(RETRY_PAUSE) => {}
@@ -53,7 +53,7 @@ pub(crate) async fn hold(client: Client, node: String, incarnation: String, task
 async fn hold_once(client: &Client, key: &str, value: &[u8], tasks: &Tasks) -> chainfire_client::Result<()> {
     let lease = client.lease_grant(TTL_S).await?;
     client.put_with_lease(key, value, lease.id()).await?;
-    tracing::info!(key, lease = lease.id(), "the node's lease is held");
+    tracing::info!(key, lease = lease.id(), "node lease acquired");
     lease.keep_alive_in(tasks).lost().await;
     Ok(())
 }

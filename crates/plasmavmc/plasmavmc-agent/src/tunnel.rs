@@ -38,7 +38,7 @@ impl Out<'_> {
         self.0
             .send_timeout(chunk, SILENCE)
             .await
-            .map_err(|_| "nobody reads".to_owned())
+            .map_err(|_| "the client is not reading".to_owned())
     }
 
     async fn pour(&self, mut from: impl AsyncRead + Unpin) -> Result<(), String> {
@@ -115,7 +115,7 @@ async fn back_up(node: &Node, vm_id: &str, wanted: &Backup, out: &Out<'_>) -> Re
     let _turn = node
         .backups
         .try_lock()
-        .map_err(|_| "its node is making another backup; try again")?;
+        .map_err(|_| "its node is busy with another backup; try again")?;
     let made = async {
         loop {
             if let Some(file) = node
@@ -132,7 +132,7 @@ async fn back_up(node: &Node, vm_id: &str, wanted: &Backup, out: &Out<'_>) -> Re
     };
     let file = timeout(BACKUP_LIMIT, made)
         .await
-        .map_err(|_| "the backup takes too long")??;
+        .map_err(|_| "the backup timed out")??;
     let length = file.metadata().map_err(|e| e.to_string())?.len();
     out.send(length.to_be_bytes().into(), String::new()).await?;
     out.pour(tokio::fs::File::from_std(file)).await

@@ -199,9 +199,9 @@ impl VmTask {
             (true, false) if self.guest_off == Some((wanted.epoch, power_generation(wanted))) => {
                 self.hotplug.clear(wanted);
                 let reason = if self.crashed {
-                    "the guest's process or its node has failed; its restart policy is `never`"
+                    "the hypervisor process or its node failed; the restart policy is `never`"
                 } else {
-                    "the guest switched itself off"
+                    "the guest shut down"
                 };
                 self.report(wanted, VmState::Stopped, reason.to_owned());
                 Ok(self.idle())
@@ -211,7 +211,7 @@ impl VmTask {
             (false, false) => {
                 self.node.network.detach(&self.port()).await?;
                 let reason = if self.hold.is_some() {
-                    "this node is going down"
+                    "this node is shutting down"
                 } else {
                     ""
                 };
@@ -254,7 +254,7 @@ impl VmTask {
                     && self.progress.incoming.is_none_or(|incoming| incoming.stood_ms.is_some())
                     && let Err(error) = machine.stay().await
                 {
-                    tracing::warn!(vm = %self.id, error = %chain(&error), "cannot end what is left of a migration");
+                    tracing::warn!(vm = %self.id, error = %chain(&error), "cannot cancel an interrupted migration");
                 }
                 tracing::info!(vm = %self.id, pid = machine.info().pid, "adopted a running guest");
                 if let Some(spec) = wanted.spec.as_ref().filter(|_| !wanted.delete) {
@@ -277,7 +277,7 @@ impl VmTask {
                 if self.crashed && !asked_again && restart(wanted) == Restart::Never {
                     self.leave_off(wanted)?;
                 }
-                tracing::info!(vm = %self.id, ?ended, "found an ended guest");
+                tracing::info!(vm = %self.id, ?ended, "found an exited guest");
                 // Otherwise the next guest would inherit this one's traffic counters and be billed twice.
                 self.node.network.detach(&self.port()).await?;
             }
@@ -297,7 +297,7 @@ impl VmTask {
         let stale = machine.info().epoch != wanted.epoch;
         if !stale && matches!(state, RunState::Running | RunState::Paused(_)) {
             if let Err(error) = machine.trim_logs() {
-                tracing::warn!(%error, vm = %self.id, "cannot shorten the console's log");
+                tracing::warn!(%error, vm = %self.id, "cannot truncate the console log");
             }
             return Ok(());
         }
@@ -311,7 +311,7 @@ impl VmTask {
         } else {
             StopOutcome::SwitchedOff
         };
-        tracing::info!(vm = %self.id, ?ended, stale, "the guest has ended");
+        tracing::info!(vm = %self.id, ?ended, stale, "the guest exited");
         self.node.network.detach(&self.port()).await?;
         self.crashed = ended == Ended::Crashed;
         let should_run = wanted.power() == Power::On && self.hold.is_none();
@@ -477,7 +477,7 @@ impl VmTask {
                 if !matches!(error, HypervisorError::AlreadyRunning(_))
                     && let Err(error) = self.node.network.detach(&self.port()).await
                 {
-                    tracing::warn!(vm = %self.id, error = %chain(&error), "after a failed start");
+                    tracing::warn!(vm = %self.id, error = %chain(&error), "cannot clean up after a failed start");
                 }
                 Err(error.into())
             }
@@ -522,7 +522,7 @@ impl VmTask {
         if now >= stopping.deadline {
             self.meter = read_meter(&self.node, &port, machine.info()).or(self.meter);
             let ended = machine.end().await?;
-            tracing::info!(vm = %self.id, ?ended, "ended a guest at its deadline");
+            tracing::info!(vm = %self.id, ?ended, "killed a guest at its shutdown deadline");
             self.stop_outcome = if ended == Ended::Forced {
                 StopOutcome::Forced
             } else {
@@ -583,7 +583,7 @@ impl VmTask {
             Command::Copy { source, to, done } => {
                 let result = match self.machine.as_mut() {
                     None if self.adopted => Ok(false),
-                    None => Err("the VM is just being looked at; try again".to_owned()),
+                    None => Err("the agent is still inspecting the VM; try again".to_owned()),
                     Some(machine) => self.hotplug.begin_copy(&mut **machine, &source, &to).await,
                 };
                 match result {
@@ -630,7 +630,7 @@ impl VmTask {
         let history = machine.console_history(HISTORY_BYTES).unwrap_or_default();
         match machine.console().await {
             Ok(stream) => self.console.connect(stream, history, &self.node.tasks),
-            Err(error) => tracing::warn!(vm = %self.id, %error, "the guest runs without its console"),
+            Err(error) => tracing::warn!(vm = %self.id, %error, "cannot attach to the guest's console"),
         }
     }
 
@@ -641,7 +641,7 @@ impl VmTask {
             }
             other => chain(other),
         };
-        tracing::warn!(vm = %self.id, reason, "tried and failed; trying again");
+        tracing::warn!(vm = %self.id, reason, "reconciliation failed; retrying");
         self.report(wanted, VmState::Failed, reason);
         let back_off = Duration::from_secs(1 << self.failures.min(6)).min(MAX_BACK_OFF);
         self.failures += 1;

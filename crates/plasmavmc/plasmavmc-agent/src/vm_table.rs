@@ -25,13 +25,13 @@ const COMMAND_LIMIT: Duration = Duration::from_secs(30);
 /// Why an assignment was rejected.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Refused {
-    #[error("`{0}` is no id of a VM")]
+    #[error("invalid VM id `{0}`")]
     Id(String),
-    #[error("epoch {offered} is lower than {highest}, which this node has seen")]
+    #[error("epoch {offered} is lower than {highest}, the highest that this node has seen")]
     Epoch { offered: u64, highest: u64 },
-    #[error("this node has removed the VM in that epoch")]
+    #[error("this node has already removed the VM in that epoch")]
     Removed,
-    #[error("this node has {MAX_VMS} VMs already")]
+    #[error("this node has reached its limit of {MAX_VMS} VMs")]
     Full,
     #[error(transparent)]
     Journal(#[from] JournalError),
@@ -119,7 +119,7 @@ impl VmTable {
                 epoch: assignment.epoch,
                 observed_generation: assignment.generation,
                 state: VmState::Gone.into(),
-                reason: "it was deleted or moved after the backup that was restored".to_owned(),
+                reason: "it was deleted or migrated after the restored backup was taken".to_owned(),
                 ..Observed::default()
             };
             observations.put(&id, gone);
@@ -283,7 +283,7 @@ impl VmTable {
             }) => return outcome,
             Some(_) => {
                 return Err(
-                    "the agent was interrupted during this action; its effect is not known".to_owned(),
+                    "the agent was interrupted during this action, which may or may not have taken effect".to_owned(),
                 );
             }
             None => {}
@@ -316,12 +316,12 @@ impl VmTable {
             commands
                 .send(command(done))
                 .await
-                .map_err(|_| "the VM is gone".to_owned())?;
+                .map_err(|_| "the VM no longer exists".to_owned())?;
             answer.await.map_err(|_| "the agent is stopping".to_owned())?
         };
         tokio::time::timeout(COMMAND_LIMIT, asked)
             .await
-            .map_err(|_| "the VM's owner is busy".to_owned())?
+            .map_err(|_| "the VM is busy with another request".to_owned())?
     }
 
     /// Stops every guest and starts none until the agent exits. Guests that ignore the power button are killed after

@@ -168,7 +168,7 @@ async fn attempt(node: &Node, task: &VolumeTask) -> Result<VolumeWorkResult, ()>
                 epoch = volume.epoch,
                 gone,
                 size_bytes,
-                "the volume is so"
+                "volume reconciled"
             );
             node.fail_points.reach("agent.volume.worked").await;
             (result.gone, result.size_bytes) = (gone, size_bytes);
@@ -178,7 +178,7 @@ async fn attempt(node: &Node, task: &VolumeTask) -> Result<VolumeWorkResult, ()>
             tracing::warn!(
                 volume = volume.volume_id,
                 why = result.trouble,
-                "tried and failed; trying again"
+                "reconciliation failed; retrying"
             );
         }
     }

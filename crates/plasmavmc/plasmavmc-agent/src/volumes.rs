@@ -36,9 +36,9 @@ const LOCK_POLL: Duration = Duration::from_millis(20);
 /// Why a volume cannot be had.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum VolumeError {
-    #[error("`{0}` is no storage class of this node")]
+    #[error("this node has no storage class `{0}`")]
     Class(String),
-    #[error("the shared directory `{0}` does not bear its mark `{MARK}`; is it mounted?")]
+    #[error("the shared directory `{0}` has no marker file `{MARK}`; check that it is mounted")]
     NotMounted(PathBuf),
     #[error(transparent)]
     Refused(#[from] OpenRefused),

@@ -100,7 +100,7 @@ impl Network {
             .find(|address| !matches!(address.octets()[3], 0 | 255) && !taken.contains(address));
         assert!(
             chosen.is_none_or(|address| self.contains(address) && address != self.gateway()),
-            "an address was chosen that is not for guests"
+            "the chosen address is not a guest address"
         );
         chosen
     }

@@ -110,7 +110,7 @@ pub struct Alloc {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AllocError {
     /// The VM has a claim already.
-    #[error("VM {0} has a claim on this node already")]
+    #[error("VM {0} already has a claim on this node")]
     Claimed(VmId),
     /// The room left is too small.
     #[error("the claim of VM {0} does not fit the node")]

@@ -70,14 +70,14 @@ pub struct SecurityRule {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidRule {
     /// Not a direction.
-    #[error("`{0}` is no direction; use `ingress` or `egress`")]
+    #[error("invalid direction `{0}`; use `ingress` or `egress`")]
     Direction(String),
     /// Not a kind of traffic.
-    #[error("`{0}` is no traffic; use `tcp:22`, `udp:8000-8100`, `tcp`, `udp`, `icmp` or `any`")]
+    #[error("invalid traffic `{0}`; use `tcp:22`, `udp:8000-8100`, `tcp`, `udp`, `icmp` or `any`")]
     Traffic(String),
     /// Not another side.
     #[error(
-        "`{0}` is nobody who can be allowed; use a network such as `192.0.2.0/24`, a security group, `outside` or `anyone`"
+        "invalid peer `{0}`; use a network such as `192.0.2.0/24`, a security group, `outside` or `anyone`"
     )]
     Peer(String),
 }

@@ -150,11 +150,11 @@ pub fn progress(goal: &Goal, sight: &Sight<'_>) -> Progress {
     match (goal.desired, sight.phase) {
         (_, Phase::Scheduled) => Progress::Pending,
         (Desired::Deleted, phase) => Progress::Running(phase, trouble(sight)),
-        (_, Phase::Gone) => Progress::Failed(why("its node has nothing of the VM any more")),
+        (_, Phase::Gone) => Progress::Failed(why("the VM no longer exists on its node")),
         (Desired::Running, Phase::Running) if sight.paused == goal.paused && sight.resets >= goal.resets => {
             Progress::Done
         }
-        (Desired::Running, Phase::Stopped) => Progress::Failed(why("the VM is off again")),
+        (Desired::Running, Phase::Stopped) => Progress::Failed(why("the VM stopped again")),
         (Desired::Stopped, Phase::Stopped) => Progress::Done,
         (Desired::Running | Desired::Stopped, phase) => Progress::Running(phase, trouble(sight)),
     }

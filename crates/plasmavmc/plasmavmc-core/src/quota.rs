@@ -59,7 +59,7 @@ pub enum OverQuota {
         limit: u32,
     },
     /// Too many CPUs.
-    #[error("the project uses {used} virtual CPUs, its quota is {limit}, and {asked} more were asked for")]
+    #[error("the project uses {used} virtual CPUs, its quota is {limit}, and {asked} more were requested")]
     Vcpus {
         /// How many are used.
         used: u32,
@@ -69,7 +69,7 @@ pub enum OverQuota {
         limit: u32,
     },
     /// Too much memory.
-    #[error("the project uses {} of memory, its quota is {}, and {} more were asked for", size_text(*.used), size_text(*.limit), size_text(*.asked))]
+    #[error("the project uses {} of memory, its quota is {}, and {} more were requested", size_text(*.used), size_text(*.limit), size_text(*.asked))]
     Memory {
         /// Bytes used.
         used: u64,
@@ -79,7 +79,7 @@ pub enum OverQuota {
         limit: u64,
     },
     /// Too much disk.
-    #[error("the project uses {} of disk, its quota is {}, and {} more were asked for", size_text(*.used), size_text(*.limit), size_text(*.asked))]
+    #[error("the project uses {} of disk, its quota is {}, and {} more were requested", size_text(*.used), size_text(*.limit), size_text(*.asked))]
     Disk {
         /// Bytes used.
         used: u64,
@@ -97,7 +97,7 @@ pub enum OverQuota {
         limit: u32,
     },
     /// Too large volumes.
-    #[error("the project's volumes have {}, its quota is {}, and {} more were asked for", size_text(*.used), size_text(*.limit), size_text(*.asked))]
+    #[error("the project's volumes use {}, its quota is {}, and {} more were requested", size_text(*.used), size_text(*.limit), size_text(*.asked))]
     VolumeBytes {
         /// Bytes used.
         used: u64,

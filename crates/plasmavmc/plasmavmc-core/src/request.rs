@@ -177,7 +177,7 @@ pub enum InvalidRequest {
     #[error(transparent)]
     Name(#[from] NameError),
     /// No CPU, or more than a VM may have.
-    #[error("{asked} virtual CPUs are not possible; ask for 1 to {max}")]
+    #[error("invalid number of virtual CPUs: {asked}; use 1 to {max}")]
     Vcpus {
         /// What was asked for.
         asked: u32,
@@ -185,7 +185,7 @@ pub enum InvalidRequest {
         max: u32,
     },
     /// Too little or too much memory.
-    #[error("{} of memory are not possible; ask for {} to {}", size_text(*.asked), size_text(*.min), size_text(*.max))]
+    #[error("invalid memory size {}; use {} to {}", size_text(*.asked), size_text(*.min), size_text(*.max))]
     Memory {
         /// What was asked for, in bytes.
         asked: u64,
@@ -195,10 +195,10 @@ pub enum InvalidRequest {
         max: u64,
     },
     /// Memory that is no whole number of MiB.
-    #[error("{0} bytes of memory are no whole number of MiB; round to a multiple of 1048576")]
+    #[error("{0} bytes of memory is not a whole number of MiB; round to a multiple of 1048576")]
     MemoryGranularity(u64),
     /// A disk smaller than the image or larger than allowed.
-    #[error("a disk of {} is not possible; the image needs {}, the most is {}", size_text(*.asked), size_text(*.image), size_text(*.max))]
+    #[error("invalid disk size {}; the image needs {} and the maximum is {}", size_text(*.asked), size_text(*.image), size_text(*.max))]
     Disk {
         /// What was asked for, in bytes.
         asked: u64,
@@ -208,7 +208,7 @@ pub enum InvalidRequest {
         max: u64,
     },
     /// An entry that is not a public key.
-    #[error("SSH key number {number} is not usable: {why}")]
+    #[error("SSH key number {number} is invalid: {why}")]
     SshKey {
         /// Which, from 1.
         number: usize,
@@ -216,7 +216,7 @@ pub enum InvalidRequest {
         why: String,
     },
     /// Too many keys.
-    #[error("{count} SSH keys are too many; give at most {max}")]
+    #[error("too many SSH keys: {count}; the limit is {max}")]
     SshKeys {
         /// How many there are.
         count: usize,
@@ -227,16 +227,16 @@ pub enum InvalidRequest {
     #[error(transparent)]
     UserData(#[from] UserDataError),
     /// An unknown network mode.
-    #[error("the network mode `{0}` does not exist; use `routed` or `user`, or leave it out")]
+    #[error("unknown network mode `{0}`; use `routed` or `user`, or omit it")]
     NetworkMode(String),
     /// An unknown hypervisor.
-    #[error("`{0}` is no name of a hypervisor; use one that `hearth node show` lists, or leave it out")]
+    #[error("invalid hypervisor name `{0}`; use one that `hearth node show` lists, or omit it")]
     Hypervisor(String),
     /// A text that is no architecture or feature.
-    #[error("`{0}` is no architecture or feature; use 1 to 63 of a-z, 0-9, -, _ and .")]
+    #[error("invalid architecture or feature `{0}`; use 1 to 63 characters from a-z, 0-9, -, _ and .")]
     Word(String),
     /// Too many features or groups.
-    #[error("{count} {what} are too many; give at most {max}")]
+    #[error("{count} {what} exceed the limit of {max}")]
     TooMany {
         /// How many there are.
         count: usize,

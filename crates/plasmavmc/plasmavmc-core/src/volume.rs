@@ -117,32 +117,32 @@ pub struct Volume {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum VolumeRefused {
     /// No such class.
-    #[error("`{0}` is no storage class; use `local` or `shared`")]
+    #[error("invalid storage class `{0}`; use `local` or `shared`")]
     Class(String),
     /// A size that is none.
-    #[error("a volume of {0} bytes is not possible; give whole MiB from 1 MiB to 2 TiB")]
+    #[error("invalid volume size of {0} bytes; use whole MiB from 1 MiB to 2 TiB")]
     Size(u64),
     /// Volumes only grow.
-    #[error("the volume has {}, and volumes only grow; create a smaller one and copy its content", size_text(*.0))]
+    #[error("the volume has {} and cannot shrink; create a smaller one and copy the data", size_text(*.0))]
     Shrinks(u64),
     /// Its end has begun.
     #[error("the volume is being deleted; create another one")]
     Deleting,
     /// Another VM has it.
-    #[error("the volume is attached to VM {0} already; detach it there first")]
+    #[error("the volume is already attached to VM {0}; detach it first")]
     InUse(VmId),
     /// This VM has it.
-    #[error("the volume is attached to this VM already; nothing is left to do")]
+    #[error("the volume is already attached to this VM")]
     Attached,
     /// Its VM lets go.
-    #[error("the volume is just being detached; try again when that is done")]
+    #[error("the volume is being detached; try again when that has finished")]
     Leaving,
     /// It has not got it.
-    #[error("the volume is attached to no VM; nothing is left to do")]
+    #[error("the volume is not attached to a VM")]
     NotAttached,
     /// A local volume of another node.
     #[error(
-        "the volume is on node `{volume}` alone and the VM on `{vm}`; use a volume of the class `shared`"
+        "the volume is local to node `{volume}` but the VM is on `{vm}`; use a volume of class `shared`"
     )]
     Elsewhere {
         /// The volume's node.
@@ -152,17 +152,17 @@ pub enum VolumeRefused {
     },
     /// It would hold the VM to one node.
     #[error(
-        "the VM is to be restarted elsewhere when its node is lost, and the volume is on one node alone; use a volume of the class `shared`"
+        "a highly available VM cannot use a local volume; use a volume of class `shared`"
     )]
     HoldsTheVm,
     /// A snapshot stays as it is.
-    #[error("it is a snapshot, which stays as it is; create a volume from it")]
+    #[error("snapshots are read-only; create a volume from it")]
     Frozen,
     /// Its VM cannot do without it.
-    #[error("the VM boots from the volume; delete the VM to have it free")]
+    #[error("the volume is the VM's boot volume; delete the VM to release it")]
     Boot,
     /// Too many.
-    #[error("the VM has {MAX_VOLUMES_OF_VM} volumes already; detach one first")]
+    #[error("the VM has reached its limit of {MAX_VOLUMES_OF_VM} volumes; detach one first")]
     TooMany,
 }
 
@@ -474,7 +474,7 @@ impl Volume {
         match &report.outcome {
             KeeperOutcome::Trouble(why) => next.trouble = Some(why.clone()),
             KeeperOutcome::Gone if self.deleting && current => return Outcome::Released,
-            KeeperOutcome::Gone => next.trouble = Some("its file is gone".to_owned()),
+            KeeperOutcome::Gone => next.trouble = Some("its file is missing".to_owned()),
             KeeperOutcome::Ready(bytes) => {
                 next.made = true;
                 next.seen_bytes = *bytes;

@@ -51,7 +51,7 @@ impl Enforcer {
             self.looked_at = Some(Instant::now());
             match movable_machines(&self.agent_data_dir) {
                 Ok(machines) => self.machines = machines,
-                Err(error) => tracing::error!(%error, "cannot see which guests there are"),
+                Err(error) => tracing::error!(%error, "cannot list the guests"),
             }
             killed += act(level, &self.machines, &mut still);
         }
@@ -68,10 +68,10 @@ fn act(level: Level, machines: &[MovableMachine], still: &mut Vec<ProcessIdentit
         for process in still.drain(..) {
             tracing::info!(
                 pid = process.pid,
-                "the node holds its lease again; its guest goes on"
+                "lease renewed; resuming the guest"
             );
             if let Err(error) = process.go_on() {
-                tracing::error!(pid = process.pid, %error, "cannot let a guest go on");
+                tracing::error!(pid = process.pid, %error, "cannot resume a guest");
             }
         }
         return killed;
@@ -80,12 +80,12 @@ fn act(level: Level, machines: &[MovableMachine], still: &mut Vec<ProcessIdentit
         let process = &machine.process;
         let outcome = match level {
             Level::Pause if !still.contains(process) => {
-                tracing::warn!(vm = %machine.id, pid = process.pid, "no lease; the guest stands still");
+                tracing::warn!(vm = %machine.id, pid = process.pid, "no lease; pausing the guest");
                 still.push(process.clone());
                 process.stand_still()
             }
             Level::Kill if process.is_alive() => {
-                tracing::warn!(vm = %machine.id, pid = process.pid, epoch = machine.epoch, "no lease; the guest is ended");
+                tracing::warn!(vm = %machine.id, pid = process.pid, epoch = machine.epoch, "no lease; killing the guest");
                 killed += 1;
                 process.kill()
             }

@@ -78,7 +78,7 @@ impl Holder {
                 Duration::from_millis(next.saturating_sub(now_ms()))
             }
             Err(Error::LeaseNotFound) => {
-                tracing::warn!(node = self.node, "the lease has ended; asking for a new one");
+                tracing::warn!(node = self.node, "the lease expired; requesting a new one");
                 self.shared.hear(GuardInput::Gone);
                 self.lease = None;
                 Duration::ZERO
@@ -104,7 +104,7 @@ impl Holder {
                 if std::mem::take(&mut self.fenced) {
                     tracing::warn!(
                         node = self.node,
-                        "no movable guest is left; the fence is taken away"
+                        "no highly available guest is left; clearing the fence"
                     );
                 }
                 tracing::info!(node = self.node, lease, "the guard holds its lease");
@@ -115,13 +115,13 @@ impl Holder {
                 if self.fenced {
                     tracing::warn!(
                         node = self.node,
-                        "this node was fenced: its movable guests may run elsewhere"
+                        "this node was fenced; its highly available guests may be running elsewhere"
                     );
                     self.shared.hear(GuardInput::Fenced);
                 }
                 RETRY
             }
-            Err(error) => self.trouble("no lease for this node's guard", &error),
+            Err(error) => self.trouble("cannot acquire the guard's lease", &error),
         }
     }
 
@@ -155,7 +155,7 @@ impl Holder {
 
     fn trouble(&self, what: &str, error: &Error) -> Duration {
         let why = chain(error);
-        tracing::warn!(node = self.node, error = why, "{what}; trying again");
+        tracing::warn!(node = self.node, error = why, "{what}; retrying");
         self.shared.note_trouble(format!("{what}: {why}"));
         RETRY
     }

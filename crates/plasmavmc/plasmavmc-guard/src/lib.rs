@@ -52,7 +52,7 @@ pub enum GuardError {
         node: String,
     },
     /// The data folder.
-    #[error("cannot use the data folder `{path}`")]
+    #[error("cannot use the data directory `{path}`")]
     DataDir {
         /// The folder.
         path: PathBuf,
@@ -60,7 +60,7 @@ pub enum GuardError {
         source: std::io::Error,
     },
     /// Another guard uses the data folder.
-    #[error("another guard uses the data folder `{0}`; stop it first")]
+    #[error("another guard uses the data directory `{0}`; stop it first")]
     Locked(PathBuf),
     /// Chainfire's addresses.
     #[error(transparent)]
@@ -69,7 +69,7 @@ pub enum GuardError {
     #[error("cannot start the thread that stops guests")]
     Thread(#[source] std::io::Error),
     /// It ended.
-    #[error("the thread that stops guests has ended")]
+    #[error("the thread that stops guests exited")]
     EnforcerEnded,
 }
 

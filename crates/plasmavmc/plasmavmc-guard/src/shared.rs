@@ -65,7 +65,7 @@ impl Shared {
             movable: 0,
             level: Level::Kill,
             killed: 0,
-            trouble: "the store was not asked yet".to_owned(),
+            trouble: "Chainfire has not been queried yet".to_owned(),
             members: earlier.members,
         };
         Self {
@@ -181,7 +181,7 @@ pub(crate) async fn keep_file(shared: Arc<Shared>, data_dir: PathBuf) {
                 Ok(()) => (written, failing) = (state, false),
                 Err(error) if !failing => {
                     failing = true;
-                    tracing::error!(%error, "cannot write the guard's state; no movable guest can be started");
+                    tracing::error!(%error, "cannot write the guard's state; highly available guests cannot start");
                 }
                 Err(_) => {}
             }

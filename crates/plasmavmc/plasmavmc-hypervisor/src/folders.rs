@@ -134,7 +134,7 @@ impl Folders {
         if let Some(process) = self.process_of(folder, &intent)
             && let Err(error) = kill(&process, folder).await
         {
-            tracing::error!(pid = process.pid, %error, "a machine that failed to start cannot be ended");
+            tracing::error!(pid = process.pid, %error, "cannot kill a machine that failed to start");
             return;
         }
         intent.run = None;
@@ -202,11 +202,11 @@ impl Folders {
 pub(crate) async fn kill(process: &ProcessIdentity, folder: &Path) -> Result<(), HypervisorError> {
     process
         .kill()
-        .map_err(|e| HypervisorError::io("end the process of", folder)(e.into()))?;
+        .map_err(|e| HypervisorError::io("kill the process of", folder)(e.into()))?;
     if process.wait_end(KILL_LIMIT).await {
         return Ok(());
     }
-    Err(timed_out("the end of a killed process", KILL_LIMIT))
+    Err(timed_out("the exit of a killed process", KILL_LIMIT))
 }
 
 /// Starts a machine's program, writes its identity into the record, and waits until `connect` succeeds.
@@ -230,7 +230,7 @@ where
         ))
     })?;
     let process = child.id().and_then(ProcessIdentity::of);
-    let process = process.ok_or_else(|| failed("it vanished at its start".to_owned()))?;
+    let process = process.ok_or_else(|| failed("it exited during startup".to_owned()))?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     intent.run = Some(Run {
         process,

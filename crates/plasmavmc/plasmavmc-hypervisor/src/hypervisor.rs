@@ -44,7 +44,7 @@ impl RunState {
     pub(crate) fn expect_guest(&self, id: &MachineId, act: &'static str) -> Result<(), HypervisorError> {
         let state = match self {
             Self::Running | Self::Paused(_) => return Ok(()),
-            Self::PoweredOff => "switched off",
+            Self::PoweredOff => "powered off",
             Self::Gone => "gone",
         };
         Err(HypervisorError::WrongState {
@@ -313,7 +313,7 @@ pub trait Machine: Send + Sync + fmt::Debug {
             if matches!(self.status().await, Ok(RunState::Paused(_)))
                 && let Err(error) = self.resume().await
             {
-                tracing::warn!(%error, "a paused guest does not go on; it will be ended by force");
+                tracing::warn!(%error, "cannot resume a paused guest; it will be killed");
             }
             if self.press_power_button().await.is_ok() {
                 let switched_off = async {
@@ -365,7 +365,7 @@ pub trait Machine: Send + Sync + fmt::Debug {
         Box::pin(async {
             Err(HypervisorError::Unsupported {
                 hypervisor: "this hypervisor",
-                what: "back a disk up".to_owned(),
+                what: "back up a disk".to_owned(),
             })
         })
     }
@@ -374,14 +374,14 @@ pub trait Machine: Send + Sync + fmt::Debug {
 fn no_hot_plug() -> HypervisorError {
     HypervisorError::Unsupported {
         hypervisor: "this hypervisor",
-        what: "give a running guest a disk or take one away; stop the VM first".to_owned(),
+        what: "attach or detach a disk while the guest runs; stop the VM first".to_owned(),
     }
 }
 
 fn no_migration() -> HypervisorError {
     HypervisorError::Unsupported {
         hypervisor: "this hypervisor",
-        what: "send a running guest to another host".to_owned(),
+        what: "live-migrate a guest".to_owned(),
     }
 }
 

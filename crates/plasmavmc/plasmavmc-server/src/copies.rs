@@ -34,7 +34,7 @@ const LONGEST_RETRY: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
 enum CopyError {
-    #[error("no server that answers has it")]
+    #[error("no reachable server has it")]
     Nowhere,
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -82,7 +82,7 @@ impl Copies {
         let present = async {
             loop {
                 if let Err(error) = self.announce(&tasks).await {
-                    tracing::warn!(error = %chain(&error), "cannot tell other servers of this one");
+                    tracing::warn!(error = %chain(&error), "cannot register this server");
                 }
                 sleep(RETRY).await;
             }

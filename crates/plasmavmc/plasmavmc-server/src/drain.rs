@@ -35,7 +35,7 @@ pub(crate) async fn run(store: &Store, nodes: &NodeBook, leadership: &Leadership
         tokio::time::sleep(LOOK_EVERY).await;
         for node in nodes.draining() {
             if let Err(error) = drain(&mover, &node, leadership).await {
-                tracing::warn!(node = %node.name, error = %chain(&error), "the node cannot be drained now; trying again");
+                tracing::warn!(node = %node.name, error = %chain(&error), "cannot drain the node; retrying");
             }
         }
     }

@@ -75,7 +75,7 @@ pub(crate) fn groups_of(vm: &VmRecord) -> Vec<GroupId> {
 fn readable<T: Record>(kv: &KeyValue) -> Option<T> {
     decode(kv)
         .inspect_err(
-            |error| tracing::error!(error = %chain(error), "a record of the firewall cannot be used"),
+            |error| tracing::error!(error = %chain(error), "invalid security group record"),
         )
         .ok()
         .map(|stored| stored.value)
@@ -183,7 +183,7 @@ impl FirewallBook {
         while !tasks.is_stopping() {
             let followed = async {
                 if let Err(error) = self.follow(&store).await {
-                    tracing::warn!(error = %chain(&error), "the watch of security groups broke; beginning anew");
+                    tracing::warn!(error = %chain(&error), "the security group watch failed; restarting it");
                 }
                 tokio::time::sleep(RETRY).await;
             };
@@ -198,7 +198,7 @@ impl FirewallBook {
     async fn follow(&self, store: &Store) -> Result<(), StoreError> {
         let list = async |prefix: &str| {
             let listed = store.client().list(prefix).await;
-            listed.map_err(while_doing("reading who may speak with whom"))
+            listed.map_err(while_doing("listing security groups and addresses"))
         };
         let (claims, groups) = (list(keys::ADDRESSES).await?, list(keys::SECURITY_GROUPS).await?);
         let own = list(keys::NETWORK_ADDRESSES).await?;
@@ -208,7 +208,7 @@ impl FirewallBook {
             let mut watcher = store.client().watch_with(options);
             loop {
                 let update = watcher.next().await;
-                match update.map_err(while_doing("watching who may speak with whom"))? {
+                match update.map_err(while_doing("watching security groups and addresses"))? {
                     WatchUpdate::Events { events, .. } => self.events(&events),
                     WatchUpdate::Progress { .. } => {}
                     WatchUpdate::Compacted { .. } => return Ok(()),

@@ -44,11 +44,11 @@ pub(crate) struct ImageLimits {
 /// Why bytes did not become an image. Nothing of them is left.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ImageError {
-    #[error("the image is larger than {max} bytes, which is the limit of this server")]
+    #[error("the image exceeds this server's limit of {max} bytes")]
     TooLarge { max: u64 },
-    #[error("the image's SHA-256 is {actual}, not {expected}: it was changed or cut short on its way")]
+    #[error("the image's SHA-256 is {actual}, not {expected}: it was modified or truncated in transit")]
     Checksum { expected: String, actual: String },
-    #[error("the upload broke off after {bytes} bytes: {why}")]
+    #[error("the upload was interrupted after {bytes} bytes: {why}")]
     Broken { bytes: u64, why: String },
     #[error(transparent)]
     Content(#[from] ImportError),
@@ -92,7 +92,7 @@ pub(crate) struct Incoming {
 impl Drop for Incoming {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_dir_all(&self.directory) {
-            tracing::warn!(path = %self.directory.display(), %error, "an unfinished upload stays until the next start");
+            tracing::warn!(path = %self.directory.display(), %error, "cannot delete an unfinished upload; it is removed at the next start");
         }
     }
 }
@@ -115,7 +115,7 @@ impl ImageFiles {
         lock.try_lock().map_err(|error| match error {
             std::fs::TryLockError::WouldBlock => std::io::Error::new(
                 std::io::ErrorKind::ResourceBusy,
-                "another server uses it; give each its own",
+                "another server uses it; give each server its own",
             ),
             std::fs::TryLockError::Error(error) => error,
         })?;
@@ -297,7 +297,7 @@ async fn next_chunk<T>(
 ) -> Result<Option<T>, ImageError> {
     let silent = |_| ImageError::Broken {
         bytes,
-        why: format!("nothing came for {} seconds", MAX_SILENCE.as_secs()),
+        why: format!("no data received for {} seconds", MAX_SILENCE.as_secs()),
     };
     tokio::time::timeout(MAX_SILENCE, body.next())
         .await

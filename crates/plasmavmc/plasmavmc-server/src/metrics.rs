@@ -30,12 +30,12 @@ impl Metrics {
         );
         registry.register(
             "placements_refused",
-            "Creations that no node could take",
+            "VM creations that no node could take",
             self.placements_refused.clone(),
         );
         registry.register(
             "placements_retried",
-            "Placements decided again because somebody else was faster",
+            "Placements retried after a conflicting change",
             self.placements_retried.clone(),
         );
         registry.register(
@@ -45,17 +45,17 @@ impl Metrics {
         );
         registry.register(
             "observations_accepted",
-            "Reports of agents taken over",
+            "Agent reports accepted",
             self.observations_accepted.clone(),
         );
         registry.register(
             "observations_refused",
-            "Reports of agents refused: wrong epoch, old, or impossible",
+            "Agent reports rejected as stale or invalid",
             self.observations_refused.clone(),
         );
         registry.register(
             "vms_released",
-            "VMs whose last trace was freed",
+            "Deleted VMs whose resources were released",
             self.vms_released.clone(),
         );
         registry.register(
@@ -65,17 +65,17 @@ impl Metrics {
         );
         registry.register(
             "leftovers_deleted",
-            "Records that belonged to nothing and were deleted by a sweep",
+            "Dangling records deleted by the reconciler",
             self.leftovers_deleted.clone(),
         );
         registry.register(
             "records_trimmed",
-            "Records of requests and finished operations deleted because they were kept long enough",
+            "Expired idempotency records and operations deleted",
             self.records_trimmed.clone(),
         );
         registry.register(
             "operations_settled",
-            "Operations that the reconciler advanced or ended because nothing else did",
+            "Operations advanced or ended by the reconciler",
             self.operations_settled.clone(),
         );
     }

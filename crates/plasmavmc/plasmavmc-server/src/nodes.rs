@@ -90,7 +90,7 @@ impl Entry {
 /// A node's record, if it can be read.
 fn readable<T: Record>(kv: &KeyValue) -> Option<Stored<T>> {
     decode(kv)
-        .inspect_err(|error| tracing::error!(error = %chain(error), "a node cannot be used"))
+        .inspect_err(|error| tracing::error!(error = %chain(error), "invalid node record"))
         .ok()
 }
 
@@ -166,7 +166,7 @@ impl NodeBook {
         while !tasks.is_stopping() {
             let followed = async {
                 if let Err(error) = self.follow(&store).await {
-                    tracing::warn!(error = %chain(&error), "the watch of nodes broke; beginning anew");
+                    tracing::warn!(error = %chain(&error), "the node watch failed; restarting it");
                 }
                 tokio::time::sleep(RETRY).await;
             };

@@ -46,7 +46,7 @@ pub(crate) async fn run(
             )
             .await
             {
-                tracing::warn!(error = %chain(&error), "the reconciler lost its term; trying again");
+                tracing::warn!(error = %chain(&error), "the reconciler lost its leadership; retrying");
             }
             tokio::time::sleep(RETRY).await;
         };
@@ -99,10 +99,10 @@ async fn sweep_forever(
                 metrics.leftovers_deleted.inc_by(swept.leftovers);
                 metrics.vms_released.inc_by(swept.released);
                 if swept != Swept::default() {
-                    tracing::info!(?swept, "sweep repaired something");
+                    tracing::info!(?swept, "the sweep repaired records");
                 }
             }
-            Err(error) => tracing::warn!(error = %chain(&error), "the sweep could not be finished"),
+            Err(error) => tracing::warn!(error = %chain(&error), "the sweep failed"),
         }
         trimmer.run(store, &leadership.guard(), metrics).await;
         match tokio::time::timeout(period, changed(&mut sessions)).await {

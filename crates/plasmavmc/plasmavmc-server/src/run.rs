@@ -31,13 +31,13 @@ pub enum RunError {
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// Chainfire's addresses cannot be used.
-    #[error("cannot use the addresses of Chainfire in the configuration")]
+    #[error("invalid Chainfire endpoints in the configuration")]
     Chainfire(#[from] chainfire_client::Error),
     /// Rights cannot be checked.
-    #[error("cannot set up the checking of rights")]
+    #[error("cannot set up authorization")]
     Authorizer(#[from] StartError),
     /// The folder of images cannot be used.
-    #[error("cannot use the folder of images in `{}`", path.display())]
+    #[error("cannot use the image directory in `{}`", path.display())]
     Images {
         /// The data folder.
         path: PathBuf,
@@ -186,7 +186,7 @@ pub async fn serve(parts: Parts, listener: Listener, tasks: Tasks) -> Result<(),
     let others = hub.routes().merge(hearth_service::health::router(health.clone()));
     let router = http::router(app, others);
     health.ready();
-    tracing::info!(address = %listener.local_addr(), "PlasmaVMC serves");
+    tracing::info!(address = %listener.local_addr(), "PlasmaVMC is listening");
     let options = ServeOptions::tls(identity, ClientAuth::Optional);
     hearth_service::server::serve(listener, router, options, tasks)
         .await

@@ -39,7 +39,7 @@ pub(crate) async fn run(store: &Store, nodes: &NodeBook, leadership: &Leadership
     };
     loop {
         if let Err(error) = watch.look().await {
-            tracing::warn!(error = %chain(&error), "cannot look at the nodes' guards");
+            tracing::warn!(error = %chain(&error), "cannot read the nodes' guard records");
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }
@@ -113,7 +113,7 @@ impl Watch<'_> {
         let leader = self.leadership.guard();
         if let Standing::MayFence { revision } = standing {
             if self.store.fence(node, revision, now_ms(), &leader).await? {
-                tracing::warn!(%node, guests = guests.len(), "the node is lost and fenced: its guests are restarted elsewhere");
+                tracing::warn!(%node, guests = guests.len(), "node lost and fenced; restarting its highly available VMs elsewhere");
             }
             // The next look sees the fence, and goes on from it.
             self.looked.remove(node);
@@ -145,7 +145,7 @@ impl Watch<'_> {
             let (decision, to) = match self.nodes.decide(&wanted, Pick::Near, rand::random()) {
                 Ok(found) => found,
                 Err(none) => {
-                    tracing::warn!(vm = %record.id, why = %none, "no other node takes the guest of a lost one");
+                    tracing::warn!(vm = %record.id, why = %none, "no other node can take a VM of the lost node");
                     return Ok(());
                 }
             };
@@ -199,7 +199,7 @@ pub(crate) fn explained(record: &VmRecord, guard: Option<&GuardView>) -> String 
         },
     };
     match may_restart_elsewhere(&candidate(record), standing) {
-        Ok(_) => "its node is fenced: it goes to the first node that takes it".to_owned(),
+        Ok(_) => "its node is fenced; it will restart on the first node that can take it".to_owned(),
         Err(why) => format!("not now: {why}"),
     }
 }

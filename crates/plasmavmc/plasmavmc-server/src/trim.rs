@@ -70,7 +70,7 @@ impl Trimmer {
     pub(crate) async fn run(&mut self, store: &Store, leader: &Compare, metrics: &Metrics) {
         match store.settle_operations(leader, now_ms(), self.limit_ms).await {
             Ok(settled) => drop(metrics.operations_settled.inc_by(settled)),
-            Err(error) => tracing::warn!(error = %chain(&error), "operations could not be settled"),
+            Err(error) => tracing::warn!(error = %chain(&error), "cannot update operations"),
         }
         if self.last.is_some_and(|last| last.elapsed() < self.period) {
             return;
@@ -78,7 +78,7 @@ impl Trimmer {
         self.last = Some(Instant::now());
         match self.trim(store, leader).await {
             Ok(trimmed) => drop(metrics.records_trimmed.inc_by(trimmed)),
-            Err(error) => tracing::warn!(error = %chain(&error), "old records could not be trimmed"),
+            Err(error) => tracing::warn!(error = %chain(&error), "cannot delete expired records"),
         }
     }
 

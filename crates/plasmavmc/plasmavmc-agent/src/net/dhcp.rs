@@ -54,7 +54,7 @@ pub(super) async fn serve(socket: UdpSocket, guest: Guest) -> io::Result<()> {
         };
         let mut bytes = Vec::new();
         if let Err(error) = answer.encode(&mut Encoder::new(&mut bytes)) {
-            tracing::warn!(%error, vm = %guest.id, "cannot encode a DHCP answer");
+            tracing::warn!(%error, vm = %guest.id, "cannot encode a DHCP response");
             continue;
         }
         if let Err(error) = socket.send_to(&bytes, SocketAddrV4::new(to, CLIENT_PORT)).await {

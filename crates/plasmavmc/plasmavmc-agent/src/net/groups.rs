@@ -49,7 +49,7 @@ impl Groups {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => tracing::warn!(
                 error = %chain(&error),
-                "the security groups cannot be read; until the control plane tells them, guests are closed"
+                "cannot read the stored security groups; guest traffic is blocked until the control plane sends them"
             ),
         }
         groups
@@ -82,7 +82,7 @@ impl Groups {
             ..Firewall::default()
         };
         write_durably(&self.folder, FILE, &all.encode_to_vec()).map_err(|source| NetError::Io {
-            action: "keep the security groups",
+            action: "store the security groups",
             source,
         })
     }
@@ -132,7 +132,7 @@ fn rules(id: &str, rules: &[FirewallRule], side: &str) -> String {
             None => tracing::warn!(
                 group = id,
                 ?rule,
-                "a rule of a security group cannot be read; is the server newer?"
+                "invalid security group rule; the server may be newer than this agent"
             ),
         }
     }

@@ -54,7 +54,7 @@ impl Guest {
         let nic = spec
             .nic
             .as_ref()
-            .ok_or_else(|| NetError::Invalid("it has no network card".to_owned()))?;
+            .ok_or_else(|| NetError::Invalid("it has no network interface".to_owned()))?;
         let address = nic
             .address
             .parse()

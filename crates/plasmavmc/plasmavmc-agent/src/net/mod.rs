@@ -82,7 +82,7 @@ impl Network {
             NetworkPreference::Auto => match routed().await {
                 Ok(routed) => Ok(Self::Routed(routed)),
                 Err(error) => {
-                    tracing::warn!(reason = %chain(&error), "guests get a user network: routing is not possible here");
+                    tracing::warn!(reason = %chain(&error), "routing is unavailable; using user-mode networking");
                     Ok(user())
                 }
             },
@@ -117,7 +117,7 @@ impl Network {
                     match seed::make(&routed.seeds, guest, guest.seed_syntax).await {
                         Ok(drive) => attachment.seed = Some(drive),
                         Err(error) => {
-                            tracing::warn!(vm = %guest.instance, error = %chain(&error), "the guest gets no NoCloud drive");
+                            tracing::warn!(vm = %guest.instance, error = %chain(&error), "cannot create the guest's NoCloud drive");
                         }
                     }
                 }

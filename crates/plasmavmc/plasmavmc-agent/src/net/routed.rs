@@ -134,7 +134,7 @@ impl State {
         if let Some(drops) = self.table.drops().await? {
             return Ok(drops);
         }
-        tracing::warn!("somebody has removed the guests' rules; writing them again");
+        tracing::warn!("the guests' firewall rules were removed; restoring them");
         self.table.lost();
         self.settle().await?;
         Ok(Drops::new())
@@ -284,7 +284,7 @@ impl Routed {
                     match state.lock().await.look().await {
                         Ok(seen) => *drops.lock().unwrap_or_else(PoisonError::into_inner) = seen,
                         Err(error) => {
-                            tracing::warn!(error = %chain(&error), "cannot look at the guests' rules; trying again");
+                            tracing::warn!(error = %chain(&error), "cannot read the guests' firewall rules; retrying");
                         }
                     }
                 }
@@ -342,7 +342,7 @@ impl Routed {
     pub(super) async fn attach(&self, guest: &Guest, groups: &[String]) -> Result<Attachment, NetError> {
         if guest.gateway.is_unspecified() {
             return Err(NetError::Invalid(
-                "it has no gateway, this node routes".to_owned(),
+                "it has no gateway, but this node uses routed networking".to_owned(),
             ));
         }
         let tap = tap_name(&guest.id);
@@ -393,7 +393,7 @@ impl Routed {
             };
             // Who does not hear it sends to the machine where the guest was, which sends it on.
             if let Err(error) = announce::announce(&device, guest.address) {
-                tracing::warn!(%error, device, address = %guest.address, "cannot announce where a guest is now");
+                tracing::warn!(%error, device, address = %guest.address, "cannot announce the guest's new location");
             }
         }
         Ok(())
@@ -473,7 +473,7 @@ impl Routed {
             .map_err(|_| NetError::Tap {
                 action: "delete",
                 tap: tap.to_owned(),
-                reason: "it is still there".to_owned(),
+                reason: "it still exists".to_owned(),
             })
     }
 
@@ -482,7 +482,7 @@ impl Routed {
         if let Some(mac) = guest.gateway_mac {
             let same = LinkUnspec::new_with_index(index).address(mac.to_vec()).build();
             let set = self.netlink.link().set(same).execute().await;
-            set.map_err(tap_error("give the gateway's MAC address to", tap))?;
+            set.map_err(tap_error("set the gateway's MAC address on", tap))?;
         }
         // The guest may sit in a larger network than its link: questions for other members of it are
         // answered by this machine, which routes to them.
@@ -498,14 +498,14 @@ impl Routed {
             .set(up)
             .execute()
             .await
-            .map_err(tap_error("switch on", tap))?;
+            .map_err(tap_error("bring up", tap))?;
         self.netlink
             .address()
             .add(index, IpAddr::V4(guest.gateway), 32)
             .replace()
             .execute()
             .await
-            .map_err(tap_error("give the gateway's address to", tap))?;
+            .map_err(tap_error("assign the gateway's address to", tap))?;
         if guest.standby {
             return Ok(());
         }

@@ -111,12 +111,12 @@ impl Tunnels {
         }
         let up = LinkUnspec::new_with_index(index).up().build();
         let up = self.netlink.link().set(up).execute().await;
-        up.map_err(failed("switch on the tunnel of a network"))?;
+        up.map_err(failed("bring up the tunnel of a network"))?;
         if self.link.address.is_ipv4() {
             // Questions must come from an address that the other machines do not have themselves.
             let address = self.netlink.address().add(index, self.link.address, 32).replace();
             let added = address.execute().await;
-            added.map_err(failed("give an address to the tunnel of a network"))?;
+            added.map_err(failed("assign an address to the tunnel of a network"))?;
         }
         let route = RouteMessageBuilder::<Ipv4Addr>::new()
             .destination_prefix(first, prefix)
@@ -142,7 +142,7 @@ impl Tunnels {
                 .group6(Ipv6Addr::new(0xff12, 0, 0, 0, 0, 0, 0x4848, network)),
         };
         let added = self.netlink.link().add(tunnel.build()).execute().await;
-        added.map_err(failed("make the tunnel of a network"))?;
+        added.map_err(failed("create the tunnel of a network"))?;
         if_nametoindex(name).map_err(|error| NetError::Io {
             action: "find the tunnel of a network",
             source: error.into(),

@@ -33,7 +33,7 @@ impl UserNetwork {
     pub(crate) async fn attach(&self, guest: &Guest, running: bool) -> Result<Attachment, NetError> {
         if !guest.address.is_loopback() {
             let text = format!(
-                "address `{}` is no loopback address, this node has a user network",
+                "`{}` is not a loopback address, but this node uses user-mode networking",
                 guest.address
             );
             return Err(NetError::Invalid(text));
@@ -76,7 +76,7 @@ impl UserNetwork {
             {
                 Some(host) => {
                     if host != wanted {
-                        tracing::warn!(vm = %guest.id, %wanted, %host, "the port is taken; another one leads to the guest");
+                        tracing::warn!(vm = %guest.id, %wanted, %host, "the port is in use; forwarding another one to the guest");
                     }
                     forwards.push(Forward {
                         host,
@@ -84,7 +84,7 @@ impl UserNetwork {
                     });
                 }
                 None => {
-                    tracing::warn!(vm = %guest.id, %wanted, "the port is taken; it does not lead to the guest")
+                    tracing::warn!(vm = %guest.id, %wanted, "the port is in use; it is not forwarded to the guest")
                 }
             }
         }

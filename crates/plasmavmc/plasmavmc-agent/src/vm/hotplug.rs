@@ -144,7 +144,7 @@ impl Hotplug {
                 Some(_) => Ok(()),
             };
             if let Err(trouble) = done {
-                tracing::warn!(volume = volume.volume_id, why = %chain(&trouble), "the volume is not as it should be");
+                tracing::warn!(volume = volume.volume_id, why = %chain(&trouble), "cannot attach or grow the volume");
                 errors.insert(id, chain(&trouble));
             }
         }
@@ -227,7 +227,7 @@ impl Hotplug {
                 kept: kept && disk.in_guest,
                 size_bytes: disk.size_bytes,
                 trouble: if kept {
-                    format!("the guest did not let go of it within {limit} s; is it mounted there?")
+                    format!("the guest did not release the volume within {limit} s; unmount it and try again")
                 } else {
                     String::new()
                 },
@@ -263,6 +263,6 @@ async fn plug(
     let ready = disks::volume_ready(node, volume).await?;
     machine.plug(&ready.disk).await?;
     node.fail_points.reach("agent.volume.plugged").await;
-    tracing::info!(volume = volume.volume_id, epoch = volume.epoch, "plugged in");
+    tracing::info!(volume = volume.volume_id, epoch = volume.epoch, "volume attached");
     Ok(())
 }

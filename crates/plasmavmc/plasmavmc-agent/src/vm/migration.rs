@@ -48,7 +48,7 @@ async fn taken_back(desired: &mut watch::Receiver<Assignment>, epoch: u64, node:
         }
         let Some(spec) = &wanted.spec else { continue };
         if let Err(error) = node.network.regroup(port, &spec.security_groups).await {
-            tracing::warn!(%port, error = %chain(&error), "the guest's security groups are not changed yet; trying again");
+            tracing::warn!(%port, error = %chain(&error), "cannot update the guest's security groups; retrying");
         }
     }
 }
@@ -120,7 +120,7 @@ impl VmTask {
                 return self.handed_over(wanted).await.map(Some);
             }
             // `paused_by_agent` stays set, so the next step resumes the guest.
-            tracing::info!(vm = %self.id, epoch, "the migration was given up; the guest is here");
+            tracing::info!(vm = %self.id, epoch, "migration aborted; the guest stays on this node");
             self.save_progress(Progress {
                 handed_over: None,
                 ..self.progress.clone()
@@ -165,7 +165,7 @@ impl VmTask {
         let Some(mut machine) = self.machine.take() else {
             return Ok(Next::Again);
         };
-        tracing::info!(vm = %self.id, epoch = out.epoch, to = out.node, "the guest goes to another node");
+        tracing::info!(vm = %self.id, epoch = out.epoch, to = out.node, "outgoing migration started");
         let (node, id, resets, port) = (self.node.clone(), self.id.clone(), self.progress.resets, self.port());
         let greeting = |portrait| Handshake {
             vm_id: id.to_string(),
@@ -211,10 +211,10 @@ impl VmTask {
         match sent {
             Ok(()) => self.node.fail_points.reach("agent.migrate.handed").await,
             Err(why) => {
-                tracing::warn!(vm = %self.id, epoch = out.epoch, why, "the guest stays: it did not get over");
+                tracing::warn!(vm = %self.id, epoch = out.epoch, why, "outgoing migration failed; the guest stays on this node");
                 self.failed_migration = Some((out.epoch, why));
                 if let Err(error) = machine.stay().await {
-                    tracing::warn!(vm = %self.id, error = %chain(&error), "after a migration that failed");
+                    tracing::warn!(vm = %self.id, error = %chain(&error), "cannot clean up after a failed migration");
                 }
             }
         }
@@ -306,7 +306,7 @@ impl VmTask {
             Ok(taken) => self.arrived(epoch, taken).await?,
             Err(why) => {
                 let why = chain(&why);
-                tracing::warn!(vm = %self.id, epoch, why, "the guest has not come");
+                tracing::warn!(vm = %self.id, epoch, why, "incoming migration failed");
                 self.failed_migration = Some((epoch, why));
                 self.clear(hypervisor).await?;
             }
@@ -339,7 +339,7 @@ impl VmTask {
         self.node.fail_points.reach("agent.migrate.arrived").await;
         // If the source does not get this, it keeps the guest and this copy is deleted.
         if let Err(error) = source.answer(None).await {
-            tracing::warn!(vm = %self.id, epoch, error = %chain(&error), "the other node was not told of the arrival");
+            tracing::warn!(vm = %self.id, epoch, error = %chain(&error), "cannot confirm the arrival to the source node");
         }
         Ok(())
     }
@@ -366,7 +366,7 @@ impl VmTask {
         let stood_ms = incoming.at_ms.map(|at_ms| fencing::boot_ms().saturating_sub(at_ms));
         drop(claimed);
         self.node.fail_points.reach("agent.migrate.resumed").await;
-        tracing::info!(vm = %self.id, epoch = incoming.epoch, stood_ms, "the guest has come from another node and goes on");
+        tracing::info!(vm = %self.id, epoch = incoming.epoch, stood_ms, "incoming migration completed");
         self.save_progress(Progress {
             paused_by_agent: wanted.paused,
             incoming: Some(Incoming { stood_ms, ..incoming }),
@@ -439,7 +439,7 @@ impl Taking<'_> {
     fn is_awaited(&self, greeting: &Handshake) -> Result<(), VmError> {
         if greeting.vm_id != self.id.as_str() || greeting.epoch != self.wanted.epoch {
             return Err(VmError::Spec(format!(
-                "VM {} was sent in epoch {}, which is not awaited",
+                "unexpected migration of VM {} in epoch {}",
                 greeting.vm_id, greeting.epoch
             )));
         }

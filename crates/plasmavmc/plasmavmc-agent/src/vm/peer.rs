@@ -57,7 +57,7 @@ pub(crate) async fn accept(tcp: TcpStream, identity: &Identity, expected: &str) 
 fn check(identity: &Identity, certificates: Option<&[CertificateDer<'_>]>, expected: &str) -> io::Result<()> {
     let certificate = certificates.and_then(|certificates| certificates.first());
     if certificate.is_some_and(|certificate| identity.refuses(&PeerNames::of(certificate))) {
-        let text = "the other side's machine was removed from the cluster";
+        let text = "the peer was removed from the cluster";
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, text));
     }
     let peer = certificate.and_then(peer_identity);
@@ -65,8 +65,8 @@ fn check(identity: &Identity, certificates: Option<&[CertificateDer<'_>]>, expec
     match peer {
         Some(peer) if peer.path == expected && peer.trust_domain == ours => Ok(()),
         other => {
-            let found = other.map_or_else(|| "nobody known".to_owned(), |peer| peer.path);
-            let text = format!("the other side is `{found}` and not `{expected}`");
+            let found = other.map_or_else(|| "an unknown identity".to_owned(), |peer| peer.path);
+            let text = format!("the peer is `{found}`, not `{expected}`");
             Err(io::Error::new(io::ErrorKind::PermissionDenied, text))
         }
     }

@@ -72,14 +72,14 @@ pub(crate) fn cpu_action(paused: bool, state: RunState, paused_by_agent: bool) -
         RunState::Paused(why) if why == IO_ERROR => CpuAction::Retry,
         RunState::Paused(_) if paused => here(true, String::new()),
         RunState::Paused(why) if paused_by_agent || why == POST_MIGRATE => CpuAction::Resume,
-        RunState::Paused(why) => here(false, format!("the guest stands still: {why}")),
+        RunState::Paused(why) => here(false, format!("the guest is paused: {why}")),
         RunState::PoweredOff | RunState::Gone => CpuAction::Report(GuestStatus::Ended),
     }
 }
 
 /// The status reason of a guest that was paused by a disk error.
 pub(crate) fn disk_error() -> String {
-    "the guest stands still: its disk failed, or this node's disk is full".to_owned()
+    "the guest is paused: its disk failed, or this node's disk is full".to_owned()
 }
 
 #[cfg(test)]

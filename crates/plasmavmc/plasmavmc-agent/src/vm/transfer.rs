@@ -144,12 +144,12 @@ pub(crate) async fn send(
     let expected = format!("node/{}", to.node);
     let greeted = async || {
         let connected = peer::connect(address, identity, &expected);
-        let mut stream = with_timeout(HELLO_LIMIT, "reaching the other node", connected).await?;
+        let mut stream = with_timeout(HELLO_LIMIT, "connecting to the other node", connected).await?;
         write_message(&mut stream, &greeting).await?;
         Ok::<_, MigrationError>(stream)
     };
     let mut stream = greeted().await?;
-    let answer = with_timeout(MACHINE_LIMIT, "the other node's start", read_response(&mut stream)).await?;
+    let answer = with_timeout(MACHINE_LIMIT, "starting the target machine", read_response(&mut stream)).await?;
     answer.check_devices(&greeting.portrait)?;
     let Some(outlet) = machine.disk_outlet()? else {
         return send_over(node, machine, stream, report_progress).await;
@@ -203,17 +203,17 @@ async fn send_over(
                 _ => {}
             }
         }
-        MigrationError::Timeout("sending the next bytes of the guest")
+        MigrationError::Timeout("sending guest state")
     };
     let heard = read_response(&mut from);
     tokio::pin!(heard);
     tokio::select! {
-        sent = with_timeout(SEND_LIMIT, "sending a guest that writes all the time", sent) => sent?,
+        sent = with_timeout(SEND_LIMIT, "sending memory that changes faster than it is copied", sent) => sent?,
         // A response before the end of the transfer can only be an error.
         early = &mut heard => return Err(early.err().unwrap_or(MigrationError::Lost)),
         broken = telling => return Err(broken),
     }
-    with_timeout(MACHINE_LIMIT, "the arrival of the guest", heard).await?;
+    with_timeout(MACHINE_LIMIT, "waiting for the target's confirmation", heard).await?;
     let complete = async {
         loop {
             match machine.passage().await? {
@@ -226,7 +226,7 @@ async fn send_over(
             }
         }
     };
-    with_timeout(HELLO_LIMIT, "the end of sending", complete).await
+    with_timeout(HELLO_LIMIT, "completing the transfer", complete).await
 }
 
 async fn pump(guest: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
@@ -284,11 +284,11 @@ impl Listener {
                 let greeting: Handshake = read_message(&mut stream).await?;
                 Ok::<_, io::Error>((Source(stream), greeting))
             };
-            match with_timeout(HELLO_LIMIT, "a greeting", greeted).await {
+            match with_timeout(HELLO_LIMIT, "the handshake", greeted).await {
                 Ok(greeted) => return Ok(greeted),
                 Err(error) => {
                     let error = hearth_service::tasks::chain(&error);
-                    tracing::warn!(%from, error, "somebody came who is not the source of the guest");
+                    tracing::warn!(%from, error, "rejected a connection that is not from the migration's source");
                 }
             }
         }
@@ -314,7 +314,7 @@ impl Source {
     /// Acknowledges a step, or refuses it with a reason.
     pub(crate) async fn answer(&mut self, refused: Option<String>) -> Result<(), MigrationError> {
         let answer = Response::new(refused);
-        with_timeout(HELLO_LIMIT, "an answer", write_message(&mut self.0, &answer)).await
+        with_timeout(HELLO_LIMIT, "sending a response", write_message(&mut self.0, &answer)).await
     }
 
     /// Copies the guest's disk from this connection to the machine while `pouring` copies the memory.
@@ -339,7 +339,7 @@ impl Source {
                 return Ok(machine.shutdown().await?);
             }
             let Some(piece) = piece.get_mut(..length) else {
-                let error = io::Error::new(io::ErrorKind::InvalidData, "a piece is too long");
+                let error = io::Error::new(io::ErrorKind::InvalidData, "a chunk is too long");
                 return Err(error.into());
             };
             self.0.read_exact(piece).await?;

@@ -52,22 +52,22 @@ pub struct Candidate {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Hindrance {
     /// It should not run.
-    #[error("it is not wanted to run")]
+    #[error("it is stopped")]
     NotWanted,
     /// Nobody asked for it.
-    #[error("it has no high availability (`hearth vm create --ha`)")]
+    #[error("it is not highly available (`hearth vm create --ha`)")]
     NoPolicy,
     /// Its data is there.
-    #[error("its disk is on this node alone")]
+    #[error("its root disk is local to its node")]
     LocalDisk,
     /// No proof is possible.
-    #[error("no guard has ever run on its node, so nothing can prove that it is off")]
+    #[error("no guard has ever run on its node, so the node cannot be fenced")]
     Unguarded,
     /// The guard is there.
-    #[error("its node's guard holds its lease, so the guest runs on there")]
+    #[error("its node's guard holds its lease, so the guest is still running there")]
     Held,
     /// Not yet.
-    #[error("its node's lease is gone; the proof that it has stopped takes {} s more", .left_ms.div_ceil(1000))]
+    #[error("its node's lease has expired; fencing completes in {} s", .left_ms.div_ceil(1000))]
     Waiting {
         /// What is left to wait.
         left_ms: u64,

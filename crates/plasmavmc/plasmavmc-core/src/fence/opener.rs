@@ -18,13 +18,13 @@ pub struct Owner {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenRefused {
     /// Somebody has it open.
-    #[error("the disk is open already; last opened by node `{}` in epoch {}", .0.node, .0.epoch)]
+    #[error("the volume is locked; last opened by node `{}` in epoch {}", .0.node, .0.epoch)]
     Open(Owner),
     /// Somebody does who nobody knows.
-    #[error("the disk is open already, by somebody who left no note")]
+    #[error("the volume is locked by an unknown holder")]
     OpenByStranger,
     /// It was opened in a later epoch.
-    #[error("node `{}` has opened the disk in epoch {}, which is later than {ours}", .last.node, .last.epoch)]
+    #[error("node `{}` opened the volume in epoch {}, which is later than {ours}", .last.node, .last.epoch)]
     Stale {
         /// Who.
         last: Owner,
@@ -32,7 +32,7 @@ pub enum OpenRefused {
         ours: u64,
     },
     /// Another node opened it in the same epoch.
-    #[error("node `{}` has opened the disk in the same epoch {}", .0.node, .0.epoch)]
+    #[error("node `{}` opened the volume in the same epoch {}", .0.node, .0.epoch)]
     Twin(Owner),
 }
 

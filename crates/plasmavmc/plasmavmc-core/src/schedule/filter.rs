@@ -13,10 +13,10 @@ use crate::{Hypervisor, NetworkMode};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WhyNot {
     /// Its session has ended.
-    #[error("its agent does not answer")]
+    #[error("its agent is unreachable")]
     NotAlive,
     /// It takes no new VMs.
-    #[error("it takes no new VMs (cordoned)")]
+    #[error("it is cordoned")]
     NotSchedulable,
     /// It lacks a label.
     #[error("it lacks the label {0}")]
@@ -28,22 +28,22 @@ pub enum WhyNot {
     #[error("it does not have the hypervisor {}", .0.as_str())]
     Hypervisor(Hypervisor),
     /// It is of another architecture.
-    #[error("its architecture is {}", if .0.is_empty() { "not known" } else { .0 })]
+    #[error("its architecture is {}", if .0.is_empty() { "unknown" } else { .0 })]
     Architecture(String),
     /// It cannot do something.
     #[error("it lacks the feature {0}")]
     Feature(String),
     /// A volume is elsewhere.
-    #[error("a volume of it is on node {0} alone")]
+    #[error("one of the VM's volumes is local to node {0}")]
     Volume(String),
     /// Another member of a strict group must be elsewhere.
-    #[error("the group {0} keeps its VMs apart and has one there")]
+    #[error("it already runs a VM of anti-affinity group {0}")]
     Apart(String),
     /// The other members of a strict group are elsewhere.
-    #[error("the group {0} keeps its VMs together, elsewhere")]
+    #[error("the VMs of affinity group {0} are on another node")]
     Together(String),
     /// Too few CPUs left.
-    #[error("{free} virtual CPUs are free of {room}")]
+    #[error("{free} of {room} virtual CPUs are free")]
     Vcpus {
         /// What is left.
         free: u32,
@@ -51,7 +51,7 @@ pub enum WhyNot {
         room: u32,
     },
     /// Too little memory left.
-    #[error("{} of memory are free of {}", size_text(*.free), size_text(*.room))]
+    #[error("{} of {} memory is free", size_text(*.free), size_text(*.room))]
     Memory {
         /// What is left, in bytes.
         free: u64,
@@ -59,7 +59,7 @@ pub enum WhyNot {
         room: u64,
     },
     /// Too little disk left.
-    #[error("{} of disk are free of {}", size_text(*.free), size_text(*.room))]
+    #[error("{} of {} disk space is free", size_text(*.free), size_text(*.room))]
     Disk {
         /// What is left, in bytes.
         free: u64,
@@ -67,7 +67,7 @@ pub enum WhyNot {
         room: u64,
     },
     /// No NUMA cell has room for all of it.
-    #[error("none of its NUMA cells has room for all of it")]
+    #[error("no single NUMA cell has enough free CPUs and memory")]
     Cell,
 }
 

@@ -75,7 +75,7 @@ fn broken(error: impl std::fmt::Display) -> HypervisorError {
 pub(super) async fn call(folder: &Path, request: &Request) -> Result<Value, HypervisorError> {
     timeout(LIMIT, exchange(folder, request))
         .await
-        .map_err(|_| timed_out("an answer of firecracker's API", LIMIT))?
+        .map_err(|_| timed_out("a response from Firecracker's API", LIMIT))?
 }
 
 /// Like [`call`], for a process that is starting: its socket exists a moment before it listens.

@@ -127,7 +127,7 @@ impl FirecrackerMachine {
     }
 
     async fn press(&mut self) -> Result<(), HypervisorError> {
-        self.expect_guest("be asked to switch off").await?;
+        self.expect_guest("be shut down").await?;
         let request = Request::put("/actions", json!({"action_type": "SendCtrlAltDel"}));
         call(&self.folder, &request).await.map(drop)
     }
@@ -191,7 +191,7 @@ impl Machine for FirecrackerMachine {
     }
 
     fn resume(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
-        Box::pin(self.set_state("Resumed", "go on"))
+        Box::pin(self.set_state("Resumed", "be resumed"))
     }
 
     fn reset(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {

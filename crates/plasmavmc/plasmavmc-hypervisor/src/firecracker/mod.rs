@@ -80,7 +80,7 @@ impl Settings {
             Some(jailer) if is_root => check_file(jailer, NAME)?,
             Some(_) => {
                 return Err(HypervisorError::Invalid(
-                    "`jailer` needs an agent that is root".to_owned(),
+                    "`jailer` requires the agent to run as root".to_owned(),
                 ));
             }
             None => {
@@ -118,7 +118,7 @@ impl FirecrackerBackend {
             folders: Folders::open(root, claimed_folder)?,
             accelerator: Accelerator {
                 kind: AcceleratorKind::Kvm,
-                reason: "firecracker has no other".to_owned(),
+                reason: "Firecracker supports only KVM".to_owned(),
             },
         })
     }

@@ -51,7 +51,7 @@ impl KvmMachine {
     async fn begin_backup(&mut self, spec: &BackupSpec) -> Result<(), HypervisorError> {
         if !is_name(&spec.name) {
             return Err(HypervisorError::Invalid(
-                "the name of a backup has 1 to 200 letters, digits, `-` and `.`".to_owned(),
+                "a backup name must be 1 to 200 letters, digits, `-` and `.`".to_owned(),
             ));
         }
         self.clear_backup().await?;

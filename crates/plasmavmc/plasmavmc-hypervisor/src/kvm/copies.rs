@@ -26,7 +26,7 @@ fn target_name(id: &DiskId) -> String {
 
 impl KvmMachine {
     pub(super) async fn begin_copy(&mut self, id: &DiskId, to: &Path) -> Result<(), HypervisorError> {
-        self.expect_guest("have a volume copied").await?;
+        self.expect_guest("copy a volume").await?;
         let path = to
             .to_str()
             .ok_or_else(|| HypervisorError::Invalid(format!("path `{}` is not UTF-8", to.display())))?;

@@ -68,7 +68,7 @@ pub async fn inspect(image: &Path, format: ImageFormat) -> Result<u64, Hyperviso
         return Err(bad("it names a backing file"));
     }
     if info.pointer("/format-specific/data/data-file").is_some() {
-        return Err(bad("it keeps its data in another file"));
+        return Err(bad("it uses an external data file"));
     }
     if info.get("encrypted").and_then(Value::as_bool) == Some(true) {
         return Err(bad("it is encrypted"));

@@ -52,7 +52,7 @@ impl KvmMachine {
         };
         timeout(END_LIMIT, gone)
             .await
-            .map_err(|_| timed_out("the end of a copy", END_LIMIT))??;
+            .map_err(|_| timed_out("the completion of a copy", END_LIMIT))??;
         if self.node(target).await?.is_some() {
             self.ask("blockdev-del", json!({ "node-name": target })).await?;
         }
@@ -61,7 +61,7 @@ impl KvmMachine {
 
     /// Whether a job has copied everything; it is cleared then, and when it has failed.
     pub(super) async fn job_is_done(&mut self, job: &str, target: &str) -> Result<bool, HypervisorError> {
-        let lost = || HypervisorError::Monitor("the copy is not there any more".to_owned());
+        let lost = || HypervisorError::Monitor("the copy job no longer exists".to_owned());
         let found = self.job(job).await?.ok_or_else(lost)?;
         if found["status"] != "concluded" {
             return Ok(false);

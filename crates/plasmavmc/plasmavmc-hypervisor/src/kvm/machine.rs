@@ -220,7 +220,7 @@ impl Machine for KvmMachine {
 
     fn press_power_button(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
         Box::pin(async {
-            self.expect_guest("be asked to switch off").await?;
+            self.expect_guest("be shut down").await?;
             self.command("system_powerdown").await.map(drop)
         })
     }
@@ -243,7 +243,7 @@ impl Machine for KvmMachine {
 
     fn resume(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
         Box::pin(async {
-            self.expect_guest("go on").await?;
+            self.expect_guest("be resumed").await?;
             self.command("cont").await?;
             if self.firmware.is_some() {
                 // It may have been reset while it stood still: its firmware begins now.

@@ -62,14 +62,14 @@ impl Portrait {
 impl Guise {
     /// Reads what another host has drawn. It becomes part of a command line, so nothing but plain words is taken.
     pub(super) fn read(portrait: &Portrait) -> Result<Self, HypervisorError> {
-        let invalid = |why: String| HypervisorError::Invalid(format!("the portrait of a machine: {why}"));
+        let invalid = |why: String| HypervisorError::Invalid(format!("invalid machine description from the source node: {why}"));
         let guise = Self::deserialize(&portrait.0).map_err(|error| invalid(error.to_string()))?;
         let plain = |word: &str| {
             let fits = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.');
             (1..=40).contains(&word.len()) && word.bytes().all(fits)
         };
         if !plain(&guise.board) || !guise.disks.iter().all(|(_, port)| plain(port)) {
-            return Err(invalid("it has words that are none".to_owned()));
+            return Err(invalid("it contains invalid values".to_owned()));
         }
         Ok(guise)
     }
@@ -89,12 +89,12 @@ impl Guise {
                 .any(|volume| volume.id == *id)
         };
         if let Some((id, _)) = self.disks.iter().find(|(id, _)| !known(id)) {
-            let text = format!("volume {id} is just being detached from the guest; try again");
+            let text = format!("volume {id} is being detached from the guest; try again");
             return Err(HypervisorError::Invalid(text));
         }
         if self.seed_cdrom && !spec.has_seed_cdrom() {
             let text =
-                "the guest's NoCloud drive cannot be made on this node; install the package genisoimage";
+                "the guest's NoCloud drive cannot be created on this node; install the package genisoimage";
             return Err(HypervisorError::Invalid(text.to_owned()));
         }
         let mut fitted = spec.clone();
@@ -108,7 +108,7 @@ impl Guise {
 
 impl KvmMachine {
     pub(super) async fn draw(&mut self) -> Result<Portrait, HypervisorError> {
-        self.expect_guest("go to another host").await?;
+        self.expect_guest("be migrated").await?;
         let board = self
             .ask("qom-get", json!({ "path": "/machine", "property": "type" }))
             .await?;
@@ -118,7 +118,7 @@ impl KvmMachine {
         let seen = self.seen().await?;
         if seen.nodes.len() != disks.len() || seen.devices.len() != disks.len() {
             return Err(HypervisorError::Monitor(
-                "a disk of the guest is just coming or going".to_owned(),
+                "a disk is being attached or detached".to_owned(),
             ));
         }
         let guise = Guise {
@@ -134,7 +134,7 @@ impl KvmMachine {
     }
 
     pub(super) async fn begin_to_send(&mut self) -> Result<Box<dyn ConsoleStream>, HypervisorError> {
-        self.expect_guest("go to another host").await?;
+        self.expect_guest("be migrated").await?;
         self.clear_backup().await?;
         if self.has_own_disk() {
             self.begin_mirror().await?;
@@ -149,7 +149,7 @@ impl KvmMachine {
         self.ask("migrate", json!({ "uri": format!("unix:{OUT}") }))
             .await?;
         let accepted = timeout(SOCKET_LIMIT, socket.accept()).await;
-        let accepted = accepted.map_err(|_| timed_out("the begin of a migration", SOCKET_LIMIT))?;
+        let accepted = accepted.map_err(|_| timed_out("the start of a migration", SOCKET_LIMIT))?;
         let (stream, _) = accepted.map_err(HypervisorError::io("accept on", self.folder().join(OUT)))?;
         Ok(Box::new(stream))
     }
@@ -192,7 +192,7 @@ impl KvmMachine {
         };
         timeout(CANCEL_LIMIT, ended)
             .await
-            .map_err(|_| timed_out("the end of a migration", CANCEL_LIMIT))??;
+            .map_err(|_| timed_out("the completion of a migration", CANCEL_LIMIT))??;
         self.clear_job(MIRROR, MIRROR).await
     }
 }

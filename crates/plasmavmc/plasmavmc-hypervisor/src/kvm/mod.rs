@@ -124,7 +124,7 @@ impl KvmBackend {
         if self.microvm.is_some() {
             return Err(HypervisorError::Unsupported {
                 hypervisor: MICROVM,
-                what: "take over a running guest; use `kvm`".to_owned(),
+                what: "receive a live migration; use `kvm`".to_owned(),
             });
         }
         let guise = Guise::read(portrait)?;

@@ -95,10 +95,10 @@ pub async fn decide(
 ) -> Result<Accelerator, HypervisorError> {
     let device = File::options().read(true).write(true).open("/dev/kvm");
     match (preference, device) {
-        (Preference::Tcg, _) => Ok(tcg("the configuration asks for it")),
+        (Preference::Tcg, _) => Ok(tcg("set in the configuration")),
         (Preference::Kvm, Ok(_)) => Ok(Accelerator {
             kind: AcceleratorKind::Kvm,
-            reason: "the configuration asks for it; not tried".to_owned(),
+            reason: "set in the configuration; not probed".to_owned(),
         }),
         (Preference::Kvm, Err(error)) => Err(HypervisorError::io("open", "/dev/kvm")(error)),
         (Preference::Auto, Err(error)) => Ok(tcg(format!("/dev/kvm cannot be opened: {error}"))),
@@ -114,7 +114,7 @@ async fn remembered_or_tried(image: Option<&Path>, memory: &Path) -> Result<Acce
     let Some(image) = image.filter(|i| i.is_file()) else {
         // Not remembered: with an image the next start decides better.
         return Ok(tcg(
-            "/dev/kvm is there but no image is at hand to try it with (`probe_image`)",
+            "/dev/kvm exists, but no image is configured to probe it with (`probe_image`)",
         ));
     };
     let _lock = wait_for_lock(memory).await;
@@ -129,7 +129,7 @@ async fn remembered_or_tried(image: Option<&Path>, memory: &Path) -> Result<Acce
     };
     let bytes = serde_json::to_vec_pretty(&verdict).unwrap_or_default();
     if let Err(error) = write_durably(memory, VERDICT, &bytes) {
-        tracing::warn!(%error, "the verdict on KVM could not be stored; the next start tries again");
+        tracing::warn!(%error, "cannot store the result of the KVM probe; the next start repeats it");
     }
     Ok(accelerator)
 }
@@ -213,7 +213,7 @@ async fn try_kvm(image: &Path, memory: &Path) -> Result<Accelerator, HypervisorE
             let ms = started.elapsed().as_millis();
             break Accelerator {
                 kind: AcceleratorKind::Kvm,
-                reason: format!("a kernel came up under KVM in {ms} ms"),
+                reason: format!("a test kernel booted under KVM in {ms} ms"),
             };
         }
         if let Ok(Some(status)) = child.try_wait() {
@@ -223,13 +223,13 @@ async fn try_kvm(image: &Path, memory: &Path) -> Result<Accelerator, HypervisorE
                 .rfind(|l| !l.trim().is_empty())
                 .unwrap_or("no message");
             break tcg(format!(
-                "/dev/kvm opens, but QEMU ended under KVM: {last} ({status})"
+                "/dev/kvm opens, but QEMU exited under KVM: {last} ({status})"
             ));
         }
         if started.elapsed() > DEADLINE {
             let s = DEADLINE.as_secs();
             break tcg(format!(
-                "/dev/kvm opens, but an ordinary kernel did not come up under it within {s} s"
+                "/dev/kvm opens, but a test kernel did not boot within {s} s"
             ));
         }
         tokio::time::sleep(POLL).await;

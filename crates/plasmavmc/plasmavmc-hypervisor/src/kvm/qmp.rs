@@ -129,7 +129,7 @@ impl Qmp {
             match read {
                 Ok(0) => {
                     self.closed = true;
-                    return Err(monitor("the machine hung up"));
+                    return Err(monitor("the machine closed the connection"));
                 }
                 Ok(_) if self.partial.len() > MAX_LINE => {
                     self.closed = true;

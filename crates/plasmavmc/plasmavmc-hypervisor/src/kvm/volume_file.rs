@@ -38,7 +38,7 @@ pub async fn size(file: &Path) -> Result<Option<u64>, HypervisorError> {
     let size = info.get("virtual-size").and_then(Value::as_u64);
     size.map(Some).ok_or_else(|| HypervisorError::BadImage {
         path: file.to_owned(),
-        reason: "qemu-img does not tell its size".to_owned(),
+        reason: "qemu-img reports no size".to_owned(),
     })
 }
 

@@ -114,12 +114,12 @@ impl KvmMachine {
             plugged.is_none_or(Vec::is_empty).then(|| port.to_owned())
         });
         free.ok_or_else(|| {
-            HypervisorError::Monitor("no port of the guest is free for another disk".to_owned())
+            HypervisorError::Monitor("the guest has no free port for another disk".to_owned())
         })
     }
 
     pub(super) async fn plug_disk(&mut self, disk: &VolumeDisk) -> Result<(), HypervisorError> {
-        self.expect_guest("be given a disk").await?;
+        self.expect_guest("attach a disk").await?;
         let path = disk.path.to_str().ok_or_else(|| {
             HypervisorError::Invalid(format!("path `{}` is not UTF-8", disk.path.display()))
         })?;

@@ -165,11 +165,11 @@ pub(crate) async fn rescue(
             }
             if record.hypervisor != Hypervisor::KVM {
                 let message = format!(
-                    "VM `{vm}` runs on {}, which takes no second disk",
+                    "VM `{vm}` runs on {}, which does not support rescue mode",
                     record.hypervisor.as_str()
                 );
                 return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
-                    .hint("stop it, and open its disk on its node"));
+                    .hint("stop the VM and open its disk on its node"));
             }
             can_or_refuse(can, view, "rescue")?;
             Ok(Some(Wanted {
@@ -185,7 +185,7 @@ fn is_on(view: &VmView, vm: &str) -> Result<(), ApiError> {
     let off = matches!(view.phase(), Phase::Stopped | Phase::Gone);
     if view.record.value.desired == Desired::Stopped || (view.record.value.desired == Desired::Running && off)
     {
-        let message = format!("VM `{vm}` does not run");
+        let message = format!("VM `{vm}` is not running");
         return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
             .hint(format!("start it with `hearth vm start {vm} --wait`")));
     }
@@ -210,5 +210,5 @@ fn can_or_refuse(can: bool, view: &VmView, act: &str) -> Result<(), ApiError> {
     }
     let node = &view.record.value.placed.node;
     let message = format!("the agent of node {node} is too old to {act} a VM");
-    Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("upgrade that agent; its guests run on"))
+    Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("upgrade the agent; its guests keep running"))
 }

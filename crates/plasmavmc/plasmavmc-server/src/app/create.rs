@@ -119,7 +119,7 @@ impl Placing<'_> {
             let used = used.map_err(|over| {
                 app.metrics().placements_refused.inc();
                 ApiError::new(ErrorKind::ResourceExhausted, over.to_string()).hint(
-                    "ask for less, delete what is not needed, or have the quota raised; `hearth quota show` shows it",
+                    "request less, delete unused resources or ask for a higher quota; see `hearth quota show`",
                 )
             })?;
             security::all_present(scope, self.security_groups).await?;
@@ -213,8 +213,8 @@ impl Placing<'_> {
         nodes.decide(wanted, pick, rand::random()).map_err(|none| {
             self.app.metrics().placements_refused.inc();
             ApiError::new(ErrorKind::ResourceExhausted, none.to_string()).hint(
-                "ask for less, delete what is not needed, or add a node; `hearth node list` shows the room, and \
-                 `hearth vm create --explain` every node's reasons",
+                "request less, delete unused resources or add a node; `hearth node list` shows free \
+                 capacity and `hearth vm create --explain` the reasons for each node",
             )
         })
     }
@@ -240,8 +240,8 @@ impl Placing<'_> {
 pub(crate) fn validated(app: &App, request: &VmCreate, root: &Root) -> Result<VmRequest, ApiError> {
     let restart = request.restart.unwrap_or_default();
     if request.ha && restart == RestartPolicy::Never {
-        return Err(invalid("a VM that is never restarted cannot be highly available")
-            .hint("leave out one of the two"));
+        return Err(invalid("a VM with the restart policy `never` cannot be highly available")
+            .hint("omit one of the two options"));
     }
     let mut valid = validate(&raw_request(request, root.least_bytes), &app.config().limits())
         .map_err(|error| refused(&error))?;
@@ -265,8 +265,8 @@ pub(crate) fn wishes(
         match group {
             Some(group) if group.value.members.len() < MAX_MEMBERS => groups.push(group.value.seen()),
             Some(_) => {
-                let message = format!("group `{name}` has {MAX_MEMBERS} VMs already");
-                return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint("make another group"));
+                let message = format!("placement group `{name}` has reached its limit of {MAX_MEMBERS} VMs");
+                return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint("create another placement group"));
             }
             None => return Err(missing_group(name.as_str(), &scope.project.name)),
         }
@@ -292,14 +292,14 @@ fn choose_address(
     network.choose(taken, rand::random()).ok_or_else(|| {
         ApiError::new(
             ErrorKind::ResourceExhausted,
-            format!("every address of {network} is taken"),
+            format!("no free address is left in {network}"),
         )
-        .hint("delete VMs that are not needed, or configure a larger network")
+        .hint("delete unused VMs or configure a larger network")
     })
 }
 
 fn name_taken(name: &Name, project: &Name, holder: VmId) -> ApiError {
-    let message = format!("project `{project}` has a VM named `{name}` already ({holder})");
+    let message = format!("VM `{name}` already exists in project `{project}` ({holder})");
     ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another name, or delete that VM first")
 }
 
@@ -326,7 +326,7 @@ async fn created_by_an_older_server(
 
 pub(crate) async fn usable_image(scope: &Scope<'_>, name: &str) -> Result<Stored<ImageRecord>, ApiError> {
     let missing = || {
-        invalid(format!("there is no image `{name}`")).hint("`hearth image list` shows the images there are")
+        invalid(format!("image `{name}` not found")).hint("list images with `hearth image list`")
     };
     let image = super::image::resolve(scope, name).await?.ok_or_else(missing)?;
     if image.value.deleting {
@@ -418,8 +418,8 @@ async fn in_time<T>(ctx: &OpContext, work: impl Future<Output = Result<T, ApiErr
     tokio::time::timeout_at(ctx.deadline().into(), work)
         .await
         .unwrap_or_else(|_| {
-            let message = "the request took longer than it may; whether it took effect is not known";
+            let message = "the request timed out and may or may not have taken effect";
             Err(ApiError::new(ErrorKind::DeadlineExceeded, message)
-                .hint("look, then repeat it with the same idempotency key"))
+                .hint("retry it with the same idempotency key"))
         })
 }

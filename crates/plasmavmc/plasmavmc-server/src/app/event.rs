@@ -53,10 +53,10 @@ pub(crate) async fn follow(
     let after: Option<i64> = after
         .map(str::parse)
         .transpose()
-        .map_err(|_| invalid("the position is no number").hint("give the id of the last event, or none"))?;
+        .map_err(|_| invalid("the event id is not a number").hint("pass the id of the last event, or omit it"))?;
     let permit = app.followers().clone().try_acquire_owned().map_err(|_| {
-        let message = format!("{MAX_FOLLOWERS} others follow the events of this server's projects already");
-        ApiError::new(ErrorKind::ResourceExhausted, message).hint("ask another server, or try again later")
+        let message = format!("this server has reached its limit of {MAX_FOLLOWERS} event streams");
+        ApiError::new(ErrorKind::ResourceExhausted, message).hint("use another server or try again later")
     })?;
     let (now, last) = scope.store.revision(scope.project.id).await?;
     // A position that is still to come is one of another store.

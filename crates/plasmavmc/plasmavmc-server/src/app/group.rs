@@ -32,9 +32,9 @@ pub(crate) async fn create(
         return Ok(earlier);
     }
     if scope.store.groups(scope.project.id).await?.len() >= MAX_GROUPS {
-        let message = format!("project `{}` has {MAX_GROUPS} groups already", scope.project.name);
+        let message = format!("project `{}` has reached its limit of {MAX_GROUPS} placement groups", scope.project.name);
         return Err(
-            ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete those that are not needed")
+            ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete unused placement groups")
         );
     }
     let record = GroupRecord {
@@ -67,7 +67,7 @@ pub(crate) async fn create(
         };
     }
     let message = format!(
-        "project `{}` has a group named `{name}` with another rule",
+        "project `{}` already has a placement group `{name}` with a different rule",
         scope.project.name
     );
     Err(ApiError::new(ErrorKind::AlreadyExists, message)
@@ -106,10 +106,10 @@ pub(crate) async fn delete(
         }
         let found = find(&scope, group).await?;
         if !found.value.members.is_empty() {
-            let message = format!("group `{group}` has {} VMs", found.value.members.len());
+            let message = format!("placement group `{group}` still has {} VMs", found.value.members.len());
             return Err(
                 ApiError::new(ErrorKind::FailedPrecondition, message).hint(format!(
-                    "delete them first; `hearth group show {group}` names them"
+                    "delete them first; `hearth group show {group}` lists them"
                 )),
             );
         }
@@ -120,7 +120,7 @@ pub(crate) async fn delete(
     }
     Err(ApiError::new(
         ErrorKind::Unavailable,
-        format!("group `{group}` is being used by too many at once"),
+        format!("too many concurrent changes to placement group `{group}`"),
     )
     .hint("try again"))
 }
@@ -134,9 +134,9 @@ async fn find(scope: &Scope<'_>, group: &str) -> Result<Stored<GroupRecord>, Api
 pub(crate) fn missing(group: &str, project: &Name) -> ApiError {
     ApiError::new(
         ErrorKind::NotFound,
-        format!("there is no group `{group}` in project `{project}`"),
+        format!("placement group `{group}` not found in project `{project}`"),
     )
-    .hint("`hearth group list` shows the project's groups, `hearth group create` makes one")
+    .hint("list placement groups with `hearth group list`, or create one with `hearth group create`")
 }
 
 /// With the members' names.

@@ -15,12 +15,12 @@ use crate::store::records::ImageRecord;
 use crate::store::{MAX_CONTENTION, Store, Stored, unchanged};
 
 fn no_image(name: &str) -> ApiError {
-    ApiError::new(ErrorKind::NotFound, format!("there is no image `{name}`"))
-        .hint("`hearth image list` shows the images there are")
+    ApiError::new(ErrorKind::NotFound, format!("image `{name}` not found"))
+        .hint("list images with `hearth image list`")
 }
 
 fn contended(name: &str) -> ApiError {
-    let message = format!("image `{name}` is being changed by too many at once");
+    let message = format!("too many concurrent changes to image `{name}`");
     ApiError::new(ErrorKind::Unavailable, message).hint("try again")
 }
 
@@ -168,7 +168,7 @@ pub(crate) async fn set_public(
             // It moved between the two reads.
             (Some(image), Some(other)) if image.value.id == other.value.id => {}
             (Some(_), Some(_)) => {
-                let message = format!("there is both a public image `{name}` and one in project `{project}`");
+                let message = format!("image `{name}` exists both as a public image and in project `{project}`");
                 return Err(ApiError::new(ErrorKind::AlreadyExists, message)
                     .hint("delete one of them, or import the file under another name"));
             }
@@ -206,7 +206,7 @@ pub(crate) async fn drop_bytes(files: &ImageFiles, store: &Store, sha256: &str) 
     files
         .remove(sha256)
         .await
-        .map_err(|error| ApiError::internal("removing the image's bytes", error))
+        .map_err(|error| ApiError::internal("deleting the image file", error))
 }
 
 pub(crate) async fn delete(app: &App, ctx: &OpContext, name: &str, key: &RequestKey) -> Result<(), ApiError> {
@@ -274,8 +274,8 @@ async fn in_use(store: &Store, image: &ImageRecord, name: &str) -> Result<Option
     if let Some(volume) = store.volume_of_image(image.id).await? {
         let user = describe("volume", &volume.name, &volume.project, volume.project_id);
         return Ok(refusal(
-            format!("{user} is just being made from image `{name}`"),
-            "try again when it is made",
+            format!("{user} is being created from image `{name}`"),
+            "try again when it has been created",
         ));
     }
     Ok(None)

@@ -54,7 +54,7 @@ fn refused(error: ImageError) -> ApiError {
             ) {
                 let message = "the disk for images is full";
                 return ApiError::new(ErrorKind::ResourceExhausted, message)
-                    .hint("delete images that are not needed, or give the data folder more room")
+                    .hint("delete unused images or add space to the server's data directory")
                     .source(error);
             }
             return ApiError::internal("storing the image", error);
@@ -130,8 +130,8 @@ impl Upload {
             .map_err(|error| invalid(error.to_string()))?;
         let sha256 = self.query.sha256.to_ascii_lowercase();
         if !is_sha256(&sha256) {
-            return Err(invalid(format!("`{sha256}` is no SHA-256"))
-                .hint("give 64 hexadecimal digits, as `sha256sum FILE` prints them"));
+            return Err(invalid(format!("`{sha256}` is not a SHA-256 digest"))
+                .hint("pass 64 hexadecimal digits, as printed by `sha256sum FILE`"));
         }
         let what = (&name, self.query.format, &sha256);
         let once = Once::new(store, project, &self.key, "import_image", &what)?;
@@ -168,7 +168,7 @@ impl Upload {
                 .await?;
             return Ok(answer);
         }
-        let message = format!("there is another image named `{name}` already");
+        let message = format!("a different image named `{name}` already exists");
         Err(ApiError::new(ErrorKind::AlreadyExists, message)
             .hint("choose another name, or delete that image first"))
     }
@@ -229,9 +229,9 @@ async fn check_project_limit(app: &App, store: &Store, new: &ImageRecord) -> Res
         return Ok(());
     }
     let message = format!(
-        "the project's images take {used} bytes, and {} more would exceed the limit of {max}",
+        "the project's images use {used} bytes, and {} more would exceed the limit of {max}",
         new.size_bytes
     );
     Err(ApiError::new(ErrorKind::ResourceExhausted, message)
-        .hint("delete images that are not needed, or have max_project_image_bytes raised"))
+        .hint("delete unused images or ask an administrator to raise max_project_image_bytes"))
 }

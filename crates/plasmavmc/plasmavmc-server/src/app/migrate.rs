@@ -66,7 +66,7 @@ pub(crate) async fn migrate(
 
 fn node_name(name: &str) -> Result<Name, ApiError> {
     name.parse().map_err(|_| {
-        invalid(format!("`{name}` is no name of a node")).hint("`hearth node list` shows the nodes")
+        invalid(format!("`{name}` is not a valid node name")).hint("list nodes with `hearth node list`")
     })
 }
 
@@ -80,8 +80,8 @@ fn is_underway(view: &VmView, vm: &str, wish: Option<&Name>) -> Result<bool, Api
         None => Ok(false),
         Some(moving) if wish.is_none_or(|wish| *wish == moving.to) => Ok(true),
         Some(moving) => Err(refused(
-            format!("VM `{vm}` is on its way to node {} already", moving.to),
-            "wait until it is there; `hearth op list` shows how far it is",
+            format!("VM `{vm}` is already migrating to node {}", moving.to),
+            "wait for that migration; `hearth op list` shows its progress",
         )),
     }
 }
@@ -91,17 +91,17 @@ async fn can_go(scope: &Scope<'_>, view: &VmView, vm: &str) -> Result<NodeSnapsh
     let record = &view.record.value;
     if record.desired != Desired::Running {
         return Err(refused(
-            format!("VM `{vm}` is not to run"),
-            "only a running VM goes to another node; start it first",
+            format!("VM `{vm}` is stopped or stopping"),
+            "only running VMs can be live-migrated; start it first",
         ));
     }
     let source = scope.store.node(&record.placed.node).await?;
     if let Some((why, hint)) = source.as_ref().and_then(|source| hindrance(record, source)) {
-        let message = format!("VM `{vm}` cannot leave its node while it runs: {why}");
+        let message = format!("VM `{vm}` cannot be live-migrated: {why}");
         return Err(refused(message, hint));
     }
     runs(view, vm)?;
-    source.ok_or_else(|| refused(format!("node {} is not known", record.placed.node), "try again"))
+    source.ok_or_else(|| refused(format!("node {} is unknown", record.placed.node), "try again"))
 }
 
 /// What binds a VM to its node, and what would help.
@@ -111,35 +111,35 @@ fn hindrance(vm: &VmRecord, source: &NodeSnapshot) -> Option<(String, &'static s
         .iter()
         .find(|volume| volume.class == StorageClass::Local);
     if let Some(volume) = local {
-        let why = format!("its volume `{}` is on that node alone", volume.name);
-        return Some((why, "detach the volume, or use volumes of the class `shared`"));
+        let why = format!("its volume `{}` is local to its node", volume.name);
+        return Some((why, "detach the volume, or use volumes of class `shared`"));
     }
     if vm.boot_volume().is_none() && !source.info.value.features.contains(DISK_MIRROR) {
         return Some((
-            "its disk is on that node alone".to_owned(),
-            "upgrade its agent, which moves only VMs made with `--volume-class shared`",
+            "its root disk is local to its node".to_owned(),
+            "upgrade the node's agent, which can only migrate VMs created with `--volume-class shared`",
         ));
     }
     if vm.rescue.is_some() {
         return Some((
-            "it is being rescued".to_owned(),
-            "end that with `hearth vm unrescue`",
+            "it is in rescue mode".to_owned(),
+            "leave rescue mode with `hearth vm unrescue`",
         ));
     }
     if vm.hypervisor != Hypervisor::KVM {
-        let why = format!("{} does not send guests to other nodes", vm.hypervisor.as_str());
+        let why = format!("{} does not support live migration", vm.hypervisor.as_str());
         return Some((why, "use the hypervisor `kvm`"));
     }
     if vm.placed.network_mode != NetworkMode::Routed {
         return Some((
-            "its address is a port of that machine (user network)".to_owned(),
+            "it uses user-mode networking, so its address is tied to its node".to_owned(),
             "run the agents with `network = \"routed\"`",
         ));
     }
     if !source.info.value.features.contains(MIGRATION) {
         return Some((
-            format!("the agent of node {} is too old for it", source.name),
-            "upgrade that agent; its guests run on",
+            format!("the agent of node {} is too old for live migration", source.name),
+            "upgrade the agent; its guests keep running",
         ));
     }
     None
@@ -210,7 +210,7 @@ impl Mover<'_> {
         };
         let begun = store.begin_migration(departure).await?;
         if begun {
-            tracing::info!(vm = %record.id, from = %record.placed.node, to = %to.name, epoch, "the VM is to move");
+            tracing::info!(vm = %record.id, from = %record.placed.node, to = %to.name, epoch, "migration started");
         }
         Ok(begun.then_some(after))
     }
@@ -226,8 +226,8 @@ impl Mover<'_> {
         let from = &record.placed.node;
         if wish == Some(from) {
             return Err(refused(
-                format!("the VM is on node {from} already"),
-                "name another node",
+                format!("the VM is already on node {from}"),
+                "choose another node",
             ));
         }
         let groups = basis.groups.iter().filter_map(|(_, group)| {
@@ -251,11 +251,11 @@ impl Mover<'_> {
         found.map_err(|none| {
             let message = match wish {
                 _ if !none.rejected.is_empty() => none.to_string(),
-                Some(wish) => format!("there is no node `{wish}`"),
+                Some(wish) => format!("node `{wish}` not found"),
                 None => "there is no other node".to_owned(),
             };
             ApiError::new(ErrorKind::ResourceExhausted, message)
-                .hint("`hearth node list` shows the nodes and their room")
+                .hint("`hearth node list` shows the nodes and their free capacity")
         })
     }
 
@@ -270,13 +270,13 @@ impl Mover<'_> {
             return Ok(Some(format!("{why}; {hint}")));
         }
         if record.desired != Desired::Running || matches!(view.phase(), Phase::Stopped | Phase::Gone) {
-            return Ok(Some("it is off; only running VMs are moved".to_owned()));
+            return Ok(Some("it is stopped; only running VMs are migrated".to_owned()));
         }
         if view.phase() == Phase::Failed {
-            return Ok(Some("it does not start; only running VMs are moved".to_owned()));
+            return Ok(Some("it fails to start; only running VMs are migrated".to_owned()));
         }
         if !view.node_alive {
-            return Ok(Some("its node does not answer".to_owned()));
+            return Ok(Some("its node is unreachable".to_owned()));
         }
         let basis = self.store.basis(record.project_id, &record.groups).await?;
         let found = self.elsewhere(record, source, &basis, None);

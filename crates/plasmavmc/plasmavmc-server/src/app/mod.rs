@@ -105,9 +105,9 @@ impl App {
         let name: Name = project.parse().map_err(|_| {
             ApiError::new(
                 ErrorKind::NotFound,
-                format!("there is no project `{project}` that you may see"),
+                format!("project `{project}` not found, or you do not have access to it"),
             )
-            .hint("`hearth project list` shows your projects")
+            .hint("list your projects with `hearth project list`")
         })?;
         let (project, _) = self.0.authorizer.check_project(ctx.actor(), action, &name)?;
         Ok(Scope {

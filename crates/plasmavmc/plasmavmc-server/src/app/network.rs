@@ -22,20 +22,20 @@ const RESERVED: [&str; 4] = ["127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/8", "24
 fn missing(network: &str, project: &Name) -> ApiError {
     ApiError::new(
         ErrorKind::NotFound,
-        format!("there is no network `{network}` in project `{project}`"),
+        format!("network `{network}` not found in project `{project}`"),
     )
-    .hint("`hearth network list` shows the project's networks, `hearth network create` makes one")
+    .hint("list networks with `hearth network list`, or create one with `hearth network create`")
 }
 
 fn busy(project: &Name) -> ApiError {
-    let message = format!("the networks of project `{project}` are being changed by too many at once");
+    let message = format!("too many concurrent changes to the networks of project `{project}`");
     ApiError::new(ErrorKind::Unavailable, message).hint("try again")
 }
 
 fn subnet(app: &App, text: &str) -> Result<Network, ApiError> {
     let wrong = || {
-        invalid(format!("`{text}` cannot be the addresses of a network"))
-            .hint("give an IPv4 network from /16 to /29, such as 10.0.0.0/24")
+        invalid(format!("`{text}` is not a valid subnet"))
+            .hint("use an IPv4 subnet from /16 to /29, such as 10.0.0.0/24")
     };
     let subnet: Network = text.parse().map_err(|_| wrong())?;
     if !(16..=29).contains(&subnet.prefix_length()) {
@@ -48,8 +48,8 @@ fn subnet(app: &App, text: &str) -> Result<Network, ApiError> {
         .collect();
     match taken.iter().find(|taken| taken.overlaps(subnet)) {
         Some(taken) => Err(
-            invalid(format!("{subnet} overlaps {taken}, which is used otherwise"))
-                .hint("choose other addresses; other projects' networks may have the same"),
+            invalid(format!("{subnet} overlaps the reserved range {taken}"))
+                .hint("choose another subnet; it may overlap the networks of other projects"),
         ),
         None => Ok(subnet),
     }
@@ -91,29 +91,29 @@ pub(crate) async fn create(
                 }
                 continue;
             }
-            let message = format!("network `{name}` is there already, with {}", known.subnet);
+            let message = format!("network `{name}` already exists with subnet {}", known.subnet);
             return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another name"));
         }
         if let Some((other, known)) = known.iter().find(|(_, known)| known.subnet.overlaps(subnet)) {
-            let message = format!("{subnet} overlaps network `{other}` with {}", known.subnet);
-            return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose other addresses"));
+            let message = format!("{subnet} overlaps network `{other}` ({})", known.subnet);
+            return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another subnet"));
         }
         if known.len() >= MAX_NETWORKS {
             let message = format!(
-                "project `{}` has {MAX_NETWORKS} networks already",
+                "project `{}` has reached its limit of {MAX_NETWORKS} networks",
                 scope.project.name
             );
             return Err(
-                ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete those that are not needed")
+                ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete unused networks")
             );
         }
         scope.store.check_all_reported().await?;
         let number = scope.store.free_network_number().await?.ok_or_else(|| {
             ApiError::new(
                 ErrorKind::ResourceExhausted,
-                "the cluster has 65535 networks already",
+                "the cluster has reached its limit of 65535 networks",
             )
-            .hint("delete those that are not needed")
+            .hint("delete unused networks")
         })?;
         let record = NetworkRecord {
             number,
@@ -191,10 +191,10 @@ pub(crate) async fn delete(
             .filter(|vm| vm.network.as_ref().is_some_and(|own| own.number == record.number))
             .count();
         if inside > 0 {
-            let message = format!("network `{network}` has {inside} VMs");
+            let message = format!("network `{network}` still has {inside} VMs");
             return Err(
                 ApiError::new(ErrorKind::FailedPrecondition, message).hint(format!(
-                    "delete them first; `hearth network show {network}` names them"
+                    "delete them first; `hearth network show {network}` lists them"
                 )),
             );
         }

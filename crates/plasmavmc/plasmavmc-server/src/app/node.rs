@@ -71,7 +71,7 @@ pub(crate) async fn update(
         };
         if done {
             let now = &found.info.value;
-            tracing::info!(%node, now.schedulable, now.draining, "node changed");
+            tracing::info!(%node, now.schedulable, now.draining, "node updated");
             return Ok(answer);
         }
     }
@@ -91,7 +91,7 @@ pub(crate) async fn delete(app: &App, ctx: &OpContext, node: &str, key: &Request
         let claims = &found.alloc.value.alloc;
         if claims.vms().next().is_some() || claims.volumes().next().is_some() {
             return Err(
-                refused("has VMs or volumes").hint("a machine that joins under its name takes them over")
+                refused("still has VMs or volumes").hint("delete them, or join a node under the same name to take them over")
             );
         }
         if found.alive {
@@ -106,7 +106,7 @@ pub(crate) async fn delete(app: &App, ctx: &OpContext, node: &str, key: &Request
 }
 
 fn contended(node: &str) -> ApiError {
-    let message = format!("node `{node}` is being changed by too many at once");
+    let message = format!("too many concurrent changes to node `{node}`");
     ApiError::new(ErrorKind::Unavailable, message).hint("try again")
 }
 
@@ -141,8 +141,8 @@ pub(crate) async fn vms(app: &App, ctx: &OpContext, node: &str) -> Result<NodeVm
 
 async fn find(store: &Store, node: &str) -> Result<NodeSnapshot, ApiError> {
     let missing = || {
-        ApiError::new(ErrorKind::NotFound, format!("there is no node `{node}`"))
-            .hint("`hearth node list` shows the nodes")
+        ApiError::new(ErrorKind::NotFound, format!("node `{node}` not found"))
+            .hint("list nodes with `hearth node list`")
     };
     let name: Name = node.parse().map_err(|_| missing())?;
     store.node(&name).await?.ok_or_else(missing)

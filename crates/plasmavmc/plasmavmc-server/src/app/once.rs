@@ -34,8 +34,8 @@ impl RequestKey {
                 .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'));
         match std::str::from_utf8(bytes) {
             Ok(key) if fits => Ok(Self(Some(key.to_owned()))),
-            _ => Err(invalid("the Idempotency-Key header is not usable")
-                .hint("use 1 to 128 of a-z, A-Z, 0-9, - and _")),
+            _ => Err(invalid("invalid Idempotency-Key header")
+                .hint("use 1 to 128 characters from a-z, A-Z, 0-9, - and _")),
         }
     }
 
@@ -95,7 +95,7 @@ impl<'a> Once<'a> {
         let answer = serde_json::from_value(found.value.answer);
         answer
             .map(Some)
-            .map_err(|error| ApiError::internal("reading the answer to an earlier request", error))
+            .map_err(|error| ApiError::internal("reading the stored response of an earlier request", error))
     }
 
     /// What goes into the transaction that carries it out.
@@ -104,7 +104,7 @@ impl<'a> Once<'a> {
             return Ok(Along::default());
         };
         let answer = serde_json::to_value(answer)
-            .map_err(|error| ApiError::internal("keeping the answer to a request", error))?;
+            .map_err(|error| ApiError::internal("storing the response of a request", error))?;
         let record = RequestRecord {
             version: VERSION,
             call: keyed.call.to_owned(),
@@ -140,7 +140,7 @@ impl<'a> Once<'a> {
 
 /// The answer to a key that is spent.
 pub(crate) fn other_request(call: &str) -> ApiError {
-    let message = format!("this idempotency key was used for another request ({call})");
+    let message = format!("this idempotency key was already used for a different request ({call})");
     ApiError::new(ErrorKind::Conflict, message).hint("use a new key for a new request")
 }
 

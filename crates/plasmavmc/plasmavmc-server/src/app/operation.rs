@@ -95,7 +95,7 @@ pub(crate) fn begin_on_volume(
 /// Why an operation ends that another one follows.
 pub(crate) fn superseded(by: &OperationRecord) -> String {
     format!(
-        "`{}` was asked for meanwhile by {} (operation {})",
+        "superseded by `{}` from {} (operation {})",
         by.kind.as_str(),
         by.who,
         by.id
@@ -111,10 +111,10 @@ pub(crate) async fn get(
     let scope = app.in_project(ctx, "vmc.vm.get", project)?;
     let missing = || {
         let message = format!(
-            "there is no operation `{operation}` in project `{}`",
+            "operation `{operation}` not found in project `{}`",
             scope.project.name
         );
-        ApiError::new(ErrorKind::NotFound, message).hint("`hearth op list` shows those that are remembered")
+        ApiError::new(ErrorKind::NotFound, message).hint("list recent operations with `hearth op list`")
     };
     let id: Uuid = operation.parse().map_err(|_| missing())?;
     let found = scope.store.operation(scope.project.id, id).await?;

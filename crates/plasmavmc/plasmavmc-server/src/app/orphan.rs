@@ -119,9 +119,9 @@ async fn find(store: &Store, id: &str) -> Result<Found, ApiError> {
     let missing = || {
         ApiError::new(
             ErrorKind::NotFound,
-            format!("there is no orphan with the id `{id}`"),
+            format!("orphan `{id}` not found"),
         )
-        .hint("`hearth orphan list` shows them")
+        .hint("list orphans with `hearth orphan list`")
     };
     let found = store.orphan(id.parse().map_err(|_| missing())?).await?;
     if let Some(Found::Volume(volume)) = &found {
@@ -133,7 +133,7 @@ async fn find(store: &Store, id: &str) -> Result<Found, ApiError> {
                 vm.name, vm.id
             );
             return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
-                .hint("adopt that VM, which brings its volumes along, or delete it first"));
+                .hint("adopt that VM, which also adopts its volumes, or delete it first"));
         }
     }
     found.ok_or_else(missing)
@@ -150,7 +150,7 @@ fn target(app: &App, orphan: &Found, request: &OrphanAdopt) -> Result<String, Ap
                 vm.value.vm.project
             ),
         },
-        (None, Found::Volume(_)) => "it is not known which project the volume belonged to".to_owned(),
+        (None, Found::Volume(_)) => "the volume's former project is unknown".to_owned(),
     };
-    Err(invalid(why).hint("name a project with `--project`; `hearth iam project create` makes one"))
+    Err(invalid(why).hint("choose a project with `--project`, or create one with `hearth iam project create`"))
 }

@@ -27,8 +27,8 @@ pub(crate) async fn set(
 ) -> Result<Shown, ApiError> {
     let store = app.in_cluster(ctx, "vmc.quota.set")?;
     let missing = || {
-        ApiError::new(ErrorKind::NotFound, format!("there is no project `{project}`"))
-            .hint("`hearth iam project list` shows the projects")
+        ApiError::new(ErrorKind::NotFound, format!("project `{project}` not found"))
+            .hint("list projects with `hearth iam project list`")
     };
     let name: Name = project.parse().map_err(|_| missing())?;
     let project = app.authorizer().project(&name).ok_or_else(missing)?;
@@ -54,7 +54,7 @@ pub(crate) async fn set(
         }
     }
     let message = format!(
-        "the quota of project `{}` is being changed by too many at once",
+        "too many concurrent changes to the quota of project `{}`",
         project.name
     );
     Err(ApiError::new(ErrorKind::Unavailable, message).hint("try again"))

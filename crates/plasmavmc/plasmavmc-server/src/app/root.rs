@@ -49,8 +49,8 @@ impl Root {
             None => Kind::Overlay,
             Some("shared") => Kind::Own,
             Some(other) => {
-                return Err(invalid(format!("a disk of the class `{other}` is not possible"))
-                    .hint("use `shared`, or leave it out: then the disk is on the VM's node"));
+                return Err(invalid(format!("invalid root disk class `{other}`"))
+                    .hint("use `shared`, or omit the class for a disk on the VM's node"));
             }
         };
         let image = usable_image(scope, &request.image).await?;
@@ -68,14 +68,14 @@ impl Root {
     async fn of_volume(scope: &Scope<'_>, request: &VmCreate, name: &str) -> Result<Self, ApiError> {
         if !request.image.is_empty() || request.volume_class.is_some() || request.disk_bytes != 0 {
             return Err(
-                invalid("a VM that boots from a volume has no image, class or disk size of its own")
-                    .hint("leave them out, or leave the volume out"),
+                invalid("a boot volume cannot be combined with an image, a volume class or a disk size")
+                    .hint("omit either those or the boot volume"),
             );
         }
         let volume = find(scope, name).await?;
         let image = volume.value.image.clone().ok_or_else(|| {
             invalid(format!(
-                "volume `{name}` was not made from an image, so nothing boots from it"
+                "volume `{name}` is not bootable because it was not created from an image"
             ))
             .hint("create one with `hearth volume create NAME --image IMAGE`")
         })?;
@@ -183,7 +183,7 @@ impl Root {
         let vm = &valid.name;
         if self.class().is_some() && valid.hypervisor != Hypervisor::KVM {
             let text = format!("a VM on {} cannot boot from a volume", valid.hypervisor.as_str());
-            return Err(invalid(text).hint("use the hypervisor `kvm`, or leave the volume out"));
+            return Err(invalid(text).hint("use the hypervisor `kvm`, or omit the boot volume"));
         }
         if matches!(self.kind, Kind::Own) {
             check_volume_size(whole_mib(valid.resources.disk_bytes)).map_err(|why| refused(&why))?;
@@ -193,13 +193,13 @@ impl Root {
         {
             if holder.value.volume.deleting {
                 let message =
-                    format!("the volume `{vm}`, whose name the VM's disk is to have, is just being deleted");
+                    format!("the VM's root volume would be named `{vm}`, but a volume of that name is still being deleted");
                 return Err(
                     ApiError::new(ErrorKind::FailedPrecondition, message).hint("try again in a few seconds")
                 );
             }
             let message = format!(
-                "project `{}` has a volume named `{vm}` already ({}), which is the name of the VM's disk",
+                "project `{}` already has a volume `{vm}` ({}), and the VM's root volume needs that name",
                 scope.project.name, holder.value.id
             );
             return Err(ApiError::new(ErrorKind::AlreadyExists, message)

@@ -28,8 +28,8 @@ const MAX_GROUPS: usize = 1000;
 /// The groups that a VM asks for.
 pub(crate) fn names(asked: &[String]) -> Result<BTreeSet<Name>, ApiError> {
     if asked.len() > MAX_SECURITY_GROUPS {
-        let message = format!("{} security groups are too many for a VM", asked.len());
-        return Err(invalid(message).hint(format!("give at most {MAX_SECURITY_GROUPS}")));
+        let message = format!("too many security groups for one VM: {}", asked.len());
+        return Err(invalid(message).hint(format!("use at most {MAX_SECURITY_GROUPS}")));
     }
     let names = asked
         .iter()
@@ -65,14 +65,14 @@ pub(crate) fn placement(mut wanted: Placement, groups: &BTreeSet<Name>) -> Place
 }
 
 fn missing(group: &str, project: &Name) -> ApiError {
-    let message = format!("there is no security group `{group}` in project `{project}`");
+    let message = format!("security group `{group}` not found in project `{project}`");
     ApiError::new(ErrorKind::NotFound, message).hint(
-        "`hearth security-group list` shows the project's security groups, `hearth security-group create` makes one",
+        "list security groups with `hearth security-group list`, or create one with `hearth security-group create`",
     )
 }
 
 fn busy(group: &str) -> ApiError {
-    let message = format!("security group `{group}` is being changed by too many at once");
+    let message = format!("too many concurrent changes to security group `{group}`");
     ApiError::new(ErrorKind::Unavailable, message).hint("try again")
 }
 
@@ -127,9 +127,9 @@ fn not_too_many(rules: &BTreeSet<SecurityRule>) -> Result<(), ApiError> {
     if rules.len() <= MAX_RULES {
         return Ok(());
     }
-    let message = format!("{} rules are too many for a security group", rules.len());
+    let message = format!("too many rules for one security group: {}", rules.len());
     Err(invalid(message).hint(format!(
-        "give at most {MAX_RULES}, or put the VMs into two groups"
+        "use at most {MAX_RULES}, or split them over two groups"
     )))
 }
 
@@ -146,7 +146,7 @@ pub(crate) async fn create(
         .parse()
         .map_err(|error: hearth_types::NameError| invalid(error.to_string()))?;
     if is_reserved(&name) {
-        return Err(invalid(format!("`{name}` means something else in rules")).hint("choose another name"));
+        return Err(invalid(format!("`{name}` is a reserved word in security group rules")).hint("choose another name"));
     }
     let once = Once::new(
         scope.store,
@@ -166,11 +166,11 @@ pub(crate) async fn create(
     not_too_many(&rules)?;
     if scope.store.security_groups(scope.project.id).await?.len() >= MAX_GROUPS {
         let message = format!(
-            "project `{}` has {MAX_GROUPS} security groups already",
+            "project `{}` has reached its limit of {MAX_GROUPS} security groups",
             scope.project.name
         );
         return Err(
-            ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete those that are not needed")
+            ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete unused security groups")
         );
     }
     let group = Stored {
@@ -206,11 +206,11 @@ pub(crate) async fn create(
         };
     }
     let message = format!(
-        "project `{}` has a security group named `{name}` with other rules",
+        "project `{}` already has a security group `{name}` with different rules",
         scope.project.name
     );
     Err(ApiError::new(ErrorKind::AlreadyExists, message).hint(format!(
-        "choose another name, or change that one with `hearth security-group allow {name}`"
+        "choose another name, or add rules with `hearth security-group allow {name}`"
     )))
 }
 
@@ -319,16 +319,16 @@ pub(crate) async fn delete(
         if group == DEFAULT_GROUP {
             return precondition(
                 "the default security group cannot be deleted".to_owned(),
-                "take rules from it with `hearth security-group revoke default`".to_owned(),
+                "remove its rules with `hearth security-group revoke default`".to_owned(),
             );
         }
         let (quota_revision, vms) = scope.store.vms_of(scope.project.id).await?;
         let inside = vms.iter().filter(|vm| is_in(vm, &found.value.name)).count();
         if inside > 0 {
             return precondition(
-                format!("security group `{group}` has {inside} VMs"),
+                format!("security group `{group}` still has {inside} VMs"),
                 format!(
-                    "`hearth security-group show {group}` names them; `hearth vm secure` puts them into others"
+                    "list them with `hearth security-group show {group}` and move them to other groups with `hearth vm secure`"
                 ),
             );
         }
@@ -339,9 +339,9 @@ pub(crate) async fn delete(
             .find(|other| other.name != found.value.name && other.rules.iter().any(|rule| rule.peer == peer));
         if let Some(naming) = naming {
             return precondition(
-                format!("a rule of security group `{}` names `{group}`", naming.name),
+                format!("a rule of security group `{}` refers to `{group}`", naming.name),
                 format!(
-                    "take it away first: `hearth security-group revoke {}`",
+                    "remove that rule first with `hearth security-group revoke {}`",
                     naming.name
                 ),
             );
@@ -390,9 +390,9 @@ pub(crate) async fn set_groups(
         let node = scope.store.node(&record.placed.node).await?;
         let keeps = node.is_some_and(|node| node.info.value.features.contains(SECURITY_GROUPS));
         if !groups.is_empty() && !keeps {
-            let message = format!("node {} of VM `{vm}` has no security groups", record.placed.node);
+            let message = format!("node {} of VM `{vm}` does not support security groups", record.placed.node);
             return Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint(
-                "they need a routed network and an agent that is not older than this server; `hearth node list` shows both",
+                "they need a routed network and an agent at least as new as this server; `hearth node list` shows both",
             ));
         }
         let mut after = before.clone();
@@ -408,6 +408,6 @@ pub(crate) async fn set_groups(
             return Ok(answer);
         }
     }
-    let message = format!("VM `{vm}` is being changed by too many at once");
+    let message = format!("too many concurrent changes to VM `{vm}`");
     Err(ApiError::new(ErrorKind::Unavailable, message).hint("try again"))
 }

@@ -24,9 +24,9 @@ pub(crate) fn invalid(message: impl Into<String>) -> ApiError {
 fn no_vm(name: &str, project: &Name) -> ApiError {
     ApiError::new(
         ErrorKind::NotFound,
-        format!("there is no VM `{name}` in project `{project}`"),
+        format!("VM `{name}` not found in project `{project}`"),
     )
-    .hint("`hearth vm list` shows the project's VMs")
+    .hint("list VMs with `hearth vm list`")
 }
 
 /// Milliseconds since 1970 by this server's clock.
@@ -115,8 +115,8 @@ pub(crate) async fn stop(
     let once = Once::new(scope.store, Some(scope.project.id), key, "stop_vm", &(vm, how))?;
     let stop_timeout_s = how.timeout_s.unwrap_or(DEFAULT_STOP_TIMEOUT_S);
     if !(1..=MAX_STOP_TIMEOUT_S).contains(&stop_timeout_s) {
-        return Err(invalid(format!("a stop cannot wait {stop_timeout_s} seconds"))
-            .hint("give 1 to 3600 seconds, or force to cut the power at once"));
+        return Err(invalid(format!("invalid stop timeout of {stop_timeout_s} seconds"))
+            .hint("use 1 to 3600 seconds, or force the stop to power off immediately"));
     }
     let request = Request {
         app,
@@ -193,7 +193,7 @@ impl Request<'_> {
                 && before.record.value.migration.is_some()
             {
                 // Only what runs can go on running elsewhere.
-                let why = format!("`{}` was asked for meanwhile", self.kind.as_str());
+                let why = format!("superseded by `{}`", self.kind.as_str());
                 let store = self.scope.store;
                 store
                     .give_up_migration(&before.record, &why, None, now_ms())
@@ -210,7 +210,7 @@ impl Request<'_> {
         }
         Err(ApiError::new(
             ErrorKind::Unavailable,
-            format!("VM `{}` is being changed by too many at once", self.vm),
+            format!("too many concurrent changes to VM `{}`", self.vm),
         )
         .hint("try again"))
     }
@@ -222,7 +222,7 @@ impl Request<'_> {
                 ErrorKind::FailedPrecondition,
                 format!("VM `{}` is being deleted", self.vm),
             )
-            .hint("create a new one when it is gone"));
+            .hint("create a new one after the deletion has finished"));
         }
         let (store, now) = (self.scope.store, now_ms());
         let mut after = before.clone();
@@ -284,13 +284,13 @@ pub(super) fn runs(view: &VmView, vm: &str) -> Result<(), ApiError> {
     if !view.node_alive {
         return Err(ApiError::new(
             ErrorKind::Unavailable,
-            format!("node {node} of VM `{vm}` does not answer"),
+            format!("node {node} of VM `{vm}` is unreachable"),
         )
-        .hint("`hearth node list` shows the nodes; try again when it is back"));
+        .hint("check `hearth node list` and try again when the node is ready"));
     }
     if view.phase() != Phase::Running {
         return Err(
-            ApiError::new(ErrorKind::FailedPrecondition, format!("VM `{vm}` does not run"))
+            ApiError::new(ErrorKind::FailedPrecondition, format!("VM `{vm}` is not running"))
                 .hint(format!("start it with `hearth vm start {vm} --wait`")),
         );
     }

@@ -46,9 +46,9 @@ pub(super) fn refused(why: &VolumeRefused) -> ApiError {
 fn missing(name: &str, project: &Name) -> ApiError {
     ApiError::new(
         ErrorKind::NotFound,
-        format!("there is no volume `{name}` in project `{project}`"),
+        format!("volume `{name}` not found in project `{project}`"),
     )
-    .hint("`hearth volume list` shows the project's volumes")
+    .hint("list volumes with `hearth volume list`")
 }
 
 pub(super) async fn find(scope: &Scope<'_>, volume: &str) -> Result<Stored<VolumeRecord>, ApiError> {
@@ -155,7 +155,7 @@ impl Request<'_> {
                 return Ok(answer);
             }
         }
-        let message = format!("volume `{}` is being changed by too many at once", self.volume);
+        let message = format!("too many concurrent changes to volume `{}`", self.volume);
         Err(ApiError::new(ErrorKind::Unavailable, message).hint("try again"))
     }
 
@@ -280,9 +280,9 @@ impl Request<'_> {
             return Ok((Wanted::default(), VolumeGoal::Gone));
         }
         if let Some(copy) = scope.store.copy_of_volume(record).await? {
-            let text = format!("volume `{}` is just being made as a copy of it", copy.name);
+            let text = format!("volume `{}` is still being copied from it", copy.name);
             return Err(
-                ApiError::new(ErrorKind::FailedPrecondition, text).hint("try again when that is available")
+                ApiError::new(ErrorKind::FailedPrecondition, text).hint("try again when the copy is available")
             );
         }
         let keeper = keeper(scope, record).await?;
@@ -353,7 +353,7 @@ pub(super) async fn admitted(scope: &Scope<'_>, more: u32, bytes: u64) -> Result
         .admit_volume(quota.value.used, more, bytes)
         .map_err(|over| {
             ApiError::new(ErrorKind::ResourceExhausted, over.to_string()).hint(
-            "ask for less, delete what is not needed, or have the quota raised; `hearth quota show` shows it",
+            "request less, delete unused resources or ask for a higher quota; see `hearth quota show`",
         )
         })?;
     Ok((quota, used))
@@ -369,7 +369,7 @@ async fn claimed(
     let gone = || {
         ApiError::new(
             ErrorKind::FailedPrecondition,
-            format!("node {node} of the volume is not known any more"),
+            format!("the volume's node {node} no longer exists"),
         )
     };
     let name: Name = node.parse().map_err(|_| gone())?;
@@ -378,9 +378,9 @@ async fn claimed(
         Some(alloc) => Ok((snapshot, alloc)),
         None => Err(ApiError::new(
             ErrorKind::ResourceExhausted,
-            format!("node {node} has not enough disk left"),
+            format!("node {node} does not have enough free disk space"),
         )
-        .hint("ask for less, or delete what is not needed; `hearth node list` shows the room")),
+        .hint("request less or delete unused resources; `hearth node list` shows free capacity")),
     }
 }
 
@@ -438,7 +438,7 @@ async fn takes_volumes(scope: &Scope<'_>, vm: &VmRecord, record: &VolumeRecord) 
     }
     if vm.hypervisor != plasmavmc_core::Hypervisor::KVM {
         let text = format!(
-            "VM `{}` runs on {}, which takes no volumes",
+            "VM `{}` runs on {}, which does not support volumes",
             vm.name,
             vm.hypervisor.as_str()
         );
@@ -456,7 +456,7 @@ async fn takes_volumes(scope: &Scope<'_>, vm: &VmRecord, record: &VolumeRecord) 
             .contains(crate::store::volume_sweep::VOLUMES)
     }) else {
         let text = format!("the agent of node {} is too old for volumes", vm.placed.node);
-        return Err(precondition(text).hint("upgrade that agent; its guests run on"));
+        return Err(precondition(text).hint("upgrade the agent; its guests keep running"));
     };
     if !node.info.value.storage_classes.contains(&class) {
         let text = format!("node {} has no `{}` storage", vm.placed.node, class.as_str());
@@ -539,13 +539,13 @@ async fn keeper(scope: &Scope<'_>, record: &VolumeRecord) -> Result<String, ApiE
 }
 
 pub(super) fn no_keeper(class: StorageClass) -> ApiError {
-    let message = format!("no node that answers has `{}` storage", class.as_str());
+    let message = format!("no reachable node has `{}` storage", class.as_str());
     let hint = match class {
         StorageClass::Local => {
-            "`hearth node list` shows the nodes; agents of an older version keep no volumes"
+            "check `hearth node list`; older agents do not support volumes"
         }
         StorageClass::Shared => {
-            "set `shared_dir` in the agents' configuration to a directory that every node sees; see docs/guides/volumes.md"
+            "set `shared_dir` in the agents' configuration to a directory shared by all nodes; see docs/guides/volumes.md"
         }
     };
     ApiError::new(ErrorKind::FailedPrecondition, message).hint(hint)

@@ -118,14 +118,14 @@ pub(crate) async fn create(
             .await?
         {
             let message = format!(
-                "project `{}` has a volume named `{}` already ({})",
+                "project `{}` already has a volume `{}` ({})",
                 scope.project.name, checked.name, holder.value.id
             );
             return Err(ApiError::new(ErrorKind::AlreadyExists, message)
                 .hint("choose another name, or delete that volume first"));
         }
     }
-    Err(ApiError::new(ErrorKind::Unavailable, "too much is being changed at once").hint("try again"))
+    Err(ApiError::new(ErrorKind::Unavailable, "too many concurrent changes").hint("try again"))
 }
 
 async fn checked(scope: &Scope<'_>, request: &VolumeCreate) -> Result<Checked, ApiError> {
@@ -138,10 +138,10 @@ async fn checked(scope: &Scope<'_>, request: &VolumeCreate) -> Result<Checked, A
         class => class.parse().map_err(|why| refused(&why))?,
     };
     let node = request.node.as_deref().map(str::parse::<Name>).transpose();
-    let node = node.map_err(|error| invalid(format!("the node: {error}")))?;
+    let node = node.map_err(|error| invalid(format!("invalid node name: {error}")))?;
     if node.is_some() && class == StorageClass::Shared {
         return Err(
-            invalid("a shared volume is on no node").hint("leave the node out, or use the class `local`")
+            invalid("a shared volume cannot be placed on a node").hint("omit the node, or use the class `local`")
         );
     }
     let image = match &request.image {
@@ -163,9 +163,9 @@ async fn checked(scope: &Scope<'_>, request: &VolumeCreate) -> Result<Checked, A
         0 => least,
         given if given < least => {
             return Err(invalid(format!(
-                "what it is a copy of has {least} bytes, and {given} were asked for"
+                "the source has {least} bytes, but only {given} were requested"
             ))
-            .hint("ask for more, or leave the size out"));
+            .hint("request a larger size, or omit the size"));
         }
         given => given,
     };
@@ -184,14 +184,14 @@ async fn checked(scope: &Scope<'_>, request: &VolumeCreate) -> Result<Checked, A
 async fn source(scope: &Scope<'_>, request: &VolumeCreate) -> Result<Option<Stored<VolumeRecord>>, ApiError> {
     let Some(name) = &request.source else {
         if request.snapshot {
-            return Err(invalid("a snapshot of nothing").hint("name the volume that it is a snapshot of"));
+            return Err(invalid("a snapshot needs a source volume").hint("name the volume to take a snapshot of"));
         }
         return Ok(None);
     };
     if request.image.is_some() || (request.snapshot && request.size_bytes != 0) {
         return Err(
-            invalid("a copy of a volume has no image, and a snapshot no size of its own")
-                .hint("leave them out"),
+            invalid("a copy of a volume cannot have an image, and a snapshot cannot have a size")
+                .hint("omit them"),
         );
     }
     let source = find(scope, name).await?;
@@ -199,7 +199,7 @@ async fn source(scope: &Scope<'_>, request: &VolumeCreate) -> Result<Option<Stor
         return Err(refused(&plasmavmc_core::VolumeRefused::Deleting));
     }
     if !source.value.volume.made {
-        let message = format!("volume `{name}` is just being made");
+        let message = format!("volume `{name}` is still being created");
         return Err(
             ApiError::new(ErrorKind::FailedPrecondition, message).hint("try again when it is available")
         );
@@ -216,9 +216,9 @@ async fn keeper(app: &App, scope: &Scope<'_>, checked: &Checked) -> Result<NodeS
         if let Some(own) = source.value.volume.holder_node() {
             nodes.retain(|node| node.name.as_str() == own);
             if nodes.is_empty() {
-                let message = format!("node {own}, which has the volume, cannot copy it now");
+                let message = format!("the volume's node {own} cannot copy it now");
                 return Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint(
-                    "`hearth node list` shows the nodes: it must be there, of this version, and not cordoned",
+                    "check in `hearth node list` that the node is ready, up to date and not cordoned",
                 ));
             }
         }
@@ -231,17 +231,17 @@ async fn keeper(app: &App, scope: &Scope<'_>, checked: &Checked) -> Result<NodeS
         let first = nodes.first().cloned().ok_or_else(|| no_keeper(checked.class))?;
         if checked.class == StorageClass::Local && !probe(&first) {
             return Err(
-                ApiError::new(ErrorKind::ResourceExhausted, "no node has so much disk left")
-                    .hint("ask for less, or delete what is not needed; `hearth node list` shows the room"),
+                ApiError::new(ErrorKind::ResourceExhausted, "no node has enough free disk space")
+                    .hint("request less or delete unused resources; `hearth node list` shows free capacity"),
             );
         }
         return Ok(first);
     };
     let found = nodes.into_iter().find(|node| node.name == *wanted);
     let found = found.ok_or_else(|| {
-        let message = format!("node `{wanted}` cannot keep a new volume now");
+        let message = format!("node `{wanted}` cannot take a new volume now");
         ApiError::new(ErrorKind::FailedPrecondition, message)
-            .hint("`hearth node list` shows the nodes: it must be there, ready, and not cordoned")
+            .hint("check in `hearth node list` that the node exists, is ready and is not cordoned")
     })?;
     if probe(&found) {
         Ok(found)
@@ -251,7 +251,7 @@ async fn keeper(app: &App, scope: &Scope<'_>, checked: &Checked) -> Result<NodeS
 }
 
 fn no_room(node: &NodeSnapshot) -> ApiError {
-    let message = format!("node `{}` has not enough disk left", node.name);
+    let message = format!("node `{}` does not have enough free disk space", node.name);
     ApiError::new(ErrorKind::ResourceExhausted, message)
-        .hint("ask for less, or choose another node; `hearth node list` shows the room")
+        .hint("request less or choose another node; `hearth node list` shows free capacity")
 }

@@ -126,9 +126,9 @@ const fn state_of(shown: Shown) -> VmState {
 
 fn reason(shown: Shown, seen: Option<&ObservedRecord>, node: &str, alive: bool) -> Option<String> {
     match shown {
-        Shown::Unknown => Some(format!("node {node} does not answer; the guest may well run on")),
-        Shown::Lost => Some(format!("node {node} has nothing of it any more; delete the VM")),
-        Shown::Deleting if !alive => Some(format!("waits for node {node}, which does not answer")),
+        Shown::Unknown => Some(format!("node {node} is unreachable; the guest may still be running")),
+        Shown::Lost => Some(format!("the VM no longer exists on node {node}; delete it")),
+        Shown::Deleting if !alive => Some(format!("waiting for node {node}, which is unreachable")),
         Shown::Deleting | Shown::Phase(_) => seen
             .map(|seen| seen.reason.clone())
             .filter(|reason| !reason.is_empty()),

@@ -71,9 +71,9 @@ impl Hub {
                 .await?
                 .is_none_or(|node| !node.info.value.features.contains(TUNNELS))
         {
-            let message = format!("the agent of node {node} is too old for it");
+            let message = format!("the agent of node {node} is too old for VNC and backups");
             return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
-                .hint("upgrade that agent; its guests run on"));
+                .hint("upgrade the agent; its guests keep running"));
         }
         let id = uuid::Uuid::now_v7().to_string();
         let (peer, attached) = oneshot::channel();
@@ -102,7 +102,7 @@ impl Hub {
                     vm.name
                 ),
             )
-            .hint("try again; `hearth vm show` says whether it runs")
+            .hint("try again; `hearth vm show` tells whether it is running")
         };
         let peer = tokio::time::timeout(ANSWER_TIMEOUT, attached).await;
         let peer = peer.map_err(|_| late())?.map_err(|_| late())?;
@@ -113,7 +113,7 @@ impl Hub {
                     "node {node} could not open the console of VM `{}`: {why}",
                     vm.name
                 );
-                Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("is the VM running?"))
+                Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("check that the VM is running"))
             }
         }
     }
@@ -136,7 +136,7 @@ pub(super) async fn attach(
     };
     let Ok(Ok(Some(chunk))) = first else {
         refuse(Status::deadline_exceeded(
-            "the first chunk, which names the console, did not come",
+            "the first chunk with the console id was not received",
         ));
         return;
     };
@@ -152,7 +152,7 @@ pub(super) async fn attach(
         }
     };
     let Some(waiting) = waiting else {
-        refuse(Status::not_found("nobody waits for this console"));
+        refuse(Status::not_found("no client is waiting for this console"));
         return;
     };
     let peer = ConsolePeer {
@@ -164,7 +164,7 @@ pub(super) async fn attach(
     };
     if let Err(peer) = waiting.peer.send(peer) {
         drop(peer);
-        refuse(Status::cancelled("whoever asked for the console has gone"));
+        refuse(Status::cancelled("the console client disconnected"));
     }
 }
 
@@ -225,7 +225,7 @@ pub(crate) async fn carry(socket: WebSocket, peer: ConsolePeer, metrics: Metrics
     let end = tokio::select! {
         end = up => end,
         end = down => end,
-        () = tasks.stopping() => End::Broken("the server is stopping; connect again".to_owned()),
+        () = tasks.stopping() => End::Broken("the server is shutting down; reconnect".to_owned()),
     };
     metrics.consoles_open.dec();
     let (code, reason) = match end {

@@ -31,11 +31,11 @@ const MAX_VOLUMES_SEEN: usize = 64;
 /// Why what an agent says cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Unusable {
-    #[error("the node's network mode is not known")]
+    #[error("unknown network mode")]
     NetworkMode(#[from] InvalidRequest),
-    #[error("the node's labels are not usable")]
+    #[error("invalid node labels")]
     Labels(#[from] LabelError),
-    #[error("the state {0} of a VM is not known; is the agent newer than this server?")]
+    #[error("unknown VM state {0}; the agent may be newer than this server")]
     State(i32),
 }
 

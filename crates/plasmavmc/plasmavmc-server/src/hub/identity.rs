@@ -36,7 +36,7 @@ impl Hub {
                 kind: ErrorKind::InvalidArgument,
                 ..
             } => ApiError::new(ErrorKind::InvalidArgument, error.to_string()),
-            _ => ApiError::new(ErrorKind::Unavailable, "Aegis gives no token now").source(error),
+            _ => ApiError::new(ErrorKind::Unavailable, "Aegis cannot issue a token now").source(error),
         };
         let aegis =
             AegisClient::with_identity(&self.0.reach.aegis_url, &self.0.reach.identity).map_err(failed)?;

@@ -156,7 +156,7 @@ impl Hub {
         lock(&self.0.sessions).get(node).cloned().ok_or_else(|| {
             let message = format!("the agent of node {node} is not connected to this server");
             ApiError::new(ErrorKind::Unavailable, message)
-                .hint("try again in a few seconds; with several servers, ask the one that the agent dials")
+                .hint("try again in a few seconds; with several servers, use the one that the agent is connected to")
         })
     }
 
@@ -200,11 +200,11 @@ impl Hub {
             Ok(Err(_)) | Err(_) => Err(ApiError::new(
                 ErrorKind::DeadlineExceeded,
                 format!(
-                    "node {} did not say in time whether VM `{}` was reset",
+                    "node {} did not confirm the reset of VM `{}` in time",
                     vm.placed.node, vm.name
                 ),
             )
-            .hint("look at its console before resetting it again")),
+            .hint("check its console before resetting it again")),
         }
     }
 }
@@ -214,7 +214,7 @@ async fn send(to_agent: &ToAgent, kind: hub_message::Kind) -> Result<(), &'stati
     let message = Ok(HubMessage { kind: Some(kind) });
     match tokio::time::timeout(SEND_TIMEOUT, to_agent.send(message)).await {
         Ok(Ok(())) => Ok(()),
-        Ok(Err(_)) => Err("its connection has ended"),
-        Err(_) => Err("it takes no messages"),
+        Ok(Err(_)) => Err("its connection was closed"),
+        Err(_) => Err("it is not reading messages"),
     }
 }

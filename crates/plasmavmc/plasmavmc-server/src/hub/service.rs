@@ -26,7 +26,7 @@ type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 /// Who calls, from the certificate.
 fn actor_of<T>(hub: &Hub, request: &Request<T>) -> Result<Actor, Status> {
     let missing = || {
-        ApiError::new(ErrorKind::Unauthenticated, "this needs a node's certificate")
+        ApiError::new(ErrorKind::Unauthenticated, "a node certificate is required")
             .hint("connect with the certificate of an agent (`node/NAME`)")
     };
     let peer = request.extensions().get::<PeerIdentity>().ok_or_else(missing)?;
@@ -37,7 +37,7 @@ fn actor_of<T>(hub: &Hub, request: &Request<T>) -> Result<Actor, Status> {
 pub(super) fn node_of<T>(hub: &Hub, request: &Request<T>) -> Result<Name, Status> {
     let actor = actor_of(hub, request)?;
     actor.node().cloned().ok_or_else(|| {
-        let message = format!("`{}` is not a node's agent", actor.name());
+        let message = format!("`{}` is not a node agent", actor.name());
         Status::from(ApiError::new(ErrorKind::PermissionDenied, message))
     })
 }
@@ -115,8 +115,8 @@ impl AgentHub for Service {
             if !is_server && let Some(chunks) = images.elsewhere(&request).await.map_err(ApiError::from)? {
                 return Ok(Response::new(Box::pin(chunks)));
             }
-            let message = format!("no server that answers has the image {}", request.sha256);
-            let hint = "start the machine that it was imported on, or import the same file again";
+            let message = format!("no reachable server has image {}", request.sha256);
+            let hint = "start the node that it was imported on, or import the same file again";
             return Err(ApiError::new(ErrorKind::NotFound, message).hint(hint).into());
         };
         let chunks = bytes.map(move |chunk| match chunk {

@@ -58,7 +58,7 @@ fn told(revision: i64) -> u64 {
 enum Ended {
     #[error("the agent closed the stream")]
     Closed,
-    #[error("the stream broke: {}", .0.message())]
+    #[error("the stream failed: {}", .0.message())]
     Broken(Status),
     #[error("{0}")]
     Refused(String),
@@ -66,15 +66,15 @@ enum Ended {
     Unusable(#[from] Unusable),
     #[error(transparent)]
     Store(#[from] StoreError),
-    #[error("the watch of assignments ended")]
+    #[error("the assignment watch ended")]
     Watch(#[source] chainfire_client::Error),
-    #[error("the history of assignments was compacted away")]
+    #[error("the assignment history was compacted")]
     Compacted,
-    #[error("a newer session of the node has come")]
+    #[error("replaced by a newer session of the node")]
     Replaced,
-    #[error("this server is stopping")]
+    #[error("this server is shutting down")]
     Stopping,
-    #[error("the agent cannot be told: {0}")]
+    #[error("cannot send to the agent: {0}")]
     Unreachable(&'static str),
 }
 
@@ -178,13 +178,13 @@ async fn hello(inbound: &mut Streaming<AgentMessage>, node: &Name) -> Result<Hel
     };
     if hello.node != node.as_str() {
         let text = format!(
-            "the certificate is of node `{node}`, the hello of `{}`",
+            "the certificate is for node `{node}`, but the hello names `{}`",
             hello.node
         );
         return Err(Ended::Refused(text));
     }
     if hello.incarnation.is_empty() {
-        return Err(Ended::Refused("the hello names no incarnation".to_owned()));
+        return Err(Ended::Refused("the hello has no incarnation".to_owned()));
     }
     if !(hello.protocol_min..=hello.protocol_max).contains(&PROTOCOL) {
         let text = format!(
@@ -361,7 +361,7 @@ impl Session {
 
     async fn volume_worked(&self, result: &VolumeWorkResult) -> Result<(), Ended> {
         let Ok(volume) = result.volume_id.parse::<VolumeId>() else {
-            return Err(Ended::Refused(format!("`{}` is no volume id", result.volume_id)));
+            return Err(Ended::Refused(format!("invalid volume id `{}`", result.volume_id)));
         };
         let report = convert::keeper_report(result);
         let store = &self.hub.0.store;
@@ -431,7 +431,7 @@ impl Session {
         match message.kind {
             Some(agent_message::Kind::Inventory(inventory)) => {
                 for orphan in &inventory.orphans {
-                    tracing::warn!(node = %self.node, orphan, "the agent found something that nobody owns");
+                    tracing::warn!(node = %self.node, orphan, "the agent reported an unowned resource");
                 }
                 for seen in &inventory.vms {
                     self.observed(seen).await?;
@@ -452,7 +452,7 @@ impl Session {
                 tracing::trace!(node = %self.node, revision, "assignments taken over");
                 Ok(())
             }
-            Some(agent_message::Kind::Hello(_)) => Err(Ended::Refused("a second hello".to_owned())),
+            Some(agent_message::Kind::Hello(_)) => Err(Ended::Refused("duplicate hello".to_owned())),
             // A message of a newer agent; what matters to us it also says in the old way.
             None => Ok(()),
         }
@@ -460,7 +460,7 @@ impl Session {
 
     async fn observed(&self, seen: &agent::Observed) -> Result<(), Ended> {
         let Ok(vm) = seen.vm_id.parse::<VmId>() else {
-            return Err(Ended::Refused(format!("`{}` is no VM id", seen.vm_id)));
+            return Err(Ended::Refused(format!("invalid VM id `{}`", seen.vm_id)));
         };
         if let Some(passage) = &seen.passage {
             let report = convert::passage_report(passage);
@@ -488,7 +488,7 @@ impl Session {
             Observed::Released => {
                 metrics.observations_accepted.inc();
                 metrics.vms_released.inc();
-                tracing::info!(%vm, node = %self.node, "VM is gone, everything of it is free");
+                tracing::info!(%vm, node = %self.node, "VM deleted and its resources released");
             }
             Observed::Refused(why) => {
                 metrics.observations_refused.inc();
@@ -506,7 +506,7 @@ impl Session {
         let gone = seen.state() == agent::VmState::Gone;
         match evicted {
             Some(evicted) if !gone && seen.epoch <= evicted.epoch => {
-                tracing::warn!(%vm, node = %self.node, epoch = seen.epoch, "runs elsewhere by now; its remains are removed");
+                tracing::warn!(%vm, node = %self.node, epoch = seen.epoch, "the VM runs on another node; removing its leftovers");
                 let removal = convert::removal(vm, seen.epoch, &evicted);
                 self.tell_delta(vec![removal], Vec::new()).await
             }

@@ -85,7 +85,7 @@ impl<'a> Plan<'a> {
     }
 
     fn name_taken(&self, kind: &str, name: &Name) -> ApiError {
-        let message = format!("project `{}` has a {kind} named `{name}` already", self.project);
+        let message = format!("project `{}` already has a {kind} named `{name}`", self.project);
         ApiError::new(ErrorKind::AlreadyExists, message).hint("give the orphan another name with `--name`")
     }
 
@@ -298,7 +298,7 @@ impl<'a> Plan<'a> {
             let number = if taken || conflict || self.shares_network_with_strangers(vm).await? {
                 self.store.check_all_reported().await?;
                 let free = self.store.free_network_number().await?;
-                free.ok_or_else(|| refused("every network number is taken".to_owned(), "delete a network"))?
+                free.ok_or_else(|| refused("no network number is free".to_owned(), "delete a network"))?
             } else {
                 held.number
             };
@@ -309,7 +309,7 @@ impl<'a> Plan<'a> {
             };
             if known.insert(held.name.clone(), record).is_some() {
                 let message = format!(
-                    "project `{}` has another network named `{}`",
+                    "project `{}` has a different network named `{}`",
                     self.project, held.name
                 );
                 return Err(refused(
@@ -396,13 +396,13 @@ impl<'a> Plan<'a> {
             let free = subnet.choose(&self.store.taken_addresses(number).await?, rand::random());
             let full = || {
                 refused(
-                    format!("its address and all others of {subnet} are taken"),
-                    "delete a VM there",
+                    format!("its address and all others in {subnet} are in use"),
+                    "delete a VM in that network",
                 )
             };
             let (old, new) = (vm.placed.address, free.ok_or_else(full)?);
             self.notes
-                .push(format!("another VM has its address {old}; it has {new} now"));
+                .push(format!("its address {old} is used by another VM; its new address is {new}"));
             (vm.placed.address, revision) = (new, 0);
             self.restart(vm, "its address has changed");
         }

@@ -95,11 +95,10 @@ impl Store {
         if self.awaited_nodes().await?.is_empty() {
             return Ok(());
         }
-        let message = "not every node has reported since the cluster's state was restored, so it is not known which \
-                       addresses are free";
+        let message = "some nodes have not reported since the cluster was restored, so free addresses are unknown";
         Err(ApiError::new(ErrorKind::Unavailable, message).hint(
-            "try again; an administrator sees the nodes with `hearth orphan list`, and starts them or goes on without one \
-             by `hearth node cordon NODE`",
+            "try again later; an administrator can list the nodes with `hearth orphan list` and start them, \
+             or skip one with `hearth node cordon NODE`",
         ))
     }
 

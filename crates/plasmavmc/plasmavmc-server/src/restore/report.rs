@@ -66,7 +66,7 @@ impl Store {
                     reply.stop.push(vm.vm_id.clone());
                 }
             } else {
-                tracing::error!(%node, vm = %id, "the node holds a VM without a record whose assignment cannot be read");
+                tracing::error!(%node, vm = %id, "the node has an unknown VM whose assignment cannot be read");
             }
         }
         Ok(())

@@ -169,7 +169,7 @@ impl Store {
         let (sent, left) = (report.sent_bytes >> 20, report.left_bytes >> 20);
         let operation = self.operation_of(vm, moving, |operation| {
             operation.step("sending", now_ms);
-            operation.detail = Some(format!("{sent} MiB of its memory are sent, {left} MiB are left"));
+            operation.detail = Some(format!("{sent} MiB of memory sent, {left} MiB remaining"));
         });
         let operation = operation.await?;
         let txn = Txn::new().when(operation.guards).then(operation.writes);
@@ -224,7 +224,7 @@ impl Store {
         let (from, to) = (&before.placed.node, &moving.to);
         let able = Txn::new().when(is_there(to, before));
         if !self.txn("looking whether a node is there", able).await?.succeeded {
-            let why = format!("node {to} does not answer any more");
+            let why = format!("node {to} became unreachable");
             return self.give_up_migration(vm, &why, None, now_ms).await;
         }
         let mut after = before.clone();
@@ -232,7 +232,7 @@ impl Store {
         after.placed.epoch = moving.way.epoch;
         after.migration = None;
         let Some(volumes) = self.volumes_moved(&mut after).await? else {
-            let why = "a volume of it cannot leave its node";
+            let why = "one of its volumes cannot leave its node";
             return self.give_up_migration(vm, why, None, now_ms).await;
         };
         let last = before.operation.is_some_and(|last| last.id == moving.operation);
@@ -281,7 +281,7 @@ impl Store {
             .await?;
         self.fail_points().reach("migrate.moved").await;
         if outcome.succeeded {
-            tracing::info!(vm = %before.id, %from, %to, epoch = moving.way.epoch, "the VM has moved");
+            tracing::info!(vm = %before.id, %from, %to, epoch = moving.way.epoch, "VM migrated");
         }
         Ok(outcome.succeeded)
     }
@@ -336,7 +336,7 @@ impl Store {
         self.fail_points().reach("migrate.giving_up").await;
         let outcome = self.txn("giving up a migration", txn).await?;
         if outcome.succeeded {
-            tracing::warn!(vm = %before.id, %from, %to, why, "the migration was given up; the VM stays");
+            tracing::warn!(vm = %before.id, %from, %to, why, "migration aborted; the VM stays on its node");
         }
         Ok(outcome.succeeded)
     }

@@ -54,7 +54,7 @@ pub(crate) enum StoreError {
     Damaged { key: String, why: String },
     #[error(transparent)]
     Version(#[from] VersionError),
-    #[error("{doing} lost against other changes too many times")]
+    #[error("{doing} failed after too many conflicting changes")]
     Contended { doing: &'static str },
 }
 
@@ -64,23 +64,23 @@ impl From<StoreError> for ApiError {
             StoreError::Chainfire { source, .. } => match source.kind() {
                 kind @ (ErrorKind::Unavailable | ErrorKind::DeadlineExceeded) => Self::new(
                     kind,
-                    "the store does not answer now, so the request may or may not have taken effect",
+                    "Chainfire is unavailable, so the request may or may not have taken effect",
                 )
-                .hint("repeat it with the same idempotency key; `hearth status` shows the store's health")
+                .hint("retry it with the same idempotency key; `hearth status` shows the cluster's health")
                 .source(error),
                 kind @ ErrorKind::ResourceExhausted => Self::new(
                     kind,
-                    format!("the store takes no changes now: {source}"),
+                    format!("Chainfire is rejecting writes: {source}"),
                 )
-                .hint("if its disk is full, give Chainfire's data folders more room; then repeat the request")
+                .hint("if its disk is full, add space to Chainfire's data directories, then retry")
                 .source(error),
-                _ => Self::internal("using the store", error),
+                _ => Self::internal("accessing Chainfire", error),
             },
             StoreError::Damaged { .. } => {
-                Self::new(ErrorKind::DataLoss, "a stored record is damaged").source(error)
+                Self::new(ErrorKind::DataLoss, "a stored record is corrupt").source(error)
             }
             StoreError::Version(_) => Self::new(ErrorKind::FailedPrecondition, error.to_string()),
-            StoreError::Contended { .. } => Self::new(ErrorKind::Unavailable, "too many changes at once")
+            StoreError::Contended { .. } => Self::new(ErrorKind::Unavailable, "too many concurrent changes")
                 .hint("try again")
                 .source(error),
         }

@@ -181,7 +181,7 @@ impl PassageAim {
     fn arrived(&self, stood_ms: u64) -> String {
         let all_ms = self.stood_ms + stood_ms;
         format!(
-            "moved from {} to {}; the guest stood still for {all_ms} ms",
+            "migrated from {} to {} with {all_ms} ms of downtime",
             self.from, self.to
         )
     }
@@ -307,7 +307,7 @@ impl Store {
         let view = self.vm(operation.project_id, operation.vm).await?;
         let next = match &view {
             None if operation.goal.desired == Desired::Deleted => operation.clone().end(None, now_ms),
-            None => operation.clone().end(Some("the VM is gone".to_owned()), now_ms),
+            None => operation.clone().end(Some("the VM no longer exists".to_owned()), now_ms),
             Some(view) => {
                 let vm = &view.record.value;
                 if vm
@@ -323,17 +323,17 @@ impl Store {
                 let next = seen.map_or_else(|| operation.clone(), |seen| operation.after(seen, now_ms));
                 let other = vm.operation.is_none_or(|last| last.id != operation.id);
                 if next.is_open() && other && vm.generation > operation.goal.generation {
-                    next.end(Some("something else was asked for meanwhile".to_owned()), now_ms)
+                    next.end(Some("superseded by a later request".to_owned()), now_ms)
                 } else if next.is_open() && now_ms - operation.created_at_ms >= limit_ms {
                     let why = next.error.clone().unwrap_or_else(|| {
                         if view.node_alive {
-                            "it takes too long".to_owned()
+                            "no progress".to_owned()
                         } else {
-                            format!("node {} does not answer", vm.placed.node)
+                            format!("node {} is unreachable", vm.placed.node)
                         }
                     });
                     let minutes = limit_ms / 60_000;
-                    let text = format!("not done within {minutes} minutes ({why}); it is still being tried");
+                    let text = format!("timed out after {minutes} minutes ({why}); still retrying");
                     next.end(Some(text), now_ms)
                 } else {
                     next

@@ -302,14 +302,14 @@ impl Picture {
         let moving = vm.migration.as_ref()?;
         let lost = places(vm).find(|node| !self.alive.contains(&keys::session(node)));
         if let Some(node) = lost {
-            return Some(format!("node {node} does not answer any more"));
+            return Some(format!("node {node} became unreachable"));
         }
         // Only a running guest is sent; until then room is kept for it elsewhere.
         if matches!(self.phase_of(vm), Phase::Stopped | Phase::Failed | Phase::Gone) {
-            return Some("the guest does not run any more".to_owned());
+            return Some("the guest is no longer running".to_owned());
         }
         let late = now_ms - moving.way.begun_at_ms > MIGRATION_MS;
-        late.then(|| format!("it was not done after {} minutes", MIGRATION_MS / 60_000))
+        late.then(|| format!("timed out after {} minutes", MIGRATION_MS / 60_000))
     }
 
     /// Projects whose use does not look as it stands written. The picture is of several moments: those that are named

@@ -466,7 +466,7 @@ impl Store {
                     .volume
                     .as_ref()
                     .is_some_and(|aim| aim.goal == VolumeGoal::Gone);
-                let failed = (!goes).then(|| "the volume is gone".to_owned());
+                let failed = (!goes).then(|| "the volume no longer exists".to_owned());
                 replacing(&open, &open.value.clone().end(failed, now_ms))?
             }
             None => Along::default(),
@@ -527,19 +527,19 @@ impl Store {
             None if aim.goal == VolumeGoal::Gone => operation.clone().end(None, now_ms),
             None => operation
                 .clone()
-                .end(Some("the volume is gone".to_owned()), now_ms),
+                .end(Some("the volume no longer exists".to_owned()), now_ms),
             Some(record) => {
                 let next = operation.after_volume(&record.value.volume, now_ms);
                 let other = record.value.operation.is_none_or(|last| last.id != operation.id);
                 if next.is_open() && other {
-                    next.end(Some("something else was asked for meanwhile".to_owned()), now_ms)
+                    next.end(Some("superseded by a later request".to_owned()), now_ms)
                 } else if next.is_open() && now_ms - operation.created_at_ms >= limit_ms {
                     let why = next
                         .error
                         .clone()
-                        .unwrap_or_else(|| "it takes too long".to_owned());
+                        .unwrap_or_else(|| "no progress".to_owned());
                     let minutes = limit_ms / 60_000;
-                    let text = format!("not done within {minutes} minutes ({why}); it is still being tried");
+                    let text = format!("timed out after {minutes} minutes ({why}); still retrying");
                     next.end(Some(text), now_ms)
                 } else {
                     next
