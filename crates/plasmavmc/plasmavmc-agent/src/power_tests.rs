@@ -60,7 +60,7 @@ async fn a_guest_that_somebody_else_has_stopped_is_not_woken() {
         .await;
     assert_eq!(
         (frozen.paused, frozen.reason.as_str()),
-        (false, "the guest stands still: paused")
+        (false, "the guest is paused: paused")
     );
     world.restart().await;
     world

@@ -282,7 +282,7 @@ async fn a_guest_that_switched_itself_off_stays_off_until_something_else_is_want
     world.observed(VmState::Running).await;
     world.host.power_off(&id());
     let off = world.observed(VmState::Stopped).await;
-    assert_eq!(off.reason, "the guest switched itself off");
+    assert_eq!(off.reason, "the guest shut down");
     world.restart().await;
     world.observed(VmState::Stopped).await;
     assert_eq!(world.host.starts(), 1);
@@ -310,7 +310,7 @@ async fn a_vanished_process_and_failed_starts_are_said_and_tried_again() {
     let first = world.observed(VmState::Running).await;
     world.host.crash(&id());
     let failed = world.observed(VmState::Failed).await;
-    assert_eq!(failed.reason, "the guest's process vanished");
+    assert_eq!(failed.reason, "the hypervisor process exited unexpectedly");
     world
         .observed_with(VmState::Running, |o| o.pid != first.pid)
         .await;
@@ -433,7 +433,7 @@ async fn what_is_not_assigned_any_more_is_left_alone_and_strangers_are_reported(
     // The journal is lost: the guest is nobody's. It is not touched.
     std::fs::remove_dir_all(world.dir.path().join("journal")).unwrap();
     let (node, tasks) = start_node(world.dir.path(), &world.host).await;
-    assert_eq!(node.orphans(), ["machine vm-1 is assigned by nobody"]);
+    assert_eq!(node.orphans(), ["machine vm-1 has no assignment"]);
     assert!(world.host.running(&id()).is_some());
     tasks.stop("test");
     assert!(tasks.finished(LIMIT).await);

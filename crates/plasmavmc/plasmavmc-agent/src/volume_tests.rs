@@ -90,7 +90,7 @@ async fn a_running_guest_gets_a_volume_sees_it_grow_and_lets_go() {
     world.assign(having(4, Power::On, Vec::new())).unwrap();
     let seen = told(&world, 4, |seen| seen.volumes.iter().any(|v| v.kept)).await;
     assert!(
-        seen.volumes[0].trouble.contains("did not let go of it"),
+        seen.volumes[0].trouble.contains("did not release the volume"),
         "{seen:?}"
     );
     assert_eq!(seen.volumes[0].epoch, 2, "as its note says");

@@ -305,7 +305,7 @@ mod tests {
         let (a, b) = (node("a", dir.path()), node("b", dir.path()));
         assert_eq!(a.classes(), ["local"]);
         let error = a.claim(&volume(1, "shared", 0)).await.unwrap_err().to_string();
-        assert!(error.contains("is it mounted?"), "{error}");
+        assert!(error.contains("check that it is mounted"), "{error}");
         fs::create_dir_all(dir.path().join("shared")).unwrap();
         fs::write(dir.path().join("shared").join(MARK), "").unwrap();
         assert_eq!(a.classes(), ["local", "shared"]);
@@ -313,7 +313,7 @@ mod tests {
         let first = a.claim(&volume(1, "shared", 0)).await.unwrap();
         let refused = b.claim(&volume(2, "shared", 0)).await.unwrap_err().to_string();
         assert!(
-            refused.contains("is open already; last opened by node `a` in epoch 1"),
+            refused.contains("is locked; last opened by node `a` in epoch 1"),
             "{refused}"
         );
         drop(first);

@@ -365,7 +365,7 @@ async fn held_and_back(world: &World, pid: u32, agent: Tasks) {
     assert!(!alive(pid));
     let guests = control(&world.data_dir(), "GET /guests").await;
     assert!(
-        guests.contains("\"state\":\"stopped\"") && guests.contains("going down"),
+        guests.contains("\"state\":\"stopped\"") && guests.contains("shutting down"),
         "{guests}"
     );
     stop_agent(agent).await;

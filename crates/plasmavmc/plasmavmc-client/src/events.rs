@@ -23,26 +23,26 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// Longest line that is read.
 const MAX_LINE_BYTES: usize = 4 << 20;
 
-/// Something that has changed. Kinds may be added: skip those that you do not know.
+/// A change in a project. New kinds may be added; ignore those that you do not know.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Event {
-    /// A VM, as it is now.
+    /// The current state of a VM.
     Vm(Box<Vm>),
-    /// An operation, as it is now.
+    /// The current state of an operation.
     Operation(Box<Operation>),
-    /// The VM with this identifier is gone.
+    /// The VM with this identifier was deleted.
     #[schema(value_type = String, format = Uuid)]
     Gone(VmId),
-    /// What came after the given position is not known any more: list everything again.
+    /// The history after the given event id is no longer available; list everything again.
     Reset,
 }
 
-/// Where to begin.
+/// Where an event stream starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct EventQuery {
-    /// Id of the last event that was seen; absent: from now on.
+    /// Id of the last event received. Default: only new events.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after: Option<String>,
 }

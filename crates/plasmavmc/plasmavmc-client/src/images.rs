@@ -103,12 +103,12 @@ pub struct ProjectImage {
     pub size_bytes: u64,
     /// Size of the disk that a guest sees.
     pub virtual_size_bytes: u64,
-    /// When it was imported, RFC 3339.
+    /// Import time (RFC 3339).
     pub created_at: String,
     /// The upload, if it was unpacked or converted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<ImageSource>,
-    /// What the import found worth knowing, such as that the disk boots only with UEFI.
+    /// Warnings from the import, such as that the disk boots only with UEFI.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
@@ -150,8 +150,8 @@ pub struct ProjectImageList {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct ImageImportQuery {
-    /// Usually left out: the content decides. `qcow2` rejects any other disk format; `raw` also admits data of no known
-    /// kind.
+    /// Expected format; by default it is detected from the content. `qcow2` rejects any other disk format; `raw` also
+    /// accepts unrecognized data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[param(inline)]
     pub format: Option<ImageFormat>,

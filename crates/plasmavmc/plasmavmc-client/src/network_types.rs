@@ -4,35 +4,35 @@ use hearth_types::Name;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// A network to create.
+/// Parameters for creating a private network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkCreate {
     /// Name, unique in its project.
     pub name: String,
-    /// Its addresses: an IPv4 network from /16 to /29. Other projects may have the same.
+    /// IPv4 subnet from /16 to /29. It may overlap the networks of other projects.
     #[schema(example = "10.0.0.0/24")]
     pub subnet: String,
 }
 
-/// A network of a project's own.
+/// A private network (VPC) of a project.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Network {
     /// Name, unique in the project.
     #[schema(value_type = String)]
     pub name: Name,
-    /// Its addresses.
+    /// IPv4 subnet.
     pub subnet: String,
-    /// The address of whatever node a VM is on: its gateway, resolver and metadata service.
+    /// Address of the gateway, DNS resolver and metadata service, which every node provides.
     pub gateway: String,
-    /// Names of the VMs in it; empty in listings.
+    /// Names of its VMs; omitted in lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub vms: Vec<String>,
-    /// When it was created, RFC 3339.
+    /// Creation time (RFC 3339).
     pub created_at: String,
 }
 
-/// All networks of a project.
+/// A list of private networks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NetworkList {
     /// The networks, ordered by name.

@@ -6,7 +6,7 @@ use hearth_types::Name;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// What an orphan is.
+/// The kind of an orphan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -42,13 +42,13 @@ pub struct Orphan {
     pub vcpus: u32,
     /// Memory of a VM; 0 for a volume.
     pub memory_bytes: u64,
-    /// Size of a VM's own disk, or of the volume.
+    /// Size of a VM's root disk, or of the volume.
     pub disk_bytes: u64,
     /// Id of the orphaned VM that a volume is attached to.
     pub attached_to: Option<String>,
-    /// The VM's address or network was given to somebody else before its node reported it, so the VM was stopped.
+    /// The VM was stopped because its address or network had been reassigned before its node reported it.
     pub conflict: bool,
-    /// When it was created, RFC 3339.
+    /// Creation time (RFC 3339).
     pub created_at: String,
 }
 
@@ -62,7 +62,7 @@ pub struct OrphanList {
     pub awaited_nodes: Vec<Name>,
 }
 
-/// Where an orphan is to go.
+/// Parameters for adopting an orphan.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct OrphanAdopt {
@@ -87,6 +87,6 @@ pub struct Adoption {
     /// Its name there.
     #[schema(value_type = String)]
     pub name: Name,
-    /// What else was created or changed, for people.
+    /// Descriptions of other changes that the adoption made.
     pub notes: Vec<String>,
 }

@@ -4,33 +4,32 @@ use hearth_types::Name;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// One thing that is allowed. What no rule of any of a VM's groups allows is not; answers always pass.
+/// A stateful allow rule. Traffic that no rule of any of a VM's groups allows is dropped; replies are always allowed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SecurityRule {
-    /// Who begins: `ingress` (the other side) or `egress` (the VM).
+    /// `ingress` or `egress`.
     #[schema(example = "ingress")]
     pub direction: String,
-    /// What passes: `tcp:22`, `udp:8000-8100`, `tcp`, `udp`, `icmp` or `any`.
+    /// Protocol and ports: `tcp:22`, `udp:8000-8100`, `tcp`, `udp`, `icmp` or `any`.
     #[schema(example = "tcp:22")]
     pub traffic: String,
-    /// The other side: an IPv4 network, the name of a security group of the project, `outside` (everybody who is no VM) or
-    /// `anyone` (VMs of other projects too).
+    /// Source or destination: an IPv4 network, a security group of the project, `outside` (anything but VMs) or
+    /// `anyone` (including other projects' VMs).
     #[schema(example = "192.0.2.0/24")]
     pub peer: String,
 }
 
-/// A security group to create.
+/// Parameters for creating a security group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SecurityGroupCreate {
     /// Name, unique in its project.
     pub name: String,
-    /// What is allowed, at most 200 rules.
+    /// Allow rules, at most 200.
     #[serde(default)]
     pub rules: Vec<SecurityRule>,
-    /// Its VMs may begin nothing unless a rule allows it. Otherwise, and without a rule for egress, they may begin
-    /// everything.
+    /// Deny egress unless a rule allows it. By default, a group without egress rules allows all egress.
     #[serde(default, skip_serializing_if = "is_false")]
     pub closed_egress: bool,
 }
@@ -40,45 +39,45 @@ const fn is_false(value: &bool) -> bool {
     !*value
 }
 
-/// Rules to add to a security group and to take from it.
+/// Rules to add to and remove from a security group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SecurityRulesChange {
-    /// Allowed from now on; a rule that is there already stays one.
+    /// Rules to add. Existing ones are ignored.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub add: Vec<SecurityRule>,
-    /// Not allowed by this group any more; a rule that is not there is none already.
+    /// Rules to remove. Missing ones are ignored.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub remove: Vec<SecurityRule>,
 }
 
-/// A security group: what may begin a conversation with its VMs, and what they may begin.
+/// A set of ingress and egress rules for VMs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SecurityGroup {
     /// Name, unique in the project.
     #[schema(value_type = String)]
     pub name: Name,
-    /// What is allowed.
+    /// Allow rules.
     pub rules: Vec<SecurityRule>,
-    /// Names of the VMs in it; empty in listings.
+    /// Names of its VMs; omitted in lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub vms: Vec<String>,
-    /// When it was created, RFC 3339; absent for the default group until it is changed.
+    /// Creation time (RFC 3339). Absent for the `default` group until it is first changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub created_at: Option<String>,
 }
 
-/// All security groups of a project.
+/// A list of security groups.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SecurityGroupList {
     /// The groups, ordered by name.
     pub items: Vec<SecurityGroup>,
 }
 
-/// The security groups that a VM is to be in, instead of those that it is in.
+/// The new security groups of a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VmSecurityGroups {
-    /// Their names, at most 8; none: the project's default group.
+    /// Group names, at most 8. An empty list selects the project's `default` group.
     pub groups: Vec<String>,
 }

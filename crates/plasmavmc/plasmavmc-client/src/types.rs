@@ -19,79 +19,79 @@ pub use crate::security_types::{
 pub use crate::usage_types::{MonthUsage, VmUsage, VmUsageList};
 pub use crate::volume_types::{Volume, VolumeAttach, VolumeCreate, VolumeList, VolumeResize, VolumeState};
 
-/// What a user asks for when creating a VM.
+/// Parameters for creating a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VmCreate {
-    /// Name, unique in its project: a DNS label of 1 to 63 characters. A text here, so that a bad one gets an
-    /// answer that says what is wrong with it.
+    /// Name, unique in the project: a DNS label of 1 to 63 characters.
     #[schema(example = "web")]
     pub name: String,
-    /// Name of the image to boot; left out with `boot_volume`.
+    /// Name of the image to boot. Omit it with `boot_volume`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schema(example = "tiny")]
     pub image: String,
-    /// Name of the volume that it boots from, in the place of a disk of its own. The volume stays when the VM goes.
+    /// Name of an existing volume to boot from instead of an image. The volume outlives the VM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub boot_volume: Option<String>,
-    /// `shared`: its disk is a shared volume of the VM's name, which goes with the VM. Absent: its disk is on its node.
+    /// `shared` makes the root disk a shared volume that is named after the VM and deleted with it. Default: a disk on
+    /// the VM's node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume_class: Option<String>,
     /// Virtual CPUs, 1 to 64.
     #[serde(default = "default_vcpus")]
     pub vcpus: u32,
-    /// Memory in bytes, a multiple of 1 MiB from 64 MiB up.
+    /// Memory in bytes: a multiple of 1 MiB, at least 64 MiB.
     #[serde(default = "default_memory")]
     pub memory_bytes: u64,
-    /// Size of the disk in bytes; 0 takes the image's own size, which is also the least.
+    /// Size of the root disk in bytes. 0 selects the image's size, which is also the minimum.
     #[serde(default)]
     pub disk_bytes: u64,
-    /// Public keys that may sign in by SSH, one per entry in `authorized_keys` form.
+    /// SSH public keys in `authorized_keys` format.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ssh_keys: Vec<String>,
     /// cloud-init user data, at most 32 KiB.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub user_data: String,
-    /// Labels of the VM itself.
+    /// Labels of the VM.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     #[schema(value_type = BTreeMap<String, String>)]
     pub labels: Labels,
-    /// Only nodes that carry all of these labels are considered.
+    /// Labels that the node must have.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     #[schema(value_type = BTreeMap<String, String>)]
     pub node_selector: Labels,
-    /// Only nodes with this network mode: `routed` or `user`. Absent: any.
+    /// Network mode that the node must have: `routed` or `user`. Default: any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network_mode: Option<String>,
-    /// A hypervisor that a node has, such as `kvm` (QEMU), `microvm` or `firecracker`. Empty: `kvm`.
+    /// Hypervisor, such as `kvm` (QEMU), `microvm` or `firecracker`. Default: `kvm`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub hypervisor: String,
-    /// Only nodes of this architecture, such as `x86_64`. Absent: any.
+    /// Architecture that the node must have, such as `x86_64`. Default: any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub architecture: Option<String>,
-    /// Only nodes that can do all of these, such as `kvm` (hardware virtualisation).
+    /// Features that the node must have, such as `kvm` (hardware virtualization).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub features: Vec<String>,
-    /// Only where CPUs and memory come from one NUMA cell.
+    /// Require CPUs and memory from a single NUMA cell.
     #[serde(default, skip_serializing_if = "is_false")]
     pub one_numa_cell: bool,
-    /// Names of the groups that it becomes a member of, at most 4.
+    /// Placement groups to join, at most 4.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<String>,
-    /// Name of the project's network that it is in. Absent: the network that all projects share.
+    /// Private network to attach to. Default: the network shared by all projects.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
-    /// Names of the security groups that it is in, at most 8. None: the project's default group.
+    /// Security groups, at most 8. Default: the project's `default` group.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub security_groups: Vec<String>,
-    /// When its node is lost, restart it on another one: with its disk, if that is a shared volume; else from the
-    /// image, and whatever was on its disk is lost.
+    /// High availability: restart the VM on another node if its node is lost. A shared root volume keeps its data; a
+    /// local root disk is recreated from the image.
     #[serde(default, skip_serializing_if = "is_false")]
     pub ha: bool,
-    /// When its node starts it again. Absent: `on-failure`.
+    /// Restart policy. Default: `on-failure`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restart: Option<RestartPolicy>,
-    /// Power the VM on at once.
+    /// Start the VM immediately.
     #[serde(default = "default_true")]
     pub start: bool,
 }
@@ -144,27 +144,27 @@ impl VmCreate {
     }
 }
 
-/// What a VM is doing, as far as the control plane knows.
+/// The state of a VM as last reported to the control plane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum VmState {
-    /// Placed on a node that has not reported anything about it yet.
+    /// Placed on a node that has not reported on it yet.
     Scheduled,
-    /// The node fetches the image and makes disk and network.
+    /// The node is downloading the image and creating the disk and network.
     Preparing,
-    /// The guest is being started.
+    /// The guest is starting.
     Starting,
-    /// The guest runs.
+    /// The guest is running.
     Running,
-    /// The guest is being stopped.
+    /// The guest is shutting down.
     Stopping,
     /// The guest is off; its disk is kept.
     Stopped,
-    /// It could not be made so; `state_reason` says why. The node tries again while it is desired.
+    /// The last attempt failed; see `state_reason`. The node keeps retrying.
     Failed,
-    /// Deletion was asked for and is under way.
+    /// The VM is being deleted.
     Deleting,
-    /// Its node does not answer; the guest may well run on.
+    /// The node is unreachable; the guest may still be running.
     Unknown,
 }
 
@@ -192,26 +192,26 @@ impl std::fmt::Display for VmState {
     }
 }
 
-/// Whether a VM should run.
+/// The desired power state of a VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Power {
-    /// It should run.
+    /// Running.
     On,
-    /// It should be off.
+    /// Stopped.
     Off,
 }
 
-/// When a guest that has ended without being asked to is started again on its node.
+/// When a guest that exits on its own is restarted on its node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum RestartPolicy {
-    /// When its process or its node has failed.
+    /// After a failure of its process or its node.
     #[default]
     OnFailure,
-    /// Also when it has switched itself off.
+    /// Also after it shuts itself down.
     Always,
-    /// It stays off until somebody starts it.
+    /// Never; it stays off until it is started.
     Never,
 }
 
@@ -245,89 +245,88 @@ pub struct Vm {
     /// Identifier of the project.
     #[schema(value_type = String, format = Uuid)]
     pub project_id: ProjectId,
-    /// Name of the image it was made from.
+    /// Name of the image that it was created from.
     pub image: String,
-    /// That image's identifier.
+    /// Identifier of that image.
     #[schema(value_type = String, format = Uuid)]
     pub image_id: ImageId,
     /// Virtual CPUs.
     pub vcpus: u32,
     /// Memory in bytes.
     pub memory_bytes: u64,
-    /// Disk in bytes.
+    /// Size of the root disk in bytes.
     pub disk_bytes: u64,
     /// Labels.
     #[serde(default)]
     #[schema(value_type = BTreeMap<String, String>)]
     pub labels: Labels,
-    /// Groups that it is a member of.
+    /// Placement groups.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<String>,
-    /// Name of the project's network that it is in; absent: the one that all projects share.
+    /// Private network. Absent for the network shared by all projects.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
-    /// Security groups that it is in.
+    /// Security groups.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub security_groups: Vec<String>,
-    /// Restarted on another node when its node is lost: with its disk if it boots from a shared volume, else from its
-    /// image.
+    /// Whether the VM is restarted on another node if its node is lost.
     #[serde(default, skip_serializing_if = "is_false")]
     pub ha: bool,
-    /// When its node starts it again.
+    /// Restart policy.
     #[serde(default)]
     pub restart: RestartPolicy,
-    /// What runs it.
+    /// Hypervisor.
     #[serde(default)]
     pub hypervisor: String,
-    /// Name of the image that it boots from while it is being rescued.
+    /// Image that it boots from while in rescue mode.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rescue_image: Option<String>,
-    /// Name of the volume that it boots from.
+    /// Name of the boot volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub boot_volume: Option<String>,
-    /// Names of the volumes attached to it.
+    /// Names of the attached volumes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<String>,
-    /// What the user wants.
+    /// Desired power state.
     pub desired_power: Power,
-    /// What it does.
+    /// Current state.
     pub state: VmState,
-    /// The user wants it to stand still while it runs.
+    /// Whether a pause is requested.
     #[serde(default)]
     pub desired_paused: bool,
-    /// It runs, and its CPUs stand still.
+    /// Whether the guest is paused.
     #[serde(default)]
     pub paused: bool,
-    /// Why it is in that state, where there is something to say.
+    /// Explanation of the state, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state_reason: Option<String>,
-    /// The node it is placed on.
+    /// The node that it is placed on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// The node that it is on its way to, while it runs.
+    /// Target node of the live migration in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving_to: Option<String>,
-    /// Its address.
+    /// IP address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub address: Option<IpAddr>,
-    /// Its DNS name, which resolves while it runs.
+    /// DNS name, which resolves while the VM is running.
     pub dns_name: String,
     /// `kvm` or `tcg`, once the guest has been started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub accelerator: Option<String>,
-    /// The operation that the last request to it has begun.
+    /// Id of the most recent operation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operation: Option<String>,
-    /// Incarnation: raised by every placement.
+    /// Incremented every time the VM is placed on a node.
     pub epoch: u64,
-    /// Version of what is wanted: raised by every change a user makes.
+    /// Version of the desired state, incremented by every change.
     pub generation: u64,
-    /// The version that `state` speaks of; below `generation` the node has not taken the last change over yet.
+    /// The generation that `state` reflects. Below `generation` until the node has applied the latest change.
     pub observed_generation: u64,
-    /// When it was created, RFC 3339.
+    /// Creation time (RFC 3339).
     pub created_at: String,
-    /// When the guest was last started, RFC 3339.
+    /// Time of the last start (RFC 3339).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub started_at: Option<String>,
 }
@@ -346,70 +345,70 @@ impl Vm {
     }
 }
 
-/// One page of VMs, ordered by identifier (that is, by creation).
+/// A page of VMs, in order of creation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct VmList {
     /// The VMs.
     pub items: Vec<Vm>,
-    /// Give this as `page_token` for the next page; absent on the last.
+    /// Pass this as `page_token` to get the next page. Absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub next_page_token: Option<PageToken>,
 }
 
-/// Which page of a listing.
+/// Selects a page of a list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct PageQuery {
-    /// Items on a page, 1 to 1000; absent: 100.
+    /// Maximum number of items, 1 to 1000. Default: 100.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub page_size: Option<u32>,
-    /// Where to go on: `next_page_token` of the page before.
+    /// The `next_page_token` of the previous page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[param(value_type = Option<String>)]
     pub page_token: Option<PageToken>,
 }
 
-/// How to stop a VM.
+/// Parameters for stopping a VM.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VmStop {
-    /// Cut the power instead of asking the guest.
+    /// Power off immediately instead of shutting down the guest.
     #[serde(default)]
     pub force: bool,
-    /// Seconds after which a graceful stop becomes a forced one, 1 to 3600; absent: 60.
+    /// Seconds to wait for the shutdown before powering off, 1 to 3600. Default: 60.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout_s: Option<u32>,
 }
 
-/// Where a running VM is to go.
+/// Parameters for a live migration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VmMigrate {
-    /// Name of the node; absent: the best one.
+    /// Target node. Default: chosen by the scheduler.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<String>,
 }
 
-/// What a VM is rescued with.
+/// Parameters for rescue mode.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VmRescue {
-    /// Name of the image that it boots from.
+    /// Name of the image to boot.
     pub image: String,
 }
 
-/// How far an operation is.
+/// The state of the operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum OperationState {
     /// The node has not reported on it yet.
     Pending,
-    /// The node acts.
+    /// The node is working on it.
     Running,
-    /// It is so.
+    /// It has completed.
     Done,
-    /// It will not be so by this operation; `error` says why.
+    /// It has failed; see `error`.
     Failed,
 }
 
@@ -426,73 +425,73 @@ impl OperationState {
     }
 }
 
-/// What became of a request to a VM.
+/// An asynchronous change to a VM or volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Operation {
-    /// Identifier; later ones sort after earlier ones.
+    /// Identifier; identifiers sort by creation time.
     pub id: String,
-    /// What was asked for: `create`, `start`, `stop`, `delete`, `pause`, `resume`, `reset` or `migrate` of a VM; `create_volume`,
-    /// `attach_volume`, `detach_volume`, `resize_volume` or `delete_volume`.
+    /// `create`, `start`, `stop`, `delete`, `pause`, `resume`, `reset` or `migrate` for a VM; `create_volume`,
+    /// `attach_volume`, `detach_volume`, `resize_volume` or `delete_volume` for a volume.
     pub kind: String,
     /// Name of the project.
     #[schema(value_type = String)]
     pub project: Name,
-    /// Name of the VM; of an operation on a volume that concerns no VM, the volume's.
+    /// Name of the VM, or of the volume if no VM is involved.
     #[schema(value_type = String)]
     pub vm: Name,
     /// Identifier of the VM.
     #[schema(value_type = String, format = Uuid)]
     pub vm_id: VmId,
-    /// Name of the volume that it is about.
+    /// Name of the volume, for volume operations.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub volume: Option<Name>,
-    /// Who asked.
+    /// The principal that requested it.
     pub who: String,
-    /// How far it is.
+    /// The state of the operation.
     pub state: OperationState,
-    /// What was seen on the way.
+    /// The steps observed so far.
     pub steps: Vec<OperationStep>,
-    /// Why it has failed, or what is in its way now.
+    /// Why it failed, or what currently blocks it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
-    /// How far it is, or what it has come to, where there is more to say than its state.
+    /// Progress or result.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
-    /// When it was asked for, RFC 3339.
+    /// Creation time (RFC 3339).
     pub created_at: String,
-    /// When it ended, RFC 3339.
+    /// Completion time (RFC 3339).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended_at: Option<String>,
 }
 
-/// Something that was seen of an operation.
+/// A step of an operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct OperationStep {
-    /// What.
+    /// Name of the step.
     pub name: String,
-    /// When, RFC 3339.
+    /// When it was observed (RFC 3339).
     pub at: String,
 }
 
-/// One page of operations, oldest first.
+/// A page of operations, oldest first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct OperationList {
     /// The operations.
     pub items: Vec<Operation>,
-    /// Give this as `page_token` for the next page; absent on the last.
+    /// Pass this as `page_token` to get the next page. Absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub next_page_token: Option<PageToken>,
 }
 
-/// Form of an image's bytes.
+/// Disk image format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ImageFormat {
     /// QEMU's copy-on-write format, version 2 or 3.
     Qcow2,
-    /// The bytes of the disk.
+    /// A raw disk.
     Raw,
 }
 
@@ -507,7 +506,7 @@ impl ImageFormat {
     }
 }
 
-/// An image that VMs boot from.
+/// A public image.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Image {
     /// Identifier.
@@ -516,69 +515,69 @@ pub struct Image {
     /// Name, unique in the cluster.
     #[schema(value_type = String)]
     pub name: Name,
-    /// Form of its bytes.
+    /// Format of the stored file.
     pub format: ImageFormat,
-    /// SHA-256 of its bytes, 64 hexadecimal digits.
+    /// SHA-256 of the stored file, 64 hexadecimal digits.
     pub sha256: String,
-    /// Number of its bytes.
+    /// Size of the stored file in bytes.
     pub size_bytes: u64,
     /// Size of the disk that a guest sees.
     pub virtual_size_bytes: u64,
-    /// When it was imported, RFC 3339.
+    /// Import time (RFC 3339).
     pub created_at: String,
 }
 
-/// All images.
+/// A list of public images.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ImageList {
     /// The images, ordered by name.
     pub items: Vec<Image>,
 }
 
-/// What an upload says about its bytes.
+/// The parameters of an upload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct ImageQuery {
-    /// Form of the bytes.
+    /// Format of the uploaded file.
     #[param(inline)]
     pub format: ImageFormat,
     /// SHA-256 of the bytes, 64 hexadecimal digits; an upload that does not match is refused.
     pub sha256: String,
 }
 
-/// Whether a node can be used.
+/// Whether the node is available.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeState {
-    /// Its session lives: its agent is there.
+    /// Its agent holds its lease.
     Ready,
-    /// Its session has ended: the agent or the machine is gone.
+    /// Its lease has expired: the agent or the host is down or unreachable.
     Down,
 }
 
-/// A machine that runs VMs.
+/// A host that runs VMs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Node {
     /// Name.
     pub name: String,
-    /// Whether its agent is there.
+    /// Whether the node is available.
     pub state: NodeState,
     /// Whether new VMs may be placed on it.
     pub schedulable: bool,
-    /// Its VMs go to other nodes, as far as they can.
+    /// Whether its VMs are being migrated to other nodes.
     #[serde(default)]
     pub draining: bool,
-    /// Virtual CPUs that guests may have.
+    /// Virtual CPUs available to guests.
     pub vcpus: u32,
-    /// Memory that guests may have, in bytes.
+    /// Memory available to guests, in bytes.
     pub memory_bytes: u64,
-    /// Disk that guests may have, in bytes.
+    /// Disk space available to guests, in bytes.
     pub disk_bytes: u64,
-    /// Virtual CPUs claimed by VMs.
+    /// Virtual CPUs allocated to VMs.
     pub vcpus_claimed: u32,
-    /// Memory claimed by VMs, in bytes.
+    /// Memory allocated to VMs, in bytes.
     pub memory_bytes_claimed: u64,
-    /// Disk claimed by VMs, in bytes.
+    /// Disk space allocated to VMs, in bytes.
     pub disk_bytes_claimed: u64,
     /// Number of VMs placed on it.
     pub vms: u32,
@@ -586,18 +585,18 @@ pub struct Node {
     pub network_mode: String,
     /// `kvm` or `tcg`.
     pub accelerator: String,
-    /// Why that accelerator.
+    /// Why this accelerator was chosen.
     pub accelerator_reason: String,
     /// Version of its agent.
     pub agent_version: String,
-    /// Labels: those that its agent says, and over them those that people have set.
+    /// Labels from the agent's configuration, overridden by those set through the API.
     #[serde(default)]
     #[schema(value_type = BTreeMap<String, String>)]
     pub labels: Labels,
-    /// Architecture; empty: not known.
+    /// CPU architecture; empty if unknown.
     #[serde(default)]
     pub architecture: String,
-    /// What can run guests there.
+    /// Available hypervisors.
     #[serde(default)]
     pub hypervisors: Vec<String>,
     /// Number of NUMA cells.
@@ -605,22 +604,23 @@ pub struct Node {
     pub numa_cells: u32,
 }
 
-/// A change of what people set of a node. What is left out stays.
+/// Changes to a node. Omitted fields stay unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NodeUpdate {
     /// Whether new VMs may be placed on it; false cordons it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedulable: Option<bool>,
-    /// True cordons the node and lets its running VMs go to other nodes, until this is false or the node takes new VMs again.
+    /// `true` cordons the node and live-migrates its running VMs away, until this is set to `false` or the node is
+    /// uncordoned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub draining: Option<bool>,
-    /// Labels to set; null takes one away.
+    /// Labels to set; `null` removes one.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, Option<String>>,
 }
 
-/// A VM of a node, of whatever project.
+/// A VM on a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NodeVm {
     /// Name of the project.
@@ -632,12 +632,12 @@ pub struct NodeVm {
     /// Identifier.
     #[schema(value_type = String, format = Uuid)]
     pub id: VmId,
-    /// What it does.
+    /// Current state.
     pub state: VmState,
-    /// The node that it is on its way to.
+    /// Target node of the live migration in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving_to: Option<String>,
-    /// Why it cannot leave the node now.
+    /// Why it cannot be live-migrated now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stays: Option<String>,
 }
@@ -649,14 +649,14 @@ pub struct NodeVmList {
     pub items: Vec<NodeVm>,
 }
 
-/// All nodes.
+/// A list of nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NodeList {
     /// The nodes, ordered by name.
     pub items: Vec<Node>,
 }
 
-/// What the VMs of a project may take together. A limit that is left out is none.
+/// The resource limits of a project. An omitted limit means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct QuotaLimits {
@@ -669,18 +669,18 @@ pub struct QuotaLimits {
     /// Memory in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_bytes: Option<u64>,
-    /// Disk in bytes.
+    /// Total size of root disks in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_bytes: Option<u64>,
     /// Number of volumes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volumes: Option<u32>,
-    /// Bytes of all volumes.
+    /// Total size of volumes in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume_bytes: Option<u64>,
 }
 
-/// What a project may take and what its VMs take. A VM counts until it is gone, running or not.
+/// A project's limits and current usage. A VM counts until it is deleted, running or not.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Quota {
     /// Name of the project.
@@ -688,29 +688,29 @@ pub struct Quota {
     pub project: Name,
     /// The limits.
     pub limits: QuotaLimits,
-    /// VMs there are.
+    /// Number of VMs.
     pub vms_used: u32,
-    /// Virtual CPUs they have.
+    /// Virtual CPUs in use.
     pub vcpus_used: u32,
-    /// Memory they have, in bytes.
+    /// Memory in use, in bytes.
     pub memory_bytes_used: u64,
-    /// Disk they have, in bytes.
+    /// Total size of root disks in bytes.
     pub disk_bytes_used: u64,
-    /// Volumes there are.
+    /// Number of volumes.
     #[serde(default)]
     pub volumes_used: u32,
-    /// Bytes of all volumes.
+    /// Total size of volumes in bytes.
     #[serde(default)]
     pub volume_bytes_used: u64,
 }
 
-/// How members of a group are placed to each other.
+/// The policy of a placement group: `apart` (anti-affinity) or `together` (affinity).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum GroupRule {
-    /// On different nodes.
+    /// Anti-affinity: on different nodes.
     Apart,
-    /// On one node.
+    /// Affinity: on the same node.
     Together,
 }
 
@@ -725,39 +725,39 @@ impl GroupRule {
     }
 }
 
-/// A group to create.
+/// Parameters for creating a placement group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct GroupCreate {
     /// Name, unique in its project.
     pub name: String,
-    /// The rule.
+    /// Affinity or anti-affinity.
     pub rule: GroupRule,
-    /// A VM that cannot be placed by the rule is refused; otherwise the rule only weighs.
+    /// Reject a VM that cannot satisfy the rule. Otherwise the rule is only a preference.
     #[serde(default)]
     pub strict: bool,
 }
 
-/// A group of VMs that are placed with regard to each other.
+/// A placement group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Group {
     /// Name, unique in the project.
     #[schema(value_type = String)]
     pub name: Name,
-    /// The rule.
+    /// Affinity or anti-affinity.
     pub rule: GroupRule,
-    /// Whether the rule must hold.
+    /// Whether the rule is a requirement rather than a preference.
     pub strict: bool,
     /// Number of VMs in it.
     pub vms: u32,
-    /// The VMs; empty in listings.
+    /// The members; omitted in lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<GroupMember>,
-    /// When it was created, RFC 3339.
+    /// Creation time (RFC 3339).
     pub created_at: String,
 }
 
-/// A VM of a group.
+/// A member of a placement group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct GroupMember {
     /// Identifier.
@@ -766,33 +766,33 @@ pub struct GroupMember {
     /// Name.
     #[schema(value_type = String)]
     pub name: Name,
-    /// The node it is placed on.
+    /// The node that it is placed on.
     pub node: String,
 }
 
-/// All groups of a project.
+/// A list of placement groups.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct GroupList {
     /// The groups, ordered by name.
     pub items: Vec<Group>,
 }
 
-/// What the scheduler thinks of a VM.
+/// The scheduler's evaluation of a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Explanation {
     /// Whether it could be placed now.
     pub placeable: bool,
-    /// Whether it would be restarted elsewhere if its node were lost, or is to be now, and what stands in the way.
+    /// Whether it would be restarted elsewhere if its node were lost, and what prevents that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restart_elsewhere: Option<String>,
-    /// Why the project's quota does not allow it, if it does not.
+    /// Why the project's quota rejects it, if it does.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota: Option<String>,
-    /// Every node: the best first, then those that cannot take it, by name.
+    /// All nodes: eligible ones, best first, then the others by name.
     pub nodes: Vec<NodeExplanation>,
 }
 
-/// What the scheduler thinks of one node.
+/// The scheduler's evaluation of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NodeExplanation {
     /// Name of the node.
@@ -802,31 +802,31 @@ pub struct NodeExplanation {
     /// Whether the VM is placed there now.
     #[serde(default)]
     pub current: bool,
-    /// Every reason why not.
+    /// Why it cannot take the VM.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reasons: Vec<String>,
-    /// How it weighs, if it can take the VM.
+    /// Its score, if it can take the VM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weight: Option<WeightShown>,
 }
 
-/// How a node weighs, in millionths; the lightest is best.
+/// A node's placement score, in millionths. The lowest wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct WeightShown {
-    /// The sum.
+    /// Sum of the other fields.
     pub total: u64,
-    /// How full it would be in its scarcest respect (or how empty, where VMs are packed).
+    /// Utilization of its scarcest resource after the placement (free share, if the policy packs VMs).
     pub room: u64,
-    /// Groups that would rather have the VM elsewhere.
+    /// Penalty for violating preferred placement groups.
     pub groups: u64,
-    /// It does not hold the image yet.
+    /// Penalty for not having the image cached.
     pub image: u64,
 }
 
-/// The body of every answer that is an error.
+/// The body of every error response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ErrorBody {
-    /// What happened.
+    /// The error.
     pub error: ErrorDetail,
 }
 
@@ -841,7 +841,7 @@ pub struct ErrorDetail {
     /// What to do next.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
-    /// The request, as it stands in the server's log.
+    /// The request id, as in the server's log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_id: Option<String>,
 }

@@ -4,7 +4,7 @@ use hearth_types::{Name, PageToken, VmId};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// What a VM has taken, for a bill: what it was given, and for how long in each month.
+/// The resource usage of a VM, for billing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct VmUsage {
     /// Identifier.
@@ -13,30 +13,30 @@ pub struct VmUsage {
     /// Name.
     #[schema(value_type = String)]
     pub name: Name,
-    /// Virtual CPUs that it has.
+    /// Virtual CPUs.
     pub vcpus: u32,
-    /// Memory that it has, in bytes.
+    /// Memory in bytes.
     pub memory_bytes: u64,
-    /// Disk that it has, in bytes; volumes are not in it.
+    /// Size of the root disk in bytes, excluding volumes.
     pub disk_bytes: u64,
-    /// When it was gone, RFC 3339; absent: it is there.
+    /// Deletion time (RFC 3339), if it was deleted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gone_at: Option<String>,
-    /// The last 14 months, oldest first; those in which it was not there are missing.
+    /// Usage in each of the last 14 months in which it existed, oldest first.
     pub months: Vec<MonthUsage>,
 }
 
-/// What a VM has taken in a month.
+/// The resource usage of a VM in one month.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MonthUsage {
     /// Calendar month in UTC.
     #[schema(example = "2026-12")]
     pub month: String,
-    /// Seconds for which it was there, running or not.
+    /// Seconds for which it existed.
     pub here_s: u64,
-    /// Seconds for which it ran.
+    /// Seconds for which it was running.
     pub on_s: u64,
-    /// Seconds of processor time that it has used, the emulation of its devices included.
+    /// CPU seconds used, including device emulation.
     pub cpu_s: u64,
     /// Bytes received over the network; 0 on nodes with a user-mode network.
     pub received_bytes: u64,
@@ -44,12 +44,12 @@ pub struct MonthUsage {
     pub sent_bytes: u64,
 }
 
-/// One page of what VMs have taken, ordered by identifier.
+/// A page of usage records, ordered by VM identifier.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct VmUsageList {
-    /// The VMs, those too that went in the last 400 days.
+    /// The VMs, including those deleted in the last 400 days.
     pub items: Vec<VmUsage>,
-    /// Give this as `page_token` for the next page; absent on the last.
+    /// Pass this as `page_token` to get the next page. Absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub next_page_token: Option<PageToken>,

@@ -4,30 +4,29 @@ use hearth_types::{Name, PageToken, ProjectId, VolumeId};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// What a user asks for when creating a volume.
+/// Parameters for creating a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VolumeCreate {
     /// Name, unique in its project: a DNS label of 1 to 63 characters.
     #[schema(example = "data")]
     pub name: String,
-    /// Size in bytes, whole MiB from 1 MiB to 2 TiB; 0 takes the image's size.
+    /// Size in bytes: whole MiB from 1 MiB to 2 TiB. 0 selects the size of the image or source.
     #[serde(default)]
     pub size_bytes: u64,
-    /// Storage class: `local` (on one node) or `shared` (every node can have it). Empty: `local`.
+    /// Storage class: `local` (on one node) or `shared` (available on every node). Default: `local`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub class: String,
-    /// The node of a local volume. Absent: the one with the most room.
+    /// Node of a local volume. Default: the one with the most free space.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// Name of the image that it is a copy of.
+    /// Image to copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
-    /// Name of the volume or snapshot that it is a copy of, as that one is at this moment, attached or not. Absent, and no
-    /// image: it is empty.
+    /// Volume or snapshot to copy, attached or not. Without `source` and `image` the volume is empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<String>,
-    /// It is a snapshot of `source`: it stays as it is, and is attached to no VM.
+    /// Create a read-only snapshot of `source`, which cannot be attached.
     #[serde(default, skip_serializing_if = "is_false")]
     pub snapshot: bool,
 }
@@ -37,7 +36,7 @@ const fn is_false(value: &bool) -> bool {
     !*value
 }
 
-/// To which VM a volume is attached.
+/// Parameters for attaching a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VolumeAttach {
@@ -45,29 +44,29 @@ pub struct VolumeAttach {
     pub vm: String,
 }
 
-/// How large a volume is to be.
+/// Parameters for resizing a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VolumeResize {
-    /// Size in bytes, not below the size that it has.
+    /// New size in bytes, at least the current size.
     pub size_bytes: u64,
 }
 
-/// How a volume stands.
+/// The state of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum VolumeState {
-    /// Its file is being made.
+    /// It is being created.
     Creating,
-    /// It is attached to no VM.
+    /// It is not attached.
     Available,
-    /// A VM is to have it and has not yet.
+    /// It is being attached to a VM.
     Attaching,
-    /// A VM has it.
+    /// It is attached to a VM.
     Attached,
-    /// Its VM is to let go of it.
+    /// It is being detached.
     Detaching,
-    /// It is being made larger while it is attached to no VM.
+    /// It is being resized while detached.
     Resizing,
     /// It is being deleted.
     Deleting,
@@ -89,7 +88,7 @@ impl VolumeState {
     }
 }
 
-/// A volume: a disk that lives longer than the VMs it is attached to.
+/// A persistent disk that outlives the VMs it is attached to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Volume {
     /// Identifier, never reused.
@@ -106,13 +105,13 @@ pub struct Volume {
     pub project_id: ProjectId,
     /// Storage class: `local` or `shared`.
     pub class: String,
-    /// The size that is wanted, in bytes.
+    /// Requested size in bytes.
     pub size_bytes: u64,
-    /// The size that it had when it was last seen, in bytes.
+    /// Size last reported by its node, in bytes.
     pub seen_bytes: u64,
-    /// How it stands.
+    /// Current state.
     pub state: VolumeState,
-    /// What stands in the way, where there is something to say.
+    /// Explanation of the state, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state_reason: Option<String>,
     /// The node that a local volume is on.
@@ -121,32 +120,32 @@ pub struct Volume {
     /// Name of the VM that it is attached to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vm: Option<String>,
-    /// Name of the image that it was made from.
+    /// Name of the image that it was created from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
-    /// Name that the volume had that it was copied from.
+    /// Name of the volume that it was copied from, at that time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<String>,
-    /// It is a snapshot.
+    /// Whether it is a snapshot.
     #[serde(default, skip_serializing_if = "is_false")]
     pub snapshot: bool,
     /// The serial number by which a guest finds the disk (`/dev/disk/by-id/virtio-SERIAL`).
     pub serial: String,
-    /// Raised whenever somebody else may open it.
+    /// Incremented whenever another holder may open it.
     pub epoch: u64,
-    /// The operation that the last request to it has begun.
+    /// Id of the most recent operation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operation: Option<String>,
-    /// When it was created, RFC 3339.
+    /// Creation time (RFC 3339).
     pub created_at: String,
 }
 
-/// One page of volumes, ordered by identifier (that is, by creation).
+/// A page of volumes, in order of creation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct VolumeList {
     /// The volumes.
     pub items: Vec<Volume>,
-    /// Give this as `page_token` for the next page; absent on the last.
+    /// Pass this as `page_token` to get the next page. Absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub next_page_token: Option<PageToken>,

@@ -266,21 +266,21 @@ mod tests {
                 vcpus: Some(4),
                 ..none
             },
-            &expect!["the project uses 4 virtual CPUs, its quota is 4, and 1 more were asked for"],
+            &expect!["the project uses 4 virtual CPUs, its quota is 4, and 1 more were requested"],
         );
         check(
             Quota {
                 memory_bytes: Some(8 << 30),
                 ..none
             },
-            &expect!["the project uses 8 GiB of memory, its quota is 8 GiB, and 1 GiB more were asked for"],
+            &expect!["the project uses 8 GiB of memory, its quota is 8 GiB, and 1 GiB more were requested"],
         );
         check(
             Quota {
                 disk_bytes: Some(20 << 30),
                 ..none
             },
-            &expect!["the project uses 20 GiB of disk, its quota is 20 GiB, and 1 GiB more were asked for"],
+            &expect!["the project uses 20 GiB of disk, its quota is 20 GiB, and 1 GiB more were requested"],
         );
         check(
             Quota {

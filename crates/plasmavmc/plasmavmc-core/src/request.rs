@@ -433,47 +433,47 @@ mod tests {
         );
         check(
             |r| r.vcpus = 0,
-            &expect!["0 virtual CPUs are not possible; ask for 1 to 64"],
+            &expect!["invalid number of virtual CPUs: 0; use 1 to 64"],
         );
         check(
             |r| r.memory_bytes = 0,
-            &expect!["0 bytes of memory are not possible; ask for 64 MiB to 1 TiB"],
+            &expect!["invalid memory size 0 bytes; use 64 MiB to 1 TiB"],
         );
         check(
             |r| r.memory_bytes = 4096 * GIB,
-            &expect!["4 TiB of memory are not possible; ask for 64 MiB to 1 TiB"],
+            &expect!["invalid memory size 4 TiB; use 64 MiB to 1 TiB"],
         );
         check(
             |r| r.memory_bytes = 100_000_000,
-            &expect!["100000000 bytes of memory are no whole number of MiB; round to a multiple of 1048576"],
+            &expect!["100000000 bytes of memory is not a whole number of MiB; round to a multiple of 1048576"],
         );
         check(
             |r| r.disk_bytes = MIB,
-            &expect!["a disk of 1 MiB is not possible; the image needs 1 GiB, the most is 16 TiB"],
+            &expect!["invalid disk size 1 MiB; the image needs 1 GiB and the maximum is 16 TiB"],
         );
         check(
             |r| r.ssh_keys = vec!["-----BEGIN OPENSSH PRIVATE KEY-----".to_owned()],
             &expect![
-                "SSH key number 1 is not usable: line 1 starts a private key, which must stay secret; give the .pub file (`ssh-keygen -y -f FILE` prints it)"
+                "SSH key number 1 is invalid: line 1 starts a private key, which must stay secret; give the .pub file (`ssh-keygen -y -f FILE` prints it)"
             ],
         );
         check(
             |r| r.network_mode = Some("bridge".to_owned()),
-            &expect!["the network mode `bridge` does not exist; use `routed` or `user`, or leave it out"],
+            &expect!["unknown network mode `bridge`; use `routed` or `user`, or omit it"],
         );
         check(
             |r| r.hypervisor = "Xen 4".to_owned(),
             &expect![
-                "`Xen 4` is no name of a hypervisor; use one that `hearth node show` lists, or leave it out"
+                "invalid hypervisor name `Xen 4`; use one that `hearth node show` lists, or omit it"
             ],
         );
         check(
             |r| r.features = vec!["AVX 512".to_owned()],
-            &expect!["`AVX 512` is no architecture or feature; use 1 to 63 of a-z, 0-9, -, _ and ."],
+            &expect!["invalid architecture or feature `AVX 512`; use 1 to 63 characters from a-z, 0-9, -, _ and ."],
         );
         check(
             |r| r.groups = (0..5).map(|n| format!("g{n}")).collect(),
-            &expect!["5 groups are too many; give at most 4"],
+            &expect!["5 groups exceed the limit of 4"],
         );
     }
 

@@ -135,11 +135,11 @@ mod tests {
         assert_eq!(came.unwrap(), b"hello");
         let (waited, came) = exchange(&c, "node/a", "node/b").await;
         let refused = waited.unwrap_err().to_string();
-        assert_eq!(refused, "the other side is `node/c` and not `node/a`");
+        assert_eq!(refused, "the peer is `node/c`, not `node/a`");
         assert!(came.is_err());
         let (waited, came) = exchange(&a, "node/a", "node/c").await;
         assert!(waited.is_err());
         let refused = came.unwrap_err().to_string();
-        assert_eq!(refused, "the other side is `node/b` and not `node/c`");
+        assert_eq!(refused, "the peer is `node/b`, not `node/c`");
     }
 }

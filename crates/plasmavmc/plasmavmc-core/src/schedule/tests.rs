@@ -155,7 +155,7 @@ fn every_node_says_every_reason_why_not() {
         .decide(&request, Pick::Near, 0)
         .unwrap_err();
     expect_test::expect![
-        "no node can take the VM: dead: its agent does not answer, it takes no new VMs (cordoned), 1 GiB of memory are free of 8 GiB, it lacks the label rack=a, it lacks the feature kvm, the group g keeps its VMs together, elsewhere; other: its network mode is user, it does not have the hypervisor kvm, its architecture is aarch64, it lacks the feature kvm, the group g keeps its VMs together, elsewhere; split: none of its NUMA cells has room for all of it, the group g keeps its VMs apart and has one there"
+        "no node can take the VM: dead: its agent is unreachable, it is cordoned, 1 GiB of 8 GiB memory is free, it lacks the label rack=a, it lacks the feature kvm, the VMs of affinity group g are on another node; other: its network mode is user, it does not have the hypervisor kvm, its architecture is aarch64, it lacks the feature kvm, the VMs of affinity group g are on another node; split: no single NUMA cell has enough free CPUs and memory, it already runs a VM of anti-affinity group g"
     ]
     .assert_eq(&none.to_string());
     let empty = Cluster::default().decide(&wanted(1), Pick::Near, 0).unwrap_err();
@@ -163,7 +163,7 @@ fn every_node_says_every_reason_why_not() {
     let many = cluster((0..20).map(|n| node(&format!("n{n:02}"), 8)), Policy::default());
     let text = many.decide(&wanted(1), Pick::Near, 0).unwrap_err().to_string();
     assert!(
-        text.ends_with("n07: 0 bytes of memory are free of 8 GiB; and 12 more nodes"),
+        text.ends_with("n07: 0 bytes of 8 GiB memory is free; and 12 more nodes"),
         "{text}"
     );
 }

@@ -71,42 +71,42 @@ fn what_is_done_with_a_volume_in_each_state() {
         free
           attach to 1 here: epoch 2, generation 2, Vm { vm: VmId(00000000-0000-0000-0000-000000000001), node: "a", leaving: false, plugged: false }
           attach to 2 here: epoch 2, generation 2, Vm { vm: VmId(00000000-0000-0000-0000-000000000002), node: "a", leaving: false, plugged: false }
-          attach elsewhere: the volume is on node `a` alone and the VM on `b`; use a volume of the class `shared`
-          detach: the volume is attached to no VM; nothing is left to do
+          attach elsewhere: the volume is local to node `a` but the VM is on `b`; use a volume of class `shared`
+          detach: the volume is not attached to a VM
           resize to 2 GiB: epoch 1, generation 2, Nobody
-          resize to 512 MiB: the volume has 1 GiB, and volumes only grow; create a smaller one and copy its content
-          resize to 0: a volume of 0 bytes is not possible; give whole MiB from 1 MiB to 2 TiB
-          resize to 3 TiB: a volume of 3298534883328 bytes is not possible; give whole MiB from 1 MiB to 2 TiB
+          resize to 512 MiB: the volume has 1 GiB and cannot shrink; create a smaller one and copy the data
+          resize to 0: invalid volume size of 0 bytes; use whole MiB from 1 MiB to 2 TiB
+          resize to 3 TiB: invalid volume size of 3298534883328 bytes; use whole MiB from 1 MiB to 2 TiB
           delete: epoch 1, generation 2, Nobody
         held
-          attach to 1 here: the volume is attached to this VM already; nothing is left to do
-          attach to 2 here: the volume is attached to VM 00000000-0000-0000-0000-000000000001 already; detach it there first
-          attach elsewhere: the volume is attached to VM 00000000-0000-0000-0000-000000000001 already; detach it there first
+          attach to 1 here: the volume is already attached to this VM
+          attach to 2 here: the volume is already attached to VM 00000000-0000-0000-0000-000000000001; detach it first
+          attach elsewhere: the volume is already attached to VM 00000000-0000-0000-0000-000000000001; detach it first
           detach: epoch 2, generation 3, Vm { vm: VmId(00000000-0000-0000-0000-000000000001), node: "a", leaving: true, plugged: true }
           resize to 2 GiB: epoch 2, generation 3, Vm { vm: VmId(00000000-0000-0000-0000-000000000001), node: "a", leaving: false, plugged: false }
-          resize to 512 MiB: the volume has 1 GiB, and volumes only grow; create a smaller one and copy its content
-          resize to 0: a volume of 0 bytes is not possible; give whole MiB from 1 MiB to 2 TiB
-          resize to 3 TiB: a volume of 3298534883328 bytes is not possible; give whole MiB from 1 MiB to 2 TiB
-          delete: the volume is attached to VM 00000000-0000-0000-0000-000000000001 already; detach it there first
+          resize to 512 MiB: the volume has 1 GiB and cannot shrink; create a smaller one and copy the data
+          resize to 0: invalid volume size of 0 bytes; use whole MiB from 1 MiB to 2 TiB
+          resize to 3 TiB: invalid volume size of 3298534883328 bytes; use whole MiB from 1 MiB to 2 TiB
+          delete: the volume is already attached to VM 00000000-0000-0000-0000-000000000001; detach it first
         leaving
-          attach to 1 here: the volume is just being detached; try again when that is done
-          attach to 2 here: the volume is attached to VM 00000000-0000-0000-0000-000000000001 already; detach it there first
-          attach elsewhere: the volume is attached to VM 00000000-0000-0000-0000-000000000001 already; detach it there first
+          attach to 1 here: the volume is being detached; try again when that has finished
+          attach to 2 here: the volume is already attached to VM 00000000-0000-0000-0000-000000000001; detach it first
+          attach elsewhere: the volume is already attached to VM 00000000-0000-0000-0000-000000000001; detach it first
           detach: epoch 2, generation 3, Vm { vm: VmId(00000000-0000-0000-0000-000000000001), node: "a", leaving: true, plugged: true }
           resize to 2 GiB: epoch 2, generation 4, Vm { vm: VmId(00000000-0000-0000-0000-000000000001), node: "a", leaving: true, plugged: true }
-          resize to 512 MiB: the volume has 1 GiB, and volumes only grow; create a smaller one and copy its content
-          resize to 0: a volume of 0 bytes is not possible; give whole MiB from 1 MiB to 2 TiB
-          resize to 3 TiB: a volume of 3298534883328 bytes is not possible; give whole MiB from 1 MiB to 2 TiB
-          delete: the volume is attached to VM 00000000-0000-0000-0000-000000000001 already; detach it there first
+          resize to 512 MiB: the volume has 1 GiB and cannot shrink; create a smaller one and copy the data
+          resize to 0: invalid volume size of 0 bytes; use whole MiB from 1 MiB to 2 TiB
+          resize to 3 TiB: invalid volume size of 3298534883328 bytes; use whole MiB from 1 MiB to 2 TiB
+          delete: the volume is already attached to VM 00000000-0000-0000-0000-000000000001; detach it first
         dying
           attach to 1 here: the volume is being deleted; create another one
           attach to 2 here: the volume is being deleted; create another one
           attach elsewhere: the volume is being deleted; create another one
-          detach: the volume is attached to no VM; nothing is left to do
+          detach: the volume is not attached to a VM
           resize to 2 GiB: the volume is being deleted; create another one
           resize to 512 MiB: the volume is being deleted; create another one
-          resize to 0: a volume of 0 bytes is not possible; give whole MiB from 1 MiB to 2 TiB
-          resize to 3 TiB: a volume of 3298534883328 bytes is not possible; give whole MiB from 1 MiB to 2 TiB
+          resize to 0: invalid volume size of 0 bytes; use whole MiB from 1 MiB to 2 TiB
+          resize to 3 TiB: invalid volume size of 3298534883328 bytes; use whole MiB from 1 MiB to 2 TiB
           delete: epoch 2, generation 2, Keeper { node: "a" }
     "#]]
     .assert_eq(&table);

@@ -267,7 +267,7 @@ mod tests {
     async fn a_wish_for_tcg_needs_no_trial() {
         let dir = tempfile::tempdir().unwrap();
         let decided = decide(Preference::Tcg, None, dir.path()).await.unwrap();
-        assert_eq!(decided, tcg("the configuration asks for it"));
+        assert_eq!(decided, tcg("set in the configuration"));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 }

@@ -21,11 +21,13 @@ type Upgrade = Result<WebSocketUpgrade, WebSocketUpgradeRejection>;
 /// Largest message of a person: a pasted text.
 const MAX_MESSAGE_BYTES: usize = 64 << 10;
 
-/// Opens a running VM's serial console as a WebSocket: binary frames carry its bytes both ways.
+/// Open serial console
+///
+/// Upgrades to a WebSocket whose binary frames carry the console's bytes in both directions. The VM must be running.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/vms/{vm}/console", operation_id = "open_console", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM")),
-    responses((status = 101, description = "The console as a WebSocket"), (status = 307, description = "Another server has its node"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 101, description = "The console as a WebSocket"), (status = 307, description = "Redirect to the server that the VM's node is connected to"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(super) async fn open(
     ctx: OpContext,
@@ -39,11 +41,13 @@ pub(super) async fn open(
     connect(&app, &vm, None, &uri, upgrade).await
 }
 
-/// Opens its screen in the same way: RFB (RFC 6143), without a password of its own.
+/// Open VNC display
+///
+/// Upgrades to a WebSocket that carries RFB (RFC 6143) without a VNC password. The VM must be running.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/vms/{vm}/vnc", operation_id = "open_vnc", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM")),
-    responses((status = 101, description = "The screen as a WebSocket"), (status = 307, description = "Another server has its node"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 101, description = "The display as a WebSocket"), (status = 307, description = "Redirect to the server that the VM's node is connected to"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(super) async fn vnc(
     ctx: OpContext,
@@ -57,24 +61,28 @@ pub(super) async fn vnc(
     connect(&app, &vm, Some(Tunnel::Screen(Screen {})), &uri, upgrade).await
 }
 
-/// Which backup.
+/// Parameters of a backup.
 #[derive(Default, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(default)]
 pub(super) struct BackupQuery {
-    /// Name of its file, never used before: letters, digits, `-` and `.`.
+    /// A new, unique file name: letters, digits, `-` and `.`.
     name: String,
-    /// That of the one before. Where the changes since then are known, the file has only these, and that one as its backing file.
+    /// Name of the previous backup. If the changes since then are known, the backup is incremental and has that file as its
+    /// backing file.
     since: String,
-    /// Name of a volume; the disk that the VM boots from when absent.
+    /// Name of an attached volume. Default: the root disk.
     volume: Option<String>,
 }
 
-/// Backs a disk of a running VM up: the frames carry 8 bytes (big-endian) that say the length, then a qcow2 file.
+/// Back up disk
+///
+/// Upgrades to a WebSocket that carries the length as 8 big-endian bytes, followed by a qcow2 file. The VM must be
+/// running.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/vms/{vm}/backup", operation_id = "back_up_vm", tag = "vms",
     params(BackupQuery, ("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM")),
-    responses((status = 101, description = "The backup as a WebSocket"), (status = 307, description = "Another server has its node"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 101, description = "The backup as a WebSocket"), (status = 307, description = "Redirect to the server that the VM's node is connected to"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(super) async fn backup(
     ctx: OpContext,
@@ -113,7 +121,7 @@ async fn connect(
     let upgrade = upgrade.map_err(|_| {
         ApiError::new(
             ErrorKind::InvalidArgument,
-            "a console is a WebSocket, and this request does not open one",
+            "this route requires a WebSocket upgrade",
         )
         .hint(
             "use `hearth vm console`, or a WebSocket client that sends the token in its Authorization header",

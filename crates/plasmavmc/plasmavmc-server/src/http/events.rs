@@ -17,12 +17,14 @@ use crate::app::{App, event};
 /// A sign of life so often, for whatever lies between.
 const SIGN_OF_LIFE: Duration = Duration::from_secs(15);
 
-/// Follows a project: server-sent events whose data is an `Event`. They begin after the one whose id is given, or now. The stream
-/// ends by itself after some minutes; whoever comes back with the last id misses nothing.
+/// Stream project events
+///
+/// Server-sent events whose data is an `Event`, starting after the given event id or now. The stream ends after some
+/// minutes; a client that reconnects with the last id misses nothing.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/events", operation_id = "follow_events", tag = "events",
     params(("project" = String, Path, description = "Name of the project"), EventQuery,
-        ("Last-Event-ID" = Option<String>, Header, description = "The same as `after`, as browsers send it")),
+        ("Last-Event-ID" = Option<String>, Header, description = "Same as `after`; browsers send it automatically")),
     responses((status = 200, body = Event, content_type = "text/event-stream"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(super) async fn follow(

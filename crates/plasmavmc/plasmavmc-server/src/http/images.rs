@@ -14,7 +14,9 @@ use crate::app::image_import::{self, Upload};
 use crate::app::once::RequestKey;
 use crate::app::{App, image};
 
-/// Lists the public images.
+/// List public images
+///
+/// Ordered by name.
 #[utoipa::path(
     get, path = "/v1/images", operation_id = "list_images", tag = "images",
     responses((status = 200, body = ImageList), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
@@ -23,7 +25,9 @@ pub(super) async fn list(ctx: OpContext, State(app): State<App>) -> Result<Json<
     image::list(&app, &ctx).await.map(Json)
 }
 
-/// Shows a public image.
+/// Get public image
+///
+/// Dots in its name are returned as hyphens.
 #[utoipa::path(
     get, path = "/v1/images/{name}", operation_id = "get_image", tag = "images",
     params(("name" = String, Path, description = "Name of the image")),
@@ -37,11 +41,14 @@ pub(super) async fn get(
     image::get(&app, &ctx, &name).await.map(Json)
 }
 
-/// Imports the body as a public image, unpacking and converting it as needed. The same bytes under the same name may be imported again.
+/// Upload public image
+///
+/// The server unpacks and converts the file before it responds. Uploading the same file under the same name again
+/// changes nothing.
 #[utoipa::path(
     put, path = "/v1/images/{name}", operation_id = "import_image", tag = "images",
     params(("name" = String, Path, description = "Name of the image"), ImageImportQuery, KeyHeader),
-    request_body(content_type = "application/octet-stream", description = "The bytes of the image"),
+    request_body(content_type = "application/octet-stream", description = "The image file"),
     responses((status = 200, body = Image), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(super) async fn import(
@@ -57,7 +64,9 @@ pub(super) async fn import(
         .map(Json)
 }
 
-/// Deletes a public image that no VM was made from.
+/// Delete public image
+///
+/// Fails while a VM that was created from it exists.
 #[utoipa::path(
     delete, path = "/v1/images/{name}", operation_id = "delete_image", tag = "images",
     params(("name" = String, Path, description = "Name of the image"), KeyHeader),
@@ -74,7 +83,9 @@ pub(super) async fn delete(
         .map(|()| StatusCode::NO_CONTENT)
 }
 
-/// Lists the project's own images and the public ones.
+/// List images
+///
+/// Lists the project's own images and the public ones, ordered by name.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/images", operation_id = "list_project_images", tag = "images",
     params(("project" = String, Path, description = "Name of the project")),
@@ -88,7 +99,9 @@ pub(super) async fn list_in_project(
     image::list_in_project(&app, &ctx, &project).await.map(Json)
 }
 
-/// Shows the project's own image of that name, or else the public one.
+/// Get image
+///
+/// Returns the project's own image of that name, or else the public one.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/images/{name}", operation_id = "get_project_image", tag = "images",
     params(("project" = String, Path, description = "Name of the project"), ("name" = String, Path, description = "Name of the image")),
@@ -102,12 +115,14 @@ pub(super) async fn get_in_project(
     image::get_in_project(&app, &ctx, &project, &name).await.map(Json)
 }
 
-/// Imports the body as an image that only this project can use, unpacking and converting it as needed. The same bytes
-/// under the same name may be imported again.
+/// Upload image
+///
+/// The image is private to the project. The server unpacks and converts the file before it responds. Uploading the
+/// same file under the same name again changes nothing.
 #[utoipa::path(
     put, path = "/v1/projects/{project}/images/{name}", operation_id = "import_project_image", tag = "images",
     params(("project" = String, Path, description = "Name of the project"), ("name" = String, Path, description = "Name of the image"), ImageImportQuery, KeyHeader),
-    request_body(content_type = "application/octet-stream", description = "The bytes of the image"),
+    request_body(content_type = "application/octet-stream", description = "The image file"),
     responses((status = 200, body = ProjectImage), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(super) async fn import_in_project(
@@ -124,7 +139,9 @@ pub(super) async fn import_in_project(
         .map(Json)
 }
 
-/// Deletes one of the project's own images that no VM was made from.
+/// Delete image
+///
+/// Deletes one of the project's own images. Fails while a VM that was created from it exists.
 #[utoipa::path(
     delete, path = "/v1/projects/{project}/images/{name}", operation_id = "delete_project_image", tag = "images",
     params(("project" = String, Path, description = "Name of the project"), ("name" = String, Path, description = "Name of the image"), KeyHeader),
@@ -141,7 +158,9 @@ pub(super) async fn delete_in_project(
         .map(|()| StatusCode::NO_CONTENT)
 }
 
-/// Makes one of the project's images public.
+/// Publish image
+///
+/// Makes one of the project's images available to all projects.
 #[utoipa::path(
     post, path = "/v1/projects/{project}/images/{name}/publish", operation_id = "publish_image", tag = "images",
     params(("project" = String, Path, description = "Name of the project"), ("name" = String, Path, description = "Name of the image"), KeyHeader),
@@ -158,6 +177,8 @@ pub(super) async fn publish(
         .map(Json)
 }
 
+/// Unpublish image
+///
 /// Makes a public image private to the project. Existing VMs and volumes are not affected.
 #[utoipa::path(
     post, path = "/v1/projects/{project}/images/{name}/unpublish", operation_id = "unpublish_image", tag = "images",

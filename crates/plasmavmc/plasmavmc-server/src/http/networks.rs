@@ -11,7 +11,9 @@ use super::extract::{Body, KeyHeader};
 use crate::app::once::RequestKey;
 use crate::app::{App, network};
 
-/// Creates a network of the project's own. The same request may be repeated.
+/// Create private network
+///
+/// Creating an identical network again succeeds.
 #[utoipa::path(
     post, path = "/v1/projects/{project}/networks", operation_id = "create_network", tag = "networks",
     params(("project" = String, Path, description = "Name of the project"), KeyHeader),
@@ -30,7 +32,9 @@ pub(super) async fn create(
         .map(Json)
 }
 
-/// Lists a project's networks, without their VMs.
+/// List private networks
+///
+/// Ordered by name, without their VMs.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/networks", operation_id = "list_networks", tag = "networks",
     params(("project" = String, Path, description = "Name of the project")),
@@ -44,7 +48,9 @@ pub(super) async fn list(
     network::list(&app, &ctx, &project).await.map(Json)
 }
 
-/// Shows a network and its VMs.
+/// Get private network
+///
+/// Includes the names of its VMs.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/networks/{network}", operation_id = "get_network", tag = "networks",
     params(("project" = String, Path, description = "Name of the project"), ("network" = String, Path, description = "Name of the network")),
@@ -58,7 +64,9 @@ pub(super) async fn get(
     network::get(&app, &ctx, &project, &network).await.map(Json)
 }
 
-/// Deletes a network that no VM is in.
+/// Delete private network
+///
+/// The network must have no VMs.
 #[utoipa::path(
     delete, path = "/v1/projects/{project}/networks/{network}", operation_id = "delete_network", tag = "networks",
     params(("project" = String, Path, description = "Name of the project"), ("network" = String, Path, description = "Name of the network"), KeyHeader),

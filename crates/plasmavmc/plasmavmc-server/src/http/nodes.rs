@@ -11,7 +11,9 @@ use super::extract::{Body, KeyHeader};
 use crate::app::once::RequestKey;
 use crate::app::{App, node};
 
-/// Lists the nodes with their room.
+/// List nodes
+///
+/// Ordered by name, with capacity and allocation.
 #[utoipa::path(
     get, path = "/v1/nodes", operation_id = "list_nodes", tag = "nodes",
     responses((status = 200, body = NodeList), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
@@ -20,7 +22,9 @@ pub(super) async fn list(ctx: OpContext, State(app): State<App>) -> Result<Json<
     node::list(&app, &ctx).await.map(Json)
 }
 
-/// Shows a node.
+/// Get node
+///
+/// Returns its state, capacity and allocation.
 #[utoipa::path(
     get, path = "/v1/nodes/{node}", operation_id = "get_node", tag = "nodes",
     params(("node" = String, Path, description = "Name of the node")),
@@ -34,7 +38,9 @@ pub(super) async fn get(
     node::get(&app, &ctx, &node).await.map(Json)
 }
 
-/// Lists the VMs of a node, of all projects, and why those stay that cannot leave it while they run.
+/// List VMs on node
+///
+/// Lists the VMs of all projects, with the reason for each one that cannot be live-migrated.
 #[utoipa::path(
     get, path = "/v1/nodes/{node}/vms", operation_id = "list_node_vms", tag = "nodes",
     params(("node" = String, Path, description = "Name of the node")),
@@ -48,8 +54,9 @@ pub(super) async fn vms(
     node::vms(&app, &ctx, &node).await.map(Json)
 }
 
-/// Cordons a node (it takes no new VMs; those that it has run on), drains it (they go to other nodes), lifts that, or sets
-/// labels.
+/// Update node
+///
+/// Cordons, uncordons or drains a node, or changes its labels.
 #[utoipa::path(
     patch, path = "/v1/nodes/{node}", operation_id = "update_node", tag = "nodes",
     params(("node" = String, Path, description = "Name of the node"), KeyHeader),
@@ -66,7 +73,9 @@ pub(super) async fn update(
     node::update(&app, &ctx, &node, &change, &key).await.map(Json)
 }
 
-/// Forgets a node that is down and has no VMs or volumes, with its cordon and labels.
+/// Delete node
+///
+/// The node must be down and have no VMs or volumes. Its cordon and labels are forgotten.
 #[utoipa::path(
     delete, path = "/v1/nodes/{node}", operation_id = "delete_node", tag = "nodes",
     params(("node" = String, Path, description = "Name of the node"), KeyHeader),

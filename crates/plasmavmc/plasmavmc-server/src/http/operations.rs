@@ -9,7 +9,9 @@ use plasmavmc_client::types::{ErrorBody, Operation, OperationList, PageQuery};
 use super::extract::Params;
 use crate::app::{App, operation};
 
-/// Lists what was asked of a project's VMs and what became of it, oldest first, as far as it is remembered.
+/// List operations
+///
+/// Recent operations on the project's VMs and volumes, oldest first.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/operations", operation_id = "list_operations", tag = "operations",
     params(("project" = String, Path, description = "Name of the project"), PageQuery),
@@ -24,7 +26,9 @@ pub(super) async fn list(
     operation::list(&app, &ctx, &project, &page).await.map(Json)
 }
 
-/// Shows an operation.
+/// Get operation
+///
+/// Poll it until its state is `done` or `failed`.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/operations/{operation}", operation_id = "get_operation", tag = "operations",
     params(("project" = String, Path, description = "Name of the project"), ("operation" = String, Path, description = "Identifier of the operation")),

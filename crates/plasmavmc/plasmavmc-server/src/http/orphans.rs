@@ -11,7 +11,10 @@ use super::extract::{Body, KeyHeader};
 use crate::app::once::RequestKey;
 use crate::app::{App, orphan};
 
-/// Lists VMs and volumes that exist on a node but in no project, such as those created after the backup that was restored.
+/// List orphans
+///
+/// Orphans are VMs and volumes that exist on a node but in no project, such as those created after a restored backup
+/// was taken.
 #[utoipa::path(
     get, path = "/v1/orphans", operation_id = "list_orphans", tag = "orphans",
     responses((status = 200, body = OrphanList), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
@@ -20,7 +23,9 @@ pub(super) async fn list(ctx: OpContext, State(app): State<App>) -> Result<Json<
     orphan::list(&app, &ctx).await.map(Json)
 }
 
-/// Adopts an orphan into a project, with its data. A VM keeps its address and its volumes.
+/// Adopt orphan
+///
+/// Moves it into a project with its data. A VM keeps its address and volumes.
 #[utoipa::path(
     post, path = "/v1/orphans/{orphan}/adopt", operation_id = "adopt_orphan", tag = "orphans",
     params(("orphan" = String, Path, description = "Id of the orphan"), KeyHeader),
@@ -37,11 +42,13 @@ pub(super) async fn adopt(
     orphan::adopt(&app, &ctx, &id, &request, &key).await.map(Json)
 }
 
-/// Deletes an orphan with its data. The volumes of a VM remain orphans.
+/// Delete orphan
+///
+/// Destroys its data. The volumes of a VM remain orphans.
 #[utoipa::path(
     delete, path = "/v1/orphans/{orphan}", operation_id = "delete_orphan", tag = "orphans",
     params(("orphan" = String, Path, description = "Id of the orphan"), KeyHeader),
-    responses((status = 204, description = "Its node removes it"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 204, description = "Its node deletes it in the background"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(super) async fn delete(
     ctx: OpContext,

@@ -14,7 +14,9 @@ use super::vm_create::VmCreateBody;
 use crate::app::once::RequestKey;
 use crate::app::{App, explain, group, quota};
 
-/// Shows what a project may take and what it takes.
+/// Get quota
+///
+/// Returns the project's limits and current usage.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/quota", operation_id = "get_quota", tag = "quotas",
     params(("project" = String, Path, description = "Name of the project")),
@@ -28,7 +30,9 @@ pub(super) async fn get_quota(
     quota::get(&app, &ctx, &project).await.map(Json)
 }
 
-/// Sets what a project may take. A limit that is left out is none. What is above a limit already stays.
+/// Set quota
+///
+/// Replaces all limits; an omitted limit means unlimited. Existing resources above a limit are not affected.
 #[utoipa::path(
     put, path = "/v1/projects/{project}/quota", operation_id = "set_quota", tag = "quotas",
     params(("project" = String, Path, description = "Name of the project"), KeyHeader),
@@ -45,7 +49,9 @@ pub(super) async fn set_quota(
     quota::set(&app, &ctx, &project, limits, &key).await.map(Json)
 }
 
-/// Creates a group of VMs that are placed with regard to each other. The same request may be repeated.
+/// Create placement group
+///
+/// Creating an identical group again succeeds.
 #[utoipa::path(
     post, path = "/v1/projects/{project}/groups", operation_id = "create_group", tag = "groups",
     params(("project" = String, Path, description = "Name of the project"), KeyHeader),
@@ -64,7 +70,9 @@ pub(super) async fn create_group(
         .map(Json)
 }
 
-/// Lists a project's groups, without their members.
+/// List placement groups
+///
+/// Ordered by name, without members.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/groups", operation_id = "list_groups", tag = "groups",
     params(("project" = String, Path, description = "Name of the project")),
@@ -78,7 +86,9 @@ pub(super) async fn list_groups(
     group::list(&app, &ctx, &project).await.map(Json)
 }
 
-/// Shows a group and where its VMs are.
+/// Get placement group
+///
+/// Includes its members and their nodes.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/groups/{group}", operation_id = "get_group", tag = "groups",
     params(("project" = String, Path, description = "Name of the project"), ("group" = String, Path, description = "Name of the group")),
@@ -92,7 +102,9 @@ pub(super) async fn get_group(
     group::get(&app, &ctx, &project, &group).await.map(Json)
 }
 
-/// Deletes a group that no VM is in.
+/// Delete placement group
+///
+/// The group must have no members.
 #[utoipa::path(
     delete, path = "/v1/projects/{project}/groups/{group}", operation_id = "delete_group", tag = "groups",
     params(("project" = String, Path, description = "Name of the project"), ("group" = String, Path, description = "Name of the group"), KeyHeader),
@@ -109,7 +121,9 @@ pub(super) async fn delete_group(
         .map(|()| StatusCode::NO_CONTENT)
 }
 
-/// Says where a VM could be created now, and of every other node why not. Nothing is created.
+/// Simulate VM placement
+///
+/// Evaluates every node for a VM with these parameters. Nothing is created.
 #[utoipa::path(
     post, path = "/v1/projects/{project}/explain", operation_id = "explain_creation", tag = "vms",
     params(("project" = String, Path, description = "Name of the project")),
@@ -125,7 +139,9 @@ pub(super) async fn explain_creation(
     explain::creation(&app, &ctx, &project, &request).await.map(Json)
 }
 
-/// Says of every node what speaks for and against it if the VM were placed now.
+/// Explain VM placement
+///
+/// Evaluates every node as if the VM were placed now.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/vms/{vm}/explain", operation_id = "explain_vm", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM")),

@@ -14,7 +14,9 @@ use super::extract::{Body, KeyHeader};
 use crate::app::once::RequestKey;
 use crate::app::{App, security};
 
-/// Creates a security group. The same request may be repeated.
+/// Create security group
+///
+/// Creating an identical group again succeeds.
 #[utoipa::path(
     post, path = "/v1/projects/{project}/security-groups", operation_id = "create_security_group", tag = "security groups",
     params(("project" = String, Path, description = "Name of the project"), KeyHeader),
@@ -33,8 +35,9 @@ pub(super) async fn create(
         .map(Json)
 }
 
-/// Lists a project's security groups, without their VMs. The group `default` is always there: a VM that was put into no
-/// other one is in it.
+/// List security groups
+///
+/// Ordered by name, without their VMs. The group `default` always exists and applies to VMs that have no other.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/security-groups", operation_id = "list_security_groups", tag = "security groups",
     params(("project" = String, Path, description = "Name of the project")),
@@ -48,7 +51,9 @@ pub(super) async fn list(
     security::list(&app, &ctx, &project).await.map(Json)
 }
 
-/// Shows a security group and its VMs.
+/// Get security group
+///
+/// Includes the names of its VMs.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/security-groups/{group}", operation_id = "get_security_group", tag = "security groups",
     params(("project" = String, Path, description = "Name of the project"), ("group" = String, Path, description = "Name of the security group")),
@@ -62,7 +67,9 @@ pub(super) async fn get(
     security::get(&app, &ctx, &project, &group).await.map(Json)
 }
 
-/// Deletes a security group that no VM is in and no rule names.
+/// Delete security group
+///
+/// No VM and no rule may use it.
 #[utoipa::path(
     delete, path = "/v1/projects/{project}/security-groups/{group}", operation_id = "delete_security_group", tag = "security groups",
     params(("project" = String, Path, description = "Name of the project"), ("group" = String, Path, description = "Name of the security group"), KeyHeader),
@@ -79,7 +86,9 @@ pub(super) async fn delete(
         .map(|()| StatusCode::NO_CONTENT)
 }
 
-/// Adds rules to a security group and takes others from it, in one step. Conversations that are still allowed go on.
+/// Update security group rules
+///
+/// Adds and removes rules atomically. Connections that are still allowed continue.
 #[utoipa::path(
     post, path = "/v1/projects/{project}/security-groups/{group}/rules", operation_id = "change_security_rules", tag = "security groups",
     params(("project" = String, Path, description = "Name of the project"), ("group" = String, Path, description = "Name of the security group"), KeyHeader),
@@ -98,7 +107,9 @@ pub(super) async fn change_rules(
         .map(Json)
 }
 
-/// Puts a VM into other security groups, running or not.
+/// Set VM security groups
+///
+/// Replaces the security groups of a VM, running or not.
 #[utoipa::path(
     put, path = "/v1/projects/{project}/vms/{vm}/security-groups", operation_id = "set_vm_security_groups", tag = "security groups",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), KeyHeader),

@@ -14,7 +14,9 @@ use super::vm_create::VmCreateBody;
 use crate::app::once::RequestKey;
 use crate::app::{App, act, create, migrate, usage, vm};
 
-/// Creates a VM. It is placed at once and made by its node afterwards.
+/// Create VM
+///
+/// The VM is placed immediately and provisioned asynchronously. Poll its `operation` for the result.
 #[utoipa::path(
     post, path = "/v1/projects/{project}/vms", operation_id = "create_vm", tag = "vms",
     params(
@@ -22,7 +24,7 @@ use crate::app::{App, act, create, migrate, usage, vm};
         KeyHeader
     ),
     request_body = VmCreate,
-    responses((status = 202, description = "Placed", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 202, description = "Accepted", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(super) async fn create(
     ctx: OpContext,
@@ -35,7 +37,9 @@ pub(super) async fn create(
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
-/// Lists a project's VMs.
+/// List VMs
+///
+/// In order of creation.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/vms", operation_id = "list_vms", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), PageQuery),
@@ -50,7 +54,9 @@ pub(super) async fn list(
     vm::list(&app, &ctx, &project, &page).await.map(Json)
 }
 
-/// Shows a VM.
+/// Get VM
+///
+/// Returns its desired and its current state.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/vms/{vm}", operation_id = "get_vm", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM")),
@@ -64,11 +70,13 @@ pub(super) async fn get(
     vm::get(&app, &ctx, &project, &vm).await.map(Json)
 }
 
-/// Asks for a VM's deletion, its disk included. It is done when the VM is not found any more.
+/// Delete VM
+///
+/// Deletes the VM and its root disk asynchronously. The deletion is complete when the VM is no longer found.
 #[utoipa::path(
     delete, path = "/v1/projects/{project}/vms/{vm}", operation_id = "delete_vm", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), KeyHeader),
-    responses((status = 202, description = "Being deleted", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 202, description = "Accepted", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(super) async fn delete(
     ctx: OpContext,
@@ -82,11 +90,13 @@ pub(super) async fn delete(
     ))
 }
 
-/// Asks for a VM to run.
+/// Start VM
+///
+/// Asynchronous. Poll the VM's `operation` for the result.
 #[utoipa::path(
     post, path = "/v1/projects/{project}/vms/{vm}/start", operation_id = "start_vm", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), KeyHeader),
-    responses((status = 202, description = "Being started", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 202, description = "Accepted", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(super) async fn start(
     ctx: OpContext,
@@ -100,12 +110,14 @@ pub(super) async fn start(
     ))
 }
 
-/// Asks for a VM to be off: gracefully, and by force after a time.
+/// Stop VM
+///
+/// Shuts the guest down, and powers it off after a timeout.
 #[utoipa::path(
     post, path = "/v1/projects/{project}/vms/{vm}/stop", operation_id = "stop_vm", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), KeyHeader),
     request_body = Option<VmStop>,
-    responses((status = 202, description = "Being stopped", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 202, description = "Accepted", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(super) async fn stop(
     ctx: OpContext,
@@ -120,11 +132,13 @@ pub(super) async fn stop(
     ))
 }
 
-/// Asks for a running VM's reset button to be pressed. Its node does it once.
+/// Reset VM
+///
+/// Hard-resets a running VM exactly once.
 #[utoipa::path(
     post, path = "/v1/projects/{project}/vms/{vm}/reset", operation_id = "reset_vm", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), KeyHeader),
-    responses((status = 202, description = "Being reset", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 202, description = "Accepted", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(super) async fn reset(
     ctx: OpContext,
@@ -138,12 +152,14 @@ pub(super) async fn reset(
     ))
 }
 
-/// Asks for a running VM to go on running on another node. Its own disk goes along; its volumes must be shared ones.
+/// Live-migrate VM
+///
+/// Moves a running VM to another node. The root disk is copied; attached volumes must be shared.
 #[utoipa::path(
     post, path = "/v1/projects/{project}/vms/{vm}/migrate", operation_id = "migrate_vm", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), KeyHeader),
     request_body = Option<VmMigrate>,
-    responses((status = 202, description = "On its way", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 202, description = "Accepted", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(super) async fn migrate(
     ctx: OpContext,
@@ -158,11 +174,13 @@ pub(super) async fn migrate(
     ))
 }
 
-/// Asks for a running VM to stand still. Its memory and its address stay.
+/// Pause VM
+///
+/// Stops the vCPUs of a running VM. It keeps its memory and address.
 #[utoipa::path(
     post, path = "/v1/projects/{project}/vms/{vm}/pause", operation_id = "pause_vm", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), KeyHeader),
-    responses((status = 202, description = "Being paused", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 202, description = "Accepted", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(super) async fn pause(
     ctx: OpContext,
@@ -176,11 +194,13 @@ pub(super) async fn pause(
     ))
 }
 
-/// Asks for a paused VM to go on.
+/// Resume VM
+///
+/// Resumes a paused VM.
 #[utoipa::path(
     post, path = "/v1/projects/{project}/vms/{vm}/resume", operation_id = "resume_vm", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), KeyHeader),
-    responses((status = 202, description = "Being resumed", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 202, description = "Accepted", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(super) async fn resume(
     ctx: OpContext,
@@ -194,7 +214,9 @@ pub(super) async fn resume(
     ))
 }
 
-/// Lists what a project's VMs have taken in each month, those too that are gone.
+/// List resource usage
+///
+/// Monthly usage of the project's VMs, including deleted ones.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/usage", operation_id = "list_usage", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), PageQuery),
@@ -209,12 +231,14 @@ pub(super) async fn usage(
     usage::list(&app, &ctx, &project, &page).await.map(Json)
 }
 
-/// Asks for a VM to be shut down and started from another image, with its own disk as a further one.
+/// Enter rescue mode
+///
+/// Shuts the VM down and boots another image, with the root disk attached as an additional disk.
 #[utoipa::path(
     post, path = "/v1/projects/{project}/vms/{vm}/rescue", operation_id = "rescue_vm", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), KeyHeader),
     request_body = VmRescue,
-    responses((status = 202, description = "Being restarted", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 202, description = "Accepted", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(super) async fn rescue(
     ctx: OpContext,
@@ -227,11 +251,13 @@ pub(super) async fn rescue(
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
 
-/// Asks for a rescued VM to be shut down and started from its own disk again.
+/// Leave rescue mode
+///
+/// Shuts the VM down and boots it from its root disk.
 #[utoipa::path(
     post, path = "/v1/projects/{project}/vms/{vm}/unrescue", operation_id = "unrescue_vm", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), KeyHeader),
-    responses((status = 202, description = "Being restarted", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 202, description = "Accepted", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
 )]
 pub(super) async fn unrescue(
     ctx: OpContext,

@@ -13,7 +13,9 @@ use super::extract::{Body, KeyHeader, Params};
 use crate::app::once::RequestKey;
 use crate::app::{App, volume, volume_create};
 
-/// Creates a volume: empty, or from an image. The same request may be repeated.
+/// Create volume
+///
+/// Creates an empty volume, a copy of an image or volume, or a snapshot.
 #[utoipa::path(
     post, path = "/v1/projects/{project}/volumes", operation_id = "create_volume", tag = "volumes",
     params(("project" = String, Path, description = "Name of the project"), KeyHeader),
@@ -31,7 +33,9 @@ pub(super) async fn create(
     Ok((StatusCode::ACCEPTED, Json(volume)))
 }
 
-/// Lists the volumes of a project.
+/// List volumes
+///
+/// Includes snapshots. In order of creation.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/volumes", operation_id = "list_volumes", tag = "volumes",
     params(("project" = String, Path, description = "Name of the project"), PageQuery),
@@ -46,7 +50,9 @@ pub(super) async fn list(
     volume::list(&app, &ctx, &project, &page).await.map(Json)
 }
 
-/// Shows a volume.
+/// Get volume
+///
+/// Returns a volume or snapshot.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/volumes/{volume}", operation_id = "get_volume", tag = "volumes",
     params(("project" = String, Path, description = "Name of the project"), ("volume" = String, Path, description = "Name of the volume")),
@@ -60,7 +66,9 @@ pub(super) async fn get(
     volume::get(&app, &ctx, &project, &volume).await.map(Json)
 }
 
-/// Deletes a volume that is attached to no VM, with everything on it.
+/// Delete volume
+///
+/// Destroys its data. The volume must be detached.
 #[utoipa::path(
     delete, path = "/v1/projects/{project}/volumes/{volume}", operation_id = "delete_volume", tag = "volumes",
     params(("project" = String, Path, description = "Name of the project"), ("volume" = String, Path, description = "Name of the volume"), KeyHeader),
@@ -76,7 +84,9 @@ pub(super) async fn delete(
     Ok((StatusCode::ACCEPTED, Json(volume)))
 }
 
-/// Attaches a volume to a VM, running or not. It has one VM at a time.
+/// Attach volume
+///
+/// The volume is hot-plugged if the VM is running. It can be attached to one VM at a time.
 #[utoipa::path(
     post, path = "/v1/projects/{project}/volumes/{volume}/attach", operation_id = "attach_volume", tag = "volumes",
     params(("project" = String, Path, description = "Name of the project"), ("volume" = String, Path, description = "Name of the volume"), KeyHeader),
@@ -94,8 +104,9 @@ pub(super) async fn attach(
     Ok((StatusCode::ACCEPTED, Json(volume)))
 }
 
-/// Detaches a volume from its VM. A running guest is asked to let go of it; if it does not within 30 seconds, the
-/// volume stays attached and the operation says so.
+/// Detach volume
+///
+/// A running guest has 30 seconds to release the disk. Otherwise the operation fails and the volume stays attached.
 #[utoipa::path(
     post, path = "/v1/projects/{project}/volumes/{volume}/detach", operation_id = "detach_volume", tag = "volumes",
     params(("project" = String, Path, description = "Name of the project"), ("volume" = String, Path, description = "Name of the volume"), KeyHeader),
@@ -111,7 +122,9 @@ pub(super) async fn detach(
     Ok((StatusCode::ACCEPTED, Json(volume)))
 }
 
-/// Makes a volume larger, attached or not. A running guest sees its new size at once.
+/// Resize volume
+///
+/// Volumes can only grow. A running guest sees the new size immediately.
 #[utoipa::path(
     post, path = "/v1/projects/{project}/volumes/{volume}/resize", operation_id = "resize_volume", tag = "volumes",
     params(("project" = String, Path, description = "Name of the project"), ("volume" = String, Path, description = "Name of the volume"), KeyHeader),

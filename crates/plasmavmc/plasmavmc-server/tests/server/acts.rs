@@ -62,7 +62,7 @@ async fn a_guest_is_paused_resumed_and_reset() {
         client.resume_vm(&project, &web).await,
         client.reset_vm(&project, &web).await,
     ] {
-        assert!(refused(outcome).contains("does not run"));
+        assert!(refused(outcome).contains("is not running"));
     }
     assert_eq!((agent.guests()[0].resets, agent.guests()[0].starts), (1, 1));
 }

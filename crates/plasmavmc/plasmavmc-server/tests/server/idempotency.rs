@@ -222,7 +222,7 @@ async fn every_change_is_carried_out_once_under_one_key() {
             .await;
         assert_eq!(other.0, 409, "{call} {path}: {other:?}");
         let said = other.1["error"]["message"].as_str().unwrap();
-        assert!(said.contains("used for another request"), "{said}");
+        assert!(said.contains("used for a different request"), "{said}");
         let unusable = caller.send(call, path, change.body, "a b").await;
         assert_eq!(unusable.0, 400, "{call} {path}: {unusable:?}");
     }

@@ -59,7 +59,7 @@ async fn hostile_and_broken_uploads_are_refused_and_leave_nothing() {
     wrong.sha256 = Some("abc".to_owned());
     assert_eq!(
         refused(&client, &wrong).await,
-        "invalid_argument: `abc` is no SHA-256"
+        "invalid_argument: `abc` is not a SHA-256 digest"
     );
 
     let mut backing = vec![0_u8; 512];
@@ -78,7 +78,7 @@ async fn hostile_and_broken_uploads_are_refused_and_leave_nothing() {
     .await;
     assert_eq!(
         text,
-        "invalid_argument: the image is larger than 4194304 bytes, which is the limit of this server"
+        "invalid_argument: the image exceeds this server's limit of 4194304 bytes"
     );
     let text = refused(
         &client,
@@ -87,7 +87,7 @@ async fn hostile_and_broken_uploads_are_refused_and_leave_nothing() {
     .await;
     assert_eq!(
         text,
-        "already_exists: there is another image named `tiny` already"
+        "already_exists: a different image named `tiny` already exists"
     );
     assert_eq!(files(&cluster), before);
     assert_eq!(client.list_images().await.unwrap().items.len(), 1);

@@ -177,13 +177,11 @@ async fn refusals_say_what_and_why_and_leave_nothing() {
     };
     assert_eq!(
         refused(|_| {}).await,
-        "resource_exhausted: no node can take the VM: node01: 128 MiB of memory are free of 128 MiB; ask for less, \
-         delete what is not needed, or add a node; `hearth node list` shows the room, and `hearth vm create --explain` \
-         every node's reasons"
+        "resource_exhausted: no node can take the VM: node01: 128 MiB of 128 MiB memory is free; request less, delete unused resources or add a node; `hearth node list` shows free capacity and `hearth vm create --explain` the reasons for each node"
     );
     assert_eq!(
         refused(|request| request.memory_bytes = 0).await,
-        "invalid_argument: 0 bytes of memory are not possible; ask for 64 MiB to 1 TiB"
+        "invalid_argument: invalid memory size 0 bytes; use 64 MiB to 1 TiB"
     );
     assert_eq!(
         refused(|request| request.name = "../../x".to_owned()).await,
@@ -191,7 +189,7 @@ async fn refusals_say_what_and_why_and_leave_nothing() {
     );
     assert_eq!(
         refused(|request| request.image = "windows".to_owned()).await,
-        "invalid_argument: there is no image `windows`; `hearth image list` shows the images there are"
+        "invalid_argument: image `windows` not found; list images with `hearth image list`"
     );
     assert_eq!(cluster.keys_of_vms().await, Vec::<String>::new());
 }
@@ -293,7 +291,7 @@ async fn a_node_that_is_down_frees_nothing() {
         .await
         .unwrap_err();
     assert!(
-        refused.to_string().contains("its agent does not answer"),
+        refused.to_string().contains("its agent is unreachable"),
         "{refused}"
     );
     let deleting = client.delete_vm(&project, &name("web")).await.unwrap();

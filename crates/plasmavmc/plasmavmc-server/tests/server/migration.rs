@@ -129,7 +129,7 @@ async fn a_running_vm_moves_with_its_disk_and_its_address() {
     let detail = done.detail.unwrap();
     assert_eq!(
         detail,
-        "moved from node1 to node2; the guest stood still for 90 ms"
+        "migrated from node1 to node2 with 90 ms of downtime"
     );
     let agents = [&a, &b, &old];
     let there = one_copy(&cluster, &client, &agents, &web).await;
@@ -160,7 +160,7 @@ async fn a_running_vm_moves_with_its_disk_and_its_address() {
         (
             to("node1"),
             ErrorKind::FailedPrecondition,
-            "is on node node1 already",
+            "is already on node node1",
         ),
         (
             to("old"),
@@ -170,9 +170,9 @@ async fn a_running_vm_moves_with_its_disk_and_its_address() {
         (
             to("ghost"),
             ErrorKind::ResourceExhausted,
-            "there is no node `ghost`",
+            "node `ghost` not found",
         ),
-        (to("../x"), ErrorKind::InvalidArgument, "is no name of a node"),
+        (to("../x"), ErrorKind::InvalidArgument, "is not a valid node name"),
     ] {
         let refused = client
             .migrate_vm(&project, &web.name, &request)
@@ -191,7 +191,7 @@ async fn a_running_vm_moves_with_its_disk_and_its_address() {
         .await
         .unwrap_err();
     assert!(
-        refused.to_string().contains("its disk is on that node alone"),
+        refused.to_string().contains("its root disk is local to its node"),
         "{refused}"
     );
     for vm in ["own", "web"] {
@@ -247,7 +247,7 @@ async fn what_comes_between_leaves_the_vm_where_it_was() {
         .await
         .unwrap();
     let failed = ended(&client, &project, &begun).await;
-    assert!(failed.error.unwrap().contains("`stop` was asked for meanwhile"));
+    assert!(failed.error.unwrap().contains("superseded by `stop`"));
     until("it is off", async || {
         let vm = client.get_vm(&project, &web.name).await.unwrap();
         (vm.state == VmState::Stopped).then_some(())
@@ -257,7 +257,7 @@ async fn what_comes_between_leaves_the_vm_where_it_was() {
         .migrate_vm(&project, &web.name, &VmMigrate::default())
         .await
         .unwrap_err();
-    assert!(refused.to_string().contains("only a running VM"), "{refused}");
+    assert!(refused.to_string().contains("only running VMs"), "{refused}");
     client.start_vm(&project, &web.name).await.unwrap();
     settled(&client, &project, "web").await;
 
@@ -270,7 +270,7 @@ async fn what_comes_between_leaves_the_vm_where_it_was() {
     let failed = ended(&client, &project, &begun).await;
     assert_eq!(
         failed.error.as_deref(),
-        Some("node node2 does not answer any more")
+        Some("node node2 became unreachable")
     );
     let back = SimAgent::start_with(&cluster, "node2", hub, MOVES, b.memory.clone()).await;
     let agents = [&a, &back];
@@ -386,7 +386,7 @@ async fn a_drained_node_keeps_only_what_cannot_leave() {
     .await;
     assert_eq!(left[0].name, name("own"));
     let why = left[0].stays.as_deref().unwrap();
-    assert!(why.contains("its disk is on that node alone"), "{why}");
+    assert!(why.contains("its root disk is local to its node"), "{why}");
     for vm in ["one", "two", "three"] {
         assert_eq!(
             settled(&client, &project, vm).await.node.as_deref(),

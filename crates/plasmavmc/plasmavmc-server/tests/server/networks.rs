@@ -102,15 +102,15 @@ async fn two_projects_have_the_same_addresses() {
             .to_string(),
     );
     expect_test::expect![[r#"
-        every address of 10.0.0.0/29 is taken; delete VMs that are not needed, or configure a larger network
-        there is no network `ghost` in project `default`; `hearth network list` shows the project's networks, `hearth network create` makes one
+        no free address is left in 10.0.0.0/29; delete unused VMs or configure a larger network
+        network `ghost` not found in project `default`; list networks with `hearth network list`, or create one with `hearth network create`
         the name `X` has the character `X`; use a-z, 0-9 and -
-        `10.1.0.0/30` cannot be the addresses of a network; give an IPv4 network from /16 to /29, such as 10.0.0.0/24
-        `10.1.0.1/24` cannot be the addresses of a network; give an IPv4 network from /16 to /29, such as 10.0.0.0/24
-        10.77.3.0/24 overlaps 10.77.0.0/16, which is used otherwise; choose other addresses; other projects' networks may have the same
-        10.0.0.0/24 overlaps network `back` with 10.0.0.0/29; choose other addresses
-        network `back` is there already, with 10.0.0.0/29; choose another name
-        network `back` has 5 VMs; delete them first; `hearth network show back` names them
+        `10.1.0.0/30` is not a valid subnet; use an IPv4 subnet from /16 to /29, such as 10.0.0.0/24
+        `10.1.0.1/24` is not a valid subnet; use an IPv4 subnet from /16 to /29, such as 10.0.0.0/24
+        10.77.3.0/24 overlaps the reserved range 10.77.0.0/16; choose another subnet; it may overlap the networks of other projects
+        10.0.0.0/24 overlaps network `back` (10.0.0.0/29); choose another subnet
+        network `back` already exists with subnet 10.0.0.0/29; choose another name
+        network `back` still has 5 VMs; delete them first; `hearth network show back` lists them
     "#]].assert_eq(&(texts.join("\n") + "\n"));
 
     for project in ["default", "other"] {

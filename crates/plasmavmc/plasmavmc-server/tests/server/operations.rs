@@ -111,7 +111,7 @@ async fn an_operation_survives_its_server_and_ends_when_another_one_follows() {
     assert_eq!(superseded.state, OperationState::Failed);
     let why = superseded.error.unwrap();
     assert!(
-        why.starts_with("`delete` was asked for meanwhile by root (operation "),
+        why.starts_with("superseded by `delete` by root (operation "),
         "{why}"
     );
     server.kill();
@@ -178,7 +178,7 @@ async fn the_reconciler_ends_what_nothing_else_ends_and_forgets_it_in_time() {
     let client = cluster.client(&impatient, &token);
     let late = ended(&client, &project, &pending).await;
     let why = late.error.unwrap();
-    assert!(why.contains("it is still being tried"), "{why}");
+    assert!(why.contains("still retrying"), "{why}");
     impatient.stop().await;
 
     let mut config = Cluster::config();

@@ -57,7 +57,7 @@ async fn a_quota_holds_under_parallel_creates_and_what_is_used_is_exact() {
     assert_eq!(placed.len(), 4);
     expect_test::expect![[r#"
         {
-            "resource_exhausted: the project uses 1 GiB of memory, its quota is 1 GiB, and 256 MiB more were asked for; ask for less, delete what is not needed, or have the quota raised; `hearth quota show` shows it",
+            "resource_exhausted: the project uses 1 GiB of memory, its quota is 1 GiB, and 256 MiB more were requested; request less, delete unused resources or ask for a higher quota; see `hearth quota show`",
         }
     "#]]
     .assert_debug_eq(&refused);
@@ -147,7 +147,7 @@ async fn groups_keep_vms_apart_and_together() {
     assert!(
         missing
             .to_string()
-            .starts_with("there is no group `db` in project `default`;"),
+            .starts_with("placement group `db` not found in project `default`;"),
         "{missing}"
     );
     client
@@ -182,7 +182,7 @@ async fn groups_keep_vms_apart_and_together() {
     assert_eq!(placed.iter().collect::<BTreeSet<_>>().len(), 3);
     let refused = dbs.iter().find_map(|vm| vm.as_ref().err()).unwrap().to_string();
     assert!(
-        refused.contains("node01: the group db keeps its VMs apart and has one there"),
+        refused.contains("node01: it already runs a VM of anti-affinity group db"),
         "{refused}"
     );
     let homes: BTreeSet<_> = apps.iter().map(|vm| vm.as_ref().unwrap().node.clone()).collect();
@@ -286,7 +286,7 @@ async fn a_cordoned_node_gets_nothing_and_labels_lead_to_others() {
         .await
         .unwrap_err()
         .to_string();
-    let expected = "no node can take the VM: node01: it takes no new VMs (cordoned); node02: it lacks the label tier=gold;";
+    let expected = "no node can take the VM: node01: it is cordoned; node02: it lacks the label tier=gold;";
     assert!(refused.starts_with(expected), "{refused}");
     let explained = client.explain_creation(&project, &request).await.unwrap();
     let reasons: Vec<_> = explained
@@ -295,7 +295,7 @@ async fn a_cordoned_node_gets_nothing_and_labels_lead_to_others() {
         .map(|node| (node.node.as_str(), node.reasons.join(", ")))
         .collect();
     let expected = [
-        ("node01", "it takes no new VMs (cordoned)"),
+        ("node01", "it is cordoned"),
         ("node02", "it lacks the label tier=gold"),
     ];
     assert_eq!(reasons, expected.map(|(node, why)| (node, why.to_owned())));

@@ -86,22 +86,22 @@ async fn a_private_image_is_out_of_reach_of_other_projects_until_it_is_published
         assert_eq!(eve.list_images().await.unwrap().items.len(), 1);
         assert_fails(eve.list_project_images(&default).await, "no project");
         assert_fails(eve.get_project_image(&default, &secret).await, "no project");
-        assert_fails(eve.get_project_image(&other, &secret).await, "no image");
-        assert_fails(eve.get_image(secret.label()).await, "no image");
-        assert_fails(eve.delete_project_image(&other, &secret).await, "no image");
+        assert_fails(eve.get_project_image(&other, &secret).await, "list images with");
+        assert_fails(eve.get_image(secret.label()).await, "list images with");
+        assert_fails(eve.delete_project_image(&other, &secret).await, "list images with");
         let id = imported.id.to_string();
         for image in ["web-1.2", "web-1-2", &id, "default/web-1.2"] {
             assert_fails(
                 eve.create_vm(&other, &VmCreate::new("spy", image), None).await,
-                "no image",
+                "list images with",
             );
             let rescue = VmRescue {
                 image: image.to_owned(),
             };
-            assert_fails(eve.rescue_vm(&other, &name("own"), &rescue).await, "no image");
+            assert_fails(eve.rescue_vm(&other, &name("own"), &rescue).await, "list images with");
             let volume: VolumeCreate =
                 serde_json::from_value(serde_json::json!({"name": "spy", "image": image})).unwrap();
-            assert_fails(eve.create_volume(&other, &volume).await, "no image");
+            assert_fails(eve.create_volume(&other, &volume).await, "list images with");
         }
         // These are the keys that a server from before private images reads.
         for prefix in ["/plasmavmc/v1/images/", "/plasmavmc/v1/imagenames/"] {
@@ -130,7 +130,7 @@ async fn a_private_image_is_out_of_reach_of_other_projects_until_it_is_published
         eve.unpublish_image(&other, &secret).await,
         "may not do `vmc.image.publish`",
     );
-    assert_fails(olga.delete_project_image(&default, &secret).await, "no image");
+    assert_fails(olga.delete_project_image(&default, &secret).await, "list images with");
 
     assert!(!root.unpublish_image(&default, &secret).await.unwrap().public);
     unreachable().await;
@@ -162,11 +162,11 @@ async fn names_and_bytes_are_shared_without_interference() {
     assert_ne!(own.id, theirs.id);
     assert_eq!(listed(&olga, "default").await, ["tiny (own)", "tiny"]);
     assert_eq!(olga.get_project_image(&default, &tiny).await.unwrap(), own);
-    assert_fails(root.publish_image(&default, &tiny).await, "both a public image");
+    assert_fails(root.publish_image(&default, &tiny).await, "both as a public image");
     let different = disk(&cluster, "tiny", "different");
     assert_fails(
         olga.import_project_image(&default, &different, |_, _| {}).await,
-        "another image named",
+        "a different image named",
     );
 
     let mut config = Cluster::config();

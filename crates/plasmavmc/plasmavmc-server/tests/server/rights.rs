@@ -84,15 +84,16 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
 
 /// The status, and what is not found.
 fn verdict(status: u16, body: &str) -> String {
+    let missing = |kind: &str| body.contains(&format!("\"message\":\"{kind} `")) && body.contains("not found");
     let what = match status {
         404 if body.contains("no project") => "project",
-        404 if body.contains("no VM") => "vm",
-        404 if body.contains("no image") => "image",
-        404 if body.contains("no group") || body.contains("no security group") => "group",
-        404 if body.contains("no network") => "network",
-        404 if body.contains("no volume") => "volume",
-        404 if body.contains("no node") => "node",
-        404 if body.contains("no operation") => "operation",
+        404 if missing("VM") => "vm",
+        404 if missing("image") => "image",
+        404 if missing("placement group") || missing("security group") => "group",
+        404 if missing("network") => "network",
+        404 if missing("volume") => "volume",
+        404 if missing("node") => "node",
+        404 if missing("operation") => "operation",
         404 => "it",
         _ => "",
     };

@@ -206,21 +206,21 @@ async fn what_cannot_be_is_refused_and_says_why() {
         .unwrap();
     expect_test::expect![[r#"
         the name `X` has the character `X`; use a-z, 0-9 and -
-        `outside` means something else in rules; choose another name
-        `sideways` is no direction; use `ingress` or `egress`
-        `sctp` is no traffic; use `tcp:22`, `udp:8000-8100`, `tcp`, `udp`, `icmp` or `any`
-        `10.0.0.1/8` is nobody who can be allowed; use a network such as `192.0.2.0/24`, a security group, `outside` or `anyone`
-        there is no security group `ghost` in project `default`; `hearth security-group list` shows the project's security groups, `hearth security-group create` makes one
-        project `default` has a security group named `default` with other rules; choose another name, or change that one with `hearth security-group allow default`
-        there is no security group `ghost` in project `default`; `hearth security-group list` shows the project's security groups, `hearth security-group create` makes one
-        there is no security group `ghost` in project `default`; `hearth security-group list` shows the project's security groups, `hearth security-group create` makes one
+        `outside` is a reserved word in security group rules; choose another name
+        invalid direction `sideways`; use `ingress` or `egress`
+        invalid traffic `sctp`; use `tcp:22`, `udp:8000-8100`, `tcp`, `udp`, `icmp` or `any`
+        invalid peer `10.0.0.1/8`; use a network such as `192.0.2.0/24`, a security group, `outside` or `anyone`
+        security group `ghost` not found in project `default`; list security groups with `hearth security-group list`, or create one with `hearth security-group create`
+        project `default` already has a security group `default` with different rules; choose another name, or add rules with `hearth security-group allow default`
+        security group `ghost` not found in project `default`; list security groups with `hearth security-group list`, or create one with `hearth security-group create`
+        security group `ghost` not found in project `default`; list security groups with `hearth security-group list`, or create one with `hearth security-group create`
         the name `a b` has the character ` `; use a-z, 0-9 and -
         the name `a b` has the character ` `; use a-z, 0-9 and -
-        no node can take the VM: node01: it lacks the feature security_groups; ask for less, delete what is not needed, or add a node; `hearth node list` shows the room, and `hearth vm create --explain` every node's reasons
-        node node01 of VM `bob` has no security groups; they need a routed network and an agent that is not older than this server; `hearth node list` shows both
-        the default security group cannot be deleted; take rules from it with `hearth security-group revoke default`
-        a rule of security group `db` names `web`; take it away first: `hearth security-group revoke db`
-        there is no security group `ghost` in project `default`; `hearth security-group list` shows the project's security groups, `hearth security-group create` makes one
+        no node can take the VM: node01: it lacks the feature security_groups; request less, delete unused resources or add a node; `hearth node list` shows free capacity and `hearth vm create --explain` the reasons for each node
+        node node01 of VM `bob` does not support security groups; they need a routed network and an agent at least as new as this server; `hearth node list` shows both
+        the default security group cannot be deleted; remove its rules with `hearth security-group revoke default`
+        a rule of security group `db` refers to `web`; remove that rule first with `hearth security-group revoke db`
+        security group `ghost` not found in project `default`; list security groups with `hearth security-group list`, or create one with `hearth security-group create`
     "#]].assert_eq(&(texts.join("\n") + "\n"));
 }
 

@@ -102,7 +102,7 @@ async fn guests_of_a_lost_node_are_restarted_elsewhere_and_its_own_are_left_alon
     assert!(
         why_not(&client, "own")
             .await
-            .contains("its disk is on this node alone")
+            .contains("its root disk is local to its node")
     );
     if !leases.contains_key(&lost) {
         assert!(why_not(&client, "web").await.contains("no guard has ever run"));

@@ -38,7 +38,7 @@ pub(crate) async fn is(client: &PlasmaClient, project: &Name, volume: &str, stat
 }
 
 async fn is_gone(client: &PlasmaClient, project: &Name, volume: &str) {
-    until("the volume is gone", async || {
+    until("the volume no longer exists", async || {
         let seen = client.get_volume(project, &name(volume)).await;
         seen.is_err_and(|error| error.is_not_found()).then_some(())
     })
@@ -310,26 +310,26 @@ async fn what_cannot_be_is_refused_and_says_why() {
         said = said.replace(&id, &shown);
     }
     expect_test::expect![[r#"
-        no node: FailedPrecondition: no node that answers has `local` storage; `hearth node list` shows the nodes; agents of an older version keep no volumes
-        size 0: InvalidArgument: a volume of 0 bytes is not possible; give whole MiB from 1 MiB to 2 TiB
-        odd size: InvalidArgument: a volume of 1048577 bytes is not possible; give whole MiB from 1 MiB to 2 TiB
-        3 TiB: InvalidArgument: a volume of 3298534883328 bytes is not possible; give whole MiB from 1 MiB to 2 TiB
-        1 TiB of 100 GiB: ResourceExhausted: no node has so much disk left; ask for less, or delete what is not needed; `hearth node list` shows the room
-        class: InvalidArgument: `fast` is no storage class; use `local` or `shared`
+        no node: FailedPrecondition: no reachable node has `local` storage; check `hearth node list`; older agents do not support volumes
+        size 0: InvalidArgument: invalid volume size of 0 bytes; use whole MiB from 1 MiB to 2 TiB
+        odd size: InvalidArgument: invalid volume size of 1048577 bytes; use whole MiB from 1 MiB to 2 TiB
+        3 TiB: InvalidArgument: invalid volume size of 3298534883328 bytes; use whole MiB from 1 MiB to 2 TiB
+        1 TiB of 100 GiB: ResourceExhausted: no node has enough free disk space; request less or delete unused resources; `hearth node list` shows free capacity
+        class: InvalidArgument: invalid storage class `fast`; use `local` or `shared`
         name: InvalidArgument: the name `../x` has the character `.`; use a-z, 0-9 and -
-        taken: AlreadyExists: project `default` has a volume named `local` already (<local>); choose another name, or delete that volume first
-        image: InvalidArgument: there is no image `none`; `hearth image list` shows the images there are
-        node: FailedPrecondition: node `node9` cannot keep a new volume now; `hearth node list` shows the nodes: it must be there, ready, and not cordoned
-        shared on a node: InvalidArgument: a shared volume is on no node; leave the node out, or use the class `local`
-        no VM: NotFound: there is no VM `ghost` in project `default`; `hearth vm list` shows the project's VMs
-        elsewhere: FailedPrecondition: the volume is on node `node1` alone and the VM on `node2`; use a volume of the class `shared`
-        old agent: FailedPrecondition: the agent of node node3 is too old for volumes; upgrade that agent; its guests run on
-        not attached: FailedPrecondition: the volume is attached to no VM; nothing is left to do
-        twice: FailedPrecondition: the volume is attached to this VM already; nothing is left to do
-        delete attached: FailedPrecondition: the volume is attached to VM <a> already; detach it there first
-        smaller: InvalidArgument: the volume has 4 MiB, and volumes only grow; create a smaller one and copy its content
-        too many: ResourceExhausted: the project has 2 volumes, and its quota is 2; ask for less, delete what is not needed, or have the quota raised; `hearth quota show` shows it
-        too large: ResourceExhausted: the project's volumes have 8 MiB, its quota is 9 MiB, and 2 MiB more were asked for; ask for less, delete what is not needed, or have the quota raised; `hearth quota show` shows it
+        taken: AlreadyExists: project `default` already has a volume `local` (<local>); choose another name, or delete that volume first
+        image: InvalidArgument: image `none` not found; list images with `hearth image list`
+        node: FailedPrecondition: node `node9` cannot take a new volume now; check in `hearth node list` that the node exists, is ready and is not cordoned
+        shared on a node: InvalidArgument: a shared volume cannot be placed on a node; omit the node, or use the class `local`
+        no VM: NotFound: VM `ghost` not found in project `default`; list VMs with `hearth vm list`
+        elsewhere: FailedPrecondition: the volume is local to node `node1` but the VM is on `node2`; use a volume of class `shared`
+        old agent: FailedPrecondition: the agent of node node3 is too old for volumes; upgrade the agent; its guests keep running
+        not attached: FailedPrecondition: the volume is not attached to a VM
+        twice: FailedPrecondition: the volume is already attached to this VM
+        delete attached: FailedPrecondition: the volume is already attached to VM <a>; detach it first
+        smaller: InvalidArgument: the volume has 4 MiB and cannot shrink; create a smaller one and copy the data
+        too many: ResourceExhausted: the project has 2 volumes, and its quota is 2; request less, delete unused resources or ask for a higher quota; see `hearth quota show`
+        too large: ResourceExhausted: the project's volumes use 8 MiB, its quota is 9 MiB, and 2 MiB more were requested; request less, delete unused resources or ask for a higher quota; see `hearth quota show`
     "#]].assert_eq(&said);
 }
 
@@ -458,7 +458,7 @@ async fn snapshots_and_copies_are_made_where_the_volume_is_and_hold_it() {
     gone(&client, &project, "a").await;
     let refused = client.delete_volume(&project, &name("data")).await.unwrap_err();
     assert!(
-        refused.to_string().contains("just being made as a copy"),
+        refused.to_string().contains("still being copied from it"),
         "{refused}"
     );
     two.work_now().await;
@@ -484,7 +484,7 @@ async fn snapshots_and_copies_are_made_where_the_volume_is_and_hold_it() {
         assert!(
             error
                 .to_string()
-                .contains("it is a snapshot, which stays as it is"),
+                .contains("snapshots are read-only"),
             "{error}"
         );
     }
@@ -507,7 +507,7 @@ async fn snapshots_and_copies_are_made_where_the_volume_is_and_hold_it() {
         ..wanted("x", "", 0)
     };
     let refused = client.create_volume(&project, &nothing).await.unwrap_err();
-    assert!(refused.to_string().contains("a snapshot of nothing"), "{refused}");
+    assert!(refused.to_string().contains("a snapshot needs a source volume"), "{refused}");
     for (volume, vm) in [("monday", None), ("back", Some("b"))] {
         if let Some(vm) = vm {
             deleted(&client, &project, vm).await;
