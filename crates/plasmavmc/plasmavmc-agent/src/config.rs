@@ -154,8 +154,14 @@ mod tests {
         assert_eq!(config.agent.forward_ports, [22, 7]);
         assert_eq!(config.agent.network, NetworkPreference::Auto);
         assert_eq!(config.agent.all_resolvers(), ["127.0.0.1:5300".parse().unwrap()]);
-        let both = text.replace("\"vcpus\"", r#""resolvers": ["127.0.0.2:53", "127.0.0.1:5300"], "vcpus""#);
-        let both = serde_json::from_str::<Config>(&both).unwrap().agent.all_resolvers();
+        let both = text.replace(
+            "\"vcpus\"",
+            r#""resolvers": ["127.0.0.2:53", "127.0.0.1:5300"], "vcpus""#,
+        );
+        let both = serde_json::from_str::<Config>(&both)
+            .unwrap()
+            .agent
+            .all_resolvers();
         assert_eq!(format!("{both:?}"), "[127.0.0.1:5300, 127.0.0.2:53]");
         assert!(serde_json::from_str::<Config>(&text.replace("\"vcpus\"", "\"vcpu\"")).is_err());
     }

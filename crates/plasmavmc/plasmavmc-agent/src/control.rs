@@ -20,8 +20,8 @@ use plasmavmc_hypervisor::MachineId;
 use serde::{Deserialize, Serialize};
 use tokio::net::UnixListener;
 
-use crate::node::Node;
 use crate::command::StopOutcome;
+use crate::node::Node;
 
 const SOCKET: &str = "control.sock";
 const DEFAULT_DEADLINE_S: u64 = 30;

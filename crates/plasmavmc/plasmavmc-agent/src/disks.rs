@@ -16,77 +16,79 @@ use crate::volumes::Ready;
 const COPY_LIMIT: Duration = Duration::from_secs(6 * 3600);
 
 /// Creates a volume as a copy of another. If a guest has the source open, its hypervisor makes the copy.
-    async fn copy_volume(node: &Node, volume: &Volume) -> Result<(), VmError> {
-        let copying = node.volumes.copying(volume).await?;
-        let live = match node.vms.commands_for_volume(&volume.source_id) {
-            None => false,
-            Some(commands) => {
-                let (done, answer) = oneshot::channel();
-                let (source, to) = (copying.source.clone(), copying.part.clone());
-                let gone = |_| VmError::Spec("the agent is stopping".to_owned());
-                let asked = commands.send(Command::Copy { source, to, done }).await;
-                asked.map_err(|_| VmError::Spec("the VM that uses the source volume is being deleted".to_owned()))?;
-                let answer = tokio::time::timeout(COPY_LIMIT, answer).await;
-                let late = |_| VmError::Spec("the copy timed out".to_owned());
-                answer.map_err(late)?.map_err(gone)?.map_err(VmError::Spec)?
-            }
-        };
-        if !live {
-            volume_file::copy(&copying.from, &copying.part).await?;
+async fn copy_volume(node: &Node, volume: &Volume) -> Result<(), VmError> {
+    let copying = node.volumes.copying(volume).await?;
+    let live = match node.vms.commands_for_volume(&volume.source_id) {
+        None => false,
+        Some(commands) => {
+            let (done, answer) = oneshot::channel();
+            let (source, to) = (copying.source.clone(), copying.part.clone());
+            let gone = |_| VmError::Spec("the agent is stopping".to_owned());
+            let asked = commands.send(Command::Copy { source, to, done }).await;
+            asked.map_err(|_| {
+                VmError::Spec("the VM that uses the source volume is being deleted".to_owned())
+            })?;
+            let answer = tokio::time::timeout(COPY_LIMIT, answer).await;
+            let late = |_| VmError::Spec("the copy timed out".to_owned());
+            answer.map_err(late)?.map_err(gone)?.map_err(VmError::Spec)?
         }
-        node.fail_points.reach("agent.volume.copied").await;
-        Ok(volume_file::put(&copying.part, &copying.file)?)
+    };
+    if !live {
+        volume_file::copy(&copying.from, &copying.part).await?;
     }
+    node.fail_points.reach("agent.volume.copied").await;
+    Ok(volume_file::put(&copying.part, &copying.file)?)
+}
 
 /// Prepares the root disk: an overlay over the image, or the claimed boot volume.
-    pub(crate) async fn root_disk(node: &Node, spec: &VmSpec) -> Result<(DiskSpec, Option<Ready>), VmError> {
-        if let Some(volume) = &spec.boot_volume {
-            let ready = volume_ready(node, volume).await?;
-            let disk = DiskSpec {
-                image: ready.disk.path.clone(),
-                format: ImageFormat::Qcow2,
-                size_bytes: ready.size_bytes,
-            };
-            return Ok((disk, Some(ready)));
-        }
-        let image = spec
-            .image
-            .as_ref()
-            .ok_or_else(|| VmError::Spec("the specification has no image".into()))?;
-        Ok((overlay(node, image, spec.disk_bytes).await?, None))
+pub(crate) async fn root_disk(node: &Node, spec: &VmSpec) -> Result<(DiskSpec, Option<Ready>), VmError> {
+    if let Some(volume) = &spec.boot_volume {
+        let ready = volume_ready(node, volume).await?;
+        let disk = DiskSpec {
+            image: ready.disk.path.clone(),
+            format: ImageFormat::Qcow2,
+            size_bytes: ready.size_bytes,
+        };
+        return Ok((disk, Some(ready)));
     }
+    let image = spec
+        .image
+        .as_ref()
+        .ok_or_else(|| VmError::Spec("the specification has no image".into()))?;
+    Ok((overlay(node, image, spec.disk_bytes).await?, None))
+}
 
 /// Prepares the disk to boot from in rescue mode.
-    pub(crate) async fn rescue_disk(node: &Node, spec: &VmSpec) -> Result<Option<DiskSpec>, VmError> {
-        match &spec.rescue {
-            Some(image) => overlay(node, image, 0).await.map(Some),
-            None => Ok(None),
-        }
+pub(crate) async fn rescue_disk(node: &Node, spec: &VmSpec) -> Result<Option<DiskSpec>, VmError> {
+    match &spec.rescue {
+        Some(image) => overlay(node, image, 0).await.map(Some),
+        None => Ok(None),
     }
+}
 
-    async fn overlay(node: &Node, image: &ImageRef, size_bytes: u64) -> Result<DiskSpec, VmError> {
-        Ok(DiskSpec {
-            image: node.images.ensure(image, &node.vms.images_in_use()).await?,
-            format: image_format(&image.format)?,
-            size_bytes,
-        })
-    }
+async fn overlay(node: &Node, image: &ImageRef, size_bytes: u64) -> Result<DiskSpec, VmError> {
+    Ok(DiskSpec {
+        image: node.images.ensure(image, &node.vms.images_in_use()).await?,
+        format: image_format(&image.format)?,
+        size_bytes,
+    })
+}
 
 /// Claims a volume in its epoch, creating it from its image or source if it does not exist.
-    pub(crate) async fn volume_ready(node: &Node, volume: &Volume) -> Result<Ready, VmError> {
-        if !volume.source_id.is_empty() && node.volumes.is_missing(volume)? {
-            copy_volume(node, volume).await?;
-        }
-        let image = match &volume.image {
-            Some(image) if volume.source_id.is_empty() && node.volumes.is_missing(volume)? => {
-                let path = node.images.ensure(image, &node.vms.images_in_use()).await?;
-                Some((path, image_format(&image.format)?))
-            }
-            _ => None,
-        };
-        let image = image.as_ref().map(|(path, format)| (path.as_path(), *format));
-        Ok(node.volumes.ready(volume, image).await?)
+pub(crate) async fn volume_ready(node: &Node, volume: &Volume) -> Result<Ready, VmError> {
+    if !volume.source_id.is_empty() && node.volumes.is_missing(volume)? {
+        copy_volume(node, volume).await?;
     }
+    let image = match &volume.image {
+        Some(image) if volume.source_id.is_empty() && node.volumes.is_missing(volume)? => {
+            let path = node.images.ensure(image, &node.vms.images_in_use()).await?;
+            Some((path, image_format(&image.format)?))
+        }
+        _ => None,
+    };
+    let image = image.as_ref().map(|(path, format)| (path.as_path(), *format));
+    Ok(node.volumes.ready(volume, image).await?)
+}
 
 /// Parses an image format as the agent protocol names it.
 fn image_format(name: &str) -> Result<ImageFormat, VmError> {

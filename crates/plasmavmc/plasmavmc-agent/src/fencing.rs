@@ -32,7 +32,12 @@ pub(crate) fn check_start(guard_dir: Option<&Path>, assigned_ms: Option<u64>) ->
     judge(&state, &host_boot_id(), boot_ms(), assigned_ms)
 }
 
-fn judge(state: &GuardState, boot_id: &str, now_ms: u64, assigned_ms: Option<u64>) -> Result<(), FencingError> {
+fn judge(
+    state: &GuardState,
+    boot_id: &str,
+    now_ms: u64,
+    assigned_ms: Option<u64>,
+) -> Result<(), FencingError> {
     let held = state.boot_id == boot_id && state.start_until_ms.is_some_and(|until| now_ms < until);
     if !held {
         return Err(FencingError::NoLease);
@@ -58,8 +63,14 @@ mod tests {
         assert_eq!(judge(&state, "b", 4999, Some(1000)), Ok(()));
         assert_eq!(judge(&state, "b", 5000, Some(1000)), Err(FencingError::NoLease));
         assert_eq!(judge(&state, "a", 4999, Some(1000)), Err(FencingError::NoLease));
-        assert_eq!(judge(&state, "b", 4999, Some(999)), Err(FencingError::NotAssignedSince));
-        assert_eq!(judge(&state, "b", 4999, None), Err(FencingError::NotAssignedSince));
+        assert_eq!(
+            judge(&state, "b", 4999, Some(999)),
+            Err(FencingError::NotAssignedSince)
+        );
+        assert_eq!(
+            judge(&state, "b", 4999, None),
+            Err(FencingError::NotAssignedSince)
+        );
         assert_eq!(check_start(None, Some(1)), Err(FencingError::NoGuard));
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(check_start(Some(dir.path()), Some(1)), Err(FencingError::NoLease));

@@ -9,8 +9,8 @@ use hearth_service::tasks::{Kind, chain};
 use hearth_service::tls::Identity;
 use plasmavmc_client::agent::agent_hub_client::AgentHubClient;
 use plasmavmc_client::agent::{
-    Action, ActionResult, AgentMessage, Assignment, ConsoleChunk, Hello, HubMessage,
-    Inventory, OpenConsole, VolumeWorkResult, action, agent_message, hub_message,
+    Action, ActionResult, AgentMessage, Assignment, ConsoleChunk, Hello, HubMessage, Inventory, OpenConsole,
+    VolumeWorkResult, action, agent_message, hub_message,
 };
 use plasmavmc_hypervisor::{MachineId, host_boot_id};
 use tokio::sync::{Semaphore, broadcast, mpsc};
@@ -18,9 +18,9 @@ use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::hub_client::{CurrentHub, HUB_LIMIT, HubAddressError, dial};
+use crate::node::Node;
 use crate::supervisor;
 use crate::volume_reconciler::VolumeReconciler;
-use crate::node::Node;
 
 /// Version of the protocol spoken here.
 const PROTOCOL: u32 = 1;
@@ -86,7 +86,7 @@ pub(crate) async fn keep_connected(
         let started = Instant::now();
         let session = Session {
             node: &node,
-volumes: &volumes,
+            volumes: &volumes,
             current: &current,
             incarnation: &incarnation,
             hub,
@@ -218,7 +218,8 @@ impl Session<'_> {
         let all_seen = async {
             loop {
                 let seen = self.node.observations.all();
-                if self.node.vms.ids().iter().all(|id| seen.contains_key(id)) || changed.changed().await.is_err()
+                if self.node.vms.ids().iter().all(|id| seen.contains_key(id))
+                    || changed.changed().await.is_err()
                 {
                     break;
                 }
@@ -345,7 +346,8 @@ async fn act(side: Side, action: Action) {
     let outcome = match action.kind {
         Some(action::Kind::Reset(_)) => {
             side.node
-                .vms.reset_once(&action.action_id, &action.vm_id, action.epoch)
+                .vms
+                .reset_once(&action.action_id, &action.vm_id, action.epoch)
                 .await
         }
         None => Err("this agent does not support that action".to_owned()),

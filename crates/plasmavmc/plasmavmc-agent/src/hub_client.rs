@@ -110,4 +110,3 @@ impl ImageStream for Streaming<ImageChunk> {
         .boxed()
     }
 }
-

@@ -287,10 +287,7 @@ impl Job {
         permissions.set_readonly(true);
         file.set_permissions(permissions).map_err(self.io("protect"))?;
         let target = self.folder.join(&self.sha256);
-        fs::rename(part, &target).map_err(self.io("keep"))?;
-        File::open(&self.folder)
-            .and_then(|f| f.sync_all())
-            .map_err(self.io("keep"))?;
+        hearth_service::fs::rename_durably(part, &target).map_err(self.io("store"))?;
         Ok(target)
     }
 

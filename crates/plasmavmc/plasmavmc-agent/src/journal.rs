@@ -6,13 +6,13 @@
 mod progress;
 
 use std::collections::VecDeque;
-use std::fs::{self, File};
-use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
+use std::{fs, io};
 
 use hearth_service::format::Format;
+use hearth_service::fs::write_atomic;
 use plasmavmc_client::agent::Assignment;
 use plasmavmc_hypervisor::MachineId;
 use prost::Message;
@@ -157,7 +157,7 @@ impl Journal {
             path: path.clone(),
             source: io::Error::other(e),
         })?;
-        write_durably(&self.folder, name, &bytes).map_err(|source| JournalError { path, source })
+        write_atomic(&path, &bytes, 0o600).map_err(|source| JournalError { path, source })
     }
 }
 
@@ -191,23 +191,6 @@ fn read_entry(path: &Path) -> io::Result<Entry> {
         gone: stored.gone,
         progress: stored.progress,
     })
-}
-
-/// Replaces `folder/name` atomically and syncs file and folder. A failure leaves no half-made file.
-pub(crate) fn write_durably(folder: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let part = folder.join(format!("{name}.part"));
-    let written = (|| {
-        let mut file = File::create(&part)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&part, folder.join(name))?;
-        File::open(folder)?.sync_all()
-    })();
-    if written.is_err() {
-        // The first error is the one to report.
-        let _ = fs::remove_file(&part);
-    }
-    written
 }
 
 #[cfg(test)]
@@ -293,7 +276,7 @@ mod tests {
                 )
                 .unwrap();
             if id.as_str().starts_with("old") {
-                let file = File::options()
+                let file = fs::File::options()
                     .write(true)
                     .open(dir.path().join(format!("{id}.vm")))
                     .unwrap();

@@ -49,9 +49,9 @@ mod vm;
 mod vm_table;
 #[cfg(test)]
 mod vm_tests;
+mod volume_reconciler;
 #[cfg(test)]
 mod volume_tests;
-mod volume_reconciler;
 mod volumes;
 
 use std::fs;
@@ -117,7 +117,9 @@ pub enum AgentError {
     #[error("`hubs` is empty; list the addresses of the control-plane nodes")]
     NoHubs,
     /// No resolver is configured.
-    #[error("no DNS resolver is configured; set `resolvers` in `[agent]` to the addresses of the cluster's FlashDNS servers")]
+    #[error(
+        "no DNS resolver is configured; set `resolvers` in `[agent]` to the addresses of the cluster's FlashDNS servers"
+    )]
     NoResolvers,
 }
 

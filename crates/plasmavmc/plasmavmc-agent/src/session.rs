@@ -40,7 +40,9 @@ pub(crate) async fn hold(client: Client, node: String, incarnation: String, task
         };
         match held {
             Ok(()) => tracing::warn!(key, "the node's lease was lost; acquiring a new one"),
-            Err(error) => tracing::warn!(key, error = %chain(&error), "cannot acquire the node's lease; retrying"),
+            Err(error) => {
+                tracing::warn!(key, error = %chain(&error), "cannot acquire the node's lease; retrying")
+            }
         }
         tokio::select! {
             () = tokio::time::sleep(RETRY_PAUSE) => {}

@@ -13,8 +13,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use crate::node::Node;
 use crate::command::Command;
+use crate::node::Node;
 
 /// Bytes in one chunk, and chunks that wait for the hub.
 const PIECE: usize = 64 << 10;
@@ -119,7 +119,8 @@ async fn back_up(node: &Node, vm_id: &str, wanted: &Backup, out: &Out<'_>) -> Re
     let made = async {
         loop {
             if let Some(file) = node
-                .vms.ask(vm_id, |done| Command::Backup {
+                .vms
+                .ask(vm_id, |done| Command::Backup {
                     spec: spec.clone(),
                     done,
                 })

@@ -27,8 +27,8 @@ use std::time::Duration;
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, Meter, Observed, Power, Restart, VmSpec, VmState, Volume};
 use plasmavmc_hypervisor::{
-    Adopted, DiskSpec, Ended, Hypervisor, HypervisorError, Machine,
-    MachineId, MachineInfo, MachineSpec, RunState, VolumeDisk, cpu_time_ms,
+    Adopted, DiskSpec, Ended, Hypervisor, HypervisorError, Machine, MachineId, MachineInfo, MachineSpec,
+    RunState, VolumeDisk, cpu_time_ms,
 };
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -105,7 +105,14 @@ pub(crate) struct VmTask {
 
 impl VmTask {
     pub(crate) fn new(node: Arc<Node>, mailbox: Mailbox) -> Self {
-        let Mailbox { id, entry, desired, commands, console, going_down } = mailbox;
+        let Mailbox {
+            id,
+            entry,
+            desired,
+            commands,
+            console,
+            going_down,
+        } = mailbox;
         Self {
             node,
             id,
@@ -251,7 +258,10 @@ impl VmTask {
                 // Cancel any outgoing migration that the previous agent process left behind.
                 if wanted.migrate_in.is_none()
                     && self.progress.handed_over.is_none()
-                    && self.progress.incoming.is_none_or(|incoming| incoming.stood_ms.is_some())
+                    && self
+                        .progress
+                        .incoming
+                        .is_none_or(|incoming| incoming.stood_ms.is_some())
                     && let Err(error) = machine.stay().await
                 {
                     tracing::warn!(vm = %self.id, error = %chain(&error), "cannot cancel an interrupted migration");
@@ -423,7 +433,12 @@ impl VmTask {
         self.report(wanted, VmState::Preparing, String::new());
         let guest = self.guest(wanted)?;
         let node = self.node.clone();
-        let fetched = async { Ok((disks::rescue_disk(&node, spec).await?, disks::root_disk(&node, spec).await?)) };
+        let fetched = async {
+            Ok((
+                disks::rescue_disk(&node, spec).await?,
+                disks::root_disk(&node, spec).await?,
+            ))
+        };
         let (rescue, (disk, boot)) = tokio::select! {
             root = fetched => match root {
                 Ok(root) => root,

@@ -72,9 +72,20 @@ impl State {
         let (assign, desired) = watch::channel(assignment);
         let (send, commands) = mpsc::channel(MAX_COMMANDS);
         let console = Console::default();
-        let handle = Handle { desired: assign, commands: send, console: console.clone() };
+        let handle = Handle {
+            desired: assign,
+            commands: send,
+            console: console.clone(),
+        };
         self.handles.insert(id.clone(), handle);
-        Mailbox { id, entry, desired, commands, console, going_down: self.going_down }
+        Mailbox {
+            id,
+            entry,
+            desired,
+            commands,
+            console,
+            going_down: self.going_down,
+        }
     }
 }
 
@@ -87,8 +98,14 @@ pub(crate) struct VmTable {
 
 impl VmTable {
     pub(crate) fn new(journal: Journal, entries: Vec<(MachineId, Entry)>) -> Self {
-        let owned = State { entries: entries.into_iter().collect(), ..State::default() };
-        Self { journal, owned: Mutex::new(owned) }
+        let owned = State {
+            entries: entries.into_iter().collect(),
+            ..State::default()
+        };
+        Self {
+            journal,
+            owned: Mutex::new(owned),
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -105,12 +122,19 @@ impl VmTable {
     }
 
     /// Journals an assignment and passes it to the VM's task. Returns a mailbox if the VM has no task yet.
-    pub(crate) fn assign(&self, assignment: Assignment, observations: &Observations) -> Result<Option<Mailbox>, Refused> {
+    pub(crate) fn assign(
+        &self,
+        assignment: Assignment,
+        observations: &Observations,
+    ) -> Result<Option<Mailbox>, Refused> {
         let id = MachineId::try_from(assignment.vm_id.clone())
             .map_err(|_| Refused::Id(assignment.vm_id.clone()))?;
         let mut owned = self.lock();
         let known = owned.entries.get(&id).cloned();
-        let removed = !assignment.delete && known.as_ref().is_some_and(|e| e.gone && assignment.epoch <= e.highest_epoch);
+        let removed = !assignment.delete
+            && known
+                .as_ref()
+                .is_some_and(|e| e.gone && assignment.epoch <= e.highest_epoch);
         if removed {
             // The control plane was restored from a backup. An empty disk under the old name would hide the loss, or run
             // alongside the real VM on the node that it migrated to.
@@ -124,8 +148,15 @@ impl VmTable {
             };
             observations.put(&id, gone);
         }
-        if let Some(highest) = known.as_ref().map(|e| e.highest_epoch).filter(|h| *h > assignment.epoch) {
-            return Err(Refused::Epoch { offered: assignment.epoch, highest });
+        if let Some(highest) = known
+            .as_ref()
+            .map(|e| e.highest_epoch)
+            .filter(|h| *h > assignment.epoch)
+        {
+            return Err(Refused::Epoch {
+                offered: assignment.epoch,
+                highest,
+            });
         }
         if removed {
             return Err(Refused::Removed);
@@ -163,7 +194,10 @@ impl VmTable {
 
     /// The name of the VM's network port.
     pub(crate) fn port(&self, id: &MachineId) -> MachineId {
-        self.lock().entries.get(id).map_or_else(|| id.clone(), |entry| entry.progress.port(id))
+        self.lock()
+            .entries
+            .get(id)
+            .map_or_else(|| id.clone(), |entry| entry.progress.port(id))
     }
 
     /// The specification of a VM that has a task.
@@ -176,10 +210,15 @@ impl VmTable {
         let owned = self.lock();
         let has_volume = |entry: &Entry| {
             let spec = entry.assignment.as_ref().and_then(|a| a.spec.as_ref());
-            let mut volumes = spec.into_iter().flat_map(|s| s.volumes.iter().chain(&s.boot_volume));
+            let mut volumes = spec
+                .into_iter()
+                .flat_map(|s| s.volumes.iter().chain(&s.boot_volume));
             volumes.any(|v| v.volume_id == volume_id)
         };
-        let (id, _) = owned.entries.iter().find(|(_, entry)| !entry.gone && has_volume(entry))?;
+        let (id, _) = owned
+            .entries
+            .iter()
+            .find(|(_, entry)| !entry.gone && has_volume(entry))?;
         Some(owned.handles.get(id)?.commands.clone())
     }
 
@@ -283,7 +322,8 @@ impl VmTable {
             }) => return outcome,
             Some(_) => {
                 return Err(
-                    "the agent was interrupted during this action, which may or may not have taken effect".to_owned(),
+                    "the agent was interrupted during this action, which may or may not have taken effect"
+                        .to_owned(),
                 );
             }
             None => {}

@@ -14,11 +14,11 @@ use plasmavmc_hypervisor::fake::{FakeHost, FakeHypervisor};
 use plasmavmc_hypervisor::{HypervisorRegistry, MachineId};
 use sha2::{Digest, Sha256};
 
+use crate::command::StopOutcome;
 use crate::config::{AgentConfig, NetworkPreference};
 use crate::images::{ImageCache, ImageSource, ImageStream};
 use crate::journal::Journal;
 use crate::net::Network;
-use crate::command::StopOutcome;
 use crate::node::{Node, Parts};
 use crate::supervisor;
 use crate::vm_table::Refused;
@@ -67,7 +67,7 @@ pub(crate) async fn start_node(dir: &std::path::Path, host: &FakeHost) -> (Arc<N
         network: NetworkPreference::User,
         accelerator: plasmavmc_hypervisor::Preference::Tcg,
         resolver: None,
- resolvers: vec!["127.0.0.1:9".parse().unwrap()],
+        resolvers: vec!["127.0.0.1:9".parse().unwrap()],
         lan: None,
         vcpus: 2,
         memory_mib: 512,
@@ -218,7 +218,6 @@ async fn lower_epochs_are_refused_also_after_a_restart_and_after_deletion() {
     world.restart().await;
     refuses(&world.node);
     world
-        .node
         .assign(Assignment {
             delete: true,
             ..wanted(Power::On)
@@ -256,7 +255,6 @@ async fn a_higher_epoch_ends_the_older_incarnation_first() {
     world.assign(wanted(Power::On)).unwrap();
     let old = world.observed(VmState::Running).await;
     world
-        .node
         .assign(Assignment {
             epoch: 6,
             ..wanted(Power::On)
@@ -287,7 +285,6 @@ async fn a_guest_that_switched_itself_off_stays_off_until_something_else_is_want
     world.observed(VmState::Stopped).await;
     assert_eq!(world.host.starts(), 1);
     world
-        .node
         .assign(Assignment {
             generation: 2,
             ..wanted(Power::On)
@@ -331,7 +328,6 @@ async fn a_deaf_guest_is_ended_at_its_deadline_and_a_stop_can_be_taken_back() {
     world.assign(patient).unwrap();
     world.observed(VmState::Stopping).await;
     world
-        .node
         .assign(Assignment {
             generation: 3,
             ..wanted(Power::On)
@@ -348,7 +344,6 @@ async fn a_deaf_guest_is_ended_at_its_deadline_and_a_stop_can_be_taken_back() {
         .await;
     let asked = tokio::time::Instant::now();
     world
-        .node
         .assign(Assignment {
             generation: 4,
             ..wanted(Power::Off)
@@ -416,7 +411,10 @@ async fn an_action_has_one_effect_however_often_it_comes() {
         world.node.vms.reset_once("a2", "vm-1", 4).await.is_err(),
         "a stale epoch"
     );
-    assert!(world.node.vms.reset_once("a3", "vm-2", 5).await.is_err(), "not here");
+    assert!(
+        world.node.vms.reset_once("a3", "vm-2", 5).await.is_err(),
+        "not here"
+    );
     assert_eq!(world.host.resets(&id()), 1);
     world.stop_agent().await;
 }
@@ -471,10 +469,7 @@ async fn a_guest_that_is_never_restarted_stays_off_whether_an_agent_saw_its_cras
         return;
     };
     for (generation, seen) in [(1, true), (2, false)] {
-        world
-            .node
-            .assign(with_policy(Restart::Never, generation))
-            .unwrap();
+        world.assign(with_policy(Restart::Never, generation)).unwrap();
         world.observed(VmState::Running).await;
         if seen {
             world.host.crash(&id());

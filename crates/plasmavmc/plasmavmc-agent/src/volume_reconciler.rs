@@ -11,9 +11,9 @@ use hearth_service::tasks::{Kind, chain};
 use plasmavmc_client::agent::{VolumeTask, VolumeWork, VolumeWorkResult};
 use tokio::sync::{Semaphore, watch};
 
-use crate::node::Node;
 use crate::disks;
 use crate::error::VmError;
+use crate::node::Node;
 
 /// Maximum number of volume tasks.
 const MAX_TASKS: usize = 4096;
@@ -38,7 +38,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl VolumeReconciler {
     pub(crate) fn new(node: Arc<Node>) -> Self {
         Self {
- node,
+            node,
             tasks: Mutex::default(),
             results: Mutex::default(),
             version: watch::channel(0).0,

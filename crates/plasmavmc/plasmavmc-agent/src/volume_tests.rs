@@ -6,8 +6,8 @@ use plasmavmc_client::agent::{Assignment, Observed, Power, VmSpec, VmState, Volu
 use plasmavmc_hypervisor::DiskId;
 use tokio::runtime::Runtime;
 
-use crate::volume_reconciler::VolumeReconciler;
 use crate::vm_tests::{World, id, start_node, wanted};
+use crate::volume_reconciler::VolumeReconciler;
 
 const MIB: u64 = 1 << 20;
 
@@ -65,19 +65,13 @@ async fn a_running_guest_gets_a_volume_sees_it_grow_and_lets_go() {
     };
     world.assign(having(1, Power::On, Vec::new())).unwrap();
     told(&world, 1, |seen| seen.volumes.is_empty()).await;
-    world
-        .node
-        .assign(having(2, Power::On, vec![volume(2, 1)]))
-        .unwrap();
+    world.assign(having(2, Power::On, vec![volume(2, 1)])).unwrap();
     let seen = told(&world, 2, |seen| {
         seen.volumes.iter().any(|v| v.plugged && v.size_bytes == MIB)
     })
     .await;
     assert_eq!((seen.volumes.len(), seen.volumes[0].epoch), (1, 2));
-    world
-        .node
-        .assign(having(3, Power::On, vec![volume(2, 3)]))
-        .unwrap();
+    world.assign(having(3, Power::On, vec![volume(2, 3)])).unwrap();
     told(&world, 3, |seen| {
         seen.volumes.iter().any(|v| v.size_bytes == 3 * MIB)
     })
@@ -94,10 +88,7 @@ async fn a_running_guest_gets_a_volume_sees_it_grow_and_lets_go() {
         "{seen:?}"
     );
     assert_eq!(seen.volumes[0].epoch, 2, "as its note says");
-    world
-        .node
-        .assign(having(5, Power::On, vec![volume(2, 3)]))
-        .unwrap();
+    world.assign(having(5, Power::On, vec![volume(2, 3)])).unwrap();
     told(&world, 5, |seen| {
         seen.volumes.iter().all(|v| v.plugged && !v.kept)
     })
@@ -110,7 +101,6 @@ async fn a_running_guest_gets_a_volume_sees_it_grow_and_lets_go() {
 
     // At rest it is had at the next start.
     world
-        .node
         .assign(having(7, Power::OffForced, vec![volume(4, 3)]))
         .unwrap();
     world
@@ -136,10 +126,7 @@ async fn what_another_has_opened_later_is_not_opened_and_the_guest_goes_on_witho
     drop(world.node.volumes.claim(&volume(9, 1)).await.unwrap());
     world.assign(having(1, Power::On, Vec::new())).unwrap();
     told(&world, 1, |_| true).await;
-    world
-        .node
-        .assign(having(2, Power::On, vec![volume(8, 1)]))
-        .unwrap();
+    world.assign(having(2, Power::On, vec![volume(8, 1)])).unwrap();
     let seen = told(&world, 2, |seen| !seen.volumes.is_empty()).await;
     assert!(!seen.volumes[0].plugged);
     assert!(
@@ -184,10 +171,7 @@ async fn an_agent_cut_off_anywhere_leaves_one_volume_plugged_or_none() {
         }
         told(&world, 1, |_| true).await;
         if point.ends_with("unplugging") {
-            world
-                .node
-                .assign(having(2, Power::On, vec![volume(2, 1)]))
-                .unwrap();
+            world.assign(having(2, Power::On, vec![volume(2, 1)])).unwrap();
             told(&world, 2, |seen| seen.volumes.iter().any(|v| v.plugged)).await;
         }
         let reached = world.node.fail_points.arm(point);
@@ -201,10 +185,7 @@ async fn an_agent_cut_off_anywhere_leaves_one_volume_plugged_or_none() {
         assert!(matches!(reached, Ok(Ok(()))), "`{point}` was not reached");
         first.shutdown_background();
         let second = agent_of_its_own(&mut world).await;
-        world
-            .node
-            .assign(having(4, Power::On, vec![volume(2, 1)]))
-            .unwrap();
+        world.assign(having(4, Power::On, vec![volume(2, 1)])).unwrap();
         told(&world, 4, |seen| seen.volumes.iter().any(|v| v.plugged)).await;
         assert_eq!(world.host.disks(&id()), [disk()], "{point}");
         world.assign(having(5, Power::On, Vec::new())).unwrap();
@@ -261,12 +242,10 @@ async fn work_on_a_volume_that_no_vm_has_is_done_and_done_again() {
     give(3, 4, 4, true);
     let gone = result(4).await;
     assert!(gone.gone && gone.trouble.is_empty(), "{gone:?}");
-    reconciler.apply(
-        VolumeWork {
-            full: true,
-            ..VolumeWork::default()
-        },
-    );
+    reconciler.apply(VolumeWork {
+        full: true,
+        ..VolumeWork::default()
+    });
     assert!(reconciler.results().is_empty());
     assert_eq!(
         std::fs::read_dir(world.dir.path().join("volumes"))

@@ -15,14 +15,13 @@ use std::time::Duration;
 
 use hearth_service::fail_points::FailPoints;
 use hearth_service::format::Format;
+use hearth_service::fs::write_atomic;
 use nix::fcntl::{Flock, FlockArg};
 use plasmavmc_client::agent::Volume;
 use plasmavmc_core::fence::{OpenRefused, Owner, may_open};
 use plasmavmc_hypervisor::kvm::volume_file;
 use plasmavmc_hypervisor::{DiskId, HypervisorError, ImageFormat, VolumeDisk};
 use tokio::time::Instant;
-
-use crate::journal::write_durably;
 
 /// The file that says: this is the directory that every node sees.
 pub(crate) const MARK: &str = ".hearth-shared";
@@ -165,7 +164,9 @@ impl Volumes {
                     if last.as_ref() != Some(&us) {
                         let bytes = serde_json::to_vec(&us)
                             .map_err(|error| VolumeError::io("write", &path)(io::Error::other(error)))?;
-                        write_durably(&folder, NOTE, &bytes).map_err(VolumeError::io("write", &folder))?;
+                        // Readable as the umask allows: other nodes read it.
+                        write_atomic(&folder.join(NOTE), &bytes, 0o666)
+                            .map_err(VolumeError::io("write", &folder))?;
                     }
                     self.fail_points.reach("agent.volume.claimed").await;
                     return Ok(Claimed { folder, _lock: lock });

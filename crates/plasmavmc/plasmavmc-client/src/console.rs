@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
+use hearth_service::rest::segment;
 use hearth_types::Name;
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
@@ -61,6 +62,7 @@ impl PlasmaClient {
         let volume = volume
             .map(|volume| format!("&volume={volume}"))
             .unwrap_or_default();
+        let (name, since) = (segment(name), segment(since));
         self.socket(&format!(
             "/v1/projects/{project}/vms/{vm}/backup?name={name}&since={since}{volume}"
         ))
@@ -68,7 +70,12 @@ impl PlasmaClient {
     }
 
     async fn socket(&self, path: &str) -> Result<Console, ClientError> {
-        let open = self.open_console(self.url(path), true);
+        let base = self
+            .rest
+            .reachable_url()
+            .await
+            .map_err(|error| self.unreachable(error))?;
+        let open = self.open_console(format!("{base}{path}"), true);
         tokio::time::timeout(OPEN_TIMEOUT, open)
             .await
             .map_err(|_| self.transport("the console did not open within 20 seconds"))?

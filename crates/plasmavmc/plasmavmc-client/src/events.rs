@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use hearth_types::{Name, VmId};
+use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -50,7 +51,7 @@ pub struct EventQuery {
 /// The events of a project. A connection that ends is made anew, and nothing is missed.
 pub struct Events {
     client: PlasmaClient,
-    url: String,
+    path: String,
     body: Option<BoxStream<'static, Result<Bytes, reqwest::Error>>>,
     lines: Lines,
     told: Option<String>,
@@ -60,7 +61,7 @@ pub struct Events {
 impl fmt::Debug for Events {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Events")
-            .field("url", &self.url)
+            .field("path", &self.path)
             .finish_non_exhaustive()
     }
 }
@@ -71,7 +72,7 @@ impl PlasmaClient {
     pub fn events(&self, project: &Name, after: Option<String>) -> Events {
         Events {
             client: self.clone(),
-            url: self.url(&format!("/v1/projects/{project}/events")),
+            path: format!("/v1/projects/{project}/events"),
             body: None,
             lines: Lines {
                 position: after.clone(),
@@ -117,15 +118,12 @@ impl Events {
             tokio::time::sleep(PAUSE).await;
         }
         self.lines.forget_half();
-        let request = || {
-            let request = self.client.http.get(&self.url);
-            match &self.lines.position {
-                Some(position) => request.header(LAST_EVENT, position),
-                None => request,
-            }
-        };
+        let mut request = self.client.rest.streaming_request(Method::GET, &self.path);
+        if let Some(position) = &self.lines.position {
+            request = request.header(LAST_EVENT, position);
+        }
         // The call itself has no end, but its answer begins soon.
-        let sent = tokio::time::timeout(SILENCE, self.client.send(true, request)).await;
+        let sent = tokio::time::timeout(SILENCE, self.client.send(request)).await;
         let response = sent.map_err(|silent| self.client.transport(silent))??;
         self.body = Some(response.bytes_stream().boxed());
         Ok(())

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use hearth_types::{ImageId, Name};
+use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -178,8 +179,9 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn list_project_images(&self, project: &Name) -> Result<ProjectImageList, ClientError> {
-        let url = self.url(&format!("/v1/projects/{project}/images"));
-        self.call("listing images", true, || self.http.get(&url)).await
+        let path = format!("/v1/projects/{project}/images");
+        self.call("listing images", self.rest.request(Method::GET, &path))
+            .await
     }
 
     /// Gets the project's own image of that name, or else the public one.
@@ -191,8 +193,9 @@ impl PlasmaClient {
         project: &Name,
         name: &ImageName,
     ) -> Result<ProjectImage, ClientError> {
-        let url = self.image_url(project, name, "");
-        self.call("reading an image", true, || self.http.get(&url)).await
+        let path = image_path(project, name, "");
+        self.call("reading an image", self.rest.request(Method::GET, &path))
+            .await
     }
 
     /// Imports a file as an image that only this project can use. `progress` receives the bytes sent and the total.
@@ -206,8 +209,8 @@ impl PlasmaClient {
         import: &ImageImport,
         progress: impl Fn(u64, u64) + Send + Sync + 'static,
     ) -> Result<ProjectImage, ClientError> {
-        let url = self.image_url(project, &import.name, "");
-        self.put_image(&url, import, progress).await
+        let path = image_path(project, &import.name, "");
+        self.put_image(&path, import, progress).await
     }
 
     /// Imports a file as a public image; otherwise like [`Self::import_project_image`].
@@ -219,8 +222,8 @@ impl PlasmaClient {
         import: &ImageImport,
         progress: impl Fn(u64, u64) + Send + Sync + 'static,
     ) -> Result<Image, ClientError> {
-        let url = self.url(&format!("/v1/images/{}", import.name));
-        self.put_image(&url, import, progress).await
+        let path = format!("/v1/images/{}", import.name);
+        self.put_image(&path, import, progress).await
     }
 
     /// Deletes one of the project's own images; never a public one.
@@ -228,7 +231,7 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn delete_project_image(&self, project: &Name, name: &ImageName) -> Result<(), ClientError> {
-        self.remove(&self.image_url(project, name, "")).await
+        self.remove(&image_path(project, name, "")).await
     }
 
     /// Makes one of the project's images public.
@@ -236,8 +239,9 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn publish_image(&self, project: &Name, name: &ImageName) -> Result<ProjectImage, ClientError> {
-        let url = self.image_url(project, name, "/publish");
-        self.change("publishing an image", || self.http.post(&url)).await
+        let path = image_path(project, name, "/publish");
+        self.change("publishing an image", self.rest.request(Method::POST, &path))
+            .await
     }
 
     /// Makes a public image private to the project.
@@ -249,14 +253,14 @@ impl PlasmaClient {
         project: &Name,
         name: &ImageName,
     ) -> Result<ProjectImage, ClientError> {
-        let url = self.image_url(project, name, "/unpublish");
-        self.change("unpublishing an image", || self.http.post(&url))
+        let path = image_path(project, name, "/unpublish");
+        self.change("unpublishing an image", self.rest.request(Method::POST, &path))
             .await
     }
+}
 
-    fn image_url(&self, project: &Name, name: &ImageName, rest: &str) -> String {
-        self.url(&format!("/v1/projects/{project}/images/{name}{rest}"))
-    }
+fn image_path(project: &Name, name: &ImageName, rest: &str) -> String {
+    format!("/v1/projects/{project}/images/{name}{rest}")
 }
 
 #[cfg(test)]

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::future::BoxFuture;
+use hearth_service::rest::{RestClient, RestError, Server};
 use hearth_types::{ErrorKind, Name, PageToken};
-use reqwest::{RequestBuilder, Response, StatusCode};
+use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use serde::de::DeserializeOwned;
@@ -24,12 +25,8 @@ use crate::types::{
 
 /// Longest a call other than an upload may take.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest the making of a connection may take.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Attempts of a call that may be repeated safely.
-const MAX_ATTEMPTS: u32 = 4;
-/// Wait before the second attempt; doubled for each further one.
-const FIRST_BACKOFF: Duration = Duration::from_millis(150);
+/// How often the endpoints are tried for a call that is safe to repeat.
+const ROUNDS: u32 = 4;
 /// Bytes read from a file at once.
 const CHUNK_BYTES: usize = 256 << 10;
 /// Longest error body that is looked at.
@@ -81,7 +78,7 @@ pub enum ClientError {
         source: Box<dyn std::error::Error + Send + Sync>,
     },
     /// The answer is not what this version of the client understands.
-    #[error("PlasmaVMC's answer to {what} is not understood")]
+    #[error("cannot parse PlasmaVMC's response to {what}")]
     Answer {
         /// The call.
         what: &'static str,
@@ -165,54 +162,52 @@ pub struct ImageUpload {
     pub sha256: Option<String>,
 }
 
-/// A client of one PlasmaVMC server. Clones share connections.
+/// A client of PlasmaVMC at one or more endpoints. Clones share connections and the current endpoint.
 #[derive(Clone)]
 pub struct PlasmaClient {
-    base: String,
-    pub(crate) http: reqwest::Client,
+    pub(crate) rest: RestClient,
     pub(crate) tls: Arc<rustls::ClientConfig>,
     pub(crate) token: Arc<dyn TokenProvider>,
-    /// Of every change; a fresh one for each when absent.
+    /// The idempotency key of every mutation; without it, each gets a new one.
     key: Option<Arc<str>>,
 }
 
 impl fmt::Debug for PlasmaClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PlasmaClient")
-            .field("base", &self.base)
+            .field("base", &self.base_url())
             .finish_non_exhaustive()
     }
 }
 
 impl PlasmaClient {
-    /// A client of the server at `base_url` (such as `https://127.0.0.1:8444`), trusting what `tls` trusts and
-    /// signing in with what `token` gives.
+    /// A client of the server at `base_url`, such as `https://127.0.0.1:8444`. Given several URLs separated by commas, it
+    /// fails over between them. It trusts what `tls` trusts and authenticates with the tokens of `token`.
     ///
     /// # Errors
-    /// [`ClientError::Setup`] when the address is not `https://...` or TLS cannot be set up.
+    /// [`ClientError::Setup`] when a URL is not `https://...` or TLS cannot be set up.
     pub fn new(
         base_url: &str,
         tls: Arc<rustls::ClientConfig>,
         token: Arc<dyn TokenProvider>,
     ) -> Result<Self, ClientError> {
-        let base = base_url.trim_end_matches('/').to_owned();
-        if !base.starts_with("https://") {
+        let mut urls = base_url.trim_matches([',', ' ']).split(',').map(str::trim);
+        if let Some(url) = urls.find(|url| !url.starts_with("https://")) {
             return Err(ClientError::Setup(format!(
-                "the address `{base_url}` does not begin with https://; PlasmaVMC speaks nothing else"
+                "the URL `{url}` does not begin with https://, which PlasmaVMC requires"
             )));
         }
-        // WebSockets need HTTP/1.1, and so does reqwest as it is built here.
+        // WebSockets need HTTP/1.1.
         let mut config = rustls::ClientConfig::clone(&tls);
         config.alpn_protocols.clear();
-        let http = reqwest::Client::builder()
-            .tls_backend_preconfigured(config.clone())
-            .connect_timeout(CONNECT_TIMEOUT)
-            .no_proxy()
-            .build()
+        let server = Server {
+            name: "PlasmaVMC",
+            hint: "`hearth status` shows whether it is running",
+        };
+        let rest = RestClient::new(server, base_url, config.clone(), None, CALL_TIMEOUT)
             .map_err(|error| ClientError::Setup(format!("cannot set up the HTTP client: {error}")))?;
         Ok(Self {
-            base,
-            http,
+            rest: rest.with_rounds(ROUNDS),
             tls: Arc::new(config),
             token,
             key: None,
@@ -236,27 +231,28 @@ impl PlasmaClient {
             .unwrap_or_else(|| uuid::Uuid::now_v7().to_string().into())
     }
 
-    /// Sends a change, which the server carries out once however often it arrives.
+    /// Sends a mutation with an idempotency key, so that it takes effect once however often it is retried.
     pub(crate) async fn change<T: DeserializeOwned>(
         &self,
         what: &'static str,
-        make: impl Fn() -> RequestBuilder + Send + Sync,
+        request: RequestBuilder,
     ) -> Result<T, ClientError> {
-        let key = self.change_key();
-        self.call(what, true, || make().header(KEY_HEADER, &*key)).await
+        self.call(what, request.header(KEY_HEADER, &*self.change_key()))
+            .await
     }
 
-    /// Sends a deletion that has nothing to show.
-    pub(crate) async fn remove(&self, url: &str) -> Result<(), ClientError> {
-        let key = self.change_key();
-        let make = || self.http.delete(url).header(KEY_HEADER, &*key);
-        self.send(true, || make().timeout(CALL_TIMEOUT)).await.map(drop)
+    /// Sends a deletion whose response has no body.
+    pub(crate) async fn remove(&self, path: &str) -> Result<(), ClientError> {
+        let request = self.rest.request(Method::DELETE, path);
+        self.send(request.header(KEY_HEADER, &*self.change_key()))
+            .await
+            .map(drop)
     }
 
-    /// The server's address.
+    /// The URL of the endpoint that responded last, or else the first one.
     #[must_use]
     pub fn base_url(&self) -> &str {
-        &self.base
+        self.rest.url()
     }
 
     /// Creates a VM. The call is repeated by itself when the connection breaks; with an idempotency key it can be
@@ -270,11 +266,15 @@ impl PlasmaClient {
         request: &VmCreate,
         idempotency_key: Option<&str>,
     ) -> Result<Vm, ClientError> {
-        let url = self.url(&format!("/v1/projects/{project}/vms"));
+        let path = format!("/v1/projects/{project}/vms");
         let key = idempotency_key.map_or_else(|| self.change_key(), Arc::from);
-        self.call("creating a VM", true, || {
-            self.http.post(&url).json(request).header(KEY_HEADER, &*key)
-        })
+        self.call(
+            "creating a VM",
+            self.rest
+                .request(Method::POST, &path)
+                .json(request)
+                .header(KEY_HEADER, &*key),
+        )
         .await
     }
 
@@ -283,8 +283,8 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn list_vms(&self, project: &Name, page: &PageQuery) -> Result<VmList, ClientError> {
-        let url = self.url(&format!("/v1/projects/{project}/vms"));
-        self.call("listing VMs", true, || self.http.get(&url).query(page))
+        let path = format!("/v1/projects/{project}/vms");
+        self.call("listing VMs", self.rest.request(Method::GET, &path).query(page))
             .await
     }
 
@@ -319,15 +319,15 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn vm_usage(&self, project: &Name) -> Result<Vec<VmUsage>, ClientError> {
-        let url = self.url(&format!("/v1/projects/{project}/usage"));
+        let path = format!("/v1/projects/{project}/usage");
         let mut all = Vec::new();
         let mut page = PageQuery {
             page_size: Some(500),
             page_token: None,
         };
         loop {
-            let get = || self.http.get(&url).query(&page);
-            let next: VmUsageList = self.call("reading what VMs have taken", true, get).await?;
+            let request = self.rest.request(Method::GET, &path).query(&page);
+            let next: VmUsageList = self.call("listing usage", request).await?;
             all.extend(next.items);
             page.page_token = next.next_page_token;
             if page.page_token.is_none() {
@@ -341,8 +341,9 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn get_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
-        let url = self.vm_url(project, vm, "");
-        self.call("reading a VM", true, || self.http.get(&url)).await
+        let path = vm_path(project, vm, "");
+        self.call("reading a VM", self.rest.request(Method::GET, &path))
+            .await
     }
 
     /// Asks for a VM's deletion; the answer is the VM as it is being deleted. It is done when [`Self::get_vm`]
@@ -351,8 +352,9 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn delete_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
-        let url = self.vm_url(project, vm, "");
-        self.change("deleting a VM", || self.http.delete(&url)).await
+        let path = vm_path(project, vm, "");
+        self.change("deleting a VM", self.rest.request(Method::DELETE, &path))
+            .await
     }
 
     /// Asks for a VM to run.
@@ -360,8 +362,9 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn start_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
-        let url = self.vm_url(project, vm, "/start");
-        self.change("starting a VM", || self.http.post(&url)).await
+        let path = vm_path(project, vm, "/start");
+        self.change("starting a VM", self.rest.request(Method::POST, &path))
+            .await
     }
 
     /// Asks for a VM to be off.
@@ -369,8 +372,8 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn stop_vm(&self, project: &Name, vm: &Name, how: &VmStop) -> Result<Vm, ClientError> {
-        let url = self.vm_url(project, vm, "/stop");
-        self.change("stopping a VM", || self.http.post(&url).json(how))
+        let path = vm_path(project, vm, "/stop");
+        self.change("stopping a VM", self.rest.request(Method::POST, &path).json(how))
             .await
     }
 
@@ -379,8 +382,9 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn reset_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
-        let url = self.vm_url(project, vm, "/reset");
-        self.change("resetting a VM", || self.http.post(&url)).await
+        let path = vm_path(project, vm, "/reset");
+        self.change("resetting a VM", self.rest.request(Method::POST, &path))
+            .await
     }
 
     /// Asks for a running VM to go on on another node.
@@ -388,8 +392,8 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn migrate_vm(&self, project: &Name, vm: &Name, how: &VmMigrate) -> Result<Vm, ClientError> {
-        let url = self.vm_url(project, vm, "/migrate");
-        self.change("moving a VM to another node", || self.http.post(&url).json(how))
+        let path = vm_path(project, vm, "/migrate");
+        self.change("migrating a VM", self.rest.request(Method::POST, &path).json(how))
             .await
     }
 
@@ -398,8 +402,9 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn pause_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
-        let url = self.vm_url(project, vm, "/pause");
-        self.change("pausing a VM", || self.http.post(&url)).await
+        let path = vm_path(project, vm, "/pause");
+        self.change("pausing a VM", self.rest.request(Method::POST, &path))
+            .await
     }
 
     /// Asks for a paused VM to go on.
@@ -407,8 +412,9 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn resume_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
-        let url = self.vm_url(project, vm, "/resume");
-        self.change("resuming a VM", || self.http.post(&url)).await
+        let path = vm_path(project, vm, "/resume");
+        self.change("resuming a VM", self.rest.request(Method::POST, &path))
+            .await
     }
 
     /// Asks for a VM to be started from another image, with its own disk as a further one.
@@ -416,8 +422,8 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn rescue_vm(&self, project: &Name, vm: &Name, how: &VmRescue) -> Result<Vm, ClientError> {
-        let url = self.vm_url(project, vm, "/rescue");
-        self.change("rescuing a VM", || self.http.post(&url).json(how))
+        let path = vm_path(project, vm, "/rescue");
+        self.change("rescuing a VM", self.rest.request(Method::POST, &path).json(how))
             .await
     }
 
@@ -426,8 +432,9 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn unrescue_vm(&self, project: &Name, vm: &Name) -> Result<Vm, ClientError> {
-        let url = self.vm_url(project, vm, "/unrescue");
-        self.change("ending a rescue", || self.http.post(&url)).await
+        let path = vm_path(project, vm, "/unrescue");
+        self.change("ending a rescue", self.rest.request(Method::POST, &path))
+            .await
     }
 
     /// All public images.
@@ -435,8 +442,8 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn list_images(&self) -> Result<ImageList, ClientError> {
-        let url = self.url("/v1/images");
-        self.call("listing images", true, || self.http.get(&url)).await
+        self.call("listing images", self.rest.request(Method::GET, "/v1/images"))
+            .await
     }
 
     /// One public image.
@@ -444,8 +451,9 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn get_image(&self, name: &Name) -> Result<Image, ClientError> {
-        let url = self.url(&format!("/v1/images/{name}"));
-        self.call("reading an image", true, || self.http.get(&url)).await
+        let path = format!("/v1/images/{name}");
+        self.call("reading an image", self.rest.request(Method::GET, &path))
+            .await
     }
 
     /// Removes a public image that no VM uses.
@@ -453,8 +461,8 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn delete_image(&self, name: &Name) -> Result<(), ClientError> {
-        let url = self.url(&format!("/v1/images/{name}"));
-        self.remove(&url).await
+        let path = format!("/v1/images/{name}");
+        self.remove(&path).await
     }
 
     /// Imports a file as a public image. `progress` is told the bytes sent so far and the whole size.
@@ -477,7 +485,7 @@ impl PlasmaClient {
 
     pub(crate) async fn put_image<T: DeserializeOwned>(
         &self,
-        url: &str,
+        path: &str,
         upload: &ImageImport,
         progress: impl Fn(u64, u64) + Send + Sync + 'static,
     ) -> Result<T, ClientError> {
@@ -501,15 +509,13 @@ impl PlasmaClient {
             sha256,
         };
         let call = self
-            .http
-            .put(url)
+            .rest
+            .streaming_request(Method::PUT, path)
             .query(&query)
-            .header(KEY_HEADER, &*self.change_key())
             .header(reqwest::header::CONTENT_LENGTH, total)
             .header(reqwest::header::CONTENT_TYPE, "application/octet-stream")
             .body(reqwest::Body::wrap_stream(body));
-        let response = self.attempt(call).await?;
-        self.read("importing an image", response).await
+        self.change("importing an image", call).await
     }
 
     /// All nodes.
@@ -517,68 +523,16 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn list_nodes(&self) -> Result<NodeList, ClientError> {
-        let url = self.url("/v1/nodes");
-        self.call("listing nodes", true, || self.http.get(&url)).await
-    }
-
-    pub(crate) fn url(&self, path: &str) -> String {
-        format!("{}{path}", self.base)
-    }
-
-    fn vm_url(&self, project: &Name, vm: &Name, rest: &str) -> String {
-        self.url(&format!("/v1/projects/{project}/vms/{vm}{rest}"))
+        self.call("listing nodes", self.rest.request(Method::GET, "/v1/nodes"))
+            .await
     }
 
     pub(crate) async fn call<T: DeserializeOwned>(
         &self,
         what: &'static str,
-        repeatable: bool,
-        make: impl Fn() -> RequestBuilder + Send + Sync,
+        request: RequestBuilder,
     ) -> Result<T, ClientError> {
-        let response = self.send(repeatable, || make().timeout(CALL_TIMEOUT)).await?;
-        self.read(what, response).await
-    }
-
-    /// Sends until there is an answer that says more than "try again", at most [`MAX_ATTEMPTS`] times.
-    pub(crate) async fn send(
-        &self,
-        repeatable: bool,
-        make: impl Fn() -> RequestBuilder + Send + Sync,
-    ) -> Result<Response, ClientError> {
-        let mut backoff = FIRST_BACKOFF;
-        let mut attempt = 1;
-        loop {
-            let outcome = self.attempt(make()).await;
-            let again = matches!(&outcome, Err(error) if error.kind() == Some(ErrorKind::Unavailable));
-            if !(again && repeatable) || attempt == MAX_ATTEMPTS {
-                return outcome;
-            }
-            tokio::time::sleep(backoff).await;
-            backoff *= 2;
-            attempt += 1;
-        }
-    }
-
-    async fn attempt(&self, call: RequestBuilder) -> Result<Response, ClientError> {
-        let token = self.token.token().await.map_err(ClientError::Token)?;
-        let response = call
-            .bearer_auth(token)
-            .send()
-            .await
-            .map_err(|e| self.transport(e))?;
-        if response.status().is_success() {
-            return Ok(response);
-        }
-        let status = response.status();
-        let bytes = response.bytes().await.map_err(|e| self.transport(e))?;
-        Err(error_from(status, &bytes))
-    }
-
-    async fn read<T: DeserializeOwned>(
-        &self,
-        what: &'static str,
-        response: Response,
-    ) -> Result<T, ClientError> {
+        let response = self.send(request).await?;
         let bytes = response.bytes().await.map_err(|e| self.transport(e))?;
         serde_json::from_slice(&bytes).map_err(|e| ClientError::Answer {
             what,
@@ -586,15 +540,42 @@ impl PlasmaClient {
         })
     }
 
+    /// Sends a request with a current token, with the retries and failover of [`RestClient::send`].
+    pub(crate) async fn send(&self, request: RequestBuilder) -> Result<Response, ClientError> {
+        let token = self.token.token().await.map_err(ClientError::Token)?;
+        let response = self.rest.send(request.bearer_auth(token)).await;
+        let response = response.map_err(|error| self.unreachable(error))?;
+        let status = response.status();
+        if status.is_success() {
+            return Ok(response);
+        }
+        let bytes = response.bytes().await.map_err(|e| self.transport(e))?;
+        Err(error_from(status, &bytes))
+    }
+
+    pub(crate) fn unreachable(&self, error: RestError) -> ClientError {
+        match error {
+            RestError::Unreachable { url, source, .. } => ClientError::Transport {
+                url,
+                source: source.into(),
+            },
+            other => self.transport(other),
+        }
+    }
+
     pub(crate) fn transport(
         &self,
         source: impl Into<Box<dyn std::error::Error + Send + Sync>>,
     ) -> ClientError {
         ClientError::Transport {
-            url: self.base.clone(),
+            url: self.base_url().to_owned(),
             source: source.into(),
         }
     }
+}
+
+fn vm_path(project: &Name, vm: &Name, rest: &str) -> String {
+    format!("/v1/projects/{project}/vms/{vm}{rest}")
 }
 
 /// An error answer as a [`ClientError`], also when something between us and the server made it.
@@ -603,7 +584,7 @@ pub(crate) fn error_from(status: StatusCode, body: &[u8]) -> ClientError {
     let detail = serde_json::from_slice::<ErrorBody>(body).map_or_else(
         |_| crate::types::ErrorDetail {
             kind: kind_of(status),
-            message: format!("the server answered {status}"),
+            message: format!("the server responded with {status}"),
             hint: None,
             request_id: None,
         },

@@ -1,6 +1,7 @@
 //! The typed client's calls for projects' networks.
 
 use hearth_types::Name;
+use reqwest::Method;
 
 use crate::rest::{ClientError, PlasmaClient};
 use crate::types::{Network, NetworkCreate, NetworkList};
@@ -15,9 +16,12 @@ impl PlasmaClient {
         project: &Name,
         network: &NetworkCreate,
     ) -> Result<Network, ClientError> {
-        let url = self.url(&format!("/v1/projects/{project}/networks"));
-        self.change("creating a network", || self.http.post(&url).json(network))
-            .await
+        let path = format!("/v1/projects/{project}/networks");
+        self.change(
+            "creating a network",
+            self.rest.request(Method::POST, &path).json(network),
+        )
+        .await
     }
 
     /// All networks of a project, without their VMs.
@@ -25,8 +29,9 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn list_networks(&self, project: &Name) -> Result<NetworkList, ClientError> {
-        let url = self.url(&format!("/v1/projects/{project}/networks"));
-        self.call("listing networks", true, || self.http.get(&url)).await
+        let path = format!("/v1/projects/{project}/networks");
+        self.call("listing networks", self.rest.request(Method::GET, &path))
+            .await
     }
 
     /// One network with its VMs.
@@ -34,8 +39,9 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn get_network(&self, project: &Name, network: &Name) -> Result<Network, ClientError> {
-        let url = self.url(&format!("/v1/projects/{project}/networks/{network}"));
-        self.call("reading a network", true, || self.http.get(&url)).await
+        let path = format!("/v1/projects/{project}/networks/{network}");
+        self.call("reading a network", self.rest.request(Method::GET, &path))
+            .await
     }
 
     /// Deletes a network that no VM is in.
@@ -43,7 +49,7 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn delete_network(&self, project: &Name, network: &Name) -> Result<(), ClientError> {
-        let url = self.url(&format!("/v1/projects/{project}/networks/{network}"));
-        self.remove(&url).await
+        let path = format!("/v1/projects/{project}/networks/{network}");
+        self.remove(&path).await
     }
 }

@@ -1,6 +1,7 @@
 //! The typed client's calls for operations.
 
 use hearth_types::{Name, PageToken};
+use reqwest::Method;
 
 use crate::rest::{ClientError, PlasmaClient};
 use crate::types::{Operation, OperationList, PageQuery};
@@ -16,8 +17,8 @@ impl PlasmaClient {
     pub async fn get_operation(&self, project: &Name, id: &str) -> Result<Operation, ClientError> {
         // An id is a part of the address: what cannot be one is not sent.
         let id = id.replace(|c: char| !c.is_ascii_alphanumeric() && c != '-', "_");
-        let url = self.url(&format!("/v1/projects/{project}/operations/{id}"));
-        self.call("reading an operation", true, || self.http.get(&url))
+        let path = format!("/v1/projects/{project}/operations/{id}");
+        self.call("reading an operation", self.rest.request(Method::GET, &path))
             .await
     }
 
@@ -30,9 +31,12 @@ impl PlasmaClient {
         project: &Name,
         page: &PageQuery,
     ) -> Result<OperationList, ClientError> {
-        let url = self.url(&format!("/v1/projects/{project}/operations"));
-        self.call("listing operations", true, || self.http.get(&url).query(page))
-            .await
+        let path = format!("/v1/projects/{project}/operations");
+        self.call(
+            "listing operations",
+            self.rest.request(Method::GET, &path).query(page),
+        )
+        .await
     }
 
     /// All operations of a project that are remembered, at most `limit`.

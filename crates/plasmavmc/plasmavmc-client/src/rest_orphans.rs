@@ -1,5 +1,8 @@
 //! The typed client's calls for orphans.
 
+use hearth_service::rest::segment;
+use reqwest::Method;
+
 use crate::rest::{ClientError, PlasmaClient};
 use crate::types::{Adoption, OrphanAdopt, OrphanList};
 
@@ -9,8 +12,8 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn list_orphans(&self) -> Result<OrphanList, ClientError> {
-        let url = self.url("/v1/orphans");
-        self.call("listing orphans", true, || self.http.get(&url)).await
+        self.call("listing orphans", self.rest.request(Method::GET, "/v1/orphans"))
+            .await
     }
 
     /// Adopts an orphan into a project.
@@ -18,9 +21,12 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn adopt_orphan(&self, id: &str, request: &OrphanAdopt) -> Result<Adoption, ClientError> {
-        let url = self.url(&format!("/v1/orphans/{id}/adopt"));
-        self.change("adopting an orphan", || self.http.post(&url).json(request))
-            .await
+        let path = format!("/v1/orphans/{}/adopt", segment(id));
+        self.change(
+            "adopting an orphan",
+            self.rest.request(Method::POST, &path).json(request),
+        )
+        .await
     }
 
     /// Deletes an orphan with its data. Its node does so in the background.
@@ -28,6 +34,6 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn delete_orphan(&self, id: &str) -> Result<(), ClientError> {
-        self.remove(&self.url(&format!("/v1/orphans/{id}"))).await
+        self.remove(&format!("/v1/orphans/{}", segment(id))).await
     }
 }

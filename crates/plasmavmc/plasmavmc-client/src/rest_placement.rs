@@ -1,6 +1,7 @@
 //! The typed client's calls for nodes, quotas, groups and explanations.
 
 use hearth_types::Name;
+use reqwest::Method;
 
 use crate::rest::{ClientError, PlasmaClient};
 use crate::types::{
@@ -13,8 +14,9 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn get_node(&self, node: &Name) -> Result<Node, ClientError> {
-        let url = self.url(&format!("/v1/nodes/{node}"));
-        self.call("reading a node", true, || self.http.get(&url)).await
+        let path = format!("/v1/nodes/{node}");
+        self.call("reading a node", self.rest.request(Method::GET, &path))
+            .await
     }
 
     /// The VMs of a node.
@@ -22,8 +24,8 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn node_vms(&self, node: &Name) -> Result<NodeVmList, ClientError> {
-        let url = self.url(&format!("/v1/nodes/{node}/vms"));
-        self.call("listing a node's VMs", true, || self.http.get(&url))
+        let path = format!("/v1/nodes/{node}/vms");
+        self.call("listing a node's VMs", self.rest.request(Method::GET, &path))
             .await
     }
 
@@ -32,9 +34,12 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn update_node(&self, node: &Name, change: &NodeUpdate) -> Result<Node, ClientError> {
-        let url = self.url(&format!("/v1/nodes/{node}"));
-        self.change("changing a node", || self.http.patch(&url).json(change))
-            .await
+        let path = format!("/v1/nodes/{node}");
+        self.change(
+            "changing a node",
+            self.rest.request(Method::PATCH, &path).json(change),
+        )
+        .await
     }
 
     /// Forgets a node that is down and has no VMs or volumes.
@@ -42,7 +47,7 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn delete_node(&self, node: &Name) -> Result<(), ClientError> {
-        self.remove(&self.url(&format!("/v1/nodes/{node}"))).await
+        self.remove(&format!("/v1/nodes/{node}")).await
     }
 
     /// What a project may take and what it takes.
@@ -50,8 +55,9 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn get_quota(&self, project: &Name) -> Result<Quota, ClientError> {
-        let url = self.url(&format!("/v1/projects/{project}/quota"));
-        self.call("reading a quota", true, || self.http.get(&url)).await
+        let path = format!("/v1/projects/{project}/quota");
+        self.call("reading a quota", self.rest.request(Method::GET, &path))
+            .await
     }
 
     /// Sets what a project may take.
@@ -59,9 +65,12 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn set_quota(&self, project: &Name, limits: &QuotaLimits) -> Result<Quota, ClientError> {
-        let url = self.url(&format!("/v1/projects/{project}/quota"));
-        self.change("setting a quota", || self.http.put(&url).json(limits))
-            .await
+        let path = format!("/v1/projects/{project}/quota");
+        self.change(
+            "setting a quota",
+            self.rest.request(Method::PUT, &path).json(limits),
+        )
+        .await
     }
 
     /// Creates a group.
@@ -69,9 +78,12 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn create_group(&self, project: &Name, group: &GroupCreate) -> Result<Group, ClientError> {
-        let url = self.url(&format!("/v1/projects/{project}/groups"));
-        self.change("creating a group", || self.http.post(&url).json(group))
-            .await
+        let path = format!("/v1/projects/{project}/groups");
+        self.change(
+            "creating a group",
+            self.rest.request(Method::POST, &path).json(group),
+        )
+        .await
     }
 
     /// All groups of a project, without their members.
@@ -79,8 +91,9 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn list_groups(&self, project: &Name) -> Result<GroupList, ClientError> {
-        let url = self.url(&format!("/v1/projects/{project}/groups"));
-        self.call("listing groups", true, || self.http.get(&url)).await
+        let path = format!("/v1/projects/{project}/groups");
+        self.call("listing groups", self.rest.request(Method::GET, &path))
+            .await
     }
 
     /// One group with its members.
@@ -88,8 +101,9 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn get_group(&self, project: &Name, group: &Name) -> Result<Group, ClientError> {
-        let url = self.url(&format!("/v1/projects/{project}/groups/{group}"));
-        self.call("reading a group", true, || self.http.get(&url)).await
+        let path = format!("/v1/projects/{project}/groups/{group}");
+        self.call("reading a group", self.rest.request(Method::GET, &path))
+            .await
     }
 
     /// Deletes a group without members.
@@ -97,8 +111,8 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn delete_group(&self, project: &Name, group: &Name) -> Result<(), ClientError> {
-        let url = self.url(&format!("/v1/projects/{project}/groups/{group}"));
-        self.remove(&url).await
+        let path = format!("/v1/projects/{project}/groups/{group}");
+        self.remove(&path).await
     }
 
     /// Where a VM could be created now; nothing is created.
@@ -110,10 +124,11 @@ impl PlasmaClient {
         project: &Name,
         request: &VmCreate,
     ) -> Result<Explanation, ClientError> {
-        let url = self.url(&format!("/v1/projects/{project}/explain"));
-        self.call("explaining a placement", true, || {
-            self.http.post(&url).json(request)
-        })
+        let path = format!("/v1/projects/{project}/explain");
+        self.call(
+            "explaining a placement",
+            self.rest.request(Method::POST, &path).json(request),
+        )
         .await
     }
 
@@ -122,8 +137,8 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn explain_vm(&self, project: &Name, vm: &Name) -> Result<Explanation, ClientError> {
-        let url = self.url(&format!("/v1/projects/{project}/vms/{vm}/explain"));
-        self.call("explaining a placement", true, || self.http.get(&url))
+        let path = format!("/v1/projects/{project}/vms/{vm}/explain");
+        self.call("explaining a placement", self.rest.request(Method::GET, &path))
             .await
     }
 }

@@ -1,6 +1,7 @@
 //! The typed client's calls for security groups.
 
 use hearth_types::Name;
+use reqwest::Method;
 
 use crate::rest::{ClientError, PlasmaClient};
 use crate::types::{
@@ -17,9 +18,12 @@ impl PlasmaClient {
         project: &Name,
         group: &SecurityGroupCreate,
     ) -> Result<SecurityGroup, ClientError> {
-        let url = self.url(&format!("/v1/projects/{project}/security-groups"));
-        self.change("creating a security group", || self.http.post(&url).json(group))
-            .await
+        let path = format!("/v1/projects/{project}/security-groups");
+        self.change(
+            "creating a security group",
+            self.rest.request(Method::POST, &path).json(group),
+        )
+        .await
     }
 
     /// All security groups of a project, without their VMs.
@@ -27,8 +31,8 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn list_security_groups(&self, project: &Name) -> Result<SecurityGroupList, ClientError> {
-        let url = self.url(&format!("/v1/projects/{project}/security-groups"));
-        self.call("listing security groups", true, || self.http.get(&url))
+        let path = format!("/v1/projects/{project}/security-groups");
+        self.call("listing security groups", self.rest.request(Method::GET, &path))
             .await
     }
 
@@ -41,8 +45,8 @@ impl PlasmaClient {
         project: &Name,
         group: &Name,
     ) -> Result<SecurityGroup, ClientError> {
-        let url = self.url(&format!("/v1/projects/{project}/security-groups/{group}"));
-        self.call("reading a security group", true, || self.http.get(&url))
+        let path = format!("/v1/projects/{project}/security-groups/{group}");
+        self.call("reading a security group", self.rest.request(Method::GET, &path))
             .await
     }
 
@@ -56,9 +60,12 @@ impl PlasmaClient {
         group: &Name,
         change: &SecurityRulesChange,
     ) -> Result<SecurityGroup, ClientError> {
-        let url = self.url(&format!("/v1/projects/{project}/security-groups/{group}/rules"));
-        self.change("changing a security group", || self.http.post(&url).json(change))
-            .await
+        let path = format!("/v1/projects/{project}/security-groups/{group}/rules");
+        self.change(
+            "changing a security group",
+            self.rest.request(Method::POST, &path).json(change),
+        )
+        .await
     }
 
     /// Deletes a security group that no VM is in.
@@ -66,8 +73,8 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn delete_security_group(&self, project: &Name, group: &Name) -> Result<(), ClientError> {
-        let url = self.url(&format!("/v1/projects/{project}/security-groups/{group}"));
-        self.remove(&url).await
+        let path = format!("/v1/projects/{project}/security-groups/{group}");
+        self.remove(&path).await
     }
 
     /// Puts a VM into other security groups.
@@ -80,10 +87,11 @@ impl PlasmaClient {
         vm: &Name,
         groups: &VmSecurityGroups,
     ) -> Result<Vm, ClientError> {
-        let url = self.url(&format!("/v1/projects/{project}/vms/{vm}/security-groups"));
-        self.change("changing a VM's security groups", || {
-            self.http.put(&url).json(groups)
-        })
+        let path = format!("/v1/projects/{project}/vms/{vm}/security-groups");
+        self.change(
+            "changing a VM's security groups",
+            self.rest.request(Method::PUT, &path).json(groups),
+        )
         .await
     }
 }

@@ -1,6 +1,7 @@
 //! The typed client's calls for volumes.
 
 use hearth_types::{Name, PageToken};
+use reqwest::Method;
 
 use crate::rest::{ClientError, PlasmaClient};
 use crate::types::{PageQuery, Volume, VolumeAttach, VolumeCreate, VolumeList, VolumeResize};
@@ -8,19 +9,22 @@ use crate::types::{PageQuery, Volume, VolumeAttach, VolumeCreate, VolumeList, Vo
 /// Volumes asked for at once.
 const PAGE: u32 = 500;
 
-impl PlasmaClient {
-    fn volume_url(&self, project: &Name, volume: &Name, act: &str) -> String {
-        self.url(&format!("/v1/projects/{project}/volumes/{volume}{act}"))
-    }
+fn volume_path(project: &Name, volume: &Name, action: &str) -> String {
+    format!("/v1/projects/{project}/volumes/{volume}{action}")
+}
 
+impl PlasmaClient {
     /// Creates a volume.
     ///
     /// # Errors
     /// [`ClientError`].
     pub async fn create_volume(&self, project: &Name, volume: &VolumeCreate) -> Result<Volume, ClientError> {
-        let url = self.url(&format!("/v1/projects/{project}/volumes"));
-        self.change("creating a volume", || self.http.post(&url).json(volume))
-            .await
+        let path = format!("/v1/projects/{project}/volumes");
+        self.change(
+            "creating a volume",
+            self.rest.request(Method::POST, &path).json(volume),
+        )
+        .await
     }
 
     /// One page of a project's volumes.
@@ -28,9 +32,12 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn list_volumes(&self, project: &Name, page: &PageQuery) -> Result<VolumeList, ClientError> {
-        let url = self.url(&format!("/v1/projects/{project}/volumes"));
-        self.call("listing volumes", true, || self.http.get(&url).query(page))
-            .await
+        let path = format!("/v1/projects/{project}/volumes");
+        self.call(
+            "listing volumes",
+            self.rest.request(Method::GET, &path).query(page),
+        )
+        .await
     }
 
     /// All volumes of a project, at most `limit`.
@@ -60,8 +67,9 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn get_volume(&self, project: &Name, volume: &Name) -> Result<Volume, ClientError> {
-        let url = self.volume_url(project, volume, "");
-        self.call("reading a volume", true, || self.http.get(&url)).await
+        let path = volume_path(project, volume, "");
+        self.call("reading a volume", self.rest.request(Method::GET, &path))
+            .await
     }
 
     /// Attaches a volume to a VM.
@@ -74,10 +82,13 @@ impl PlasmaClient {
         volume: &Name,
         vm: &str,
     ) -> Result<Volume, ClientError> {
-        let url = self.volume_url(project, volume, "/attach");
+        let path = volume_path(project, volume, "/attach");
         let request = VolumeAttach { vm: vm.to_owned() };
-        self.change("attaching a volume", || self.http.post(&url).json(&request))
-            .await
+        self.change(
+            "attaching a volume",
+            self.rest.request(Method::POST, &path).json(&request),
+        )
+        .await
     }
 
     /// Detaches a volume from its VM.
@@ -85,8 +96,9 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn detach_volume(&self, project: &Name, volume: &Name) -> Result<Volume, ClientError> {
-        let url = self.volume_url(project, volume, "/detach");
-        self.change("detaching a volume", || self.http.post(&url)).await
+        let path = volume_path(project, volume, "/detach");
+        self.change("detaching a volume", self.rest.request(Method::POST, &path))
+            .await
     }
 
     /// Makes a volume larger.
@@ -99,10 +111,13 @@ impl PlasmaClient {
         volume: &Name,
         size_bytes: u64,
     ) -> Result<Volume, ClientError> {
-        let url = self.volume_url(project, volume, "/resize");
+        let path = volume_path(project, volume, "/resize");
         let request = VolumeResize { size_bytes };
-        self.change("resizing a volume", || self.http.post(&url).json(&request))
-            .await
+        self.change(
+            "resizing a volume",
+            self.rest.request(Method::POST, &path).json(&request),
+        )
+        .await
     }
 
     /// Deletes a volume that is attached to no VM.
@@ -110,7 +125,8 @@ impl PlasmaClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn delete_volume(&self, project: &Name, volume: &Name) -> Result<Volume, ClientError> {
-        let url = self.volume_url(project, volume, "");
-        self.change("deleting a volume", || self.http.delete(&url)).await
+        let path = volume_path(project, volume, "");
+        self.change("deleting a volume", self.rest.request(Method::DELETE, &path))
+            .await
     }
 }

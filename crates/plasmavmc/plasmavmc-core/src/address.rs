@@ -5,6 +5,8 @@ use std::fmt;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 
+use ipnet::Ipv4Net;
+
 /// An IPv4 network in CIDR form, from /8 to /30. The first host address is its gateway and never given to a VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(try_from = "String", into = "String")]
@@ -18,22 +20,24 @@ pub struct Network {
 #[error("`{0}` is not an IPv4 network from /8 to /30 such as 10.77.0.0/16")]
 pub struct NetworkError(String);
 
+/// Parses a network without host bits. Leading zeros are rejected, because other tools read them as octal.
+pub(crate) fn parse_cidr(text: &str) -> Option<Ipv4Net> {
+    let network: Ipv4Net = text.parse().ok()?;
+    text.starts_with(&format!("{}/", network.network()))
+        .then_some(network)
+}
+
 impl FromStr for Network {
     type Err = NetworkError;
 
     fn from_str(text: &str) -> Result<Self, NetworkError> {
         let wrong = || NetworkError(text.to_owned());
-        let (address, prefix) = text.split_once('/').ok_or_else(wrong)?;
-        let address: Ipv4Addr = address.parse().map_err(|_| wrong())?;
-        let prefix: u8 = prefix.parse().map_err(|_| wrong())?;
-        let network = Self {
-            base: address.to_bits(),
-            prefix,
-        };
-        if !(8..=30).contains(&prefix) || network.base & (network.size() - 1) != 0 {
+        let network = parse_cidr(text).ok_or_else(wrong)?;
+        let (base, prefix) = (network.addr().to_bits(), network.prefix_len());
+        if !(8..=30).contains(&prefix) {
             return Err(wrong());
         }
-        Ok(network)
+        Ok(Self { base, prefix })
     }
 }
 

@@ -206,16 +206,11 @@ impl FromStr for Peer {
         if let Ok(address) = text.parse() {
             return Ok(Self::Network(address, 32));
         }
-        let Some((address, prefix)) = text.split_once('/') else {
+        if !text.contains('/') {
             return text.parse().map(Self::Group).map_err(|_| wrong());
-        };
-        let address: Ipv4Addr = address.parse().map_err(|_| wrong())?;
-        let prefix: u8 = prefix.parse().map_err(|_| wrong())?;
-        let rest = u32::MAX.checked_shr(prefix.into()).unwrap_or(0);
-        if prefix > 32 || address.to_bits() & rest != 0 {
-            return Err(wrong());
         }
-        Ok(Self::Network(address, prefix))
+        let network = crate::address::parse_cidr(text).ok_or_else(wrong)?;
+        Ok(Self::Network(network.addr(), network.prefix_len()))
     }
 }
 

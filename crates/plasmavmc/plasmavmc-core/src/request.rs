@@ -445,7 +445,9 @@ mod tests {
         );
         check(
             |r| r.memory_bytes = 100_000_000,
-            &expect!["100000000 bytes of memory is not a whole number of MiB; round to a multiple of 1048576"],
+            &expect![
+                "100000000 bytes of memory is not a whole number of MiB; round to a multiple of 1048576"
+            ],
         );
         check(
             |r| r.disk_bytes = MIB,
@@ -463,13 +465,13 @@ mod tests {
         );
         check(
             |r| r.hypervisor = "Xen 4".to_owned(),
-            &expect![
-                "invalid hypervisor name `Xen 4`; use one that `hearth node show` lists, or omit it"
-            ],
+            &expect!["invalid hypervisor name `Xen 4`; use one that `hearth node show` lists, or omit it"],
         );
         check(
             |r| r.features = vec!["AVX 512".to_owned()],
-            &expect!["invalid architecture or feature `AVX 512`; use 1 to 63 characters from a-z, 0-9, -, _ and ."],
+            &expect![
+                "invalid architecture or feature `AVX 512`; use 1 to 63 characters from a-z, 0-9, -, _ and ."
+            ],
         );
         check(
             |r| r.groups = (0..5).map(|n| format!("g{n}")).collect(),

@@ -141,9 +141,7 @@ pub enum VolumeRefused {
     #[error("the volume is not attached to a VM")]
     NotAttached,
     /// A local volume of another node.
-    #[error(
-        "the volume is local to node `{volume}` but the VM is on `{vm}`; use a volume of class `shared`"
-    )]
+    #[error("the volume is local to node `{volume}` but the VM is on `{vm}`; use a volume of class `shared`")]
     Elsewhere {
         /// The volume's node.
         volume: String,
@@ -151,9 +149,7 @@ pub enum VolumeRefused {
         vm: String,
     },
     /// It would hold the VM to one node.
-    #[error(
-        "a highly available VM cannot use a local volume; use a volume of class `shared`"
-    )]
+    #[error("a highly available VM cannot use a local volume; use a volume of class `shared`")]
     HoldsTheVm,
     /// A snapshot stays as it is.
     #[error("snapshots are read-only; create a volume from it")]

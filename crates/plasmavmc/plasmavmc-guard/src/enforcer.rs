@@ -66,10 +66,7 @@ fn act(level: Level, machines: &[MovableMachine], still: &mut Vec<ProcessIdentit
     let mut killed = 0;
     if level == Level::Run {
         for process in still.drain(..) {
-            tracing::info!(
-                pid = process.pid,
-                "lease renewed; resuming the guest"
-            );
+            tracing::info!(pid = process.pid, "lease renewed; resuming the guest");
             if let Err(error) = process.go_on() {
                 tracing::error!(pid = process.pid, %error, "cannot resume a guest");
             }

@@ -8,7 +8,7 @@ use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use chainfire_client::{KeyValue, WatchEvent, WatchOptions, WatchUpdate};
+use chainfire_client::{KeyValue, ListWatchUpdate, WatchEvent};
 use hearth_service::tasks::{Tasks, chain};
 use hearth_types::{Name, ProjectId};
 use plasmavmc_client::agent;
@@ -74,9 +74,7 @@ pub(crate) fn groups_of(vm: &VmRecord) -> Vec<GroupId> {
 
 fn readable<T: Record>(kv: &KeyValue) -> Option<T> {
     decode(kv)
-        .inspect_err(
-            |error| tracing::error!(error = %chain(error), "invalid security group record"),
-        )
+        .inspect_err(|error| tracing::error!(error = %chain(error), "invalid security group record"))
         .ok()
         .map(|stored| stored.value)
 }
@@ -196,29 +194,30 @@ impl FirewallBook {
 
     /// Loads everything, then watches until that breaks.
     async fn follow(&self, store: &Store) -> Result<(), StoreError> {
-        let list = async |prefix: &str| {
-            let listed = store.client().list(prefix).await;
-            listed.map_err(while_doing("listing security groups and addresses"))
-        };
-        let (claims, groups) = (list(keys::ADDRESSES).await?, list(keys::SECURITY_GROUPS).await?);
-        let own = list(keys::NETWORK_ADDRESSES).await?;
-        self.load(claims.kvs.iter().chain(&own.kvs).chain(&groups.kvs));
-        let watch = async |prefix: &str, revision: i64| -> Result<(), StoreError> {
-            let options = WatchOptions::prefix(prefix).from_revision(revision + 1);
-            let mut watcher = store.client().watch_with(options);
-            loop {
-                let update = watcher.next().await;
-                match update.map_err(while_doing("watching security groups and addresses"))? {
-                    WatchUpdate::Events { events, .. } => self.events(&events),
-                    WatchUpdate::Progress { .. } => {}
-                    WatchUpdate::Compacted { .. } => return Ok(()),
-                }
+        let failed = || while_doing("watching security groups and addresses");
+        let prefixes = [keys::ADDRESSES, keys::NETWORK_ADDRESSES, keys::SECURITY_GROUPS];
+        let mut watches = prefixes.map(|prefix| store.client().list_watch(prefix));
+        let mut all = Vec::new();
+        for watch in &mut watches {
+            if let ListWatchUpdate::Snapshot(listing) = watch.next().await.map_err(failed())? {
+                all.extend(listing.kvs);
             }
-        };
-        tokio::select! {
-            ended = watch(keys::ADDRESSES, claims.revision) => ended,
-            ended = watch(keys::NETWORK_ADDRESSES, own.revision) => ended,
-            ended = watch(keys::SECURITY_GROUPS, groups.revision) => ended,
+        }
+        self.load(all.iter());
+        drop(all);
+        let [shared, private, groups] = &mut watches;
+        loop {
+            let update = tokio::select! {
+                update = shared.next() => update,
+                update = private.next() => update,
+                update = groups.next() => update,
+            };
+            match update.map_err(failed())? {
+                ListWatchUpdate::Events { events, .. } if events.is_empty() => {}
+                ListWatchUpdate::Events { events, .. } => self.events(&events),
+                // After a compaction. The cache is built from all three prefixes, so the caller starts over.
+                ListWatchUpdate::Snapshot(_) => return Ok(()),
+            }
         }
     }
 

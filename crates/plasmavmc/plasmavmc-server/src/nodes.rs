@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use chainfire_client::{KeyValue, WatchEvent, WatchOptions, WatchUpdate};
+use chainfire_client::{KeyValue, ListWatchUpdate, WatchEvent};
 use hearth_service::tasks::{Tasks, chain};
 use hearth_types::{Name, VmId};
 use plasmavmc_core::{Cluster, Decision, NoPlace, NodeVerdict, Pick, Placement, Policy};
@@ -179,16 +179,20 @@ impl NodeBook {
 
     /// Loads everything, then watches until that breaks.
     async fn follow(&self, store: &Store) -> Result<(), StoreError> {
-        let revision = self.refresh(store).await?;
         let watch = async |prefix: &str| -> Result<(), StoreError> {
-            let options = WatchOptions::prefix(prefix).from_revision(revision + 1);
-            let mut watcher = store.client().watch_with(options);
+            let mut updates = store.client().list_watch(prefix);
             loop {
-                let update = watcher.next().await;
-                match update.map_err(crate::store::while_doing("watching nodes"))? {
-                    WatchUpdate::Events { events, .. } => self.events(&events),
-                    WatchUpdate::Progress { .. } => {}
-                    WatchUpdate::Compacted { .. } => return Ok(()),
+                match updates
+                    .next()
+                    .await
+                    .map_err(crate::store::while_doing("watching nodes"))?
+                {
+                    ListWatchUpdate::Snapshot(listing) => {
+                        self.learn(&listing.kvs);
+                        // Finds the keys that were deleted meanwhile.
+                        self.refresh(store).await?;
+                    }
+                    ListWatchUpdate::Events { events, .. } => self.events(&events),
                 }
             }
         };

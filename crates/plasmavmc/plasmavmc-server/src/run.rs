@@ -125,7 +125,7 @@ pub async fn serve(parts: Parts, listener: Listener, tasks: Tasks) -> Result<(),
             path: data_dir,
             source,
         })?;
-    let store = Store::new(chainfire, fail_points);
+    let store = Store::new(chainfire.clone(), fail_points);
     let copies = Copies {
         store: store.clone(),
         files: images.clone(),
@@ -184,7 +184,7 @@ pub async fn serve(parts: Parts, listener: Listener, tasks: Tasks) -> Result<(),
         tasks.clone(),
     );
     let others = hub.routes().merge(hearth_service::health::router(health.clone()));
-    let router = http::router(app, others);
+    let router = http::router(app, &chainfire, others);
     health.ready();
     tracing::info!(address = %listener.local_addr(), "PlasmaVMC is listening");
     let options = ServeOptions::tls(identity, ClientAuth::Optional);

@@ -47,7 +47,8 @@ impl Progress {
     /// may run on one host.
     pub(crate) fn port(&self, id: &MachineId) -> MachineId {
         let incoming = self.incoming.map(|incoming| format!("{id}-{}", incoming.epoch));
-        incoming.and_then(|name| MachineId::try_from(name).ok())
+        incoming
+            .and_then(|name| MachineId::try_from(name).ok())
             .unwrap_or_else(|| id.clone())
     }
 

@@ -97,7 +97,12 @@ pub(super) async fn serve_udp(socket: UdpSocket, relay: Relay) -> io::Result<()>
     }
 }
 
-async fn relay_datagram(socket: &UdpSocket, relay: &Relay, message: Vec<u8>, from: SocketAddr) -> io::Result<()> {
+async fn relay_datagram(
+    socket: &UdpSocket,
+    relay: &Relay,
+    message: Vec<u8>,
+    from: SocketAddr,
+) -> io::Result<()> {
     let response = relay.resolvers.query(&message, false).await?;
     socket.send_to(&response, from).await.map(drop)
 }
@@ -107,12 +112,17 @@ async fn relay_connection(mut guest: TcpStream, relay: &Relay, header: Vec<u8>) 
     for resolver in relay.resolvers.local() {
         if let Ok(mut upstream) = TcpStream::connect(resolver).await {
             upstream.write_all(&header).await?;
-            return tokio::io::copy_bidirectional(&mut guest, &mut upstream).await.map(drop);
+            return tokio::io::copy_bidirectional(&mut guest, &mut upstream)
+                .await
+                .map(drop);
         }
     }
     // A guest that has no more queries closes the connection.
     while let Ok(query) = read_frame(&mut guest).await {
-        let response = relay.resolvers.query(&[&header[..], &query].concat(), true).await?;
+        let response = relay
+            .resolvers
+            .query(&[&header[..], &query].concat(), true)
+            .await?;
         guest.write_all(&response).await?;
     }
     Ok(())
@@ -144,10 +154,27 @@ pub(super) async fn serve_tcp(listener: TcpListener, relay: Relay) -> io::Result
 mod tests {
     use super::*;
     use crate::net::guest::tests::guest;
-    use crate::net::resolvers::tests::loopback;
+    use crate::net::resolvers::tests::{behind_hubs, loopback};
     use tokio::io::AsyncReadExt;
 
     const SOON: Duration = Duration::from_secs(5);
+
+    #[tokio::test]
+    async fn a_connection_is_relayed_query_by_query_through_a_live_hub() {
+        let relay = Relay::new(behind_hubs().await, &guest("web"));
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let querying = async {
+            for query in [b"\0\x04ping", b"\0\x04pong"] {
+                client.write_all(query).await.unwrap();
+                assert_eq!(read_frame(&mut client).await.unwrap(), query);
+            }
+        };
+        tokio::select! {
+            ended = serve_tcp(listener, relay) => panic!("{ended:?}"),
+            () = querying => {}
+        }
+    }
 
     #[tokio::test]
     async fn questions_go_and_answers_come_over_both_transports() {

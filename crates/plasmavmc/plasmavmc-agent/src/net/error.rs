@@ -11,7 +11,9 @@ pub(crate) enum NetError {
         tap: String,
         reason: String,
     },
-    #[error("cannot reach the resolver {0}: it is on another host, and `hubs` has no `host:port` entry to relay through")]
+    #[error(
+        "cannot reach the resolver {0}: it is on another host, and `hubs` has no `host:port` entry to relay through"
+    )]
     Resolver(std::net::SocketAddr),
     #[error("nft: {0}")]
     Nft(String),
@@ -33,4 +35,3 @@ pub(crate) enum SeedError {
     #[error("genisoimage: {0}")]
     Tool(String),
 }
-

@@ -7,6 +7,7 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
+use hearth_service::fs::write_atomic;
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Firewall, FirewallRule, SecurityGroup};
 use prost::Message;
@@ -14,7 +15,6 @@ use sha2::{Digest, Sha256};
 
 use super::error::NetError;
 use super::table::Part;
-use crate::journal::write_durably;
 
 const FILE: &str = "firewall";
 
@@ -81,7 +81,7 @@ impl Groups {
             full: true,
             ..Firewall::default()
         };
-        write_durably(&self.folder, FILE, &all.encode_to_vec()).map_err(|source| NetError::Io {
+        write_atomic(&self.folder.join(FILE), &all.encode_to_vec(), 0o600).map_err(|source| NetError::Io {
             action: "store the security groups",
             source,
         })
@@ -162,11 +162,8 @@ fn rule_text(rule: &FirewallRule, side: &str) -> Option<String> {
     if rule.network.is_empty() {
         return (!rule.outside).then(|| format!("{what}accept\n"));
     }
-    let (address, prefix) = rule.network.split_once('/')?;
-    let (address, prefix): (Ipv4Addr, u8) = (address.parse().ok()?, prefix.parse().ok()?);
-    if prefix > 32 {
-        return None;
-    }
+    let network: ipnet::Ipv4Net = rule.network.parse().ok()?;
+    let (address, prefix) = (network.addr(), network.prefix_len());
     if !rule.outside {
         return Some(format!("ip {side} {address}/{prefix} {what}accept\n"));
     }

@@ -118,7 +118,7 @@ impl Guest {
     }
 }
 
-fn parse_mac(text: &str) -> Option<[u8; 6]> {
+pub(super) fn parse_mac(text: &str) -> Option<[u8; 6]> {
     let pairs: Vec<u8> = text
         .split(':')
         .map(|p| (p.len() == 2).then(|| u8::from_str_radix(p, 16).ok()).flatten())

@@ -14,8 +14,9 @@ use hearth_service::tasks::Tasks;
 use plasmavmc_client::agent::{Firewall, FirewallRule, SecurityGroup};
 
 use super::guest::Guest;
-use super::routed::{Routed, tap_name};
 use super::guest::tests::guest;
+use super::resolvers::tests::loopback;
+use super::routed::{Routed, tap_name};
 use crate::config::LanConfig;
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -103,7 +104,7 @@ impl Wire {
             .split_whitespace()
             .skip_while(|word| *word != "link/ether")
             .nth(1);
-        let host_mac = super::parse_mac(host.unwrap()).unwrap();
+        let host_mac = super::guest::parse_mac(host.unwrap()).unwrap();
         let (say, heard) = mpsc::channel();
         let (mut reading, own) = (tap.try_clone().unwrap(), guest.clone());
         std::thread::spawn(move || {
@@ -294,7 +295,7 @@ fn networks_reach_from_machine_to_machine() {
 #[ignore = "run by `guests_are_kept_apart` in a network namespace of its own"]
 async fn guests_are_kept_apart_inside() {
     let (dir, tasks) = (tempfile::tempdir().unwrap(), Tasks::new());
-    let resolver = super::resolvers::tests::loopback("127.0.0.1:9".parse().unwrap());
+    let resolver = loopback("127.0.0.1:9".parse().unwrap());
     let routed = Routed::open("node01", dir.path(), resolver, &tasks)
         .await
         .unwrap();
@@ -523,7 +524,7 @@ async fn namesakes_are_told_apart(node: &Node) {
 /// last of them.
 async fn an_agent_that_comes_back_finds_all(counted: u64, [ann, bob, eve]: [&Wire; 3], dir: &Path) {
     let tasks = Tasks::new();
-    let resolver = super::resolvers::tests::loopback("127.0.0.1:9".parse().unwrap());
+    let resolver = loopback("127.0.0.1:9".parse().unwrap());
     let routed = Routed::open("node01", dir, resolver, &tasks).await.unwrap();
     let node = Node {
         routed,
@@ -561,9 +562,14 @@ async fn an_agent_that_comes_back_finds_all(counted: u64, [ann, bob, eve]: [&Wir
 async fn machine(number: u8, guests: &[Guest]) -> (Node, Tasks, Vec<Wire>) {
     let (name, tasks) = (format!("node0{number}"), Tasks::new());
     let dir = tempfile::tempdir().unwrap();
-    let routed = Routed::open(&name, dir.path(), "127.0.0.1:9".parse().unwrap(), &tasks)
-        .await
-        .unwrap();
+    let routed = Routed::open(
+        &name,
+        dir.path(),
+        loopback("127.0.0.1:9".parse().unwrap()),
+        &tasks,
+    )
+    .await
+    .unwrap();
     let lan = LanConfig {
         address: Ipv4Addr::new(192, 0, 2, number).into(),
         guests: Ipv4Addr::new(10, 77, 0, 0),
@@ -659,7 +665,7 @@ async fn two_machines_inside() {
         .nth(1);
     let inner = udp((five, 6000), (six, 9), "a red one");
     let inner = frame(
-        super::parse_mac(mac.unwrap()).unwrap(),
+        super::guest::parse_mac(mac.unwrap()).unwrap(),
         [2, 0, 0, 0, 9, 9],
         IPV4,
         &inner,

@@ -10,9 +10,9 @@ use rtnetlink::packet_route::address::AddressAttribute;
 use rtnetlink::packet_route::route::RouteScope;
 use rtnetlink::{Handle, RouteMessageBuilder};
 
-use super::sysctl::write_sysctl;
 use super::error::NetError;
 use super::layout;
+use super::sysctl::write_sysctl;
 use crate::config::LanConfig;
 
 /// This machine's end of the link.

@@ -7,7 +7,7 @@ pub(super) const TUNNEL_PORT: u16 = 14789;
 /// Prefix of the tunnel device names.
 pub(super) const TUNNEL_PREFIX: &str = "hx";
 /// High bits of the marks and routing tables of private networks; other software uses small numbers.
-pub(super) const MARK: u32 = 0x4848_0000;
+const MARK: u32 = 0x4848_0000;
 
 /// A network address and its prefix length.
 pub(super) type Subnet = (Ipv4Addr, u8);

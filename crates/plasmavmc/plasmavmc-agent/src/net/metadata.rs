@@ -163,8 +163,8 @@ mod tests {
     use tower::ServiceExt;
 
     use super::*;
-    use crate::net::identity;
     use crate::net::guest::tests::guest;
+    use crate::net::identity;
 
     fn configured() -> Guest {
         Guest {

@@ -11,7 +11,7 @@ use rtnetlink::{Handle, IpVersion};
 use sha2::{Digest, Sha256};
 
 use super::error::NetError;
-use super::layout::{self, MARK, mark};
+use super::layout::{self, mark};
 
 /// Priorities of rules, in front of the main table's.
 const FIRST_PRIORITY: u32 = 1000;

@@ -38,7 +38,10 @@ impl Server {
         let Some(hub) = &self.hub else {
             return exchange(self.address, message, tcp).await;
         };
-        let query = DnsQuery { message: message.to_vec(), tcp };
+        let query = DnsQuery {
+            message: message.to_vec(),
+            tcp,
+        };
         let response = DnsRelayClient::new(hub.clone()).resolve(query).await;
         Ok(response.map_err(io::Error::other)?.into_inner().message)
     }
@@ -63,7 +66,11 @@ fn hub_of(resolver: SocketAddr, hubs: &[String]) -> Option<SocketAddr> {
 
 impl Resolvers {
     /// Connects to nothing until the first query.
-    pub(crate) fn new(addresses: &[SocketAddr], hubs: &[String], identity: Option<&Identity>) -> Result<Self, NetError> {
+    pub(crate) fn new(
+        addresses: &[SocketAddr],
+        hubs: &[String],
+        identity: Option<&Identity>,
+    ) -> Result<Self, NetError> {
         let server = |&address: &SocketAddr| {
             if address.ip().is_loopback() {
                 return Ok(Server { address, hub: None });
@@ -72,8 +79,25 @@ impl Resolvers {
             let hub = Some(hub.ok_or(NetError::Resolver(address))?);
             Ok(Server { address, hub })
         };
+        let mut servers = addresses
+            .iter()
+            .map(server)
+            .collect::<Result<Vec<_>, NetError>>()?;
+        // On a compute-only node, a loopback hub forwards to any live control-plane node, also one that is not listed.
+        let forwarder = hubs
+            .iter()
+            .find(|hub| hub.parse::<SocketAddr>().is_ok_and(|hub| hub.ip().is_loopback()));
+        if let (Some(&address), Some(forwarder)) = (addresses.first(), forwarder)
+            && servers.iter().all(|server| server.hub.is_some())
+            && let Ok(hub) = dial(forwarder, identity)
+        {
+            servers.push(Server {
+                address,
+                hub: Some(hub),
+            });
+        }
         Ok(Self {
-            servers: addresses.iter().map(server).collect::<Result<_, NetError>>()?,
+            servers: servers.into(),
             preferred: Arc::default(),
         })
     }
@@ -85,14 +109,23 @@ impl Resolvers {
 
     /// The servers on this host, to which a guest's TCP connection can be spliced.
     pub(super) fn local(&self) -> impl Iterator<Item = SocketAddr> {
-        self.servers.iter().filter(|server| server.hub.is_none()).map(|server| server.address)
+        self.servers
+            .iter()
+            .filter(|server| server.hub.is_none())
+            .map(|server| server.address)
     }
 
     /// Returns the first response to `message`, a guest header followed by a query. The next server is queried as soon as one
     /// fails or is slow. A slow one is still awaited: it may only be waiting for an upstream resolver.
     pub(super) async fn query(&self, message: &[u8], tcp: bool) -> io::Result<Vec<u8>> {
         let first = self.preferred.load(Ordering::Relaxed);
-        let mut untried = self.servers.iter().enumerate().cycle().skip(first).take(self.servers.len());
+        let mut untried = self
+            .servers
+            .iter()
+            .enumerate()
+            .cycle()
+            .skip(first)
+            .take(self.servers.len());
         let attempt = async |index: usize, server: &Server| {
             let response = timeout(QUERY_TIMEOUT, server.query(message, tcp)).await??;
             Ok::<_, io::Error>((index, response))
@@ -120,12 +153,60 @@ impl Resolvers {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use tokio::net::UdpSocket;
+    use plasmavmc_client::agent::DnsResponse;
+    use plasmavmc_client::agent::dns_relay_server::{DnsRelay, DnsRelayServer};
+    use tokio::net::{TcpListener, UdpSocket};
+    use tonic::{Request, Response, Status};
 
     use super::*;
 
     pub(in crate::net) fn loopback(address: SocketAddr) -> Resolvers {
         Resolvers::new(&[address], &[], None).unwrap()
+    }
+
+    /// Responds with the last six bytes of the message.
+    struct Echo;
+
+    #[tonic::async_trait]
+    impl DnsRelay for Echo {
+        async fn resolve(&self, request: Request<DnsQuery>) -> Result<Response<DnsResponse>, Status> {
+            let message = request.get_ref().message.last_chunk::<6>().unwrap().to_vec();
+            Ok(Response::new(DnsResponse { message }))
+        }
+    }
+
+    /// Two resolvers behind hubs, of which the first is down and the second is an [`Echo`].
+    pub(in crate::net) async fn behind_hubs() -> Resolvers {
+        let bind = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (closed, live) = (bind().await, bind().await);
+        let servers = [&closed, &live].map(|listener| {
+            let address = listener.local_addr().unwrap();
+            Server {
+                address,
+                hub: dial(&address.to_string(), None).ok(),
+            }
+        });
+        let routes = tonic::service::Routes::new(DnsRelayServer::new(Echo)).into_axum_router();
+        hearth_service::tasks::Tasks::new().spawn("hub", hearth_service::tasks::Kind::Background, async {
+            Ok(axum::serve(live, routes).await?)
+        });
+        Resolvers {
+            servers: servers.into(),
+            preferred: Arc::default(),
+        }
+    }
+
+    #[tokio::test]
+    async fn a_loopback_hub_is_the_last_resort_of_a_node_without_a_local_resolver() {
+        let count = |resolver: &str, hub: &str| {
+            Resolvers::new(&[resolver.parse().unwrap()], &[hub.to_owned()], None)
+                .unwrap()
+                .servers
+                .len()
+        };
+        assert_eq!(count("192.0.2.1:5300", "127.0.0.1:8444"), 2);
+        assert_eq!(count("192.0.2.1:5300", "192.0.2.1:8444"), 1);
+        assert_eq!(count("127.0.0.1:5300", "127.0.0.1:8444"), 1);
     }
 
     #[tokio::test]

@@ -24,14 +24,14 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
+use super::error::NetError;
 use super::groups::{self, Groups};
+use super::guest::{Attachment, Guest};
 use super::resolvers::Resolvers;
 use super::rules::GuestRules;
+use super::sysctl::write_sysctl;
 use super::table::{self, Drops, Part, Table};
 use super::tunnel::{self, Tunnels};
-use super::error::NetError;
-use super::guest::{Attachment, Guest};
-use super::sysctl::write_sysctl;
 use super::{announce, dhcp, dns, identity, lan, layout, metadata, own, seed, tap};
 use crate::config::LanConfig;
 

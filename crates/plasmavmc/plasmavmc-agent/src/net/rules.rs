@@ -212,7 +212,7 @@ mod tests {
             (32, "10.77.3.4"),
             (0, "0.0.0.0"),
         ] {
-            assert_eq!(network(address, prefix).to_string(), expected);
+            assert_eq!(layout::network(address, prefix).to_string(), expected);
         }
     }
 }

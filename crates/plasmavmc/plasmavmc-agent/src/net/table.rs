@@ -15,9 +15,9 @@ use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
 use super::error::NetError;
+use super::layout;
 use super::own::RETURNS;
 use super::rules::{GuestRules, PLACES, REASONS};
-use super::layout;
 
 const LIMIT: Duration = Duration::from_secs(30);
 

@@ -18,9 +18,9 @@ use plasmavmc_hypervisor::{DiskId, Machine, PluggedDisk};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::node::Node;
 use crate::disks;
 use crate::error::VmError;
+use crate::node::Node;
 
 /// How long a guest may take to release a disk.
 const UNPLUG_LIMIT: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 30 });
@@ -169,7 +169,12 @@ impl Hotplug {
         Ok((waits || !self.copies.is_empty()).then_some(POLL_INTERVAL))
     }
 
-    async fn request_unplug(&mut self, node: &Node, machine: &mut dyn Machine, id: &DiskId) -> Result<(), VmError> {
+    async fn request_unplug(
+        &mut self,
+        node: &Node,
+        machine: &mut dyn Machine,
+        id: &DiskId,
+    ) -> Result<(), VmError> {
         let now = Instant::now();
         let unplugging = self.unplugging.entry(id.clone()).or_insert(PendingUnplug {
             until: now + UNPLUG_LIMIT,

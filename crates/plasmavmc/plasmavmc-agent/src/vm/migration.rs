@@ -19,14 +19,14 @@ use plasmavmc_hypervisor::{
 };
 use tokio::sync::watch;
 
-use super::transfer::{self, Handshake, Source, Listener};
+use super::transfer::{self, Handshake, Listener, Source};
 use super::{Next, VmTask, machine_spec};
 use crate::command::StopOutcome;
 use crate::error::{MigrationError, VmError};
 use crate::journal::{Incoming, Progress};
-use crate::{disks, fencing};
 use crate::net::{Attachment, Guest};
 use crate::node::Node;
+use crate::{disks, fencing};
 
 /// Returns when the assignment no longer satisfies `same`.
 async fn otherwise(desired: &mut watch::Receiver<Assignment>, same: impl Fn(&Assignment) -> bool) {
@@ -100,7 +100,10 @@ impl VmTask {
                 ..Passage::default()
             });
         }
-        let incoming = self.progress.incoming.filter(|incoming| incoming.epoch == wanted.epoch)?;
+        let incoming = self
+            .progress
+            .incoming
+            .filter(|incoming| incoming.epoch == wanted.epoch)?;
         Some(Passage {
             epoch: incoming.epoch,
             arriving: wanted.migrate_in.is_some(),
@@ -129,8 +132,9 @@ impl VmTask {
         if let Some(from) = &wanted.migrate_in {
             return self.await_guest(wanted, from, hypervisor).await.map(Some);
         }
-        let arrived =
-            |incoming: &Incoming| incoming.epoch == wanted.epoch && incoming.at_ms.is_some() && incoming.stood_ms.is_none();
+        let arrived = |incoming: &Incoming| {
+            incoming.epoch == wanted.epoch && incoming.at_ms.is_some() && incoming.stood_ms.is_none()
+        };
         if let Some(incoming) = self.progress.incoming.filter(arrived)
             && self.machine.is_some()
         {
@@ -155,18 +159,30 @@ impl VmTask {
     /// The outgoing migration to start now, if any.
     pub(super) fn pending_migration(&self, wanted: &Assignment) -> Option<MigrateOut> {
         let out = wanted.migrate_out.as_ref()?;
-        let broken = self.failed_migration.as_ref().is_some_and(|(epoch, _)| *epoch == out.epoch);
+        let broken = self
+            .failed_migration
+            .as_ref()
+            .is_some_and(|(epoch, _)| *epoch == out.epoch);
         (!out.address.is_empty() && !broken).then(|| out.clone())
     }
 
     /// Migrates the guest to another node. On any failure or interruption it stays here.
-    pub(super) async fn migrate_out(&mut self, wanted: &Assignment, out: MigrateOut) -> Result<Next, VmError> {
+    pub(super) async fn migrate_out(
+        &mut self,
+        wanted: &Assignment,
+        out: MigrateOut,
+    ) -> Result<Next, VmError> {
         let underway = self.observed(wanted, VmState::Running, false, String::new());
         let Some(mut machine) = self.machine.take() else {
             return Ok(Next::Again);
         };
         tracing::info!(vm = %self.id, epoch = out.epoch, to = out.node, "outgoing migration started");
-        let (node, id, resets, port) = (self.node.clone(), self.id.clone(), self.progress.resets, self.port());
+        let (node, id, resets, port) = (
+            self.node.clone(),
+            self.id.clone(),
+            self.progress.resets,
+            self.port(),
+        );
         let greeting = |portrait| Handshake {
             vm_id: id.to_string(),
             epoch: out.epoch,
@@ -256,7 +272,12 @@ impl VmTask {
         }
         // Remove leftovers of an earlier epoch or an interrupted attempt.
         self.clear(hypervisor).await?;
-        if self.failed_migration.as_ref().is_some_and(|(broken, _)| *broken == epoch) || self.hold.is_some() {
+        if self
+            .failed_migration
+            .as_ref()
+            .is_some_and(|(broken, _)| *broken == epoch)
+            || self.hold.is_some()
+        {
             self.report_arrival(wanted);
             self.notify_stopped();
             return Ok(self.idle());
@@ -363,7 +384,9 @@ impl VmTask {
         {
             machine.resume().await?;
         }
-        let stood_ms = incoming.at_ms.map(|at_ms| fencing::boot_ms().saturating_sub(at_ms));
+        let stood_ms = incoming
+            .at_ms
+            .map(|at_ms| fencing::boot_ms().saturating_sub(at_ms));
         drop(claimed);
         self.node.fail_points.reach("agent.migrate.resumed").await;
         tracing::info!(vm = %self.id, epoch = incoming.epoch, stood_ms, "incoming migration completed");
@@ -481,7 +504,9 @@ impl Taking<'_> {
         let (second, again) = waiting.accept(self.node.identity.as_ref(), from).await?;
         drop(waiting);
         self.is_awaited(&again)?;
-        second.receive_disk(inlet, source.receive_memory(&mut stream)).await?;
+        second
+            .receive_disk(inlet, source.receive_memory(&mut stream))
+            .await?;
         transfer::loaded(&mut *machine).await?;
         machine.close_disk_inlet().await?;
         Ok(machine)

@@ -33,8 +33,15 @@ pub(crate) enum GuestStatus {
 }
 
 /// Performs the reset that is journaled as pending.
-pub(crate) async fn reset(progress: &Progress, machine: &mut dyn Machine, in_place: bool) -> Result<(), VmError> {
-    let replaced = !in_place && progress.pending_reset.is_some_and(|(_, pid)| pid != machine.info().pid);
+pub(crate) async fn reset(
+    progress: &Progress,
+    machine: &mut dyn Machine,
+    in_place: bool,
+) -> Result<(), VmError> {
+    let replaced = !in_place
+        && progress
+            .pending_reset
+            .is_some_and(|(_, pid)| pid != machine.info().pid);
     if replaced {
         return Ok(());
     }
@@ -104,7 +111,9 @@ mod tests {
                     CpuAction::Report(GuestStatus::Here { paused, .. }) => format!("is paused: {paused}"),
                     other => format!("{other:?}"),
                 };
-                table += &format!("{state:?}, wanted paused: {wanted}, paused_by_agent: {paused_by_agent} -> {verdict}\n");
+                table += &format!(
+                    "{state:?}, wanted paused: {wanted}, paused_by_agent: {paused_by_agent} -> {verdict}\n"
+                );
             }
         }
         expect_test::expect![[r#"

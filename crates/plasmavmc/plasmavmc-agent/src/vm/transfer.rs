@@ -26,11 +26,11 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufWriter, c
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::peer::{self, PeerStream};
 use crate::config::AgentConfig;
 use crate::error::MigrationError;
 use crate::journal::TransferStats;
 use crate::node::Node;
-use super::peer::{self, PeerStream};
 
 /// Maximum size of a chunk of guest state.
 const CHUNK: usize = 256 << 10;
@@ -79,7 +79,9 @@ async fn with_timeout<T, E>(
 where
     MigrationError: From<E>,
 {
-    Ok(timeout(limit, work).await.map_err(|_| MigrationError::Timeout(what))??)
+    Ok(timeout(limit, work)
+        .await
+        .map_err(|_| MigrationError::Timeout(what))??)
 }
 
 async fn write_message(to: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> io::Result<()> {
@@ -149,7 +151,12 @@ pub(crate) async fn send(
         Ok::<_, MigrationError>(stream)
     };
     let mut stream = greeted().await?;
-    let answer = with_timeout(MACHINE_LIMIT, "starting the target machine", read_response(&mut stream)).await?;
+    let answer = with_timeout(
+        MACHINE_LIMIT,
+        "starting the target machine",
+        read_response(&mut stream),
+    )
+    .await?;
     answer.check_devices(&greeting.portrait)?;
     let Some(outlet) = machine.disk_outlet()? else {
         return send_over(node, machine, stream, report_progress).await;
@@ -314,7 +321,12 @@ impl Source {
     /// Acknowledges a step, or refuses it with a reason.
     pub(crate) async fn answer(&mut self, refused: Option<String>) -> Result<(), MigrationError> {
         let answer = Response::new(refused);
-        with_timeout(HELLO_LIMIT, "sending a response", write_message(&mut self.0, &answer)).await
+        with_timeout(
+            HELLO_LIMIT,
+            "sending a response",
+            write_message(&mut self.0, &answer),
+        )
+        .await
     }
 
     /// Copies the guest's disk from this connection to the machine while `pouring` copies the memory.
@@ -331,7 +343,10 @@ impl Source {
     }
 
     /// Copies all chunks to the receiving machine.
-    pub(crate) async fn receive_memory(&mut self, machine: &mut (impl AsyncWrite + Unpin)) -> Result<(), MigrationError> {
+    pub(crate) async fn receive_memory(
+        &mut self,
+        machine: &mut (impl AsyncWrite + Unpin),
+    ) -> Result<(), MigrationError> {
         let mut piece = vec![0; CHUNK];
         loop {
             let length = usize::try_from(self.0.read_u32().await?).map_err(io::Error::other)?;
@@ -400,7 +415,10 @@ mod tests {
         let older: Response = serde_json::from_str("{}").unwrap();
         let with: Portrait = serde_json::from_str(r#"{"board": "q35", "seed_cdrom": true}"#).unwrap();
         let without: Portrait = serde_json::from_str(r#"{"board": "q35"}"#).unwrap();
-        assert!(matches!(older.check_devices(&with), Err(MigrationError::OlderAgent)));
+        assert!(matches!(
+            older.check_devices(&with),
+            Err(MigrationError::OlderAgent)
+        ));
         older.check_devices(&without).unwrap();
         Response::new(None).check_devices(&with).unwrap();
     }

@@ -62,7 +62,9 @@ impl Portrait {
 impl Guise {
     /// Reads what another host has drawn. It becomes part of a command line, so nothing but plain words is taken.
     pub(super) fn read(portrait: &Portrait) -> Result<Self, HypervisorError> {
-        let invalid = |why: String| HypervisorError::Invalid(format!("invalid machine description from the source node: {why}"));
+        let invalid = |why: String| {
+            HypervisorError::Invalid(format!("invalid machine description from the source node: {why}"))
+        };
         let guise = Self::deserialize(&portrait.0).map_err(|error| invalid(error.to_string()))?;
         let plain = |word: &str| {
             let fits = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.');

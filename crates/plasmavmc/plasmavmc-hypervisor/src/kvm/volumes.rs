@@ -113,9 +113,7 @@ impl KvmMachine {
             let plugged = device.pointer("/pci_bridge/devices").and_then(Value::as_array);
             plugged.is_none_or(Vec::is_empty).then(|| port.to_owned())
         });
-        free.ok_or_else(|| {
-            HypervisorError::Monitor("the guest has no free port for another disk".to_owned())
-        })
+        free.ok_or_else(|| HypervisorError::Monitor("the guest has no free port for another disk".to_owned()))
     }
 
     pub(super) async fn plug_disk(&mut self, disk: &VolumeDisk) -> Result<(), HypervisorError> {

@@ -210,5 +210,6 @@ fn can_or_refuse(can: bool, view: &VmView, act: &str) -> Result<(), ApiError> {
     }
     let node = &view.record.value.placed.node;
     let message = format!("the agent of node {node} is too old to {act} a VM");
-    Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("upgrade the agent; its guests keep running"))
+    Err(ApiError::new(ErrorKind::FailedPrecondition, message)
+        .hint("upgrade the agent; its guests keep running"))
 }

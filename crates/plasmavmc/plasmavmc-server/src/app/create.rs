@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
+use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VmId};
 use iam_client::OpContext;
@@ -17,12 +18,12 @@ use super::once::{Once, RequestKey, other_request, sha256_of};
 use super::root::Root;
 use super::vm::{DEFAULT_STOP_TIMEOUT_S, invalid, now_ms};
 use super::{App, Scope, network, operation, security, wire};
+use crate::store::Stored;
 use crate::store::node::NodeSnapshot;
 use crate::store::operation::beginning;
 use crate::store::quota::Basis;
 use crate::store::records::{ImageRecord, ImageUse, Placed, VERSION, VmRecord, Wishes};
 use crate::store::vm::{Created, Creation, VmView};
-use crate::store::{MAX_CONTENTION, Stored};
 
 /// Addresses tried blindly before the list of those taken is read.
 const BLIND_ADDRESSES: u32 = 4;
@@ -108,7 +109,11 @@ impl Placing<'_> {
     /// Decides and writes, again and again while others are faster.
     async fn run(&mut self, mut root: Root) -> Result<Vm, ApiError> {
         let (app, scope) = (self.app, self.scope);
-        for attempt in 0..MAX_CONTENTION {
+        let mut retry = Retry::new();
+        for attempt in 0_u32.. {
+            if retry.attempt().await.is_err() {
+                break;
+            }
             let basis = scope.store.basis(scope.project.id, &self.valid.groups).await?;
             let quota = &basis.quota.value;
             let disk_bytes = self.valid.resources.disk_bytes;
@@ -240,8 +245,10 @@ impl Placing<'_> {
 pub(crate) fn validated(app: &App, request: &VmCreate, root: &Root) -> Result<VmRequest, ApiError> {
     let restart = request.restart.unwrap_or_default();
     if request.ha && restart == RestartPolicy::Never {
-        return Err(invalid("a VM with the restart policy `never` cannot be highly available")
-            .hint("omit one of the two options"));
+        return Err(
+            invalid("a VM with the restart policy `never` cannot be highly available")
+                .hint("omit one of the two options"),
+        );
     }
     let mut valid = validate(&raw_request(request, root.least_bytes), &app.config().limits())
         .map_err(|error| refused(&error))?;
@@ -266,7 +273,8 @@ pub(crate) fn wishes(
             Some(group) if group.value.members.len() < MAX_MEMBERS => groups.push(group.value.seen()),
             Some(_) => {
                 let message = format!("placement group `{name}` has reached its limit of {MAX_MEMBERS} VMs");
-                return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint("create another placement group"));
+                return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
+                    .hint("create another placement group"));
             }
             None => return Err(missing_group(name.as_str(), &scope.project.name)),
         }
@@ -325,9 +333,8 @@ async fn created_by_an_older_server(
 }
 
 pub(crate) async fn usable_image(scope: &Scope<'_>, name: &str) -> Result<Stored<ImageRecord>, ApiError> {
-    let missing = || {
-        invalid(format!("image `{name}` not found")).hint("list images with `hearth image list`")
-    };
+    let missing =
+        || invalid(format!("image `{name}` not found")).hint("list images with `hearth image list`");
     let image = super::image::resolve(scope, name).await?.ok_or_else(missing)?;
     if image.value.deleting {
         return Err(ApiError::new(

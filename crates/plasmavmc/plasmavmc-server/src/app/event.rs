@@ -50,10 +50,9 @@ pub(crate) async fn follow(
     after: Option<&str>,
 ) -> Result<impl Stream<Item = Result<Told, StoreError>> + Send + use<>, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.list", project)?;
-    let after: Option<i64> = after
-        .map(str::parse)
-        .transpose()
-        .map_err(|_| invalid("the event id is not a number").hint("pass the id of the last event, or omit it"))?;
+    let after: Option<i64> = after.map(str::parse).transpose().map_err(|_| {
+        invalid("the event id is not a number").hint("pass the id of the last event, or omit it")
+    })?;
     let permit = app.followers().clone().try_acquire_owned().map_err(|_| {
         let message = format!("this server has reached its limit of {MAX_FOLLOWERS} event streams");
         ApiError::new(ErrorKind::ResourceExhausted, message).hint("use another server or try again later")

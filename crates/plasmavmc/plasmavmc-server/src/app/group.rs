@@ -1,5 +1,6 @@
 //! Groups of VMs that are placed with regard to each other.
 
+use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
@@ -9,8 +10,8 @@ use plasmavmc_core::GroupRule;
 use super::once::{Once, RequestKey};
 use super::vm::{invalid, now_ms};
 use super::{App, Scope, wire};
+use crate::store::Stored;
 use crate::store::records::{GroupRecord, VERSION};
-use crate::store::{MAX_CONTENTION, Stored};
 
 /// Most groups of a project.
 const MAX_GROUPS: usize = 1000;
@@ -32,7 +33,10 @@ pub(crate) async fn create(
         return Ok(earlier);
     }
     if scope.store.groups(scope.project.id).await?.len() >= MAX_GROUPS {
-        let message = format!("project `{}` has reached its limit of {MAX_GROUPS} placement groups", scope.project.name);
+        let message = format!(
+            "project `{}` has reached its limit of {MAX_GROUPS} placement groups",
+            scope.project.name
+        );
         return Err(
             ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete unused placement groups")
         );
@@ -100,13 +104,17 @@ pub(crate) async fn delete(
 ) -> Result<(), ApiError> {
     let scope = app.in_project(ctx, "vmc.group.delete", project)?;
     let once = Once::new(scope.store, Some(scope.project.id), key, "delete_group", &group)?;
-    for _ in 0..MAX_CONTENTION {
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
         if let Some(()) = once.earlier().await? {
             return Ok(());
         }
         let found = find(&scope, group).await?;
         if !found.value.members.is_empty() {
-            let message = format!("placement group `{group}` still has {} VMs", found.value.members.len());
+            let message = format!(
+                "placement group `{group}` still has {} VMs",
+                found.value.members.len()
+            );
             return Err(
                 ApiError::new(ErrorKind::FailedPrecondition, message).hint(format!(
                     "delete them first; `hearth group show {group}` lists them"

@@ -2,6 +2,7 @@
 //!
 //! An image is public or belongs to one project. A name means the project's own image first, then the public one.
 
+use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, ProjectId};
 use iam_client::OpContext;
@@ -12,7 +13,7 @@ use super::once::{Once, RequestKey};
 use super::{App, Scope, wire};
 use crate::images::ImageFiles;
 use crate::store::records::ImageRecord;
-use crate::store::{MAX_CONTENTION, Store, Stored, unchanged};
+use crate::store::{Store, Stored, unchanged};
 
 fn no_image(name: &str) -> ApiError {
     ApiError::new(ErrorKind::NotFound, format!("image `{name}` not found"))
@@ -147,7 +148,8 @@ pub(crate) async fn set_public(
         (None, own, "unpublish_image")
     };
     let once = Once::new(store, own, key, call, &name)?;
-    for _ in 0..MAX_CONTENTION {
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
         if let Some(earlier) = once.earlier().await? {
             return Ok(earlier);
         }
@@ -168,7 +170,8 @@ pub(crate) async fn set_public(
             // It moved between the two reads.
             (Some(image), Some(other)) if image.value.id == other.value.id => {}
             (Some(_), Some(_)) => {
-                let message = format!("image `{name}` exists both as a public image and in project `{project}`");
+                let message =
+                    format!("image `{name}` exists both as a public image and in project `{project}`");
                 return Err(ApiError::new(ErrorKind::AlreadyExists, message)
                     .hint("delete one of them, or import the file under another name"));
             }
@@ -235,7 +238,8 @@ async fn delete_from(
     key: &RequestKey,
 ) -> Result<(), ApiError> {
     let once = Once::new(store, project, key, "delete_image", &name)?;
-    for _ in 0..MAX_CONTENTION {
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
         if let Some(()) = once.earlier().await? {
             return Ok(());
         }

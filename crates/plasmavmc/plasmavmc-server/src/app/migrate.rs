@@ -1,5 +1,6 @@
 //! A running VM goes to another node: which one, and why not.
 
+use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
@@ -20,7 +21,7 @@ use crate::store::quota::Basis;
 use crate::store::records::{MigrationRecord, VmRecord};
 use crate::store::requests::Along;
 use crate::store::vm::VmView;
-use crate::store::{MAX_CONTENTION, Store, keys, unchanged};
+use crate::store::{Store, keys, unchanged};
 
 /// Lets a running VM go on on another node.
 pub(crate) async fn migrate(
@@ -41,7 +42,8 @@ pub(crate) async fn migrate(
         who: ctx.actor().name(),
     };
     let domain = &app.config().domain;
-    for _ in 0..MAX_CONTENTION {
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
         if let Some(earlier) = once.earlier().await? {
             return Ok(earlier);
         }
@@ -273,7 +275,9 @@ impl Mover<'_> {
             return Ok(Some("it is stopped; only running VMs are migrated".to_owned()));
         }
         if view.phase() == Phase::Failed {
-            return Ok(Some("it fails to start; only running VMs are migrated".to_owned()));
+            return Ok(Some(
+                "it fails to start; only running VMs are migrated".to_owned(),
+            ));
         }
         if !view.node_alive {
             return Ok(Some("its node is unreachable".to_owned()));

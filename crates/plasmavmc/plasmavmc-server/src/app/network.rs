@@ -1,5 +1,6 @@
 //! Networks of a project's own.
 
+use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
@@ -12,7 +13,7 @@ use super::{App, Scope, wire};
 use crate::store::network::{NETWORKS, Number};
 use crate::store::records::{NetworkRecord, VmNetwork};
 use crate::store::requests::Along;
-use crate::store::{MAX_CONTENTION, keys, unchanged};
+use crate::store::{keys, unchanged};
 
 /// Most networks of a project.
 const MAX_NETWORKS: usize = 16;
@@ -47,10 +48,8 @@ fn subnet(app: &App, text: &str) -> Result<Network, ApiError> {
         .chain([config.routed_network, config.user_network])
         .collect();
     match taken.iter().find(|taken| taken.overlaps(subnet)) {
-        Some(taken) => Err(
-            invalid(format!("{subnet} overlaps the reserved range {taken}"))
-                .hint("choose another subnet; it may overlap the networks of other projects"),
-        ),
+        Some(taken) => Err(invalid(format!("{subnet} overlaps the reserved range {taken}"))
+            .hint("choose another subnet; it may overlap the networks of other projects")),
         None => Ok(subnet),
     }
 }
@@ -75,7 +74,8 @@ pub(crate) async fn create(
         "create_network",
         request,
     )?;
-    for _ in 0..MAX_CONTENTION {
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
         if let Some(earlier) = once.earlier().await? {
             return Ok(earlier);
         }
@@ -103,9 +103,7 @@ pub(crate) async fn create(
                 "project `{}` has reached its limit of {MAX_NETWORKS} networks",
                 scope.project.name
             );
-            return Err(
-                ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete unused networks")
-            );
+            return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete unused networks"));
         }
         scope.store.check_all_reported().await?;
         let number = scope.store.free_network_number().await?.ok_or_else(|| {
@@ -177,7 +175,8 @@ pub(crate) async fn delete(
         "delete_network",
         &network,
     )?;
-    for _ in 0..MAX_CONTENTION {
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
         if let Some(()) = once.earlier().await? {
             return Ok(());
         }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Labels, Name};
 use iam_client::OpContext;
@@ -12,7 +13,7 @@ use super::once::{Once, RequestKey};
 use super::vm::invalid;
 use super::{App, wire};
 use crate::store::node::NodeSnapshot;
-use crate::store::{MAX_CONTENTION, Store, keys, unchanged};
+use crate::store::{Store, keys, unchanged};
 
 pub(crate) async fn list(app: &App, ctx: &OpContext) -> Result<NodeList, ApiError> {
     let store = app.in_cluster(ctx, "vmc.node.list")?;
@@ -36,7 +37,8 @@ pub(crate) async fn update(
 ) -> Result<Node, ApiError> {
     let store = app.in_cluster(ctx, "vmc.node.update")?;
     let once = Once::new(store, None, key, "update_node", &(node, change))?;
-    for _ in 0..MAX_CONTENTION {
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
         if let Some(earlier) = once.earlier().await? {
             return Ok(earlier);
         }
@@ -83,16 +85,16 @@ pub(crate) async fn delete(app: &App, ctx: &OpContext, node: &str, key: &Request
     let store = app.in_cluster(ctx, "vmc.node.update")?;
     let once = Once::new(store, None, key, "delete_node", &node)?;
     let refused = |why: &str| ApiError::new(ErrorKind::FailedPrecondition, format!("node `{node}` {why}"));
-    for _ in 0..MAX_CONTENTION {
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
         if let Some(()) = once.earlier().await? {
             return Ok(());
         }
         let found = find(store, node).await?;
         let claims = &found.alloc.value.alloc;
         if claims.vms().next().is_some() || claims.volumes().next().is_some() {
-            return Err(
-                refused("still has VMs or volumes").hint("delete them, or join a node under the same name to take them over")
-            );
+            return Err(refused("still has VMs or volumes")
+                .hint("delete them, or join a node under the same name to take them over"));
         }
         if found.alive {
             return Err(refused("is up").hint("stop its agent first"));

@@ -11,34 +11,16 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
 
-use super::vm::{invalid, now_ms};
+use super::vm::now_ms;
 use crate::store::records::VERSION;
 use crate::store::requests::{Along, RequestRecord};
 use crate::store::{Store, encode, keys};
 
-const MAX_KEY: usize = 128;
-
 /// The `Idempotency-Key` of a request, if it has one.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RequestKey(Option<String>);
+pub(crate) struct RequestKey(pub(crate) Option<String>);
 
 impl RequestKey {
-    /// Reads the header.
-    pub(crate) fn parse(header: Option<&[u8]>) -> Result<Self, ApiError> {
-        let Some(bytes) = header else {
-            return Ok(Self(None));
-        };
-        let fits = (1..=MAX_KEY).contains(&bytes.len())
-            && bytes
-                .iter()
-                .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'));
-        match std::str::from_utf8(bytes) {
-            Ok(key) if fits => Ok(Self(Some(key.to_owned()))),
-            _ => Err(invalid("invalid Idempotency-Key header")
-                .hint("use 1 to 128 characters from a-z, A-Z, 0-9, - and _")),
-        }
-    }
-
     pub(crate) fn as_deref(&self) -> Option<&str> {
         self.0.as_deref()
     }
@@ -147,25 +129,4 @@ pub(crate) fn other_request(call: &str) -> ApiError {
 pub(crate) fn sha256_of(what: &impl Serialize) -> Result<String, ApiError> {
     let bytes = serde_json::to_vec(what).map_err(|error| ApiError::internal("reading the request", error))?;
     Ok(hex::encode(Sha256::digest(bytes)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn keys_are_plain_words() {
-        let long = "k".repeat(MAX_KEY);
-        for good in ["a", "0190d0c0-0000-7000", "A_b", long.as_str()] {
-            assert_eq!(
-                RequestKey::parse(Some(good.as_bytes())).unwrap().as_deref(),
-                Some(good)
-            );
-        }
-        assert!(RequestKey::parse(None).unwrap().as_deref().is_none());
-        let longer = "k".repeat(MAX_KEY + 1);
-        for bad in ["", "a b", "a/b", "ä", longer.as_str()] {
-            assert!(RequestKey::parse(Some(bad.as_bytes())).is_err(), "{bad}");
-        }
-    }
 }

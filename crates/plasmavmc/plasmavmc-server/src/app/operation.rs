@@ -1,13 +1,14 @@
 //! Operations: what became of a request to a VM.
 
+use hearth_api::Pagination;
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::{MAX_PAGE_SIZE, PageToken, VmId};
+use hearth_types::{PageToken, VmId};
 use iam_client::OpContext;
-use plasmavmc_client::types::{Operation, OperationList, PageQuery};
+use plasmavmc_client::types::{Operation, OperationList};
 use plasmavmc_core::{Desired, Goal, OperationKind, OperationState, VolumeGoal};
 use uuid::Uuid;
 
-use super::vm::{DEFAULT_PAGE, invalid, now_ms};
+use super::vm::{DEFAULT_PAGE, now_ms};
 use super::{App, wire};
 use crate::store::keys;
 use crate::store::operation::{OperationRecord, OperationRef, StepRecord, VolumeAim};
@@ -126,14 +127,10 @@ pub(crate) async fn list(
     app: &App,
     ctx: &OpContext,
     project: &str,
-    page: &PageQuery,
+    page: &Pagination,
 ) -> Result<OperationList, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.list", project)?;
-    let size = page.page_size.unwrap_or(DEFAULT_PAGE);
-    if !(1..=MAX_PAGE_SIZE).contains(&size) {
-        return Err(invalid(format!("a page of {size} is not possible")).hint("ask for 1 to 1000 items"));
-    }
-    let after = page.page_token.as_ref().map(PageToken::position);
+    let (after, size) = (page.after(), page.limit.unwrap_or(DEFAULT_PAGE));
     let prefix = keys::operations_of(scope.project.id);
     let (found, next) = scope.store.operations_page(&prefix, after, size).await?;
     let project = &scope.project.name;

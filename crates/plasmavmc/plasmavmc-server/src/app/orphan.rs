@@ -1,6 +1,7 @@
 //! Orphans: VMs and volumes that exist on a node but in no project. They may be any tenant's, so only administrators of the whole
 //! cluster see them.
 
+use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
@@ -11,7 +12,7 @@ use super::once::{Once, RequestKey};
 use super::vm::invalid;
 use crate::restore::adopt::Plan;
 use crate::restore::orphan::Found;
-use crate::store::{MAX_CONTENTION, Store, StoreError};
+use crate::store::{Store, StoreError};
 
 const ACTION: &str = "vmc.node.update";
 
@@ -45,7 +46,8 @@ pub(crate) async fn adopt(
     let name = request.name.as_deref().map(str::parse::<Name>).transpose();
     let name = name.map_err(|error| invalid(error.to_string()))?;
     let once = Once::new(store, None, key, "adopt_orphan", &(id, request))?;
-    for _ in 0..MAX_CONTENTION {
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
         if let Some(earlier) = once.earlier().await? {
             return Ok(earlier);
         }
@@ -90,7 +92,8 @@ pub(crate) async fn adopt(
 pub(crate) async fn delete(app: &App, ctx: &OpContext, id: &str, key: &RequestKey) -> Result<(), ApiError> {
     let store = app.in_cluster(ctx, ACTION)?;
     let once = Once::new(store, None, key, "delete_orphan", &id)?;
-    for _ in 0..MAX_CONTENTION {
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
         if let Some(()) = once.earlier().await? {
             return Ok(());
         }
@@ -117,11 +120,8 @@ pub(crate) async fn delete(app: &App, ctx: &OpContext, id: &str, key: &RequestKe
 /// An orphan that can be adopted or deleted by itself.
 async fn find(store: &Store, id: &str) -> Result<Found, ApiError> {
     let missing = || {
-        ApiError::new(
-            ErrorKind::NotFound,
-            format!("orphan `{id}` not found"),
-        )
-        .hint("list orphans with `hearth orphan list`")
+        ApiError::new(ErrorKind::NotFound, format!("orphan `{id}` not found"))
+            .hint("list orphans with `hearth orphan list`")
     };
     let found = store.orphan(id.parse().map_err(|_| missing())?).await?;
     if let Some(Found::Volume(volume)) = &found {
@@ -152,5 +152,6 @@ fn target(app: &App, orphan: &Found, request: &OrphanAdopt) -> Result<String, Ap
         },
         (None, Found::Volume(_)) => "the volume's former project is unknown".to_owned(),
     };
-    Err(invalid(why).hint("choose a project with `--project`, or create one with `hearth iam project create`"))
+    Err(invalid(why)
+        .hint("choose a project with `--project`, or create one with `hearth iam project create`"))
 }

@@ -1,5 +1,6 @@
 //! Quotas: what a project may take, and what it takes.
 
+use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
@@ -8,7 +9,6 @@ use plasmavmc_core::Quota;
 
 use super::App;
 use super::once::{Once, RequestKey};
-use crate::store::MAX_CONTENTION;
 use crate::store::records::QuotaRecord;
 
 pub(crate) async fn get(app: &App, ctx: &OpContext, project: &str) -> Result<Shown, ApiError> {
@@ -41,7 +41,8 @@ pub(crate) async fn set(
         volumes: limits.volumes,
         volume_bytes: limits.volume_bytes,
     };
-    for _ in 0..MAX_CONTENTION {
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
         if let Some(earlier) = once.earlier().await? {
             return Ok(earlier);
         }

@@ -67,10 +67,10 @@ impl Root {
 
     async fn of_volume(scope: &Scope<'_>, request: &VmCreate, name: &str) -> Result<Self, ApiError> {
         if !request.image.is_empty() || request.volume_class.is_some() || request.disk_bytes != 0 {
-            return Err(
-                invalid("a boot volume cannot be combined with an image, a volume class or a disk size")
-                    .hint("omit either those or the boot volume"),
-            );
+            return Err(invalid(
+                "a boot volume cannot be combined with an image, a volume class or a disk size",
+            )
+            .hint("omit either those or the boot volume"));
         }
         let volume = find(scope, name).await?;
         let image = volume.value.image.clone().ok_or_else(|| {
@@ -192,8 +192,9 @@ impl Root {
             && let Some(holder) = scope.store.volume_by_name(scope.project.id, vm).await?
         {
             if holder.value.volume.deleting {
-                let message =
-                    format!("the VM's root volume would be named `{vm}`, but a volume of that name is still being deleted");
+                let message = format!(
+                    "the VM's root volume would be named `{vm}`, but a volume of that name is still being deleted"
+                );
                 return Err(
                     ApiError::new(ErrorKind::FailedPrecondition, message).hint("try again in a few seconds")
                 );

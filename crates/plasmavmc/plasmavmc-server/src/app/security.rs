@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
@@ -17,10 +18,10 @@ use plasmavmc_core::{
 use super::once::{Once, RequestKey};
 use super::vm::{find as find_vm, invalid, now_ms};
 use super::{App, Scope, wire};
+use crate::store::Stored;
 use crate::store::power::Wanted;
 use crate::store::records::{SecurityGroupRecord, VERSION, VmRecord};
 use crate::store::security::SECURITY_GROUPS;
-use crate::store::{MAX_CONTENTION, Stored};
 
 /// Most security groups of a project.
 const MAX_GROUPS: usize = 1000;
@@ -128,9 +129,7 @@ fn not_too_many(rules: &BTreeSet<SecurityRule>) -> Result<(), ApiError> {
         return Ok(());
     }
     let message = format!("too many rules for one security group: {}", rules.len());
-    Err(invalid(message).hint(format!(
-        "use at most {MAX_RULES}, or split them over two groups"
-    )))
+    Err(invalid(message).hint(format!("use at most {MAX_RULES}, or split them over two groups")))
 }
 
 pub(crate) async fn create(
@@ -146,7 +145,10 @@ pub(crate) async fn create(
         .parse()
         .map_err(|error: hearth_types::NameError| invalid(error.to_string()))?;
     if is_reserved(&name) {
-        return Err(invalid(format!("`{name}` is a reserved word in security group rules")).hint("choose another name"));
+        return Err(
+            invalid(format!("`{name}` is a reserved word in security group rules"))
+                .hint("choose another name"),
+        );
     }
     let once = Once::new(
         scope.store,
@@ -268,7 +270,8 @@ pub(crate) async fn change_rules(
         &(group, change),
     )?;
     let (add, remove) = (read(&change.add)?, read(&change.remove)?);
-    for _ in 0..MAX_CONTENTION {
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
         if let Some(earlier) = once.earlier().await? {
             return Ok(earlier);
         }
@@ -311,7 +314,8 @@ pub(crate) async fn delete(
     )?;
     let precondition =
         |message: String, hint: String| Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint(hint));
-    for _ in 0..MAX_CONTENTION {
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
         if let Some(()) = once.earlier().await? {
             return Ok(());
         }
@@ -376,7 +380,8 @@ pub(crate) async fn set_groups(
         &(vm, request),
     )?;
     let groups = names(&request.groups)?;
-    for _ in 0..MAX_CONTENTION {
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
         if let Some(earlier) = once.earlier().await? {
             return Ok(earlier);
         }
@@ -390,7 +395,10 @@ pub(crate) async fn set_groups(
         let node = scope.store.node(&record.placed.node).await?;
         let keeps = node.is_some_and(|node| node.info.value.features.contains(SECURITY_GROUPS));
         if !groups.is_empty() && !keeps {
-            let message = format!("node {} of VM `{vm}` does not support security groups", record.placed.node);
+            let message = format!(
+                "node {} of VM `{vm}` does not support security groups",
+                record.placed.node
+            );
             return Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint(
                 "they need a routed network and an agent at least as new as this server; `hearth node list` shows both",
             ));

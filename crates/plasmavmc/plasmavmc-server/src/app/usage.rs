@@ -1,25 +1,22 @@
 //! What a project's VMs have taken.
 
+use hearth_api::Pagination;
 use hearth_service::error::ApiError;
-use hearth_types::{MAX_PAGE_SIZE, PageToken};
+use hearth_types::PageToken;
 use iam_client::OpContext;
-use plasmavmc_client::types::{PageQuery, VmUsageList};
+use plasmavmc_client::types::VmUsageList;
 
-use super::vm::{DEFAULT_PAGE, invalid, now_ms};
+use super::vm::{DEFAULT_PAGE, now_ms};
 use super::{App, wire};
 
 pub(crate) async fn list(
     app: &App,
     ctx: &OpContext,
     project: &str,
-    page: &PageQuery,
+    page: &Pagination,
 ) -> Result<VmUsageList, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.list", project)?;
-    let size = page.page_size.unwrap_or(DEFAULT_PAGE);
-    if !(1..=MAX_PAGE_SIZE).contains(&size) {
-        return Err(invalid(format!("a page of {size} is not possible")).hint("ask for 1 to 1000 items"));
-    }
-    let after = page.page_token.as_ref().map(PageToken::position);
+    let (after, size) = (page.after(), page.limit.unwrap_or(DEFAULT_PAGE));
     let (found, next) = scope.store.usage_page(scope.project.id, after, size).await?;
     let now_ms = now_ms();
     Ok(VmUsageList {

@@ -1,9 +1,11 @@
 //! VMs: reading, power, deletion.
 
+use chainfire_client::Retry;
+use hearth_api::Pagination;
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::{MAX_PAGE_SIZE, Name, PageToken};
+use hearth_types::{Name, PageToken};
 use iam_client::OpContext;
-use plasmavmc_client::types::{PageQuery, Vm, VmList, VmStop};
+use plasmavmc_client::types::{Vm, VmList, VmStop};
 use plasmavmc_core::{Desired, OperationKind, Phase};
 
 use super::once::{Once, RequestKey};
@@ -11,11 +13,11 @@ use super::{App, Scope, operation, wire};
 use crate::store::operation::{beginning, replacing};
 use crate::store::power::{BootFrom, Wanted};
 use crate::store::vm::VmView;
-use crate::store::{MAX_CONTENTION, keys, unchanged};
+use crate::store::{keys, unchanged};
 
 pub(super) const DEFAULT_PAGE: u32 = 100;
 pub(crate) const DEFAULT_STOP_TIMEOUT_S: u32 = 60;
-const MAX_STOP_TIMEOUT_S: u32 = 3600;
+pub(crate) const MAX_STOP_TIMEOUT_S: u32 = 3600;
 
 pub(crate) fn invalid(message: impl Into<String>) -> ApiError {
     ApiError::new(ErrorKind::InvalidArgument, message)
@@ -31,8 +33,7 @@ fn no_vm(name: &str, project: &Name) -> ApiError {
 
 /// Milliseconds since 1970 by this server's clock.
 pub(crate) fn now_ms() -> i64 {
-    let nanos = time::OffsetDateTime::now_utc().unix_timestamp_nanos();
-    i64::try_from(nanos / 1_000_000).unwrap_or(i64::MAX)
+    i64::try_from(hearth_service::clock::now_ms()).unwrap_or(i64::MAX)
 }
 
 /// The VM, whoever's state it is in.
@@ -55,14 +56,10 @@ pub(crate) async fn list(
     app: &App,
     ctx: &OpContext,
     project: &str,
-    page: &PageQuery,
+    page: &Pagination,
 ) -> Result<VmList, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.list", project)?;
-    let size = page.page_size.unwrap_or(DEFAULT_PAGE);
-    if !(1..=MAX_PAGE_SIZE).contains(&size) {
-        return Err(invalid(format!("a page of {size} is not possible")).hint("ask for 1 to 1000 items"));
-    }
-    let after = page.page_token.as_ref().map(PageToken::position);
+    let (after, size) = (page.after(), page.limit.unwrap_or(DEFAULT_PAGE));
     let (views, next) = scope.store.vms_page(scope.project.id, after, size).await?;
     let next_page_token = next.and_then(|last| PageToken::after(&last.to_string()).ok());
     let items = views
@@ -115,8 +112,10 @@ pub(crate) async fn stop(
     let once = Once::new(scope.store, Some(scope.project.id), key, "stop_vm", &(vm, how))?;
     let stop_timeout_s = how.timeout_s.unwrap_or(DEFAULT_STOP_TIMEOUT_S);
     if !(1..=MAX_STOP_TIMEOUT_S).contains(&stop_timeout_s) {
-        return Err(invalid(format!("invalid stop timeout of {stop_timeout_s} seconds"))
-            .hint("use 1 to 3600 seconds, or force the stop to power off immediately"));
+        return Err(
+            invalid(format!("invalid stop timeout of {stop_timeout_s} seconds"))
+                .hint("use 1 to 3600 seconds, or force the stop to power off immediately"),
+        );
     }
     let request = Request {
         app,
@@ -183,7 +182,8 @@ impl Request<'_> {
         &self,
         decide: impl Fn(&VmView) -> Result<Option<Wanted<'w>>, ApiError>,
     ) -> Result<Vm, ApiError> {
-        for _ in 0..MAX_CONTENTION {
+        let mut retry = Retry::new();
+        while retry.attempt().await.is_ok() {
             if let Some(earlier) = self.once.earlier().await? {
                 return Ok(earlier);
             }

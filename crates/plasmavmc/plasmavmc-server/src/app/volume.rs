@@ -3,21 +3,23 @@
 
 use std::collections::BTreeMap;
 
+use chainfire_client::Retry;
+use hearth_api::Pagination;
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::{MAX_PAGE_SIZE, Name, PageToken, VmId, VolumeId};
+use hearth_types::{Name, PageToken, VmId, VolumeId};
 use iam_client::OpContext;
-use plasmavmc_client::types::{PageQuery, Volume as Wire, VolumeList};
+use plasmavmc_client::types::{Volume as Wire, VolumeList};
 use plasmavmc_core::{OperationKind, StorageClass, VolumeGoal, VolumeRefused};
 
 use super::once::{Once, RequestKey};
-use super::vm::{DEFAULT_PAGE, invalid};
+use super::vm::DEFAULT_PAGE;
 use super::{App, Scope, operation, wire};
 use crate::store::node::NodeSnapshot;
 use crate::store::operation::{beginning, replacing};
 use crate::store::records::{AllocRecord, VmRecord, VolumeRecord};
 use crate::store::volume::VolumeChange;
 use crate::store::volume_sweep::{can_keep, keeper_for};
-use crate::store::{MAX_CONTENTION, Stored, keys, unchanged};
+use crate::store::{Stored, keys, unchanged};
 
 /// The text says what to do after its semicolon.
 pub(super) fn refused(why: &VolumeRefused) -> ApiError {
@@ -75,14 +77,10 @@ pub(crate) async fn list(
     app: &App,
     ctx: &OpContext,
     project: &str,
-    page: &PageQuery,
+    page: &Pagination,
 ) -> Result<VolumeList, ApiError> {
     let scope = app.in_project(ctx, "vmc.volume.list", project)?;
-    let size = page.page_size.unwrap_or(DEFAULT_PAGE);
-    if !(1..=MAX_PAGE_SIZE).contains(&size) {
-        return Err(invalid(format!("a page of {size} is not possible")).hint("ask for 1 to 1000 items"));
-    }
-    let after = page.page_token.as_ref().map(PageToken::position);
+    let (after, size) = (page.after(), page.limit.unwrap_or(DEFAULT_PAGE));
     let (found, next) = scope.store.volumes_page(scope.project.id, after, size).await?;
     let vms: Vec<VmId> = found.iter().filter_map(|one| one.value.volume.vm()).collect();
     let names: BTreeMap<VmId, Name> = scope.store.vm_names(scope.project.id, &vms).await?;
@@ -136,7 +134,8 @@ impl Act<'_> {
 impl Request<'_> {
     /// Does it, until nobody is faster, and begins an operation.
     async fn run(&self) -> Result<Wire, ApiError> {
-        for _ in 0..MAX_CONTENTION {
+        let mut retry = Retry::new();
+        while retry.attempt().await.is_ok() {
             if let Some(earlier) = self.once.earlier().await? {
                 return Ok(earlier);
             }
@@ -281,9 +280,8 @@ impl Request<'_> {
         }
         if let Some(copy) = scope.store.copy_of_volume(record).await? {
             let text = format!("volume `{}` is still being copied from it", copy.name);
-            return Err(
-                ApiError::new(ErrorKind::FailedPrecondition, text).hint("try again when the copy is available")
-            );
+            return Err(ApiError::new(ErrorKind::FailedPrecondition, text)
+                .hint("try again when the copy is available"));
         }
         let keeper = keeper(scope, record).await?;
         let after = VolumeRecord {
@@ -353,8 +351,8 @@ pub(super) async fn admitted(scope: &Scope<'_>, more: u32, bytes: u64) -> Result
         .admit_volume(quota.value.used, more, bytes)
         .map_err(|over| {
             ApiError::new(ErrorKind::ResourceExhausted, over.to_string()).hint(
-            "request less, delete unused resources or ask for a higher quota; see `hearth quota show`",
-        )
+                "request less, delete unused resources or ask for a higher quota; see `hearth quota show`",
+            )
         })?;
     Ok((quota, used))
 }
@@ -541,9 +539,7 @@ async fn keeper(scope: &Scope<'_>, record: &VolumeRecord) -> Result<String, ApiE
 pub(super) fn no_keeper(class: StorageClass) -> ApiError {
     let message = format!("no reachable node has `{}` storage", class.as_str());
     let hint = match class {
-        StorageClass::Local => {
-            "check `hearth node list`; older agents do not support volumes"
-        }
+        StorageClass::Local => "check `hearth node list`; older agents do not support volumes",
         StorageClass::Shared => {
             "set `shared_dir` in the agents' configuration to a directory shared by all nodes; see docs/guides/volumes.md"
         }

@@ -1,6 +1,6 @@
 //! The creation of a volume: checked, given to a node, one transaction.
 
-use chainfire_client::Compare;
+use chainfire_client::{Compare, Retry};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
@@ -17,7 +17,7 @@ use crate::store::operation::beginning;
 use crate::store::records::{ImageRecord, ImageUse, VERSION, VolumeRecord, VolumeUse};
 use crate::store::volume::VolumeChange;
 use crate::store::volume_sweep::COPIES;
-use crate::store::{MAX_CONTENTION, Stored, encode, keys, unchanged};
+use crate::store::{Stored, encode, keys, unchanged};
 
 /// Sizes are whole MiB.
 const GRAIN_BYTES: u64 = 1 << 20;
@@ -57,7 +57,8 @@ pub(crate) async fn create(
 ) -> Result<Wire, ApiError> {
     let scope = app.in_project(ctx, "vmc.volume.create", project)?;
     let once = Once::new(scope.store, Some(scope.project.id), key, "create_volume", request)?;
-    for _ in 0..MAX_CONTENTION {
+    let mut retry = Retry::new();
+    while retry.attempt().await.is_ok() {
         if let Some(earlier) = once.earlier().await? {
             return Ok(earlier);
         }
@@ -140,9 +141,8 @@ async fn checked(scope: &Scope<'_>, request: &VolumeCreate) -> Result<Checked, A
     let node = request.node.as_deref().map(str::parse::<Name>).transpose();
     let node = node.map_err(|error| invalid(format!("invalid node name: {error}")))?;
     if node.is_some() && class == StorageClass::Shared {
-        return Err(
-            invalid("a shared volume cannot be placed on a node").hint("omit the node, or use the class `local`")
-        );
+        return Err(invalid("a shared volume cannot be placed on a node")
+            .hint("omit the node, or use the class `local`"));
     }
     let image = match &request.image {
         Some(image) => Some(usable_image(scope, image).await?),
@@ -184,7 +184,9 @@ async fn checked(scope: &Scope<'_>, request: &VolumeCreate) -> Result<Checked, A
 async fn source(scope: &Scope<'_>, request: &VolumeCreate) -> Result<Option<Stored<VolumeRecord>>, ApiError> {
     let Some(name) = &request.source else {
         if request.snapshot {
-            return Err(invalid("a snapshot needs a source volume").hint("name the volume to take a snapshot of"));
+            return Err(
+                invalid("a snapshot needs a source volume").hint("name the volume to take a snapshot of")
+            );
         }
         return Ok(None);
     };

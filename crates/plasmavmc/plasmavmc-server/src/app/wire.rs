@@ -1,7 +1,9 @@
 //! Records as the REST interface shows them.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use hearth_service::clock;
 use hearth_types::{Name, VmId};
 use plasmavmc_client::types::{
     Group, GroupMember, GroupRule, Image, MonthUsage, Network, Node, NodeState, Operation,
@@ -11,8 +13,6 @@ use plasmavmc_client::types::{
 use plasmavmc_core::{
     DEFAULT_GROUP, Desired, Holder, NetworkMode, OperationState, Phase, Shown, Taken, shown_state,
 };
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 use crate::store::node::NodeSnapshot;
 use crate::store::operation::OperationRecord;
@@ -28,9 +28,9 @@ const SERIAL_SKIPS: usize = 16;
 
 /// Milliseconds since 1970 as RFC 3339; empty when a damaged record holds a time that is none.
 pub(crate) fn rfc3339(unix_ms: i64) -> String {
-    OffsetDateTime::from_unix_timestamp_nanos(i128::from(unix_ms) * 1_000_000)
+    u64::try_from(unix_ms)
         .ok()
-        .and_then(|time| time.format(&Rfc3339).ok())
+        .and_then(|ms| clock::rfc3339(Duration::from_millis(ms)))
         .unwrap_or_default()
 }
 
@@ -126,7 +126,9 @@ const fn state_of(shown: Shown) -> VmState {
 
 fn reason(shown: Shown, seen: Option<&ObservedRecord>, node: &str, alive: bool) -> Option<String> {
     match shown {
-        Shown::Unknown => Some(format!("node {node} is unreachable; the guest may still be running")),
+        Shown::Unknown => Some(format!(
+            "node {node} is unreachable; the guest may still be running"
+        )),
         Shown::Lost => Some(format!("the VM no longer exists on node {node}; delete it")),
         Shown::Deleting if !alive => Some(format!("waiting for node {node}, which is unreachable")),
         Shown::Deleting | Shown::Phase(_) => seen

@@ -1,15 +1,15 @@
 //! `/v1/projects/{project}/vms/{vm}/console`, `/vnc` and `/backup`: WebSockets that lead to the VM's node.
 
+use axum::extract::State;
 use axum::extract::ws::WebSocketUpgrade;
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
-use axum::extract::{Path, Query, State};
 use axum::http::Uri;
 use axum::response::{IntoResponse, Redirect, Response};
+use hearth_api::{Path, Query};
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
 use plasmavmc_client::agent::open_console::Tunnel;
 use plasmavmc_client::agent::{Backup, Screen};
-use plasmavmc_client::types::ErrorBody;
 use serde::Deserialize;
 
 use crate::app::{App, vm};
@@ -27,7 +27,7 @@ const MAX_MESSAGE_BYTES: usize = 64 << 10;
 #[utoipa::path(
     get, path = "/v1/projects/{project}/vms/{vm}/console", operation_id = "open_console", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM")),
-    responses((status = 101, description = "The console as a WebSocket"), (status = 307, description = "Redirect to the server that the VM's node is connected to"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 101, description = "The console as a WebSocket"), (status = 307, description = "Redirect to the server that the VM's node is connected to"))
 )]
 pub(super) async fn open(
     ctx: OpContext,
@@ -47,7 +47,7 @@ pub(super) async fn open(
 #[utoipa::path(
     get, path = "/v1/projects/{project}/vms/{vm}/vnc", operation_id = "open_vnc", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM")),
-    responses((status = 101, description = "The display as a WebSocket"), (status = 307, description = "Redirect to the server that the VM's node is connected to"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 101, description = "The display as a WebSocket"), (status = 307, description = "Redirect to the server that the VM's node is connected to"))
 )]
 pub(super) async fn vnc(
     ctx: OpContext,
@@ -82,7 +82,7 @@ pub(super) struct BackupQuery {
 #[utoipa::path(
     get, path = "/v1/projects/{project}/vms/{vm}/backup", operation_id = "back_up_vm", tag = "vms",
     params(BackupQuery, ("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM")),
-    responses((status = 101, description = "The backup as a WebSocket"), (status = 307, description = "Redirect to the server that the VM's node is connected to"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 101, description = "The backup as a WebSocket"), (status = 307, description = "Redirect to the server that the VM's node is connected to"))
 )]
 pub(super) async fn backup(
     ctx: OpContext,

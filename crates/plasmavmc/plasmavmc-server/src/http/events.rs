@@ -2,16 +2,15 @@
 
 use std::time::Duration;
 
-use axum::extract::{Path, State};
+use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::sse::{self, KeepAlive, Sse};
 use futures::{Stream, StreamExt};
+use hearth_api::{Path, Query};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::events::{Event, EventQuery, LAST_EVENT};
-use plasmavmc_client::types::ErrorBody;
 
-use super::extract::Params;
 use crate::app::{App, event};
 
 /// A sign of life so often, for whatever lies between.
@@ -25,13 +24,13 @@ const SIGN_OF_LIFE: Duration = Duration::from_secs(15);
     get, path = "/v1/projects/{project}/events", operation_id = "follow_events", tag = "events",
     params(("project" = String, Path, description = "Name of the project"), EventQuery,
         ("Last-Event-ID" = Option<String>, Header, description = "Same as `after`; browsers send it automatically")),
-    responses((status = 200, body = Event, content_type = "text/event-stream"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 200, body = Event, content_type = "text/event-stream"))
 )]
 pub(super) async fn follow(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
-    Params(query): Params<EventQuery>,
+    Query(query): Query<EventQuery>,
     headers: HeaderMap,
 ) -> Result<Sse<impl Stream<Item = Result<sse::Event, axum::Error>> + use<>>, ApiError> {
     let last = headers.get(LAST_EVENT).and_then(|id| id.to_str().ok());

@@ -1,15 +1,16 @@
 //! `/v1/images` for public images, `/v1/projects/{project}/images` for those of a project.
 
-use axum::Json;
 use axum::body::Body;
-use axum::extract::{Path, State};
+use axum::extract::State;
 use axum::http::StatusCode;
+use hearth_api::{Json, ListQuery, Pagination, Path, Query};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::images::{ImageImportQuery, ProjectImage, ProjectImageList};
-use plasmavmc_client::types::{ErrorBody, Image, ImageList};
+use plasmavmc_client::types::{Image, ImageList};
 
-use super::extract::{KeyHeader, Params};
+use super::idempotency::KeyHeader;
+use super::response::{Page, page_of};
 use crate::app::image_import::{self, Upload};
 use crate::app::once::RequestKey;
 use crate::app::{App, image};
@@ -19,10 +20,16 @@ use crate::app::{App, image};
 /// Ordered by name.
 #[utoipa::path(
     get, path = "/v1/images", operation_id = "list_images", tag = "images",
-    responses((status = 200, body = ImageList), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    params(Pagination),
+    responses((status = 200, body = ImageList))
 )]
-pub(super) async fn list(ctx: OpContext, State(app): State<App>) -> Result<Json<ImageList>, ApiError> {
-    image::list(&app, &ctx).await.map(Json)
+pub(super) async fn list(
+    ctx: OpContext,
+    State(app): State<App>,
+    ListQuery { page, .. }: ListQuery,
+) -> Result<Json<Page<Image>>, ApiError> {
+    let all = image::list(&app, &ctx).await?;
+    Ok(page_of(&page, all.items, |image| image.name.to_string()))
 }
 
 /// Get public image
@@ -31,7 +38,7 @@ pub(super) async fn list(ctx: OpContext, State(app): State<App>) -> Result<Json<
 #[utoipa::path(
     get, path = "/v1/images/{name}", operation_id = "get_image", tag = "images",
     params(("name" = String, Path, description = "Name of the image")),
-    responses((status = 200, body = Image), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 200, body = Image))
 )]
 pub(super) async fn get(
     ctx: OpContext,
@@ -49,13 +56,13 @@ pub(super) async fn get(
     put, path = "/v1/images/{name}", operation_id = "import_image", tag = "images",
     params(("name" = String, Path, description = "Name of the image"), ImageImportQuery, KeyHeader),
     request_body(content_type = "application/octet-stream", description = "The image file"),
-    responses((status = 200, body = Image), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 200, body = Image))
 )]
 pub(super) async fn import(
     ctx: OpContext,
     State(app): State<App>,
     Path(name): Path<String>,
-    Params(query): Params<ImageImportQuery>,
+    Query(query): Query<ImageImportQuery>,
     key: RequestKey,
     body: Body,
 ) -> Result<Json<Image>, ApiError> {
@@ -70,7 +77,7 @@ pub(super) async fn import(
 #[utoipa::path(
     delete, path = "/v1/images/{name}", operation_id = "delete_image", tag = "images",
     params(("name" = String, Path, description = "Name of the image"), KeyHeader),
-    responses((status = 204, description = "Deleted"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 204, description = "Deleted"))
 )]
 pub(super) async fn delete(
     ctx: OpContext,
@@ -88,15 +95,19 @@ pub(super) async fn delete(
 /// Lists the project's own images and the public ones, ordered by name.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/images", operation_id = "list_project_images", tag = "images",
-    params(("project" = String, Path, description = "Name of the project")),
-    responses((status = 200, body = ProjectImageList), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    params(("project" = String, Path, description = "Name of the project"), Pagination),
+    responses((status = 200, body = ProjectImageList))
 )]
 pub(super) async fn list_in_project(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
-) -> Result<Json<ProjectImageList>, ApiError> {
-    image::list_in_project(&app, &ctx, &project).await.map(Json)
+    ListQuery { page, .. }: ListQuery,
+) -> Result<Json<Page<ProjectImage>>, ApiError> {
+    let all = image::list_in_project(&app, &ctx, &project).await?;
+    Ok(page_of(&page, all.items, |image| {
+        format!("{} {}", image.name.label(), image.public)
+    }))
 }
 
 /// Get image
@@ -105,7 +116,7 @@ pub(super) async fn list_in_project(
 #[utoipa::path(
     get, path = "/v1/projects/{project}/images/{name}", operation_id = "get_project_image", tag = "images",
     params(("project" = String, Path, description = "Name of the project"), ("name" = String, Path, description = "Name of the image")),
-    responses((status = 200, body = ProjectImage), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 200, body = ProjectImage))
 )]
 pub(super) async fn get_in_project(
     ctx: OpContext,
@@ -123,13 +134,13 @@ pub(super) async fn get_in_project(
     put, path = "/v1/projects/{project}/images/{name}", operation_id = "import_project_image", tag = "images",
     params(("project" = String, Path, description = "Name of the project"), ("name" = String, Path, description = "Name of the image"), ImageImportQuery, KeyHeader),
     request_body(content_type = "application/octet-stream", description = "The image file"),
-    responses((status = 200, body = ProjectImage), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 200, body = ProjectImage))
 )]
 pub(super) async fn import_in_project(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, name)): Path<(String, String)>,
-    Params(query): Params<ImageImportQuery>,
+    Query(query): Query<ImageImportQuery>,
     key: RequestKey,
     body: Body,
 ) -> Result<Json<ProjectImage>, ApiError> {
@@ -145,7 +156,7 @@ pub(super) async fn import_in_project(
 #[utoipa::path(
     delete, path = "/v1/projects/{project}/images/{name}", operation_id = "delete_project_image", tag = "images",
     params(("project" = String, Path, description = "Name of the project"), ("name" = String, Path, description = "Name of the image"), KeyHeader),
-    responses((status = 204, description = "Deleted"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 204, description = "Deleted"))
 )]
 pub(super) async fn delete_in_project(
     ctx: OpContext,
@@ -164,7 +175,7 @@ pub(super) async fn delete_in_project(
 #[utoipa::path(
     post, path = "/v1/projects/{project}/images/{name}/publish", operation_id = "publish_image", tag = "images",
     params(("project" = String, Path, description = "Name of the project"), ("name" = String, Path, description = "Name of the image"), KeyHeader),
-    responses((status = 200, body = ProjectImage), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 200, body = ProjectImage))
 )]
 pub(super) async fn publish(
     ctx: OpContext,
@@ -183,7 +194,7 @@ pub(super) async fn publish(
 #[utoipa::path(
     post, path = "/v1/projects/{project}/images/{name}/unpublish", operation_id = "unpublish_image", tag = "images",
     params(("project" = String, Path, description = "Name of the project"), ("name" = String, Path, description = "Name of the image"), KeyHeader),
-    responses((status = 200, body = ProjectImage), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 200, body = ProjectImage))
 )]
 pub(super) async fn unpublish(
     ctx: OpContext,

@@ -1,57 +1,37 @@
-//! The REST interface: routes, and how requests are read.
+//! The REST API: routes and the OpenAPI document.
 
 mod console;
+mod document;
 mod events;
-mod extract;
+mod idempotency;
 mod images;
 mod networks;
 mod nodes;
 mod operations;
 mod orphans;
 mod projects;
+mod response;
 mod security;
 mod vm_create;
 mod vms;
 mod volumes;
 
 use axum::Router;
-use axum::extract::DefaultBodyLimit;
-use hearth_service::error::{ApiError, ErrorKind};
-use utoipa::OpenApi;
+use chainfire_client::Client;
+use hearth_api::{Api, RequestStore};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::app::App;
 
-/// Largest JSON body: 32 SSH keys of 16 KiB, 32 KiB of user data, and some air.
+/// Largest JSON body: 32 SSH keys of 16 KiB, 32 KiB of user data, and a margin.
 const MAX_JSON_BYTES: usize = 1 << 20;
 
-#[derive(OpenApi)]
-#[openapi(
-    info(
-        title = "PlasmaVMC",
-        description = "Virtual machines, images and nodes. Every request needs a bearer token of Aegis. Errors have \
-            the body `ErrorBody`: what happened, why, and what to do.",
-        license(name = "Apache-2.0", identifier = "Apache-2.0")
-    ),
-    modifiers(&Bearer)
-)]
-struct Api;
+/// Where `hearth_api` keeps its records. The operations' own idempotency records are under `requests/`.
+const FRAME_PREFIX: &str = "/plasmavmc/v1/api/";
 
-struct Bearer;
-
-impl utoipa::Modify for Bearer {
-    fn modify(&self, api: &mut utoipa::openapi::OpenApi) {
-        use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme};
-        let scheme = SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer));
-        let components = api.components.get_or_insert_default();
-        components.add_security_scheme("bearer", scheme);
-        api.security = Some(vec![SecurityRequirement::new::<_, [&str; 0], &str>("bearer", [])]);
-    }
-}
-
-fn api() -> (Router<App>, utoipa::openapi::OpenApi) {
-    OpenApiRouter::with_openapi(Api::openapi())
+fn routes() -> OpenApiRouter<App> {
+    OpenApiRouter::new()
         .routes(routes!(vms::create, vms::list))
         .routes(routes!(vms::get, vms::delete))
         .routes(routes!(vms::usage))
@@ -101,33 +81,26 @@ fn api() -> (Router<App>, utoipa::openapi::OpenApi) {
         .routes(routes!(security::set_groups))
         .routes(routes!(projects::explain_creation))
         .routes(routes!(projects::explain_vm))
-        .split_for_parts()
 }
 
-/// All routes of the REST interface, and `others` beside them.
-pub(crate) fn router(app: App, others: Router) -> Router {
-    let (router, _) = api();
-    router
-        .layer(DefaultBodyLimit::max(MAX_JSON_BYTES))
-        .method_not_allowed_fallback(async || {
-            ApiError::new(ErrorKind::Unimplemented, "this address does not take that method")
-                .hint("the interface is described in openapi/plasmavmc.json")
-        })
-        .with_state(app)
-        .merge(others)
-        // Last, because the gRPC routes bring a fallback of their own.
-        .fallback(async || {
-            ApiError::new(ErrorKind::NotFound, "there is nothing at this address")
-                .hint("the interface is described in openapi/plasmavmc.json")
-        })
+fn api() -> Api<App> {
+    let description = "Virtual machines, images, volumes, networks and nodes.";
+    Api::new("PlasmaVMC", description, routes())
+        .body_limit(MAX_JSON_BYTES)
+        .edit_document(document::complete)
 }
 
-/// The OpenAPI description, JSON, as it is committed in `openapi/plasmavmc.json`.
-///
-/// # Errors
-/// Never in practice: every part of it has a JSON form.
-pub fn openapi_json() -> Result<String, serde_json::Error> {
-    let (_, mut openapi) = api();
-    vm_create::describe(&mut openapi);
-    Ok(openapi.to_pretty_json()? + "\n")
+/// All routes of the REST API, and `others` beside them.
+pub(crate) fn router(app: App, chainfire: &Client, others: Router) -> Router {
+    let authorizer = app.authorizer().clone();
+    let requests = RequestStore::new(chainfire, FRAME_PREFIX, app.tasks(), move |parts| {
+        authorizer.caller_scope(parts)
+    });
+    api().into_router(app, requests, others)
+}
+
+/// The OpenAPI document, as committed in `openapi/plasmavmc.json`.
+#[must_use]
+pub fn openapi_json() -> String {
+    api().into_document_text()
 }

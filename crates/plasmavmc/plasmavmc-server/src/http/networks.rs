@@ -1,13 +1,14 @@
 //! `/v1/projects/{project}/networks`.
 
-use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::State;
 use axum::http::StatusCode;
+use hearth_api::{Json, ListQuery, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
-use plasmavmc_client::types::{ErrorBody, Network, NetworkCreate, NetworkList};
+use plasmavmc_client::types::{Network, NetworkCreate, NetworkList};
 
-use super::extract::{Body, KeyHeader};
+use super::idempotency::KeyHeader;
+use super::response::{Page, page_of};
 use crate::app::once::RequestKey;
 use crate::app::{App, network};
 
@@ -18,14 +19,14 @@ use crate::app::{App, network};
     post, path = "/v1/projects/{project}/networks", operation_id = "create_network", tag = "networks",
     params(("project" = String, Path, description = "Name of the project"), KeyHeader),
     request_body = NetworkCreate,
-    responses((status = 200, body = Network), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 200, body = Network))
 )]
 pub(super) async fn create(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
     key: RequestKey,
-    Body(request): Body<NetworkCreate>,
+    Json(request): Json<NetworkCreate>,
 ) -> Result<Json<Network>, ApiError> {
     network::create(&app, &ctx, &project, &request, &key)
         .await
@@ -37,15 +38,17 @@ pub(super) async fn create(
 /// Ordered by name, without their VMs.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/networks", operation_id = "list_networks", tag = "networks",
-    params(("project" = String, Path, description = "Name of the project")),
-    responses((status = 200, body = NetworkList), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    params(("project" = String, Path, description = "Name of the project"), Pagination),
+    responses((status = 200, body = NetworkList))
 )]
 pub(super) async fn list(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
-) -> Result<Json<NetworkList>, ApiError> {
-    network::list(&app, &ctx, &project).await.map(Json)
+    ListQuery { page, .. }: ListQuery,
+) -> Result<Json<Page<Network>>, ApiError> {
+    let all = network::list(&app, &ctx, &project).await?;
+    Ok(page_of(&page, all.items, |network| network.name.to_string()))
 }
 
 /// Get private network
@@ -54,7 +57,7 @@ pub(super) async fn list(
 #[utoipa::path(
     get, path = "/v1/projects/{project}/networks/{network}", operation_id = "get_network", tag = "networks",
     params(("project" = String, Path, description = "Name of the project"), ("network" = String, Path, description = "Name of the network")),
-    responses((status = 200, body = Network), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 200, body = Network))
 )]
 pub(super) async fn get(
     ctx: OpContext,
@@ -70,7 +73,7 @@ pub(super) async fn get(
 #[utoipa::path(
     delete, path = "/v1/projects/{project}/networks/{network}", operation_id = "delete_network", tag = "networks",
     params(("project" = String, Path, description = "Name of the project"), ("network" = String, Path, description = "Name of the network"), KeyHeader),
-    responses((status = 204, description = "Deleted"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 204, description = "Deleted"))
 )]
 pub(super) async fn delete(
     ctx: OpContext,

@@ -1,13 +1,14 @@
 //! `/v1/nodes`.
 
-use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::State;
 use axum::http::StatusCode;
+use hearth_api::{Json, ListQuery, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
-use plasmavmc_client::types::{ErrorBody, Node, NodeList, NodeUpdate, NodeVmList};
+use plasmavmc_client::types::{Node, NodeList, NodeUpdate, NodeVm, NodeVmList};
 
-use super::extract::{Body, KeyHeader};
+use super::idempotency::KeyHeader;
+use super::response::{Page, Tagged, etag, page_of};
 use crate::app::once::RequestKey;
 use crate::app::{App, node};
 
@@ -16,10 +17,16 @@ use crate::app::{App, node};
 /// Ordered by name, with capacity and allocation.
 #[utoipa::path(
     get, path = "/v1/nodes", operation_id = "list_nodes", tag = "nodes",
-    responses((status = 200, body = NodeList), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    params(Pagination),
+    responses((status = 200, body = NodeList))
 )]
-pub(super) async fn list(ctx: OpContext, State(app): State<App>) -> Result<Json<NodeList>, ApiError> {
-    node::list(&app, &ctx).await.map(Json)
+pub(super) async fn list(
+    ctx: OpContext,
+    State(app): State<App>,
+    ListQuery { page, .. }: ListQuery,
+) -> Result<Json<Page<Node>>, ApiError> {
+    let all = node::list(&app, &ctx).await?;
+    Ok(page_of(&page, all.items, |node| node.name.clone()))
 }
 
 /// Get node
@@ -28,14 +35,15 @@ pub(super) async fn list(ctx: OpContext, State(app): State<App>) -> Result<Json<
 #[utoipa::path(
     get, path = "/v1/nodes/{node}", operation_id = "get_node", tag = "nodes",
     params(("node" = String, Path, description = "Name of the node")),
-    responses((status = 200, body = Node), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 200, body = Node))
 )]
 pub(super) async fn get(
     ctx: OpContext,
     State(app): State<App>,
     Path(node): Path<String>,
-) -> Result<Json<Node>, ApiError> {
-    node::get(&app, &ctx, &node).await.map(Json)
+) -> Result<Tagged<Node>, ApiError> {
+    let node = node::get(&app, &ctx, &node).await?;
+    Ok((etag(&(node.schedulable, node.draining, &node.labels)), Json(node)))
 }
 
 /// List VMs on node
@@ -43,15 +51,17 @@ pub(super) async fn get(
 /// Lists the VMs of all projects, with the reason for each one that cannot be live-migrated.
 #[utoipa::path(
     get, path = "/v1/nodes/{node}/vms", operation_id = "list_node_vms", tag = "nodes",
-    params(("node" = String, Path, description = "Name of the node")),
-    responses((status = 200, body = NodeVmList), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    params(("node" = String, Path, description = "Name of the node"), Pagination),
+    responses((status = 200, body = NodeVmList))
 )]
 pub(super) async fn vms(
     ctx: OpContext,
     State(app): State<App>,
     Path(node): Path<String>,
-) -> Result<Json<NodeVmList>, ApiError> {
-    node::vms(&app, &ctx, &node).await.map(Json)
+    ListQuery { page, .. }: ListQuery,
+) -> Result<Json<Page<NodeVm>>, ApiError> {
+    let all = node::vms(&app, &ctx, &node).await?;
+    Ok(page_of(&page, all.items, |vm| vm.id.to_string()))
 }
 
 /// Update node
@@ -61,14 +71,14 @@ pub(super) async fn vms(
     patch, path = "/v1/nodes/{node}", operation_id = "update_node", tag = "nodes",
     params(("node" = String, Path, description = "Name of the node"), KeyHeader),
     request_body = NodeUpdate,
-    responses((status = 200, body = Node), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 200, body = Node))
 )]
 pub(super) async fn update(
     ctx: OpContext,
     State(app): State<App>,
     Path(node): Path<String>,
     key: RequestKey,
-    Body(change): Body<NodeUpdate>,
+    Json(change): Json<NodeUpdate>,
 ) -> Result<Json<Node>, ApiError> {
     node::update(&app, &ctx, &node, &change, &key).await.map(Json)
 }
@@ -79,7 +89,7 @@ pub(super) async fn update(
 #[utoipa::path(
     delete, path = "/v1/nodes/{node}", operation_id = "delete_node", tag = "nodes",
     params(("node" = String, Path, description = "Name of the node"), KeyHeader),
-    responses((status = 204, description = "Deleted"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 204, description = "Deleted"))
 )]
 pub(super) async fn delete(
     ctx: OpContext,

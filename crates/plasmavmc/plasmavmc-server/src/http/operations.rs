@@ -1,12 +1,11 @@
 //! `/v1/projects/{project}/operations`.
 
-use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::State;
+use hearth_api::{Json, ListQuery, PageSizeAlias, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
-use plasmavmc_client::types::{ErrorBody, Operation, OperationList, PageQuery};
+use plasmavmc_client::types::{Operation, OperationList};
 
-use super::extract::Params;
 use crate::app::{App, operation};
 
 /// List operations
@@ -14,14 +13,14 @@ use crate::app::{App, operation};
 /// Recent operations on the project's VMs and volumes, oldest first.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/operations", operation_id = "list_operations", tag = "operations",
-    params(("project" = String, Path, description = "Name of the project"), PageQuery),
-    responses((status = 200, body = OperationList), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    params(("project" = String, Path, description = "Name of the project"), Pagination, PageSizeAlias),
+    responses((status = 200, body = OperationList))
 )]
 pub(super) async fn list(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
-    Params(page): Params<PageQuery>,
+    ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<OperationList>, ApiError> {
     operation::list(&app, &ctx, &project, &page).await.map(Json)
 }
@@ -32,7 +31,7 @@ pub(super) async fn list(
 #[utoipa::path(
     get, path = "/v1/projects/{project}/operations/{operation}", operation_id = "get_operation", tag = "operations",
     params(("project" = String, Path, description = "Name of the project"), ("operation" = String, Path, description = "Identifier of the operation")),
-    responses((status = 200, body = Operation), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 200, body = Operation))
 )]
 pub(super) async fn get(
     ctx: OpContext,

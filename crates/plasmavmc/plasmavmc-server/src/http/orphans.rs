@@ -1,15 +1,26 @@
 //! `/v1/orphans`.
 
-use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::State;
 use axum::http::StatusCode;
+use hearth_api::{Json, ListQuery, Pagination, Path};
 use hearth_service::error::ApiError;
+use hearth_types::{Name, PageToken};
 use iam_client::OpContext;
-use plasmavmc_client::types::{Adoption, ErrorBody, OrphanAdopt, OrphanList};
+use plasmavmc_client::types::{Adoption, Orphan, OrphanAdopt, OrphanKind, OrphanList};
+use serde::Serialize;
 
-use super::extract::{Body, KeyHeader};
+use super::idempotency::KeyHeader;
 use crate::app::once::RequestKey;
 use crate::app::{App, orphan};
+
+/// An [`OrphanList`] with the token of the next page.
+#[derive(Serialize)]
+pub(super) struct OrphanPage {
+    items: Vec<Orphan>,
+    awaited_nodes: Vec<Name>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next_page_token: Option<PageToken>,
+}
 
 /// List orphans
 ///
@@ -17,10 +28,22 @@ use crate::app::{App, orphan};
 /// was taken.
 #[utoipa::path(
     get, path = "/v1/orphans", operation_id = "list_orphans", tag = "orphans",
-    responses((status = 200, body = OrphanList), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    params(Pagination),
+    responses((status = 200, body = OrphanList))
 )]
-pub(super) async fn list(ctx: OpContext, State(app): State<App>) -> Result<Json<OrphanList>, ApiError> {
-    orphan::list(&app, &ctx).await.map(Json)
+pub(super) async fn list(
+    ctx: OpContext,
+    State(app): State<App>,
+    ListQuery { page, .. }: ListQuery,
+) -> Result<Json<OrphanPage>, ApiError> {
+    let all = orphan::list(&app, &ctx).await?;
+    let key = |orphan: &Orphan| format!("{} {}", u8::from(orphan.kind != OrphanKind::Vm), orphan.id);
+    let (items, next_page_token) = page.select(all.items, key);
+    Ok(Json(OrphanPage {
+        items,
+        awaited_nodes: all.awaited_nodes,
+        next_page_token,
+    }))
 }
 
 /// Adopt orphan
@@ -30,14 +53,14 @@ pub(super) async fn list(ctx: OpContext, State(app): State<App>) -> Result<Json<
     post, path = "/v1/orphans/{orphan}/adopt", operation_id = "adopt_orphan", tag = "orphans",
     params(("orphan" = String, Path, description = "Id of the orphan"), KeyHeader),
     request_body = OrphanAdopt,
-    responses((status = 200, body = Adoption), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 200, body = Adoption))
 )]
 pub(super) async fn adopt(
     ctx: OpContext,
     State(app): State<App>,
     Path(id): Path<String>,
     key: RequestKey,
-    Body(request): Body<OrphanAdopt>,
+    Json(request): Json<OrphanAdopt>,
 ) -> Result<Json<Adoption>, ApiError> {
     orphan::adopt(&app, &ctx, &id, &request, &key).await.map(Json)
 }
@@ -48,7 +71,7 @@ pub(super) async fn adopt(
 #[utoipa::path(
     delete, path = "/v1/orphans/{orphan}", operation_id = "delete_orphan", tag = "orphans",
     params(("orphan" = String, Path, description = "Id of the orphan"), KeyHeader),
-    responses((status = 204, description = "Its node deletes it in the background"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 204, description = "Its node deletes it in the background"))
 )]
 pub(super) async fn delete(
     ctx: OpContext,

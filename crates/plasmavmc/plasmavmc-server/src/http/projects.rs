@@ -1,15 +1,14 @@
 //! `/v1/projects/{project}/quota`, `groups` and `explain`.
 
-use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::State;
 use axum::http::StatusCode;
+use hearth_api::{Json, ListQuery, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
-use plasmavmc_client::types::{
-    ErrorBody, Explanation, Group, GroupCreate, GroupList, Quota, QuotaLimits, VmCreate,
-};
+use plasmavmc_client::types::{Explanation, Group, GroupCreate, GroupList, Quota, QuotaLimits, VmCreate};
 
-use super::extract::{Body, KeyHeader};
+use super::idempotency::KeyHeader;
+use super::response::{Page, Tagged, etag, page_of};
 use super::vm_create::VmCreateBody;
 use crate::app::once::RequestKey;
 use crate::app::{App, explain, group, quota};
@@ -20,14 +19,15 @@ use crate::app::{App, explain, group, quota};
 #[utoipa::path(
     get, path = "/v1/projects/{project}/quota", operation_id = "get_quota", tag = "quotas",
     params(("project" = String, Path, description = "Name of the project")),
-    responses((status = 200, body = Quota), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 200, body = Quota))
 )]
 pub(super) async fn get_quota(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
-) -> Result<Json<Quota>, ApiError> {
-    quota::get(&app, &ctx, &project).await.map(Json)
+) -> Result<Tagged<Quota>, ApiError> {
+    let quota = quota::get(&app, &ctx, &project).await?;
+    Ok((etag(&quota.limits), Json(quota)))
 }
 
 /// Set quota
@@ -37,14 +37,14 @@ pub(super) async fn get_quota(
     put, path = "/v1/projects/{project}/quota", operation_id = "set_quota", tag = "quotas",
     params(("project" = String, Path, description = "Name of the project"), KeyHeader),
     request_body = QuotaLimits,
-    responses((status = 200, body = Quota), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 200, body = Quota))
 )]
 pub(super) async fn set_quota(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
     key: RequestKey,
-    Body(limits): Body<QuotaLimits>,
+    Json(limits): Json<QuotaLimits>,
 ) -> Result<Json<Quota>, ApiError> {
     quota::set(&app, &ctx, &project, limits, &key).await.map(Json)
 }
@@ -56,14 +56,14 @@ pub(super) async fn set_quota(
     post, path = "/v1/projects/{project}/groups", operation_id = "create_group", tag = "groups",
     params(("project" = String, Path, description = "Name of the project"), KeyHeader),
     request_body = GroupCreate,
-    responses((status = 200, body = Group), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 200, body = Group))
 )]
 pub(super) async fn create_group(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
     key: RequestKey,
-    Body(request): Body<GroupCreate>,
+    Json(request): Json<GroupCreate>,
 ) -> Result<Json<Group>, ApiError> {
     group::create(&app, &ctx, &project, &request, &key)
         .await
@@ -75,15 +75,17 @@ pub(super) async fn create_group(
 /// Ordered by name, without members.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/groups", operation_id = "list_groups", tag = "groups",
-    params(("project" = String, Path, description = "Name of the project")),
-    responses((status = 200, body = GroupList), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    params(("project" = String, Path, description = "Name of the project"), Pagination),
+    responses((status = 200, body = GroupList))
 )]
 pub(super) async fn list_groups(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
-) -> Result<Json<GroupList>, ApiError> {
-    group::list(&app, &ctx, &project).await.map(Json)
+    ListQuery { page, .. }: ListQuery,
+) -> Result<Json<Page<Group>>, ApiError> {
+    let all = group::list(&app, &ctx, &project).await?;
+    Ok(page_of(&page, all.items, |group| group.name.to_string()))
 }
 
 /// Get placement group
@@ -92,7 +94,7 @@ pub(super) async fn list_groups(
 #[utoipa::path(
     get, path = "/v1/projects/{project}/groups/{group}", operation_id = "get_group", tag = "groups",
     params(("project" = String, Path, description = "Name of the project"), ("group" = String, Path, description = "Name of the group")),
-    responses((status = 200, body = Group), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 200, body = Group))
 )]
 pub(super) async fn get_group(
     ctx: OpContext,
@@ -108,7 +110,7 @@ pub(super) async fn get_group(
 #[utoipa::path(
     delete, path = "/v1/projects/{project}/groups/{group}", operation_id = "delete_group", tag = "groups",
     params(("project" = String, Path, description = "Name of the project"), ("group" = String, Path, description = "Name of the group"), KeyHeader),
-    responses((status = 204, description = "Deleted"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 204, description = "Deleted"))
 )]
 pub(super) async fn delete_group(
     ctx: OpContext,
@@ -128,7 +130,7 @@ pub(super) async fn delete_group(
     post, path = "/v1/projects/{project}/explain", operation_id = "explain_creation", tag = "vms",
     params(("project" = String, Path, description = "Name of the project")),
     request_body = VmCreate,
-    responses((status = 200, body = Explanation), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 200, body = Explanation))
 )]
 pub(super) async fn explain_creation(
     ctx: OpContext,
@@ -145,7 +147,7 @@ pub(super) async fn explain_creation(
 #[utoipa::path(
     get, path = "/v1/projects/{project}/vms/{vm}/explain", operation_id = "explain_vm", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM")),
-    responses((status = 200, body = Explanation), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 200, body = Explanation))
 )]
 pub(super) async fn explain_vm(
     ctx: OpContext,

@@ -1,16 +1,16 @@
 //! `/v1/projects/{project}/security-groups`, and the security groups of a VM.
 
-use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::State;
 use axum::http::StatusCode;
+use hearth_api::{Json, ListQuery, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::types::{
-    ErrorBody, SecurityGroup, SecurityGroupCreate, SecurityGroupList, SecurityRulesChange, Vm,
-    VmSecurityGroups,
+    SecurityGroup, SecurityGroupCreate, SecurityGroupList, SecurityRulesChange, Vm, VmSecurityGroups,
 };
 
-use super::extract::{Body, KeyHeader};
+use super::idempotency::KeyHeader;
+use super::response::{Page, Tagged, etag, page_of};
 use crate::app::once::RequestKey;
 use crate::app::{App, security};
 
@@ -21,14 +21,14 @@ use crate::app::{App, security};
     post, path = "/v1/projects/{project}/security-groups", operation_id = "create_security_group", tag = "security groups",
     params(("project" = String, Path, description = "Name of the project"), KeyHeader),
     request_body = SecurityGroupCreate,
-    responses((status = 200, body = SecurityGroup), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 200, body = SecurityGroup))
 )]
 pub(super) async fn create(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
     key: RequestKey,
-    Body(request): Body<SecurityGroupCreate>,
+    Json(request): Json<SecurityGroupCreate>,
 ) -> Result<Json<SecurityGroup>, ApiError> {
     security::create(&app, &ctx, &project, &request, &key)
         .await
@@ -40,15 +40,17 @@ pub(super) async fn create(
 /// Ordered by name, without their VMs. The group `default` always exists and applies to VMs that have no other.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/security-groups", operation_id = "list_security_groups", tag = "security groups",
-    params(("project" = String, Path, description = "Name of the project")),
-    responses((status = 200, body = SecurityGroupList), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    params(("project" = String, Path, description = "Name of the project"), Pagination),
+    responses((status = 200, body = SecurityGroupList))
 )]
 pub(super) async fn list(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
-) -> Result<Json<SecurityGroupList>, ApiError> {
-    security::list(&app, &ctx, &project).await.map(Json)
+    ListQuery { page, .. }: ListQuery,
+) -> Result<Json<Page<SecurityGroup>>, ApiError> {
+    let all = security::list(&app, &ctx, &project).await?;
+    Ok(page_of(&page, all.items, |group| group.name.to_string()))
 }
 
 /// Get security group
@@ -57,14 +59,15 @@ pub(super) async fn list(
 #[utoipa::path(
     get, path = "/v1/projects/{project}/security-groups/{group}", operation_id = "get_security_group", tag = "security groups",
     params(("project" = String, Path, description = "Name of the project"), ("group" = String, Path, description = "Name of the security group")),
-    responses((status = 200, body = SecurityGroup), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 200, body = SecurityGroup))
 )]
 pub(super) async fn get(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, group)): Path<(String, String)>,
-) -> Result<Json<SecurityGroup>, ApiError> {
-    security::get(&app, &ctx, &project, &group).await.map(Json)
+) -> Result<Tagged<SecurityGroup>, ApiError> {
+    let group = security::get(&app, &ctx, &project, &group).await?;
+    Ok((etag(&(&group.created_at, &group.rules)), Json(group)))
 }
 
 /// Delete security group
@@ -73,7 +76,7 @@ pub(super) async fn get(
 #[utoipa::path(
     delete, path = "/v1/projects/{project}/security-groups/{group}", operation_id = "delete_security_group", tag = "security groups",
     params(("project" = String, Path, description = "Name of the project"), ("group" = String, Path, description = "Name of the security group"), KeyHeader),
-    responses((status = 204, description = "Deleted"), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 204, description = "Deleted"))
 )]
 pub(super) async fn delete(
     ctx: OpContext,
@@ -93,14 +96,14 @@ pub(super) async fn delete(
     post, path = "/v1/projects/{project}/security-groups/{group}/rules", operation_id = "change_security_rules", tag = "security groups",
     params(("project" = String, Path, description = "Name of the project"), ("group" = String, Path, description = "Name of the security group"), KeyHeader),
     request_body = SecurityRulesChange,
-    responses((status = 200, body = SecurityGroup), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 200, body = SecurityGroup))
 )]
 pub(super) async fn change_rules(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, group)): Path<(String, String)>,
     key: RequestKey,
-    Body(change): Body<SecurityRulesChange>,
+    Json(change): Json<SecurityRulesChange>,
 ) -> Result<Json<SecurityGroup>, ApiError> {
     security::change_rules(&app, &ctx, &project, &group, &change, &key)
         .await
@@ -114,14 +117,14 @@ pub(super) async fn change_rules(
     put, path = "/v1/projects/{project}/vms/{vm}/security-groups", operation_id = "set_vm_security_groups", tag = "security groups",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), KeyHeader),
     request_body = VmSecurityGroups,
-    responses((status = 200, body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 200, body = Vm))
 )]
 pub(super) async fn set_groups(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
     key: RequestKey,
-    Body(request): Body<VmSecurityGroups>,
+    Json(request): Json<VmSecurityGroups>,
 ) -> Result<Json<Vm>, ApiError> {
     security::set_groups(&app, &ctx, &project, &vm, &request, &key)
         .await

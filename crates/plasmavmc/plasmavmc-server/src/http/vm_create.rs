@@ -2,22 +2,20 @@
 //!
 //! That field is not a member of the struct, so that programs that build a `VmCreate` literally keep compiling.
 
-use axum::Json;
 use axum::extract::{FromRequest, Request};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use hearth_api::Json;
 use hearth_service::error::ApiError;
 use plasmavmc_client::types::VmCreate;
 use plasmavmc_core::{InvalidRequest, UserData};
 use serde_json::{Map, Value};
-use utoipa::openapi::{ObjectBuilder, OpenApi, RefOr, Schema, Type};
 
-use super::extract::Body;
 use crate::app::App;
 use crate::app::create::refused;
 use crate::app::vm::invalid;
 
-const FIELD: &str = "user_data_base64";
+pub(super) const USER_DATA_BASE64: &str = "user_data_base64";
 
 /// The request, with its user data in `user_data` whichever way it came.
 pub(super) struct VmCreateBody(pub(super) VmCreate);
@@ -26,18 +24,26 @@ impl FromRequest<App> for VmCreateBody {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, app: &App) -> Result<Self, ApiError> {
-        let Body(mut fields) = Body::<Map<String, Value>>::from_request(request, app).await?;
+        let Json(mut fields) = Json::<Map<String, Value>>::from_request(request, app).await?;
         let encoded = fields
-            .remove(FIELD)
+            .remove(USER_DATA_BASE64)
             .filter(|value| !value.is_null() && value != "");
         // Through text again, because that reader names the field that is wrong.
-        let Json(mut create) = Json::<VmCreate>::from_bytes(Value::Object(fields).to_string().as_bytes())
-            .map_err(|why| super::extract::unreadable("request", &why.body_text()))?;
+        let axum::Json(mut create) = axum::Json::<VmCreate>::from_bytes(
+            Value::Object(fields).to_string().as_bytes(),
+        )
+        .map_err(|why| {
+            invalid(format!("invalid request body: {:.500}", why.body_text()))
+                .hint("`GET /openapi.json` describes the API")
+        })?;
         let Some(encoded) = encoded else {
             return Ok(Self(create));
         };
         if !create.user_data.is_empty() {
-            return Err(invalid(format!("both `user_data` and `{FIELD}` are given")).hint("give one of them"));
+            return Err(
+                invalid(format!("both `user_data` and `{USER_DATA_BASE64}` are given"))
+                    .hint("give one of them"),
+            );
         }
         // base64(1) wraps its lines.
         let bytes = encoded
@@ -48,26 +54,12 @@ impl FromRequest<App> for VmCreateBody {
                     .ok()
             })
             .ok_or_else(|| {
-                invalid(format!("`{FIELD}` is not valid Base64")).hint("encode the file with `base64 FILE`")
+                invalid(format!("`{USER_DATA_BASE64}` is not valid Base64"))
+                    .hint("encode the file with `base64 FILE`")
             })?;
         create.user_data = UserData::from_bytes(&bytes, app.config().limits().max_user_data_bytes)
             .map_err(|error| refused(&InvalidRequest::UserData(error)))?
             .into_stored();
         Ok(Self(create))
-    }
-}
-
-/// Adds the field to the schema of [`VmCreate`].
-pub(super) fn describe(api: &mut OpenApi) {
-    let schema = api
-        .components
-        .as_mut()
-        .and_then(|all| all.schemas.get_mut("VmCreate"));
-    if let Some(RefOr::T(Schema::Object(object))) = schema {
-        let field = ObjectBuilder::new().schema_type(Type::String).description(Some(
-            "Instead of `user_data`: the content of a user data file in Base64. It may be UTF-8 or UTF-16, and may be \
-             compressed with gzip: at most 32 KiB as given and 1 MiB decompressed.",
-        ));
-        object.properties.insert(FIELD.to_owned(), field.into());
     }
 }

@@ -1,15 +1,14 @@
 //! `/v1/projects/{project}/vms`.
 
-use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::State;
 use axum::http::StatusCode;
+use hearth_api::{Json, ListQuery, OptionalJson, PageSizeAlias, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
-use plasmavmc_client::types::{
-    ErrorBody, PageQuery, Vm, VmCreate, VmList, VmMigrate, VmRescue, VmStop, VmUsageList,
-};
+use plasmavmc_client::types::{Vm, VmCreate, VmList, VmMigrate, VmRescue, VmStop, VmUsageList};
 
-use super::extract::{Body, KeyHeader, OptionalBody, Params};
+use super::idempotency::KeyHeader;
+use super::response::{Tagged, etag};
 use super::vm_create::VmCreateBody;
 use crate::app::once::RequestKey;
 use crate::app::{App, act, create, migrate, usage, vm};
@@ -24,7 +23,7 @@ use crate::app::{App, act, create, migrate, usage, vm};
         KeyHeader
     ),
     request_body = VmCreate,
-    responses((status = 202, description = "Accepted", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 202, description = "Accepted", body = Vm))
 )]
 pub(super) async fn create(
     ctx: OpContext,
@@ -42,14 +41,14 @@ pub(super) async fn create(
 /// In order of creation.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/vms", operation_id = "list_vms", tag = "vms",
-    params(("project" = String, Path, description = "Name of the project"), PageQuery),
-    responses((status = 200, body = VmList), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    params(("project" = String, Path, description = "Name of the project"), Pagination, PageSizeAlias),
+    responses((status = 200, body = VmList))
 )]
 pub(super) async fn list(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
-    Params(page): Params<PageQuery>,
+    ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<VmList>, ApiError> {
     vm::list(&app, &ctx, &project, &page).await.map(Json)
 }
@@ -60,14 +59,18 @@ pub(super) async fn list(
 #[utoipa::path(
     get, path = "/v1/projects/{project}/vms/{vm}", operation_id = "get_vm", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM")),
-    responses((status = 200, body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 200, body = Vm))
 )]
 pub(super) async fn get(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
-) -> Result<Json<Vm>, ApiError> {
-    vm::get(&app, &ctx, &project, &vm).await.map(Json)
+) -> Result<Tagged<Vm>, ApiError> {
+    let vm = vm::get(&app, &ctx, &project, &vm).await?;
+    Ok((
+        etag(&(vm.id, vm.generation, &vm.security_groups, &vm.volumes)),
+        Json(vm),
+    ))
 }
 
 /// Delete VM
@@ -76,7 +79,7 @@ pub(super) async fn get(
 #[utoipa::path(
     delete, path = "/v1/projects/{project}/vms/{vm}", operation_id = "delete_vm", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), KeyHeader),
-    responses((status = 202, description = "Accepted", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 202, description = "Accepted", body = Vm))
 )]
 pub(super) async fn delete(
     ctx: OpContext,
@@ -96,7 +99,7 @@ pub(super) async fn delete(
 #[utoipa::path(
     post, path = "/v1/projects/{project}/vms/{vm}/start", operation_id = "start_vm", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), KeyHeader),
-    responses((status = 202, description = "Accepted", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 202, description = "Accepted", body = Vm))
 )]
 pub(super) async fn start(
     ctx: OpContext,
@@ -117,14 +120,14 @@ pub(super) async fn start(
     post, path = "/v1/projects/{project}/vms/{vm}/stop", operation_id = "stop_vm", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), KeyHeader),
     request_body = Option<VmStop>,
-    responses((status = 202, description = "Accepted", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 202, description = "Accepted", body = Vm))
 )]
 pub(super) async fn stop(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
     key: RequestKey,
-    OptionalBody(how): OptionalBody<VmStop>,
+    OptionalJson(how): OptionalJson<VmStop>,
 ) -> Result<(StatusCode, Json<Vm>), ApiError> {
     Ok((
         StatusCode::ACCEPTED,
@@ -138,7 +141,7 @@ pub(super) async fn stop(
 #[utoipa::path(
     post, path = "/v1/projects/{project}/vms/{vm}/reset", operation_id = "reset_vm", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), KeyHeader),
-    responses((status = 202, description = "Accepted", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 202, description = "Accepted", body = Vm))
 )]
 pub(super) async fn reset(
     ctx: OpContext,
@@ -159,14 +162,14 @@ pub(super) async fn reset(
     post, path = "/v1/projects/{project}/vms/{vm}/migrate", operation_id = "migrate_vm", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), KeyHeader),
     request_body = Option<VmMigrate>,
-    responses((status = 202, description = "Accepted", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 202, description = "Accepted", body = Vm))
 )]
 pub(super) async fn migrate(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
     key: RequestKey,
-    OptionalBody(how): OptionalBody<VmMigrate>,
+    OptionalJson(how): OptionalJson<VmMigrate>,
 ) -> Result<(StatusCode, Json<Vm>), ApiError> {
     Ok((
         StatusCode::ACCEPTED,
@@ -180,7 +183,7 @@ pub(super) async fn migrate(
 #[utoipa::path(
     post, path = "/v1/projects/{project}/vms/{vm}/pause", operation_id = "pause_vm", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), KeyHeader),
-    responses((status = 202, description = "Accepted", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 202, description = "Accepted", body = Vm))
 )]
 pub(super) async fn pause(
     ctx: OpContext,
@@ -200,7 +203,7 @@ pub(super) async fn pause(
 #[utoipa::path(
     post, path = "/v1/projects/{project}/vms/{vm}/resume", operation_id = "resume_vm", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), KeyHeader),
-    responses((status = 202, description = "Accepted", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 202, description = "Accepted", body = Vm))
 )]
 pub(super) async fn resume(
     ctx: OpContext,
@@ -219,14 +222,14 @@ pub(super) async fn resume(
 /// Monthly usage of the project's VMs, including deleted ones.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/usage", operation_id = "list_usage", tag = "vms",
-    params(("project" = String, Path, description = "Name of the project"), PageQuery),
-    responses((status = 200, body = VmUsageList), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    params(("project" = String, Path, description = "Name of the project"), Pagination, PageSizeAlias),
+    responses((status = 200, body = VmUsageList))
 )]
 pub(super) async fn usage(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
-    Params(page): Params<PageQuery>,
+    ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<VmUsageList>, ApiError> {
     usage::list(&app, &ctx, &project, &page).await.map(Json)
 }
@@ -238,14 +241,14 @@ pub(super) async fn usage(
     post, path = "/v1/projects/{project}/vms/{vm}/rescue", operation_id = "rescue_vm", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), KeyHeader),
     request_body = VmRescue,
-    responses((status = 202, description = "Accepted", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 202, description = "Accepted", body = Vm))
 )]
 pub(super) async fn rescue(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
     key: RequestKey,
-    Body(how): Body<VmRescue>,
+    Json(how): Json<VmRescue>,
 ) -> Result<(StatusCode, Json<Vm>), ApiError> {
     let vm = act::rescue(&app, &ctx, &project, &vm, Some(&how), &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
@@ -257,7 +260,7 @@ pub(super) async fn rescue(
 #[utoipa::path(
     post, path = "/v1/projects/{project}/vms/{vm}/unrescue", operation_id = "unrescue_vm", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), KeyHeader),
-    responses((status = 202, description = "Accepted", body = Vm), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 202, description = "Accepted", body = Vm))
 )]
 pub(super) async fn unrescue(
     ctx: OpContext,

@@ -1,15 +1,14 @@
 //! `/v1/projects/{project}/volumes`.
 
-use axum::Json;
-use axum::extract::{Path, State};
+use axum::extract::State;
 use axum::http::StatusCode;
+use hearth_api::{Json, ListQuery, PageSizeAlias, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
-use plasmavmc_client::types::{
-    ErrorBody, PageQuery, Volume, VolumeAttach, VolumeCreate, VolumeList, VolumeResize,
-};
+use plasmavmc_client::types::{Volume, VolumeAttach, VolumeCreate, VolumeList, VolumeResize};
 
-use super::extract::{Body, KeyHeader, Params};
+use super::idempotency::KeyHeader;
+use super::response::{Tagged, etag};
 use crate::app::once::RequestKey;
 use crate::app::{App, volume, volume_create};
 
@@ -20,14 +19,14 @@ use crate::app::{App, volume, volume_create};
     post, path = "/v1/projects/{project}/volumes", operation_id = "create_volume", tag = "volumes",
     params(("project" = String, Path, description = "Name of the project"), KeyHeader),
     request_body = VolumeCreate,
-    responses((status = 202, body = Volume), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 202, body = Volume))
 )]
 pub(super) async fn create(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
     key: RequestKey,
-    Body(request): Body<VolumeCreate>,
+    Json(request): Json<VolumeCreate>,
 ) -> Result<(StatusCode, Json<Volume>), ApiError> {
     let volume = volume_create::create(&app, &ctx, &project, &request, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(volume)))
@@ -38,14 +37,14 @@ pub(super) async fn create(
 /// Includes snapshots. In order of creation.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/volumes", operation_id = "list_volumes", tag = "volumes",
-    params(("project" = String, Path, description = "Name of the project"), PageQuery),
-    responses((status = 200, body = VolumeList), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    params(("project" = String, Path, description = "Name of the project"), Pagination, PageSizeAlias),
+    responses((status = 200, body = VolumeList))
 )]
 pub(super) async fn list(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
-    Params(page): Params<PageQuery>,
+    ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<VolumeList>, ApiError> {
     volume::list(&app, &ctx, &project, &page).await.map(Json)
 }
@@ -56,14 +55,15 @@ pub(super) async fn list(
 #[utoipa::path(
     get, path = "/v1/projects/{project}/volumes/{volume}", operation_id = "get_volume", tag = "volumes",
     params(("project" = String, Path, description = "Name of the project"), ("volume" = String, Path, description = "Name of the volume")),
-    responses((status = 200, body = Volume), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 200, body = Volume))
 )]
 pub(super) async fn get(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, volume)): Path<(String, String)>,
-) -> Result<Json<Volume>, ApiError> {
-    volume::get(&app, &ctx, &project, &volume).await.map(Json)
+) -> Result<Tagged<Volume>, ApiError> {
+    let volume = volume::get(&app, &ctx, &project, &volume).await?;
+    Ok((etag(&(volume.id, volume.size_bytes, &volume.vm)), Json(volume)))
 }
 
 /// Delete volume
@@ -72,7 +72,7 @@ pub(super) async fn get(
 #[utoipa::path(
     delete, path = "/v1/projects/{project}/volumes/{volume}", operation_id = "delete_volume", tag = "volumes",
     params(("project" = String, Path, description = "Name of the project"), ("volume" = String, Path, description = "Name of the volume"), KeyHeader),
-    responses((status = 202, body = Volume), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 202, body = Volume))
 )]
 pub(super) async fn delete(
     ctx: OpContext,
@@ -91,14 +91,14 @@ pub(super) async fn delete(
     post, path = "/v1/projects/{project}/volumes/{volume}/attach", operation_id = "attach_volume", tag = "volumes",
     params(("project" = String, Path, description = "Name of the project"), ("volume" = String, Path, description = "Name of the volume"), KeyHeader),
     request_body = VolumeAttach,
-    responses((status = 202, body = Volume), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 202, body = Volume))
 )]
 pub(super) async fn attach(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, volume)): Path<(String, String)>,
     key: RequestKey,
-    Body(request): Body<VolumeAttach>,
+    Json(request): Json<VolumeAttach>,
 ) -> Result<(StatusCode, Json<Volume>), ApiError> {
     let volume = volume::attach(&app, &ctx, (&project, &volume), &request.vm, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(volume)))
@@ -110,7 +110,7 @@ pub(super) async fn attach(
 #[utoipa::path(
     post, path = "/v1/projects/{project}/volumes/{volume}/detach", operation_id = "detach_volume", tag = "volumes",
     params(("project" = String, Path, description = "Name of the project"), ("volume" = String, Path, description = "Name of the volume"), KeyHeader),
-    responses((status = 202, body = Volume), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 202, body = Volume))
 )]
 pub(super) async fn detach(
     ctx: OpContext,
@@ -129,14 +129,14 @@ pub(super) async fn detach(
     post, path = "/v1/projects/{project}/volumes/{volume}/resize", operation_id = "resize_volume", tag = "volumes",
     params(("project" = String, Path, description = "Name of the project"), ("volume" = String, Path, description = "Name of the volume"), KeyHeader),
     request_body = VolumeResize,
-    responses((status = 202, body = Volume), (status = "4XX", body = ErrorBody), (status = "5XX", body = ErrorBody))
+    responses((status = 202, body = Volume))
 )]
 pub(super) async fn resize(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, volume)): Path<(String, String)>,
     key: RequestKey,
-    Body(request): Body<VolumeResize>,
+    Json(request): Json<VolumeResize>,
 ) -> Result<(StatusCode, Json<Volume>), ApiError> {
     let volume = volume::resize(&app, &ctx, (&project, &volume), request.size_bytes, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(volume)))

@@ -113,7 +113,8 @@ impl Hub {
                     "node {node} could not open the console of VM `{}`: {why}",
                     vm.name
                 );
-                Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("check that the VM is running"))
+                Err(ApiError::new(ErrorKind::FailedPrecondition, message)
+                    .hint("check that the VM is running"))
             }
         }
     }

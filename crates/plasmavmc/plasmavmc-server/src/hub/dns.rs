@@ -18,13 +18,19 @@ impl DnsRelay for Service {
         let DnsQuery { message, tcp } = request.into_inner();
         // Without the header FlashDNS would grant the query the privileges of a local client.
         if !matches!(Origin::read(&message), Ok(Some(_))) {
-            return Err(Status::invalid_argument("the query does not start with a guest header"));
+            return Err(Status::invalid_argument(
+                "the query does not start with a guest header",
+            ));
         }
         let resolver = self.0.0.config.resolver;
         match tokio::time::timeout(QUERY_TIMEOUT, exchange(resolver, &message, tcp)).await {
             Ok(Ok(message)) => Ok(Response::new(DnsResponse { message })),
-            Ok(Err(error)) => Err(Status::unavailable(format!("cannot query FlashDNS at {resolver}: {error}"))),
-            Err(_) => Err(Status::deadline_exceeded(format!("FlashDNS at {resolver} did not respond"))),
+            Ok(Err(error)) => Err(Status::unavailable(format!(
+                "cannot query FlashDNS at {resolver}: {error}"
+            ))),
+            Err(_) => Err(Status::deadline_exceeded(format!(
+                "FlashDNS at {resolver} did not respond"
+            ))),
         }
     }
 }

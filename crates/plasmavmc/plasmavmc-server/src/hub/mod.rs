@@ -136,7 +136,8 @@ impl Hub {
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
         let holdings = NodeHoldingsServer::new(service::Service(self.clone()))
             .max_decoding_message_size(MAX_HOLDINGS_BYTES);
-        let dns = DnsRelayServer::new(service::Service(self.clone())).max_decoding_message_size(MAX_DNS_BYTES);
+        let dns =
+            DnsRelayServer::new(service::Service(self.clone())).max_decoding_message_size(MAX_DNS_BYTES);
         tonic::service::Routes::new(service)
             .add_service(dns)
             .add_service(holdings)

@@ -361,7 +361,10 @@ impl Session {
 
     async fn volume_worked(&self, result: &VolumeWorkResult) -> Result<(), Ended> {
         let Ok(volume) = result.volume_id.parse::<VolumeId>() else {
-            return Err(Ended::Refused(format!("invalid volume id `{}`", result.volume_id)));
+            return Err(Ended::Refused(format!(
+                "invalid volume id `{}`",
+                result.volume_id
+            )));
         };
         let report = convert::keeper_report(result);
         let store = &self.hub.0.store;

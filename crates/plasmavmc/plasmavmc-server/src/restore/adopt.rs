@@ -401,8 +401,9 @@ impl<'a> Plan<'a> {
                 )
             };
             let (old, new) = (vm.placed.address, free.ok_or_else(full)?);
-            self.notes
-                .push(format!("its address {old} is used by another VM; its new address is {new}"));
+            self.notes.push(format!(
+                "its address {old} is used by another VM; its new address is {new}"
+            ));
             (vm.placed.address, revision) = (new, 0);
             self.restart(vm, "its address has changed");
         }

@@ -5,15 +5,15 @@
 
 use std::collections::BTreeSet;
 
-use chainfire_client::KeyValue;
 use chainfire_client::wire::etcdserverpb::RangeRequest;
+use chainfire_client::{KeyValue, Retry};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use serde::{Deserialize, Serialize};
 
 use crate::store::records::{Record, VERSION};
 use crate::store::requests::Along;
-use crate::store::{MAX_CONTENTION, Store, StoreError, decode, encode, unchanged, while_doing};
+use crate::store::{Store, StoreError, decode, encode, unchanged, while_doing};
 
 const KEY: &str = "/plasmavmc/v1/cluster/info";
 
@@ -38,7 +38,8 @@ impl Store {
     /// The record for the current Chainfire cluster, written if this is the first look since a restore. `heard` has just connected.
     pub(crate) async fn cluster(&self, heard: Option<&Name>) -> Result<ClusterRecord, StoreError> {
         const DOING: &str = "looking for a restore";
-        for _ in 0..MAX_CONTENTION {
+        let mut retry = Retry::new();
+        while retry.attempt().await.is_ok() {
             let request = RangeRequest {
                 key: KEY.into(),
                 ..RangeRequest::default()
@@ -95,7 +96,8 @@ impl Store {
         if self.awaited_nodes().await?.is_empty() {
             return Ok(());
         }
-        let message = "some nodes have not reported since the cluster was restored, so free addresses are unknown";
+        let message =
+            "some nodes have not reported since the cluster was restored, so free addresses are unknown";
         Err(ApiError::new(ErrorKind::Unavailable, message).hint(
             "try again later; an administrator can list the nodes with `hearth orphan list` and start them, \
              or skip one with `hearth node cordon NODE`",

@@ -3,7 +3,7 @@
 //! What is wanted of them stays as in the backup. Where their data is does not: a VM that has moved since stays where it went.
 //! Counters in records never fall otherwise, so none of this happens in a cluster that was not restored.
 
-use chainfire_client::Op;
+use chainfire_client::{Op, Retry};
 use hearth_types::Name;
 use plasmavmc_client::agent::{Assignment, HeldVolume, Power};
 use plasmavmc_core::{Desired, Holder, StorageClass, Volume};
@@ -13,7 +13,7 @@ use crate::store::migration::{evicted, regrouped};
 use crate::store::records::{VmRecord, VolumeRecord};
 use crate::store::requests::Along;
 use crate::store::volume::VolumeChange;
-use crate::store::{MAX_CONTENTION, Store, StoreError, encode, keys, unchanged};
+use crate::store::{Store, StoreError, encode, keys, unchanged};
 
 const DOING: &str = "bringing a record up to date with its node";
 
@@ -80,7 +80,8 @@ impl Store {
         if vm_after(record, node, held).is_none() {
             return Ok(());
         }
-        for _ in 0..MAX_CONTENTION {
+        let mut retry = Retry::new();
+        while retry.attempt().await.is_ok() {
             let Some(stored) = self
                 .get::<VmRecord>(&keys::vm(record.project_id, record.id))
                 .await?
@@ -152,7 +153,8 @@ impl Store {
         if volume_after(&record.volume, held).is_none() {
             return Ok(());
         }
-        for _ in 0..MAX_CONTENTION {
+        let mut retry = Retry::new();
+        while retry.attempt().await.is_ok() {
             let Some(stored) = self.volume(record.project_id, record.id).await? else {
                 return Ok(());
             };

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use chainfire_client::Retry;
 use hearth_types::{Name, VmId, VolumeId};
 use plasmavmc_client::agent::{Assignment, HeldVolume, Holdings, HoldingsReply};
 
 use super::orphan::{OrphanVm, OrphanVolume, vm_key, volume_key};
 use super::spec::vm_record;
 use crate::store::records::{VERSION, VmRecord, VolumeRecord};
-use crate::store::{MAX_CONTENTION, Store, StoreError, keys};
+use crate::store::{Store, StoreError, keys};
 
 const DOING: &str = "recording what a node holds";
 
@@ -74,7 +75,8 @@ impl Store {
 
     /// True when the VM is in conflict.
     async fn record_vm(&self, vm: &VmRecord, revision: i64) -> Result<bool, StoreError> {
-        for _ in 0..MAX_CONTENTION {
+        let mut retry = Retry::new();
+        while retry.attempt().await.is_ok() {
             let known = self.get::<OrphanVm>(&vm_key(vm.id)).await?;
             // Adopted or deleted meanwhile; or this node has the remains of a VM that another node has in a later epoch.
             if known.as_ref().map_or(0, |known| known.revision) != revision
@@ -138,7 +140,8 @@ impl Store {
             size_bytes: held.size_bytes,
             epoch: held.epoch,
         };
-        for _ in 0..MAX_CONTENTION {
+        let mut retry = Retry::new();
+        while retry.attempt().await.is_ok() {
             let known = self.get::<OrphanVolume>(&volume_key(id)).await?;
             if known.map_or(0, |known| known.revision) != revision {
                 return Ok(());

@@ -3,7 +3,7 @@
 //!
 //! While it is under way a VM counts in its groups for the node that it goes to.
 
-use chainfire_client::{Compare, Op, Txn};
+use chainfire_client::{Compare, Op, Retry, Txn};
 use hearth_types::{Name, VmId};
 use plasmavmc_client::guard;
 use plasmavmc_core::{PassageReport, PassageVerdict, Side, judge_passage};
@@ -14,7 +14,7 @@ use super::quota::Basis;
 use super::records::{AllocRecord, AssignRecord, EvictedRecord, MigrationRecord, VERSION, VmRecord};
 use super::requests::Along;
 use super::vm::alloc_op;
-use super::{MAX_CONTENTION, Store, StoreError, Stored, encode, keys, power, unchanged};
+use super::{Store, StoreError, Stored, encode, keys, power, unchanged};
 
 /// All that a migration was decided on.
 #[derive(Debug)]
@@ -103,7 +103,8 @@ impl Store {
         report: &PassageReport,
         now_ms: i64,
     ) -> Result<bool, StoreError> {
-        for _ in 0..MAX_CONTENTION {
+        let mut retry = Retry::new();
+        while retry.attempt().await.is_ok() {
             let Some(assign) = self.get::<AssignRecord>(&keys::assign(node, vm)).await? else {
                 return Ok(false);
             };

@@ -26,8 +26,7 @@ pub(crate) mod volume_sweep;
 
 use std::sync::Arc;
 
-use chainfire_client::wire::etcdserverpb::RangeRequest;
-use chainfire_client::{Client, Compare, KeyValue, Op, OpOutcome, Txn, TxnOutcome, prefix_end};
+use chainfire_client::{Client, Compare, KeyValue, Op, OpOutcome, Table, TableError, Txn, TxnOutcome};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::fail_points::FailPoints;
 use hearth_service::format::{Format, VersionError};
@@ -35,9 +34,6 @@ use hearth_types::{ProjectId, VmId};
 use records::{Record, VERSION};
 
 use crate::turns::Turns;
-
-/// Attempts of a change that loses against others before it is given up.
-pub(crate) const MAX_CONTENTION: u32 = 64;
 
 const FORMAT: Format = Format::new("the PlasmaVMC record", VERSION);
 
@@ -68,12 +64,11 @@ impl From<StoreError> for ApiError {
                 )
                 .hint("retry it with the same idempotency key; `hearth status` shows the cluster's health")
                 .source(error),
-                kind @ ErrorKind::ResourceExhausted => Self::new(
-                    kind,
-                    format!("Chainfire is rejecting writes: {source}"),
-                )
-                .hint("if its disk is full, add space to Chainfire's data directories, then retry")
-                .source(error),
+                kind @ ErrorKind::ResourceExhausted => {
+                    Self::new(kind, format!("Chainfire is rejecting writes: {source}"))
+                        .hint("if its disk is full, add space to Chainfire's data directories, then retry")
+                        .source(error)
+                }
                 _ => Self::internal("accessing Chainfire", error),
             },
             StoreError::Damaged { .. } => {
@@ -92,11 +87,32 @@ pub(crate) fn while_doing(doing: &'static str) -> impl FnOnce(chainfire_client::
     move |source| StoreError::Chainfire { doing, source }
 }
 
+fn table_error(doing: &'static str) -> impl FnOnce(TableError) -> StoreError {
+    move |error| match error {
+        TableError::Chainfire(source) => StoreError::Chainfire { doing, source },
+        TableError::Invalid { key, source } => StoreError::Damaged {
+            key,
+            why: source.to_string(),
+        },
+        TableError::Version(error) => error.into(),
+        TableError::Contended(_) => StoreError::Contended { doing },
+    }
+}
+
 /// A record with the revision that guards its change. 0: it does not exist.
 #[derive(Clone, Debug)]
 pub(crate) struct Stored<T> {
     pub(crate) value: T,
     pub(crate) revision: i64,
+}
+
+impl<T> From<chainfire_client::Stored<T>> for Stored<T> {
+    fn from(stored: chainfire_client::Stored<T>) -> Self {
+        Self {
+            value: stored.value,
+            revision: stored.revision,
+        }
+    }
 }
 
 /// The store. Clones share the connection.
@@ -124,13 +140,13 @@ impl Store {
         &self.client
     }
 
+    fn table<T>(&self, prefix: &str) -> Table<T> {
+        Table::new(&self.client, prefix).versioned(FORMAT, "version")
+    }
+
     pub(crate) async fn get<T: Record>(&self, key: &str) -> Result<Option<Stored<T>>, StoreError> {
-        let found = self
-            .client
-            .get(key)
-            .await
-            .map_err(while_doing("reading a record"))?;
-        found.as_ref().map(decode).transpose()
+        let found = self.table("").get(key).await;
+        Ok(found.map_err(table_error("reading a record"))?.map(Stored::from))
     }
 
     /// Records below a prefix after a position, at most `limit`, and whether there are more.
@@ -141,17 +157,12 @@ impl Store {
         after: Option<&str>,
         limit: u32,
     ) -> Result<(Vec<Stored<T>>, bool), StoreError> {
-        // The key after `position` in byte order is the same with a zero byte at its end.
-        let start = after.map_or_else(|| prefix.to_owned(), |position| format!("{prefix}{position}\0"));
-        let range = RangeRequest {
-            key: start.into_bytes().into(),
-            range_end: prefix_end(prefix.as_bytes()),
-            limit: limit.into(),
-            ..Default::default()
-        };
-        let page = self.client.range(range).await.map_err(while_doing(doing))?;
-        let records = page.kvs.into_iter().map(|kv| decode(&KeyValue::from(kv)));
-        Ok((records.collect::<Result<_, _>>()?, page.more))
+        let (records, more) = self
+            .table(prefix)
+            .page(after, limit)
+            .await
+            .map_err(table_error(doing))?;
+        Ok((records.into_iter().map(Stored::from).collect(), more))
     }
 
     pub(crate) async fn txn(&self, doing: &'static str, txn: Txn) -> Result<TxnOutcome, StoreError> {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use chainfire_client::{KeyValue, Op, Txn};
+use chainfire_client::{KeyValue, Op, Retry, Txn};
 use hearth_types::Name;
 use plasmavmc_core::{Hypervisor, NodeView, StorageClass};
 
@@ -207,7 +207,8 @@ impl Store {
     /// Keeps what an agent says about its node, if that is news. What people have set stays.
     pub(crate) async fn register_node(&self, name: &Name, says: &NodeRecord) -> Result<(), StoreError> {
         let key = keys::node_info(name);
-        for _ in 0..super::MAX_CONTENTION {
+        let mut retry = Retry::new();
+        while retry.attempt().await.is_ok() {
             let known = self.get::<NodeRecord>(&key).await?;
             let mut wanted = says.clone();
             if let Some(known) = &known {

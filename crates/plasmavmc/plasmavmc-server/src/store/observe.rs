@@ -1,6 +1,6 @@
 //! Observations in the store, and what a node's session reads.
 
-use chainfire_client::{Op, Txn};
+use chainfire_client::{Op, Retry, Txn};
 use hearth_types::{Name, ProjectId, VmId};
 use plasmavmc_client::names::{DEFAULT_TTL_S, PublishedName};
 use plasmavmc_core::{Publication, Refused, Report, Tracked, accept};
@@ -8,7 +8,7 @@ use plasmavmc_core::{Publication, Refused, Report, Tracked, accept};
 use super::records::{AssignRecord, ObservedRecord, VmRecord};
 use super::vm::READ_BATCH;
 use super::volume::VolumesSeen;
-use super::{MAX_CONTENTION, Store, StoreError, Stored, decode, encode, keys, unchanged};
+use super::{Store, StoreError, Stored, decode, encode, keys, unchanged};
 
 /// What became of an observation.
 #[derive(Debug)]
@@ -39,7 +39,8 @@ impl Store {
         seen: &ObservedRecord,
         volumes: &VolumesSeen,
     ) -> Result<Observed, StoreError> {
-        for _ in 0..MAX_CONTENTION {
+        let mut retry = Retry::new();
+        while retry.attempt().await.is_ok() {
             let Some(assign) = self.get::<AssignRecord>(&keys::assign(node, vm)).await? else {
                 return Ok(Observed::NotAssigned);
             };

@@ -307,7 +307,9 @@ impl Store {
         let view = self.vm(operation.project_id, operation.vm).await?;
         let next = match &view {
             None if operation.goal.desired == Desired::Deleted => operation.clone().end(None, now_ms),
-            None => operation.clone().end(Some("the VM no longer exists".to_owned()), now_ms),
+            None => operation
+                .clone()
+                .end(Some("the VM no longer exists".to_owned()), now_ms),
             Some(view) => {
                 let vm = &view.record.value;
                 if vm

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use chainfire_client::{Compare, KeyValue, Op, Txn};
+use chainfire_client::{Compare, KeyValue, Op, Retry, Txn};
 use hearth_types::{Name, ProjectId, VmId, VolumeId};
 use plasmavmc_core::{Holder, KeeperReport, Listed, Outcome, Phase, Usage, VmSight, VolumeGoal};
 
@@ -403,7 +403,8 @@ impl Store {
         report: &KeeperReport,
         now_ms: i64,
     ) -> Result<bool, StoreError> {
-        for _ in 0..super::MAX_CONTENTION {
+        let mut retry = Retry::new();
+        while retry.attempt().await.is_ok() {
             let work = self
                 .get::<VolumeWorkRecord>(&keys::volume_work(node.as_str(), volume))
                 .await?;
@@ -534,10 +535,7 @@ impl Store {
                 if next.is_open() && other {
                     next.end(Some("superseded by a later request".to_owned()), now_ms)
                 } else if next.is_open() && now_ms - operation.created_at_ms >= limit_ms {
-                    let why = next
-                        .error
-                        .clone()
-                        .unwrap_or_else(|| "no progress".to_owned());
+                    let why = next.error.clone().unwrap_or_else(|| "no progress".to_owned());
                     let minutes = limit_ms / 60_000;
                     let text = format!("timed out after {minutes} minutes ({why}); still retrying");
                     next.end(Some(text), now_ms)

@@ -55,7 +55,10 @@ async fn a_shared_disk_of_its_own_goes_with_the_vm_and_a_volume_stays() {
         (0, 1, 1 << 20)
     );
     let refused = client.detach_volume(&project, &name("web")).await.unwrap_err();
-    assert!(refused.to_string().contains("is the VM's boot volume"), "{refused}");
+    assert!(
+        refused.to_string().contains("is the VM's boot volume"),
+        "{refused}"
+    );
     client.delete_vm(&project, &name("web")).await.unwrap();
     gone(&client, &project, "web").await;
     until("its disk goes with it", async || {
@@ -81,7 +84,10 @@ async fn a_shared_disk_of_its_own_goes_with_the_vm_and_a_volume_stays() {
         .create_vm(&project, &from("a", true), None)
         .await
         .unwrap_err();
-    assert!(refused.to_string().contains("cannot use a local volume"), "{refused}");
+    assert!(
+        refused.to_string().contains("cannot use a local volume"),
+        "{refused}"
+    );
     let both = VmCreate {
         image: "tiny".to_owned(),
         ..from("a", false)

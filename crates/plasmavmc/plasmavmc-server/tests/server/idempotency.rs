@@ -164,7 +164,7 @@ impl Caller<'_> {
 
 /// The paths of the interface's description that change something, with what they have to say about the key.
 fn described() -> Vec<(String, bool)> {
-    let openapi: Value = serde_json::from_str(&plasmavmc_server::openapi_json().unwrap()).unwrap();
+    let openapi: Value = serde_json::from_str(&plasmavmc_server::openapi_json()).unwrap();
     let mut found = Vec::new();
     for methods in openapi["paths"].as_object().unwrap().values() {
         for (method, operation) in methods.as_object().unwrap() {

@@ -10,7 +10,9 @@
 mod acts;
 mod agent;
 mod boot_volumes;
+mod conventions;
 mod crash;
+mod dns_relay;
 mod events;
 mod fill;
 mod guest_data;

@@ -127,10 +127,7 @@ async fn a_running_vm_moves_with_its_disk_and_its_address() {
         "{done:?}"
     );
     let detail = done.detail.unwrap();
-    assert_eq!(
-        detail,
-        "migrated from node1 to node2 with 90 ms of downtime"
-    );
+    assert_eq!(detail, "migrated from node1 to node2 with 90 ms of downtime");
     let agents = [&a, &b, &old];
     let there = one_copy(&cluster, &client, &agents, &web).await;
     assert_eq!((there.node.as_deref(), there.epoch), (Some("node2"), 2));
@@ -268,10 +265,7 @@ async fn what_comes_between_leaves_the_vm_where_it_was() {
         .unwrap();
     b.die().await;
     let failed = ended(&client, &project, &begun).await;
-    assert_eq!(
-        failed.error.as_deref(),
-        Some("node node2 became unreachable")
-    );
+    assert_eq!(failed.error.as_deref(), Some("node node2 became unreachable"));
     let back = SimAgent::start_with(&cluster, "node2", hub, MOVES, b.memory.clone()).await;
     let agents = [&a, &back];
     one_copy(&cluster, &client, &agents, &web).await;

@@ -5,7 +5,8 @@ use std::path::Path;
 #[test]
 fn the_committed_openapi_file_is_fresh() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../openapi/plasmavmc.json");
-    let actual = plasmavmc_server::openapi_json().unwrap();
+    let actual = plasmavmc_server::openapi_json();
+    assert_eq!(hearth_api::lint(&serde_json::from_str(&actual).unwrap()), [""; 0]);
     let update = std::env::var_os("UPDATE_EXPECT").is_some();
     if update {
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();

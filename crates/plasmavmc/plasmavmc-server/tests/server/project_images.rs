@@ -88,7 +88,10 @@ async fn a_private_image_is_out_of_reach_of_other_projects_until_it_is_published
         assert_fails(eve.get_project_image(&default, &secret).await, "no project");
         assert_fails(eve.get_project_image(&other, &secret).await, "list images with");
         assert_fails(eve.get_image(secret.label()).await, "list images with");
-        assert_fails(eve.delete_project_image(&other, &secret).await, "list images with");
+        assert_fails(
+            eve.delete_project_image(&other, &secret).await,
+            "list images with",
+        );
         let id = imported.id.to_string();
         for image in ["web-1.2", "web-1-2", &id, "default/web-1.2"] {
             assert_fails(
@@ -98,7 +101,10 @@ async fn a_private_image_is_out_of_reach_of_other_projects_until_it_is_published
             let rescue = VmRescue {
                 image: image.to_owned(),
             };
-            assert_fails(eve.rescue_vm(&other, &name("own"), &rescue).await, "list images with");
+            assert_fails(
+                eve.rescue_vm(&other, &name("own"), &rescue).await,
+                "list images with",
+            );
             let volume: VolumeCreate =
                 serde_json::from_value(serde_json::json!({"name": "spy", "image": image})).unwrap();
             assert_fails(eve.create_volume(&other, &volume).await, "list images with");
@@ -130,7 +136,10 @@ async fn a_private_image_is_out_of_reach_of_other_projects_until_it_is_published
         eve.unpublish_image(&other, &secret).await,
         "may not do `vmc.image.publish`",
     );
-    assert_fails(olga.delete_project_image(&default, &secret).await, "list images with");
+    assert_fails(
+        olga.delete_project_image(&default, &secret).await,
+        "list images with",
+    );
 
     assert!(!root.unpublish_image(&default, &secret).await.unwrap().public);
     unreachable().await;
@@ -162,7 +171,10 @@ async fn names_and_bytes_are_shared_without_interference() {
     assert_ne!(own.id, theirs.id);
     assert_eq!(listed(&olga, "default").await, ["tiny (own)", "tiny"]);
     assert_eq!(olga.get_project_image(&default, &tiny).await.unwrap(), own);
-    assert_fails(root.publish_image(&default, &tiny).await, "both as a public image");
+    assert_fails(
+        root.publish_image(&default, &tiny).await,
+        "both as a public image",
+    );
     let different = disk(&cluster, "tiny", "different");
     assert_fails(
         olga.import_project_image(&default, &different, |_, _| {}).await,

@@ -302,7 +302,12 @@ async fn no_address_or_network_number_is_given_out_while_a_node_is_unheard() {
         let client = &world.client;
         assert_eq!(client.list_orphans().await.unwrap().awaited_nodes, [name("n1")]);
         let refused = client.create_vm(&blue, &VmCreate::new("new", "tiny"), None).await;
-        assert!(refused.unwrap_err().to_string().contains("have not reported since"));
+        assert!(
+            refused
+                .unwrap_err()
+                .to_string()
+                .contains("have not reported since")
+        );
 
         world.report("n1", &journal, &[]).await;
         let agent = world.agent("n1").await;

@@ -84,7 +84,8 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
 
 /// The status, and what is not found.
 fn verdict(status: u16, body: &str) -> String {
-    let missing = |kind: &str| body.contains(&format!("\"message\":\"{kind} `")) && body.contains("not found");
+    let missing =
+        |kind: &str| body.contains(&format!("\"message\":\"{kind} `")) && body.contains("not found");
     let what = match status {
         404 if body.contains("no project") => "project",
         404 if missing("VM") => "vm",
@@ -150,8 +151,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         ))
         .build()
         .unwrap();
-    let openapi: serde_json::Value =
-        serde_json::from_str(&plasmavmc_server::openapi_json().unwrap()).unwrap();
+    let openapi: serde_json::Value = serde_json::from_str(&plasmavmc_server::openapi_json()).unwrap();
     let mut picture = format!("{:16}", "");
     for (caller, _) in &callers {
         picture += &format!(" {caller:11}");

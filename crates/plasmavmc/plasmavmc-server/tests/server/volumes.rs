@@ -481,12 +481,7 @@ async fn snapshots_and_copies_are_made_where_the_volume_is_and_hold_it() {
         client.resize_volume(&project, &name("monday"), 8 * MIB).await,
     ] {
         let error = result.unwrap_err();
-        assert!(
-            error
-                .to_string()
-                .contains("snapshots are read-only"),
-            "{error}"
-        );
+        assert!(error.to_string().contains("snapshots are read-only"), "{error}");
     }
     client.delete_volume(&project, &name("data")).await.unwrap();
     is_gone(&client, &project, "data").await;
@@ -507,7 +502,10 @@ async fn snapshots_and_copies_are_made_where_the_volume_is_and_hold_it() {
         ..wanted("x", "", 0)
     };
     let refused = client.create_volume(&project, &nothing).await.unwrap_err();
-    assert!(refused.to_string().contains("a snapshot needs a source volume"), "{refused}");
+    assert!(
+        refused.to_string().contains("a snapshot needs a source volume"),
+        "{refused}"
+    );
     for (volume, vm) in [("monday", None), ("back", Some("b"))] {
         if let Some(vm) = vm {
             deleted(&client, &project, vm).await;

@@ -1,0 +1,121 @@
+//! What utoipa's attributes cannot put into the OpenAPI document: limits from `plasmavmc-core`, shared patterns, and
+//! fields that the client's structs do not have.
+
+use hearth_api::NAME_PATTERN;
+use plasmavmc_core::{Limits, MAX_RULES, MAX_SECURITY_GROUPS, MAX_VOLUME_BYTES, MIN_VOLUME_BYTES};
+use serde_json::{Value, json};
+
+use super::vm_create::USER_DATA_BASE64;
+use crate::app::vm::MAX_STOP_TIMEOUT_S;
+
+const IMAGE_NAME_PATTERN: &str = "^[a-z]([a-z0-9.-]{0,61}[a-z0-9])?$";
+const MIB: u64 = 1 << 20;
+
+pub(super) fn complete(document: &mut Value) {
+    let schemas = &mut document["components"]["schemas"];
+    for (schema, field, keywords) in constraints() {
+        merge(&mut schemas[schema]["properties"][field], keywords);
+    }
+    for (name, schema) in entries(schemas) {
+        if name.ends_with("List") && schema["properties"].get("next_page_token").is_none() {
+            schema["properties"]["next_page_token"] = json!({
+                "type": ["string", "null"],
+                "description": "Pass this as `page_token` to get the next page. Absent on the last page.",
+            });
+        }
+    }
+    let operations = entries(&mut document["paths"]).flat_map(|(_, item)| entries(item));
+    for (_, operation) in operations {
+        let parameters = operation.get_mut("parameters").and_then(Value::as_array_mut);
+        parameters.into_iter().flatten().for_each(constrain_parameter);
+        if let Some(content) = operation.pointer_mut("/requestBody/content") {
+            complete_body(content);
+        }
+    }
+}
+
+fn constraints() -> Vec<(&'static str, &'static str, Value)> {
+    let limits = Limits::default();
+    let name = || json!({"pattern": NAME_PATTERN, "minLength": 1, "maxLength": 63});
+    let range = |minimum: u64, maximum: u64| json!({"minimum": minimum, "maximum": maximum});
+    let mebibytes = |minimum, maximum| json!({"minimum": minimum, "maximum": maximum, "multipleOf": MIB});
+    let at_most = |items: usize| json!({"maxItems": items});
+    let user_data = json!({
+        "type": "string",
+        "description": "A user data file in Base64, instead of `user_data`. It may be UTF-8 or UTF-16, and may be \
+            compressed with gzip: at most 32 KiB as given and 1 MiB decompressed.",
+    });
+    vec![
+        ("VmCreate", "name", name()),
+        ("VmCreate", "vcpus", range(1, limits.max_vcpus.into())),
+        (
+            "VmCreate",
+            "memory_bytes",
+            mebibytes(limits.min_memory_bytes, limits.max_memory_bytes),
+        ),
+        ("VmCreate", "disk_bytes", range(0, limits.max_disk_bytes)),
+        ("VmCreate", "ssh_keys", at_most(limits.max_ssh_keys)),
+        ("VmCreate", "features", at_most(limits.max_features)),
+        ("VmCreate", "groups", at_most(limits.max_groups)),
+        ("VmCreate", "security_groups", at_most(MAX_SECURITY_GROUPS)),
+        ("VmCreate", USER_DATA_BASE64, user_data),
+        ("VmStop", "timeout_s", range(1, MAX_STOP_TIMEOUT_S.into())),
+        ("VmMigrate", "to", name()),
+        ("VmSecurityGroups", "groups", at_most(MAX_SECURITY_GROUPS)),
+        ("VolumeCreate", "name", name()),
+        ("VolumeCreate", "size_bytes", mebibytes(0, MAX_VOLUME_BYTES)),
+        ("VolumeAttach", "vm", name()),
+        (
+            "VolumeResize",
+            "size_bytes",
+            mebibytes(MIN_VOLUME_BYTES, MAX_VOLUME_BYTES),
+        ),
+        ("GroupCreate", "name", name()),
+        ("NetworkCreate", "name", name()),
+        (
+            "NetworkCreate",
+            "subnet",
+            json!({"pattern": r"^([0-9]{1,3}\.){3}[0-9]{1,3}/(1[6-9]|2[0-9])$"}),
+        ),
+        ("SecurityGroupCreate", "name", name()),
+        ("SecurityGroupCreate", "rules", at_most(MAX_RULES)),
+        ("OrphanAdopt", "name", name()),
+        ("OrphanAdopt", "project", name()),
+    ]
+}
+
+fn constrain_parameter(parameter: &mut Value) {
+    let pattern = match (parameter["in"].as_str(), parameter["name"].as_str()) {
+        (Some("path"), Some("project" | "vm" | "volume" | "group" | "network" | "node")) => NAME_PATTERN,
+        (Some("path"), Some("name")) => IMAGE_NAME_PATTERN,
+        (Some("query"), Some("sha256")) => "^[0-9a-fA-F]{64}$",
+        _ => return,
+    };
+    parameter["schema"]["pattern"] = pattern.into();
+}
+
+fn complete_body(content: &mut Value) {
+    if let Some(upload) = content.get_mut("application/octet-stream") {
+        upload["schema"] = json!({"type": "string", "format": "binary"});
+    }
+    // An optional body may be omitted, but it may not be `null`.
+    if let Some(schema) = content.pointer_mut("/application~1json/schema")
+        && let Some(body) = schema["oneOf"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .find(|one| one["type"] != "null")
+    {
+        *schema = body.clone();
+    }
+}
+
+fn entries(object: &mut Value) -> impl Iterator<Item = (&String, &mut Value)> {
+    object.as_object_mut().into_iter().flatten()
+}
+
+fn merge(schema: &mut Value, mut keywords: Value) {
+    for (keyword, value) in entries(&mut keywords) {
+        schema[keyword] = value.take();
+    }
+}

@@ -1,0 +1,34 @@
+//! The `Idempotency-Key` header of the operations that store their response in their own transaction.
+
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use hearth_api::IdempotencyKey;
+use hearth_service::error::ApiError;
+
+use crate::app::once::RequestKey;
+
+impl<S: Send + Sync> FromRequestParts<S> for RequestKey {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
+        let IdempotencyKey(key) = IdempotencyKey::from_request_parts(parts, state).await?;
+        Ok(Self(key))
+    }
+}
+
+/// Declares the header, which tells `hearth_api` to leave it to the handler.
+#[derive(utoipa::IntoParams)]
+#[into_params(parameter_in = Header)]
+#[expect(dead_code, reason = "only the OpenAPI document reads it")]
+pub(super) struct KeyHeader {
+    /// Makes the request safe to retry: for 24 hours by default, the same key and request return the first response. The same
+    /// key with a different request is rejected.
+    #[param(
+        rename = "Idempotency-Key",
+        nullable = false,
+        min_length = 1,
+        max_length = 128,
+        pattern = "^[A-Za-z0-9_-]+$"
+    )]
+    idempotency_key: Option<String>,
+}

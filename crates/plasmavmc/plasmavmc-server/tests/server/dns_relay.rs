@@ -1,0 +1,75 @@
+//! Guests' DNS queries from nodes that run no FlashDNS server.
+
+use hearth_service::client::{ChannelOptions, channel};
+use plasmavmc_client::agent::DnsQuery;
+use plasmavmc_client::agent::dns_relay_client::DnsRelayClient;
+use plasmavmc_client::relay::Origin;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, UdpSocket};
+use tonic::Code;
+
+use crate::harness::Cluster;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_queries_of_a_nodes_guests_reach_the_local_resolver() {
+    let cluster = Cluster::start().await;
+    let port = test_env::free_port().unwrap();
+    let udp = UdpSocket::bind(("127.0.0.1", port.port())).await.unwrap();
+    let tcp = TcpListener::bind(("127.0.0.1", port.port())).await.unwrap();
+    let mut config = Cluster::config();
+    config.resolver = udp.local_addr().unwrap();
+    let server = cluster.server_with("one", config).await;
+    let resolve = async |identity: &str, message: &[u8], tcp| {
+        let channel = channel(
+            &server.endpoint(),
+            Some(&cluster.identity(identity)),
+            &ChannelOptions::default(),
+        );
+        let query = DnsQuery {
+            message: message.to_vec(),
+            tcp,
+        };
+        let response = DnsRelayClient::new(channel.unwrap()).resolve(query).await;
+        response
+            .map(|response| response.into_inner().message)
+            .map_err(|status| status.code())
+    };
+    let origin = Origin {
+        project: Some("default".parse().unwrap()),
+        network: 0,
+        guest: "10.77.0.9:4000".parse().unwrap(),
+        gateway: "10.77.0.1".parse().unwrap(),
+    };
+
+    let datagram = [&origin.header(false)[..], b"query"].concat();
+    assert_eq!(
+        resolve("node/a", b"no header", false).await,
+        Err(Code::InvalidArgument)
+    );
+    assert_eq!(
+        resolve("service/flashdns", &datagram, false).await,
+        Err(Code::PermissionDenied)
+    );
+    let respond = async {
+        let mut buffer = [0; 256];
+        let (length, from) = udp.recv_from(&mut buffer).await.unwrap();
+        assert_eq!(buffer[..length], datagram);
+        udp.send_to(b"response", from).await.unwrap();
+    };
+    let (response, ()) = tokio::join!(resolve("node/a", &datagram, false), respond);
+    assert_eq!(response.unwrap(), b"response");
+
+    let framed = [&origin.header(true)[..], b"\0\x05query"].concat();
+    let respond = async {
+        let (mut stream, _) = tcp.accept().await.unwrap();
+        let mut received = vec![0; framed.len()];
+        stream.read_exact(&mut received).await.unwrap();
+        assert_eq!(received, framed);
+        stream.write_all(b"\0\x02ok").await.unwrap();
+    };
+    let (response, ()) = tokio::join!(resolve("node/a", &framed, true), respond);
+    assert_eq!(response.unwrap(), b"\0\x02ok");
+
+    drop((udp, tcp));
+    assert_eq!(resolve("node/a", &datagram, false).await, Err(Code::Unavailable));
+}
