@@ -91,7 +91,7 @@ fn a_guest_goes_to_and_fro_and_is_on_one_node_whatever_dies() -> Result<()> {
         platform
             .hearth("vm migrate web --to ghost")
             .refused()?
-            .says(&["there is no node `ghost`"])?;
+            .says(&["node `ghost` not found"])?;
         platform.hearth("vm delete web --wait").ok()?;
         let own = with_its_own_disk(platform).context("a guest with its own disk")?;
         clean.are_all(platform, 60)?;
@@ -251,7 +251,7 @@ fn with_its_own_disk(platform: &Platform) -> Result<String> {
     let drain = || platform.hearth(&format!("node drain {node} --wait"));
     drain()
         .refused()?
-        .says(&["volume `data` is on that node alone", "1 VMs cannot leave"])?;
+        .says(&["volume `data` is local to its node", "1 VMs cannot leave"])?;
     platform.hearth(&format!("node uncordon {node}")).ok()?;
     platform.hearth("volume detach data --wait").ok()?;
     platform.hearth("volume delete data --wait").ok()?;

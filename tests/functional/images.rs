@@ -97,7 +97,7 @@ fn visibility(platform: &Platform) -> Result<()> {
         "volume create peek --image web-restored",
     ] {
         let output = platform.hearth(&format!("--project other {command}")).refused()?;
-        output.says(&["no image `web-restored`"])?;
+        output.says(&["image `web-restored` not found"])?;
     }
     platform
         .hearth("--project typo image delete tiny")

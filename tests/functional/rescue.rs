@@ -29,8 +29,11 @@ pub(crate) fn mends_a_guest(platform: &Platform) -> Result<()> {
     for (command, says) in [
         ("image delete tools", "`a`"),
         ("vm migrate a", "hearth vm unrescue"),
-        ("vm rescue a --image ghost", "no image `ghost`"),
-        ("vm create c --image tiny --ha --restart never", "never restarted"),
+        ("vm rescue a --image ghost", "image `ghost` not found"),
+        (
+            "vm create c --image tiny --ha --restart never",
+            "cannot be highly available",
+        ),
         (
             "vm create c --image tiny --hypervisor xen",
             "does not have the hypervisor xen",

@@ -77,16 +77,16 @@ fn through_crashes(platform: &Platform, command: &str, points: &[(&str, &str)]) 
 
 fn refusals(platform: &Platform) -> Result<()> {
     for (command, says) in [
-        ("volume create x --size 0", "a volume of 0 bytes is not possible"),
-        ("volume create x --size 100TiB", "is not possible"),
+        ("volume create x --size 0", "invalid volume size of 0 bytes"),
+        ("volume create x --size 100TiB", "invalid volume size"),
         (
             "volume create x --size 1MiB --class fast",
-            "`fast` is no storage class",
+            "invalid storage class `fast`",
         ),
-        ("volume attach data ghost", "there is no VM `ghost`"),
-        ("volume attach ghost a", "there is no volume `ghost`"),
-        ("volume detach data", "attached to no VM"),
-        ("volume resize data 1MiB", "volumes only grow"),
+        ("volume attach data ghost", "VM `ghost` not found"),
+        ("volume attach ghost a", "volume `ghost` not found"),
+        ("volume detach data", "not attached to a VM"),
+        ("volume resize data 1MiB", "cannot shrink"),
     ] {
         let output = platform.hearth(command).run()?;
         ensure!(
@@ -122,9 +122,9 @@ fn first_guest(platform: &Platform) -> Result<()> {
         "echo from the first guest | dd of=/dev/{name} bs=512 seek=9 conv=sync,fsync 2>/dev/null"
     ))?;
     for (command, says) in [
-        ("volume attach data b", "is attached to VM"),
-        ("volume attach data a", "is attached to this VM already"),
-        ("volume delete data", "detach it there first"),
+        ("volume attach data b", "is already attached to VM"),
+        ("volume attach data a", "is already attached to this VM"),
+        ("volume delete data", "detach it first"),
     ] {
         let output = platform.hearth(command).run()?;
         ensure!(

@@ -54,7 +54,7 @@ fn refused(error: ImageError) -> ApiError {
             ) {
                 let message = "the disk for images is full";
                 return ApiError::new(ErrorKind::ResourceExhausted, message)
-                    .hint("delete unused images or add space to the server's data directory")
+                    .hint("delete images that are not needed, or add space to the server's data directory")
                     .source(error);
             }
             return ApiError::internal("storing the image", error);

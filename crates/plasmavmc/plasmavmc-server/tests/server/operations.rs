@@ -111,7 +111,7 @@ async fn an_operation_survives_its_server_and_ends_when_another_one_follows() {
     assert_eq!(superseded.state, OperationState::Failed);
     let why = superseded.error.unwrap();
     assert!(
-        why.starts_with("superseded by `delete` by root (operation "),
+        why.starts_with("superseded by `delete` from root (operation "),
         "{why}"
     );
     server.kill();
@@ -164,7 +164,7 @@ async fn the_reconciler_ends_what_nothing_else_ends_and_forgets_it_in_time() {
         (found.state == OperationState::Failed).then_some(found)
     })
     .await;
-    assert_eq!(orphaned.error.as_deref(), Some("the VM is gone"));
+    assert_eq!(orphaned.error.as_deref(), Some("the VM no longer exists"));
     assert_eq!(
         get(&client, &project, &pending).await.state,
         OperationState::Pending
