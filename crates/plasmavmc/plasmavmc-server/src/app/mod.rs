@@ -105,7 +105,7 @@ impl App {
         let name: Name = project.parse().map_err(|_| {
             ApiError::new(
                 ErrorKind::NotFound,
-                format!("project `{project}` not found, or you do not have access to it"),
+                format!("there is no project `{project}` that you can access"),
             )
             .hint("list your projects with `hearth project list`")
         })?;
