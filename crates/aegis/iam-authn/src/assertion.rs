@@ -53,10 +53,10 @@ pub enum AssertionError {
     #[error("the assertion is not signed with a key of this client")]
     Signature,
     /// About or for somebody else.
-    #[error("the assertion is not the client's own, or is meant for another server")]
+    #[error("the assertion has the wrong issuer, subject or audience")]
     Claims,
     /// Its time is over, or too far ahead.
-    #[error("the assertion has expired, or lives longer than an hour")]
+    #[error("the assertion has expired, or is valid for more than an hour")]
     Times,
 }
 

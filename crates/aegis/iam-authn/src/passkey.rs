@@ -52,22 +52,22 @@ pub struct NewPasskey {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PasskeyError {
     /// Not what a browser brings.
-    #[error("this is not what a browser brings of a passkey")]
+    #[error("malformed passkey response")]
     Malformed,
     /// For another page, another host or another request.
     #[error("the passkey was used for another page or request")]
     Elsewhere,
     /// Nobody touched the device, or it did not check who is there.
-    #[error("the device did not check that it is you")]
+    #[error("the authenticator did not verify the user")]
     Unverified,
     /// A kind of key that is not used here.
-    #[error("the device made a key of a kind that is not supported")]
+    #[error("the authenticator's key type is not supported")]
     Key,
     /// The signature does not fit.
-    #[error("the passkey's signature is wrong")]
+    #[error("the passkey's signature is invalid")]
     Signature,
     /// It has signed less often than before.
-    #[error("the passkey counts backwards: there seems to be a copy of it")]
+    #[error("the passkey's signature counter did not increase; it may have been cloned")]
     Copied,
 }
 

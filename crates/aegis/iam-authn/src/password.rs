@@ -28,7 +28,7 @@ pub enum PasswordError {
     #[error("the password contains the user's name; choose another")]
     ContainsName,
     /// One character again and again.
-    #[error("the password repeats too few characters; use a few words")]
+    #[error("the password has too few distinct characters; use a few words")]
     TooPlain,
     /// The library refused.
     #[error("the password could not be hashed")]

@@ -4,6 +4,8 @@
 //! is nothing to trick. One part may differ: the port of a program on the person's own machine, which gets one from the
 //! system when it starts (RFC 8252 section 7.3).
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+
 /// Longest address.
 const MAX_LENGTH: usize = 1024;
 
@@ -12,7 +14,7 @@ const MAX_LENGTH: usize = 1024;
 pub enum RedirectError {
     /// Characters that are no part of an address, or too many of them.
     #[error(
-        "`{0}` is not an address: it has characters that must be percent-encoded, or is longer than {MAX_LENGTH}"
+        "invalid URI `{0}`: it has characters that must be percent-encoded, or is longer than {MAX_LENGTH}"
     )]
     Text(String),
     /// No scheme that is safe.
@@ -99,15 +101,12 @@ pub fn matches(registered: &str, given: &str) -> bool {
 /// A text as a part of an address (RFC 3986 section 2.1).
 #[must_use]
 pub fn encode(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            out.push(char::from(byte));
-        } else {
-            out.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    out
+    const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
+        .remove(b'-')
+        .remove(b'.')
+        .remove(b'_')
+        .remove(b'~');
+    utf8_percent_encode(text, RESERVED).to_string()
 }
 
 /// The address with parameters after those that it has.

@@ -96,19 +96,19 @@ pub enum TokenError {
     #[error("the token is signed with a key that this cluster does not use")]
     UnknownKey,
     /// The signature does not fit.
-    #[error("the token's signature is wrong")]
+    #[error("the token's signature is invalid")]
     Signature,
     /// Issued by somebody else.
-    #[error("the token comes from another issuer")]
+    #[error("the token's issuer is not accepted by this cluster")]
     Issuer,
     /// Meant for somebody else.
-    #[error("the token is meant for another audience")]
+    #[error("the token has the wrong audience")]
     Audience,
     /// Its life is over.
     #[error("the token has expired; run `hearth login` again")]
     Expired,
     /// Its times make no sense: issued in the future or living too long.
-    #[error("the token's times are not plausible; compare the clocks of the machines")]
+    #[error("the token's timestamps are invalid; check the clocks of the nodes")]
     Times,
 }
 

@@ -27,7 +27,7 @@ pub struct WorkloadPath {
 
 /// A path that is none of the three.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the certificate's identity `{0}` is none of service/NAME, node/NAME and operator/NAME")]
+#[error("the certificate's identity `{0}` is not service/NAME, node/NAME or operator/NAME")]
 pub struct WorkloadPathError(String);
 
 impl WorkloadKind {

@@ -19,7 +19,7 @@ pub enum Role {
 
 /// A text that names no built-in role.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("there is no role `{0}`; the roles are viewer, operator and admin")]
+#[error("unknown role `{0}`; the built-in roles are viewer, operator and admin")]
 pub struct RoleError(String);
 
 impl Role {
@@ -40,11 +40,9 @@ impl Role {
     #[must_use]
     pub const fn description(self) -> &'static str {
         match self {
-            Self::Viewer => "lists and reads",
-            Self::Operator => {
-                "viewer, and runs machines: life cycle, console, DNS records, what is in databases"
-            }
-            Self::Admin => "everything at and beneath the place where it is bound",
+            Self::Viewer => "list and read resources",
+            Self::Operator => "viewer, plus VM lifecycle, consoles, DNS records and database contents",
+            Self::Admin => "all permissions on the scope and its descendants",
         }
     }
 

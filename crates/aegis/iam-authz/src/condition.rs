@@ -11,6 +11,7 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::str::FromStr;
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 /// Most networks of one condition.
@@ -63,16 +64,15 @@ pub struct Hours {
 
 /// Addresses with a common prefix: `10.0.0.0/8`, `2001:db8::/32`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Network {
-    address: IpAddr,
-    length: u8,
-}
+pub struct Network(IpNet);
 
 /// Why a condition is none.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConditionError {
     /// The text is no network.
-    #[error("`{0}` is not a network; write 10.0.0.0/8 or 2001:db8::/32, with zeros after the prefix")]
+    #[error(
+        "invalid network `{0}`; use CIDR notation without host bits, such as 10.0.0.0/8 or 2001:db8::/32"
+    )]
     Network(String),
     /// Not a span of a day.
     #[error("the hours must begin before they end, within one day (0 to 1440 minutes, UTC)")]
@@ -95,26 +95,21 @@ impl FromStr for Network {
     type Err = ConditionError;
 
     fn from_str(text: &str) -> Result<Self, ConditionError> {
-        let wrong = || ConditionError::Network(text.to_owned());
-        let (address, length) = text.split_once('/').ok_or_else(wrong)?;
-        let address: IpAddr = address.parse().map_err(|_| wrong())?;
-        let length: u8 = length.parse().map_err(|_| wrong())?;
-        // A mapped address would never be seen: what comes in is taken as the address within.
-        if address.to_canonical() != address || length > width(address) {
-            return Err(wrong());
-        }
-        let network = Self { address, length };
-        if network.first() == bits(address) {
-            Ok(network)
-        } else {
-            Err(wrong())
-        }
+        // A mapped address would never match: a client's address is taken as the IPv4 address within.
+        let is_plain = |net: &IpNet| net.addr() == net.network() && net.addr().to_canonical() == net.addr();
+        // The standard parser, because ipnet's own accepts leading zeros, which other tools read as octal.
+        let parse =
+            |(address, length): (&str, &str)| IpNet::new(address.parse().ok()?, length.parse().ok()?).ok();
+        let network = text.split_once('/').and_then(parse).filter(is_plain);
+        network
+            .map(Self)
+            .ok_or_else(|| ConditionError::Network(text.to_owned()))
     }
 }
 
 impl std::fmt::Display for Network {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}/{}", self.address, self.length)
+        self.0.fmt(f)
     }
 }
 
@@ -128,13 +123,6 @@ impl<'de> Deserialize<'de> for Network {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
         text.parse().map_err(serde::de::Error::custom)
-    }
-}
-
-const fn width(address: IpAddr) -> u8 {
-    match address {
-        IpAddr::V4(_) => 32,
-        IpAddr::V6(_) => 128,
     }
 }
 
@@ -159,39 +147,21 @@ pub(crate) fn address_bits(address: IpAddr) -> u128 {
 }
 
 impl Network {
-    fn mask(&self) -> u128 {
-        let host = u32::from(width(self.address) - self.length);
-        let all = if width(self.address) == 32 {
-            u128::from(u32::MAX)
-        } else {
-            u128::MAX
-        };
-        let hosts = if host == 128 { u128::MAX } else { (1 << host) - 1 };
-        all & !hosts
-    }
-
     fn first(&self) -> u128 {
-        bits(self.address) & self.mask()
+        bits(self.0.network())
     }
 
     fn last(&self) -> u128 {
-        let all = if width(self.address) == 32 {
-            u128::from(u32::MAX)
-        } else {
-            u128::MAX
-        };
-        self.first() | (all & !self.mask())
+        bits(self.0.broadcast())
     }
 
     /// Whether every address of `self` is in `other`.
     fn is_within(&self, other: &Self) -> bool {
-        width(self.address) == width(other.address)
-            && self.first() >= other.first()
-            && self.last() <= other.last()
+        other.0.contains(&self.0)
     }
 
     fn cedar(&self) -> String {
-        match self.address {
+        match self.0.addr() {
             IpAddr::V4(_) => format!(
                 "(context has ip4 && context.ip4 >= {} && context.ip4 <= {})",
                 self.first(),
@@ -199,7 +169,7 @@ impl Network {
             ),
             IpAddr::V6(_) => {
                 let ((high_from, low_from), (high_to, low_to)) = (halves(self.first()), halves(self.last()));
-                if self.length <= 64 {
+                if self.0.prefix_len() <= 64 {
                     format!(
                         "(context has ip6h && context.ip6h >= {} && context.ip6h <= {})",
                         number(high_from),
@@ -391,6 +361,7 @@ mod tests {
             r#"{"networks":["10.0.0.0/33"]}"#,
             r#"{"networks":["::ffff:10.0.0.0/104"]}"#,
             r#"{"networks":["10.0.0.0"]}"#,
+            r#"{"networks":["010.0.0.0/8"]}"#,
             r#"{"moon":"full"}"#,
         ] {
             assert!(condition(json).is_err(), "{json}");

@@ -28,7 +28,7 @@ pub struct Asker<'a> {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// It would give somebody what the asker does not hold.
-    #[error("it would give `{action}` on {node}, which you do not hold yourself")]
+    #[error("this would grant `{action}` on {node}, which you do not hold yourself")]
     NotHeld {
         /// The permission.
         action: &'static str,
@@ -36,10 +36,10 @@ pub enum Refusal {
         node: Node,
     },
     /// It would take somebody out of a guard-rail's reach, and the asker does not rule the guard-rail.
-    #[error("it would lift the guard-rail {0}, which you may not delete")]
+    #[error("this would bypass the deny policy {0}, which you may not delete")]
     GuardRail(hearth_types::DenyId),
     /// Nobody sets their own boundary.
-    #[error("nobody changes their own permission boundary")]
+    #[error("you cannot change your own permission boundary")]
     OwnBoundary,
     /// What a principal is and where it belongs stays.
     #[error("the kind and the project of a principal, and the owner of a role, cannot be changed")]

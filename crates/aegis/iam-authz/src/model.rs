@@ -148,7 +148,7 @@ impl fmt::Display for Node {
 
 /// A text that names no place.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not a place; it looks like root or project/0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d")]
+#[error("invalid scope `{0}`; expected root or project/0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d")]
 pub struct NodeError(String);
 
 impl FromStr for Node {
@@ -222,9 +222,7 @@ pub enum RoleRef {
 
 /// A text that is no reference to a role.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "`{0}` is not a reference to a role; it looks like viewer or custom/0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d"
-)]
+#[error("invalid role reference `{0}`; expected viewer or custom/0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d")]
 pub struct RoleRefError(String);
 
 impl From<Role> for RoleRef {
@@ -290,7 +288,7 @@ pub struct Cap {
 
 /// A text that is no cap.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` does not say a role and a place")]
+#[error("invalid limit `{0}`; expected ROLE@SCOPE")]
 pub struct CapError(String);
 
 /// `ROLE@PLACE`, as tokens say it.

@@ -32,7 +32,7 @@ pub enum GraphError {
     TooDeep(Name),
     /// The folder would lie in itself, in nothing, or in another organisation than it is in.
     #[error(
-        "the folder `{0}` cannot lie there: not in itself, not in a folder beneath it, and in its own organisation"
+        "the folder `{0}` cannot be moved into itself, into one of its subfolders or to another organisation"
     )]
     Place(Name),
     /// Nested more than [`MAX_FOLDER_DEPTH`] deep.

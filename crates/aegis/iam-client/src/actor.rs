@@ -142,25 +142,25 @@ impl Actor {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AuthnError {
     /// Neither token nor certificate.
-    #[error("this needs a sign-in")]
+    #[error("authentication is required")]
     Missing,
     /// The `Authorization` header is not exactly one `Bearer` token.
-    #[error("the authorization header is not one bearer token")]
+    #[error("the Authorization header must contain exactly one bearer token")]
     Malformed,
     /// The token is not accepted.
     #[error(transparent)]
     Token(#[from] TokenError),
     /// The principal is gone or disabled, or its tokens were revoked. One answer for all three.
-    #[error("the account is disabled or its sign-ins were revoked")]
+    #[error("the account is disabled or its sessions were revoked")]
     Revoked,
     /// An API key that was revoked, has expired, or never was. One answer for all three.
-    #[error("the API key is not valid (any more)")]
+    #[error("the API key is invalid, expired or revoked")]
     Key,
     /// A certificate of another trust domain, or whose identity is none that is known here.
     #[error("the certificate's identity is not one of this cluster's services, nodes or operators")]
     Peer,
     /// The snapshot is missing or too old to say.
-    #[error("who you are cannot be checked now (authz-stale): the policy snapshot is too old")]
+    #[error("cannot authenticate the request (authz-stale): the policy snapshot is too old")]
     Stale,
 }
 
@@ -168,10 +168,10 @@ impl From<AuthnError> for ApiError {
     fn from(error: AuthnError) -> Self {
         match error {
             AuthnError::Stale => Self::new(ErrorKind::Unavailable, error.to_string())
-                .hint("retry in a moment; `hearth status` shows whether Chainfire answers"),
+                .hint("retry in a moment; `hearth status` shows whether Chainfire is available"),
             AuthnError::Peer => Self::new(ErrorKind::Unauthenticated, error.to_string()),
             AuthnError::Key => Self::new(ErrorKind::Unauthenticated, error.to_string())
-                .hint("its holder makes another with `hearth iam key create`"),
+                .hint("create a new one with `hearth iam key create`"),
             other => {
                 Self::new(ErrorKind::Unauthenticated, other.to_string()).hint("sign in with `hearth login`")
             }

@@ -33,7 +33,8 @@ pub const MAX_STALE_READ: Duration = Duration::from_secs(60);
 /// What tokens and certificates must say.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuthorizerConfig {
-    /// Aegis's public URL, as `iss` says it.
+    /// Aegis's public URL, as `iss` says it. It is only compared, never resolved; the issuers that the cluster has
+    /// published are accepted too.
     pub issuer: String,
     /// As `aud` says it.
     pub audience: String,
@@ -153,16 +154,16 @@ impl Allowed {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Denied {
     /// The caller may know the place but not do this.
-    #[error("you may not do `{action}` here")]
+    #[error("permission denied: you may not do `{action}` here")]
     Forbidden {
         /// What was asked.
         action: String,
     },
     /// The caller may not know the place: the same answer as for one that does not exist.
-    #[error("it does not exist, or you may not see it")]
+    #[error("the resource does not exist, or you do not have access to it")]
     Invisible,
     /// The snapshot is too old to say.
-    #[error("rights cannot be checked now (authz-stale): the policy snapshot is too old")]
+    #[error("cannot check permissions (authz-stale): the policy snapshot is too old")]
     Stale,
 }
 
@@ -176,7 +177,7 @@ impl From<Denied> for ApiError {
             }
             Denied::Invisible => Self::new(ErrorKind::NotFound, denied.to_string()),
             Denied::Stale => Self::new(ErrorKind::Unavailable, denied.to_string())
-                .hint("retry in a moment; `hearth status` shows whether Chainfire answers"),
+                .hint("retry in a moment; `hearth status` shows whether Chainfire is available"),
         }
     }
 }
@@ -219,7 +220,9 @@ impl Authorizer {
             .await
             .is_err()
         {
-            tracing::warn!("the policy snapshot is not loaded yet; rights cannot be checked until it is");
+            tracing::warn!(
+                "the policy snapshot is not loaded yet; permissions cannot be checked until it is"
+            );
         }
         Ok(authorizer)
     }
@@ -342,10 +345,9 @@ impl Authorizer {
             return key_holder(&snapshot, &given, now_s);
         }
         let config = &self.inner.config;
-        let verify = |audience: &str| {
-            let issuer = config.issuer.as_str();
-            token::verify(bearer, snapshot.keys(), Expectation { issuer, audience }, now_s)
-        };
+        let issuer = snapshot.expected_issuer(bearer, &config.issuer, now_s);
+        let verify =
+            |audience: &str| token::verify(bearer, snapshot.keys(), Expectation { issuer, audience }, now_s);
         let (claims, for_credentials) = match verify(&config.audience) {
             Err(token::TokenError::Audience) if config.takes_credentials_tokens => {
                 (verify(CREDENTIALS_AUDIENCE)?, true)
@@ -563,7 +565,7 @@ impl Authorizer {
         let missing = || {
             ApiError::new(
                 ErrorKind::NotFound,
-                format!("there is no project `{name}` that you may see"),
+                format!("there is no project `{name}` that you can access"),
             )
             .hint("`hearth project list` shows your projects")
         };

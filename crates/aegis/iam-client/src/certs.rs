@@ -3,11 +3,11 @@
 //! The private key is made here and never leaves the machine. Both files are written beside the old ones first, then
 //! the key is renamed into place, then the certificate; [`recover`] finishes what a crash between the two left.
 
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use hearth_service::config::TlsConfig;
+use hearth_service::fs::{rename_durably, write_atomic};
 use hearth_service::pki::{PkiError, signing_request, write_private};
 use hearth_service::tasks::{Kind, Tasks, chain};
 use hearth_service::tls::{Identity, RECHECK};
@@ -25,11 +25,11 @@ pub enum RenewError {
     #[error("Aegis did not renew the certificate")]
     Client(#[from] ClientError),
     /// The key or the files could not be made.
-    #[error("the renewed certificate could not be put in place")]
+    #[error("cannot install the renewed certificate")]
     Pki(#[from] PkiError),
     /// Following Aegis would cut this process off.
     #[error(
-        "Aegis does not know `{0}`, which has signed this certificate; was an old backup of the store restored?"
+        "Aegis does not know `{0}`, the CA that signed this certificate; was an old Chainfire backup restored?"
     )]
     UnknownIssuer(String),
     /// A file could not be renamed.
@@ -70,7 +70,7 @@ async fn renew_forever(identity: &Identity, process: &str, url: &str) {
         match &outcome {
             Ok(true) => tokio::time::sleep(PERIOD).await,
             Err(error) if !has_failed => {
-                tracing::warn!(error = %chain(error), "the certificate is not kept up to date; retrying")
+                tracing::warn!(error = %chain(error), "cannot check or renew the certificate; retrying")
             }
             Ok(false) | Err(_) => {}
         }
@@ -101,13 +101,11 @@ fn trust(files: &TlsConfig, certificates: &str) -> Result<(), RenewError> {
         return Ok(());
     }
     let own = files.ca.with_added_extension(uuid::Uuid::now_v7().to_string());
-    write_private(&own, certificates.as_bytes())?;
-    let readable = std::fs::set_permissions(&own, std::fs::Permissions::from_mode(0o644));
-    readable.map_err(|source| PkiError::Write {
+    write_atomic(&own, certificates.as_bytes(), 0o644).map_err(|source| PkiError::Write {
         path: own.display().to_string(),
         source,
     })?;
-    tracing::info!("the trusted authorities have changed");
+    tracing::info!("the trusted CAs have changed");
     rename(&own, &files.ca)
 }
 
@@ -158,7 +156,7 @@ fn staged(path: &Path) -> PathBuf {
 }
 
 fn rename(from: &Path, to: &Path) -> Result<(), RenewError> {
-    std::fs::rename(from, to).map_err(|source| RenewError::Rename {
+    rename_durably(from, to).map_err(|source| RenewError::Rename {
         path: from.to_owned(),
         source,
     })

@@ -118,7 +118,9 @@ impl Authorizer {
     /// 401, or 503 while the policy is stale.
     pub fn caller_scope(&self, parts: &Parts) -> Result<String, ApiError> {
         let actor = authenticate(parts, self)?;
-        let scope = (actor.subject(), actor.api_key(), actor.cap());
+        // Nor can a weaker token replay a response that holds a new credential.
+        let strength = (actor.for_credentials, actor.mfa_at().is_some());
+        let scope = (actor.subject(), actor.api_key(), actor.cap(), strength);
         serde_json::to_string(&scope).map_err(|error| ApiError::internal("identifying the caller", error))
     }
 }

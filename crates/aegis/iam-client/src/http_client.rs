@@ -3,9 +3,10 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use hearth_service::error::{ErrorBody, ErrorKind};
+use hearth_service::error::{ErrorBody, ErrorDetail, ErrorKind};
+use hearth_service::rest::{IDEMPOTENCY_KEY, RestClient, RestError, Server};
 use hearth_service::tls::{Identity, TlsError, anonymous_client_config};
-use reqwest::{Method, RequestBuilder, Response, StatusCode};
+use reqwest::{Method, RequestBuilder, StatusCode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +23,22 @@ use crate::{CREDENTIALS_AUDIENCE, DEFAULT_AUDIENCE};
 pub const CLI_CLIENT: &str = "hearth-cli";
 /// Longest one call may take.
 const TIMEOUT: Duration = Duration::from_secs(30);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const SERVER: Server = Server {
+    name: "Aegis",
+    hint: "`hearth status` shows what runs",
+};
+/// Prefixes of the POST requests that never carry the idempotency key. Aegis keeps no record of the first three, so the key
+/// would make the client repeat what must not be repeated: a second use of a refresh token ends its session. The others
+/// change nothing, and would use the key up.
+const UNKEYED: [&str; 7] = [
+    "/oauth2/",
+    "/v1/sessions",
+    "/v1/bootstrap",
+    "/v1/check",
+    "/v1/search/",
+    "/v1/simulate",
+    "/v1/whoami/tokens",
+];
 /// A token is renewed when it has less than this left.
 const RENEW_BEFORE: Duration = Duration::from_secs(30);
 /// Most pages of one listing, so that a defective server cannot keep a client busy for ever.
@@ -43,7 +59,7 @@ pub enum ClientError {
         source: reqwest::Error,
     },
     /// An answer that this client does not understand.
-    #[error("Aegis answered in a way that this version does not understand ({status})")]
+    #[error("unexpected response from Aegis (HTTP {status})")]
     Unexpected {
         /// The HTTP status.
         status: u16,
@@ -69,7 +85,7 @@ pub enum ClientError {
         description: String,
     },
     /// The person did not approve in time.
-    #[error("the code has expired before it was approved; try again")]
+    #[error("the code expired before it was approved; try again")]
     DeviceExpired,
 }
 
@@ -135,12 +151,32 @@ impl Session {
     }
 }
 
-/// Calls Aegis. Clones share the connections.
+impl From<RestError> for ClientError {
+    fn from(error: RestError) -> Self {
+        match error {
+            RestError::Tls(error) => Self::Tls(error),
+            RestError::Unreachable { url, source, .. } => Self::Unreachable { url, source },
+            RestError::Unexpected { status, .. } => Self::Unexpected { status },
+            RestError::Refused(ErrorDetail {
+                kind,
+                message,
+                hint,
+                request_id,
+            }) => Self::Api {
+                kind,
+                message,
+                hint,
+                request_id,
+            },
+        }
+    }
+}
+
+/// Calls Aegis at a base URL, or at the first that responds of a comma-separated list. Clones share the connections.
 #[derive(Clone, Debug)]
 pub struct AegisClient {
-    http: reqwest::Client,
-    url: String,
-    token: Option<String>,
+    rest: RestClient,
+    idempotency_key: Option<String>,
 }
 
 pub(crate) type Result<T> = std::result::Result<T, ClientError>;
@@ -163,22 +199,9 @@ impl AegisClient {
     }
 
     fn with(url: &str, tls: rustls::ClientConfig) -> Result<Self> {
-        let url = url.trim_end_matches('/').to_owned();
-        let http = reqwest::Client::builder()
-            .tls_backend_preconfigured(tls)
-            .no_proxy()
-            .redirect(reqwest::redirect::Policy::none())
-            .connect_timeout(CONNECT_TIMEOUT)
-            .timeout(TIMEOUT)
-            .build()
-            .map_err(|source| ClientError::Unreachable {
-                url: url.clone(),
-                source,
-            })?;
         Ok(Self {
-            http,
-            url,
-            token: None,
+            rest: RestClient::new(SERVER, url, tls, None, TIMEOUT)?,
+            idempotency_key: None,
         })
     }
 
@@ -186,36 +209,42 @@ impl AegisClient {
     #[must_use]
     pub fn with_token(&self, access_token: &str) -> Self {
         Self {
-            token: Some(access_token.to_owned()),
+            rest: self.rest.with_token(access_token),
             ..self.clone()
         }
     }
 
+    /// The same client, whose mutations carry this idempotency key. Sign-ins and authorization checks do not.
+    #[must_use]
+    pub fn with_idempotency_key(&self, key: &str) -> Self {
+        Self {
+            idempotency_key: Some(key.to_owned()),
+            ..self.clone()
+        }
+    }
+
+    /// The base URL that responded last, or the first one.
+    #[must_use]
+    pub fn url(&self) -> &str {
+        self.rest.url()
+    }
+
     pub(crate) fn request(&self, method: Method, path: &str) -> RequestBuilder {
-        let request = self.http.request(method, format!("{}{path}", self.url));
-        match &self.token {
-            Some(token) => request.bearer_auth(token),
+        let is_keyed = !method.is_safe() && !UNKEYED.iter().any(|prefix| path.starts_with(prefix));
+        let request = self.rest.request(method, path);
+        match self.idempotency_key.as_ref().filter(|_| is_keyed) {
+            Some(key) => request.header(IDEMPOTENCY_KEY, key),
             None => request,
         }
     }
 
-    async fn send(&self, request: RequestBuilder) -> Result<Response> {
-        request.send().await.map_err(|source| ClientError::Unreachable {
-            url: self.url.clone(),
-            source,
-        })
-    }
-
     pub(crate) async fn json<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<T> {
-        let response = self.send(request).await?;
+        let response = self.rest.send(request).await?;
         let status = response.status();
         let body = response
             .bytes()
             .await
-            .map_err(|source| ClientError::Unreachable {
-                url: self.url.clone(),
-                source,
-            })?;
+            .map_err(|source| self.rest.unreachable(source))?;
         if !status.is_success() {
             return Err(refusal(status, &body));
         }
@@ -595,12 +624,7 @@ impl AegisClient {
 
 fn refusal(status: StatusCode, body: &[u8]) -> ClientError {
     if let Ok(ErrorBody { error }) = serde_json::from_slice(body) {
-        return ClientError::Api {
-            kind: error.kind,
-            message: error.message,
-            hint: error.hint,
-            request_id: error.request_id,
-        };
+        return RestError::Refused(error).into();
     }
     if let Ok(OAuthError {
         error,

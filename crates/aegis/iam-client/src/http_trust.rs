@@ -6,7 +6,8 @@ use reqwest::Method;
 use crate::AegisClient;
 use crate::http_client::Result;
 use crate::wire::{
-    Authorities, AuthorityChange, Link, NewProvider, NewVmToken, ProviderView, Standing, TrustBundle, VmToken,
+    Authorities, AuthorityChange, IssuerUrl, IssuerView, Link, NewProvider, NewVmToken, ProviderView,
+    Standing, TrustBundle, VmToken,
 };
 
 impl AegisClient {
@@ -32,6 +33,31 @@ impl AegisClient {
     /// [`crate::ClientError`].
     pub async fn report_standing(&self, standing: &Standing) -> Result<TrustBundle> {
         self.post("/v1/authorities/holders", standing).await
+    }
+
+    /// The issuer URLs whose tokens the cluster accepts.
+    ///
+    /// # Errors
+    /// [`crate::ClientError`].
+    pub async fn issuers(&self) -> Result<Vec<IssuerView>> {
+        self.list("/v1/issuers").await
+    }
+
+    /// Accepts an issuer URL for 90 days from now. Requires a token for creating credentials.
+    ///
+    /// # Errors
+    /// [`crate::ClientError`].
+    pub async fn add_issuer(&self, url: &str) -> Result<IssuerView> {
+        self.post("/v1/issuers", &IssuerUrl { url: url.to_owned() }).await
+    }
+
+    /// Stops accepting a former issuer URL.
+    ///
+    /// # Errors
+    /// [`crate::ClientError`].
+    pub async fn delete_issuer(&self, url: &str) -> Result<()> {
+        self.json(self.request(Method::DELETE, "/v1/issuers").query(&[("url", url)]))
+            .await
     }
 
     /// The other issuers.

@@ -16,6 +16,8 @@ pub const PUBLIC_PREFIX: &str = "/aegis/v1/public/";
 pub const POLICY_KEY: &str = "/aegis/v1/public/policy";
 /// API keys.
 pub const API_KEYS: &str = "/aegis/v1/public/api-keys/";
+/// The issuers of the cluster's tokens. Builds from before issuers were published ignore this prefix.
+pub const ISSUERS: &str = "/aegis/v1/public/issuers/";
 /// The version that is written.
 pub const VERSION: u32 = 1;
 
@@ -240,4 +242,15 @@ pub struct SigningKeyRecord {
     pub v: u32,
     /// The key.
     pub key: iam_authn::token::PublicKey,
+}
+
+/// An issuer whose tokens the cluster accepts, under [`ISSUERS`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IssuerRecord {
+    /// [`VERSION`].
+    pub v: u32,
+    /// The `iss` claim of its tokens.
+    pub url: String,
+    /// When it is no longer accepted, in seconds since 1970. Servers that use it move this forward.
+    pub expires_s: u64,
 }

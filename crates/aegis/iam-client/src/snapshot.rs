@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use hearth_service::format::Format;
 use hearth_types::DenyId;
+use iam_authn::federation::claimed_issuer;
 use iam_authn::token::KeySet;
 use iam_authz::{
     Binding, CustomRole, Deny, Folder, Group, Node, Organisation, Principal, Project, World, action,
@@ -14,8 +15,8 @@ use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
 use crate::records::{
-    ApiKeyRecord, BindingRecord, DenyRecord, FolderRecord, GroupRecord, OrganisationRecord, PUBLIC_PREFIX,
-    PrincipalRecord, ProjectRecord, RoleRecord, SigningKeyRecord, VERSION,
+    ApiKeyRecord, BindingRecord, DenyRecord, FolderRecord, GroupRecord, IssuerRecord, OrganisationRecord,
+    PUBLIC_PREFIX, PrincipalRecord, ProjectRecord, RoleRecord, SigningKeyRecord, VERSION,
 };
 
 const FORMAT: Format = Format::new("the Aegis record", VERSION);
@@ -26,6 +27,7 @@ pub struct Snapshot {
     world: World,
     keys: KeySet,
     api_keys: BTreeMap<Uuid, Arc<ApiKeyRecord>>,
+    issuers: BTreeMap<String, Arc<IssuerRecord>>,
     revision: i64,
 }
 
@@ -51,6 +53,25 @@ impl Snapshot {
     #[must_use]
     pub const fn keys(&self) -> &KeySet {
         &self.keys
+    }
+
+    /// The published issuers that have not expired at `now_s` seconds since 1970.
+    pub fn issuers(&self, now_s: u64) -> impl Iterator<Item = &IssuerRecord> {
+        let all = self.issuers.values().map(Arc::as_ref);
+        all.filter(move |record| now_s < record.expires_s)
+    }
+
+    /// The issuer to verify `token` against: the one that it names if the cluster has published that, else `configured`.
+    /// This proves nothing; the signature is checked afterwards.
+    #[must_use]
+    pub fn expected_issuer<'a>(&'a self, token: &str, configured: &'a str, now_s: u64) -> &'a str {
+        let published = self.issuers(now_s).map(|record| record.url.as_str());
+        let mut others = published.filter(|url| *url != configured).peekable();
+        // Usually there is no other issuer, and the token is not parsed twice.
+        let claimed = others.peek().and_then(|_| claimed_issuer(token));
+        others
+            .find(|url| Some(*url) == claimed.as_deref())
+            .unwrap_or(configured)
     }
 
     /// An API key, whether it works or not.
@@ -112,14 +133,15 @@ impl Snapshot {
             "denies" => self.apply_deny(id, value),
             "keys" => self.apply_key(id, value),
             "api-keys" => self.apply_api_key(id, value),
+            "issuers" => self.apply_issuer(id, value),
             _ => Some(()),
         };
         if let Err(error) = version {
-            tracing::error!(%error, "a record of Aegis is refused and grants nothing");
+            tracing::error!(%error, "an Aegis record was rejected and grants nothing");
         } else if known.is_none() {
             tracing::error!(
                 key,
-                "a record of Aegis cannot be read and grants nothing; is this server too old?"
+                "an Aegis record cannot be read and grants nothing; is this server too old?"
             );
         }
     }
@@ -278,6 +300,13 @@ impl Snapshot {
         self.api_keys.remove(&id);
         let Some(value) = value else { return Some(()) };
         self.api_keys.insert(id, Arc::new(read(value)?));
+        Some(())
+    }
+
+    fn apply_issuer(&mut self, id: &str, value: Option<&[u8]>) -> Option<()> {
+        self.issuers.remove(id);
+        let Some(value) = value else { return Some(()) };
+        self.issuers.insert(id.to_owned(), Arc::new(read(value)?));
         Some(())
     }
 

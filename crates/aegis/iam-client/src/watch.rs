@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use chainfire_client::{Client, WatchEvent, WatchUpdate};
+use chainfire_client::{Client, ListWatchUpdate, WatchEvent};
 use hearth_service::tasks::{Kind, Tasks};
 
 use crate::records::{POLICY_KEY, PUBLIC_PREFIX};
@@ -44,63 +44,56 @@ pub(crate) fn spawn(client: Client, authorizer: Authorizer, tasks: &Tasks) {
 }
 
 async fn follow_forever(client: &Client, authorizer: &Authorizer) {
+    let mut updates = client.list_watch(PUBLIC_PREFIX);
+    let mut is_loaded = false;
     loop {
-        match load(client).await {
-            Ok((snapshot, sent)) => {
-                let revision = snapshot.revision();
-                authorizer.replace(snapshot);
-                authorizer.proven(sent, revision);
-                tracing::debug!(revision, "the policy snapshot is loaded");
-                tokio::select! {
-                    () = follow(client, authorizer, revision) => {}
-                    () = authorizer.inner.reload.notified() => {
-                        tracing::warn!("the watch of the policy misses changes; loading it again");
-                    }
+        let sent = Instant::now();
+        let update = tokio::select! {
+            update = updates.next() => update,
+            // A load that is under way is not cut off: a slow one would never finish.
+            () = authorizer.inner.reload.notified(), if is_loaded => {
+                tracing::warn!("the policy watch missed changes; reloading");
+                updates.reset();
+                is_loaded = false;
+                continue;
+            }
+        };
+        is_loaded = update.is_ok();
+        match update {
+            Ok(ListWatchUpdate::Snapshot(listing)) => {
+                let mut snapshot = Snapshot::empty();
+                for kv in &listing.kvs {
+                    snapshot.apply(&kv.key_text(), Some(&kv.value));
                 }
+                snapshot.set_revision(listing.revision);
+                authorizer.replace(snapshot);
+                authorizer.proven(sent, listing.revision);
+                tracing::debug!(revision = listing.revision, "the policy snapshot is loaded");
             }
-            Err(error) => tracing::warn!(%error, "cannot load the policy snapshot; retrying"),
-        }
-        tokio::time::sleep(RETRY).await;
-    }
-}
-
-async fn load(client: &Client) -> chainfire_client::Result<(Snapshot, Instant)> {
-    let sent = Instant::now();
-    let listing = client.list(PUBLIC_PREFIX).await?;
-    let mut snapshot = Snapshot::empty();
-    for kv in &listing.kvs {
-        snapshot.apply(&kv.key_text(), Some(&kv.value));
-    }
-    snapshot.set_revision(listing.revision);
-    Ok((snapshot, sent))
-}
-
-/// Applies changes until the watch ends.
-async fn follow(client: &Client, authorizer: &Authorizer, from: i64) {
-    let mut watcher = client.watch(PUBLIC_PREFIX, from.saturating_add(1));
-    loop {
-        match watcher.next().await {
-            Ok(WatchUpdate::Events { revision, events }) => {
-                let changes: Vec<_> = events
-                    .iter()
-                    .map(|event| match event {
-                        WatchEvent::Put { kv, .. } => (kv.key_text(), Some(kv.value.as_ref())),
-                        WatchEvent::Delete { key, .. } => (String::from_utf8_lossy(key), None),
-                    })
-                    .collect();
-                authorizer.apply(
-                    revision,
-                    changes.iter().map(|(key, value)| (key.as_ref(), *value)),
-                );
-            }
-            Ok(WatchUpdate::Progress { .. }) => {}
-            Ok(WatchUpdate::Compacted { .. }) => return,
+            Ok(ListWatchUpdate::Events { revision, events }) => apply(authorizer, revision, &events),
             Err(error) => {
-                tracing::warn!(%error, "the watch of the policy ended; loading it again");
-                return;
+                tracing::warn!(%error, "cannot load the policy snapshot; retrying");
+                tokio::time::sleep(RETRY).await;
             }
         }
     }
+}
+
+fn apply(authorizer: &Authorizer, revision: i64, events: &[WatchEvent]) {
+    if events.is_empty() {
+        return;
+    }
+    let changes: Vec<_> = events
+        .iter()
+        .map(|event| match event {
+            WatchEvent::Put { kv, .. } => (kv.key_text(), Some(kv.value.as_ref())),
+            WatchEvent::Delete { key, .. } => (String::from_utf8_lossy(key), None),
+        })
+        .collect();
+    authorizer.apply(
+        revision,
+        changes.iter().map(|(key, value)| (key.as_ref(), *value)),
+    );
 }
 
 async fn prove_forever(client: &Client, authorizer: &Authorizer) {

@@ -25,25 +25,29 @@ pub struct Config {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AegisConfig {
-    /// Where it listens.
+    /// The listen address.
     pub listen: SocketAddr,
-    /// How people and tokens name it: the issuer.
+    /// The URL at which users reach Aegis, and the issuer of its tokens.
     pub public_url: String,
+    /// The issuer before the cluster got a public name. It stays accepted for 90 days, but only if the cluster has never
+    /// published an issuer: that is, if it was upgraded and renamed in one restart.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub previous_public_url: Option<String>,
     /// The cluster's domain: the trust domain of certificates.
     pub domain: String,
-    /// The cluster CA's private key, imported at the very first start. Where the file is, it is kept up to date, and so is `root.crt` beside it.
+    /// The cluster CA's private key, imported at the first start. If the file exists, Aegis keeps it and `root.crt` next to it up to date.
     pub ca_key: PathBuf,
-    /// The token that the first administrator is made with, read at the very first start.
+    /// The token for creating the first administrator, read at the first start.
     pub bootstrap_token_file: PathBuf,
-    /// 32 random bytes that seal private keys at rest.
+    /// 32 random bytes that encrypt secrets at rest.
     pub seal_key_file: PathBuf,
-    /// Seconds that an access token lives, 10 to 600.
+    /// Lifetime of access tokens in seconds, 10 to 600.
     #[serde(default = "default_lifetime_s")]
     pub access_token_lifetime_s: u64,
-    /// Days that the records of the audit trail are kept; 0: for ever.
+    /// Retention of audit records in days; 0 keeps them forever.
     #[serde(default = "default_keep_days")]
     pub audit_keep_days: u32,
-    /// `host:port` of FlareDB's placement drivers: older records of the audit trail move there. None: they stay in Chainfire.
+    /// `host:port` of FlareDB's placement drivers: older audit records are archived there. If empty, they stay in Chainfire.
     #[serde(default)]
     pub audit_pd: Vec<String>,
 }

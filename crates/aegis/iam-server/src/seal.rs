@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
@@ -14,7 +15,7 @@ const KEY_LEN: usize = 32;
 #[derive(Debug, thiserror::Error)]
 pub enum SealError {
     /// The file cannot be read.
-    #[error("cannot read the seal key `{path}`; `hearth cluster init` makes it")]
+    #[error("cannot read the seal key `{path}`; `hearth cluster init` creates it")]
     Read {
         /// The file.
         path: PathBuf,
@@ -46,7 +47,11 @@ pub struct Sealed(String);
 
 /// Seals and opens.
 #[derive(Debug)]
-pub struct Sealer(LessSafeKey);
+pub struct Sealer {
+    cipher: LessSafeKey,
+    /// For deriving keys for other purposes.
+    derivation: hmac::Key,
+}
 
 impl Sealer {
     /// From the key's file.
@@ -70,10 +75,15 @@ impl Sealer {
         if key.len() != KEY_LEN {
             return None;
         }
-        UnboundKey::new(&AES_256_GCM, key)
-            .ok()
-            .map(LessSafeKey::new)
-            .map(Self)
+        Some(Self {
+            cipher: LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key).ok()?),
+            derivation: hmac::Key::new(hmac::HMAC_SHA256, key),
+        })
+    }
+
+    /// The key that encrypts stored responses to idempotent requests, which can hold new secrets.
+    pub(crate) fn request_key(&self) -> hmac::Tag {
+        hmac::sign(&self.derivation, b"idempotency records")
     }
 
     /// Seals a secret for a purpose: it opens for no other.
@@ -106,7 +116,7 @@ impl Sealer {
         getrandom::fill(&mut nonce).ok()?;
         let mut bytes = secret.to_vec();
         let aad = Aad::from(purpose);
-        self.0
+        self.cipher
             .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), aad, &mut bytes)
             .ok()?;
         Some([nonce.as_slice(), &bytes].concat())
@@ -118,7 +128,10 @@ impl Sealer {
         let (nonce, rest) = sealed.split_at_checked(NONCE_LEN)?;
         let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
         let mut rest = rest.to_vec();
-        let plain = self.0.open_in_place(nonce, Aad::from(purpose), &mut rest).ok()?;
+        let plain = self
+            .cipher
+            .open_in_place(nonce, Aad::from(purpose), &mut rest)
+            .ok()?;
         Some(plain.to_vec())
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flaredb_client::{IAM, Pd, Raw};
+use hearth_api::RequestStore;
 use hearth_service::config::TlsConfig;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::health::{self, Health};
@@ -22,6 +23,8 @@ use crate::app::{Aegis, Secrets, Settings, SetupError, Witness};
 use crate::seal::{SealError, Sealer};
 use crate::store::{ChainfireStore, Store, StoreError};
 
+/// Where the frame keeps idempotency records and locks.
+const REQUESTS: &str = "/aegis/v1/requests/";
 /// How often what has ended is taken away.
 const SWEEP_PERIOD: Duration = Duration::from_secs(60);
 /// How often keys and providers are read again, and the witness is written.
@@ -52,10 +55,10 @@ pub enum RunError {
         source: std::io::Error,
     },
     /// An address of Chainfire.
-    #[error("the addresses of Chainfire cannot be used")]
+    #[error("invalid Chainfire endpoints")]
     Chainfire(#[from] chainfire_client::Error),
     /// An address of FlareDB.
-    #[error("`aegis.audit_pd` cannot be used")]
+    #[error("invalid `aegis.audit_pd`")]
     FlareDb(#[from] flaredb_client::Error),
     /// The authorizer.
     #[error(transparent)]
@@ -64,7 +67,7 @@ pub enum RunError {
     #[error(transparent)]
     Setup(#[from] SetupError),
     /// It cannot be told whether the store was restored, or that cannot be mended.
-    #[error("the store cannot be compared with what this server saw last")]
+    #[error("cannot check whether Chainfire was restored from a backup")]
     Witness(#[source] ApiError),
     /// A value that makes no sense.
     #[error("`{key}` is {value}; it must be {expected}")]
@@ -99,7 +102,7 @@ fn settings(config: &Config, identity: &Identity) -> Result<Settings, RunError> 
         return Err(RunError::Config {
             key: "aegis.public_url",
             value: public_url.to_owned(),
-            expected: "an address that begins with https://",
+            expected: "a URL that begins with https://",
         });
     }
     let audit_database = match config.aegis.audit_pd.as_slice() {
@@ -137,6 +140,11 @@ pub async fn run(config: Config, tasks: Tasks) -> Result<(), RunError> {
     let client = chainfire_client::Client::connect(&config.chainfire_client, Some(identity.clone()))?;
     let issuer = AuthorizerConfig::new(&settings.public_url, &settings.domain).of_aegis();
     let authorizer = Authorizer::start(client.clone(), issuer, &tasks).await?;
+    let callers = authorizer.clone();
+    let requests = RequestStore::new(&client, REQUESTS, &tasks, move |parts| {
+        callers.caller_scope(parts)
+    })
+    .sealed(secrets.sealer.request_key().as_ref());
     let store = Store::Chainfire(ChainfireStore::new(client, secrets.sealer.clone()));
     let aegis = open(store, authorizer, settings, &secrets, &tasks).await?;
     let in_files = secrets
@@ -145,7 +153,12 @@ pub async fn run(config: Config, tasks: Tasks) -> Result<(), RunError> {
         .and_then(|key| Authority::load(&secrets.ca_cert, key).ok());
     let mut witness = Witness::new(&config.service.data_dir, in_files);
     drop(secrets);
-    tend_first(&aegis, &mut witness, &tasks).await?;
+    let previous_issuer = config
+        .aegis
+        .previous_public_url
+        .as_deref()
+        .map(|url| url.trim_end_matches('/'));
+    tend_first(&aegis, &mut witness, previous_issuer, &tasks).await?;
 
     let health = Health::new(&config.service.name);
     health.register(|registry| aegis.metrics().register(registry));
@@ -158,10 +171,10 @@ pub async fn run(config: Config, tasks: Tasks) -> Result<(), RunError> {
     if let Some(operator) = operator(&config) {
         certs::spawn_renewer(operator, "shell", &url, &tasks);
     }
-    let router = api::router(aegis).merge(health::router(health));
+    let router = api::router(aegis, requests, health::router(health));
     let options = ServeOptions::tls(identity, ClientAuth::Optional);
     let stop = tasks.clone();
-    tracing::info!(address = %listener.local_addr(), "aegis answers");
+    tracing::info!(address = %listener.local_addr(), "aegis is listening");
     tasks.spawn("aegis-http", Kind::Critical, async move {
         Ok(serve(listener, router, options, stop).await?)
     });
@@ -205,7 +218,7 @@ fn watch_readiness(aegis: &Aegis, health: &Health, tasks: &Tasks) {
         loop {
             match aegis.authorizer().staleness() {
                 Some(age) if age <= iam_client::MAX_STALE_MUTATION => health.ready(),
-                _ => health.not_ready("the policy snapshot is too old; does Chainfire answer?"),
+                _ => health.not_ready("the policy snapshot is too old; is Chainfire available?"),
             }
             tokio::select! {
                 () = tokio::time::sleep(Duration::from_secs(1)) => {}
@@ -227,17 +240,26 @@ fn operator(config: &Config) -> Option<Identity> {
     Identity::load(&files).ok()
 }
 
-async fn tend(aegis: &Aegis, witness: &mut Witness) -> Result<(), ApiError> {
+async fn tend(aegis: &Aegis, witness: &mut Witness, previous_issuer: Option<&str>) -> Result<(), ApiError> {
     aegis.tend_signing_key().await?;
     aegis.tend_providers().await?;
-    aegis.tend_witness(witness).await
+    aegis.tend_witness(witness).await?;
+    // Only now: repairing a restored store would delete the record again.
+    aegis
+        .publish_issuer(previous_issuer, hearth_service::clock::now_s())
+        .await
 }
 
 /// Nobody is served from a store that was restored and is not mended yet.
-async fn tend_first(aegis: &Aegis, witness: &mut Witness, tasks: &Tasks) -> Result<(), RunError> {
+async fn tend_first(
+    aegis: &Aegis,
+    witness: &mut Witness,
+    previous_issuer: Option<&str>,
+    tasks: &Tasks,
+) -> Result<(), RunError> {
     let (begun, mut pause) = (Instant::now(), RETRY);
     loop {
-        match tend(aegis, witness).await {
+        match tend(aegis, witness, previous_issuer).await {
             Err(error)
                 if matches!(error.kind, ErrorKind::Conflict | ErrorKind::Unavailable)
                     && begun.elapsed() < OPEN_DEADLINE
@@ -264,7 +286,7 @@ async fn tend_key_file(aegis: &Aegis, file: &Path) -> Result<(), ApiError> {
         return Ok(());
     }
     write_private(file, authority.key_pem().as_bytes())
-        .map_err(|error| ApiError::internal("writing the authority's key", error))
+        .map_err(|error| ApiError::internal("writing the CA key", error))
 }
 
 fn tend_forever(aegis: &Aegis, mut witness: Witness, ca_key: PathBuf, tasks: &Tasks) {
@@ -273,9 +295,9 @@ fn tend_forever(aegis: &Aegis, mut witness: Witness, ca_key: PathBuf, tasks: &Ta
         loop {
             // Once more at the end: a restore begins with a stop.
             let is_last = tokio::time::timeout(TEND_PERIOD, stop.stopping()).await.is_ok();
-            let tended = tend(&aegis, &mut witness).await;
+            let tended = tend(&aegis, &mut witness, None).await;
             if let Err(error) = tended.and(tend_key_file(&aegis, &ca_key).await) {
-                tracing::warn!(error = %chain(&error), "keys and witness are not up to date; the next time goes on");
+                tracing::warn!(error = %chain(&error), "cannot refresh keys, issuers or the revocation snapshot; retrying later");
             }
             if is_last {
                 return Ok(());
@@ -296,14 +318,14 @@ fn sweep_forever(aegis: &Aegis, tasks: &Tasks) {
                 Ok(0) => {}
                 Ok(swept) => tracing::debug!(swept, "ended sessions and devices are gone"),
                 Err(error) => {
-                    tracing::warn!(error = %chain(&error), "the sweep failed; the next one goes on")
+                    tracing::warn!(error = %chain(&error), "cannot remove expired sessions; retrying later")
                 }
             }
             match aegis.tend_trail().await {
                 Ok(0) => {}
-                Ok(moved) => tracing::info!(moved, "records were taken into the audit trail, moved or forgotten"),
+                Ok(moved) => tracing::info!(moved, "audit records were imported, archived or expired"),
                 Err(error) => {
-                    tracing::warn!(error = %chain(&error), "the audit trail was not tended; the next time goes on")
+                    tracing::warn!(error = %chain(&error), "audit log maintenance failed; retrying later")
                 }
             }
         }

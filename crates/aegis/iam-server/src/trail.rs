@@ -13,6 +13,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use chainfire_client::Retry;
 use iam_authn::trail::{Hash, SigningKey, Tree};
 use iam_client::records::{POLICY_KEY, PUBLIC_PREFIX};
 use serde_json::Value;
@@ -29,7 +30,7 @@ use crate::store::{Commit, Store, StoreError, Stored};
 
 const KEY_PURPOSE: &str = "audit trail key";
 /// Tries against other servers. Each try that fails is one that another server has won.
-const MAX_TRIES: usize = 64;
+const MAX_TRIES: u32 = 64;
 /// Longest wait for the acts before.
 const TURN: Duration = Duration::from_secs(10);
 const BLOCK: u64 = archive::BLOCK as u64;
@@ -203,7 +204,7 @@ impl Trail {
         };
         let seed: [u8; 32] = seed.try_into().map_err(|_| SetupError::TrailKey)?;
         let key = SigningKey::from_seed(name, &seed).map_err(|_| SetupError::TrailKey)?;
-        tracing::info!(key = %key.public(), "the audit trail is signed with this key");
+        tracing::info!(key = %key.public(), "the audit log is signed with this key");
         Ok(Self {
             store,
             key,
@@ -232,7 +233,7 @@ impl Trail {
         if head.at == 0 || is_ours {
             return Ok(head);
         }
-        tracing::error!("the head of the audit trail is not one that Aegis signed");
+        tracing::error!("the head of the audit log was not signed by Aegis");
         Err(StoreError::Trail(TRAIL_HEAD.to_owned()))
     }
 
@@ -244,7 +245,8 @@ impl Trail {
     pub(crate) async fn commit(&self, audited: Audited) -> Result<i64, StoreError> {
         let turn = tokio::time::timeout(TURN, self.head.lock()).await;
         let mut known = turn.map_err(|_| StoreError::Busy)?;
-        for _ in 0..MAX_TRIES {
+        let mut retry = Retry::with_limit(MAX_TRIES);
+        while retry.attempt().await.is_ok() {
             // Taken out: whoever is cut off in the middle leaves a head that is not known.
             let head = match known.take() {
                 Some(head) => head,
@@ -261,7 +263,7 @@ impl Trail {
                     let now = self.signed_head().await?;
                     let (had, has) = (head.record.tree.size(), now.record.tree.size());
                     if has < had {
-                        tracing::error!(had, has, "the audit trail was put back to an earlier state");
+                        tracing::error!(had, has, "the audit log was rolled back to an earlier state");
                     }
                     let was_ours = now.at == head.at;
                     let next = trail_record_key(has);
@@ -291,7 +293,7 @@ impl Trail {
         }
         tracing::error!(
             key = found.key,
-            "a record that Aegis did not sign is in the audit trail"
+            "a record that Aegis did not sign is in the audit log"
         );
         Ok(Some(StoreError::Trail(found.key)))
     }
@@ -299,7 +301,8 @@ impl Trail {
     /// The public key, the signed checkpoint, and the tree over what is not kept any more.
     pub(crate) async fn state(&self) -> Result<(String, String, Tree), StoreError> {
         let mut at = self.read_start().await?.1;
-        for _ in 0..MAX_TRIES {
+        let mut retry = Retry::with_limit(MAX_TRIES);
+        while retry.attempt().await.is_ok() {
             let head = self.read_head().await?.record;
             let (start, now) = self.read_start().await?;
             // Both of one moment: the record that tells what was forgotten must be among those that the checkpoint covers.
@@ -352,7 +355,7 @@ impl Trail {
             // be checked again, and nobody could see what was changed.
             let mut links = prevs.iter().skip(1).zip(&hashes);
             if links.any(|(prev, hash)| prev != hash) {
-                tracing::error!(first, "the audit trail was changed; its old records are kept");
+                tracing::error!(first, "the audit log was modified; its old records are kept");
                 break;
             }
             for hash in hashes {
@@ -391,7 +394,7 @@ impl Trail {
             for stored in some {
                 let Ok(record) = stored.read::<AuditRecord>() else {
                     // It stays where it is, and holds up nothing else.
-                    tracing::error!(key = stored.key, "an audit record of before cannot be read");
+                    tracing::error!(key = stored.key, "a legacy audit record cannot be read");
                     continue;
                 };
                 audited.records.push(AuditRecord {

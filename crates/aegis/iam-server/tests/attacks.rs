@@ -404,7 +404,7 @@ async fn no_secret_is_in_the_log() {
         .form("/oauth2/device_authorization", "client_id=hearth-cli")
         .await;
     let text = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
-    for word in ["a sign-in failed", "a session was ended", "rights changed"] {
+    for word in ["a sign-in failed", "a session was revoked", "the policy changed"] {
         assert!(text.contains(word), "nothing was logged about it: {text}");
     }
     let last = |text: String| text.rsplit('.').next().unwrap().to_owned();

@@ -111,9 +111,9 @@ async fn whatever_is_done_to_the_store_is_found_in_two_languages() {
     let lie = |value: &[u8]| text(value).replace("\"root\"", "\"eve\"");
     let plants = [
         ("record 3 was changed", raw(vec![(&third.key, lie(&third.value))])),
-        ("record 4 is there", Commit::default().delete(&third.key)),
+        ("found record 4", Commit::default().delete(&third.key)),
         (
-            "record 3 is not in its place",
+            "record 3 is missing or out of order",
             raw(vec![
                 (&third.key, text(&fourth.value)),
                 (&fourth.key, text(&third.value)),
@@ -161,7 +161,7 @@ async fn whatever_is_done_to_the_store_is_found_in_two_languages() {
     let back = lines[..=size].join("\n") + "\n\n" + &early;
     assert_eq!(check(&back, &key, None), Ok(()));
     let found = check(&back, &key, Some(&late)).unwrap_err();
-    assert!(found.contains("it was put back"), "{found}");
+    assert!(found.contains("it was rolled back"), "{found}");
 }
 
 /// Who can write to the store but has no key writes history anew, with all hashes right, and waits for the next signature.
@@ -268,7 +268,7 @@ async fn servers_that_write_at_the_same_time_make_one_trail() {
     let second = iam_server::app::Aegis::open(memory(&server), rights, common::settings(), &secrets);
     let routers = [
         server.router.clone(),
-        iam_server::api::router(second.await.unwrap()),
+        common::router(&second.await.unwrap()),
     ];
     let before = server.store.list_numbers().await;
     let begun = Instant::now();
@@ -311,7 +311,7 @@ async fn a_beginning_that_was_cut_off_is_found() {
     store.commit(cut).await.unwrap();
     let (trail, ..) = export(&server, &root).await;
     let found = check(&trail, &key, Some(&early)).unwrap_err();
-    assert!(found.contains("before 2 are gone"), "{found}");
+    assert!(found.contains("before 2 are missing"), "{found}");
 }
 
 trait Numbers {

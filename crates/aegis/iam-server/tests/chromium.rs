@@ -153,7 +153,7 @@ async fn a_passkey_is_made_and_used() {
     let adding = "form:has([value=begin-passkey])";
     browser.fill(&format!("{adding} [name=password]"), PASSWORD).await;
     browser.click(&format!("{adding} button")).await;
-    browser.sees("A new passkey").await;
+    browser.sees("Passkey name").await;
     browser.fill("[name=name]", "telephone").await;
     browser.click("[data-passkey] button").await;
     browser.sees("telephone").await;
@@ -184,6 +184,6 @@ async fn a_passkey_is_made_and_used() {
         .unwrap();
     browser.open(&format!("{url}/account")).await;
     browser.click("[data-passkey] button").await;
-    browser.sees("The browser says").await;
+    browser.sees("Passkey error").await;
     tasks.stop("the test is over");
 }

@@ -55,6 +55,70 @@ fn table() -> Vec<Row> {
     let folders = "/v1/organisations/{organisation}/folders";
     let folder = "/v1/organisations/{organisation}/folders/{folder}";
     vec![
+        row(
+            "GET",
+            "/v1/issuers",
+            "/v1/issuers",
+            Empty,
+            [401, 401, 403, 403, 403, 403, 200, 403],
+        ),
+        row(
+            "POST",
+            "/v1/issuers",
+            "/v1/issuers",
+            Json(r#"{"url":"https://old.test"}"#),
+            [401, 401, 403, 403, 403, 403, 200, 403],
+        ),
+        row(
+            "DELETE",
+            "/v1/issuers",
+            "/v1/issuers?url=https://old.test",
+            Empty,
+            [401, 401, 403, 403, 403, 403, 204, 403],
+        ),
+        row(
+            "GET",
+            "/v1/groups/{group}",
+            "/v1/groups/readers",
+            Empty,
+            [401, 401, 403, 403, 403, 403, 200, 403],
+        ),
+        row("GET", "/v1/roles/{role}", "/v1/roles/viewer", Empty, EVERYONE),
+        row(
+            "GET",
+            "/v1/providers/{provider}",
+            "/v1/providers/none",
+            Empty,
+            [401, 401, 403, 403, 403, 403, 404, 403],
+        ),
+        row(
+            "GET",
+            "/v1/boundaries",
+            "/v1/boundaries?subject=user/vera",
+            Empty,
+            [401, 401, 403, 403, 403, 403, 200, 403],
+        ),
+        row(
+            "GET",
+            "/v1/organisations/{organisation}/folders/{folder}",
+            "/v1/organisations/default/folders/outer",
+            Empty,
+            [401, 401, 404, 404, 404, 404, 200, 404],
+        ),
+        row(
+            "GET",
+            "/v1/clients/{client}/public-keys",
+            "/v1/clients/none/public-keys",
+            Empty,
+            [401, 401, 403, 403, 403, 403, 404, 403],
+        ),
+        row(
+            "GET",
+            "/v1/projects/{project}/service-accounts/{account}/public-keys",
+            "/v1/projects/alpha/service-accounts/robot/public-keys",
+            Empty,
+            [401, 401, 200, 200, 200, 404, 200, 404],
+        ),
         // For everybody, signed in or not.
         row(
             "GET",
@@ -811,6 +875,12 @@ async fn cast(server: &Server, root: &str) -> (Vec<As>, Vec<String>, Vec<String>
     }
     let role = json!({"name": "made", "actions": ["vmc.vm.get"]});
     assert_eq!(server.post("/v1/roles", Some(root), &role).await.status, 201);
+    let admin = As::Token(root.to_owned());
+    let members = r#"{"members":[]}"#.to_owned();
+    let group = server
+        .send("PUT", "/v1/groups/readers", &admin, "application/json", members)
+        .await;
+    assert_eq!(group.status, 200, "{}", group.text);
     let mut denies = Vec::new();
     for _ in 0..CALLERS.len() {
         let deny = json!({"on": "project/alpha", "actions": ["vmc.image.import"]});
@@ -830,7 +900,7 @@ async fn expired(server: &Server, root: &str) -> String {
 }
 
 fn documented() -> BTreeSet<(String, String)> {
-    let document: Value = serde_json::to_value(iam_server::api::openapi()).unwrap();
+    let document: Value = serde_json::from_str(&iam_server::api::openapi()).unwrap();
     let paths = document["paths"].as_object().unwrap();
     paths
         .iter()
@@ -864,7 +934,7 @@ fn every_endpoint_has_its_row() {
 /// The requests of the table say no Origin: whatever form a page gets, it must refuse that.
 #[test]
 fn every_form_of_a_page_refuses_other_sites() {
-    let document: Value = serde_json::to_value(iam_server::api::openapi()).unwrap();
+    let document: Value = serde_json::from_str(&iam_server::api::openapi()).unwrap();
     let rows = table();
     let is_form =
         |row: &&Row| document["paths"][row.path]["post"]["tags"] == json!(["pages"]) && row.method == "POST";
@@ -972,7 +1042,7 @@ async fn addresses_and_methods_that_are_not_there_are_our_errors() {
     let root = As::Token(root);
     for (method, path, status) in [
         ("GET", "/v1/nothing", 404),
-        ("PUT", "/v1/users", 400),
+        ("PUT", "/v1/users", 405),
         ("GET", "/", 404),
     ] {
         let answer = server.send(method, path, &root, "", String::new()).await;
@@ -996,4 +1066,29 @@ async fn addresses_and_methods_that_are_not_there_are_our_errors() {
         .send("POST", "/v1/users", &root, "application/json", long)
         .await;
     assert_eq!(answer.status, 400, "{}", answer.text);
+}
+
+#[tokio::test]
+async fn lists_take_both_spellings_of_the_page_token_and_times_come_in_rfc_3339() {
+    let (server, root) = bootstrapped().await;
+    for path in ["/v1/roles", "/v1/audit"] {
+        let all = server.get(path, &root).await.json();
+        let first = server.get(&format!("{path}?limit=1"), &root).await;
+        let token = first.str("/next_page_token");
+        assert_eq!(first.str("/next_page"), token);
+        for name in ["page", "page_token"] {
+            let second = server.get(&format!("{path}?limit=1&{name}={token}"), &root).await;
+            assert_eq!(second.json()["items"], json!([all["items"][1]]), "{path} {name}");
+        }
+        for bad in ["limit=0", "limit=1001", "page=zz", "sort=name"] {
+            assert_eq!(
+                server.get(&format!("{path}?{bad}"), &root).await.status,
+                400,
+                "{path}?{bad}"
+            );
+        }
+    }
+    let record = &server.get("/v1/audit", &root).await.json()["items"][0];
+    let time = Duration::from_millis(record["time_ms"].as_u64().unwrap());
+    assert_eq!(record["time"], hearth_service::clock::rfc3339(time).unwrap());
 }

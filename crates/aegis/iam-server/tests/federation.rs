@@ -343,8 +343,8 @@ async fn a_job_acts_as_the_account_that_it_is_linked_to() {
 async fn an_issuer_leads_the_server_nowhere_else() {
     let ((server, root), puppet) = (bootstrapped().await, Puppet::start().await);
     for (path, ca, why) in [
-        ("/moved", &puppet.ca, "answers 303"),
-        ("/tenant", &puppet.ca, "calls itself"),
+        ("/moved", &puppet.ca, "responded with 303"),
+        ("/tenant", &puppet.ca, "names the issuer"),
         ("", &server.ca_cert, "certificate"),
     ] {
         let new = json!({"issuer": format!("{}{path}", puppet.url), "ca": ca});

@@ -43,7 +43,7 @@ async fn the_bootstrap_happens_once_whoever_races() {
     )
     .await
     .unwrap();
-    let router = iam_server::api::router(again.clone());
+    let router = common::router(&again);
     let restarted = Server {
         aegis: again,
         router,

@@ -14,6 +14,7 @@ mod federation;
 mod flows;
 mod foreign_clients;
 mod gains;
+mod issuers;
 mod keys;
 mod openapi;
 mod openid;

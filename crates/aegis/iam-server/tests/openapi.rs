@@ -1,11 +1,10 @@
-//! The committed OpenAPI document is the one that the router serves. `UPDATE_EXPECT=1 cargo test -p iam-server --test
-//! openapi` writes it anew.
+//! The committed OpenAPI document is the one that the router serves. `UPDATE_EXPECT=1` writes it anew.
 
 use expect_test::expect_file;
 
 #[test]
-fn the_committed_document_is_current() {
-    let mut text = iam_server::api::openapi().to_pretty_json().unwrap();
-    text.push('\n');
+fn the_committed_document_is_current_and_has_no_defects() {
+    let text = iam_server::api::openapi();
+    assert_eq!(hearth_api::lint(&serde_json::from_str(&text).unwrap()), [""; 0]);
     expect_file!["../../../../openapi/aegis.json"].assert_eq(&text);
 }

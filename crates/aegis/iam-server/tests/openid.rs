@@ -34,7 +34,7 @@ async fn a_program_learns_who_signed_in_and_nothing_else_opens_for_it() {
     let page = browser.get(&server, &wiki.request(&[])).await;
     assert!(page.text.contains("<strong>wiki</strong>"), "{}", page.text);
     let page = browser.sign_in(&server, &page, "root").await;
-    assert!(page.text.contains("the groups that you are in"), "{}", page.text);
+    assert!(page.text.contains("your group memberships"), "{}", page.text);
     assert!(
         page.text.contains("<code>https://wiki.example</code>"),
         "{}",

@@ -222,7 +222,7 @@ async fn what_a_thief_has_of_a_passkey_opens_nothing() {
         show(&server, &mut Browser::default(), &copied)
             .await
             .text
-            .contains("copy")
+            .contains("cloned")
     );
     device.counter = 100;
     // A challenge of the thief's own, and one that was given out for something else.
@@ -285,5 +285,28 @@ async fn nobodys_passkey_is_taken_for_somebody_else() {
         let fields = device.sign(&challenge(&server).await, VERIFIED);
         let refused = show(&server, &mut Browser::default(), &fields).await;
         assert_eq!(refused.status, 401, "{}", refused.text);
+    }
+}
+
+#[tokio::test]
+async fn after_a_change_of_issuer_a_passkey_works_at_the_old_address_only() {
+    let (old, _) = bootstrapped().await;
+    let mut browser = signed_in(&old, "root").await;
+    let (mut device, _) = Device::register(&old, &mut browser, "one").await;
+    let new = old.replica("https://cloud.test:8440").await;
+    let now_s = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
+    new.aegis.publish_issuer(Some(URL), now_s).await.unwrap();
+    for (host, status) in [("cloud.test:8440", 401), ("aegis.test", 303)] {
+        let server = new.at(host);
+        let fields = device.sign(&challenge(&server).await, VERIFIED);
+        let fields: Vec<_> = fields
+            .iter()
+            .map(|(name, value)| (*name, value.as_str()))
+            .collect();
+        let (origin, body) = (format!("https://{host}"), crate::common::browser::form(&fields));
+        let page = Browser::default()
+            .ask(&server, "POST", "/passkey", Some(&origin), body)
+            .await;
+        assert_eq!(page.status, status, "{host}: {}", page.text);
     }
 }

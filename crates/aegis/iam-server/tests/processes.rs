@@ -145,6 +145,7 @@ impl Cluster {
             aegis: AegisConfig {
                 listen,
                 public_url: public_url.to_owned(),
+                previous_public_url: None,
                 domain: DOMAIN.to_owned(),
                 ca_key: path("ca.key"),
                 bootstrap_token_file: path("bootstrap.token"),
@@ -243,6 +244,9 @@ async fn two_replicas_one_world_and_a_server_that_watches_it() {
     device_flow(&cluster, &here, &issuer, admin).await;
     trust_is_checked(&cluster, &issuer).await;
     certificates_renew(&cluster, &issuer).await;
+    a_keyed_request_runs_once(&cluster, [one, two], admin).await;
+    a_stale_update_is_refused(&cluster, [one, two], admin).await;
+    a_renamed_node_is_accepted(&cluster, admin, &authorizer, &tasks).await;
     the_trail_is_whole(&root, &there).await;
     secrets_are_sealed(&cluster).await;
     staleness_is_told(cluster, &authorizer).await;
@@ -607,4 +611,109 @@ async fn staleness_is_told(mut cluster: Cluster, authorizer: &Authorizer) {
     let peer = free_port();
     cluster.etcd = start_etcd(cluster.dir.path(), &tls, cluster.store, peer);
     eventually("fresh again", async || ask("vmc.image.import").ok()).await;
+}
+
+async fn session(client: &AegisClient, username: &str) -> iam_client::wire::TokenResponse {
+    let request = SessionRequest {
+        username: username.to_owned(),
+        password: PASSWORD.to_owned(),
+        code: None,
+    };
+    client.sign_in(&request).await.unwrap()
+}
+
+/// On either replica, and for nobody whose token could not have made the secret.
+async fn a_keyed_request_runs_once(cluster: &Cluster, [one, two]: [SocketAddr; 2], admin: &str) {
+    let keyed = |urls: String| {
+        AegisClient::new(&urls, &cluster.ca())
+            .unwrap()
+            .with_idempotency_key("once")
+    };
+    let (here, there) = (
+        keyed(format!("https://{one}")),
+        keyed(format!("https://{},https://{two}", free_port())),
+    );
+    let (first, second) = (signed_in(&here, admin).await, signed_in(&there, admin).await);
+    assert_eq!(second.url(), format!("https://{two}"), "the dead node is skipped");
+    let check = CheckRequest {
+        subject: None,
+        action: "iam.user.list".to_owned(),
+        on: "root".to_owned(),
+        given: None,
+    };
+    assert!(
+        first.check(&check).await.unwrap().allowed,
+        "this does not use the key up"
+    );
+    let new = iam_client::wire::NewApiKey {
+        name: "once".parse().unwrap(),
+        subject: None,
+        days: None,
+        limit: None,
+    };
+    let made = first.create_api_key(&new).await.unwrap();
+    assert_eq!(second.create_api_key(&new).await.unwrap(), made);
+    let ordinary = here.with_token(&session(&here, admin).await.access_token);
+    let refused = ordinary.create_api_key(&new).await.unwrap_err();
+    assert!(refused.to_string().contains("ordinary access token"), "{refused}");
+}
+
+async fn a_stale_update_is_refused(cluster: &Cluster, [one, two]: [SocketAddr; 2], admin: &str) {
+    let aegis = AegisClient::new(&format!("https://{one}"), &cluster.ca()).unwrap();
+    let new = NewUser {
+        name: "tagged".parse().unwrap(),
+        password: PASSWORD.to_owned(),
+    };
+    signed_in(&aegis, admin).await.create_user(&new).await.unwrap();
+    let token = session(&aegis, admin).await.access_token;
+    let mut tls = hearth_service::tls::anonymous_client_config(&cluster.ca()).unwrap();
+    tls.alpn_protocols.clear();
+    let http = reqwest::Client::builder()
+        .tls_backend_preconfigured(tls)
+        .no_proxy()
+        .build()
+        .unwrap();
+    let boundary = serde_json::json!({"subject": "user/tagged", "limit": {"role": "viewer", "on": "root"}});
+    for (method, path, query, body) in [
+        (
+            reqwest::Method::PATCH,
+            "/v1/users/tagged",
+            "",
+            serde_json::json!({"disabled": true}),
+        ),
+        (
+            reqwest::Method::PUT,
+            "/v1/boundaries",
+            "?subject=user/tagged",
+            boundary,
+        ),
+    ] {
+        let read = http
+            .get(format!("https://{one}{path}{query}"))
+            .bearer_auth(&token);
+        let tag = read.send().await.unwrap().headers()["etag"].clone();
+        for (replica, status) in [(one, 200), (two, 412)] {
+            let update = http.request(method.clone(), format!("https://{replica}{path}"));
+            let update = update.bearer_auth(&token).header("if-match", &tag).json(&body);
+            assert_eq!(update.send().await.unwrap().status(), status, "{path}");
+        }
+    }
+}
+
+/// A server that is still configured with the old issuer learns the new one from the store.
+async fn a_renamed_node_is_accepted(cluster: &Cluster, admin: &str, authorizer: &Authorizer, tasks: &Tasks) {
+    const NAME: &str = "https://cloud.test:8440";
+    let three = free_port();
+    iam_server::run(cluster.config("aegis-3", three, NAME), tasks.clone())
+        .await
+        .unwrap();
+    let renamed = AegisClient::new(&format!("https://{three}"), &cluster.ca()).unwrap();
+    let token = session(&renamed, admin).await.access_token;
+    let issuers = renamed.with_token(&token).issuers().await.unwrap();
+    let current: Vec<_> = issuers.iter().map(|one| (one.url == NAME, one.current)).collect();
+    assert_eq!(current, [(false, false), (true, true)]);
+    eventually("the new issuer at the other server", async || {
+        authorizer.authenticate(&token, SystemTime::now()).ok()
+    })
+    .await;
 }

@@ -389,18 +389,26 @@ async fn a_certificate_is_renewed_for_exactly_who_asks() {
             )
             .await
     };
-    let answer = ask(&As::Certificate("node/node01")).await;
-    assert_eq!(answer.status, StatusCode::OK, "{}", answer.text);
-    let pem = answer.str("/certificate");
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("leaf.pem");
-    std::fs::write(&path, &pem).unwrap();
-    let shown = std::process::Command::new("openssl")
-        .args(["x509", "-noout", "-text", "-in"])
-        .arg(&path)
-        .output()
-        .unwrap();
-    let shown = String::from_utf8(shown.stdout).unwrap();
+    let renewed = async |identity| {
+        let answer = ask(&As::Certificate(identity)).await;
+        assert_eq!(answer.status, StatusCode::OK, "{}", answer.text);
+        let pem = answer.str("/certificate");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("leaf.pem");
+        std::fs::write(&path, &pem).unwrap();
+        let shown = std::process::Command::new("openssl")
+            .args(["x509", "-noout", "-text", "-in"])
+            .arg(&path)
+            .output()
+            .unwrap();
+        String::from_utf8(shown.stdout).unwrap()
+    };
+    let (proxy, shown) = (renewed("service/api").await, renewed("node/node01").await);
+    assert!(
+        proxy.contains("DNS:aegis.test"),
+        "the proxy gets the public name: {proxy}"
+    );
+    assert!(!shown.contains("aegis.test"), "{shown}");
     assert!(shown.contains("URI:spiffe://hearth.test/node/node01"), "{shown}");
     assert!(
         !shown.contains("service/aegis") && shown.contains("CA:FALSE"),

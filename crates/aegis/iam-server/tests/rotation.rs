@@ -160,7 +160,7 @@ async fn a_step_with_the_authority_waits_for_every_process() {
         step("activate", false)
             .await
             .text
-            .contains("shut out local/node/node01/agent")
+            .contains("lock out local/node/node01/agent")
     );
     report(&old, &[&old, &new]).await;
     assert_eq!(step("activate", false).await.str("/signing"), new);

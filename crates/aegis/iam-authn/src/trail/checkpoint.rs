@@ -54,13 +54,13 @@ pub struct LogKey {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CheckpointError {
     /// Not a checkpoint.
-    #[error("this is not a checkpoint of an audit trail")]
+    #[error("invalid audit log checkpoint")]
     Malformed,
     /// Not signed, or not with this key, or changed since.
-    #[error("the checkpoint is not signed with the key of this trail, or was changed")]
+    #[error("the checkpoint is not signed with this audit log's key, or was modified")]
     Signature,
     /// Not a key.
-    #[error("this is not the public key of an audit trail; it looks like NAME+ID+KEY")]
+    #[error("invalid audit log public key; expected NAME+ID+KEY")]
     Key,
 }
 

@@ -67,7 +67,7 @@ pub enum TrailError {
     #[error("record {0} cannot be read")]
     Unreadable(u64),
     /// Removed or moved.
-    #[error("record {expected} is not in its place: record {found} is there")]
+    #[error("record {expected} is missing or out of order: found record {found}")]
     Number {
         /// What should stand there.
         expected: u64,
@@ -78,7 +78,7 @@ pub enum TrailError {
     #[error("record {0} was changed after it was written")]
     Changed(u64),
     /// The end is cut off.
-    #[error("{found} records are there and {signed} were signed: the last ones were taken away")]
+    #[error("found {found} records but {signed} were signed: the log was truncated")]
     CutOff {
         /// How many are there.
         found: u64,
@@ -86,9 +86,7 @@ pub enum TrailError {
         signed: u64,
     },
     /// More than was signed.
-    #[error(
-        "{found} records are there and only {signed} were signed: the last ones were added by somebody else"
-    )]
+    #[error("found {found} records but only {signed} were signed: the last ones were not added by Aegis")]
     Unsigned {
         /// How many are there.
         found: u64,
@@ -97,17 +95,19 @@ pub enum TrailError {
     },
     /// The tree is another one.
     #[error(
-        "the records are not those that were signed; the last one was changed, or the hashes of what is not kept"
+        "the records are not those that were signed; the last record or the hashes of expired records were changed"
     )]
     Root,
     /// The first ones were taken away, and not by the trail's owner.
-    #[error("the records before {0} are gone, and no record tells that they were forgotten")]
+    #[error("the records before {0} are missing, and no record says that they expired")]
     Untold(u64),
     /// Not what it was before.
-    #[error("the first {0} records were others when the earlier checkpoint was made")]
+    #[error("the first {0} records differ from those of the earlier checkpoint")]
     Rewritten(u64),
     /// Put back to an earlier state.
-    #[error("the trail had {then} records at the earlier checkpoint and has {now} now: it was put back")]
+    #[error(
+        "the audit log had {then} records at the earlier checkpoint and has {now} now: it was rolled back"
+    )]
     PutBack {
         /// At the earlier checkpoint.
         then: u64,
@@ -123,10 +123,10 @@ pub enum TrailError {
     )]
     Newer(u64),
     /// Not an exported trail.
-    #[error("this is not a trail as `hearth audit export` writes it")]
+    #[error("this is not an audit log written by `hearth audit export`")]
     Format,
     /// The file.
-    #[error("the trail cannot be read")]
+    #[error("cannot read the audit log")]
     Read(#[from] std::io::Error),
 }
 
@@ -339,13 +339,16 @@ mod tests {
         assert!(changed.contains("record 4 was changed"), "{changed}");
         let removed = damaged(&|all| drop(all.remove(4)));
         assert!(
-            removed.contains("record 4 is not in its place: record 5"),
+            removed.contains("record 4 is missing or out of order: found record 5"),
             "{removed}"
         );
         let swapped = damaged(&|all| all.swap(2, 3));
-        assert!(swapped.contains("record 2 is not in its place"), "{swapped}");
+        assert!(
+            swapped.contains("record 2 is missing or out of order"),
+            "{swapped}"
+        );
         let cut = damaged(&|all| all.truncate(9));
-        assert!(cut.contains("9 records are there and 11 were signed"), "{cut}");
+        assert!(cut.contains("9 records but 11 were signed"), "{cut}");
         let last = damaged(&|all| all[10] = all[10].replace("act", "lie"));
         assert!(last.contains("not those that were signed"), "{last}");
         // Everything made to fit again, but for the signature.

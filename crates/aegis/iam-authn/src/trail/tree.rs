@@ -14,7 +14,7 @@ pub struct Hash([u8; 32]);
 
 /// A text that is no hash, or hashes that make no tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("this is no hash of a log, or these hashes make no tree")]
+#[error("invalid audit log hash or Merkle tree")]
 pub struct TreeError;
 
 /// The tree over the first records of a log, as the roots of its whole subtrees, the largest first. That is all that is

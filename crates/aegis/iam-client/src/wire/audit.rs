@@ -3,108 +3,110 @@
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-/// One change, as it was made.
+/// An audit log record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AuditView {
-    /// Its number. Each is one more than the one before.
+    /// Sequence number. Each record's is one higher than the previous one's.
     pub id: u64,
-    /// Milliseconds since 1970.
+    /// Time of the event, in Unix milliseconds.
     pub time_ms: u64,
-    /// Who: a subject by id.
+    /// The subject that acted, by ID.
     pub actor: String,
-    /// Who, by name at that time.
+    /// The actor's name at the time.
     pub actor_name: String,
-    /// How the actor proved who it is: `password`, `token`, `certificate`, ...
+    /// How the actor authenticated, such as `token` or `certificate`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub credential: String,
-    /// Where the connection came from.
+    /// The client's IP address.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub address: String,
-    /// The permission that was used, or the act, for example `session.refresh-reuse`.
+    /// The permission that was used, or the event, such as `session.refresh-reuse`.
     pub action: String,
-    /// To what.
+    /// The resource that was acted on.
     pub target: String,
-    /// The request.
+    /// ID of the request.
     pub request_id: String,
-    /// More, for people. Never a secret.
+    /// Human-readable details. Never contains secrets.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub detail: String,
-    /// What permitted it, as in the answers of `/v1/check`.
+    /// The bindings and policies that allowed it, in the format of `/v1/check`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allowed_by: Vec<String>,
-    /// The revision of the policy that permitted it.
+    /// The policy revision that allowed it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy_revision: Option<i64>,
-    /// What became of what.
+    /// The policy records that changed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub changes: Vec<AuditChange>,
-    /// When it was taken into the trail, for a record from before there was one. Nothing proves what such a record says.
+    /// For a record that predates the signed log, when it was imported, in Unix milliseconds. Its content is
+    /// not proven.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adopted_ms: Option<u64>,
 }
 
-/// What one record of the policy was and is. Of one that was there before, only what differs; of lists, only what one
-/// of them has and the other has not. Secrets are never in it.
+/// A change of one policy record. For an update, only the fields and list entries that differ. Never contains
+/// secrets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AuditChange {
-    /// For example `principals/0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d`.
+    /// The record, such as `principals/0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d`.
     pub what: String,
-    /// Absent for what is new.
+    /// The old values. Absent if the record was created.
     #[schema(value_type = Option<Object>)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub before: Option<serde_json::Value>,
-    /// Absent for what is gone.
+    /// The new values. Absent if the record was deleted.
     #[schema(value_type = Option<Object>)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after: Option<serde_json::Value>,
 }
 
-/// Which changes. All that is given must fit.
+/// Filters for the audit log. A record must match all of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub struct AuditQuery {
-    /// By whom: a name, or a subject by id (`user/ID`).
+    /// The actor's name, or a subject by ID (`user/ID`).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub actor: Option<String>,
-    /// A permission or an act, `iam.binding.*`, `iam.*`.
+    /// A permission or event. A trailing `*` matches a prefix: `iam.binding.*`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub action: Option<String>,
-    /// Those whose target or detail contains this.
+    /// Text that the target or the detail must contain.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub about: Option<String>,
-    /// Those of this request.
+    /// ID of the request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request_id: Option<String>,
-    /// Not before this time, in seconds since 1970.
+    /// Earliest time, inclusive, in Unix seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub since_s: Option<u64>,
-    /// Before this time, in seconds since 1970.
+    /// Latest time, exclusive, in Unix seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub until_s: Option<u64>,
-    /// Items on a page, 1 to 1000. A page may have fewer although there are more.
+    /// Maximum number of items, 1 to 1000. A page can be shorter although more follow.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[param(minimum = 1, maximum = 1000)]
     pub limit: Option<u32>,
-    /// `next_page` of the page before.
+    /// The previous page's `next_page`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub page: Option<String>,
 }
 
-/// Records byte for byte as they were written, for whoever checks the trail.
+/// Audit records exactly as they were written, for verification.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AuditRecords {
-    /// In order of their numbers, without a gap. Empty when there are none after that number.
+    /// Consecutive records, each a JSON text. Empty at the end of the log.
     pub records: Vec<String>,
 }
 
-/// What the trail is at this moment.
+/// The current signed state of the audit log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AuditState {
-    /// The key that checkpoints are signed with, as a `vkey` of C2SP's signed notes.
+    /// The public key that signs checkpoints, as a C2SP signed-note `vkey`.
     pub key: String,
     /// The signed checkpoint.
     pub checkpoint: String,
-    /// The tree over the records that are not kept any more.
+    /// The Merkle tree of the records that have expired.
     #[schema(value_type = Object)]
     pub start: iam_authn::trail::Tree,
 }

@@ -4,54 +4,54 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use utoipa::ToSchema;
 
-/// A subject or a resource. In a search, the one that is looked for has no id.
+/// An AuthZEN subject or resource. In a search, the entity being searched for has no ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Entity {
-    /// `user`, `project`, ...
+    /// The type, such as `user` or `project`.
     #[serde(rename = "type")]
     pub kind: String,
-    /// Its id in paths: `ada`, `web/deployer`, `default/prod`.
+    /// The ID as it appears in paths: `ada`, `web/deployer`, `default/prod`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
-    /// What the asking program says of it: `name`, `tags`, `project`.
+    /// Attributes supplied by the caller: `name`, `tags`, `project`.
     #[serde(default)]
     #[schema(value_type = Object)]
     pub properties: Map<String, Value>,
 }
 
-/// An action.
+/// An AuthZEN action.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ActionName {
     /// A permission.
     pub name: String,
 }
 
-/// A question.
+/// An AuthZEN evaluation or search request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Evaluation {
-    /// Who.
+    /// The subject.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<Entity>,
-    /// What.
+    /// The action.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub action: Option<ActionName>,
-    /// To what.
+    /// The resource.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resource: Option<Entity>,
-    /// `time_s`, `source`, `mfa_age_s`.
+    /// Request attributes: `time_s`, `source`, `mfa_age_s`.
     #[serde(default)]
     #[schema(value_type = Object)]
     pub context: Map<String, Value>,
 }
 
-/// Several questions.
+/// A batch of evaluations.
 #[derive(Clone, Debug, Default, PartialEq, Eq, ToSchema)]
 pub struct Evaluations {
-    /// What questions lack.
+    /// Defaults for each evaluation.
     pub defaults: Evaluation,
-    /// The questions.
+    /// The evaluations.
     pub evaluations: Vec<Evaluation>,
-    /// When to stop.
+    /// Options of the batch.
     pub options: Option<Options>,
 }
 
@@ -91,15 +91,15 @@ impl<'de> Deserialize<'de> for Evaluations {
     }
 }
 
-/// How several questions are answered.
+/// Options of a batch of evaluations.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Options {
-    /// When to stop.
+    /// When to stop evaluating.
     #[serde(default)]
     pub evaluations_semantic: Semantic,
 }
 
-/// When to stop.
+/// When to stop evaluating a batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Semantic {
@@ -112,38 +112,38 @@ pub enum Semantic {
     PermitOnFirstPermit,
 }
 
-/// The answer to one question.
+/// The result of an evaluation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Decision {
-    /// Whether.
+    /// Whether the action is allowed.
     pub decision: bool,
-    /// `because` and `revision`.
+    /// The deciding policies (`because`) and the policy `revision`.
     #[schema(value_type = Option<Object>)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub context: Option<Value>,
 }
 
-/// The answers to several questions, in their order.
+/// The results of a batch of evaluations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct EvaluationsAnswer {
-    /// The answers.
+    /// The results, in the order of the request.
     pub evaluations: Vec<Decision>,
 }
 
-/// A subject or a resource that was found.
+/// A subject or resource found by a search.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Tuple {
-    /// Its type.
+    /// The type.
     #[serde(rename = "type")]
     pub kind: String,
-    /// Its id.
+    /// The ID.
     pub id: String,
 }
 
-/// What a search found; all on one page.
+/// Search results. They are not paginated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Found<T> {
-    /// What.
+    /// The matches.
     pub results: Vec<T>,
 }
 

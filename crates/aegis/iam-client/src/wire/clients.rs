@@ -4,65 +4,68 @@ use hearth_types::Name;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// A program that signs people in here.
+/// An OAuth client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ClientView {
-    /// Its name, which is its `client_id`.
-    #[schema(value_type = String)]
+    /// The name, which is also the `client_id`.
+    #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub name: Name,
-    /// It runs where it cannot keep a secret: in a browser or on people's machines.
+    /// Whether it is a public client, such as a browser or native application, which has no secret.
     pub public: bool,
-    /// Where people go on after the sign-in.
+    /// Allowed redirect URIs after sign-in.
     pub redirect_uris: Vec<String>,
-    /// Where people go on after a sign-out.
+    /// Allowed redirect URIs after sign-out.
     pub logout_uris: Vec<String>,
-    /// Milliseconds since 1970.
+    /// Creation time, in Unix milliseconds.
     pub created_ms: u64,
 }
 
-/// A new program.
+/// An OAuth client to create.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewClient {
-    /// Its name, which becomes its `client_id`.
-    #[schema(value_type = String)]
+    /// The name, which becomes the `client_id`.
+    #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub name: Name,
-    /// It cannot keep a secret, and gets none.
+    /// Create a public client, which gets no secret.
     #[serde(default)]
     pub public: bool,
-    /// Where people go on after the sign-in: exact addresses. Of `http://127.0.0.1` and `http://[::1]`, the port may
-    /// be another one.
+    /// Allowed redirect URIs after sign-in. They must match exactly, except for the port of
+    /// `http://127.0.0.1` and `http://[::1]`.
+    #[schema(min_items = 1, max_items = 20)]
     pub redirect_uris: Vec<String>,
-    /// Where people go on after a sign-out.
+    /// Allowed redirect URIs after sign-out.
     #[serde(default)]
+    #[schema(max_items = 20)]
     pub logout_uris: Vec<String>,
 }
 
-/// The public keys of a program or a service account, all of them.
+/// The complete set of public keys of an OAuth client or a service account.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PublicKeys {
-    /// PEM (`BEGIN PUBLIC KEY`): P-256, Ed25519, or RSA with at least 2048 bits. At most five.
+    /// Keys in PEM format (`BEGIN PUBLIC KEY`): P-256, Ed25519, or RSA with at least 2048 bits.
+    #[schema(max_items = 5)]
     pub keys: Vec<String>,
 }
 
-/// Asks for a new secret.
+/// A request for a new client secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ClientSecret {
-    /// The former secret goes on until the next new one.
+    /// Keep the previous secret valid until the next rotation.
     #[serde(default)]
     pub keep_old: bool,
 }
 
-/// A program with its new secret, which is shown this once.
+/// An OAuth client with its new secret, which is shown only once.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NewClientSecret {
-    /// The program.
+    /// The client.
     pub client: ClientView,
-    /// Where the program finds everything else: Aegis's address.
+    /// The issuer URL to configure in the application.
     pub issuer: String,
-    /// `client_secret`; absent for a public program.
+    /// The secret. Absent for a public client.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_secret: Option<String>,
 }

@@ -7,49 +7,51 @@ use uuid::Uuid;
 
 use super::Limit;
 
-/// An API key that works.
+/// An active API key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ApiKeyView {
-    /// Its id, which also stands in the key itself.
+    /// The key's ID, which is also part of the key.
     pub id: Uuid,
-    /// What its holder calls it.
-    #[schema(value_type = String)]
+    /// The name.
+    #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub name: Name,
-    /// In whose name it acts, as a path.
+    /// Path of the user or service account that owns it.
     pub subject: String,
-    /// The most that it may do; all that its holder may when absent.
+    /// The key's restriction. If absent, it has all of its owner's permissions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<Limit>,
-    /// Milliseconds since 1970.
+    /// Creation time, in Unix milliseconds.
     pub created_ms: u64,
-    /// When it ends, in seconds since 1970.
+    /// Expiry time, in Unix seconds.
     pub expires_s: u64,
 }
 
-/// A new API key.
+/// An API key to create.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewApiKey {
-    /// What it is called, unique among its holder's keys.
-    #[schema(value_type = String)]
+    /// The name, unique among the owner's keys.
+    #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub name: Name,
-    /// In whose name it acts: a service account, as a path; the caller when absent.
+    /// Path of the service account that owns it. Default: the caller.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(pattern = "^(user|service-account|group|workload)/.+$")]
     pub subject: Option<String>,
-    /// Days that it lives, 1 to 365; 90 when absent.
+    /// Lifetime in days. Default: 90.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(minimum = 1, maximum = 365)]
     pub days: Option<u32>,
-    /// The most that it may do: a built-in role on a place and beneath it.
+    /// Restrict the key to a built-in role on a scope.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<Limit>,
 }
 
-/// An API key with its secret, which is shown this once.
+/// An API key with its secret, which is shown only once.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NewApiKeySecret {
-    /// What it is.
+    /// The key's metadata.
     pub key: ApiKeyView,
-    /// For `Authorization: Bearer`, at every service.
+    /// The secret. Every service accepts it as `Authorization: Bearer`.
     pub secret: String,
 }
 
@@ -61,27 +63,27 @@ impl std::fmt::Debug for NewApiKeySecret {
     }
 }
 
-/// How the key that signs tokens is replaced.
+/// Options for rotating the token signing key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct KeyRotation {
-    /// The old one was stolen: what it signed is void immediately.
+    /// Revoke the old key and its tokens immediately. Use this if the key is compromised.
     #[serde(default)]
     pub at_once: bool,
 }
 
-/// Whose API keys.
+/// Filter for API keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub struct ApiKeyQuery {
-    /// A user or a service account, as a path; the caller when absent.
+    /// Path of a user or service account. Default: the caller.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub subject: Option<String>,
-    /// Items on a page, 1 to 1000.
+    /// Maximum number of items, 1 to 1000.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub limit: Option<u32>,
-    /// `next_page` of the page before.
+    /// The previous page's `next_page`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub page: Option<String>,
 }

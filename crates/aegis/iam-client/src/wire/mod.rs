@@ -1,11 +1,12 @@
 //! The types of Aegis's REST interface, as JSON.
 //!
-//! People and scripts name things by paths: a subject is `user/NAME`, `service-account/PROJECT/NAME`, `group/NAME` or
-//! `workload/PATH`; a place is `root`, `organisation/NAME`, `folder/ORGANISATION/NAME` or `project/NAME`.
+//! Subjects and scopes are named by paths: a subject is `user/NAME`, `service-account/PROJECT/NAME`, `group/NAME` or
+//! `workload/PATH`; a scope is `root`, `organisation/NAME`, `folder/ORGANISATION/NAME` or `project/NAME`.
 
 mod audit;
 pub mod authzen;
 mod clients;
+mod condition;
 mod keys;
 mod rights;
 mod sign_ins;
@@ -25,8 +26,8 @@ pub use rights::{
 };
 pub use sign_ins::{SignInKind, SignInView};
 pub use trust::{
-    Authorities, AuthorityChange, AuthorityStep, JWT_TOKEN_TYPE, Link, LinkQuery, NewProvider, NewVmToken,
-    ProviderClient, ProviderView, Standing, TrustBundle, VM_PROVIDER, VmToken,
+    Authorities, AuthorityChange, AuthorityStep, IssuerUrl, IssuerView, JWT_TOKEN_TYPE, Link, LinkQuery,
+    NewProvider, NewVmToken, ProviderClient, ProviderView, Standing, TrustBundle, VM_PROVIDER, VmToken,
 };
 
 /// The header of every answer to a change: the revision that it made. Servers' `at_least` waits for it.
@@ -41,46 +42,46 @@ pub const SIGN_IN_TOO_OLD: &str = "insufficient_user_authentication";
 /// The type of access tokens in an exchange (RFC 8693 section 3).
 pub const ACCESS_TOKEN_TYPE: &str = "urn:ietf:params:oauth:token-type:access_token";
 
-/// One page of a listing.
+/// One page of a list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Page<T> {
     /// The items.
     pub items: Vec<T>,
-    /// Give this as `page` to get the next ones; absent on the last page.
+    /// Token of the next page. Absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_page: Option<String>,
 }
 
-/// Which page.
+/// Pagination parameters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub struct PageQuery {
-    /// Items on a page, 1 to 1000.
+    /// Maximum number of items, 1 to 1000.
     pub limit: Option<u32>,
-    /// `next_page` of the page before.
+    /// The previous page's `next_page`.
     pub page: Option<String>,
 }
 
-/// Tokens (RFC 6749 section 5.1).
+/// A token response (RFC 6749 section 5.1).
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TokenResponse {
-    /// For `Authorization: Bearer`.
+    /// The access token, for `Authorization: Bearer`.
     pub access_token: String,
-    /// `Bearer`.
+    /// Always `Bearer`.
     pub token_type: String,
     /// Seconds until the access token expires.
     pub expires_in: u64,
-    /// Gets the next pair, once.
+    /// A single-use refresh token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refresh_token: Option<String>,
-    /// Tells another program who signed in (OpenID Connect Core section 3.1.3.3).
+    /// The ID token (OpenID Connect Core section 3.1.3.3).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id_token: Option<String>,
-    /// What another program may know, or what an exchanged token is narrowed to.
+    /// The granted OAuth scopes, or the restriction of an exchanged token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scope: Option<String>,
-    /// Of an exchange: what the access token is (RFC 8693 section 2.2.1).
+    /// Type of the token issued by a token exchange (RFC 8693 section 2.2.1).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issued_token_type: Option<String>,
 }
@@ -93,85 +94,87 @@ impl std::fmt::Debug for TokenResponse {
     }
 }
 
-/// A failure of an OAuth endpoint (RFC 6749 section 5.2).
+/// An OAuth error response (RFC 6749 section 5.2).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct OAuthError {
-    /// `invalid_grant`, `authorization_pending`, ...
+    /// The error code, such as `invalid_grant` or `authorization_pending`.
     pub error: String,
-    /// For people.
+    /// A human-readable description.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error_description: Option<String>,
 }
 
-/// The form of `POST /oauth2/device_authorization` (RFC 8628 section 3.1).
+/// A device authorization request (RFC 8628 section 3.1).
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct DeviceRequest {
-    /// `hearth-cli` or another public client's name.
+    /// Must be `hearth-cli`.
     pub client_id: String,
-    /// Ignored: rights come from bindings, not from scopes.
+    /// Ignored. Permissions come from role bindings.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scope: Option<String>,
-    /// Most seconds since the person who lets it in last signed in, as in OpenID Connect.
+    /// Maximum seconds since the approving user last signed in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_age: Option<u64>,
 }
 
-/// Codes for a device (RFC 8628 section 3.2).
+/// A device authorization response (RFC 8628 section 3.2).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DeviceAuthorization {
-    /// What the device polls with.
+    /// The code that the device polls with.
     pub device_code: String,
-    /// What the person types.
+    /// The code that the user enters.
     pub user_code: String,
-    /// Where.
+    /// The page on which the user enters the code.
     pub verification_uri: String,
-    /// Where, with the code filled in.
+    /// That page with the code filled in.
     pub verification_uri_complete: String,
-    /// Seconds.
+    /// Seconds until the codes expire.
     pub expires_in: u64,
-    /// Seconds between polls, at least.
+    /// Minimum seconds between polls.
     pub interval: u64,
 }
 
-/// The form of `POST /oauth2/token`. Which fields are needed depends on the grant type.
+/// A token request. The required fields depend on the grant type.
 #[derive(Clone, Default, Serialize, Deserialize, ToSchema)]
 pub struct TokenRequest {
-    /// `authorization_code`, `refresh_token`, `client_credentials`, the device grant or an exchange.
+    /// `authorization_code`, `refresh_token`, `client_credentials`,
+    /// `urn:ietf:params:oauth:grant-type:device_code` or `urn:ietf:params:oauth:grant-type:token-exchange`.
     pub grant_type: String,
-    /// The client.
+    /// The OAuth client's name or the service account's ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_id: Option<String>,
-    /// The secret of a service account or another program. Basic authentication does as well.
+    /// The client secret. HTTP Basic authentication is accepted instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_secret: Option<String>,
-    /// Of the device grant.
+    /// Device grant: the device code.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub device_code: Option<String>,
-    /// Of `refresh_token`.
+    /// `refresh_token` grant: the refresh token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refresh_token: Option<String>,
-    /// Of `authorization_code`.
+    /// `authorization_code` grant: the code.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<String>,
-    /// Of `authorization_code`: as in the request before.
+    /// `authorization_code` grant: the redirect URI of the authorization request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub redirect_uri: Option<String>,
-    /// Of `authorization_code`: the proof of PKCE.
+    /// `authorization_code` grant: the PKCE verifier.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code_verifier: Option<String>,
-    /// In the place of a secret: signed with a private key whose public half is registered.
+    /// A JWT signed with a registered key, instead of a secret (RFC 7523).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_assertion: Option<String>,
     /// `urn:ietf:params:oauth:client-assertion-type:jwt-bearer`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_assertion_type: Option<String>,
-    /// Of an exchange: an access token of the cluster, or an API key.
+    /// Token exchange: an access token, an API key, or a JWT of an identity provider or a VM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject_token: Option<String>,
-    /// Of an exchange: `urn:ietf:params:oauth:token-type:access_token`.
+    /// Token exchange: `urn:ietf:params:oauth:token-type:access_token` or
+    /// `urn:ietf:params:oauth:token-type:jwt`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject_token_type: Option<String>,
-    /// Of an exchange: the same, or absent.
+    /// Token exchange: `urn:ietf:params:oauth:token-type:access_token`, which is the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requested_token_type: Option<String>,
     /// Not supported.
@@ -180,11 +183,12 @@ pub struct TokenRequest {
     /// Not supported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resource: Option<String>,
-    /// `hearth`, or absent. Of `refresh_token` and `client_credentials` also `hearth-credentials`: for a token that makes
-    /// credentials, which needs a sign-in of the last 15 minutes.
+    /// Default: `hearth`. The `refresh_token` and `client_credentials` grants also accept
+    /// `hearth-credentials`, for a token that can create credentials; a user must have signed in within the
+    /// last 15 minutes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub audience: Option<String>,
-    /// Of an exchange: what the new token may do at most, `ROLE@PLACE`. Otherwise ignored.
+    /// Token exchange: restrict the new token to `ROLE@SCOPE`. Ignored by other grants.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scope: Option<String>,
 }
@@ -197,21 +201,21 @@ impl std::fmt::Debug for TokenRequest {
     }
 }
 
-/// The form of `POST /oauth2/revoke` (RFC 7009).
+/// A token revocation request (RFC 7009).
 #[derive(Clone, Default, Serialize, Deserialize, ToSchema)]
 pub struct RevokeRequest {
-    /// A refresh token, or another program's access token.
+    /// A refresh token, or an OAuth client's access token.
     pub token: String,
-    /// Ignored: the token says what it is.
+    /// Ignored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token_type_hint: Option<String>,
-    /// Another program, for its own tokens.
+    /// The OAuth client that the token was issued to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_id: Option<String>,
-    /// Its secret, if it has one.
+    /// The client's secret, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_secret: Option<String>,
-    /// In the place of a secret, as at the token endpoint.
+    /// A signed JWT instead of a secret, as at the token endpoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_assertion: Option<String>,
     /// As at the token endpoint.
@@ -219,20 +223,21 @@ pub struct RevokeRequest {
     pub client_assertion_type: Option<String>,
 }
 
-/// Makes the first administrator, once.
+/// The first administrator.
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BootstrapRequest {
     /// The content of the bootstrap token file.
     pub token: String,
     /// The administrator's name.
-    #[schema(value_type = String)]
+    #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub username: Name,
-    /// The administrator's password, at least 10 characters.
+    /// The administrator's password: at least 10 characters and at most 256 bytes.
+    #[schema(min_length = 10, max_length = 256, format = Password)]
     pub password: String,
 }
 
-/// A sign-in with a password.
+/// Credentials for signing in.
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SessionRequest {
@@ -240,18 +245,19 @@ pub struct SessionRequest {
     pub username: String,
     /// The user's password.
     pub password: String,
-    /// A code of the user's authenticator app, or a recovery code, when the account has a second factor.
+    /// A TOTP or recovery code, if the account has two-factor authentication.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<String>,
 }
 
-/// A change of one's own password. Other sign-ins of the user end.
+/// A change of the caller's password. It ends the user's sessions.
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PasswordChange {
-    /// The password so far.
+    /// The current password.
     pub old_password: String,
-    /// The password from now on, at least 10 characters.
+    /// The new password: at least 10 characters and at most 256 bytes.
+    #[schema(min_length = 10, max_length = 256, format = Password)]
     pub new_password: String,
 }
 
@@ -275,70 +281,70 @@ hide_secrets!(
     NewSecret => "NewSecret"
 );
 
-/// Who the caller is.
+/// The caller's identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct WhoAmI {
     /// `user/NAME`, `service-account/PROJECT/NAME` or `workload/PATH`.
     pub subject: String,
-    /// The principal's id; absent for workloads.
-    #[schema(value_type = Option<String>)]
+    /// The principal's ID. Absent for workloads.
+    #[schema(value_type = Option<String>, format = Uuid)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<PrincipalId>,
-    /// What is bound to the caller, directly and through groups.
+    /// The caller's role bindings, direct and through groups.
     pub bindings: Vec<BindingView>,
-    /// Names of the projects that the caller may see.
+    /// Names of the projects that the caller can access.
     pub projects: Vec<String>,
 }
 
 /// An organisation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct OrganisationView {
-    /// Its id.
-    #[schema(value_type = String)]
+    /// The ID.
+    #[schema(value_type = String, format = Uuid)]
     pub id: OrganisationId,
-    /// Its name.
-    #[schema(value_type = String)]
+    /// The name.
+    #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub name: Name,
 }
 
-/// A new organisation.
+/// An organisation to create.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewOrganisation {
-    /// Its name.
-    #[schema(value_type = String)]
+    /// The name.
+    #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub name: Name,
 }
 
 /// A project.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ProjectView {
-    /// Its id.
-    #[schema(value_type = String)]
+    /// The ID.
+    #[schema(value_type = String, format = Uuid)]
     pub id: ProjectId,
-    /// Its name.
-    #[schema(value_type = String)]
+    /// The name.
+    #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub name: Name,
     /// The organisation that owns it.
     pub organisation: String,
-    /// The folder that it lies in; absent when it lies directly in the organisation.
+    /// The parent folder. Absent if the project is directly in the organisation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub folder: Option<String>,
 }
 
-/// A new project.
+/// A project to create.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewProject {
-    /// Its name, unique in the cluster: it becomes a part of DNS names.
-    #[schema(value_type = String)]
+    /// The name, unique in the cluster. It becomes part of DNS names.
+    #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub name: Name,
-    /// The organisation; `default` when absent.
-    #[schema(value_type = Option<String>)]
+    /// The organisation. Default: `default`.
+    #[schema(value_type = Option<String>, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub organisation: Option<Name>,
-    /// The folder of that organisation; directly in the organisation when absent.
-    #[schema(value_type = Option<String>)]
+    /// The parent folder in that organisation. Default: none.
+    #[schema(value_type = Option<String>, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub folder: Option<Name>,
 }
@@ -346,228 +352,241 @@ pub struct NewProject {
 /// A user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct UserView {
-    /// Its id.
-    #[schema(value_type = String)]
+    /// The ID.
+    #[schema(value_type = String, format = Uuid)]
     pub id: PrincipalId,
-    /// Its name.
-    #[schema(value_type = String)]
+    /// The name.
+    #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub name: Name,
-    /// Whether everything is denied to it.
+    /// Whether the user is disabled.
     pub disabled: bool,
 }
 
-/// A new user.
+/// A user to create.
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewUser {
-    /// Its name.
-    #[schema(value_type = String)]
+    /// The name.
+    #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub name: Name,
-    /// Its first password, at least 10 characters.
+    /// The initial password: at least 10 characters and at most 256 bytes.
+    #[schema(min_length = 10, max_length = 256, format = Password)]
     pub password: String,
 }
 
-/// What to change of a user.
+/// An update of a user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UserChange {
-    /// Disables (all tokens are void at once) or enables.
+    /// Disable or enable the user. Either revokes all of the user's tokens.
     pub disabled: bool,
 }
 
 /// A service account.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ServiceAccountView {
-    /// Its id, which is also its `client_id`.
-    #[schema(value_type = String)]
+    /// The ID, which is also the `client_id`.
+    #[schema(value_type = String, format = Uuid)]
     pub id: PrincipalId,
-    /// Its name, unique in the project.
-    #[schema(value_type = String)]
+    /// The name, unique in the project.
+    #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub name: Name,
-    /// Its project's name.
+    /// The project's name.
     pub project: String,
-    /// Whether everything is denied to it.
+    /// Whether the service account is disabled.
     pub disabled: bool,
 }
 
-/// A new service account.
+/// A service account to create.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewServiceAccount {
-    /// Its name.
-    #[schema(value_type = String)]
+    /// The name.
+    #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub name: Name,
 }
 
-/// A secret of a service account, shown this once.
+/// A service account's secret, which is shown only once.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NewSecret {
-    /// The secret's id.
+    /// The secret's ID.
     pub id: String,
     /// `client_id` of the client-credentials grant.
     pub client_id: String,
-    /// `client_secret`.
+    /// `client_secret` of the client-credentials grant.
     pub client_secret: String,
 }
 
 /// A group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct GroupView {
-    /// Its id.
-    #[schema(value_type = String)]
+    /// The ID.
+    #[schema(value_type = String, format = Uuid)]
     pub id: PrincipalId,
-    /// Its name.
-    #[schema(value_type = String)]
+    /// The name.
+    #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub name: Name,
-    /// Its members, as paths.
+    /// Subject paths of the members.
     pub members: Vec<String>,
 }
 
-/// A group as it should be.
+/// The complete membership of a group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct GroupMembers {
-    /// All of its members, as paths.
+    /// Subject paths of users, service accounts and groups.
+    #[schema(max_items = 1000)]
     pub members: Vec<String>,
 }
 
 /// A role.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RoleView {
-    /// Its name.
+    /// The name.
     pub name: String,
-    /// What it is for.
+    /// A description of the role.
     pub description: String,
-    /// The permissions that it gives.
+    /// The permissions that it grants.
     pub actions: Vec<String>,
-    /// Who may change it, as a path; absent for a built-in role.
+    /// Path of the scope that owns it. Absent for a built-in role.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
 }
 
-/// A grant.
+/// A role binding.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct BindingView {
-    /// Its id.
-    #[schema(value_type = String)]
+    /// The ID.
+    #[schema(value_type = String, format = Uuid)]
     pub id: BindingId,
-    /// To whom, as a path.
+    /// Path of the subject.
     pub subject: String,
-    /// What: the name of a built-in or a custom role.
+    /// Name of a built-in or custom role.
     pub role: String,
-    /// Where, as a path.
+    /// Path of the scope.
     pub on: String,
-    /// When; always when absent.
-    #[schema(value_type = Option<Object>)]
+    /// The condition under which it applies.
+    #[schema(schema_with = condition::schema)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub condition: Option<Condition>,
 }
 
-/// A new grant.
+/// A role binding to create.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewBinding {
-    /// To whom, as a path.
+    /// Path of the subject.
+    #[schema(pattern = "^(user|service-account|group|workload)/.+$")]
     pub subject: String,
-    /// What: the name of a built-in or a custom role.
+    /// Name of a built-in or custom role.
+    #[schema(pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub role: String,
-    /// Where, as a path.
+    /// Path of the scope.
+    #[schema(pattern = "^(root|(organisation|folder|project)/.+)$")]
     pub on: String,
-    /// When; always when absent.
-    #[schema(value_type = Option<Object>)]
+    /// The condition under which it applies.
+    #[schema(schema_with = condition::schema)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub condition: Option<Condition>,
 }
 
-/// Which grants.
+/// Filter for role bindings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub struct BindingQuery {
-    /// Those on this place (a path); `root` when absent.
+    /// Path of the scope. Default: `root`.
     pub on: Option<String>,
-    /// Items on a page, 1 to 1000.
+    /// Maximum number of items, 1 to 1000.
     pub limit: Option<u32>,
-    /// `next_page` of the page before.
+    /// The previous page's `next_page`.
     pub page: Option<String>,
 }
 
-/// May somebody do something?
+/// An authorization check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CheckRequest {
-    /// Whom it is about, as a path; the caller when absent.
+    /// Path of the subject. Default: the caller.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(pattern = "^(user|service-account|group|workload)/.+$")]
     pub subject: Option<String>,
     /// The permission.
     pub action: String,
-    /// Where, as a path.
+    /// Path of the scope.
+    #[schema(pattern = "^(root|(organisation|folder|project)/.+)$")]
     pub on: String,
-    /// What is taken as known, for a question about somebody else. About oneself, what is known of the request counts.
+    /// Attributes to assume for another subject. For the caller, those of the request are used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub given: Option<Given>,
 }
 
-/// The answer, with its reasons.
+/// An authorization decision and its reasons.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CheckAnswer {
-    /// Whether.
+    /// Whether the action is allowed.
     pub allowed: bool,
-    /// What decided: `binding/ID`, `deny/ID`, `boundary/ID`, `token-scope` and `platform/NAME`. Empty when nothing permits.
+    /// The deciding policies: `binding/ID`, `deny/ID`, `boundary/ID`, `token-scope` or `platform/NAME`. Empty
+    /// if nothing grants the permission.
     pub because: Vec<String>,
-    /// What would permit if the forbids that decided were not there.
+    /// The bindings that would allow it without the denying policies.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub overruled: Vec<String>,
-    /// The revision of the policy that decided.
+    /// The policy revision that decided.
     pub revision: i64,
 }
 
-/// Asks for a new certificate of the identity that asks.
+/// A request to renew the caller's certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RenewRequest {
-    /// A signing request (PKCS#10, PEM). Only its key is used.
+    /// A certificate signing request (PKCS#10, PEM). Only its public key is used.
+    #[schema(max_length = 8192)]
     pub csr: String,
 }
 
-/// Asks for the first certificate of a process on a machine that joins the cluster.
+/// A request for the first certificate of a process on a joining node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct IssueRequest {
     /// The identity: `service/NAME` or `node/NAME`.
     pub path: String,
-    /// The machine, as it stands in its certificates.
+    /// The node's name in its certificates.
+    #[schema(pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub machine: String,
-    /// The address by which other machines reach it.
+    /// The IP address at which other nodes reach it.
     #[schema(value_type = String)]
     pub address: std::net::IpAddr,
-    /// A signing request (PKCS#10, PEM). Only its key is used.
+    /// A certificate signing request (PKCS#10, PEM). Only its public key is used.
+    #[schema(max_length = 8192)]
     pub csr: String,
 }
 
-/// Asks for the certificate of a database's client. The first three are as FlareDB's gateway shows them.
+/// A request for a database client certificate. FlareDB's gateway shows the database, project and generation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewDatabaseCertificate {
     /// The database.
-    #[schema(value_type = String)]
+    #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub database: Name,
-    /// Its project, if it has one.
-    #[schema(value_type = Option<String>)]
+    /// The database's project, if it has one.
+    #[schema(value_type = Option<String>, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub project: Option<Name>,
-    /// The generation of its clients' certificates.
+    /// The database's current certificate generation.
     pub generation: u64,
-    /// Days that it lives, 1 to 365; never longer than an API key that asks for it.
+    /// Lifetime in days. It never exceeds that of the API key that requests it.
+    #[schema(minimum = 1, maximum = 365)]
     pub days: u32,
-    /// A signing request (PKCS#10, PEM). Only its key is used.
+    /// A certificate signing request (PKCS#10, PEM). Only its public key is used.
+    #[schema(max_length = 8192)]
     pub csr: String,
 }
 
-/// The new certificate.
+/// An issued certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RenewAnswer {
-    /// The leaf, PEM.
+    /// The certificate, in PEM format.
     pub certificate: String,
-    /// The authorities that count, PEM.
+    /// The trusted CA certificates, in PEM format.
     pub ca: String,
 }

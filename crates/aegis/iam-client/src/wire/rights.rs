@@ -11,150 +11,160 @@ use utoipa::{IntoParams, ToSchema};
 /// A folder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct FolderView {
-    /// Its id.
-    #[schema(value_type = String)]
+    /// The ID.
+    #[schema(value_type = String, format = Uuid)]
     pub id: FolderId,
-    /// Its name, unique in its organisation.
-    #[schema(value_type = String)]
+    /// The name, unique in the organisation.
+    #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub name: Name,
-    /// What it lies in, as a path.
+    /// Path of the parent scope.
     pub parent: String,
-    /// Itself as a path.
+    /// The folder's scope path.
     pub path: String,
 }
 
-/// A new folder.
+/// A folder to create.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewFolder {
-    /// Its name, unique in its organisation.
-    #[schema(value_type = String)]
+    /// The name, unique in the organisation.
+    #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub name: Name,
-    /// The folder of the same organisation that it lies in; directly in the organisation when absent.
-    #[schema(value_type = Option<String>)]
+    /// The parent folder in the same organisation. Default: none.
+    #[schema(value_type = Option<String>, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<Name>,
 }
 
-/// Where a folder is moved.
+/// The destination of a folder.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct FolderMove {
-    /// The folder of the same organisation; directly into the organisation when absent.
-    #[schema(value_type = Option<String>)]
+    /// The new parent folder in the same organisation. Default: none.
+    #[schema(value_type = Option<String>, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<Name>,
 }
 
-/// Where a project is moved.
+/// The destination of a project.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ProjectMove {
-    /// The organisation; the one that it is in when absent.
-    #[schema(value_type = Option<String>)]
+    /// The organisation. Default: the current one.
+    #[schema(value_type = Option<String>, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub organisation: Option<Name>,
-    /// The folder of that organisation; directly into the organisation when absent.
-    #[schema(value_type = Option<String>)]
+    /// The parent folder in that organisation. Default: none.
+    #[schema(value_type = Option<String>, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub folder: Option<Name>,
 }
 
-/// A new custom role.
+/// A custom role to create.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewRole {
-    /// Its name, unique in the cluster.
-    #[schema(value_type = String)]
+    /// The name, unique in the cluster.
+    #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub name: Name,
-    /// Who may change it: `root` or `organisation/NAME`; `root` when absent.
+    /// The scope that owns it: `root` or `organisation/NAME`. Default: `root`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(pattern = "^(root|(organisation|folder|project)/.+)$")]
     pub on: Option<String>,
-    /// The permissions that it gives.
+    /// The permissions that it grants.
+    #[schema(min_items = 1)]
     pub actions: Vec<String>,
 }
 
-/// A custom role as it should be.
+/// The complete permissions of a custom role.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RoleChange {
-    /// All of the permissions that it gives.
+    /// The permissions that it grants.
+    #[schema(min_items = 1)]
     pub actions: Vec<String>,
 }
 
-/// A guard-rail.
+/// A deny policy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DenyView {
-    /// Its id.
-    #[schema(value_type = String)]
+    /// The ID.
+    #[schema(value_type = String, format = Uuid)]
     pub id: DenyId,
-    /// Where, as a path.
+    /// Path of the scope.
     pub on: String,
-    /// What is denied.
+    /// The denied permissions.
     pub actions: Vec<String>,
-    /// To whom, as paths; to everybody when empty.
+    /// Paths of the subjects that it applies to. Empty means all subjects.
     pub subjects: Vec<String>,
-    /// But not to these, as paths.
+    /// Paths of the exempt subjects.
     pub except: Vec<String>,
-    /// The condition that lifts it.
-    #[schema(value_type = Option<Object>)]
+    /// The condition under which it does not apply.
+    #[schema(schema_with = super::condition::schema)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unless: Option<Condition>,
 }
 
-/// A new guard-rail.
+/// A deny policy to create.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewDeny {
-    /// Where, as a path.
+    /// Path of the scope.
+    #[schema(pattern = "^(root|(organisation|folder|project)/.+)$")]
     pub on: String,
-    /// What is denied: permissions, `service.kind.*`, `service.*` or `*`.
+    /// The denied permissions. Wildcards: `service.kind.*`, `service.*` and `*`.
+    #[schema(min_items = 1, max_items = 64)]
     pub actions: Vec<String>,
-    /// To whom, as paths; to everybody when empty.
+    /// Paths of the subjects that it applies to. Default: all subjects.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(max_items = 64)]
     pub subjects: Vec<String>,
-    /// But not to these, as paths.
+    /// Paths of the exempt subjects.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(max_items = 64)]
     pub except: Vec<String>,
-    /// The condition that lifts it. When it cannot be judged, the guard-rail stands.
-    #[schema(value_type = Option<Object>)]
+    /// The condition under which it does not apply. If that cannot be evaluated, the policy applies.
+    #[schema(schema_with = super::condition::schema)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unless: Option<Condition>,
 }
 
-/// What somebody, or a token, may do at most.
+/// An upper bound on the permissions of a principal, token or API key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Limit {
-    /// Only what this role has.
+    /// Allow only the permissions of this role.
+    #[schema(pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub role: String,
-    /// Only here and beneath, as a path.
+    /// Allow access only to this scope and its descendants.
+    #[schema(pattern = "^(root|(organisation|folder|project)/.+)$")]
     pub on: String,
 }
 
-/// A permission boundary as it should be.
+/// A permission boundary.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Boundary {
-    /// Whose: `user/NAME` or `service-account/PROJECT/NAME`.
+    /// `user/NAME` or `service-account/PROJECT/NAME`.
+    #[schema(pattern = "^(user|service-account|group|workload)/.+$")]
     pub subject: String,
-    /// The most that it may do; no boundary when absent.
+    /// The upper bound. Absent means no boundary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limit: Option<Limit>,
 }
 
-/// What is taken as known of a caller and a resource in a question about rights. It decides nothing but the answer.
+/// Attributes to assume in an authorization check. They affect only its result.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Given {
-    /// The time in seconds since 1970; now when absent.
+    /// The time, in Unix seconds. Default: now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time_s: Option<u64>,
-    /// The address that the caller comes from.
+    /// The client's IP address.
     #[schema(value_type = Option<String>)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<IpAddr>,
-    /// Seconds since the caller showed a second factor.
+    /// Seconds since two-factor authentication.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mfa_age_s: Option<u64>,
     /// The resource's name.
@@ -165,178 +175,189 @@ pub struct Given {
     pub tags: Option<BTreeMap<String, String>>,
 }
 
-/// Who may do something?
+/// A search for the subjects that have a permission.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct WhoCan {
     /// The permission.
     pub action: String,
-    /// Where, as a path.
+    /// Path of the scope.
+    #[schema(pattern = "^(root|(organisation|folder|project)/.+)$")]
     pub on: String,
-    /// What is taken as known.
+    /// Attributes to assume.
     #[serde(default)]
     pub given: Given,
 }
 
-/// What may somebody do?
+/// A search for the permissions of a subject.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct WhatCan {
-    /// Whom it is about, as a path; the caller when absent.
+    /// Path of the subject. Default: the caller.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(pattern = "^(user|service-account|group|workload)/.+$")]
     pub subject: Option<String>,
-    /// Where, as a path.
+    /// Path of the scope.
+    #[schema(pattern = "^(root|(organisation|folder|project)/.+)$")]
     pub on: String,
-    /// What is taken as known.
+    /// Attributes to assume.
     #[serde(default)]
     pub given: Given,
 }
 
-/// Where may somebody do something?
+/// A search for the scopes in which a subject has a permission.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct OnWhich {
-    /// Whom it is about, as a path; the caller when absent.
+    /// Path of the subject. Default: the caller.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(pattern = "^(user|service-account|group|workload)/.+$")]
     pub subject: Option<String>,
     /// The permission.
     pub action: String,
-    /// What is taken as known.
+    /// Attributes to assume.
     #[serde(default)]
     pub given: Given,
 }
 
-/// What a search found.
+/// Search results. They are not paginated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Found {
-    /// Subjects or places as paths, or permissions.
+    /// Subject paths, scope paths or permissions.
     pub items: Vec<String>,
-    /// The revision of the policy that was searched.
+    /// The policy revision that was searched.
     pub revision: i64,
 }
 
-/// A change that is tried and not made.
+/// A policy change to simulate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "snake_case", tag = "change")]
 pub enum Trial {
-    /// A grant.
+    /// Create a role binding.
     CreateBinding {
-        /// To whom, as a path.
+        /// Path of the subject.
+        #[schema(pattern = "^(user|service-account|group|workload)/.+$")]
         subject: String,
-        /// What.
+        /// Name of the role.
+        #[schema(pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
         role: String,
-        /// Where, as a path.
+        /// Path of the scope.
+        #[schema(pattern = "^(root|(organisation|folder|project)/.+)$")]
         on: String,
-        /// When.
-        #[schema(value_type = Option<Object>)]
+        /// The condition under which it applies.
+        #[schema(schema_with = super::condition::schema)]
         #[serde(default, skip_serializing_if = "Option::is_none")]
         condition: Option<Condition>,
     },
-    /// A grant goes.
+    /// Delete a role binding.
     DeleteBinding {
-        /// Which.
-        #[schema(value_type = String)]
+        /// The ID.
+        #[schema(value_type = String, format = Uuid)]
         id: BindingId,
     },
-    /// A group gets these members.
+    /// Replace a group's members.
     PutGroup {
-        /// Its name.
-        #[schema(value_type = String)]
+        /// The name.
+        #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
         name: Name,
-        /// All of its members, as paths.
+        /// Subject paths of all members.
         members: Vec<String>,
     },
-    /// A custom role gets these permissions.
+    /// Replace a custom role's permissions.
     PutRole {
-        /// Its name.
-        #[schema(value_type = String)]
+        /// The name.
+        #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
         name: Name,
-        /// All of its permissions.
+        /// The permissions.
         actions: Vec<String>,
     },
-    /// A project moves.
+    /// Move a project.
     MoveProject {
-        /// Its name.
-        #[schema(value_type = String)]
+        /// The project's name.
+        #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
         project: Name,
         /// The organisation.
-        #[schema(value_type = Option<String>)]
+        #[schema(value_type = Option<String>, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
         #[serde(default, skip_serializing_if = "Option::is_none")]
         organisation: Option<Name>,
         /// The folder.
-        #[schema(value_type = Option<String>)]
+        #[schema(value_type = Option<String>, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
         #[serde(default, skip_serializing_if = "Option::is_none")]
         folder: Option<Name>,
     },
-    /// A guard-rail.
+    /// Create a deny policy.
     CreateDeny {
-        /// Where, as a path.
+        /// Path of the scope.
+        #[schema(pattern = "^(root|(organisation|folder|project)/.+)$")]
         on: String,
-        /// What is denied.
+        /// The permissions.
         actions: Vec<String>,
-        /// To whom.
+        /// Paths of the subjects that it applies to.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        #[schema(max_items = 64)]
         subjects: Vec<String>,
-        /// But not to these.
+        /// Paths of the exempt subjects.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        #[schema(max_items = 64)]
         except: Vec<String>,
-        /// What lifts it.
-        #[schema(value_type = Option<Object>)]
+        /// The condition under which it does not apply.
+        #[schema(schema_with = super::condition::schema)]
         #[serde(default, skip_serializing_if = "Option::is_none")]
         unless: Option<Condition>,
     },
-    /// A guard-rail goes.
+    /// Delete a deny policy.
     DeleteDeny {
-        /// Which.
-        #[schema(value_type = String)]
+        /// The ID.
+        #[schema(value_type = String, format = Uuid)]
         id: DenyId,
     },
 }
 
-/// Changes that are tried together and not made.
+/// Policy changes to simulate. Nothing is stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Simulate {
-    /// In this order, at most 20.
+    /// The changes, applied in order.
+    #[schema(min_items = 1, max_items = 20)]
     pub changes: Vec<Trial>,
-    /// What is taken as known.
+    /// Attributes to assume.
     #[serde(default)]
     pub given: Given,
 }
 
-/// What the changes would do.
+/// The effect of simulated changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Simulation {
-    /// Every answer that would be another one.
+    /// The decisions that would change.
     pub differences: Vec<Difference>,
-    /// Whether these are all; at most a thousand are shown.
+    /// Whether the list is complete. At most 1000 differences are returned.
     pub complete: bool,
-    /// The revision of the policy that it was tried on.
+    /// The policy revision that the simulation started from.
     pub revision: i64,
 }
 
-/// An answer that would be another one.
+/// A decision that would change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Difference {
-    /// Who, as a path.
+    /// Path of the subject.
     pub subject: String,
-    /// What.
+    /// The permission.
     pub action: String,
-    /// Where, as a path.
+    /// Path of the scope.
     pub on: String,
-    /// The answer after the changes.
+    /// The decision after the changes.
     pub allowed: bool,
 }
 
-/// Which guard-rails.
+/// Filter for deny policies.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub struct DenyQuery {
-    /// Those on this place (a path); `root` when absent.
+    /// Path of the scope. Default: `root`.
     pub on: Option<String>,
-    /// Items on a page, 1 to 1000.
+    /// Maximum number of items, 1 to 1000.
     pub limit: Option<u32>,
-    /// `next_page` of the page before.
+    /// The previous page's `next_page`.
     pub page: Option<String>,
 }

@@ -3,33 +3,33 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// What a sign-in is good for.
+/// The type of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum SignInKind {
-    /// Aegis's own pages, and from there other programs.
+    /// A browser session on the sign-in pages.
     Browser,
-    /// The cluster, in the person's name.
+    /// An API session, such as that of the command line.
     Cluster,
-    /// Another program, which knows who the person is.
+    /// An OAuth client's session.
     Program,
 }
 
-/// One place where a person is signed in.
+/// A user's session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SignInView {
-    /// Its id.
+    /// The ID.
     pub id: String,
-    /// What it is good for.
+    /// The type of session.
     pub kind: SignInKind,
-    /// Which program has it; empty for a browser.
+    /// The OAuth client that holds it. Absent for a browser.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub program: String,
-    /// Where it came from, for a browser.
+    /// The browser's IP address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
-    /// Since when, in milliseconds since 1970.
+    /// Start time, in Unix milliseconds.
     pub began_ms: u64,
-    /// When it ends unless it is used, in milliseconds since 1970.
+    /// When it expires unless it is used, in Unix milliseconds.
     pub end_ms: u64,
 }

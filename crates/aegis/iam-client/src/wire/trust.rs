@@ -9,29 +9,30 @@ pub const JWT_TOKEN_TYPE: &str = "urn:ietf:params:oauth:token-type:jwt";
 /// The provider that is always there: the cluster's VMs, each known by its id.
 pub const VM_PROVIDER: &str = "vm";
 
-/// The certificate authorities that count.
+/// The trusted CAs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TrustBundle {
-    /// Their certificates, PEM: what belongs into `ca.crt`.
+    /// Their certificates in PEM format: the content of `ca.crt`.
     pub certificates: String,
-    /// The name of the one that signs.
+    /// Name of the CA that signs certificates.
     pub signing: String,
-    /// The name of one that is prepared: it is trusted, and does not sign yet.
+    /// Name of the prepared CA, which is trusted but does not sign yet.
     pub next: Option<String>,
-    /// The name of the one that signed before, until it is retired.
+    /// Name of the previous CA, until it is retired.
     pub previous: Option<String>,
 }
 
-/// How far the replacement of the authority is.
+/// The state of CA rotation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Authorities {
-    /// Which count.
+    /// The trusted CAs.
     pub bundle: TrustBundle,
-    /// The processes that the next step would shut out.
+    /// The processes that the next step would lock out.
     pub behind: Vec<String>,
 }
 
-/// A step in the replacement of the authority.
+/// A step of CA rotation: `prepare` creates and distributes the next CA, `activate` makes it sign, `retire`
+/// revokes the previous one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum AuthorityStep {
@@ -43,50 +44,54 @@ pub enum AuthorityStep {
     Retire,
 }
 
-/// Asks for a step.
+/// A request for a CA rotation step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AuthorityChange {
-    /// Which.
+    /// The step.
     pub step: AuthorityStep,
-    /// Also when processes are behind, which are shut out then.
+    /// Proceed even if that locks out processes that are behind.
     #[serde(default)]
     pub force: bool,
 }
 
-/// What a process says of its certificates.
+/// A process's report of its certificate status.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Standing {
-    /// Its name on its machine, 1 to 128 bytes.
+    /// The process's name on its node.
+    #[schema(min_length = 1, max_length = 128)]
     pub process: String,
-    /// The name of the authority that has signed its certificate.
+    /// Name of the CA that signed its certificate.
+    #[schema(min_length = 1, max_length = 128)]
     pub issuer: String,
-    /// The names of those that it trusts, at most 8.
+    /// Names of the CAs that it trusts.
+    #[schema(max_items = 8)]
     pub trusted: Vec<String>,
 }
 
-/// Another issuer of OpenID Connect.
+/// The settings of an OpenID Connect identity provider.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewProvider {
-    /// As its tokens say it: an `https` address below which its discovery document lies.
+    /// The issuer URL, exactly as in its tokens.
+    #[schema(pattern = "^https://[^?#@]+$")]
     pub issuer: String,
-    /// The authorities that vouch for its servers, PEM; those of the machine when absent.
+    /// CA certificates for its TLS, in PEM format. Default: the system's.
     pub ca: Option<String>,
-    /// With it people sign in there; without, its tokens are for workloads only.
+    /// Client credentials for user sign-in. Without them the provider is for workloads only.
     pub client: Option<ProviderClient>,
 }
 
-/// What Aegis is registered as at another issuer.
+/// Aegis's client registration at an identity provider.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ProviderClient {
-    /// Its `client_id`.
+    /// The `client_id`.
     pub id: String,
-    /// Its secret, sent by `client_secret_basic`.
+    /// The client secret, sent with `client_secret_basic`.
     pub secret: String,
-    /// Whoever signs in there and is linked to nobody becomes a user, without any role.
+    /// Create a user without roles when an unlinked identity signs in.
     #[serde(default)]
     pub creates_users: bool,
 }
@@ -99,21 +104,21 @@ impl std::fmt::Debug for ProviderClient {
     }
 }
 
-/// Another issuer that is known.
+/// An identity provider.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ProviderView {
-    /// Its name here.
-    #[schema(value_type = String)]
+    /// The name.
+    #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub name: Name,
-    /// As its tokens say it.
+    /// The issuer URL.
     pub issuer: String,
-    /// What has to be registered there, when people sign in with it.
+    /// The redirect URI to register at the provider, if users sign in with it.
     pub redirect_uri: Option<String>,
-    /// Whether people become users by signing in.
+    /// Whether users are created at their first sign-in.
     pub creates_users: bool,
 }
 
-/// Whom another issuer knows by `sub` acts as a user or a service account here.
+/// A federated identity: a provider's `sub` that is linked to a user or service account.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
@@ -122,11 +127,12 @@ pub struct Link {
     pub subject: String,
     /// The provider's name, or `vm`.
     pub provider: String,
-    /// The `sub` of its tokens, exactly: 1 to 255 bytes.
+    /// The exact `sub` claim, 1 to 255 bytes.
+    #[schema(min_length = 1, max_length = 255)]
     pub sub: String,
 }
 
-/// Whose links.
+/// Filter for federated identities.
 #[derive(Clone, Debug, Serialize, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
@@ -135,21 +141,22 @@ pub struct LinkQuery {
     pub subject: String,
 }
 
-/// PlasmaVMC asks for a token for one of its guests.
+/// PlasmaVMC's request for a VM identity token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewVmToken {
-    /// The VM's id.
+    /// The VM's ID.
     pub vm: String,
-    /// Its name.
+    /// The VM's name.
     pub name: String,
-    /// The name of its project.
+    /// The name of the VM's project.
     pub project: String,
-    /// For whom it is meant, at most 255 bytes; Aegis itself when absent.
+    /// The audience, a URI. Default: the issuer.
+    #[schema(max_length = 255)]
     pub audience: Option<String>,
 }
 
-/// Says which VM its holder is.
+/// A VM identity token.
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 #[expect(
     missing_debug_implementations,
@@ -158,4 +165,25 @@ pub struct NewVmToken {
 pub struct VmToken {
     /// A JWT.
     pub token: String,
+}
+
+/// An issuer URL whose tokens the cluster accepts.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct IssuerView {
+    /// The `iss` claim of its tokens.
+    pub url: String,
+    /// Whether this is the `public_url` of the server that responded.
+    pub current: bool,
+    /// When it stops being accepted, in Unix seconds. A server that uses it extends this daily.
+    pub expires_s: u64,
+}
+
+/// An issuer URL.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+pub struct IssuerUrl {
+    /// `https://HOST` or `https://HOST:PORT`.
+    #[schema(pattern = r"^https://[A-Za-z0-9._:\[\]-]+/*$", max_length = 300)]
+    pub url: String,
 }

@@ -1,8 +1,8 @@
 //! The page on which people turn their second factor on and off, and add and remove passkeys.
 
-use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
+use hearth_api::Path;
 use hearth_service::error::{ApiError, ErrorKind, http_status};
 use iam_client::OpContext;
 use qrcodegen::{QrCode, QrCodeEcc};
@@ -22,24 +22,24 @@ const PASSWORD: &str = "<label>Password\n<input name=\"password\" type=\"passwor
 const CODE: &str =
     "<label>Code\n<input class=\"code\" name=\"code\" autocomplete=\"one-time-code\" required></label>\n";
 
-/// What a person does on the page.
+/// The CSRF token.
 #[derive(Deserialize, Serialize, ToSchema)]
 pub(super) struct AccountForm {
-    /// Proves that this browser was asked.
     token: String,
-    /// `begin`, `confirm` or `remove` the second factor; `begin-passkey`, `add-passkey`, `remove-passkey`.
+    /// `begin`, `confirm` or `remove` for two-factor authentication; `begin-passkey`, `add-passkey` or
+    /// `remove-passkey`.
     act: String,
     #[serde(default)]
     password: String,
     #[serde(default)]
     code: String,
-    /// Which passkey to remove.
+    /// The passkey to remove.
     #[serde(default)]
     passkey: String,
-    /// What a new passkey is called.
+    /// Name of the new passkey.
     #[serde(default)]
     name: String,
-    /// What the browser brings of it, base64url.
+    /// The new passkey's `clientDataJSON`, in base64url.
     #[serde(default)]
     client_data: String,
     #[serde(default)]
@@ -61,11 +61,12 @@ async fn overview(aegis: &Aegis, browser: &Browser, status: StatusCode, problem:
     };
     let (text, form) = if has_factor {
         let fields = format!("{PASSWORD}{CODE}");
-        let text = "A second factor is on: each sign-in asks for a code of your authenticator app.";
-        (text, form(browser, &fields, "remove", "Turn it off"))
+        let text =
+            "Two-factor authentication is on. Each sign-in requires a code from your authenticator app.";
+        (text, form(browser, &fields, "remove", "Turn off"))
     } else {
-        let text = "No second factor is on. With one, a stolen password alone opens nothing.";
-        (text, form(browser, PASSWORD, "begin", "Set one up"))
+        let text = "Two-factor authentication is off. Turn it on to protect your account if your password is stolen.";
+        (text, form(browser, PASSWORD, "begin", "Set up"))
     };
     let known = match aegis.passkeys(browser.principal()).await {
         Ok(known) => known,
@@ -73,7 +74,7 @@ async fn overview(aegis: &Aegis, browser: &Browser, status: StatusCode, problem:
     };
     let name = escape(browser.name().as_str());
     let body = format!(
-        "<p>You are signed in as <strong>{name}</strong>.</p>\n{}<h2>Second factor</h2>\n<p>{text}</p>\n{form}{}",
+        "<p>You are signed in as <strong>{name}</strong>.</p>\n{}<h2>Two-factor authentication</h2>\n<p>{text}</p>\n{form}{}",
         notice(problem),
         passkeys_part(aegis, browser, &known),
     );
@@ -92,7 +93,7 @@ fn passkeys_part(aegis: &Aegis, browser: &Browser, known: &[Passkey]) -> String 
     let add = if aegis.passkey_host().is_some() {
         form(browser, PASSWORD, "begin-passkey", "Add a passkey")
     } else {
-        "<p class=\"quiet\">Browsers make passkeys only for servers with a name, and this one is reached by its \
+        "<p class=\"quiet\">Passkeys require a host name, and this cluster is reached by its IP \
          address.</p>\n"
             .to_owned()
     };
@@ -107,11 +108,11 @@ fn passkeys_part(aegis: &Aegis, browser: &Browser, known: &[Passkey]) -> String 
         )
     });
     let list = if known.is_empty() {
-        "<p>A finger, a face or a PIN signs you in, with nothing that could be stolen on the way.</p>\n"
+        "<p>A passkey lets you sign in with your fingerprint, face or PIN instead of a password.</p>\n"
             .to_owned()
     } else {
         let fields = rows.chain([PASSWORD.to_owned()]).collect::<String>();
-        form(browser, &fields, "remove-passkey", "Remove it")
+        form(browser, &fields, "remove-passkey", "Remove passkey")
     };
     format!("<h2>Passkeys</h2>\n{list}{add}")
 }
@@ -133,13 +134,13 @@ fn picture(address: &str) -> Option<String> {
 
 fn begun(browser: &Browser, new: &NewFactor) -> Response {
     let body = format!(
-        "<p>Scan this with your authenticator app, or type the key, and enter the code that it shows.</p>\n{}\
+        "<p>Scan the QR code with your authenticator app, or enter the key. Then enter the code from the app.</p>\n{}\
          <p class=\"quiet\"><code>{}</code></p>\n{}",
         picture(&new.address).unwrap_or_default(),
         escape(&new.key),
-        form(browser, CODE, "confirm", "Turn it on"),
+        form(browser, CODE, "confirm", "Turn on"),
     );
-    page(StatusCode::OK, "A second factor", &body)
+    page(StatusCode::OK, "Set up two-factor authentication", &body)
 }
 
 fn confirmed(codes: &[String]) -> Response {
@@ -148,15 +149,20 @@ fn confirmed(codes: &[String]) -> Response {
         .map(|code| format!("<li><code>{}</code></li>\n", escape(code)))
         .collect();
     let body = format!(
-        "<p>From now on each sign-in asks for a code. Keep these recovery codes where your telephone is not: each \
-         signs you in once without it, and they are shown only now.</p>\n<ul>\n{items}</ul>\n"
+        "<p>Each sign-in now requires a code. Store these recovery codes in a safe place, not on your phone. Each \
+         can be used once instead of a code. They are not shown again.</p>\n<ul>\n{items}</ul>\n"
     );
-    page(StatusCode::OK, "It is on", &body)
+    page(StatusCode::OK, "Two-factor authentication is on", &body)
 }
 
+/// Show account page
+///
+/// Shows the sign-in page first if needed.
 #[utoipa::path(get, path = "/account", tag = "pages",
-    responses((status = 200, description = "The page; the sign-in first", content_type = "text/html")))]
-pub(super) async fn show(State(aegis): State<Aegis>, headers: HeaderMap) -> Response {
+    responses(
+        (status = 200, description = "The account page or the sign-in page", content_type = "text/html"),
+    ))]
+pub(super) async fn show(aegis: Aegis, headers: HeaderMap) -> Response {
     match browser(&aegis, &headers).await {
         Ok(Some(browser)) => overview(&aegis, &browser, StatusCode::OK, "").await,
         Ok(None) => sign_in::form(&aegis, StatusCode::OK, &Then::Account, None, "", ""),
@@ -164,13 +170,18 @@ pub(super) async fn show(State(aegis): State<Aegis>, headers: HeaderMap) -> Resp
     }
 }
 
+/// Update account
+///
+/// Turns two-factor authentication on or off, or adds or removes a passkey.
 #[utoipa::path(post, path = "/account", tag = "pages",
     request_body(content = AccountForm, content_type = "application/x-www-form-urlencoded"),
-    responses((status = 200, description = "Done", content_type = "text/html"),
-        (status = 401, description = "Wrong password or code", content_type = "text/html"),
-        (status = 403, description = "From another site", content_type = "text/html")))]
+    responses(
+        (status = 200, description = "The next page", content_type = "text/html"),
+        (status = 401, description = "Incorrect password or code", content_type = "text/html"),
+        (status = 403, description = "The form came from another origin or has expired", content_type = "text/html"),
+    ))]
 pub(super) async fn change(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     caller: Caller,
     headers: HeaderMap,
     PageForm(given): PageForm<AccountForm>,
@@ -185,7 +196,7 @@ pub(super) async fn change(
             &aegis,
             &browser,
             StatusCode::FORBIDDEN,
-            "the page was too old; try again",
+            "the page has expired; try again",
         )
         .await;
     }
@@ -212,8 +223,8 @@ pub(super) async fn change(
                 (Ok(challenge), Ok(known)) => {
                     let form =
                         passkeys::maker(&browser, &browser.form_token(ACCOUNT, ""), &challenge, &known);
-                    let text = "<p>Your browser asks for your finger, your face or a PIN.</p>\n";
-                    Ok(page(StatusCode::OK, "A new passkey", &format!("{text}{form}")))
+                    let text = "<p>Your browser will ask for your fingerprint, face or PIN.</p>\n";
+                    Ok(page(StatusCode::OK, "Add a passkey", &format!("{text}{form}")))
                 }
                 (Err(error), _) | (_, Err(error)) => Err(error),
             }
@@ -233,7 +244,7 @@ pub(super) async fn change(
         }
         _ => Err(ApiError::new(
             ErrorKind::InvalidArgument,
-            "choose one of the buttons",
+            "unknown action; use one of the buttons",
         )),
     };
     match done {
@@ -249,10 +260,16 @@ async fn after(done: Result<(), ApiError>, aegis: &Aegis, browser: &Browser) -> 
     Ok(overview(aegis, browser, StatusCode::OK, "").await)
 }
 
-#[utoipa::path(delete, path = "/v1/users/{user}/factor", tag = "users", security(("bearer" = [])),
-    params(("user" = String, Path)), responses((status = 204, description = "The user signs in with the password alone; passkeys are forgotten")))]
+/// Reset two-factor authentication
+///
+/// Removes the user's TOTP key, recovery codes and passkeys. The password is unchanged.
+#[utoipa::path(delete, path = "/v1/users/{user}/factor", tag = "users",
+    params(
+        ("user" = String, Path, description = "Name of the user", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    responses((status = 204, description = "Reset")))]
 pub(super) async fn reset(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Path(user): Path<String>,
 ) -> Result<StatusCode, ApiError> {

@@ -1,197 +1,229 @@
 //! Organisations, projects, roles, bindings, explanations, certificates.
 
 use axum::Extension;
-use axum::extract::{Path, State};
+use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
 use hearth_service::error::ApiError;
 use hearth_service::machines::PeerNames;
 use iam_client::OpContext;
 use iam_client::wire::{
-    BindingQuery, BindingView, CheckAnswer, CheckRequest, IssueRequest, KeyRotation, NewBinding,
-    NewDatabaseCertificate, NewOrganisation, NewProject, OrganisationView, Page, PageQuery, ProjectView,
-    RenewAnswer, RenewRequest, RoleView,
+    BindingView, CheckAnswer, CheckRequest, IssueRequest, KeyRotation, NewBinding, NewDatabaseCertificate,
+    NewOrganisation, NewProject, OrganisationView, Page, ProjectView, RenewAnswer, RenewRequest, RoleView,
 };
 
-use super::extract::{BodyError, Json, Query, page};
+use super::extract::{ScopeFilter, Unfiltered, page_of};
 use super::{Created, Gone};
 use crate::app::{Aegis, Revised};
 
-type Body<T> = Result<Json<T>, BodyError>;
-type Params<T> = Result<Query<T>, BodyError>;
-
-#[utoipa::path(get, path = "/v1/roles", tag = "rights", security(("bearer" = [])), params(PageQuery),
-    responses((status = 200, body = Page<RoleView>)))]
+/// List roles
+///
+/// Lists the built-in roles and the custom roles that the caller can access.
+#[utoipa::path(get, path = "/v1/roles", tag = "rights",
+    params(Pagination, PageAlias),
+    responses((status = 200, description = "A page of roles", body = Page<RoleView>)))]
 pub(super) async fn list_roles(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    query: Params<PageQuery>,
-) -> Result<axum::Json<Page<RoleView>>, ApiError> {
-    let Query(query) = query?;
+    query: ListQuery<Unfiltered>,
+) -> Result<Json<Page<RoleView>>, ApiError> {
     let roles = aegis.roles(&context)?;
-    Ok(axum::Json(page(
-        roles,
-        |role| role.name.clone(),
-        query.limit,
-        query.page.as_deref(),
-    )?))
+    Ok(page_of(query.page, roles, |role| role.name.clone()))
 }
 
-#[utoipa::path(get, path = "/v1/organisations", tag = "places", security(("bearer" = [])), params(PageQuery),
-    responses((status = 200, body = Page<OrganisationView>)))]
+/// List organisations
+///
+/// Lists the organisations that the caller can access.
+#[utoipa::path(get, path = "/v1/organisations", tag = "places",
+    params(Pagination, PageAlias),
+    responses((status = 200, description = "A page of organisations", body = Page<OrganisationView>)))]
 pub(super) async fn list_organisations(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    query: Params<PageQuery>,
-) -> Result<axum::Json<Page<OrganisationView>>, ApiError> {
-    let Query(query) = query?;
+    query: ListQuery<Unfiltered>,
+) -> Result<Json<Page<OrganisationView>>, ApiError> {
     let all = aegis.organisations(&context);
-    Ok(axum::Json(page(
-        all,
-        |one| one.name.to_string(),
-        query.limit,
-        query.page.as_deref(),
-    )?))
+    Ok(page_of(query.page, all, |one| one.name.to_string()))
 }
 
-#[utoipa::path(post, path = "/v1/organisations", tag = "places", security(("bearer" = [])),
-    request_body = NewOrganisation, responses((status = 201, body = OrganisationView)))]
+/// Create organisation
+///
+/// Creates an organisation under the root scope.
+#[utoipa::path(post, path = "/v1/organisations", tag = "places",
+    request_body = NewOrganisation,
+    responses((status = 201, description = "The organisation", body = OrganisationView)))]
 pub(super) async fn create_organisation(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    body: Body<NewOrganisation>,
+    Json(body): Json<NewOrganisation>,
 ) -> Result<Created<OrganisationView>, ApiError> {
-    let Json(body) = body?;
     Ok(Created(aegis.create_organisation(&context, &body).await?))
 }
 
-#[utoipa::path(get, path = "/v1/projects", tag = "places", security(("bearer" = [])), params(PageQuery),
-    responses((status = 200, description = "Those that the caller may see", body = Page<ProjectView>)))]
+/// List projects
+///
+/// Lists the projects that the caller can access.
+#[utoipa::path(get, path = "/v1/projects", tag = "places",
+    params(Pagination, PageAlias),
+    responses((status = 200, description = "A page of projects", body = Page<ProjectView>)))]
 pub(super) async fn list_projects(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    query: Params<PageQuery>,
-) -> Result<axum::Json<Page<ProjectView>>, ApiError> {
-    let Query(query) = query?;
+    query: ListQuery<Unfiltered>,
+) -> Result<Json<Page<ProjectView>>, ApiError> {
     let all = aegis.projects(&context);
-    Ok(axum::Json(page(
-        all,
-        |one| one.name.to_string(),
-        query.limit,
-        query.page.as_deref(),
-    )?))
+    Ok(page_of(query.page, all, |one| one.name.to_string()))
 }
 
-#[utoipa::path(post, path = "/v1/projects", tag = "places", security(("bearer" = [])), request_body = NewProject,
-    responses((status = 201, body = ProjectView)))]
+/// Create project
+///
+/// Creates a project in an organisation or a folder.
+#[utoipa::path(post, path = "/v1/projects", tag = "places",
+    request_body = NewProject,
+    responses((status = 201, description = "The project", body = ProjectView)))]
 pub(super) async fn create_project(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    body: Body<NewProject>,
+    Json(body): Json<NewProject>,
 ) -> Result<Created<ProjectView>, ApiError> {
-    let Json(body) = body?;
     Ok(Created(aegis.create_project(&context, &body).await?))
 }
 
-#[utoipa::path(get, path = "/v1/projects/{project}", tag = "places", security(("bearer" = [])),
-    params(("project" = String, Path)), responses((status = 200, body = ProjectView)))]
+/// Get project
+///
+/// Returns a project and its position in the hierarchy.
+#[utoipa::path(get, path = "/v1/projects/{project}", tag = "places",
+    params(
+        ("project" = String, Path, description = "Name of the project", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    responses((status = 200, description = "The project", body = ProjectView)))]
 pub(super) async fn get_project(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Path(project): Path<String>,
-) -> Result<axum::Json<ProjectView>, ApiError> {
-    Ok(axum::Json(aegis.project(&context, &project)?))
+) -> Result<Json<ProjectView>, ApiError> {
+    Ok(Json(aegis.project(&context, &project)?))
 }
 
-#[utoipa::path(get, path = "/v1/bindings", tag = "rights", security(("bearer" = [])), params(BindingQuery),
-    responses((status = 200, body = Page<BindingView>)))]
+/// List role bindings
+///
+/// Lists the bindings on one scope, without inherited ones.
+#[utoipa::path(get, path = "/v1/bindings", tag = "rights",
+    params(ScopeFilter, Pagination, PageAlias),
+    responses((status = 200, description = "A page of role bindings", body = Page<BindingView>)))]
 pub(super) async fn list_bindings(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    query: Params<BindingQuery>,
-) -> Result<axum::Json<Page<BindingView>>, ApiError> {
-    let Query(query) = query?;
-    let all = aegis.bindings(&context, query.on.as_deref().unwrap_or("root"))?;
-    Ok(axum::Json(page(
-        all,
-        |one| one.id.to_string(),
-        query.limit,
-        query.page.as_deref(),
-    )?))
+    query: ListQuery<ScopeFilter>,
+) -> Result<Json<Page<BindingView>>, ApiError> {
+    let all = aegis.bindings(&context, query.filter.scope())?;
+    Ok(page_of(query.page, all, |one| one.id.to_string()))
 }
 
-#[utoipa::path(post, path = "/v1/bindings", tag = "rights", security(("bearer" = [])), request_body = NewBinding,
-    responses((status = 201, body = BindingView)))]
+/// Create role binding
+///
+/// Grants a role to a subject on a scope. The caller must hold all of the role's permissions there.
+#[utoipa::path(post, path = "/v1/bindings", tag = "rights",
+    request_body = NewBinding,
+    responses((status = 201, description = "The role binding", body = BindingView)))]
 pub(super) async fn create_binding(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    body: Body<NewBinding>,
+    Json(body): Json<NewBinding>,
 ) -> Result<Created<BindingView>, ApiError> {
-    let Json(body) = body?;
     Ok(Created(aegis.create_binding(&context, &body).await?))
 }
 
-#[utoipa::path(delete, path = "/v1/bindings/{binding}", tag = "rights", security(("bearer" = [])),
-    params(("binding" = String, Path)), responses((status = 204, description = "Taken away")))]
+/// Delete role binding
+///
+/// The binding of the cluster's last administrator cannot be deleted.
+#[utoipa::path(delete, path = "/v1/bindings/{binding}", tag = "rights",
+    params(("binding" = String, Path, description = "ID of the role binding", format = Uuid)),
+    responses((status = 204, description = "Deleted")))]
 pub(super) async fn delete_binding(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Path(binding): Path<String>,
 ) -> Result<Gone, ApiError> {
     Ok(Gone(aegis.delete_binding(&context, &binding).await?))
 }
 
-#[utoipa::path(post, path = "/v1/check", tag = "rights", security(("bearer" = [])), request_body = CheckRequest,
-    responses((status = 200, body = CheckAnswer)))]
+/// Check permission
+///
+/// Decides whether a subject may perform an action on a scope, and names the deciding policies.
+#[utoipa::path(post, path = "/v1/check", tag = "rights",
+    request_body = CheckRequest,
+    responses((status = 200, description = "The decision", body = CheckAnswer)))]
 pub(super) async fn check(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    body: Body<CheckRequest>,
-) -> Result<axum::Json<CheckAnswer>, ApiError> {
-    let Json(body) = body?;
-    Ok(axum::Json(aegis.check(&context, &body)?))
+    Json(body): Json<CheckRequest>,
+) -> Result<Json<CheckAnswer>, ApiError> {
+    Ok(Json(aegis.check(&context, &body)?))
 }
 
-#[utoipa::path(post, path = "/v1/signing-keys", tag = "certificates", security(("bearer" = [])),
-    request_body = KeyRotation, responses((status = 204, description = "Another key signs tokens from now or soon on")))]
+/// Rotate token signing key
+///
+/// Publishes a new key, which signs after 3 minutes. The old key is removed 15 minutes later.
+#[utoipa::path(post, path = "/v1/signing-keys", tag = "certificates",
+    request_body = KeyRotation,
+    responses((status = 204, description = "The rotation has started")))]
 pub(super) async fn rotate_signing_key(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    body: Body<KeyRotation>,
+    Json(body): Json<KeyRotation>,
 ) -> Result<Gone, ApiError> {
-    let Json(body) = body?;
     Ok(Gone(aegis.rotate_signing_key(&context, body.at_once).await?))
 }
 
-#[utoipa::path(post, path = "/v1/certificates/renew", tag = "certificates", request_body = RenewRequest,
-    responses((status = 200, body = RenewAnswer), (status = 403, description = "Not signed in by certificate")))]
+/// Renew certificate
+///
+/// Issues a new certificate for the identity of the caller's client certificate.
+#[utoipa::path(post, path = "/v1/certificates/renew", tag = "certificates", security(("certificate" = [])),
+    request_body = RenewRequest,
+    responses(
+        (status = 200, description = "The certificate", body = RenewAnswer),
+        (status = 403, description = "The caller did not authenticate with a certificate"),
+    ))]
 pub(super) async fn renew_certificate(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     names: Option<Extension<PeerNames>>,
-    body: Body<RenewRequest>,
+    Json(body): Json<RenewRequest>,
 ) -> Result<Revised<RenewAnswer>, ApiError> {
-    let Json(body) = body?;
     let Extension(names) = names.unwrap_or_default();
     aegis.renew_certificate(&context, names, &body.csr).await
 }
 
-#[utoipa::path(post, path = "/v1/certificates", tag = "certificates", request_body = IssueRequest,
-    responses((status = 200, body = RenewAnswer), (status = 403, description = "Not Kindling")))]
+/// Issue node certificate
+///
+/// Issues the first certificate of a process on a joining node. Only Kindling may call this.
+#[utoipa::path(post, path = "/v1/certificates", tag = "certificates", security(("certificate" = [])),
+    request_body = IssueRequest,
+    responses(
+        (status = 200, description = "The certificate", body = RenewAnswer),
+        (status = 403, description = "The caller is not Kindling"),
+    ))]
 pub(super) async fn issue_certificate(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    body: Body<IssueRequest>,
+    Json(body): Json<IssueRequest>,
 ) -> Result<Revised<RenewAnswer>, ApiError> {
-    let Json(body) = body?;
     aegis.issue_certificate(&context, &body).await
 }
 
-#[utoipa::path(post, path = "/v1/certificates/database", tag = "certificates", request_body = NewDatabaseCertificate,
-    responses((status = 200, body = RenewAnswer), (status = 403, description = "The rights are not held, or only under a condition")))]
+/// Issue database client certificate
+///
+/// Requires a token for the audience `hearth-credentials`, and unconditional read and write access to the
+/// database.
+#[utoipa::path(post, path = "/v1/certificates/database", tag = "certificates",
+    request_body = NewDatabaseCertificate,
+    responses(
+        (status = 200, description = "The certificate", body = RenewAnswer),
+        (status = 403, description = "The caller lacks the permissions, or has them only under a condition"),
+    ))]
 pub(super) async fn create_database_certificate(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    body: Body<NewDatabaseCertificate>,
+    Json(body): Json<NewDatabaseCertificate>,
 ) -> Result<Revised<RenewAnswer>, ApiError> {
-    let Json(body) = body?;
     aegis.create_database_certificate(&context, &body).await
 }

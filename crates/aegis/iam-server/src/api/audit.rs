@@ -1,60 +1,65 @@
 //! The audit trail.
 
-use axum::Json;
-use axum::extract::State;
+use hearth_api::{Json, ListQuery, Query};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use iam_client::wire::{AuditQuery, AuditRecords, AuditState, AuditView, Page};
 use serde::Deserialize;
 
-use super::extract::{BodyError, Query, limit, token};
 use crate::app::Aegis;
 
-type Params<T> = Result<Query<T>, BodyError>;
 /// Records on one page unless asked otherwise.
 const PAGE: u32 = 100;
 
+/// List audit records
+///
+/// Lists the matching records, newest first. The default page size is 100.
 #[utoipa::path(get, path = "/v1/audit", operation_id = "list_audit", tag = "audit",
-    security(("bearer" = [])), params(AuditQuery),
-    responses((status = 200, description = "Newest first", body = Page<AuditView>)))]
+    params(AuditQuery, ("page_token" = Option<String>, Query, description = "Same as `page`")),
+    responses((status = 200, description = "A page of records", body = Page<AuditView>)))]
 pub(super) async fn list(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    query: Params<AuditQuery>,
+    query: ListQuery<AuditQuery>,
 ) -> Result<Json<Page<AuditView>>, ApiError> {
-    let Query(query) = query?;
-    let wanted = limit(Some(query.limit.unwrap_or(PAGE)))?;
-    let page = token(query.page.as_deref())?;
-    Ok(Json(aegis.audit(&context, &query, wanted, page.as_ref()).await?))
+    let ListQuery { page, filter } = query;
+    let limit = page.limit.unwrap_or(PAGE) as usize;
+    Ok(Json(
+        aegis
+            .audit(&context, &filter, limit, page.page_token.as_ref())
+            .await?,
+    ))
 }
 
+/// Get audit checkpoint
+///
+/// Returns the signed head of the audit log and its public key.
 #[utoipa::path(get, path = "/v1/audit/checkpoint", operation_id = "audit_checkpoint", tag = "audit",
-    security(("bearer" = [])),
-    responses((status = 200, description = "What the trail is now, signed", body = AuditState)))]
-pub(super) async fn checkpoint(
-    State(aegis): State<Aegis>,
-    context: OpContext,
-) -> Result<Json<AuditState>, ApiError> {
+    responses((status = 200, description = "The checkpoint", body = AuditState)))]
+pub(super) async fn checkpoint(aegis: Aegis, context: OpContext) -> Result<Json<AuditState>, ApiError> {
     Ok(Json(aegis.audit_state(&context).await?))
 }
 
 /// Which records.
+/// Sequence number of the first record.
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Numbers {
-    /// Number of the first one.
     from: u64,
 }
 
+/// Export audit records
+///
+/// Returns up to 256 consecutive records, byte for byte as they were hashed. Repeat with a higher `from`
+/// until none are returned.
 #[utoipa::path(get, path = "/v1/audit/records", operation_id = "audit_records", tag = "audit",
-    security(("bearer" = [])), params(Numbers),
-    responses((status = 200, description = "Some of them, in order and as they were written", body = AuditRecords)))]
+    params(Numbers),
+    responses((status = 200, description = "The records", body = AuditRecords)))]
 pub(super) async fn records(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    query: Params<Numbers>,
+    Query(Numbers { from }): Query<Numbers>,
 ) -> Result<Json<AuditRecords>, ApiError> {
-    let Query(Numbers { from }) = query?;
     Ok(Json(aegis.audit_records(&context, from).await?))
 }

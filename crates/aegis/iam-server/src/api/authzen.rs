@@ -1,88 +1,137 @@
 //! The AuthZEN endpoints.
 
-use axum::Json as Answer;
-use axum::extract::State;
+use hearth_api::Json;
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use iam_client::wire::authzen::{
-    ActionName, Decision, Evaluation, Evaluations, EvaluationsAnswer, Found, Tuple,
+    ActionName, Decision, Entity, Evaluation, Evaluations, EvaluationsAnswer, Found, Options, Tuple,
 };
+use serde::Serialize;
+use utoipa::ToSchema;
 
-use super::extract::{BodyError, Json};
 use crate::app::Aegis;
 
-type Body<T> = Result<Json<T>, BodyError>;
-
+/// Get AuthZEN metadata
+///
+/// Lists the AuthZEN endpoints.
 #[utoipa::path(get, path = "/.well-known/authzen-configuration", tag = "authzen",
-    responses((status = 200, description = "Where the endpoints are")))]
-pub(super) async fn configuration(State(aegis): State<Aegis>) -> Answer<serde_json::Value> {
-    let url = &aegis.settings().public_url;
-    Answer(serde_json::json!({
+    responses((status = 200, description = "The metadata")))]
+pub(super) async fn configuration(aegis: Aegis) -> Json<serde_json::Value> {
+    Json(metadata(aegis.issuer()))
+}
+
+pub(super) fn metadata(url: &str) -> serde_json::Value {
+    serde_json::json!({
         "policy_decision_point": url,
         "access_evaluation_endpoint": format!("{url}/access/v1/evaluation"),
         "access_evaluations_endpoint": format!("{url}/access/v1/evaluations"),
         "search_subject_endpoint": format!("{url}/access/v1/search/subject"),
         "search_resource_endpoint": format!("{url}/access/v1/search/resource"),
         "search_action_endpoint": format!("{url}/access/v1/search/action"),
-    }))
+    })
 }
 
+/// Evaluate access
+///
+/// AuthZEN access evaluation. An unknown or inaccessible entity is denied.
 #[utoipa::path(post, path = "/access/v1/evaluation", tag = "authzen", security(("bearer" = [])),
-    request_body = Evaluation, responses((status = 200, body = Decision)))]
+    request_body = Evaluation,
+    responses((status = 200, description = "The decision", body = Decision)))]
 pub(super) async fn evaluation(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    body: Body<Evaluation>,
-) -> Result<Answer<Decision>, ApiError> {
-    let Json(body) = body?;
-    Ok(Answer(aegis.evaluate(&context, &body)?))
+    Json(body): Json<Evaluation>,
+) -> Result<Json<Decision>, ApiError> {
+    Ok(Json(aegis.evaluate(&context, &body)?))
 }
 
+/// A batch of evaluations. `subject`, `action`, `resource` and `context` are defaults for each evaluation.
+#[derive(ToSchema)]
+#[schema(as = Evaluations)]
+#[expect(dead_code, reason = "the schema of `Evaluations` as it is on the wire")]
+struct BatchRequest {
+    subject: Option<Entity>,
+    action: Option<ActionName>,
+    resource: Option<Entity>,
+    #[schema(value_type = Option<Object>)]
+    context: Option<serde_json::Value>,
+    #[schema(required = false, max_items = 100)]
+    evaluations: Vec<Evaluation>,
+    options: Option<Options>,
+    /// Ignored. Put the defaults at the top level.
+    #[schema(required = false)]
+    defaults: Evaluation,
+}
+
+/// The decisions of a batch, or one decision if it has no evaluations.
+#[derive(Serialize, ToSchema)]
+#[serde(untagged)]
+pub(super) enum EvaluationsResult {
+    Batch(EvaluationsAnswer),
+    Single(Decision),
+}
+
+/// Evaluate access in batch
+///
+/// AuthZEN batch evaluation. Top-level fields are defaults for each evaluation.
 #[utoipa::path(post, path = "/access/v1/evaluations", tag = "authzen", security(("bearer" = [])),
-    request_body = Evaluations,
-    responses((status = 200, description = "One answer when no evaluations are given", body = EvaluationsAnswer)))]
+    request_body = BatchRequest,
+    responses(
+        (status = 200, description = "The decisions, or a single decision if `evaluations` is empty", body = EvaluationsResult),
+    ))]
 pub(super) async fn evaluations(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    body: Body<Evaluations>,
-) -> Result<axum::response::Response, ApiError> {
-    use axum::response::IntoResponse as _;
-    let Json(body) = body?;
+    Json(body): Json<Evaluations>,
+) -> Result<Json<EvaluationsResult>, ApiError> {
     if body.evaluations.is_empty() {
-        return Ok(Answer(aegis.evaluate(&context, &body.defaults)?).into_response());
+        return Ok(Json(EvaluationsResult::Single(
+            aegis.evaluate(&context, &body.defaults)?,
+        )));
     }
-    Ok(Answer(aegis.evaluate_all(&context, &body)?).into_response())
+    Ok(Json(EvaluationsResult::Batch(
+        aegis.evaluate_all(&context, &body)?,
+    )))
 }
 
+/// Search subjects
+///
+/// AuthZEN search for the subjects of a type that may perform an action.
 #[utoipa::path(post, path = "/access/v1/search/subject", tag = "authzen", security(("bearer" = [])),
-    request_body = Evaluation, responses((status = 200, body = Found<Tuple>)))]
+    request_body = Evaluation,
+    responses((status = 200, description = "At most 1000 subjects", body = Found<Tuple>)))]
 pub(super) async fn search_subject(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    body: Body<Evaluation>,
-) -> Result<Answer<Found<Tuple>>, ApiError> {
-    let Json(body) = body?;
-    Ok(Answer(aegis.search_subjects(&context, &body)?))
+    Json(body): Json<Evaluation>,
+) -> Result<Json<Found<Tuple>>, ApiError> {
+    Ok(Json(aegis.search_subjects(&context, &body)?))
 }
 
+/// Search resources
+///
+/// AuthZEN search for the resources of a type on which a subject may perform an action.
 #[utoipa::path(post, path = "/access/v1/search/resource", tag = "authzen", security(("bearer" = [])),
-    request_body = Evaluation, responses((status = 200, body = Found<Tuple>)))]
+    request_body = Evaluation,
+    responses((status = 200, description = "At most 1000 resources", body = Found<Tuple>)))]
 pub(super) async fn search_resource(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    body: Body<Evaluation>,
-) -> Result<Answer<Found<Tuple>>, ApiError> {
-    let Json(body) = body?;
-    Ok(Answer(aegis.search_resources(&context, &body)?))
+    Json(body): Json<Evaluation>,
+) -> Result<Json<Found<Tuple>>, ApiError> {
+    Ok(Json(aegis.search_resources(&context, &body)?))
 }
 
+/// Search actions
+///
+/// AuthZEN search for the actions that a subject may perform on a resource.
 #[utoipa::path(post, path = "/access/v1/search/action", tag = "authzen", security(("bearer" = [])),
-    request_body = Evaluation, responses((status = 200, body = Found<ActionName>)))]
+    request_body = Evaluation,
+    responses((status = 200, description = "The actions", body = Found<ActionName>)))]
 pub(super) async fn search_action(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    body: Body<Evaluation>,
-) -> Result<Answer<Found<ActionName>>, ApiError> {
-    let Json(body) = body?;
-    Ok(Answer(aegis.search_actions(&context, &body)?))
+    Json(body): Json<Evaluation>,
+) -> Result<Json<Found<ActionName>>, ApiError> {
+    Ok(Json(aegis.search_actions(&context, &body)?))
 }

@@ -1,108 +1,174 @@
 //! Other programs that sign people in here: who they are.
 
-use axum::extract::{Path, State};
 use axum::response::{IntoResponse as _, Response};
+use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
-use iam_client::wire::{ClientSecret, ClientView, NewClient, NewClientSecret, Page, PageQuery, PublicKeys};
+use iam_client::wire::{ClientSecret, ClientView, NewClient, NewClientSecret, Page, PublicKeys};
 
-use super::extract::{BodyError, Json, Query, page};
+use super::extract::{Unfiltered, page_of};
 use super::oauth::no_store;
 use super::{Created, Gone};
 use crate::app::Aegis;
 
-type Body<T> = Result<Json<T>, BodyError>;
-type Params<T> = Result<Query<T>, BodyError>;
-
-#[utoipa::path(get, path = "/v1/clients", tag = "clients", security(("bearer" = [])), params(PageQuery),
-    responses((status = 200, body = Page<ClientView>)))]
+/// List OAuth clients
+///
+/// Lists the applications that can use Hearth for single sign-on.
+#[utoipa::path(get, path = "/v1/clients", tag = "clients",
+    params(Pagination, PageAlias),
+    responses((status = 200, description = "A page of clients", body = Page<ClientView>)))]
 pub(super) async fn list_clients(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    query: Params<PageQuery>,
-) -> Result<axum::Json<Page<ClientView>>, ApiError> {
-    let Query(query) = query?;
+    query: ListQuery<Unfiltered>,
+) -> Result<Json<Page<ClientView>>, ApiError> {
     let all = aegis.clients(&context).await?;
-    Ok(axum::Json(page(
-        all,
-        |client| client.name.to_string(),
-        query.limit,
-        query.page.as_deref(),
-    )?))
+    Ok(page_of(query.page, all, |client| client.name.to_string()))
 }
 
-#[utoipa::path(post, path = "/v1/clients", tag = "clients", security(("bearer" = [])), request_body = NewClient,
-    responses((status = 201, description = "With its secret, shown this once", body = NewClientSecret),
-        (status = 409, description = "The name is taken")))]
+/// Create OAuth client
+///
+/// Registers an application for single sign-on.
+#[utoipa::path(post, path = "/v1/clients", tag = "clients",
+    request_body = NewClient,
+    responses(
+        (status = 201, description = "The client and its secret, which is shown only once", body = NewClientSecret),
+        (status = 409, description = "The name is in use"),
+    ))]
 pub(super) async fn create_client(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    body: Body<NewClient>,
+    Json(body): Json<NewClient>,
 ) -> Result<Response, ApiError> {
-    let Json(body) = body?;
     Ok(no_store(
         Created(aegis.create_client(&context, &body).await?).into_response(),
     ))
 }
 
-#[utoipa::path(get, path = "/v1/clients/{client}", tag = "clients", security(("bearer" = [])),
-    params(("client" = String, Path)), responses((status = 200, body = ClientView)))]
+/// Get OAuth client
+///
+/// Returns a client without its secrets.
+#[utoipa::path(get, path = "/v1/clients/{client}", tag = "clients",
+    params(
+        ("client" = String, Path, description = "Name of the OAuth client", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    responses((status = 200, description = "The client", body = ClientView)))]
 pub(super) async fn get_client(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Path(client): Path<String>,
-) -> Result<axum::Json<ClientView>, ApiError> {
-    Ok(axum::Json(aegis.client(&context, &client).await?))
+) -> Result<Json<ClientView>, ApiError> {
+    Ok(Json(aegis.client(&context, &client).await?))
 }
 
-#[utoipa::path(delete, path = "/v1/clients/{client}", tag = "clients", security(("bearer" = [])),
-    params(("client" = String, Path)), responses((status = 204, description = "Removed; its tokens are void")))]
+/// Delete OAuth client
+///
+/// Deletes a client and revokes its tokens.
+#[utoipa::path(delete, path = "/v1/clients/{client}", tag = "clients",
+    params(
+        ("client" = String, Path, description = "Name of the OAuth client", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    responses((status = 204, description = "Deleted")))]
 pub(super) async fn delete_client(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Path(client): Path<String>,
 ) -> Result<Gone, ApiError> {
     Ok(Gone(aegis.delete_client(&context, &client).await?))
 }
 
-#[utoipa::path(post, path = "/v1/clients/{client}/secrets", tag = "clients", security(("bearer" = [])),
-    params(("client" = String, Path)), request_body = ClientSecret,
-    responses((status = 201, description = "The new secret, shown this once", body = NewClientSecret)))]
+/// Rotate client secret
+///
+/// Creates a new secret. The old one stays valid only with `keep_old`.
+#[utoipa::path(post, path = "/v1/clients/{client}/secrets", tag = "clients",
+    params(
+        ("client" = String, Path, description = "Name of the OAuth client", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    request_body = ClientSecret,
+    responses(
+        (status = 201, description = "The new secret, which is shown only once", body = NewClientSecret),
+    ))]
 pub(super) async fn create_client_secret(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Path(client): Path<String>,
-    body: Body<ClientSecret>,
+    Json(body): Json<ClientSecret>,
 ) -> Result<Response, ApiError> {
-    let Json(body) = body?;
     let made = aegis.create_client_secret(&context, &client, &body).await?;
     Ok(no_store(Created(made).into_response()))
 }
 
-#[utoipa::path(put, path = "/v1/clients/{client}/public-keys", tag = "clients", security(("bearer" = [])),
-    params(("client" = String, Path)), request_body = PublicKeys,
-    responses((status = 204, description = "It can sign assertions with their private halves")))]
+/// Replace client public keys
+///
+/// Sets the keys that verify the client's `private_key_jwt` assertions.
+#[utoipa::path(put, path = "/v1/clients/{client}/public-keys", tag = "clients",
+    params(
+        ("client" = String, Path, description = "Name of the OAuth client", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    request_body = PublicKeys,
+    responses((status = 204, description = "Replaced")))]
 pub(super) async fn set_client_keys(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Path(client): Path<String>,
-    body: Body<PublicKeys>,
+    Json(body): Json<PublicKeys>,
 ) -> Result<Gone, ApiError> {
-    let Json(body) = body?;
     Ok(Gone(aegis.set_client_keys(&context, &client, &body).await?))
 }
 
+/// Replace service account public keys
+///
+/// Sets the keys that verify the account's `private_key_jwt` assertions. The caller must hold all of the
+/// account's permissions.
 #[utoipa::path(put, path = "/v1/projects/{project}/service-accounts/{account}/public-keys", tag = "users",
-    security(("bearer" = [])), params(("project" = String, Path), ("account" = String, Path)),
+    params(
+        ("project" = String, Path, description = "Name of the project", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+        ("account" = String, Path, description = "Name of the service account", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
     request_body = PublicKeys,
-    responses((status = 204, description = "It can sign assertions with their private halves")))]
+    responses((status = 204, description = "Replaced")))]
 pub(super) async fn set_account_keys(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Path((project, account)): Path<(String, String)>,
-    body: Body<PublicKeys>,
+    Json(body): Json<PublicKeys>,
 ) -> Result<Gone, ApiError> {
-    let Json(body) = body?;
     let set = aegis.set_account_keys(&context, &project, &account, &body);
     Ok(Gone(set.await?))
+}
+
+/// Get client public keys
+///
+/// Returns the keys that verify the client's assertions.
+#[utoipa::path(get, path = "/v1/clients/{client}/public-keys", tag = "clients",
+    params(
+        ("client" = String, Path, description = "Name of the OAuth client", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    responses((status = 200, description = "The client public keys", body = PublicKeys)))]
+pub(super) async fn get_client_keys(
+    aegis: Aegis,
+    context: OpContext,
+    Path(client): Path<String>,
+) -> Result<Json<PublicKeys>, ApiError> {
+    aegis.client_public_keys(&context, &client).await.map(Json)
+}
+
+/// Get service account public keys
+///
+/// Returns the keys that verify the account's assertions.
+#[utoipa::path(get, path = "/v1/projects/{project}/service-accounts/{account}/public-keys", tag = "users",
+    params(
+        ("project" = String, Path, description = "Name of the project", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+        ("account" = String, Path, description = "Name of the service account", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    responses((status = 200, description = "The service account public keys", body = PublicKeys)))]
+pub(super) async fn get_account_keys(
+    aegis: Aegis,
+    context: OpContext,
+    Path((project, account)): Path<(String, String)>,
+) -> Result<Json<PublicKeys>, ApiError> {
+    aegis
+        .account_public_keys(&context, &project, &account)
+        .await
+        .map(Json)
 }

@@ -1,14 +1,14 @@
 //! The page on which a person who is signed in lets a device in (RFC 8628 section 3.3).
 
-use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
-use hearth_service::error::{ErrorKind, http_status};
+use hearth_api::Query;
+use hearth_service::error::{ApiError, ErrorKind, http_status};
 use iam_authn::device::normalise;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::extract::{BodyError, Caller, Query};
+use super::extract::Caller;
 use super::pages::{PageForm, escape, failure, notice, page};
 use super::sign_in::{self, Then, browser};
 use crate::app::openid::Browser;
@@ -20,11 +20,11 @@ pub(super) struct CodeQuery {
     user_code: Option<String>,
 }
 
-/// The person's decision.
+/// The form of the device approval page.
 #[derive(Deserialize, Serialize, ToSchema)]
 pub(super) struct DecisionForm {
     user_code: String,
-    /// Proves that this browser was asked.
+    /// The CSRF token.
     token: String,
     /// `approve` or `deny`.
     decision: String,
@@ -35,28 +35,34 @@ const DEVICE: &str = "device";
 /// What was typed is shown again, so the form's token does not cover it.
 fn form(status: StatusCode, browser: &Browser, code: &str, problem: &str) -> Response {
     let body = format!(
-        "<p>You are signed in as <strong>{}</strong>. A program asks to act in your name, with all your rights. Go on \
-         only if you started it yourself, just now, and it shows this code.</p>\n{}\
+        "<p>You are signed in as <strong>{}</strong>. A device is requesting access to your account, with all your permissions. Approve \
+         only if you just started this sign-in and the device shows this code.</p>\n{}\
          <form method=\"post\" action=\"/device\">\n\
          <input type=\"hidden\" name=\"token\" value=\"{}\">\n\
          <label>Code\n<input class=\"code\" name=\"user_code\" value=\"{}\" autocomplete=\"off\" spellcheck=\"false\" \
          required></label>\n\
-         <p class=\"buttons\"><button name=\"decision\" value=\"approve\">Let it in</button>\n\
-         <button class=\"other\" name=\"decision\" value=\"deny\">Refuse</button></p>\n</form>\n",
+         <p class=\"buttons\"><button name=\"decision\" value=\"approve\">Approve</button>\n\
+         <button class=\"other\" name=\"decision\" value=\"deny\">Deny</button></p>\n</form>\n",
         escape(browser.name().as_str()),
         notice(problem),
         browser.form_token(DEVICE, ""),
         escape(code),
     );
-    page(status, "Let a program in?", &body)
+    page(status, "Approve this device?", &body)
 }
 
-#[utoipa::path(get, path = "/device", tag = "pages", params(("user_code" = Option<String>, Query, description = "The code to fill in")),
-    responses((status = 200, description = "A page with a form; the sign-in first", content_type = "text/html")))]
+/// Show device approval page
+///
+/// The verification page of the device flow (RFC 8628 section 3.3).
+#[utoipa::path(get, path = "/device", operation_id = "show_device_page", tag = "pages",
+    params(("user_code" = Option<String>, Query, description = "The code to fill in")),
+    responses(
+        (status = 200, description = "The approval page or the sign-in page", content_type = "text/html"),
+    ))]
 pub(super) async fn show(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     headers: HeaderMap,
-    query: Result<Query<CodeQuery>, BodyError>,
+    query: Result<Query<CodeQuery>, ApiError>,
 ) -> Response {
     let code = query.ok().and_then(|query| normalise(&query.0.user_code?));
     match browser(&aegis, &headers).await {
@@ -66,14 +72,19 @@ pub(super) async fn show(
     }
 }
 
+/// Approve or deny device
+///
+/// Submits the form of the device approval page.
 #[utoipa::path(post, path = "/device", tag = "pages",
     request_body(content = DecisionForm, content_type = "application/x-www-form-urlencoded"),
-    responses((status = 200, description = "Decided", content_type = "text/html"),
-        (status = 401, description = "Not signed in: the sign-in page", content_type = "text/html"),
-        (status = 403, description = "From another site", content_type = "text/html"),
-        (status = 404, description = "No such code: the form again", content_type = "text/html")))]
+    responses(
+        (status = 200, description = "The decision was recorded", content_type = "text/html"),
+        (status = 401, description = "The sign-in page", content_type = "text/html"),
+        (status = 403, description = "The form came from another origin or has expired", content_type = "text/html"),
+        (status = 404, description = "The code is invalid or has expired", content_type = "text/html"),
+    ))]
 pub(super) async fn decide(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     caller: Caller,
     headers: HeaderMap,
     PageForm(given): PageForm<DecisionForm>,
@@ -88,7 +99,7 @@ pub(super) async fn decide(
                 &then,
                 None,
                 "",
-                "you are not signed in any more",
+                "your session has expired",
             );
         }
         Err(response) => return *response,
@@ -98,7 +109,7 @@ pub(super) async fn decide(
             StatusCode::FORBIDDEN,
             &browser,
             &given.user_code,
-            "the page was too old; try again",
+            "the page has expired; try again",
         );
     }
     let decision = match given.decision.as_str() {
@@ -109,7 +120,7 @@ pub(super) async fn decide(
                 StatusCode::BAD_REQUEST,
                 &browser,
                 &given.user_code,
-                "choose one of the two buttons",
+                "choose Approve or Deny",
             );
         }
     };
@@ -121,10 +132,14 @@ pub(super) async fn decide(
     ) {
         (Ok(()), Decision::Approve) => page(
             StatusCode::OK,
-            "Let in",
-            "<p>The program goes on. You can close this page.</p>\n",
+            "Device approved",
+            "<p>You can close this page and return to the device.</p>\n",
         ),
-        (Ok(()), Decision::Deny) => page(StatusCode::OK, "Refused", "<p>The program is not let in.</p>\n"),
+        (Ok(()), Decision::Deny) => page(
+            StatusCode::OK,
+            "Device denied",
+            "<p>The device was not signed in.</p>\n",
+        ),
         (Err(error), _) if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) => failure(error),
         (Err(error), _) if error.kind == ErrorKind::Unauthenticated => {
             let then = Then::Device(normalise(&given.user_code));

@@ -1,71 +1,39 @@
-//! Extractors whose refusals are our errors.
+//! What handlers learn of a request besides its parameters, and the pages of lists.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use axum::extract::rejection::{FormRejection, JsonRejection, QueryRejection};
-use axum::extract::{ConnectInfo, FromRequest, FromRequestParts};
+use axum::extract::{ConnectInfo, FromRequestParts};
+use axum::http::header;
 use axum::http::request::Parts;
-use hearth_service::error::{ApiError, ErrorKind};
+use axum::http::uri::Authority;
+use hearth_api::{Json, Pagination};
+use hearth_service::error::ApiError;
 use hearth_service::server::RequestId;
-use hearth_types::{MAX_PAGE_SIZE, PageToken};
+use hearth_types::MAX_PAGE_SIZE;
 use iam_client::wire::Page;
+use serde::Deserialize;
+use utoipa::IntoParams;
 
 pub(super) use crate::app::Caller;
-use crate::app::Origin;
+use crate::app::{Aegis, Origin};
 
-fn refused(message: impl Into<String>) -> ApiError {
-    ApiError::new(ErrorKind::InvalidArgument, message)
+/// The host and port that the client has addressed: `:authority` in HTTP/2, `Host` in HTTP/1.
+pub(super) fn host(parts: &Parts) -> Option<&str> {
+    let header = || parts.headers.get(header::HOST)?.to_str().ok();
+    parts.uri.authority().map(Authority::as_str).or_else(header)
 }
 
-/// A JSON body.
-#[derive(FromRequest)]
-#[from_request(via(axum::Json), rejection(BodyError))]
-pub(super) struct Json<T>(pub(super) T);
+/// Aegis as the issuer that the request addresses. Handlers take this instead of `State`.
+impl FromRequestParts<Self> for Aegis {
+    type Rejection = ApiError;
 
-/// A form body.
-#[derive(FromRequest)]
-#[from_request(via(axum::Form), rejection(BodyError))]
-pub(super) struct Form<T>(pub(super) T);
-
-/// Query parameters.
-#[derive(FromRequestParts)]
-#[from_request(via(axum::extract::Query), rejection(BodyError))]
-pub(super) struct Query<T>(pub(super) T);
-
-/// A body that is not what the endpoint takes. The message names the field and never repeats its value.
-pub(super) struct BodyError(pub(super) ApiError);
-
-impl From<JsonRejection> for BodyError {
-    fn from(rejection: JsonRejection) -> Self {
-        Self(refused(format!(
-            "the request's JSON is not what this takes: {}",
-            rejection.body_text()
-        )))
-    }
-}
-
-impl From<FormRejection> for BodyError {
-    fn from(rejection: FormRejection) -> Self {
-        Self(refused(format!(
-            "the request's form is not what this takes: {}",
-            rejection.body_text()
-        )))
-    }
-}
-
-impl From<QueryRejection> for BodyError {
-    fn from(rejection: QueryRejection) -> Self {
-        Self(refused(format!(
-            "the query is not what this takes: {}",
-            rejection.body_text()
-        )))
-    }
-}
-
-impl axum::response::IntoResponse for BodyError {
-    fn into_response(self) -> axum::response::Response {
-        self.0.into_response()
+    async fn from_request_parts(parts: &mut Parts, aegis: &Self) -> Result<Self, ApiError> {
+        // The frame evaluates `If-Match` by a GET, which must see what another replica has just written.
+        if parts.headers.contains_key(header::IF_MATCH) {
+            aegis.catch_up().await?;
+        }
+        Ok(host(parts).map_or_else(|| aegis.clone(), |host| aegis.for_host(host)))
     }
 }
 
@@ -92,68 +60,30 @@ impl<S: Send + Sync> FromRequestParts<S> for Caller {
     }
 }
 
-/// The limit of a page.
-pub(super) fn limit(limit: Option<u32>) -> Result<usize, ApiError> {
-    match limit.unwrap_or(MAX_PAGE_SIZE) {
-        limit @ 1..=MAX_PAGE_SIZE => Ok(usize::try_from(limit).unwrap_or(1)),
-        limit => Err(refused(format!(
-            "the limit {limit} is not between 1 and {MAX_PAGE_SIZE}"
-        ))),
+/// The filter of a list that has none, and rejects unknown parameters.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Unfiltered {}
+
+/// The filter of a list by scope.
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+pub(super) struct ScopeFilter {
+    /// Path of the scope. Default: `root`.
+    #[param(pattern = "^(root|(organisation|folder|project)/.+)$")]
+    on: Option<String>,
+}
+
+impl ScopeFilter {
+    pub(super) fn scope(&self) -> &str {
+        self.on.as_deref().unwrap_or("root")
     }
 }
 
-/// The page token, if one was given.
-pub(super) fn token(page: Option<&str>) -> Result<Option<PageToken>, ApiError> {
-    page.map(|page| {
-        page.parse()
-            .map_err(|error: hearth_types::PageTokenError| refused(error.to_string()))
-    })
-    .transpose()
-}
-
-/// One page of a listing, sorted by `key`.
-pub(super) fn page<T>(
-    mut items: Vec<T>,
-    key: impl Fn(&T) -> String,
-    wanted: Option<u32>,
-    after: Option<&str>,
-) -> Result<Page<T>, ApiError> {
-    let (wanted, after) = (limit(wanted)?, token(after)?);
-    items.sort_by_cached_key(&key);
-    if let Some(after) = after {
-        items.retain(|item| key(item).as_str() > after.position());
-    }
-    let more = items.len() > wanted;
-    items.truncate(wanted);
-    let last = items.last().filter(|_| more).map(key);
-    let next_page = last
-        .and_then(|last| PageToken::after(&last).ok())
-        .map(|token| token.to_string());
-    Ok(Page { items, next_page })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn pages_cover_everything_once_in_order() {
-        let items = || vec!["b", "e", "a", "d", "c"];
-        let mut seen = Vec::new();
-        let mut next = None;
-        loop {
-            let page = page(items(), |item| (*item).to_owned(), Some(2), next.as_deref())
-                .ok()
-                .unwrap();
-            assert!(page.items.len() <= 2);
-            seen.extend(page.items);
-            next = page.next_page;
-            if next.is_none() {
-                break;
-            }
-        }
-        assert_eq!(seen, ["a", "b", "c", "d", "e"]);
-        assert!(limit(Some(0)).is_err() && limit(Some(1001)).is_err());
-        assert!(token(Some("zz")).is_err());
-    }
+/// One page of `items`, sorted by `key`.
+pub(super) fn page_of<T>(page: Pagination, items: Vec<T>, key: impl Fn(&T) -> String) -> Json<Page<T>> {
+    let (items, next) = page.default_limit(MAX_PAGE_SIZE).select(items, key);
+    let next_page = next.map(|token| token.to_string());
+    Json(Page { items, next_page })
 }

@@ -1,8 +1,8 @@
 //! Other issuers: the way there and back for browsers, and their administration.
 
-use axum::extract::{Path, State};
 use axum::http::HeaderMap;
 use axum::response::{IntoResponse as _, Response};
+use hearth_api::{Json, ListQuery, Pagination, Path, Query};
 use hearth_service::error::ApiError;
 use iam_authn::redirect::encode;
 use iam_client::OpContext;
@@ -10,7 +10,7 @@ use iam_client::wire::{Link, LinkQuery, NewProvider, NewVmToken, Page, ProviderV
 use serde::Deserialize;
 
 use super::Gone;
-use super::extract::{Caller, Json, Query};
+use super::extract::{Caller, page_of};
 use super::oauth::no_store;
 use super::pages::{failure, named_cookie, redirect, set_named_cookie};
 use super::sign_in::{Then, after_first_factor, browser};
@@ -37,11 +37,17 @@ pub(super) fn buttons(aegis: &Aegis, then: &Then) -> String {
     aegis.offered_providers().into_iter().map(button).collect()
 }
 
+/// Start federated sign-in
+///
+/// Redirects the browser to an identity provider.
 #[utoipa::path(get, path = "/federation/{provider}", tag = "pages",
-    params(("provider" = String, Path), ("then" = Option<String>, Query, description = "The page that asked for a sign-in")),
-    responses((status = 303, description = "To the provider")))]
+    params(
+        ("provider" = String, Path, description = "Name of the identity provider", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+        ("then" = Option<String>, Query, description = "The page that asked for a sign-in"),
+    ),
+    responses((status = 303, description = "Redirect to the provider")))]
 pub(super) async fn depart(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     Path(provider): Path<String>,
     Query(query): Query<ThenQuery>,
 ) -> Response {
@@ -51,12 +57,22 @@ pub(super) async fn depart(
     }
 }
 
-#[utoipa::path(get, path = "/federation/{provider}/callback", tag = "pages", params(("provider" = String, Path)),
-    responses((status = 200, description = "Signed in: the next page", content_type = "text/html"),
-        (status = 303, description = "Signed in: the next page is there"),
-        (status = 401, description = "Not signed in, and why", content_type = "text/html")))]
+/// Finish federated sign-in
+///
+/// The redirect URI that an identity provider returns the browser to.
+#[utoipa::path(get, path = "/federation/{provider}/callback", tag = "pages",
+    params(
+        ("provider" = String, Path, description = "Name of the identity provider", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+        ("state" = Option<String>, Query, description = "The state that was sent to the provider"),
+        ("code" = Option<String>, Query, description = "The provider's authorization code"),
+    ),
+    responses(
+        (status = 200, description = "The next page", content_type = "text/html"),
+        (status = 303, description = "Redirect to the next page"),
+        (status = 401, description = "The sign-in failed", content_type = "text/html"),
+    ))]
 pub(super) async fn arrive(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     caller: Caller,
     headers: HeaderMap,
     Path(provider): Path<String>,
@@ -83,23 +99,36 @@ pub(super) async fn arrive(
     }
 }
 
-#[utoipa::path(get, path = "/v1/providers", tag = "federation", security(("bearer" = [])),
-    responses((status = 200, body = Page<ProviderView>)))]
+/// List identity providers
+///
+/// Lists the external OpenID Connect issuers.
+#[utoipa::path(get, path = "/v1/providers", tag = "federation",
+    params(Pagination),
+    responses((status = 200, description = "A page of providers", body = Page<ProviderView>)))]
 pub(super) async fn list_providers(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-) -> Result<axum::Json<Page<ProviderView>>, ApiError> {
-    Ok(axum::Json(Page {
-        items: aegis.providers(&context).await?,
-        next_page: None,
-    }))
+    query: ListQuery,
+) -> Result<Json<Page<ProviderView>>, ApiError> {
+    let all = aegis.providers(&context).await?;
+    Ok(page_of(query.page, all, |one| one.name.to_string()))
 }
 
-#[utoipa::path(put, path = "/v1/providers/{provider}", tag = "federation", security(("bearer" = [])),
-    params(("provider" = String, Path)), request_body = NewProvider,
-    responses((status = 200, body = ProviderView), (status = 412, description = "The issuer does not answer, or is another one")))]
+/// Create or update identity provider
+///
+/// Fetches the provider's discovery document to validate it. The issuer and CA of an existing provider cannot
+/// change.
+#[utoipa::path(put, path = "/v1/providers/{provider}", tag = "federation",
+    params(
+        ("provider" = String, Path, description = "Name of the identity provider", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    request_body = NewProvider,
+    responses(
+        (status = 200, description = "The provider", body = ProviderView),
+        (status = 412, description = "The issuer is unreachable, or differs from the stored one"),
+    ))]
 pub(super) async fn set_provider(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Path(provider): Path<String>,
     Json(new): Json<NewProvider>,
@@ -107,54 +136,98 @@ pub(super) async fn set_provider(
     aegis.set_provider(&context, &provider, new).await
 }
 
-#[utoipa::path(delete, path = "/v1/providers/{provider}", tag = "federation", security(("bearer" = [])),
-    params(("provider" = String, Path)), responses((status = 204, description = "Forgotten, with its links")))]
+/// Delete identity provider
+///
+/// Deletes a provider and its links. Existing sessions continue.
+#[utoipa::path(delete, path = "/v1/providers/{provider}", tag = "federation",
+    params(
+        ("provider" = String, Path, description = "Name of the identity provider", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    responses((status = 204, description = "Deleted")))]
 pub(super) async fn delete_provider(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Path(provider): Path<String>,
 ) -> Result<Gone, ApiError> {
     aegis.delete_provider(&context, &provider).await.map(Gone)
 }
 
-#[utoipa::path(get, path = "/v1/links", tag = "federation", security(("bearer" = [])), params(LinkQuery),
-    responses((status = 200, body = Vec<Link>)))]
+/// List federated identities
+///
+/// Returns all links of a user or service account, which has at most 100.
+#[utoipa::path(get, path = "/v1/links", tag = "federation",
+    params(LinkQuery),
+    responses((status = 200, description = "The links", body = Vec<Link>)))]
 pub(super) async fn list_links(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Query(query): Query<LinkQuery>,
-) -> Result<axum::Json<Vec<Link>>, ApiError> {
-    aegis.links(&context, &query.subject).await.map(axum::Json)
+) -> Result<Json<Vec<Link>>, ApiError> {
+    aegis.links(&context, &query.subject).await.map(Json)
 }
 
-#[utoipa::path(post, path = "/v1/links", tag = "federation", security(("bearer" = [])), request_body = Link,
-    responses((status = 204, description = "Linked"), (status = 409, description = "It is linked already")))]
+/// Link federated identity
+///
+/// The caller must hold all of the subject's permissions.
+#[utoipa::path(post, path = "/v1/links", tag = "federation",
+    request_body = Link,
+    responses(
+        (status = 204, description = "Linked"),
+        (status = 409, description = "The identity is already linked"),
+    ))]
 pub(super) async fn create_link(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Json(link): Json<Link>,
 ) -> Result<Gone, ApiError> {
     aegis.create_link(&context, &link).await.map(Gone)
 }
 
-#[utoipa::path(delete, path = "/v1/links", tag = "federation", security(("bearer" = [])), params(Link),
-    responses((status = 204, description = "Taken away")))]
+/// Unlink federated identity
+///
+/// For a user, this also revokes the user's sessions and API keys.
+#[utoipa::path(delete, path = "/v1/links", tag = "federation",
+    params(Link),
+    responses((status = 204, description = "Unlinked")))]
 pub(super) async fn delete_link(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Query(link): Query<Link>,
 ) -> Result<Gone, ApiError> {
     aegis.delete_link(&context, &link).await.map(Gone)
 }
 
-#[utoipa::path(post, path = "/v1/vm-tokens", tag = "federation", request_body = NewVmToken,
-    responses((status = 200, body = VmToken), (status = 403, description = "Not PlasmaVMC")))]
+/// Issue VM identity token
+///
+/// Only PlasmaVMC may call this. Guests get their token from the metadata service.
+#[utoipa::path(post, path = "/v1/vm-tokens", tag = "federation", security(("certificate" = [])),
+    request_body = NewVmToken,
+    responses(
+        (status = 200, description = "The token", body = VmToken),
+        (status = 403, description = "The caller is not PlasmaVMC"),
+    ))]
 pub(super) async fn create_vm_token(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Json(new): Json<NewVmToken>,
 ) -> Result<Response, ApiError> {
     Ok(no_store(
-        axum::Json(aegis.create_vm_token(&context, &new)?).into_response(),
+        Json(aegis.create_vm_token(&context, &new)?).into_response(),
     ))
+}
+
+/// Get identity provider
+///
+/// Returns a provider without its client secret.
+#[utoipa::path(get, path = "/v1/providers/{provider}", tag = "federation",
+    params(
+        ("provider" = String, Path, description = "Name of the identity provider", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    responses((status = 200, description = "The identity provider", body = ProviderView)))]
+pub(super) async fn get_provider(
+    aegis: Aegis,
+    context: OpContext,
+    Path(provider): Path<String>,
+) -> Result<Json<ProviderView>, ApiError> {
+    aegis.get_provider(&context, &provider).await.map(Json)
 }

@@ -1,52 +1,66 @@
 //! API keys.
 
-use axum::extract::{Path, State};
 use axum::response::{IntoResponse as _, Response};
+use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
-use iam_client::wire::{ApiKeyQuery, ApiKeyView, NewApiKey, NewApiKeySecret, Page};
+use iam_client::wire::{ApiKeyView, NewApiKey, NewApiKeySecret, Page};
 
-use super::extract::{BodyError, Json, Query, page};
+use super::extract::page_of;
 use super::oauth::no_store;
 use super::{Created, Gone};
 use crate::app::Aegis;
 
-#[utoipa::path(get, path = "/v1/keys", operation_id = "list_api_keys", tag = "keys",
-    security(("bearer" = [])), params(ApiKeyQuery),
-    responses((status = 200, description = "Those that work", body = Page<ApiKeyView>)))]
-pub(super) async fn list(
-    State(aegis): State<Aegis>,
-    context: OpContext,
-    query: Result<Query<ApiKeyQuery>, BodyError>,
-) -> Result<axum::Json<Page<ApiKeyView>>, ApiError> {
-    let Query(query) = query?;
-    let all = aegis.api_keys(&context, query.subject.as_deref())?;
-    Ok(axum::Json(page(
-        all,
-        |key| key.id.to_string(),
-        query.limit,
-        query.page.as_deref(),
-    )?))
+/// The filter of the list.
+#[derive(Debug, serde::Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+pub(super) struct OwnerFilter {
+    /// Path of a user or service account. Default: the caller.
+    #[param(pattern = "^(user|service-account)/.+$")]
+    subject: Option<String>,
 }
 
-#[utoipa::path(post, path = "/v1/keys", operation_id = "create_api_key", tag = "keys",
-    security(("bearer" = [])), request_body = NewApiKey,
-    responses((status = 201, description = "With its secret, shown this once", body = NewApiKeySecret)))]
-pub(super) async fn create(
-    State(aegis): State<Aegis>,
+/// List API keys
+///
+/// Lists the active keys of a user or service account.
+#[utoipa::path(get, path = "/v1/keys", operation_id = "list_api_keys", tag = "keys",
+    params(OwnerFilter, Pagination, PageAlias),
+    responses((status = 200, description = "A page of API keys", body = Page<ApiKeyView>)))]
+pub(super) async fn list(
+    aegis: Aegis,
     context: OpContext,
-    body: Result<Json<NewApiKey>, BodyError>,
+    query: ListQuery<OwnerFilter>,
+) -> Result<Json<Page<ApiKeyView>>, ApiError> {
+    let all = aegis.api_keys(&context, query.filter.subject.as_deref())?;
+    Ok(page_of(query.page, all, |key| key.id.to_string()))
+}
+
+/// Create API key
+///
+/// Requires a token for the audience `hearth-credentials`.
+#[utoipa::path(post, path = "/v1/keys", operation_id = "create_api_key", tag = "keys",
+    request_body = NewApiKey,
+    responses(
+        (status = 201, description = "The key and its secret, which is shown only once", body = NewApiKeySecret),
+    ))]
+pub(super) async fn create(
+    aegis: Aegis,
+    context: OpContext,
+    Json(body): Json<NewApiKey>,
 ) -> Result<Response, ApiError> {
-    let Json(body) = body?;
     let made = aegis.create_api_key(&context, &body).await?;
     Ok(no_store(Created(made).into_response()))
 }
 
+/// Revoke API key
+///
+/// Every service stops accepting the key.
 #[utoipa::path(delete, path = "/v1/keys/{key}", operation_id = "revoke_api_key", tag = "keys",
-    security(("bearer" = [])),
-    params(("key" = String, Path)), responses((status = 204, description = "Void at every service")))]
+    params(("key" = String, Path, description = "ID of the API key", format = Uuid)),
+    responses((status = 204, description = "Revoked")))]
 pub(super) async fn revoke(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Path(key): Path<String>,
 ) -> Result<Gone, ApiError> {

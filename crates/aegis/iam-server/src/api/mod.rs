@@ -10,9 +10,11 @@ mod authorities;
 mod authzen;
 mod clients;
 mod device_page;
+mod document;
 mod extract;
 mod federation;
 mod grpc;
+mod issuers;
 mod keys;
 mod oauth;
 mod openid;
@@ -24,14 +26,12 @@ mod sign_in;
 mod sign_ins;
 
 use axum::Router;
-use axum::extract::{DefaultBodyLimit, FromRef};
+use axum::extract::FromRef;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use hearth_service::error::{ApiError, ErrorKind};
+use hearth_api::{Api, RequestStore, TimeUnit};
 use iam_client::Authorizer;
 use iam_client::grpc::decisions_server::DecisionsServer;
-use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
-use utoipa::openapi::{Components, InfoBuilder, OpenApi, OpenApiBuilder};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -73,18 +73,7 @@ impl IntoResponse for Gone {
 }
 
 fn endpoints() -> OpenApiRouter<Aegis> {
-    let info = InfoBuilder::new()
-        .title("Aegis")
-        .version(env!("CARGO_PKG_VERSION"))
-        .description(Some("Identity and rights of a Hearth cluster."))
-        .build();
-    let mut components = Components::new();
-    components.add_security_scheme("bearer", SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)));
-    let api = OpenApiBuilder::new()
-        .info(info)
-        .components(Some(components))
-        .build();
-    OpenApiRouter::with_openapi(api)
+    OpenApiRouter::new()
         .routes(routes!(oauth::discovery))
         .routes(routes!(oauth::metadata))
         .routes(routes!(oauth::jwks))
@@ -109,11 +98,19 @@ fn endpoints() -> OpenApiRouter<Aegis> {
         .routes(routes!(people::change_password))
         .routes(routes!(rights::narrow))
         .routes(routes!(admin::list_roles, rights::create_role))
-        .routes(routes!(rights::change_role, rights::delete_role))
+        .routes(routes!(
+            rights::get_role,
+            rights::change_role,
+            rights::delete_role
+        ))
         .routes(routes!(admin::list_organisations, admin::create_organisation))
         .routes(routes!(admin::list_projects, admin::create_project))
         .routes(routes!(rights::list_folders, rights::create_folder))
-        .routes(routes!(rights::move_folder, rights::delete_folder))
+        .routes(routes!(
+            rights::get_folder,
+            rights::move_folder,
+            rights::delete_folder
+        ))
         .routes(routes!(admin::get_project, rights::move_project))
         .routes(routes!(sign_ins::own))
         .routes(routes!(sign_ins::end_own))
@@ -130,17 +127,21 @@ fn endpoints() -> OpenApiRouter<Aegis> {
         .routes(routes!(clients::list_clients, clients::create_client))
         .routes(routes!(clients::get_client, clients::delete_client))
         .routes(routes!(clients::create_client_secret))
-        .routes(routes!(clients::set_client_keys))
-        .routes(routes!(clients::set_account_keys))
+        .routes(routes!(clients::get_client_keys, clients::set_client_keys))
+        .routes(routes!(clients::get_account_keys, clients::set_account_keys))
         .routes(routes!(keys::list, keys::create))
         .routes(routes!(keys::revoke))
         .routes(routes!(people::list_groups))
-        .routes(routes!(people::put_group, people::delete_group))
+        .routes(routes!(
+            people::get_group,
+            people::put_group,
+            people::delete_group
+        ))
         .routes(routes!(admin::list_bindings, admin::create_binding))
         .routes(routes!(admin::delete_binding))
         .routes(routes!(rights::list_denies, rights::create_deny))
         .routes(routes!(rights::delete_deny))
-        .routes(routes!(rights::set_boundary))
+        .routes(routes!(rights::get_boundary, rights::set_boundary))
         .routes(routes!(admin::check))
         .routes(routes!(rights::who_can))
         .routes(routes!(rights::what_can))
@@ -156,6 +157,11 @@ fn endpoints() -> OpenApiRouter<Aegis> {
         .routes(routes!(audit::checkpoint))
         .routes(routes!(audit::records))
         .routes(routes!(admin::rotate_signing_key))
+        .routes(routes!(
+            issuers::list_issuers,
+            issuers::add_issuer,
+            issuers::delete_issuer
+        ))
         .routes(routes!(admin::renew_certificate))
         .routes(routes!(admin::issue_certificate))
         .routes(routes!(admin::create_database_certificate))
@@ -167,7 +173,11 @@ fn endpoints() -> OpenApiRouter<Aegis> {
         .routes(routes!(federation::depart))
         .routes(routes!(federation::arrive))
         .routes(routes!(federation::list_providers))
-        .routes(routes!(federation::set_provider, federation::delete_provider))
+        .routes(routes!(
+            federation::get_provider,
+            federation::set_provider,
+            federation::delete_provider
+        ))
         .routes(routes!(
             federation::list_links,
             federation::create_link,
@@ -176,30 +186,43 @@ fn endpoints() -> OpenApiRouter<Aegis> {
         .routes(routes!(federation::create_vm_token))
 }
 
-/// The OpenAPI document.
-#[must_use]
-pub fn openapi() -> OpenApi {
-    endpoints().into_openapi()
+fn api() -> Api<Aegis> {
+    let description = "Identity and access management of a Hearth cluster. A subject is `user/NAME`, \
+        `service-account/PROJECT/NAME`, `group/NAME` or `workload/PATH`. A scope is `root`, `organisation/NAME`, \
+        `folder/ORGANISATION/NAME` or `project/NAME`.";
+    let api = Api::new("Aegis", description, endpoints())
+        .body_limit(MAX_BODY)
+        .public("/v1/bootstrap")
+        .public("/v1/sessions")
+        .verbatim("/v1/audit/records")
+        .verbatim("/v1/audit/checkpoint")
+        .alias("next_page", "next_page_token")
+        .timestamp("created_ms", TimeUnit::Milliseconds, "created_at")
+        .timestamp("expires_s", TimeUnit::Seconds, "expires_at")
+        .timestamp("began_ms", TimeUnit::Milliseconds, "started_at")
+        .timestamp("end_ms", TimeUnit::Milliseconds, "expires_at")
+        .timestamp("time_ms", TimeUnit::Milliseconds, "time")
+        .timestamp("adopted_ms", TimeUnit::Milliseconds, "adopted_at")
+        .edit_document(document::complete);
+    // Those that take a token say so themselves.
+    let protocols = document::PROTOCOLS.into_iter();
+    protocols.fold(api, |api, (prefix, _)| api.protocol(prefix).public(prefix))
 }
 
-/// The router, without health.
-pub fn router(aegis: Aegis) -> Router {
-    let (router, api) = endpoints().split_for_parts();
-    router
-        .route("/openapi.json", get(|| async move { axum::Json(api) }))
+/// The OpenAPI document as it is committed.
+#[must_use]
+pub fn openapi() -> String {
+    api().into_document_text()
+}
+
+/// The router, with `health` beside the API.
+pub fn router(aegis: Aegis, requests: RequestStore, health: Router) -> Router {
+    let others = health
         .route_service(
             "/hearth.aegis.v1.Decisions/Check",
             DecisionsServer::new(aegis.clone()).max_decoding_message_size(MAX_BODY),
         )
         .route("/pages.css", get(pages::style))
-        .route("/passkeys.js", get(passkeys::script))
-        .fallback(|| async { ApiError::new(ErrorKind::NotFound, "there is nothing at this address") })
-        .method_not_allowed_fallback(|| async {
-            ApiError::new(
-                ErrorKind::InvalidArgument,
-                "this address does not take this method",
-            )
-        })
-        .layer(DefaultBodyLimit::max(MAX_BODY))
-        .with_state(aegis)
+        .route("/passkeys.js", get(passkeys::script));
+    api().into_router(aegis, requests, others)
 }

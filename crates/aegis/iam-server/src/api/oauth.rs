@@ -1,12 +1,11 @@
 //! The OAuth endpoints: discovery (RFC 8414, OpenID Connect Discovery 1.0), keys, device flow (RFC 8628), tokens (RFC
 //! 6749), revocation (RFC 7009).
 
-use axum::Json;
-use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use hearth_api::{Form, Json};
 use hearth_service::error::{ApiError, ErrorKind, http_status};
 use iam_authn::assertion::{ALGORITHMS, ASSERTION_TYPE, claimed_client};
 use iam_authn::{Secret, SecretKind, pkce};
@@ -16,7 +15,7 @@ use iam_client::wire::{
     OAuthError, RevokeRequest, SIGN_IN_TOO_OLD, TokenRequest, TokenResponse,
 };
 
-use super::extract::{BodyError, Caller, Form};
+use super::extract::Caller;
 use crate::app::openid::{Client, ClientProof, GrantError, SCOPES};
 use crate::app::{Aegis, DeviceError, Exchange, SessionError};
 
@@ -69,12 +68,6 @@ impl From<ApiError> for OAuthRefusal {
     }
 }
 
-impl From<BodyError> for OAuthRefusal {
-    fn from(error: BodyError) -> Self {
-        error.0.into()
-    }
-}
-
 impl From<SessionError> for OAuthRefusal {
     fn from(error: SessionError) -> Self {
         match error {
@@ -114,7 +107,7 @@ pub(super) struct Credentials {
     assertion: Option<String>,
 }
 
-/// What stands about it in a form.
+/// Attributes to assume in an authorization check. They affect only its result.
 pub(super) struct Given<'a> {
     pub(super) id: Option<&'a str>,
     pub(super) secret: Option<&'a str>,
@@ -124,7 +117,7 @@ pub(super) struct Given<'a> {
 
 impl Credentials {
     pub(super) fn read(headers: &HeaderMap, form: &Given<'_>) -> Result<Self, OAuthRefusal> {
-        let twice = || refusal("invalid_request", "say who you are in one way, not in two");
+        let twice = || refusal("invalid_request", "use only one client authentication method");
         let Given { id, secret, .. } = *form;
         if let Some(assertion) = form.assertion {
             if form.assertion_type != Some(ASSERTION_TYPE) {
@@ -217,11 +210,10 @@ pub(super) fn no_store(mut response: Response) -> Response {
 }
 
 /// What both discovery documents say.
-fn offers(aegis: &Aegis) -> Json<serde_json::Value> {
-    let issuer = &aegis.settings().public_url;
+pub(super) fn server_metadata(issuer: &str) -> serde_json::Value {
     let proofs = ["client_secret_basic", "client_secret_post", "private_key_jwt"];
     let authentication = [["none"].as_slice(), &proofs].concat();
-    Json(serde_json::json!({
+    serde_json::json!({
         "issuer": issuer,
         "authorization_endpoint": format!("{issuer}/oauth2/authorize"),
         "token_endpoint": format!("{issuer}/oauth2/token"),
@@ -253,48 +245,70 @@ fn offers(aegis: &Aegis) -> Json<serde_json::Value> {
         "introspection_endpoint_auth_signing_alg_values_supported": ALGORITHMS,
         "subject_types_supported": ["public"],
         "id_token_signing_alg_values_supported": ["ES256"],
-    }))
+    })
 }
 
+/// Get OpenID Connect metadata
+///
+/// The discovery document (OpenID Connect Discovery 1.0).
 #[utoipa::path(get, path = "/.well-known/openid-configuration", tag = "oauth",
-    responses((status = 200, description = "What this provider offers", body = serde_json::Value)))]
-pub(super) async fn discovery(State(aegis): State<Aegis>) -> Json<serde_json::Value> {
-    offers(&aegis)
+    responses((status = 200, description = "The metadata", body = serde_json::Value)))]
+pub(super) async fn discovery(aegis: Aegis) -> Json<serde_json::Value> {
+    Json(server_metadata(aegis.issuer()))
 }
 
+/// Get OAuth server metadata
+///
+/// The discovery document at the location of RFC 8414.
 #[utoipa::path(get, path = "/.well-known/oauth-authorization-server", tag = "oauth",
-    responses((status = 200, description = "The same, where RFC 8414 has it", body = serde_json::Value)))]
-pub(super) async fn metadata(State(aegis): State<Aegis>) -> Json<serde_json::Value> {
-    offers(&aegis)
+    responses((status = 200, description = "The metadata", body = serde_json::Value)))]
+pub(super) async fn metadata(aegis: Aegis) -> Json<serde_json::Value> {
+    Json(server_metadata(aegis.issuer()))
 }
 
+/// Get token signing keys
+///
+/// The public keys that verify tokens, as a JWK set (RFC 7517).
 #[utoipa::path(get, path = "/jwks.json", tag = "oauth",
-    responses((status = 200, description = "The keys that tokens are signed with", body = serde_json::Value)))]
-pub(super) async fn jwks(State(aegis): State<Aegis>) -> Json<serde_json::Value> {
+    responses((status = 200, description = "The key set", body = serde_json::Value)))]
+pub(super) async fn jwks(aegis: Aegis) -> Json<serde_json::Value> {
     Json(aegis.jwks())
 }
 
+/// Start device flow
+///
+/// Returns a device code and a user code (RFC 8628).
 #[utoipa::path(post, path = "/oauth2/device_authorization", tag = "oauth",
     request_body(content = DeviceRequest, content_type = "application/x-www-form-urlencoded"),
-    responses((status = 200, body = DeviceAuthorization), (status = 400, body = OAuthError)))]
+    responses(
+        (status = 200, description = "The codes", body = DeviceAuthorization),
+        (status = 400, description = "Invalid request or client", body = OAuthError),
+    ))]
 pub(super) async fn device_authorization(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     caller: Caller,
-    form: Result<Form<DeviceRequest>, BodyError>,
+    form: Result<Form<DeviceRequest>, ApiError>,
 ) -> Result<Response, OAuthRefusal> {
     let Form(form) = form?;
     let begun = aegis.device_begin(&form.client_id, form.max_age, caller.origin);
     Ok(no_store(Json(begun.await?).into_response()))
 }
 
+/// Request token
+///
+/// The OAuth token endpoint (RFC 6749), including the device grant and token exchange.
 #[utoipa::path(post, path = "/oauth2/token", tag = "oauth",
     request_body(content = TokenRequest, content_type = "application/x-www-form-urlencoded"),
-    responses((status = 200, body = TokenResponse), (status = 400, body = OAuthError), (status = 401, body = OAuthError)))]
+    responses(
+        (status = 200, description = "The tokens", body = TokenResponse),
+        (status = 400, description = "Invalid request or grant", body = OAuthError),
+        (status = 401, description = "Client authentication failed", body = OAuthError),
+    ))]
 pub(super) async fn token(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     caller: Caller,
     headers: HeaderMap,
-    form: Result<Form<TokenRequest>, BodyError>,
+    form: Result<Form<TokenRequest>, ApiError>,
 ) -> Result<Response, OAuthRefusal> {
     let Form(form) = form?;
     let given = Given {
@@ -305,7 +319,7 @@ pub(super) async fn token(
     };
     let credentials = Credentials::read(&headers, &given)?;
     let audience = form.audience.as_deref();
-    let needs = |field: &str| refusal("invalid_request", format!("this grant type needs `{field}`"));
+    let needs = |field: &str| refusal("invalid_request", format!("this grant type requires `{field}`"));
     let tokens = match form.grant_type.as_str() {
         "authorization_code" => {
             let client = credentials.client(&aegis).await?;
@@ -368,14 +382,15 @@ async fn exchange(
         &form.subject_token,
         is_foreign || is_access(&form.subject_token_type),
     ) else {
-        let message =
-            format!("an exchange needs a subject_token of the type {ACCESS_TOKEN_TYPE} or {JWT_TOKEN_TYPE}");
+        let message = format!(
+            "token exchange requires a subject_token of type {ACCESS_TOKEN_TYPE} or {JWT_TOKEN_TYPE}"
+        );
         return Err(refusal("invalid_request", message));
     };
     if form.actor_token.is_some()
         || form.requested_token_type.is_some() && !is_access(&form.requested_token_type)
     {
-        let message = "an exchange takes no actor_token and gives access tokens only";
+        let message = "token exchange does not support actor_token and issues only access tokens";
         return Err(refusal("invalid_request", message));
     }
     if form.resource.is_some() {
@@ -385,7 +400,7 @@ async fn exchange(
         if form.scope.is_some() || form.audience.is_some() {
             return Err(refusal(
                 "invalid_request",
-                "this exchange takes no scope or audience; a second one narrows its token",
+                "exchanging a JWT does not support scope or audience; exchange the resulting token to restrict it",
             ));
         }
         let account = form.client_id.as_deref().unwrap_or_default();
@@ -399,14 +414,17 @@ async fn exchange(
     Ok(aegis.exchange(&request, caller)?)
 }
 
+/// Revoke token
+///
+/// Ends the token's session (RFC 7009).
 #[utoipa::path(post, path = "/oauth2/revoke", tag = "oauth",
     request_body(content = RevokeRequest, content_type = "application/x-www-form-urlencoded"),
-    responses((status = 200, description = "The session has ended, or there was none")))]
+    responses((status = 200, description = "Revoked, or the token was unknown")))]
 pub(super) async fn revoke(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     caller: Caller,
     headers: HeaderMap,
-    form: Result<Form<RevokeRequest>, BodyError>,
+    form: Result<Form<RevokeRequest>, ApiError>,
 ) -> Result<StatusCode, OAuthRefusal> {
     let Form(form) = form?;
     let given = Given {

@@ -1,15 +1,15 @@
 //! The endpoints for other programs that sign people in here.
 
-use axum::Json;
-use axum::extract::State;
+use axum::extract::rejection::StringRejection;
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
+use hearth_api::{Form, Json};
 use hearth_service::error::{ApiError, ErrorKind};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::extract::{BodyError, Caller, Form};
+use super::extract::Caller;
 use super::oauth::{Credentials, Given, OAuthRefusal, no_store};
 use super::pages::{PageForm, escape, failure, onward, page, redirect};
 use super::sign_in::{self, Then, ask_sign_out, browser, raw_query, signed_out};
@@ -43,7 +43,7 @@ pub(super) async fn proceed(
     after_form: bool,
 ) -> Response {
     let Some(request) = query::<AuthorizationRequest>(text) else {
-        let message = "the program's request cannot be read: a parameter stands there twice, or is no text";
+        let message = "invalid request from the application: a parameter is repeated or malformed";
         return failure(ApiError::new(ErrorKind::InvalidArgument, message));
     };
     let next = match aegis.authorize(&request, browser, step, caller).await {
@@ -72,41 +72,42 @@ fn ask_consent(browser: &Browser, text: &str, client: &str, redirect_uri: &str, 
     let items: String = scopes
         .iter()
         .map(|scope| match scope {
-            "profile" => "<li>your name</li>\n",
-            "groups" => "<li>the groups that you are in</li>\n",
-            "offline_access" => "<li>both of it also while you are away</li>\n",
-            _ => "<li>that it is you, each time you come back</li>\n",
+            "profile" => "<li>your username</li>\n",
+            "groups" => "<li>your group memberships</li>\n",
+            "offline_access" => "<li>this information while you are not signed in</li>\n",
+            _ => "<li>your user ID</li>\n",
         })
         .collect();
     // Of the address, people judge the part before the path.
     let host = redirect_uri.splitn(4, '/').take(3).collect::<Vec<_>>().join("/");
     let body = format!(
-        "<p>You are signed in as <strong>{}</strong>. <strong>{}</strong> will know:</p>\n<ul>\n{items}</ul>\n\
-         <p class=\"quiet\">It cannot act in your name here. You go on at <code>{}</code>.</p>\n\
+        "<p>You are signed in as <strong>{}</strong>. <strong>{}</strong> is requesting access to:</p>\n<ul>\n{items}</ul>\n\
+         <p class=\"quiet\">It gets no access to your resources. You will be redirected to <code>{}</code>.</p>\n\
          <form method=\"post\" action=\"/consent\">\n\
          <input type=\"hidden\" name=\"request\" value=\"{}\">\n\
          <input type=\"hidden\" name=\"token\" value=\"{}\">\n\
-         <p class=\"buttons\"><button name=\"decision\" value=\"agree\">Go on</button>\n\
-         <button class=\"other\" name=\"decision\" value=\"refuse\">Refuse</button></p>\n</form>\n",
+         <p class=\"buttons\"><button name=\"decision\" value=\"agree\">Continue</button>\n\
+         <button class=\"other\" name=\"decision\" value=\"refuse\">Deny</button></p>\n</form>\n",
         escape(browser.name().as_str()),
         escape(client),
         escape(&host),
         escape(text),
         browser.form_token(CONSENT, text),
     );
-    page(StatusCode::OK, &format!("Go on to {}?", escape(client)), &body)
+    page(StatusCode::OK, &format!("Continue to {}?", escape(client)), &body)
 }
 
-#[utoipa::path(get, path = "/oauth2/authorize", tag = "openid", params(AuthorizationRequest),
-    responses((status = 200, description = "The person signs in or agrees first", content_type = "text/html"),
-        (status = 303, description = "Back to the program, with a code or an error"),
-        (status = 400, description = "The program or its address is not registered", content_type = "text/html")))]
-pub(super) async fn authorize(
-    State(aegis): State<Aegis>,
-    caller: Caller,
-    headers: HeaderMap,
-    uri: Uri,
-) -> Response {
+/// Start authorization
+///
+/// The OAuth authorization endpoint, for the code flow with PKCE.
+#[utoipa::path(get, path = "/oauth2/authorize", tag = "openid",
+    params(AuthorizationRequest),
+    responses(
+        (status = 200, description = "The sign-in page or the consent page", content_type = "text/html"),
+        (status = 303, description = "Redirect to the client with a code or an error"),
+        (status = 400, description = "The client or the redirect URI is not registered", content_type = "text/html"),
+    ))]
+pub(super) async fn authorize(aegis: Aegis, caller: Caller, headers: HeaderMap, uri: Uri) -> Response {
     match browser(&aegis, &headers).await {
         Ok(browser) => {
             let query = raw_query(&uri);
@@ -117,40 +118,52 @@ pub(super) async fn authorize(
 }
 
 /// Cross-site forms come without our cookie. What they ask is no secret, so it can go into an address.
-fn as_get(path: &str, body: &str) -> Response {
-    if body.len() > MAX_QUERY || !body.bytes().all(|byte| byte.is_ascii_graphic()) {
+fn as_get(path: &str, body: Result<String, StringRejection>) -> Response {
+    let is_query =
+        |body: &String| body.len() <= MAX_QUERY && body.bytes().all(|byte| byte.is_ascii_graphic());
+    let Some(body) = body.ok().filter(is_query) else {
         return failure(ApiError::new(
             ErrorKind::InvalidArgument,
-            "the program's request cannot be read",
+            "invalid request from the application",
         ));
-    }
+    };
     redirect(&format!("{path}?{body}"))
 }
 
+/// Start authorization by form
+///
+/// Redirects to the GET endpoint with the form as the query string.
 #[utoipa::path(post, path = "/oauth2/authorize", tag = "openid",
     request_body(content = String, content_type = "application/x-www-form-urlencoded"),
-    responses((status = 303, description = "The same as a GET"), (status = 400, content_type = "text/html")))]
-pub(super) async fn authorize_form(body: String) -> Response {
-    as_get("/oauth2/authorize", &body)
+    responses(
+        (status = 303, description = "Redirect to the GET endpoint"),
+        (status = 400, description = "The form is malformed or too long", content_type = "text/html"),
+    ))]
+pub(super) async fn authorize_form(body: Result<String, StringRejection>) -> Response {
+    as_get("/oauth2/authorize", body)
 }
 
-/// The form of the consent page.
+/// The query string of the authorization request.
 #[derive(Deserialize, Serialize, ToSchema)]
 pub(super) struct ConsentForm {
-    /// The program's request, as the query of the authorization endpoint.
     request: String,
-    /// Proves that this browser was asked exactly this.
+    /// The CSRF token, bound to `request`.
     token: String,
     /// `agree` or `refuse`.
     decision: String,
 }
 
+/// Submit consent
+///
+/// Submits the form of the consent page.
 #[utoipa::path(post, path = "/consent", tag = "pages",
     request_body(content = ConsentForm, content_type = "application/x-www-form-urlencoded"),
-    responses((status = 200, description = "Back to the program", content_type = "text/html"),
-        (status = 403, description = "From another site", content_type = "text/html")))]
+    responses(
+        (status = 200, description = "A page that returns to the client", content_type = "text/html"),
+        (status = 403, description = "The form came from another origin or has expired", content_type = "text/html"),
+    ))]
 pub(super) async fn consent(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     caller: Caller,
     headers: HeaderMap,
     PageForm(given): PageForm<ConsentForm>,
@@ -171,20 +184,21 @@ pub(super) async fn consent(
     proceed(&aegis, &given.request, browser.as_ref(), step, &caller, true).await
 }
 
-#[utoipa::path(get, path = "/oauth2/logout", tag = "openid", params(LogoutRequest),
-    responses((status = 200, description = "Signed out, or the person is asked", content_type = "text/html"),
-        (status = 303, description = "Signed out; the person goes on"),
-        (status = 400, description = "The address is not registered", content_type = "text/html")))]
-pub(super) async fn logout(
-    State(aegis): State<Aegis>,
-    caller: Caller,
-    headers: HeaderMap,
-    uri: Uri,
-) -> Response {
+/// Start sign-out
+///
+/// OpenID Connect RP-initiated logout.
+#[utoipa::path(get, path = "/oauth2/logout", tag = "openid",
+    params(LogoutRequest),
+    responses(
+        (status = 200, description = "Signed out, or a confirmation page", content_type = "text/html"),
+        (status = 303, description = "Signed out, with a redirect to the client"),
+        (status = 400, description = "The logout URI is not registered", content_type = "text/html"),
+    ))]
+pub(super) async fn logout(aegis: Aegis, caller: Caller, headers: HeaderMap, uri: Uri) -> Response {
     let Some(request) = query::<LogoutRequest>(raw_query(&uri)) else {
         return failure(ApiError::new(
             ErrorKind::InvalidArgument,
-            "the program's request cannot be read",
+            "invalid request from the application",
         ));
     };
     let browser = match browser(&aegis, &headers).await {
@@ -205,11 +219,17 @@ pub(super) async fn logout(
     }
 }
 
+/// Start sign-out by form
+///
+/// Redirects to the GET endpoint with the form as the query string.
 #[utoipa::path(post, path = "/oauth2/logout", tag = "openid",
     request_body(content = String, content_type = "application/x-www-form-urlencoded"),
-    responses((status = 303, description = "The same as a GET"), (status = 400, content_type = "text/html")))]
-pub(super) async fn logout_form(body: String) -> Response {
-    as_get("/oauth2/logout", &body)
+    responses(
+        (status = 303, description = "Redirect to the GET endpoint"),
+        (status = 400, description = "The form is malformed or too long", content_type = "text/html"),
+    ))]
+pub(super) async fn logout_form(body: Result<String, StringRejection>) -> Response {
+    as_get("/oauth2/logout", body)
 }
 
 /// A refusal to tell anything about anybody (RFC 6750 section 3).
@@ -219,7 +239,7 @@ fn not_told(error: GrantError) -> Response {
         GrantError::Client | GrantError::Invalid => {
             let error = ApiError::new(
                 ErrorKind::Unauthenticated,
-                "the access token is not valid for this",
+                "the access token is not valid for this endpoint",
             );
             let mut response = error.into_response();
             let challenge = header::HeaderValue::from_static("Bearer error=\"invalid_token\"");
@@ -244,41 +264,58 @@ async fn tell(aegis: &Aegis, headers: &HeaderMap) -> Response {
     }
 }
 
+/// Get user info
+///
+/// Takes an OAuth client's access token, not one of the cluster's.
 #[utoipa::path(get, path = "/oauth2/userinfo", tag = "openid", security(("bearer" = [])),
-    responses((status = 200, description = "Who signed in to the program", body = UserInfo),
-        (status = 401, description = "Not an access token of a program")))]
-pub(super) async fn user_info(State(aegis): State<Aegis>, headers: HeaderMap) -> Response {
+    responses(
+        (status = 200, description = "The user's claims", body = UserInfo),
+        (status = 401, description = "The token is not a valid access token of an OAuth client"),
+    ))]
+pub(super) async fn user_info(aegis: Aegis, headers: HeaderMap) -> Response {
     tell(&aegis, &headers).await
 }
 
+/// Get user info by POST
+///
+/// The same as the GET endpoint.
 #[utoipa::path(post, path = "/oauth2/userinfo", tag = "openid", security(("bearer" = [])),
-    responses((status = 200, description = "As GET", body = UserInfo), (status = 401, description = "As GET")))]
-pub(super) async fn user_info_form(State(aegis): State<Aegis>, headers: HeaderMap) -> Response {
+    responses(
+        (status = 200, description = "The user's claims", body = UserInfo),
+        (status = 401, description = "The token is not a valid access token of an OAuth client"),
+    ))]
+pub(super) async fn user_info_form(aegis: Aegis, headers: HeaderMap) -> Response {
     tell(&aegis, &headers).await
 }
 
-/// The form of the introspection endpoint (RFC 7662 section 2.1).
+/// A token introspection request (RFC 7662 section 2.1).
+/// The token.
 #[derive(Deserialize, Serialize, ToSchema)]
 pub(super) struct IntrospectForm {
-    /// The token.
     token: String,
-    /// The program that asks.
+    /// The calling OAuth client.
     client_id: Option<String>,
-    /// Its secret. Basic authentication does as well.
+    /// The client's secret. HTTP Basic authentication is accepted instead.
     client_secret: Option<String>,
-    /// In the place of a secret, as at the token endpoint.
+    /// A signed JWT instead of a secret, as at the token endpoint.
     client_assertion: Option<String>,
     /// As at the token endpoint.
     client_assertion_type: Option<String>,
 }
 
+/// Introspect token
+///
+/// Token introspection (RFC 7662). Only confidential clients may call this.
 #[utoipa::path(post, path = "/oauth2/introspect", tag = "openid",
     request_body(content = IntrospectForm, content_type = "application/x-www-form-urlencoded"),
-    responses((status = 200, body = Introspection), (status = 401, description = "Not a program with a secret")))]
+    responses(
+        (status = 200, description = "The token's state", body = Introspection),
+        (status = 401, description = "Client authentication failed"),
+    ))]
 pub(super) async fn introspect(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     headers: HeaderMap,
-    form: Result<Form<IntrospectForm>, BodyError>,
+    form: Result<Form<IntrospectForm>, ApiError>,
 ) -> Result<Response, OAuthRefusal> {
     let Form(form) = form?;
     let given = Given {

@@ -7,15 +7,16 @@
 //! The Referrer-Policy is `same-origin` and not `no-referrer`: with the latter, browsers send `Origin: null` with our
 //! own forms (Fetch standard, "append a request Origin header"), and they could not be told from foreign ones.
 
-use axum::extract::{FromRequest, Request};
+use axum::extract::{FromRequest, FromRequestParts as _, Request};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use hearth_api::Form;
 use hearth_service::error::{ApiError, ErrorKind, http_status};
 use serde::de::DeserializeOwned;
 
-use super::extract::Form;
+use super::extract::host;
 use super::oauth::no_store;
-use crate::app::Aegis;
+use crate::app::{Aegis, is_same_origin};
 
 const POLICY: &str = "default-src 'none'; style-src 'self'; form-action 'self'; frame-ancestors 'none'; \
                       base-uri 'none'";
@@ -89,7 +90,7 @@ pub(super) fn failure(error: ApiError) -> Response {
         "<p role=\"alert\">{}</p>\n",
         escape(&sentence(&error.to_string()))
     );
-    page(http_status(error.kind), "This did not work", &body)
+    page(http_status(error.kind), "Request failed", &body)
 }
 
 /// Errors begin in lower case; on a page they are sentences.
@@ -118,7 +119,9 @@ pub(super) fn notice(text: &str) -> String {
 pub(super) fn onward(to: &str) -> Response {
     let to = escape(to);
     let head = format!("<meta http-equiv=\"refresh\" content=\"0;url={to}\">\n");
-    let body = format!("<p>You are being taken back. <a class=\"button\" href=\"{to}\">Go on</a></p>\n");
+    let body = format!(
+        "<p>Redirecting you to the application. <a class=\"button\" href=\"{to}\">Continue</a></p>\n"
+    );
     with_head(StatusCode::OK, "Signed in", &head, &body)
 }
 
@@ -126,10 +129,7 @@ pub(super) fn onward(to: &str) -> Response {
 pub(super) fn redirect(to: &str) -> Response {
     match HeaderValue::from_str(to) {
         Ok(to) => no_store((StatusCode::SEE_OTHER, [(header::LOCATION, to)]).into_response()),
-        Err(_) => failure(ApiError::new(
-            ErrorKind::InvalidArgument,
-            "the address cannot be used",
-        )),
+        Err(_) => failure(ApiError::new(ErrorKind::InvalidArgument, "invalid redirect URL")),
     }
 }
 
@@ -140,25 +140,33 @@ impl<T: DeserializeOwned> FromRequest<Aegis> for PageForm<T> {
     type Rejection = Response;
 
     async fn from_request(request: Request, aegis: &Aegis) -> Result<Self, Response> {
-        let public_url = &aegis.settings().public_url;
-        if !is_from(request.headers(), public_url) {
+        let (mut parts, body) = request.into_parts();
+        let aegis = Aegis::from_request_parts(&mut parts, aegis)
+            .await
+            .map_err(failure)?;
+        // The pages work at every node's address, and a reverse proxy may have rewritten the host.
+        let is_same_host =
+            host(&parts).is_some_and(|host| is_from(&parts.headers, &format!("https://{host}")));
+        if !is_same_host && !is_from(&parts.headers, aegis.issuer()) {
             let body = format!(
                 "<p role=\"alert\">This form did not come from {}. Open the page there and try again.</p>\n",
-                escape(public_url)
+                escape(aegis.issuer())
             );
-            return Err(page(StatusCode::FORBIDDEN, "Refused", &body));
+            return Err(page(StatusCode::FORBIDDEN, "Request rejected", &body));
         }
-        match Form::from_request(request, aegis).await {
+        match Form::from_request(Request::from_parts(parts, body), &aegis).await {
             Ok(Form(given)) => Ok(Self(given)),
-            Err(error) => Err(failure(error.0)),
+            Err(error) => Err(failure(error)),
         }
     }
 }
 
 /// Whether a form comes from this site: browsers send the Origin with every form, and nobody else fills these in.
-fn is_from(headers: &HeaderMap, public_url: &str) -> bool {
-    let origin = headers.get(header::ORIGIN);
-    origin.is_some_and(|origin| origin.as_bytes() == public_url.as_bytes())
+fn is_from(headers: &HeaderMap, url: &str) -> bool {
+    let origin = headers
+        .get(header::ORIGIN)
+        .and_then(|origin| origin.to_str().ok());
+    origin.is_some_and(|origin| is_same_origin(origin, url))
 }
 
 /// The cookie of a signed-in browser, when there is exactly one.

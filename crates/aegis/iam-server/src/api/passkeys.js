@@ -49,7 +49,7 @@ for (const form of document.querySelectorAll("form[data-passkey]")) {
       for (const [field, value] of Object.entries(answer)) form.elements.namedItem(field).value = text(value);
       form.submit();
     } catch (error) {
-      form.querySelector("output").textContent = `The browser says: ${error.message}`;
+      form.querySelector("output").textContent = `Passkey error: ${error.message}`;
     }
   });
 }

@@ -1,6 +1,5 @@
 //! Passkeys on the pages. This is the one place with a script: browsers hand passkeys to nothing else.
 
-use axum::extract::State;
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
@@ -59,8 +58,8 @@ pub(super) fn maker(browser: &Browser, token: &str, challenge: &str, known: &[Pa
          data-user=\"{}\" data-name=\"{}\" data-known=\"{}\" data-algorithms=\"{}\" hidden>\n\
          <input type=\"hidden\" name=\"token\" value=\"{token}\">\n\
          <input type=\"hidden\" name=\"act\" value=\"add-passkey\">\n{}\
-         <label>What you call it\n<input name=\"name\" maxlength=\"50\" placeholder=\"laptop\" autofocus></label>\n\
-         {OUTPUT}<p class=\"buttons\"><button>Make it</button></p>\n</form>\n",
+         <label>Passkey name\n<input name=\"name\" maxlength=\"50\" placeholder=\"laptop\" autofocus></label>\n\
+         {OUTPUT}<p class=\"buttons\"><button>Create passkey</button></p>\n</form>\n",
         URL_SAFE_NO_PAD.encode(browser.principal().as_uuid().as_bytes()),
         escape(browser.name().as_str()),
         known.join(" "),
@@ -69,28 +68,32 @@ pub(super) fn maker(browser: &Browser, token: &str, challenge: &str, known: &[Pa
     )
 }
 
-/// What the script brings of a passkey.
+/// Path of the page to continue to.
 #[derive(Deserialize, Serialize, ToSchema)]
 pub(super) struct PasskeyForm {
-    /// Where it goes on.
     then: String,
-    /// The passkey's id; this and what follows is base64url.
+    /// The credential ID.
     id: String,
-    /// Whose it is, as the device says.
+    /// The user handle.
     user: String,
     client_data: String,
     device_data: String,
     signature: String,
 }
 
+/// Sign in with passkey
+///
+/// Submits a WebAuthn assertion from the sign-in page.
 #[utoipa::path(post, path = "/passkey", tag = "pages",
     request_body(content = PasskeyForm, content_type = "application/x-www-form-urlencoded"),
-    responses((status = 200, description = "Signed in: the next page", content_type = "text/html"),
-        (status = 303, description = "Signed in: the next page is there"),
-        (status = 401, description = "Not accepted: the sign-in page", content_type = "text/html"),
-        (status = 403, description = "From another site", content_type = "text/html")))]
+    responses(
+        (status = 200, description = "The next page", content_type = "text/html"),
+        (status = 303, description = "Redirect to the next page"),
+        (status = 401, description = "The passkey was rejected", content_type = "text/html"),
+        (status = 403, description = "The form came from another origin or has expired", content_type = "text/html"),
+    ))]
 pub(super) async fn by_passkey(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     caller: Caller,
     headers: HeaderMap,
     PageForm(given): PageForm<PasskeyForm>,

@@ -1,159 +1,196 @@
 //! Sign-in, users, service accounts, groups.
 
-use axum::extract::{Path, State};
+use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use iam_client::wire::{
-    BootstrapRequest, GroupMembers, GroupView, NewSecret, NewServiceAccount, NewUser, Page, PageQuery,
-    PasswordChange, ServiceAccountView, SessionRequest, TokenResponse, UserChange, UserView, WhoAmI,
+    BootstrapRequest, GroupMembers, GroupView, NewSecret, NewServiceAccount, NewUser, Page, PasswordChange,
+    ServiceAccountView, SessionRequest, TokenResponse, UserChange, UserView, WhoAmI,
 };
 
-use super::extract::{BodyError, Caller, Json, Query, page};
+use super::extract::{Caller, Unfiltered, page_of};
 use super::oauth::no_store;
 use super::{Created, Gone};
 use crate::app::{Aegis, Revised};
 
-type Body<T> = Result<Json<T>, BodyError>;
-type Params<T> = Result<Query<T>, BodyError>;
-
-impl From<BodyError> for ApiError {
-    fn from(error: BodyError) -> Self {
-        error.0
-    }
-}
-
-#[utoipa::path(post, path = "/v1/bootstrap", tag = "sign-in", request_body = BootstrapRequest,
-    responses((status = 201, body = UserView), (status = 403, description = "Wrong token"),
-        (status = 412, description = "Done before")))]
+/// Create first administrator
+///
+/// Works once per cluster, with the bootstrap token.
+#[utoipa::path(post, path = "/v1/bootstrap", tag = "sign-in",
+    request_body = BootstrapRequest,
+    responses(
+        (status = 201, description = "The administrator", body = UserView),
+        (status = 403, description = "Invalid bootstrap token"),
+        (status = 412, description = "The first administrator already exists"),
+    ))]
 pub(super) async fn bootstrap(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     caller: Caller,
-    body: Body<BootstrapRequest>,
+    Json(body): Json<BootstrapRequest>,
 ) -> Result<Created<UserView>, ApiError> {
-    let Json(body) = body?;
     Ok(Created(aegis.bootstrap(&body, &caller).await?))
 }
 
-#[utoipa::path(post, path = "/v1/sessions", tag = "sign-in", request_body = SessionRequest,
-    responses((status = 200, body = TokenResponse), (status = 401, description = "Wrong name or password"),
-        (status = 429, description = "Too many failures")))]
+/// Sign in with password
+///
+/// Starts a session and returns an access token and a refresh token.
+#[utoipa::path(post, path = "/v1/sessions", tag = "sign-in",
+    request_body = SessionRequest,
+    responses(
+        (status = 200, description = "The tokens", body = TokenResponse),
+        (status = 401, description = "Incorrect username, password or code"),
+        (status = 429, description = "Too many attempts"),
+    ))]
 pub(super) async fn sign_in(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     caller: Caller,
-    body: Body<SessionRequest>,
+    Json(body): Json<SessionRequest>,
 ) -> Result<axum::response::Response, ApiError> {
     use axum::response::IntoResponse as _;
-    let Json(body) = body?;
     let tokens: TokenResponse = aegis.sign_in(&body, &caller).await?;
-    Ok(no_store(axum::Json(tokens).into_response()))
+    Ok(no_store(Json(tokens).into_response()))
 }
 
-#[utoipa::path(get, path = "/v1/whoami", tag = "sign-in", security(("bearer" = [])),
-    responses((status = 200, body = WhoAmI)))]
-pub(super) async fn whoami(State(aegis): State<Aegis>, context: OpContext) -> axum::Json<WhoAmI> {
-    axum::Json(aegis.whoami(&context))
+/// Get current identity
+///
+/// Returns the caller's subject, role bindings and projects.
+#[utoipa::path(get, path = "/v1/whoami", tag = "sign-in",
+    responses((status = 200, description = "The caller's identity", body = WhoAmI)))]
+pub(super) async fn whoami(aegis: Aegis, context: OpContext) -> Json<WhoAmI> {
+    Json(aegis.whoami(&context))
 }
 
-#[utoipa::path(post, path = "/v1/whoami/password", tag = "sign-in", security(("bearer" = [])),
-    request_body = PasswordChange, responses((status = 204, description = "Changed; other sign-ins have ended")))]
+/// Change own password
+///
+/// Ends all of the user's sessions and revokes the user's API keys.
+#[utoipa::path(post, path = "/v1/whoami/password", tag = "sign-in",
+    request_body = PasswordChange,
+    responses((status = 204, description = "Changed")))]
 pub(super) async fn change_password(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     caller: Caller,
-    body: Body<PasswordChange>,
+    Json(body): Json<PasswordChange>,
 ) -> Result<Gone, ApiError> {
-    let Json(body) = body?;
     Ok(Gone(aegis.change_password(&context, &body, caller.origin).await?))
 }
 
-#[utoipa::path(get, path = "/v1/users", tag = "users", security(("bearer" = [])), params(PageQuery),
-    responses((status = 200, body = Page<UserView>)))]
+/// List users
+///
+/// Lists all users by name.
+#[utoipa::path(get, path = "/v1/users", tag = "users",
+    params(Pagination, PageAlias),
+    responses((status = 200, description = "A page of users", body = Page<UserView>)))]
 pub(super) async fn list_users(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    query: Params<PageQuery>,
-) -> Result<axum::Json<Page<UserView>>, ApiError> {
-    let Query(query) = query?;
+    query: ListQuery<Unfiltered>,
+) -> Result<Json<Page<UserView>>, ApiError> {
     let users = aegis.users(&context)?;
-    Ok(axum::Json(page(
-        users,
-        |user| user.name.to_string(),
-        query.limit,
-        query.page.as_deref(),
-    )?))
+    Ok(page_of(query.page, users, |user| user.name.to_string()))
 }
 
-#[utoipa::path(post, path = "/v1/users", tag = "users", security(("bearer" = [])), request_body = NewUser,
-    responses((status = 201, body = UserView), (status = 409, description = "The name is taken")))]
+/// Create user
+///
+/// Requires a token for the audience `hearth-credentials`.
+#[utoipa::path(post, path = "/v1/users", tag = "users",
+    request_body = NewUser,
+    responses(
+        (status = 201, description = "The user", body = UserView),
+        (status = 409, description = "The name is in use"),
+    ))]
 pub(super) async fn create_user(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    body: Body<NewUser>,
+    Json(body): Json<NewUser>,
 ) -> Result<Created<UserView>, ApiError> {
-    let Json(body) = body?;
     Ok(Created(aegis.create_user(&context, &body).await?))
 }
 
-#[utoipa::path(get, path = "/v1/users/{user}", tag = "users", security(("bearer" = [])),
-    params(("user" = String, Path)), responses((status = 200, body = UserView)))]
+/// Get user
+///
+/// Returns a user by name.
+#[utoipa::path(get, path = "/v1/users/{user}", tag = "users",
+    params(
+        ("user" = String, Path, description = "Name of the user", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    responses((status = 200, description = "The user", body = UserView)))]
 pub(super) async fn get_user(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Path(user): Path<String>,
-) -> Result<axum::Json<UserView>, ApiError> {
-    Ok(axum::Json(aegis.user(&context, &user)?))
+) -> Result<Json<UserView>, ApiError> {
+    Ok(Json(aegis.user(&context, &user)?))
 }
 
-#[utoipa::path(patch, path = "/v1/users/{user}", tag = "users", security(("bearer" = [])),
-    params(("user" = String, Path)), request_body = UserChange, responses((status = 200, body = UserView)))]
+/// Enable or disable user
+///
+/// Revokes the user's tokens and API keys. Users cannot disable themselves.
+#[utoipa::path(patch, path = "/v1/users/{user}", tag = "users",
+    params(
+        ("user" = String, Path, description = "Name of the user", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    request_body = UserChange,
+    responses((status = 200, description = "The user", body = UserView)))]
 pub(super) async fn change_user(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Path(user): Path<String>,
-    body: Body<UserChange>,
+    Json(body): Json<UserChange>,
 ) -> Result<Revised<UserView>, ApiError> {
-    let Json(body) = body?;
     aegis.change_user(&context, &user, &body).await
 }
 
-#[utoipa::path(get, path = "/v1/projects/{project}/service-accounts", tag = "users", security(("bearer" = [])),
-    params(("project" = String, Path), PageQuery), responses((status = 200, body = Page<ServiceAccountView>)))]
+/// List service accounts
+///
+/// Lists a project's service accounts by name.
+#[utoipa::path(get, path = "/v1/projects/{project}/service-accounts", tag = "users",
+    params(
+        ("project" = String, Path, description = "Name of the project", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+        Pagination, PageAlias,
+    ),
+    responses((status = 200, description = "A page of service accounts", body = Page<ServiceAccountView>)))]
 pub(super) async fn list_service_accounts(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Path(project): Path<String>,
-    query: Params<PageQuery>,
-) -> Result<axum::Json<Page<ServiceAccountView>>, ApiError> {
-    let Query(query) = query?;
+    query: ListQuery<Unfiltered>,
+) -> Result<Json<Page<ServiceAccountView>>, ApiError> {
     let accounts = aegis.service_accounts(&context, &project)?;
-    Ok(axum::Json(page(
-        accounts,
-        |account| account.name.to_string(),
-        query.limit,
-        query.page.as_deref(),
-    )?))
+    Ok(page_of(query.page, accounts, |account| account.name.to_string()))
 }
 
-#[utoipa::path(post, path = "/v1/projects/{project}/service-accounts", tag = "users", security(("bearer" = [])),
-    params(("project" = String, Path)), request_body = NewServiceAccount,
-    responses((status = 201, body = ServiceAccountView)))]
+/// Create service account
+///
+/// The account has no credentials or roles at first.
+#[utoipa::path(post, path = "/v1/projects/{project}/service-accounts", tag = "users",
+    params(
+        ("project" = String, Path, description = "Name of the project", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    request_body = NewServiceAccount,
+    responses((status = 201, description = "The service account", body = ServiceAccountView)))]
 pub(super) async fn create_service_account(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Path(project): Path<String>,
-    body: Body<NewServiceAccount>,
+    Json(body): Json<NewServiceAccount>,
 ) -> Result<Created<ServiceAccountView>, ApiError> {
-    let Json(body) = body?;
     Ok(Created(
         aegis.create_service_account(&context, &project, &body).await?,
     ))
 }
 
+/// Delete service account
+///
+/// Also deletes its secrets, API keys and role bindings.
 #[utoipa::path(delete, path = "/v1/projects/{project}/service-accounts/{account}", tag = "users",
-    security(("bearer" = [])), params(("project" = String, Path), ("account" = String, Path)),
-    responses((status = 204, description = "Removed with its secrets and bindings")))]
+    params(
+        ("project" = String, Path, description = "Name of the project", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+        ("account" = String, Path, description = "Name of the service account", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    responses((status = 204, description = "Deleted")))]
 pub(super) async fn delete_service_account(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Path((project, account)): Path<(String, String)>,
 ) -> Result<Gone, ApiError> {
@@ -162,11 +199,17 @@ pub(super) async fn delete_service_account(
     ))
 }
 
+/// Create service account secret
+///
+/// The caller must hold all of the account's permissions. An account can have 10 secrets.
 #[utoipa::path(post, path = "/v1/projects/{project}/service-accounts/{account}/secrets", tag = "users",
-    security(("bearer" = [])), params(("project" = String, Path), ("account" = String, Path)),
-    responses((status = 201, description = "The secret, shown this once", body = NewSecret)))]
+    params(
+        ("project" = String, Path, description = "Name of the project", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+        ("account" = String, Path, description = "Name of the service account", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    responses((status = 201, description = "The secret, which is shown only once", body = NewSecret)))]
 pub(super) async fn create_secret(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Path((project, account)): Path<(String, String)>,
 ) -> Result<axum::response::Response, ApiError> {
@@ -175,41 +218,67 @@ pub(super) async fn create_secret(
     Ok(no_store(Created(secret).into_response()))
 }
 
-#[utoipa::path(get, path = "/v1/groups", tag = "users", security(("bearer" = [])), params(PageQuery),
-    responses((status = 200, body = Page<GroupView>)))]
+/// List groups
+///
+/// Lists the groups with their members.
+#[utoipa::path(get, path = "/v1/groups", tag = "users",
+    params(Pagination, PageAlias),
+    responses((status = 200, description = "A page of groups", body = Page<GroupView>)))]
 pub(super) async fn list_groups(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    query: Params<PageQuery>,
-) -> Result<axum::Json<Page<GroupView>>, ApiError> {
-    let Query(query) = query?;
+    query: ListQuery<Unfiltered>,
+) -> Result<Json<Page<GroupView>>, ApiError> {
     let groups = aegis.groups(&context)?;
-    Ok(axum::Json(page(
-        groups,
-        |group| group.name.to_string(),
-        query.limit,
-        query.page.as_deref(),
-    )?))
+    Ok(page_of(query.page, groups, |group| group.name.to_string()))
 }
 
-#[utoipa::path(put, path = "/v1/groups/{group}", tag = "users", security(("bearer" = [])),
-    params(("group" = String, Path)), request_body = GroupMembers, responses((status = 200, body = GroupView)))]
+/// Create or update group
+///
+/// Replaces all members. The caller must hold every permission that new members gain.
+#[utoipa::path(put, path = "/v1/groups/{group}", tag = "users",
+    params(
+        ("group" = String, Path, description = "Name of the group", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    request_body = GroupMembers,
+    responses((status = 200, description = "The group", body = GroupView)))]
 pub(super) async fn put_group(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Path(group): Path<String>,
-    body: Body<GroupMembers>,
+    Json(body): Json<GroupMembers>,
 ) -> Result<Revised<GroupView>, ApiError> {
-    let Json(body) = body?;
     aegis.put_group(&context, &group, &body).await
 }
 
-#[utoipa::path(delete, path = "/v1/groups/{group}", tag = "users", security(("bearer" = [])),
-    params(("group" = String, Path)), responses((status = 204, description = "Removed with its bindings")))]
+/// Delete group
+///
+/// Also deletes its role bindings.
+#[utoipa::path(delete, path = "/v1/groups/{group}", tag = "users",
+    params(
+        ("group" = String, Path, description = "Name of the group", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    responses((status = 204, description = "Deleted")))]
 pub(super) async fn delete_group(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Path(group): Path<String>,
 ) -> Result<Gone, ApiError> {
     Ok(Gone(aegis.delete_group(&context, &group).await?))
+}
+
+/// Get group
+///
+/// Returns a group with its members.
+#[utoipa::path(get, path = "/v1/groups/{group}", tag = "users",
+    params(
+        ("group" = String, Path, description = "Name of the group", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    responses((status = 200, description = "The group", body = GroupView)))]
+pub(super) async fn get_group(
+    aegis: Aegis,
+    context: OpContext,
+    Path(group): Path<String>,
+) -> Result<Json<GroupView>, ApiError> {
+    aegis.group(&context, &group).map(Json)
 }

@@ -1,227 +1,365 @@
 //! Folders, custom roles, guard-rails, boundaries; questions about rights.
 
-use axum::extract::{Path, State};
+use axum::http::{HeaderMap, header};
+use axum::response::{IntoResponse as _, Response};
+use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path, Query, etag_of};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use iam_client::wire::{
-    Boundary, DenyQuery, DenyView, FolderMove, FolderView, Found, Limit, NewDeny, NewFolder, NewRole,
-    OnWhich, Page, PageQuery, ProjectMove, ProjectView, RoleChange, RoleView, Simulate, Simulation,
-    TokenResponse, WhatCan, WhoCan,
+    Boundary, DenyView, FolderMove, FolderView, Found, Limit, NewDeny, NewFolder, NewRole, OnWhich, Page,
+    ProjectMove, ProjectView, RoleChange, RoleView, Simulate, Simulation, TokenResponse, WhatCan, WhoCan,
 };
+use serde::Deserialize;
 
-use super::extract::{BodyError, Json, Query, page};
+use super::extract::{ScopeFilter, Unfiltered, page_of};
 use super::oauth::no_store;
 use super::{Created, Gone};
 use crate::app::{Aegis, Revised};
 
-type Body<T> = Result<Json<T>, BodyError>;
-type Params<T> = Result<Query<T>, BodyError>;
-
-#[utoipa::path(get, path = "/v1/organisations/{organisation}/folders", tag = "places", security(("bearer" = [])),
-    params(("organisation" = String, Path), PageQuery), responses((status = 200, body = Page<FolderView>)))]
+/// List folders
+///
+/// Lists the organisation's folders that the caller can access, at any depth.
+#[utoipa::path(get, path = "/v1/organisations/{organisation}/folders", tag = "places",
+    params(
+        ("organisation" = String, Path, description = "Name of the organisation", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+        Pagination, PageAlias,
+    ),
+    responses((status = 200, description = "A page of folders", body = Page<FolderView>)))]
 pub(super) async fn list_folders(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Path(organisation): Path<String>,
-    query: Params<PageQuery>,
-) -> Result<axum::Json<Page<FolderView>>, ApiError> {
-    let Query(query) = query?;
+    query: ListQuery<Unfiltered>,
+) -> Result<Json<Page<FolderView>>, ApiError> {
     let all = aegis.folders(&context, &organisation)?;
-    Ok(axum::Json(page(
-        all,
-        |one| one.name.to_string(),
-        query.limit,
-        query.page.as_deref(),
-    )?))
+    Ok(page_of(query.page, all, |one| one.name.to_string()))
 }
 
-#[utoipa::path(post, path = "/v1/organisations/{organisation}/folders", tag = "places", security(("bearer" = [])),
-    params(("organisation" = String, Path)), request_body = NewFolder, responses((status = 201, body = FolderView)))]
+/// Create folder
+///
+/// Folders can be nested 16 levels deep.
+#[utoipa::path(post, path = "/v1/organisations/{organisation}/folders", tag = "places",
+    params(
+        ("organisation" = String, Path, description = "Name of the organisation", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    request_body = NewFolder,
+    responses((status = 201, description = "The folder", body = FolderView)))]
 pub(super) async fn create_folder(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Path(organisation): Path<String>,
-    body: Body<NewFolder>,
+    Json(body): Json<NewFolder>,
 ) -> Result<Created<FolderView>, ApiError> {
-    let Json(body) = body?;
     Ok(Created(
         aegis.create_folder(&context, &organisation, &body).await?,
     ))
 }
 
+/// Move folder
+///
+/// Moves a folder and its contents within the organisation.
 #[utoipa::path(patch, path = "/v1/organisations/{organisation}/folders/{folder}", tag = "places",
-    security(("bearer" = [])), params(("organisation" = String, Path), ("folder" = String, Path)),
-    request_body = FolderMove, responses((status = 200, description = "Moved", body = FolderView)))]
+    params(
+        ("organisation" = String, Path, description = "Name of the organisation", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+        ("folder" = String, Path, description = "Name of the folder", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    request_body = FolderMove,
+    responses((status = 200, description = "The folder", body = FolderView)))]
 pub(super) async fn move_folder(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Path((organisation, folder)): Path<(String, String)>,
-    body: Body<FolderMove>,
+    Json(body): Json<FolderMove>,
 ) -> Result<Revised<FolderView>, ApiError> {
-    let Json(body) = body?;
     aegis.move_folder(&context, &organisation, &folder, &body).await
 }
 
+/// Delete folder
+///
+/// The folder must be empty and have no bindings or deny policies.
 #[utoipa::path(delete, path = "/v1/organisations/{organisation}/folders/{folder}", tag = "places",
-    security(("bearer" = [])), params(("organisation" = String, Path), ("folder" = String, Path)),
-    responses((status = 204, description = "Removed"), (status = 412, description = "Something lies in it")))]
+    params(
+        ("organisation" = String, Path, description = "Name of the organisation", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+        ("folder" = String, Path, description = "Name of the folder", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    responses(
+        (status = 204, description = "Deleted"),
+        (status = 412, description = "The folder is in use"),
+    ))]
 pub(super) async fn delete_folder(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Path((organisation, folder)): Path<(String, String)>,
 ) -> Result<Gone, ApiError> {
     Ok(Gone(aegis.delete_folder(&context, &organisation, &folder).await?))
 }
 
-#[utoipa::path(patch, path = "/v1/projects/{project}", tag = "places", security(("bearer" = [])),
-    params(("project" = String, Path)), request_body = ProjectMove,
-    responses((status = 200, description = "Moved", body = ProjectView)))]
+/// Move project
+///
+/// Moves a project to another folder or organisation.
+#[utoipa::path(patch, path = "/v1/projects/{project}", tag = "places",
+    params(
+        ("project" = String, Path, description = "Name of the project", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    request_body = ProjectMove,
+    responses((status = 200, description = "The project", body = ProjectView)))]
 pub(super) async fn move_project(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Path(project): Path<String>,
-    body: Body<ProjectMove>,
+    Json(body): Json<ProjectMove>,
 ) -> Result<Revised<ProjectView>, ApiError> {
-    let Json(body) = body?;
     aegis.move_project(&context, &project, &body).await
 }
 
-#[utoipa::path(post, path = "/v1/roles", tag = "rights", security(("bearer" = [])), request_body = NewRole,
-    responses((status = 201, body = RoleView)))]
+/// Create custom role
+///
+/// The role grants nothing until it is bound.
+#[utoipa::path(post, path = "/v1/roles", tag = "rights",
+    request_body = NewRole,
+    responses((status = 201, description = "The role", body = RoleView)))]
 pub(super) async fn create_role(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    body: Body<NewRole>,
+    Json(body): Json<NewRole>,
 ) -> Result<Created<RoleView>, ApiError> {
-    let Json(body) = body?;
     Ok(Created(aegis.create_role(&context, &body).await?))
 }
 
-#[utoipa::path(put, path = "/v1/roles/{role}", tag = "rights", security(("bearer" = [])),
-    params(("role" = String, Path)), request_body = RoleChange, responses((status = 200, body = RoleView)))]
+/// Update custom role
+///
+/// Replaces its permissions. The caller must hold added ones wherever the role is bound.
+#[utoipa::path(put, path = "/v1/roles/{role}", tag = "rights",
+    params(
+        ("role" = String, Path, description = "Name of the role", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    request_body = RoleChange,
+    responses((status = 200, description = "The role", body = RoleView)))]
 pub(super) async fn change_role(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Path(role): Path<String>,
-    body: Body<RoleChange>,
+    Json(body): Json<RoleChange>,
 ) -> Result<Revised<RoleView>, ApiError> {
-    let Json(body) = body?;
     aegis.change_role(&context, &role, &body).await
 }
 
-#[utoipa::path(delete, path = "/v1/roles/{role}", tag = "rights", security(("bearer" = [])),
-    params(("role" = String, Path)),
-    responses((status = 204, description = "Removed"), (status = 412, description = "It is bound")))]
+/// Delete custom role
+///
+/// The role must not be used by a binding or a permission boundary.
+#[utoipa::path(delete, path = "/v1/roles/{role}", tag = "rights",
+    params(
+        ("role" = String, Path, description = "Name of the role", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    responses(
+        (status = 204, description = "Deleted"),
+        (status = 412, description = "The role is in use or built in"),
+    ))]
 pub(super) async fn delete_role(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Path(role): Path<String>,
 ) -> Result<Gone, ApiError> {
     Ok(Gone(aegis.delete_role(&context, &role).await?))
 }
 
-#[utoipa::path(get, path = "/v1/denies", tag = "rights", security(("bearer" = [])), params(DenyQuery),
-    responses((status = 200, body = Page<DenyView>)))]
+/// List deny policies
+///
+/// Lists the deny policies on one scope, without inherited ones.
+#[utoipa::path(get, path = "/v1/denies", tag = "rights",
+    params(ScopeFilter, Pagination, PageAlias),
+    responses((status = 200, description = "A page of deny policies", body = Page<DenyView>)))]
 pub(super) async fn list_denies(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    query: Params<DenyQuery>,
-) -> Result<axum::Json<Page<DenyView>>, ApiError> {
-    let Query(query) = query?;
-    let all = aegis.denies(&context, query.on.as_deref().unwrap_or("root"))?;
-    Ok(axum::Json(page(
-        all,
-        |one| one.id.to_string(),
-        query.limit,
-        query.page.as_deref(),
-    )?))
+    query: ListQuery<ScopeFilter>,
+) -> Result<Json<Page<DenyView>>, ApiError> {
+    let all = aegis.denies(&context, query.filter.scope())?;
+    Ok(page_of(query.page, all, |one| one.id.to_string()))
 }
 
-#[utoipa::path(post, path = "/v1/denies", tag = "rights", security(("bearer" = [])), request_body = NewDeny,
-    responses((status = 201, body = DenyView)))]
+/// Create deny policy
+///
+/// Requires permission on the parent of the policy's scope.
+#[utoipa::path(post, path = "/v1/denies", tag = "rights",
+    request_body = NewDeny,
+    responses((status = 201, description = "The deny policy", body = DenyView)))]
 pub(super) async fn create_deny(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    body: Body<NewDeny>,
+    Json(body): Json<NewDeny>,
 ) -> Result<Created<DenyView>, ApiError> {
-    let Json(body) = body?;
     Ok(Created(aegis.create_deny(&context, &body).await?))
 }
 
-#[utoipa::path(delete, path = "/v1/denies/{deny}", tag = "rights", security(("bearer" = [])),
-    params(("deny" = String, Path)), responses((status = 204, description = "Taken away")))]
+/// Delete deny policy
+///
+/// Requires permission on the parent of the policy's scope.
+#[utoipa::path(delete, path = "/v1/denies/{deny}", tag = "rights",
+    params(("deny" = String, Path, description = "ID of the deny policy", format = Uuid)),
+    responses((status = 204, description = "Deleted")))]
 pub(super) async fn delete_deny(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Path(deny): Path<String>,
 ) -> Result<Gone, ApiError> {
     Ok(Gone(aegis.delete_deny(&context, &deny).await?))
 }
 
-#[utoipa::path(put, path = "/v1/boundaries", tag = "rights", security(("bearer" = [])), request_body = Boundary,
-    responses((status = 200, body = Boundary)))]
+/// Whose boundary.
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+pub(super) struct BoundaryQuery {
+    /// `user/NAME` or `service-account/PROJECT/NAME`.
+    #[param(pattern = "^(user|service-account)/.+$")]
+    subject: String,
+}
+
+/// Get permission boundary
+///
+/// Returns the boundary of a user or service account. `limit` is absent if it has none.
+#[utoipa::path(get, path = "/v1/boundaries", tag = "rights", params(BoundaryQuery),
+    responses((status = 200, description = "The boundary", body = Boundary)))]
+pub(super) async fn get_boundary(
+    aegis: Aegis,
+    context: OpContext,
+    Query(query): Query<BoundaryQuery>,
+) -> Result<Response, ApiError> {
+    let boundary = aegis.boundary(&context, &query.subject)?;
+    Ok(([(header::ETAG, etag_of(&boundary))], Json(boundary)).into_response())
+}
+
+/// Whether `If-Match` is absent or holds. The frame cannot tell, because the path does not name the subject.
+fn if_match_holds(headers: &HeaderMap, current: &Boundary) -> bool {
+    let tag = etag_of(current);
+    let lists = headers
+        .get_all(header::IF_MATCH)
+        .iter()
+        .filter_map(|list| list.to_str().ok());
+    let mut expected = lists.flat_map(|list| list.split(',')).map(str::trim);
+    !headers.contains_key(header::IF_MATCH)
+        || expected.any(|one| one == "*" || tag == one.trim_start_matches("W/"))
+}
+
+/// Set permission boundary
+///
+/// Sets the boundary of a user or service account, or removes it if `limit` is absent.
+#[utoipa::path(put, path = "/v1/boundaries", tag = "rights",
+    params(("If-Match" = Option<String>, Header, nullable = false, description = "The `ETag` of the boundary")),
+    request_body = Boundary,
+    responses((status = 200, description = "The boundary", body = Boundary)))]
 pub(super) async fn set_boundary(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    body: Body<Boundary>,
+    headers: HeaderMap,
+    Json(body): Json<Boundary>,
 ) -> Result<Revised<Boundary>, ApiError> {
-    let Json(body) = body?;
-    aegis.set_boundary(&context, &body).await
+    aegis
+        .set_boundary(&context, &body, |current| if_match_holds(&headers, current))
+        .await
 }
 
-#[utoipa::path(post, path = "/v1/whoami/tokens", tag = "sign-in", security(("bearer" = [])), request_body = Limit,
-    responses((status = 200, description = "A token for less", body = TokenResponse)))]
+/// Create restricted token
+///
+/// Returns a token limited to a built-in role on a scope. It expires no later than the caller's.
+#[utoipa::path(post, path = "/v1/whoami/tokens", tag = "sign-in",
+    request_body = Limit,
+    responses((status = 200, description = "The token", body = TokenResponse)))]
 pub(super) async fn narrow(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    body: Body<Limit>,
-) -> Result<axum::response::Response, ApiError> {
-    use axum::response::IntoResponse as _;
-    let Json(body) = body?;
+    Json(body): Json<Limit>,
+) -> Result<Response, ApiError> {
     let tokens = aegis.narrow(&context, Some(&body))?;
-    Ok(no_store(axum::Json(tokens).into_response()))
+    Ok(no_store(Json(tokens).into_response()))
 }
 
-#[utoipa::path(post, path = "/v1/search/who", tag = "rights", security(("bearer" = [])), request_body = WhoCan,
-    responses((status = 200, body = Found)))]
+/// Find subjects with permission
+///
+/// Lists the subjects that may perform an action on a scope.
+#[utoipa::path(post, path = "/v1/search/who", tag = "rights",
+    request_body = WhoCan,
+    responses((status = 200, description = "Subject paths", body = Found)))]
 pub(super) async fn who_can(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    body: Body<WhoCan>,
-) -> Result<axum::Json<Found>, ApiError> {
-    let Json(body) = body?;
-    Ok(axum::Json(aegis.who_can(&context, &body)?))
+    Json(body): Json<WhoCan>,
+) -> Result<Json<Found>, ApiError> {
+    Ok(Json(aegis.who_can(&context, &body)?))
 }
 
-#[utoipa::path(post, path = "/v1/search/what", tag = "rights", security(("bearer" = [])), request_body = WhatCan,
-    responses((status = 200, body = Found)))]
+/// Find permissions of subject
+///
+/// Lists the actions that a subject may perform on a scope.
+#[utoipa::path(post, path = "/v1/search/what", tag = "rights",
+    request_body = WhatCan,
+    responses((status = 200, description = "Permissions", body = Found)))]
 pub(super) async fn what_can(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    body: Body<WhatCan>,
-) -> Result<axum::Json<Found>, ApiError> {
-    let Json(body) = body?;
-    Ok(axum::Json(aegis.what_can(&context, &body)?))
+    Json(body): Json<WhatCan>,
+) -> Result<Json<Found>, ApiError> {
+    Ok(Json(aegis.what_can(&context, &body)?))
 }
 
-#[utoipa::path(post, path = "/v1/search/where", tag = "rights", security(("bearer" = [])), request_body = OnWhich,
-    responses((status = 200, body = Found)))]
+/// Find scopes with permission
+///
+/// Lists the scopes on which a subject may perform an action.
+#[utoipa::path(post, path = "/v1/search/where", tag = "rights",
+    request_body = OnWhich,
+    responses((status = 200, description = "Scope paths", body = Found)))]
 pub(super) async fn on_which(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    body: Body<OnWhich>,
-) -> Result<axum::Json<Found>, ApiError> {
-    let Json(body) = body?;
-    Ok(axum::Json(aegis.on_which(&context, &body)?))
+    Json(body): Json<OnWhich>,
+) -> Result<Json<Found>, ApiError> {
+    Ok(Json(aegis.on_which(&context, &body)?))
 }
 
-#[utoipa::path(post, path = "/v1/simulate", tag = "rights", security(("bearer" = [])), request_body = Simulate,
-    responses((status = 200, description = "What would be another answer", body = Simulation)))]
+/// Simulate policy changes
+///
+/// A dry run that lists the decisions that would change.
+#[utoipa::path(post, path = "/v1/simulate", tag = "rights",
+    request_body = Simulate,
+    responses((status = 200, description = "The differences", body = Simulation)))]
 pub(super) async fn simulate(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    body: Body<Simulate>,
-) -> Result<axum::Json<Simulation>, ApiError> {
-    let Json(body) = body?;
-    Ok(axum::Json(aegis.simulate(&context, &body).await?))
+    Json(body): Json<Simulate>,
+) -> Result<Json<Simulation>, ApiError> {
+    Ok(Json(aegis.simulate(&context, &body).await?))
+}
+
+/// Get role
+///
+/// Returns a built-in or custom role with its permissions.
+#[utoipa::path(get, path = "/v1/roles/{role}", tag = "rights",
+    params(
+        ("role" = String, Path, description = "Name of the role", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    responses((status = 200, description = "The role", body = RoleView)))]
+pub(super) async fn get_role(
+    aegis: Aegis,
+    context: OpContext,
+    Path(role): Path<String>,
+) -> Result<Json<RoleView>, ApiError> {
+    aegis.role(&context, &role).map(Json)
+}
+
+/// Get folder
+///
+/// Returns a folder and its parent.
+#[utoipa::path(get, path = "/v1/organisations/{organisation}/folders/{folder}", tag = "places",
+    params(
+        ("organisation" = String, Path, description = "Name of the organisation", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+        ("folder" = String, Path, description = "Name of the folder", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    responses((status = 200, description = "The folder", body = FolderView)))]
+pub(super) async fn get_folder(
+    aegis: Aegis,
+    context: OpContext,
+    Path((organisation, folder)): Path<(String, String)>,
+) -> Result<Json<FolderView>, ApiError> {
+    aegis.folder(&context, &organisation, &folder).map(Json)
 }

@@ -1,6 +1,5 @@
 //! Signing a browser in and out, and what people go on to from there.
 
-use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
 use hearth_service::error::{ErrorKind, http_status};
@@ -15,13 +14,13 @@ use crate::app::Aegis;
 use crate::app::openid::{Browser, SignedIn, Step};
 
 /// Where a person goes on after the sign-in: never an address that a request brought along.
+/// A program's request, as the query of the authorization endpoint.
+/// The page for devices, with the code if there is one.
+/// The person's own page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Then {
-    /// A program's request, as the query of the authorization endpoint.
     Authorize(String),
-    /// The page for devices, with the code if there is one.
     Device(Option<String>),
-    /// The person's own page.
     Account,
 }
 
@@ -56,7 +55,7 @@ impl Then {
 pub(super) struct SignInForm {
     username: String,
     password: String,
-    /// Where it goes on.
+    /// Path of the page to continue to.
     then: String,
 }
 
@@ -71,10 +70,10 @@ pub(super) fn form(
 ) -> Response {
     let what = match (then, program) {
         (Then::Authorize(_), Some(program)) => {
-            format!("<p>to go on to <strong>{}</strong></p>\n", escape(program))
+            format!("<p>to continue to <strong>{}</strong></p>\n", escape(program))
         }
-        (Then::Account, _) => "<p>to see your account</p>\n".to_owned(),
-        _ => "<p>to let a program in that you started</p>\n".to_owned(),
+        (Then::Account, _) => "<p>to manage your account</p>\n".to_owned(),
+        _ => "<p>to approve a device</p>\n".to_owned(),
     };
     // After a wrong password the name stands there already.
     let (on_name, on_password) = if name.is_empty() {
@@ -85,7 +84,7 @@ pub(super) fn form(
     let body = format!(
         "{what}{}<form method=\"post\" action=\"/sign-in\">\n\
          <input type=\"hidden\" name=\"then\" value=\"{}\">\n\
-         <label>Name\n<input name=\"username\" value=\"{}\" autocomplete=\"username\" autocapitalize=\"none\" \
+         <label>Username\n<input name=\"username\" value=\"{}\" autocomplete=\"username\" autocapitalize=\"none\" \
          spellcheck=\"false\" required{on_name}></label>\n\
          <label>Password\n<input name=\"password\" type=\"password\" autocomplete=\"current-password\" \
          required{on_password}></label>\n\
@@ -110,14 +109,19 @@ pub(super) async fn browser(aegis: &Aegis, headers: &HeaderMap) -> Result<Option
     }
 }
 
-#[utoipa::path(post, path = "/sign-in", tag = "pages",
+/// Submit sign-in form
+///
+/// Signs a browser in with a username and password.
+#[utoipa::path(post, path = "/sign-in", operation_id = "submit_sign_in", tag = "pages",
     request_body(content = SignInForm, content_type = "application/x-www-form-urlencoded"),
-    responses((status = 200, description = "Signed in: the next page", content_type = "text/html"),
-        (status = 303, description = "Signed in: the next page is there"),
-        (status = 401, description = "Wrong name or password: the form again", content_type = "text/html"),
-        (status = 403, description = "From another site", content_type = "text/html")))]
+    responses(
+        (status = 200, description = "The next page", content_type = "text/html"),
+        (status = 303, description = "Redirect to the next page"),
+        (status = 401, description = "Incorrect username or password", content_type = "text/html"),
+        (status = 403, description = "The form came from another origin or has expired", content_type = "text/html"),
+    ))]
 pub(super) async fn sign_in(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     caller: Caller,
     headers: HeaderMap,
     PageForm(given): PageForm<SignInForm>,
@@ -178,18 +182,17 @@ pub(super) async fn go_on(aegis: &Aegis, then: &Then, browser: &Browser, caller:
     set_cookie(response, &browser.cookie())
 }
 
-/// The form that asks for the second factor.
+/// A TOTP or recovery code.
 #[derive(Deserialize, Serialize, ToSchema)]
 pub(super) struct FactorForm {
-    /// Of the authenticator app, or a recovery code.
     code: String,
-    /// Where it goes on.
+    /// Path of the page to continue to.
     then: String,
 }
 
 fn ask_code(aegis: &Aegis, status: StatusCode, then: &Then, problem: &str) -> Response {
     let body = format!(
-        "<p>Enter the code that your authenticator app shows now, or a recovery code.</p>\n{}\
+        "<p>Enter the code from your authenticator app, or a recovery code.</p>\n{}\
          <form method=\"post\" action=\"/second-factor\">\n\
          <input type=\"hidden\" name=\"then\" value=\"{}\">\n\
          <label>Code\n<input class=\"code\" name=\"code\" autocomplete=\"one-time-code\" required autofocus></label>\n\
@@ -198,17 +201,22 @@ fn ask_code(aegis: &Aegis, status: StatusCode, then: &Then, problem: &str) -> Re
         escape(&then.to_path()),
         passkeys::button(aegis, then),
     );
-    page(status, "One more step", &body)
+    page(status, "Two-factor authentication", &body)
 }
 
+/// Submit second factor
+///
+/// Completes a browser's sign-in with a TOTP or recovery code.
 #[utoipa::path(post, path = "/second-factor", tag = "pages",
     request_body(content = FactorForm, content_type = "application/x-www-form-urlencoded"),
-    responses((status = 200, description = "Signed in: the next page", content_type = "text/html"),
-        (status = 303, description = "Signed in: the next page is there"),
-        (status = 401, description = "Wrong code: the form again", content_type = "text/html"),
-        (status = 403, description = "From another site", content_type = "text/html")))]
+    responses(
+        (status = 200, description = "The next page", content_type = "text/html"),
+        (status = 303, description = "Redirect to the next page"),
+        (status = 401, description = "Incorrect code", content_type = "text/html"),
+        (status = 403, description = "The form came from another origin or has expired", content_type = "text/html"),
+    ))]
 pub(super) async fn second_factor(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     caller: Caller,
     headers: HeaderMap,
     PageForm(given): PageForm<FactorForm>,
@@ -231,12 +239,11 @@ pub(super) async fn second_factor(
     }
 }
 
-/// The form that asks whether to sign out.
+/// The query string of the logout request.
 #[derive(Deserialize, Serialize, ToSchema)]
 pub(super) struct SignOutForm {
-    /// The program's request, as the query of the logout endpoint.
     request: String,
-    /// Proves that this browser was asked.
+    /// The CSRF token.
     token: String,
 }
 
@@ -245,7 +252,7 @@ const SIGN_OUT: &str = "sign-out";
 /// Asks whether to sign out.
 pub(super) fn ask_sign_out(browser: &Browser, request: &str) -> Response {
     let body = format!(
-        "<p>You are signed in as <strong>{}</strong>. Programs that you signed in to in this browser will ask you \
+        "<p>You are signed in as <strong>{}</strong>. Applications that you signed in to from this browser will ask you \
          to sign in again.</p>\n\
          <form method=\"post\" action=\"/sign-out\">\n\
          <input type=\"hidden\" name=\"request\" value=\"{}\">\n\
@@ -268,12 +275,17 @@ pub(super) fn signed_out(then: Option<&str>, after_form: bool) -> Response {
     set_cookie(response, "")
 }
 
+/// Confirm sign-out
+///
+/// Submits the form of the sign-out page.
 #[utoipa::path(post, path = "/sign-out", tag = "pages",
     request_body(content = SignOutForm, content_type = "application/x-www-form-urlencoded"),
-    responses((status = 200, description = "Signed out", content_type = "text/html"),
-        (status = 403, description = "From another site", content_type = "text/html")))]
+    responses(
+        (status = 200, description = "Signed out", content_type = "text/html"),
+        (status = 403, description = "The form came from another origin or has expired", content_type = "text/html"),
+    ))]
 pub(super) async fn sign_out(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     caller: Caller,
     headers: HeaderMap,
     PageForm(given): PageForm<SignOutForm>,
@@ -286,8 +298,8 @@ pub(super) async fn sign_out(
     if !browser.made_form(SIGN_OUT, &given.request, &given.token) {
         return page(
             StatusCode::FORBIDDEN,
-            "Refused",
-            "<p role=\"alert\">This page is too old. Load it again.</p>\n",
+            "Request rejected",
+            "<p role=\"alert\">This page has expired. Reload it.</p>\n",
         );
     }
     let Some(request) = openid::query(&given.request) else {

@@ -1,46 +1,46 @@
 //! Where people are signed in, and the end of it.
 
-use axum::extract::{Path, State};
 use axum::http::StatusCode;
+use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
-use iam_client::wire::{Page, PageQuery, SignInView};
+use iam_client::wire::{Page, SignInView};
 
-use super::extract::{BodyError, Query, page};
+use super::extract::{Unfiltered, page_of};
 use crate::app::Aegis;
-
-type Params<T> = Result<Query<T>, BodyError>;
 
 async fn list(
     aegis: &Aegis,
     context: &OpContext,
     user: Option<&str>,
-    query: Params<PageQuery>,
-) -> Result<axum::Json<Page<SignInView>>, ApiError> {
-    let Query(query) = query?;
+    query: ListQuery<Unfiltered>,
+) -> Result<Json<Page<SignInView>>, ApiError> {
     let all = aegis.sign_ins(context, user).await?;
-    Ok(axum::Json(page(
-        all,
-        |one| one.id.clone(),
-        query.limit,
-        query.page.as_deref(),
-    )?))
+    Ok(page_of(query.page, all, |one| one.id.clone()))
 }
 
-#[utoipa::path(get, path = "/v1/whoami/sessions", tag = "sign-in", security(("bearer" = [])), params(PageQuery),
-    responses((status = 200, description = "The oldest first", body = Page<SignInView>)))]
+/// List own sessions
+///
+/// Lists the caller's sessions, oldest first.
+#[utoipa::path(get, path = "/v1/whoami/sessions", tag = "sign-in",
+    params(Pagination, PageAlias),
+    responses((status = 200, description = "A page of sessions", body = Page<SignInView>)))]
 pub(super) async fn own(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
-    query: Params<PageQuery>,
-) -> Result<axum::Json<Page<SignInView>>, ApiError> {
+    query: ListQuery<Unfiltered>,
+) -> Result<Json<Page<SignInView>>, ApiError> {
     list(&aegis, &context, None, query).await
 }
 
-#[utoipa::path(delete, path = "/v1/whoami/sessions/{session}", tag = "sign-in", security(("bearer" = [])),
-    params(("session" = String, Path)), responses((status = 204, description = "Ended")))]
+/// End own session
+///
+/// Access tokens already issued stay valid for up to 10 minutes.
+#[utoipa::path(delete, path = "/v1/whoami/sessions/{session}", tag = "sign-in",
+    params(("session" = String, Path, description = "ID of the session", format = Uuid)),
+    responses((status = 204, description = "Ended")))]
 pub(super) async fn end_own(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Path(session): Path<String>,
 ) -> Result<StatusCode, ApiError> {
@@ -48,22 +48,35 @@ pub(super) async fn end_own(
     Ok(StatusCode::NO_CONTENT)
 }
 
-#[utoipa::path(get, path = "/v1/users/{user}/sessions", tag = "users", security(("bearer" = [])),
-    params(("user" = String, Path), PageQuery),
-    responses((status = 200, description = "The oldest first", body = Page<SignInView>)))]
+/// List user's sessions
+///
+/// Lists a user's sessions, oldest first.
+#[utoipa::path(get, path = "/v1/users/{user}/sessions", tag = "users",
+    params(
+        ("user" = String, Path, description = "Name of the user", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+        Pagination, PageAlias,
+    ),
+    responses((status = 200, description = "A page of sessions", body = Page<SignInView>)))]
 pub(super) async fn of_user(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Path(user): Path<String>,
-    query: Params<PageQuery>,
-) -> Result<axum::Json<Page<SignInView>>, ApiError> {
+    query: ListQuery<Unfiltered>,
+) -> Result<Json<Page<SignInView>>, ApiError> {
     list(&aegis, &context, Some(&user), query).await
 }
 
-#[utoipa::path(delete, path = "/v1/users/{user}/sessions/{session}", tag = "users", security(("bearer" = [])),
-    params(("user" = String, Path), ("session" = String, Path)), responses((status = 204, description = "Ended")))]
+/// End user's session
+///
+/// Access tokens already issued stay valid for up to 10 minutes.
+#[utoipa::path(delete, path = "/v1/users/{user}/sessions/{session}", tag = "users",
+    params(
+        ("user" = String, Path, description = "Name of the user", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+        ("session" = String, Path, description = "ID of the session", format = Uuid),
+    ),
+    responses((status = 204, description = "Ended")))]
 pub(super) async fn end_of_user(
-    State(aegis): State<Aegis>,
+    aegis: Aegis,
     context: OpContext,
     Path((user, session)): Path<(String, String)>,
 ) -> Result<StatusCode, ApiError> {

@@ -59,7 +59,7 @@ pub(super) const fn would_come_by(subject: &Subject) -> AuthenticatedBy {
 pub(super) fn known_action(name: &str) -> Result<&'static str, ApiError> {
     iam_authz::action(name).map(|action| action.name).ok_or_else(|| {
         invalid(format!(
-            "there is no permission `{name}`; `hearth iam role list` shows them"
+            "unknown permission `{name}`; `hearth iam role list` shows them"
         ))
     })
 }
@@ -86,7 +86,7 @@ impl Aegis {
         let Some(path) = subject else {
             let own = actor.subject().clone();
             if !visible(snapshot.world(), &own, &node.as_resource(), actor.context()) {
-                return Err(no_such("place", on));
+                return Err(no_such("scope", on));
             }
             return Ok((own, actor.context()));
         };
@@ -215,7 +215,7 @@ impl Aegis {
     /// 403, 404; 400 for more than twenty changes.
     pub async fn simulate(&self, context: &OpContext, request: &Simulate) -> Result<Simulation, ApiError> {
         if request.changes.is_empty() || request.changes.len() > MAX_TRIALS {
-            return Err(invalid(format!("one to {MAX_TRIALS} changes are tried together")));
+            return Err(invalid(format!("a simulation takes 1 to {MAX_TRIALS} changes")));
         }
         let snapshot = self.authorizer().snapshot();
         let mut after = Snapshot::clone(&snapshot);
@@ -234,7 +234,7 @@ impl Aegis {
         };
         let ((found, complete), after) = tokio::task::spawn_blocking(work)
             .await
-            .map_err(|error| ApiError::internal("trying the changes", error))?;
+            .map_err(|error| ApiError::internal("simulating the changes", error))?;
         let seen = |node: &Node| context.check("iam.binding.list", &node.as_resource()).is_ok();
         let shown = found.iter().filter(|one| seen(&one.node)).map(|one| Difference {
             subject: subject_path(&after, &one.subject),
@@ -332,7 +332,7 @@ fn tried(context: &OpContext, snapshot: &Snapshot, trial: &Trial) -> Result<Chan
             super::roles::checked_deny(snapshot, id, &new).map(Change::PutDeny)
         }
         Trial::DeleteDeny { id } => {
-            let missing = || no_such("guard-rail", &id.to_string());
+            let missing = || no_such("deny policy", &id.to_string());
             let deny = world.deny(id).ok_or_else(missing)?;
             may_look(context, deny.node, "").map_err(|_| missing())?;
             Ok(Change::RemoveDeny(id))
@@ -365,12 +365,8 @@ fn moved(
         }
     };
     let parent = folder.map_or(Node::Organisation(organisation), Node::Folder);
-    may_look(context, parent, "").map_err(|_| {
-        ApiError::new(
-            ErrorKind::NotFound,
-            "there is no such folder or organisation that you may see",
-        )
-    })?;
+    may_look(context, parent, "")
+        .map_err(|_| ApiError::new(ErrorKind::NotFound, "folder or organisation not found"))?;
     let project = Project {
         name: name.clone(),
         organisation,

@@ -20,7 +20,7 @@ const MAX_KEYS: usize = 5;
 
 fn checked(keys: &PublicKeys) -> Result<Vec<String>, ApiError> {
     if keys.keys.len() > MAX_KEYS {
-        return Err(invalid(format!("there are at most {MAX_KEYS} public keys")));
+        return Err(invalid(format!("at most {MAX_KEYS} public keys are allowed")));
     }
     for key in &keys.keys {
         ClientKey::from_pem(key).map_err(|error| invalid(error.to_string()))?;
@@ -29,6 +29,37 @@ fn checked(keys: &PublicKeys) -> Result<Vec<String>, ApiError> {
 }
 
 impl Aegis {
+    /// The public keys of an OAuth client.
+    ///
+    /// # Errors
+    /// 403, 404.
+    pub async fn client_public_keys(&self, context: &OpContext, name: &str) -> Result<PublicKeys, ApiError> {
+        context.check("iam.client.get", &ResourceRef::Root)?;
+        let (_, record) = self
+            .find_client(name)
+            .await?
+            .ok_or_else(|| no_such("client", name))?;
+        Ok(PublicKeys { keys: record.keys })
+    }
+
+    /// The public keys of a service account.
+    ///
+    /// # Errors
+    /// 403, 404.
+    pub async fn account_public_keys(
+        &self,
+        context: &OpContext,
+        project: &str,
+        account: &str,
+    ) -> Result<PublicKeys, ApiError> {
+        self.checked_project(context, "iam.serviceaccount.get", project)?;
+        let found = find_account(&self.authorizer().snapshot(), project, account).map(|(id, _)| id);
+        let id = found.ok_or_else(|| no_such("service account", account))?;
+        Ok(PublicKeys {
+            keys: self.account_keys(id).await?,
+        })
+    }
+
     /// Gives a program its public keys, all of them: what is not among them is void.
     ///
     /// # Errors
@@ -44,7 +75,7 @@ impl Aegis {
         let found = self.find_client(name).await?;
         let (stored, mut record) = found.ok_or_else(|| no_such("client", name))?;
         if record.public {
-            let message = format!("`{name}` is a public client, which cannot keep a key to itself");
+            let message = format!("`{name}` is a public client, which cannot have keys");
             return Err(ApiError::new(ErrorKind::FailedPrecondition, message));
         }
         record.keys = keys;
@@ -115,14 +146,17 @@ impl Aegis {
             .iter()
             .filter_map(|key| ClientKey::from_pem(key).ok())
             .collect();
-        let issuer = self.settings().public_url.as_str();
-        let endpoints = ["token", "revoke", "introspect"].map(|name| format!("{issuer}/oauth2/{name}"));
-        let mut audiences = vec![issuer];
-        audiences.extend(endpoints.iter().map(String::as_str));
+        let paths = ["", "/oauth2/token", "/oauth2/revoke", "/oauth2/introspect"];
+        let urls: Vec<String> = self
+            .accepted_issuers()
+            .iter()
+            .flat_map(|issuer| paths.map(|path| format!("{issuer}{path}")))
+            .collect();
+        let audiences: Vec<&str> = urls.iter().map(String::as_str).collect();
         let proven = match verify(assertion, &keys, client, &audiences, now_ms() / 1000) {
             Ok(proven) => proven,
             Err(error) => {
-                tracing::info!(client, %error, "an assertion was refused");
+                tracing::info!(client, %error, "a client assertion was rejected");
                 return Ok(false);
             }
         };

@@ -79,13 +79,12 @@ impl Aegis {
     ) -> Result<Page<AuditView>, ApiError> {
         context.check("iam.audit.read", &ResourceRef::Root)?;
         let number = page.map(|page| page.position().parse::<u64>()).transpose();
-        let mut before = number.map_err(|_| invalid("the page token is not one of the audit trail"))?;
-        let everything = AuditQuery {
-            limit: query.limit,
-            page: query.page.clone(),
-            ..AuditQuery::default()
+        let mut before = number.map_err(|_| invalid("invalid page token for the audit log"))?;
+        let batch = if *query == AuditQuery::default() {
+            limit
+        } else {
+            BATCH
         };
-        let batch = if *query == everything { limit } else { BATCH };
         let (mut items, mut looked_at) = (Vec::new(), 0);
         loop {
             let stored = self.inner.archive.before(before, batch).await?;
@@ -141,7 +140,7 @@ impl Aegis {
         let stored = self.inner.archive.onwards(from).await?;
         let text = |one: Stored| {
             String::from_utf8(one.value).map_err(|_| {
-                let message = format!("the record `{}` was damaged: it is no text", one.key);
+                let message = format!("the record `{}` is corrupt: it is not valid UTF-8", one.key);
                 ApiError::new(ErrorKind::DataLoss, message)
             })
         };

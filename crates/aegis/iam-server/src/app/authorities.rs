@@ -84,9 +84,9 @@ impl Aegis {
         let first = self.inner.first_authority.clone().ok_or_else(|| {
             ApiError::new(
                 ErrorKind::FailedPrecondition,
-                "the store has the key of no authority that this machine trusts",
+                "Chainfire has no key for any CA that this node trusts",
             )
-            .hint("restore a backup that was made after the authority was replaced")
+            .hint("restore a backup that was made after the CA was rotated")
         })?;
         Ok((AuthoritiesRecord::only(first), 0))
     }
@@ -95,7 +95,7 @@ impl Aegis {
     pub(crate) async fn signing_authority(&self) -> Result<(Authority, TrustBundle), ApiError> {
         let (record, _) = self.authorities_record().await?;
         let authority = opened(&self.inner.sealer, &record.signing.cert, &record.signing.key)
-            .map_err(|error| ApiError::internal("reading the authority", error))?;
+            .map_err(|error| ApiError::internal("reading the CA", error))?;
         Ok((authority, record.bundle()))
     }
 
@@ -140,7 +140,7 @@ impl Aegis {
             (AuthorityStep::Prepare, None, None) => {
                 let next = self
                     .new_authority()
-                    .map_err(|error| ApiError::internal("making the authority", error))?;
+                    .map_err(|error| ApiError::internal("creating the CA", error))?;
                 (record.next.insert(next).name.clone(), "prepared")
             }
             (AuthorityStep::Activate, Some(next), _) => {
@@ -151,14 +151,14 @@ impl Aegis {
             _ => {
                 return Err(
                     refused("the steps are prepare, activate and retire, in this order".to_owned())
-                        .hint("`hearth iam authority show` says how far it is"),
+                        .hint("`hearth iam authority show` shows the current step"),
                 );
             }
         };
         if !behind.is_empty() && !change.force {
             return Err(
-                refused(format!("this would shut out {}", behind.join(", "))).hint(
-                    "what runs catches up within a minute; --force goes on without machines that are gone",
+                refused(format!("this would lock out {}", behind.join(", "))).hint(
+                    "running processes catch up within a minute; use --force to skip nodes that are gone",
                 ),
             );
         }
@@ -193,7 +193,7 @@ impl Aegis {
         let Some(workload) = context.actor().workload() else {
             return Err(ApiError::new(
                 ErrorKind::PermissionDenied,
-                "this is for holders of a certificate",
+                "this endpoint requires a client certificate",
             ));
         };
         let Standing {
@@ -204,7 +204,7 @@ impl Aegis {
         let fits = |name: &String| (1..=MAX_NAME).contains(&name.len()) && !name.contains(char::is_control);
         if trusted.len() > MAX_TRUSTED || !trusted.iter().chain([&process, &issuer]).all(fits) {
             return Err(invalid(format!(
-                "a process trusts at most {MAX_TRUSTED} authorities, and names have 1 to {MAX_NAME} bytes"
+                "a process trusts at most {MAX_TRUSTED} CAs, and names must have 1 to {MAX_NAME} bytes"
             )));
         }
         let prefix = format!("{HOLDERS}{}/{workload}/", names.machine().unwrap_or("local"));

@@ -128,10 +128,14 @@ impl Aegis {
         let snapshot = self.authorizer().snapshot();
         let (Some(entity), Some(action), Some(resource)) = (&asked.subject, &asked.action, &asked.resource)
         else {
-            return Err(invalid("an evaluation has a subject, an action and a resource"));
+            return Err(invalid(
+                "an evaluation requires a subject, an action and a resource",
+            ));
         };
         if entity.id.is_none() || resource.id.is_none() {
-            return Err(invalid("subject and resource of an evaluation have ids"));
+            return Err(invalid(
+                "the subject and the resource of an evaluation require an id",
+            ));
         }
         let no = Decision {
             decision: false,
@@ -173,7 +177,7 @@ impl Aegis {
     ) -> Result<EvaluationsAnswer, ApiError> {
         if asked.evaluations.len() > MAX_EVALUATIONS {
             return Err(invalid(format!(
-                "at most {MAX_EVALUATIONS} evaluations are asked together"
+                "at most {MAX_EVALUATIONS} evaluations are allowed in one request"
             )));
         }
         let filled = |one: &Evaluation| Evaluation {
@@ -212,7 +216,7 @@ impl Aegis {
         let (Some(entity), Some(action), Some(resource)) = (&asked.subject, &asked.action, &asked.resource)
         else {
             return Err(invalid(
-                "a search for subjects has a subject type, an action and a resource",
+                "a subject search requires a subject type, an action and a resource",
             ));
         };
         let Some(target) = find_target(&snapshot, resource) else {
@@ -246,7 +250,7 @@ impl Aegis {
         let (Some(entity), Some(action), Some(resource)) = (&asked.subject, &asked.action, &asked.resource)
         else {
             return Err(invalid(
-                "a search for resources has a subject, an action and a resource type",
+                "a resource search requires a subject, an action and a resource type",
             ));
         };
         let Some(subject) = find_subject(&snapshot, entity) else {
@@ -276,7 +280,7 @@ impl Aegis {
     ) -> Result<Found<ActionName>, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let (Some(entity), Some(resource)) = (&asked.subject, &asked.resource) else {
-            return Err(invalid("a search for actions has a subject and a resource"));
+            return Err(invalid("an action search requires a subject and a resource"));
         };
         let (subject, target) = (find_subject(&snapshot, entity), find_target(&snapshot, resource));
         let Some(target) = target else {

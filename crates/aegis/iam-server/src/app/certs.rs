@@ -21,12 +21,13 @@ use crate::store::Commit;
 const MAX_CSR: usize = 8192;
 /// Most days that the certificate of a database's client lives.
 const MAX_DAYS: u32 = 365;
+const API_PROXY: &str = "service/api";
 const LOCAL_NAME: &str = "localhost";
 const LOCAL_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 impl Aegis {
     /// A new certificate for exactly the identity that asks, which must have shown its certificate. Of the request only
-    /// the key is used; every name comes from the verified certificate.
+    /// the key is used; every name comes from the verified certificate, except the API proxy's public name.
     ///
     /// # Errors
     /// 403 for callers without a certificate, 400 for a request that is none.
@@ -39,7 +40,7 @@ impl Aegis {
         let Some(workload) = context.actor().workload() else {
             return Err(ApiError::new(
                 ErrorKind::PermissionDenied,
-                "only holders of a certificate can renew it",
+                "renewing a certificate requires authentication with that certificate",
             ));
         };
         let names = if names == PeerNames::default() {
@@ -72,24 +73,23 @@ impl Aegis {
         request: &IssueRequest,
     ) -> Result<Revised<RenewAnswer>, ApiError> {
         if !context.actor().is_service("kindling") {
-            return Err(
-                ApiError::new(ErrorKind::PermissionDenied, "only Kindling lets machines in")
-                    .hint("make a token with `hearth node token create`"),
-            );
+            return Err(ApiError::new(
+                ErrorKind::PermissionDenied,
+                "only Kindling can request certificates for joining nodes",
+            )
+            .hint("create a join token with `hearth node token create`"));
         }
         let workload: WorkloadPath = request
             .path
             .parse()
             .map_err(|error: iam_authn::WorkloadPathError| invalid(error.to_string()))?;
         if workload.kind == WorkloadKind::Operator {
-            return Err(invalid(
-                "an operator's certificate is made on the first machine only",
-            ));
+            return Err(invalid("operator certificates are issued only on the first node"));
         }
         let machine: Name = request
             .machine
             .parse()
-            .map_err(|_| invalid(format!("the machine `{}` is not a name", request.machine)))?;
+            .map_err(|_| invalid(format!("invalid node name `{}`", request.machine)))?;
         let names = PeerNames {
             dns: vec![
                 LOCAL_NAME.to_owned(),
@@ -135,7 +135,7 @@ impl Aegis {
         refuse_ordinary_token(context)?;
         if !(1..=MAX_DAYS).contains(&new.days) {
             return Err(invalid(format!(
-                "a certificate lives 1 to {MAX_DAYS} days, and not {}",
+                "a certificate's lifetime must be 1 to {MAX_DAYS} days, not {}",
                 new.days
             )));
         }
@@ -161,14 +161,19 @@ impl Aegis {
         context: &OpContext,
         action: &str,
         path: String,
-        names: PeerNames,
+        mut names: PeerNames,
         lifetime: Duration,
         csr: &str,
     ) -> Result<Revised<RenewAnswer>, ApiError> {
         if csr.len() > MAX_CSR {
-            return Err(invalid("the signing request is too long"));
+            return Err(invalid("the certificate signing request is too long"));
         }
         let detail = names.machine().unwrap_or_default().to_owned();
+        // Every node's API proxy serves the cluster's public name.
+        let public_name = self
+            .public_name()
+            .filter(|name| path == API_PROXY && !names.dns.contains(name));
+        names.dns.extend(public_name);
         let request = LeafRequest {
             trust_domain: self.settings().domain.clone(),
             path: path.clone(),
@@ -179,7 +184,9 @@ impl Aegis {
         let (authority, bundle) = self.signing_authority().await?;
         let certificate = authority
             .sign_csr(csr, &request, SystemTime::now())
-            .map_err(|error| invalid("this is not a signing request (PKCS#10, PEM)").source(error))?;
+            .map_err(|error| {
+                invalid("invalid certificate signing request; expected PKCS#10 in PEM format").source(error)
+            })?;
         // The record comes first: no certificate leaves without one.
         let by = Acting::of(context);
         let commit = Commit::default().audit(&by, action, &format!("workload/{path}"), &detail);

@@ -52,8 +52,8 @@ pub(super) fn refuse_acting_as(
 ) -> Result<(), ApiError> {
     let actor = context.actor();
     if actor.subject() == subject && (actor.api_key().is_some() || actor.cap().is_some()) {
-        let message = "an API key or a narrowed token cannot change the credentials of its own holder";
-        return Err(ApiError::new(ErrorKind::PermissionDenied, message).hint("sign in for that"));
+        let message = "an API key or a restricted token cannot change its owner's credentials";
+        return Err(ApiError::new(ErrorKind::PermissionDenied, message).hint("sign in with `hearth login`"));
     }
     refuse_stronger(snapshot.world(), &asker(context), subject)
         .map_err(|refusal| refused(snapshot, &refusal))?;
@@ -80,16 +80,16 @@ pub(super) fn refuse_ordinary_token(context: &OpContext) -> Result<(), ApiError>
     if context.actor().can_make_credentials() {
         return Ok(());
     }
-    let message = "an ordinary access token makes no credentials that outlive it";
+    let message = "an ordinary access token cannot create long-lived credentials";
     Err(ApiError::new(ErrorKind::Unauthenticated, message).hint(format!(
-        "get a token for the audience `{CREDENTIALS_AUDIENCE}`, as `hearth` does by itself; see docs/guides/sign-in.md"
+        "get a token for the audience `{CREDENTIALS_AUDIENCE}`, as `hearth` does automatically; see docs/guides/sign-in.md"
     )))
 }
 
 fn refused(snapshot: &Snapshot, refusal: &Refusal) -> ApiError {
     let message = match refusal {
         Refusal::NotHeld { action, node } => format!(
-            "this would give `{action}` on {}, and you do not hold `{action}` there yourself",
+            "this would grant `{action}` on {}, and you do not hold `{action}` there yourself",
             place_path(snapshot, node)
         ),
         other => other.to_string(),

@@ -40,19 +40,19 @@ pub enum Decision {
 #[derive(Debug, thiserror::Error)]
 pub enum DeviceError {
     /// Nobody has decided yet.
-    #[error("the person has not approved yet")]
+    #[error("the user has not approved the request yet")]
     Pending,
     /// Polled too fast.
-    #[error("polled too fast")]
+    #[error("polling too fast")]
     SlowDown,
     /// The person refused.
-    #[error("the person refused")]
+    #[error("the user denied the request")]
     Denied,
     /// The code is unknown, used, or too old.
-    #[error("the device code has expired; begin again")]
+    #[error("the device code has expired; start again")]
     Expired,
     /// The client is not known.
-    #[error("there is no public client of this name; use `hearth-cli`")]
+    #[error("unknown client for the device flow; use `hearth-cli`")]
     Client,
     /// Something else.
     #[error(transparent)]
@@ -107,7 +107,7 @@ impl Aegis {
             )
             .put(device_key(&handle), &record);
         self.store().commit(commit).await?;
-        let verification_uri = format!("{}/device", self.settings().public_url);
+        let verification_uri = format!("{}/device", self.issuer());
         Ok(DeviceAuthorization {
             device_code: secret.reveal(),
             verification_uri_complete: format!("{verification_uri}?user_code={code}"),
@@ -210,7 +210,7 @@ impl Aegis {
                 .failures
                 .failed(caller.origin.address, LIMITED, Instant::now());
             return Err(
-                ApiError::new(ErrorKind::NotFound, "there is no such code, or it has expired")
+                ApiError::new(ErrorKind::NotFound, "the code is invalid or has expired")
                     .hint("run `hearth login` again for a new one"),
             );
         };
@@ -218,7 +218,7 @@ impl Aegis {
             Decision::Approve => {
                 let age_s = (now_ms() / 1000).saturating_sub(browser.auth_at());
                 if record.max_age_s.is_some_and(|most| age_s > most) {
-                    let message = "this program asks that you sign in again first";
+                    let message = "this application requires you to sign in again";
                     return Err(ApiError::new(ErrorKind::Unauthenticated, message));
                 }
                 let approved = DeviceState::Approved {
@@ -241,7 +241,7 @@ impl Aegis {
         tracing::info!(
             user = browser.name().as_str(),
             ?decision,
-            "a device was decided on"
+            "a device request was approved or denied"
         );
         Ok(())
     }

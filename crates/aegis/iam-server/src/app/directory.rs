@@ -20,10 +20,10 @@ use super::paths::{find_account, find_folder, find_organisation, no_such, parse_
 use super::setup::user_record;
 use super::signin::find_user;
 use super::{Aegis, Revised, invalid, now_ms, random};
+use crate::store::Commit;
 use crate::store::records::{
     AccountSecretRecord, PasswordRecord, VERSION, account_keys_key, account_secrets, password_key,
 };
-use crate::store::{Commit, MAX_LISTED};
 
 /// Most members of one group.
 const MAX_MEMBERS: usize = 1000;
@@ -32,10 +32,13 @@ const MAX_SECRETS: usize = 10;
 /// Most bindings that go with their principal in one transaction (which takes at most 128 operations).
 const MAX_BINDINGS_GONE: usize = 100;
 
+/// The permissions to read a user and a service account.
+pub(super) const READ_PRINCIPAL: [&str; 2] = ["iam.user.get", "iam.serviceaccount.get"];
+
 pub(super) fn taken(kind: &str, name: &Name) -> ApiError {
     ApiError::new(
         ErrorKind::AlreadyExists,
-        format!("there is a {kind} `{name}` already"),
+        format!("{kind} `{name}` already exists"),
     )
 }
 
@@ -56,6 +59,15 @@ pub(super) fn project_view(snapshot: &Snapshot, id: ProjectId, project: &Project
     }
 }
 
+fn group_view(snapshot: &Snapshot, id: PrincipalId, group: &Group) -> GroupView {
+    let members = group.members.iter().map(|member| subject_path(snapshot, member));
+    GroupView {
+        id,
+        name: group.name.clone(),
+        members: members.collect(),
+    }
+}
+
 /// Deletes the bindings of a principal along with it.
 fn without_bindings(mut commit: Commit, snapshot: &Snapshot, subject: &Subject) -> Result<Commit, ApiError> {
     let bindings: Vec<_> = snapshot
@@ -66,7 +78,7 @@ fn without_bindings(mut commit: Commit, snapshot: &Snapshot, subject: &Subject) 
     if bindings.len() > MAX_BINDINGS_GONE {
         return Err(
             ApiError::new(ErrorKind::FailedPrecondition, "it has more than 100 bindings")
-                .hint("take some of its bindings away first"),
+                .hint("delete some of its bindings first"),
         );
     }
     for binding in bindings {
@@ -169,6 +181,32 @@ impl Aegis {
         Ok((project, allowed))
     }
 
+    /// The user or service account at a path, if the caller may do that to it.
+    pub(super) fn checked_principal(
+        &self,
+        context: &OpContext,
+        snapshot: &Snapshot,
+        path: &str,
+        [for_user, for_account]: [&'static str; 2],
+    ) -> Result<(Subject, PrincipalId), ApiError> {
+        let found = match path.split('/').collect::<Vec<_>>()[..] {
+            ["user", name] => {
+                context.check(for_user, &ResourceRef::Root)?;
+                find_user(snapshot, name).map(|(id, _)| (Subject::User(id), id))
+            }
+            ["service-account", project, name] => {
+                self.checked_project(context, for_account, project)?;
+                find_account(snapshot, project, name).map(|(id, _)| (Subject::ServiceAccount(id), id))
+            }
+            _ => {
+                return Err(invalid(
+                    "the subject must be `user/NAME` or `service-account/PROJECT/NAME`",
+                ));
+            }
+        };
+        found.ok_or_else(|| no_such("subject", path))
+    }
+
     /// Adds a project to an organisation.
     ///
     /// # Errors
@@ -182,7 +220,7 @@ impl Aegis {
         self.mutate(context, |snapshot| {
             let wanted = new.organisation.as_ref().map_or("default", Name::as_str);
             let missing = || match &new.folder {
-                Some(folder) => no_such("place", &format!("folder/{wanted}/{folder}")),
+                Some(folder) => no_such("scope", &format!("folder/{wanted}/{folder}")),
                 None => no_such("organisation", wanted),
             };
             let organisation = find_organisation(snapshot, wanted).ok_or_else(missing)?;
@@ -461,9 +499,9 @@ impl Aegis {
         if self.store().list(&account_secrets(id)).await?.len() >= MAX_SECRETS {
             return Err(ApiError::new(
                 ErrorKind::ResourceExhausted,
-                "the service account has ten secrets",
+                "the service account has reached the limit of 10 secrets",
             )
-            .hint("delete the service account and make it again, or use a secret that it has"));
+            .hint("use an existing secret, or delete and recreate the service account"));
         }
         self.mutate(context, |snapshot| {
             self.checked_project(context, "iam.serviceaccount.update", project)?;
@@ -497,22 +535,25 @@ impl Aegis {
     pub fn groups(&self, context: &OpContext) -> Result<Vec<GroupView>, ApiError> {
         context.check("iam.group.list", &ResourceRef::Root)?;
         let snapshot = self.authorizer().snapshot();
-        let mut groups: Vec<_> = snapshot
+        let groups = snapshot.world().groups();
+        Ok(groups
+            .map(|(id, group)| group_view(&snapshot, id, group))
+            .collect())
+    }
+
+    /// One group.
+    ///
+    /// # Errors
+    /// 403, 404.
+    pub fn group(&self, context: &OpContext, name: &str) -> Result<GroupView, ApiError> {
+        context.check("iam.group.list", &ResourceRef::Root)?;
+        let snapshot = self.authorizer().snapshot();
+        let found = snapshot
             .world()
             .groups()
-            .map(|(id, group)| GroupView {
-                id,
-                name: group.name.clone(),
-                members: group
-                    .members
-                    .iter()
-                    .map(|member| subject_path(&snapshot, member))
-                    .collect(),
-            })
-            .take(MAX_LISTED)
-            .collect();
-        groups.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(groups)
+            .find(|(_, group)| group.name.as_str() == name);
+        let (id, group) = found.ok_or_else(|| no_such("group", name))?;
+        Ok(group_view(&snapshot, id, group))
     }
 
     /// Makes a group, or gives one its members. Whoever adds a member gives it what is bound to the group, and must

@@ -54,7 +54,7 @@ impl Aegis {
         let limit = match request.scope.filter(|scope| !scope.is_empty()) {
             None => None,
             Some(scope) => {
-                let message = "the scope must be one `ROLE@PLACE`, for example viewer@project/web";
+                let message = "the scope must be one `ROLE@SCOPE`, for example viewer@project/web";
                 let (role, on) = scope
                     .split_once('@')
                     .ok_or_else(|| SessionError::Scope(ApiError::new(ErrorKind::InvalidArgument, message)))?;

@@ -3,6 +3,7 @@
 //! Every try is one guarded transaction on the person's record, right or wrong. So a code works once in the whole cluster,
 //! and whoever guesses at many servers at the same time is slowed down as if it were one.
 
+use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
 use iam_authn::{SecretHash, totp};
@@ -24,7 +25,7 @@ const FIRST_WAIT_MS: u64 = 30_000;
 /// The longest one is this many doublings: half an hour.
 const MAX_DOUBLINGS: u32 = 6;
 /// Tries against others that try for the same person at the same moment.
-const MAX_TRIES: usize = 4;
+const MAX_TRIES: u32 = 4;
 
 /// What to enter into an authenticator app.
 #[derive(Clone)]
@@ -42,8 +43,11 @@ impl std::fmt::Debug for NewFactor {
 }
 
 fn wrong_code() -> ApiError {
-    ApiError::new(ErrorKind::Unauthenticated, "the code is wrong or was used before")
-        .hint("wait for the next one, or use a recovery code")
+    ApiError::new(
+        ErrorKind::Unauthenticated,
+        "the code is incorrect or was already used",
+    )
+    .hint("wait for the next one, or use a recovery code")
 }
 
 /// Whether the code fits, and takes it out of what fits next time.
@@ -82,12 +86,13 @@ impl Aegis {
 
     /// Checks a code of a person whose password was right.
     pub(super) async fn check_factor(&self, person: PrincipalId, typed: &str) -> Result<(), ApiError> {
-        for _ in 0..MAX_TRIES {
+        let mut retry = Retry::with_limit(MAX_TRIES);
+        while retry.attempt().await.is_ok() {
             let found = self.factor(person).await?.filter(|(_, record)| record.confirmed);
             let (stored, mut record) = found.ok_or_else(wrong_code)?;
             let wait_ms = record.wait_until_ms.saturating_sub(now_ms());
             if wait_ms > 0 {
-                let message = "too many wrong codes for this account";
+                let message = "too many incorrect codes for this account";
                 return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
                     .hint(format!("wait {} s and try again", wait_ms.div_ceil(1000))));
             }
@@ -127,7 +132,7 @@ impl Aegis {
             .await?;
         let found = self.factor(browser.principal).await?;
         if found.as_ref().is_some_and(|(_, record)| record.confirmed) {
-            let message = "there is a second factor already";
+            let message = "two-factor authentication is already on";
             return Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("turn it off first"));
         }
         let key: [u8; totp::KEY_LENGTH] = random()?;

@@ -51,10 +51,10 @@ fn may(
         // Whoever has found a token or a key must not get another one out of it that lives on.
         return match act {
             _ if actor.cap().is_some() && act != Act::See => {
-                refused("what is narrowed cannot make or revoke API keys")
+                refused("a restricted token or API key cannot create or revoke API keys")
             }
             Act::Make if actor.api_key().is_some() => {
-                refused("an API key cannot make another one for its own holder; sign in for that")
+                refused("an API key cannot create another key for its owner; sign in instead")
             }
             Act::Make => refuse_ordinary_token(context),
             Act::See | Act::Revoke => Ok(()),
@@ -81,9 +81,7 @@ fn may(
             };
             context.check(action, &ResourceRef::Root).map_err(|_| missing())?;
             if act == Act::Make {
-                return refused(
-                    "nobody makes API keys in the name of somebody else; a service account can have one",
-                );
+                return refused("you cannot create an API key for another user; use a service account");
             }
             Ok(())
         }
@@ -176,7 +174,7 @@ impl Aegis {
         let days = new.days.unwrap_or(DAYS);
         if !(1..=MAX_DAYS).contains(&days) {
             return Err(invalid(format!(
-                "an API key lives 1 to {MAX_DAYS} days, and not {days}"
+                "an API key's lifetime must be 1 to {MAX_DAYS} days, not {days}"
             )));
         }
         let wanted = holder(context, &self.authorizer().snapshot(), new.subject.as_deref());
@@ -206,11 +204,11 @@ impl Aegis {
                 .filter(|(_, key)| works(key))
                 .collect();
             if working.iter().any(|(_, key)| key.name == new.name) {
-                let message = format!("there is an API key `{}` already", new.name);
+                let message = format!("API key `{}` already exists", new.name);
                 return Err(ApiError::new(ErrorKind::AlreadyExists, message));
             }
             if working.len() >= MAX_KEYS {
-                let message = format!("there are {MAX_KEYS} API keys, which is the most");
+                let message = format!("the limit of {MAX_KEYS} API keys is reached");
                 return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
                     .hint("revoke one with `hearth iam key revoke`"));
             }

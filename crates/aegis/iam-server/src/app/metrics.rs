@@ -21,22 +21,22 @@ impl Metrics {
     pub fn register(&self, registry: &mut Registry) {
         registry.register(
             "aegis_sign_ins",
-            "Passwords checked, by outcome",
+            "Sign-in attempts, by outcome",
             self.sign_ins.clone(),
         );
         registry.register(
             "aegis_changes",
-            "Changes of rights, by permission used",
+            "Policy changes, by permission used",
             self.changes.clone(),
         );
         registry.register(
             "aegis_sessions_ended",
-            "Sessions ended before their time, by reason; session.refresh-reuse is a theft or a defective client",
+            "Sessions revoked, by reason; session.refresh-reuse indicates a stolen token or a faulty client",
             self.sessions_ended.clone(),
         );
         registry.register(
             "aegis_audit_records",
-            "Records that the audit trail has had so far, as this server saw it last",
+            "Records written to the audit log, as last seen by this server",
             self.audit_records.clone(),
         );
     }

@@ -12,6 +12,7 @@ mod directory;
 mod exchange;
 mod factor;
 mod federation;
+mod issuers;
 mod keys;
 mod limiter;
 mod metrics;
@@ -33,9 +34,10 @@ mod sweep;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use hearth_service::SyncArc;
+pub(crate) use hearth_service::clock::now_ms;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::server::RequestId;
 use iam_client::{Allowed, Authorizer, OpContext};
@@ -44,6 +46,7 @@ pub use device::{Decision, DeviceError};
 pub use exchange::Exchange;
 pub use factor::NewFactor;
 pub use federation::{Departure, Return};
+pub(crate) use issuers::is_same_origin;
 pub use metrics::Metrics;
 pub use mutate::Revised;
 pub use passkeys::{Passkey, ShownPasskey};
@@ -77,6 +80,8 @@ pub struct Settings {
 #[derive(Clone)]
 pub struct Aegis {
     inner: SyncArc<Inner>,
+    /// The published issuer that the current request was addressed to; `None`: `public_url`.
+    issuer: Option<Arc<str>>,
 }
 
 struct Inner {
@@ -214,14 +219,6 @@ impl Acting {
             ..Self::default()
         }
     }
-}
-
-/// Milliseconds since 1970.
-pub(crate) fn now_ms() -> u64 {
-    let since = SystemTime::now()
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 pub(crate) const fn ms(duration: Duration) -> u64 {

@@ -12,6 +12,7 @@
 
 use std::time::Duration;
 
+use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::records::{POLICY_KEY, PolicyRecord};
 use iam_client::{OpContext, Snapshot};
@@ -21,7 +22,7 @@ use crate::store::records::VERSION;
 use crate::store::{Commit, StoreError};
 
 /// Most tries of one change before the caller is told to retry.
-const MAX_TRIES: usize = 16;
+const MAX_TRIES: u32 = 16;
 /// Longest wait for the changes before, which this server makes one after another.
 const TURN: Duration = Duration::from_secs(10);
 /// Longest wait for the snapshot to show what was written.
@@ -73,7 +74,8 @@ impl Aegis {
         // Changes of one server would only take the guard from one another.
         let turn = tokio::time::timeout(TURN, self.inner.turn.lock()).await;
         let _turn = turn.map_err(|_| StoreError::Busy)?;
-        for _ in 0..MAX_TRIES {
+        let mut retry = Retry::with_limit(MAX_TRIES);
+        while retry.attempt().await.is_ok() {
             let (generation, at) = self.policy().await?;
             self.inner.authorizer.at_least(at, CATCH_UP).await?;
             let Plan {
@@ -95,7 +97,7 @@ impl Aegis {
             match self.commit(commit).await {
                 Ok(revision) => {
                     self.inner.metrics.changed(action);
-                    tracing::info!(actor = by.name, action, target, "rights changed");
+                    tracing::info!(actor = by.name, action, target, "the policy changed");
                     // So that whoever asks this replica next sees it; a timeout here takes nothing back.
                     let _seen = self.inner.authorizer.at_least(revision, CATCH_UP).await;
                     return Ok(Revised { value, revision });
@@ -104,11 +106,13 @@ impl Aegis {
                 Err(other) => return Err(other.into()),
             }
         }
-        Err(ApiError::new(
-            ErrorKind::Conflict,
-            "too many others are changing rights at the same time",
-        )
-        .hint("retry"))
+        Err(ApiError::new(ErrorKind::Conflict, "too many concurrent policy changes").hint("retry"))
+    }
+
+    /// Waits until the snapshot has every change that was acknowledged before.
+    pub(crate) async fn catch_up(&self) -> Result<(), ApiError> {
+        let (_, revision) = self.policy().await?;
+        Ok(self.inner.authorizer.at_least(revision, CATCH_UP).await?)
     }
 
     /// The policy's generation and the revision of its last change; zeros before the first start.

@@ -7,16 +7,15 @@
 //! A challenge is a sealed note of what it is for and until when. So a page that is only looked at leaves nothing in the
 //! store, and every server takes what another one gave out.
 
-use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use axum::http::Uri;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
 use iam_authn::SecretHash;
 use iam_authn::passkey::{Expectation, PasskeyError, register, verify};
+use url::Url;
 use uuid::Uuid;
 
 use super::openid::Browser;
@@ -106,10 +105,7 @@ impl Aegis {
     /// The host that passkeys are made for. `None` when people reach Aegis by an address: browsers make none for those.
     #[must_use]
     pub fn passkey_host(&self) -> Option<String> {
-        let url: Uri = self.settings().public_url.parse().ok()?;
-        let host = url.host()?;
-        let is_address = host.starts_with('[') || host.parse::<IpAddr>().is_ok();
-        (!is_address).then(|| host.to_owned())
+        Url::parse(self.issuer()).ok()?.domain().map(str::to_owned)
     }
 
     fn challenge(&self, purpose: Purpose<'_>) -> Option<String> {
@@ -138,7 +134,7 @@ impl Aegis {
             .and_then(|(end, _)| end.parse::<u64>().ok())
             .filter(|end| now_ms() < *end);
         end_ms.ok_or_else(|| {
-            ApiError::new(ErrorKind::Unauthenticated, "the page was too old").hint("load it and try again")
+            ApiError::new(ErrorKind::Unauthenticated, "the page has expired").hint("reload it and try again")
         })
     }
 
@@ -179,15 +175,15 @@ impl Aegis {
         // A passkey stands in for the second factor. Whoever signed in with the password before that was on must not get
         // around it for good.
         if browser.mfa_at().is_none() && self.has_factor(browser.principal()).await? {
-            let message = "this browser has not shown the second factor; sign out at /oauth2/logout first";
+            let message = "this session was started without two-factor authentication; sign out at /oauth2/logout first";
             return Err(ApiError::new(ErrorKind::FailedPrecondition, message));
         }
         if self.passkeys(browser.principal()).await?.len() >= MAX_PASSKEYS {
-            let message = format!("there are {MAX_PASSKEYS} passkeys, which is the most");
+            let message = format!("the limit of {MAX_PASSKEYS} passkeys is reached");
             return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint("remove one first"));
         }
         self.challenge(Purpose::Register(browser)).ok_or_else(|| {
-            let message = "browsers make passkeys only for servers with a name";
+            let message = "passkeys require a host name, not an IP address";
             ApiError::new(ErrorKind::FailedPrecondition, message)
         })
     }
@@ -209,7 +205,7 @@ impl Aegis {
             .unwrap_or("passkey");
         if name.chars().count() > MAX_NAME || name.chars().any(char::is_control) {
             return Err(invalid(format!(
-                "a passkey's name has at most {MAX_NAME} letters"
+                "a passkey's name must have at most {MAX_NAME} printable characters"
             )));
         }
         let (client_data, device_data) = (decode(client_data)?, decode(device_data)?);
@@ -242,7 +238,7 @@ impl Aegis {
             Ok(_) => Ok(()),
             Err(StoreError::Conflict) => Err(ApiError::new(
                 ErrorKind::AlreadyExists,
-                "this passkey is known already",
+                "this passkey is already registered",
             )),
             Err(other) => Err(other.into()),
         }
@@ -250,7 +246,7 @@ impl Aegis {
 
     fn expectation<'a>(&'a self, rp_id: &'a str, challenge: &'a str) -> Expectation<'a> {
         Expectation {
-            origin: &self.settings().public_url,
+            origin: self.issuer(),
             rp_id,
             challenge,
             // Otherwise whoever finds the device would be its person.
@@ -273,7 +269,7 @@ impl Aegis {
             .await?;
         let all = self.passkeys(browser.principal()).await?;
         let one = all.into_iter().find(|one| one.handle == handle);
-        let one = one.ok_or_else(|| ApiError::new(ErrorKind::NotFound, "there is no such passkey"))?;
+        let one = one.ok_or_else(|| ApiError::new(ErrorKind::NotFound, "passkey not found"))?;
         let key = format!("{}{}", passkeys_of(browser.principal()), one.handle);
         let commit = Commit::default().delete(key).audit(
             &browser.acting(caller),
@@ -311,11 +307,8 @@ impl Aegis {
         let challenge = claimed(&client_data)?;
         let end_ms = self.opened(&challenge, Purpose::SignIn)?;
         let unknown = || {
-            ApiError::new(
-                ErrorKind::Unauthenticated,
-                "this passkey is not known here (any more)",
-            )
-            .hint("sign in with the password")
+            ApiError::new(ErrorKind::Unauthenticated, "this passkey is not registered")
+                .hint("sign in with the password")
         };
         let person = Uuid::from_slice(&user?).map_err(|_| unknown())?;
         let person = PrincipalId::from_uuid(person);

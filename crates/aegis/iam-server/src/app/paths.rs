@@ -15,7 +15,7 @@ use super::signin::find_user;
 pub(crate) fn no_such(kind: &str, name: &str) -> ApiError {
     ApiError::new(
         ErrorKind::NotFound,
-        format!("there is no {kind} `{name}` that you may see"),
+        format!("there is no {kind} `{name}` that you can access"),
     )
 }
 
@@ -62,7 +62,7 @@ pub(crate) fn parse_subject(snapshot: &Snapshot, path: &str) -> Result<Subject, 
             Ok(Subject::Workload(workload.to_string()))
         }
         _ => Err(invalid(format!(
-            "`{path}` is not a subject; write user/NAME, service-account/PROJECT/NAME, group/NAME or workload/PATH"
+            "invalid subject `{path}`; use user/NAME, service-account/PROJECT/NAME, group/NAME or workload/PATH"
         ))),
     }
 }
@@ -77,7 +77,7 @@ pub(crate) fn parse_place(snapshot: &Snapshot, path: &str) -> Result<Node, ApiEr
                 .find(|(_, organisation)| organisation.name.as_str() == name);
             found
                 .map(|(id, _)| Node::Organisation(id))
-                .ok_or_else(|| no_such("place", path))
+                .ok_or_else(|| no_such("scope", path))
         }
         Some(("folder", rest)) => {
             let found = rest.split_once('/').and_then(|(organisation, name)| {
@@ -86,16 +86,16 @@ pub(crate) fn parse_place(snapshot: &Snapshot, path: &str) -> Result<Node, ApiEr
             });
             found
                 .map(|(id, _)| Node::Folder(id))
-                .ok_or_else(|| no_such("place", path))
+                .ok_or_else(|| no_such("scope", path))
         }
         Some(("project", name)) => {
             let found = name.parse().ok().and_then(|name| world.project_by_name(&name));
             found
                 .map(|(id, _)| Node::Project(id))
-                .ok_or_else(|| no_such("place", path))
+                .ok_or_else(|| no_such("scope", path))
         }
         _ => Err(invalid(format!(
-            "`{path}` is not a place; write root, organisation/NAME, folder/ORGANISATION/NAME or project/NAME"
+            "invalid scope `{path}`; use root, organisation/NAME, folder/ORGANISATION/NAME or project/NAME"
         ))),
     }
 }
@@ -134,7 +134,7 @@ pub(crate) fn parse_role(snapshot: &Snapshot, name: &str) -> Result<RoleRef, Api
         .ok()
         .and_then(|name| snapshot.world().role_by_name(&name));
     custom.map(|(id, _)| RoleRef::Custom(id)).ok_or_else(|| {
-        invalid(format!("there is no role `{name}`")).hint("`hearth iam role list` shows the roles")
+        invalid(format!("unknown role `{name}`")).hint("`hearth iam role list` shows the roles")
     })
 }
 

@@ -65,6 +65,21 @@ impl Aegis {
             .collect())
     }
 
+    /// One folder.
+    ///
+    /// # Errors
+    /// 404.
+    pub fn folder(
+        &self,
+        context: &OpContext,
+        organisation: &str,
+        name: &str,
+    ) -> Result<FolderView, ApiError> {
+        let snapshot = self.authorizer().snapshot();
+        let (id, folder) = self.seen_folder(context, &snapshot, organisation, name)?;
+        Ok(folder_view(&snapshot, id, folder))
+    }
+
     /// The place that a folder, or a project, is put into.
     fn destination(
         &self,
@@ -74,7 +89,7 @@ impl Aegis {
         folder: Option<&Name>,
     ) -> Result<Node, ApiError> {
         let missing = || match folder {
-            Some(folder) => no_such("place", &format!("folder/{organisation}/{folder}")),
+            Some(folder) => no_such("scope", &format!("folder/{organisation}/{folder}")),
             None => no_such("organisation", organisation),
         };
         let id = find_organisation(snapshot, organisation).ok_or_else(missing)?;
@@ -175,7 +190,7 @@ impl Aegis {
         organisation: &str,
         name: &str,
     ) -> Result<(FolderId, &'a Folder), ApiError> {
-        let missing = || no_such("place", &format!("folder/{organisation}/{name}"));
+        let missing = || no_such("scope", &format!("folder/{organisation}/{name}"));
         let top = find_organisation(snapshot, organisation).ok_or_else(missing)?;
         let found = find_folder(snapshot, top, name).ok_or_else(missing)?;
         if self.is_visible(context, snapshot, Node::Folder(found.0)) {
@@ -206,9 +221,9 @@ impl Aegis {
             if is_used {
                 return Err(ApiError::new(
                     ErrorKind::FailedPrecondition,
-                    "something lies in the folder, or is bound or denied on it",
+                    "the folder is not empty, or has bindings or deny policies",
                 )
-                .hint("move its folders and projects, and take its bindings and guard-rails away first"));
+                .hint("move its folders and projects, and delete its bindings and deny policies first"));
             }
             Ok(Plan {
                 value: (),

@@ -16,7 +16,7 @@ use crate::store::Commit;
 /// A denial for a place: an invisible one looks like one that does not exist.
 pub(super) fn place_denied(path: &str) -> impl Fn(Denied) -> ApiError + '_ {
     move |denied| match denied {
-        Denied::Invisible => no_such("place", path),
+        Denied::Invisible => no_such("scope", path),
         other => other.into(),
     }
 }
@@ -80,7 +80,10 @@ impl Aegis {
                     && one.condition == binding.condition
             };
             if snapshot.world().bindings().any(is_same) {
-                return Err(ApiError::new(ErrorKind::AlreadyExists, "this is granted already"));
+                return Err(ApiError::new(
+                    ErrorKind::AlreadyExists,
+                    "this binding already exists",
+                ));
             }
             let view = binding_view(snapshot, &binding);
             Ok(Plan {
@@ -122,7 +125,7 @@ impl Aegis {
                     ErrorKind::FailedPrecondition,
                     "this is the cluster's last administrator",
                 )
-                .hint("make another one first"));
+                .hint("add another administrator first"));
             }
             Ok(Plan {
                 value: (),

@@ -135,7 +135,7 @@ impl Aegis {
     fn testimony(&self, file: &Path) -> Result<Option<Testimony>, ApiError> {
         let bytes = match std::fs::read(file) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            bytes => bytes.map_err(|error| ApiError::internal("reading the witness", error))?,
+            bytes => bytes.map_err(|error| ApiError::internal("reading the revocation snapshot", error))?,
         };
         let opened = self.inner.sealer.open_bytes(SEALED_FOR.as_bytes(), &bytes);
         if let Some(opened) = &opened {
@@ -145,7 +145,7 @@ impl Aegis {
         }
         let testimony = opened.and_then(|opened| serde_json::from_slice(&opened).ok());
         if testimony.is_none() {
-            tracing::warn!(file = %file.display(), "the witness cannot be read, and is passed over");
+            tracing::warn!(file = %file.display(), "the revocation snapshot cannot be read and is ignored");
         }
         Ok(testimony)
     }
@@ -168,10 +168,11 @@ impl Aegis {
         };
         let text = serde_json::to_vec(&testimony).ok();
         let bytes = text.and_then(|text| self.inner.sealer.seal_bytes(SEALED_FOR.as_bytes(), &text));
-        let bytes =
-            bytes.ok_or_else(|| ApiError::internal("sealing the witness", SealError::Seal(SEALED_FOR)))?;
+        let bytes = bytes.ok_or_else(|| {
+            ApiError::internal("encrypting the revocation snapshot", SealError::Seal(SEALED_FOR))
+        })?;
         write_private(&witness.file, &bytes)
-            .map_err(|error| ApiError::internal("writing the witness", error))?;
+            .map_err(|error| ApiError::internal("writing the revocation snapshot", error))?;
         witness.written_at = at;
         Ok(())
     }
@@ -203,7 +204,7 @@ impl Aegis {
             ),
             None => {
                 let left = self.voided(present.clone(), authority).await;
-                let left = left.map_err(|error| ApiError::internal("voiding credentials", error))?;
+                let left = left.map_err(|error| ApiError::internal("revoking credentials", error))?;
                 (
                     restored,
                     left,
@@ -243,7 +244,7 @@ impl Aegis {
         let revision = self
             .commit(last.audit(&Acting::itself(), "cluster.restored", "root", &detail))
             .await?;
-        tracing::warn!(detail, "the store was restored; everybody has to sign in again");
+        tracing::warn!(detail, "Chainfire was restored; all users must sign in again");
         self.authorizer().at_least(revision, CATCH_UP).await?;
         self.tend_signing_key().await
     }

@@ -3,18 +3,20 @@
 use std::collections::BTreeSet;
 
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::{DenyId, RoleId};
+use hearth_types::{DenyId, PrincipalId, RoleId};
 use iam_authz::{
     ACTIONS, Cap, Change, CustomRole, Deny, Node, ResourceRef, Role, Subject, World, action, visible,
 };
-use iam_client::wire::{Boundary, DenyView, NewDeny, NewRole, RoleChange, RoleView};
+use iam_client::wire::{Boundary, DenyView, Limit, NewDeny, NewRole, RoleChange, RoleView};
 use iam_client::{Denied, OpContext, Snapshot};
 use uuid::Uuid;
 
 use super::changes::judge;
-use super::directory::taken;
+use super::directory::{READ_PRINCIPAL, taken};
 use super::mutate::Plan;
-use super::paths::{deny_view, no_such, parse_place, parse_role, parse_subject, place_path, subject_path};
+use super::paths::{
+    deny_view, no_such, parse_place, parse_role, parse_subject, place_path, role_name, subject_path,
+};
 use super::policy::place_denied;
 use super::{Aegis, Revised, invalid};
 use crate::store::Commit;
@@ -27,7 +29,7 @@ const MAX_ROLES: usize = 1000;
 const MAX_DENIES: usize = 1000;
 
 fn no_action(name: &str) -> ApiError {
-    invalid(format!("there is no permission `{name}`"))
+    invalid(format!("unknown permission `{name}`"))
         .hint("the role `admin` in `hearth iam role list` has them all")
 }
 
@@ -39,7 +41,7 @@ fn known_actions(names: &[String]) -> Result<BTreeSet<&'static str>, ApiError> {
     };
     let actions: BTreeSet<_> = names.iter().map(known).collect::<Result<_, _>>()?;
     if actions.is_empty() {
-        return Err(invalid("a role gives at least one permission"));
+        return Err(invalid("a role requires at least one permission"));
     }
     Ok(actions)
 }
@@ -50,6 +52,20 @@ fn role_view(snapshot: &Snapshot, role: &CustomRole) -> RoleView {
         description: format!("made on {}", place_path(snapshot, &role.owner)),
         actions: role.actions.iter().map(|&name| name.to_owned()).collect(),
         owner: Some(place_path(snapshot, &role.owner)),
+    }
+}
+
+fn boundary_view(snapshot: &Snapshot, subject: &Subject, id: PrincipalId) -> Boundary {
+    let cap = snapshot
+        .world()
+        .principal(id)
+        .and_then(|principal| principal.boundary);
+    Boundary {
+        subject: subject_path(snapshot, subject),
+        limit: cap.map(|cap| Limit {
+            role: role_name(snapshot, cap.role),
+            on: place_path(snapshot, &cap.node),
+        }),
     }
 }
 
@@ -71,7 +87,7 @@ pub(super) fn checked_deny(snapshot: &Snapshot, id: DenyId, new: &NewDeny) -> Re
     let lists = [&new.actions, &new.subjects, &new.except];
     if lists.iter().any(|list| list.len() > MAX_LISTED) {
         return Err(invalid(format!(
-            "a guard-rail names at most {MAX_LISTED} of a kind; use a group"
+            "each list of a deny policy has at most {MAX_LISTED} entries; use a group or a wildcard"
         )));
     }
     if let Some(unless) = &new.unless {
@@ -91,12 +107,12 @@ pub(super) fn checked_deny(snapshot: &Snapshot, id: DenyId, new: &NewDeny) -> Re
             ..deny.clone()
         };
         if !ACTIONS.iter().any(|action| alone.covers(action.name)) {
-            let message = format!("`{pattern}` covers no permission that a guard-rail can deny");
-            return Err(invalid(message).hint("write a permission, service.kind.*, service.* or *"));
+            let message = format!("`{pattern}` matches no permission that a deny policy can deny");
+            return Err(invalid(message).hint("use a permission, service.kind.*, service.* or *"));
         }
     }
     if new.actions.is_empty() {
-        return Err(invalid("a guard-rail denies at least one permission"));
+        return Err(invalid("a deny policy requires at least one permission"));
     }
     Ok(deny)
 }
@@ -129,6 +145,15 @@ impl Aegis {
         Ok(Role::ALL.into_iter().map(built_in).chain(custom).collect())
     }
 
+    /// One role.
+    ///
+    /// # Errors
+    /// 404.
+    pub fn role(&self, context: &OpContext, name: &str) -> Result<RoleView, ApiError> {
+        let found = self.roles(context)?.into_iter().find(|role| role.name == name);
+        found.ok_or_else(|| no_such("role", name))
+    }
+
     /// Makes a custom role. It gives nothing until it is bound.
     ///
     /// # Errors
@@ -143,7 +168,7 @@ impl Aegis {
         self.mutate(context, |snapshot| {
             let owner = parse_place(snapshot, on)?;
             if !matches!(owner, Node::Root | Node::Organisation(_)) {
-                return Err(invalid("a role is made on the root or on an organisation"));
+                return Err(invalid("a role must be owned by the root or by an organisation"));
             }
             let role = CustomRole {
                 name: new.name.clone(),
@@ -159,7 +184,7 @@ impl Aegis {
             if world.roles().count() >= MAX_ROLES {
                 return Err(ApiError::new(
                     ErrorKind::ResourceExhausted,
-                    "there are a thousand custom roles",
+                    "the limit of 1000 custom roles is reached",
                 ));
             }
             Ok(Plan {
@@ -181,7 +206,7 @@ impl Aegis {
         if name.parse::<Role>().is_ok() {
             return Err(ApiError::new(
                 ErrorKind::FailedPrecondition,
-                format!("`{name}` is a built-in role and stays as it is"),
+                format!("`{name}` is a built-in role and cannot be changed"),
             ));
         }
         let actor = context.actor();
@@ -242,9 +267,9 @@ impl Aegis {
             if is_bound(snapshot.world(), id) {
                 return Err(ApiError::new(
                     ErrorKind::FailedPrecondition,
-                    format!("the role `{name}` is bound, or is the boundary of somebody"),
+                    format!("the role `{name}` is used by a binding or a permission boundary"),
                 )
-                .hint("take its bindings away first"));
+                .hint("delete its bindings first"));
             }
             Ok(Plan {
                 value: (),
@@ -293,7 +318,7 @@ impl Aegis {
             if snapshot.world().denies().count() >= MAX_DENIES {
                 return Err(ApiError::new(
                     ErrorKind::ResourceExhausted,
-                    "there are a thousand guard-rails",
+                    "the limit of 1000 deny policies is reached",
                 ));
             }
             Ok(Plan {
@@ -312,7 +337,7 @@ impl Aegis {
     /// # Errors
     /// As every change.
     pub async fn delete_deny(&self, context: &OpContext, id: &str) -> Result<Revised<()>, ApiError> {
-        let missing = || no_such("guard-rail", id);
+        let missing = || no_such("deny policy", id);
         let parsed: DenyId = id.parse().map_err(|_| missing())?;
         self.mutate(context, |snapshot| {
             let deny = snapshot.world().deny(parsed).ok_or_else(missing)?;
@@ -333,15 +358,26 @@ impl Aegis {
         .await
     }
 
+    /// The permission boundary of a user or a service account.
+    ///
+    /// # Errors
+    /// 400, 403, 404.
+    pub fn boundary(&self, context: &OpContext, subject: &str) -> Result<Boundary, ApiError> {
+        let snapshot = self.authorizer().snapshot();
+        let (subject, id) = self.checked_principal(context, &snapshot, subject, READ_PRINCIPAL)?;
+        Ok(boundary_view(&snapshot, &subject, id))
+    }
+
     /// Sets or takes away the permission boundary of a user or a service account. Nobody changes their own, and whoever
     /// changes another's must hold all that is bound to it.
     ///
     /// # Errors
-    /// As every change.
+    /// As every change; 412 unless the current boundary `is_expected`.
     pub async fn set_boundary(
         &self,
         context: &OpContext,
         wanted: &Boundary,
+        is_expected: impl Fn(&Boundary) -> bool + Send + Sync,
     ) -> Result<Revised<Boundary>, ApiError> {
         self.mutate(context, |snapshot| {
             let missing = || no_such("subject", &wanted.subject);
@@ -358,6 +394,13 @@ impl Aegis {
                     Denied::Invisible => missing(),
                     other => other.into(),
                 })?;
+            if !is_expected(&boundary_view(snapshot, &subject, id)) {
+                return Err(ApiError::new(
+                    ErrorKind::FailedPrecondition,
+                    "`If-Match` failed: the boundary has changed",
+                )
+                .hint("read it again, then retry with its new `ETag`"));
+            }
             principal.boundary = match &wanted.limit {
                 None => None,
                 Some(limit) => Some(Cap {
@@ -398,8 +441,8 @@ fn from_above(denied: Denied) -> ApiError {
         Denied::Stale => denied.into(),
         Denied::Forbidden { .. } | Denied::Invisible => ApiError::new(
             ErrorKind::PermissionDenied,
-            "a guard-rail is ruled from above the place where it stands, and you may not do that there",
+            "managing a deny policy requires permission on the parent of its scope",
         )
-        .hint("ask an administrator of the place above"),
+        .hint("ask an administrator of the parent scope"),
     }
 }

@@ -8,6 +8,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
 use iam_authn::token::{AccessClaims, sign};
@@ -29,7 +30,7 @@ const LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 /// After a sign-in, a session gives tokens that make credentials for so long, in seconds.
 const CREDENTIALS_FOR_S: u64 = 15 * 60;
 /// Tries against others that use the same token at the same moment.
-const MAX_TRIES: usize = 4;
+const MAX_TRIES: u32 = 4;
 
 /// Why there are no tokens.
 #[derive(Debug, thiserror::Error)]
@@ -38,21 +39,21 @@ pub enum SessionError {
     #[error("the session has ended; sign in again with `hearth login`")]
     Ended,
     /// Client id or secret are wrong.
-    #[error("the client id, the secret or the assertion is wrong")]
+    #[error("invalid client ID, secret or assertion")]
     Client,
     /// A token to exchange that is not valid.
     #[error("the subject token is not a valid access token or API key of this cluster")]
     Subject,
     /// Another issuer's token, or a VM's, that opens no such account.
     #[error(
-        "the subject token is not valid, not meant for this server's URL, or not linked to the service account in `client_id`"
+        "the subject token is not valid, not addressed to this issuer, or not linked to the service account in `client_id`"
     )]
     Unlinked,
     /// An audience that there are no such tokens for.
-    #[error("there are no such tokens for this audience; leave it out, or say `hearth`")]
+    #[error("unsupported audience; omit it, or use `hearth`")]
     Target,
     /// No token for making credentials any more.
-    #[error("the sign-in is too old for making credentials; sign in again")]
+    #[error("creating credentials requires a recent sign-in; sign in again")]
     TooOld,
     /// What an exchanged token cannot be narrowed to.
     #[error("{0}")]
@@ -98,7 +99,7 @@ impl Aegis {
     pub fn narrow(&self, context: &OpContext, limit: Option<&Limit>) -> Result<TokenResponse, ApiError> {
         let actor = context.actor();
         let (Some(id), Some(end)) = (actor.subject().id(), actor.expires_s()) else {
-            let message = "only a token can be narrowed";
+            let message = "only a token can be restricted";
             return Err(ApiError::new(ErrorKind::FailedPrecondition, message));
         };
         let snapshot = self.authorizer().snapshot();
@@ -117,7 +118,7 @@ impl Aegis {
         let now = now_ms() / 1000;
         let end = end.min(now + self.inner.settings.access_token_lifetime_s);
         let claims = AccessClaims {
-            iss: self.inner.settings.public_url.clone(),
+            iss: self.issuer().to_owned(),
             sub: id,
             aud: DEFAULT_AUDIENCE.to_owned(),
             exp: end,
@@ -146,18 +147,19 @@ impl Aegis {
     ) -> Result<Cap, ApiError> {
         let (actor, world) = (context.actor(), snapshot.world());
         let role: Role = limit.role.parse().map_err(|error: iam_authz::RoleError| {
-            super::invalid(error.to_string()).hint("tokens and keys are narrowed to a built-in role")
+            super::invalid(error.to_string())
+                .hint("tokens and API keys can be restricted only to a built-in role")
         })?;
         let node = parse_place(snapshot, &limit.on)?;
         if !visible(world, actor.subject(), &node.as_resource(), actor.context()) {
-            return Err(no_such("place", &limit.on));
+            return Err(no_such("scope", &limit.on));
         }
         let is_within = |cap: Cap| {
             let chain = world.chain(node).unwrap_or_default();
             chain.contains(&cap.node) && role.actions().all(|action| world.role_has(cap.role, action.name))
         };
         if !actor.cap().is_none_or(is_within) {
-            let message = "the token is narrowed to less than that already";
+            let message = "the token is already restricted to less than that";
             return Err(ApiError::new(ErrorKind::PermissionDenied, message));
         }
         Ok(Cap {
@@ -199,7 +201,7 @@ impl Aegis {
             .map_err(|error| ApiError::internal("reading the clock", error))?
             .as_secs();
         let claims = AccessClaims {
-            iss: settings.public_url.clone(),
+            iss: self.issuer().to_owned(),
             sub: holder.principal,
             aud: audience.to_owned(),
             exp: iat + settings.access_token_lifetime_s,
@@ -297,7 +299,8 @@ impl Aegis {
         let audience = audience(wanted)?;
         let given = Secret::parse(SecretKind::Refresh, token).map_err(|_| SessionError::Ended)?;
         let key = session_key(given.handle());
-        for _ in 0..MAX_TRIES {
+        let mut retry = Retry::with_limit(MAX_TRIES);
+        while retry.attempt().await.is_ok() {
             let stored = self.store().get(&key).await?.ok_or(SessionError::Ended)?;
             let record: SessionRecord = stored.read()?;
             let now = now_ms();
@@ -361,7 +364,7 @@ impl Aegis {
             .audit(&by, act, &format!("session/{target}"), "");
         self.commit(commit).await?;
         self.inner.metrics.session_ended(act);
-        tracing::warn!(session = target, act, "a session was ended");
+        tracing::warn!(session = target, act, "a session was revoked");
         Ok(())
     }
 

@@ -57,25 +57,25 @@ impl std::fmt::Debug for Secrets {
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
     /// The store.
-    #[error("the store cannot be read or written")]
+    #[error("cannot read from or write to Chainfire")]
     Store(#[from] StoreError),
     /// Sealing.
     #[error(transparent)]
     Seal(#[from] SealError),
     /// The authority.
-    #[error("the cluster's CA key does not fit its certificate, or cannot be read")]
+    #[error("the cluster's CA key does not match its certificate, or cannot be read")]
     Authority(#[from] PkiError),
     /// The signing key.
-    #[error("the key that signs tokens cannot be made or read")]
+    #[error("cannot create or read the token signing key")]
     SigningKey,
     /// The key of the audit trail.
-    #[error("the key that signs the audit trail cannot be made or read")]
+    #[error("cannot create or read the audit log's signing key")]
     TrailKey,
     /// A file is missing at the first start.
-    #[error("this is the first start and the {0} cannot be read; `hearth cluster init` makes it")]
+    #[error("this is the first start and the {0} cannot be read; `hearth cluster init` creates it")]
     Missing(&'static str),
     /// The token file has nothing usable in it.
-    #[error("the bootstrap token is shorter than {MIN_TOKEN} characters; `hearth cluster init` makes one")]
+    #[error("the bootstrap token is shorter than {MIN_TOKEN} characters; `hearth cluster init` creates one")]
     ShortToken,
 }
 
@@ -100,7 +100,7 @@ impl Aegis {
             match trail.commit(first_commit(&store, secrets).await?).await {
                 Ok(revision) => tracing::info!(
                     revision,
-                    "the first start: keys, organisation and project are made"
+                    "first start: created the keys and the default organisation and project"
                 ),
                 // Another replica did it, or our answer was lost: look again.
                 Err(StoreError::Conflict | StoreError::Unknown(_)) => {}
@@ -114,6 +114,7 @@ impl Aegis {
             Err(other) => return Err(other),
         };
         Ok(Self {
+            issuer: None,
             inner: SyncArc::new(Inner {
                 archive: Archive::new(store.clone(), settings.audit_database.clone()),
                 store,
@@ -230,15 +231,17 @@ impl Aegis {
             self.inner
                 .failures
                 .failed(origin.address, LIMITED, Instant::now());
-            return Err(ApiError::new(ErrorKind::PermissionDenied, "the bootstrap token is wrong")
-                .hint("it lies in the file `bootstrap.token` of the data folder of the machine that was set up first"));
+            return Err(
+                ApiError::new(ErrorKind::PermissionDenied, "invalid bootstrap token")
+                    .hint("it is in the file `pki/bootstrap.token` in the first node's data directory"),
+            );
         }
         let done = || {
             ApiError::new(
                 ErrorKind::FailedPrecondition,
-                "the first administrator was made before",
+                "the first administrator already exists",
             )
-            .hint("sign in with `hearth login`; an administrator can make further users")
+            .hint("sign in with `hearth login`; an administrator can create more users")
         };
         if record.used {
             return Err(done());

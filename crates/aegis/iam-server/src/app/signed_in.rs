@@ -30,13 +30,16 @@ impl Aegis {
         action: &'static str,
     ) -> Result<PrincipalId, ApiError> {
         if context.actor().cap().is_some() || context.actor().api_key().is_some() {
-            let message = "a narrowed token or an API key cannot see or end sign-ins";
+            let message = "a restricted token or an API key cannot list or end sessions";
             return Err(ApiError::new(ErrorKind::PermissionDenied, message));
         }
         let Some(name) = user else {
             return match *context.actor().subject() {
                 Subject::User(id) => Ok(id),
-                _ => Err(ApiError::new(ErrorKind::FailedPrecondition, "only users sign in")),
+                _ => Err(ApiError::new(
+                    ErrorKind::FailedPrecondition,
+                    "only users have sessions",
+                )),
             };
         };
         context.check(action, &ResourceRef::Root)?;
@@ -127,7 +130,7 @@ impl Aegis {
     ) -> Result<(), ApiError> {
         let all = self.sign_ins_of(person).await?;
         let one = all.into_iter().find(|one| one.id == id);
-        let one = one.ok_or_else(|| no_such("sign-in", id))?;
+        let one = one.ok_or_else(|| no_such("session", id))?;
         let key = match one.kind {
             SignInKind::Browser => browser_key(id),
             SignInKind::Cluster => session_key(id),

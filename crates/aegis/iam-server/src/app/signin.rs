@@ -48,8 +48,7 @@ impl Default for Hashing {
 impl Hashing {
     async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
         let busy = |_| {
-            ApiError::new(ErrorKind::Unavailable, "too many sign-ins at the same time")
-                .hint("retry in a moment")
+            ApiError::new(ErrorKind::Unavailable, "too many concurrent sign-ins").hint("retry in a moment")
         };
         let _place = self.waiting.try_acquire().map_err(busy)?;
         let _slot = self
@@ -87,14 +86,14 @@ pub(crate) fn refuse_when_limited(wait: Duration) -> Result<(), ApiError> {
     let seconds = wait.as_secs().max(1);
     Err(ApiError::new(
         ErrorKind::ResourceExhausted,
-        "too many failed tries from this address",
+        "too many attempts from this address",
     )
     .hint(format!("wait {seconds} s and try again")))
 }
 
-/// The same answer whether the name or the password is wrong or the user is disabled.
+/// The same answer whether incorrect username or password or the user is disabled.
 fn wrong() -> ApiError {
-    ApiError::new(ErrorKind::Unauthenticated, "the name or the password is wrong")
+    ApiError::new(ErrorKind::Unauthenticated, "incorrect username or password")
 }
 
 pub(super) fn find_user<'a>(snapshot: &'a Snapshot, name: &str) -> Option<(PrincipalId, &'a Principal)> {
@@ -166,7 +165,7 @@ impl Aegis {
                 Some(super::now_ms() / 1000)
             }
             (true, None) => {
-                let message = "this account also needs a code of its authenticator app";
+                let message = "this account also requires a code from its authenticator app";
                 return Err(ApiError::new(ErrorKind::Unauthenticated, message)
                     .hint("add `--code CODE`, or sign in with `hearth login` alone"));
             }
@@ -206,7 +205,7 @@ impl Aegis {
         if context.actor().cap().is_some() || context.actor().api_key().is_some() {
             return Err(ApiError::new(
                 ErrorKind::PermissionDenied,
-                "a narrowed token or an API key cannot change the password",
+                "a restricted token or an API key cannot change the password",
             ));
         }
         let name = context.actor().name().to_owned();

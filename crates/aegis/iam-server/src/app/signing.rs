@@ -101,7 +101,7 @@ impl Aegis {
             .iter()
             .any(|known| known.kid == key.kid())
         {
-            let message = "the key that signs tokens is being replaced";
+            let message = "the token signing key is being rotated";
             return Err(ApiError::new(ErrorKind::Unavailable, message).hint("retry in a moment"));
         }
         sign(key).map_err(|error| ApiError::internal("signing the token", error))
@@ -127,11 +127,11 @@ impl Aegis {
         context.check("iam.signingkey.rotate", &ResourceRef::Root)?;
         let (stored, root) = self.root_record().await?;
         if root.next.is_some() && !at_once {
-            let message = "the key that signs tokens is being replaced already";
+            let message = "the token signing key is already being rotated";
             return Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("that takes 18 minutes"));
         }
         let new = new_key(&self.inner.sealer)
-            .ok_or_else(|| ApiError::internal("making the key", SealError::Seal(SEALED_FOR)))?;
+            .ok_or_else(|| ApiError::internal("creating the key", SealError::Seal(SEALED_FOR)))?;
         let mut gone = Vec::new();
         let mut next = root;
         if at_once {

@@ -56,16 +56,16 @@ pub struct Commit {
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// A guard did not hold: somebody else was faster. Nothing was written.
-    #[error("somebody else changed it meanwhile")]
+    #[error("the resource was modified concurrently")]
     Conflict,
     /// Too many wait for their turn. Nothing was written.
-    #[error("too many changes are being made at the same time")]
+    #[error("too many concurrent changes")]
     Busy,
     /// A write may or may not have happened.
     #[error("it is not known whether the change was stored")]
     Unknown(#[source] chainfire_client::Error),
     /// The store does not answer, or refuses.
-    #[error("the store does not answer")]
+    #[error("Chainfire is unavailable")]
     Chainfire(#[source] chainfire_client::Error),
     /// A record is not what this version can read.
     #[error("the record `{0}` cannot be read; was it written by a newer version?")]
@@ -74,23 +74,19 @@ pub enum StoreError {
     #[error(transparent)]
     Version(#[from] VersionError),
     /// A secret that this seal key does not open, or that could not be sealed.
-    #[error(
-        "the secret `{0}` cannot be sealed or opened; is the seal key the one that this cluster began with?"
-    )]
+    #[error("the secret `{0}` cannot be encrypted or decrypted; is this the cluster's original seal key?")]
     Sealed(String),
     /// Somebody has written to the audit trail past Aegis. Nothing is changed until that is cleared up.
-    #[error("the audit trail was tampered with: `{0}` is not signed")]
+    #[error("the audit log was tampered with: `{0}` is not signed")]
     Trail(String),
     /// FlareDB, which has the older records of the audit trail, does not answer or refuses.
-    #[error("the older records of the audit trail cannot be reached")]
+    #[error("the archived audit records are unavailable")]
     FlareDb(#[from] flaredb_client::Error),
     /// Other servers have moved records there, and this one is not told where it is.
-    #[error(
-        "the older records of the audit trail are in FlareDB, and this server's configuration has no `audit_pd`"
-    )]
+    #[error("older audit records are archived in FlareDB, and this server's configuration has no `audit_pd`")]
     NoArchive,
     /// FlareDB has not all records that a pointer stands for.
-    #[error("records of the audit trail are missing in FlareDB: those of `{0}`")]
+    #[error("the audit records of block `{0}` are missing from FlareDB")]
     LostBlock(String),
 }
 
@@ -104,15 +100,15 @@ impl From<StoreError> for ApiError {
                 Self::new(ErrorKind::Unavailable, error.to_string()).hint("retry in a moment")
             }
             StoreError::Unknown(_) => Self::new(ErrorKind::Unavailable, error.to_string())
-                .hint("look whether it is there before repeating it")
+                .hint("check whether it took effect before retrying")
                 .source(error),
             StoreError::Chainfire(cause) if cause.is_retryable() => {
-                Self::new(ErrorKind::Unavailable, "the store does not answer")
+                Self::new(ErrorKind::Unavailable, "Chainfire is unavailable")
                     .hint("retry in a moment")
                     .source(error)
             }
             StoreError::FlareDb(_) => Self::new(ErrorKind::Unavailable, error.to_string())
-                .hint("`hearth db status` shows whether FlareDB serves; the newest 256 are read without it")
+                .hint("`hearth db status` shows whether FlareDB is available; the newest 256 records do not need it")
                 .source(error),
             StoreError::NoArchive | StoreError::Version(_) => {
                 Self::new(ErrorKind::FailedPrecondition, error.to_string())
@@ -121,7 +117,7 @@ impl From<StoreError> for ApiError {
                 Self::new(ErrorKind::DataLoss, error.to_string()).hint("see docs/guides/audit.md")
             }
             StoreError::Trail(_) => Self::new(ErrorKind::DataLoss, error.to_string())
-                .hint("nothing is changed until it is cleared up: see docs/guides/audit.md"),
+                .hint("changes are refused until this is resolved; see docs/guides/audit.md"),
             StoreError::Chainfire(_) | StoreError::Record(_) | StoreError::Sealed(_) => {
                 Self::internal("the store", error)
             }

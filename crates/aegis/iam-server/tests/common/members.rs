@@ -10,7 +10,7 @@ use hearth_service::pki::{Authority, LeafRequest};
 use hearth_service::tasks::Tasks;
 use hearth_service::tls::Identity;
 use iam_client::{Authorizer, AuthorizerConfig, Snapshot};
-use iam_server::api;
+
 use iam_server::app::{Aegis, Secrets};
 use iam_server::store::{ChainfireStore, MemoryStore, Store};
 use tempfile::TempDir;
@@ -117,7 +117,7 @@ impl Members {
             Duration::ZERO,
         );
         Server {
-            router: api::router(aegis.clone()),
+            router: super::router(&aegis),
             aegis,
             store: MemoryStore::new(unused),
             ca_key: String::new(),

@@ -13,7 +13,9 @@ use std::time::{Duration, SystemTime};
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::http::{HeaderMap, Request, StatusCode};
+use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::pki::Authority;
+use hearth_service::tasks::Tasks;
 use hearth_service::tls::PeerIdentity;
 use iam_client::{Authorizer, AuthorizerConfig, CREDENTIALS_AUDIENCE, Snapshot};
 use iam_server::api;
@@ -48,6 +50,7 @@ pub(crate) fn secrets() -> Secrets {
     }
 }
 
+#[derive(Clone)]
 pub(crate) struct Server {
     pub(crate) aegis: Aegis,
     pub(crate) router: Router,
@@ -76,6 +79,21 @@ impl Answer {
     }
 }
 
+/// The frame's client is never connected: idempotency keys and `If-Match` are tested in `processes.rs`.
+pub(crate) fn router(aegis: &Aegis) -> Router {
+    let config =
+        chainfire_client::ClientConfig::new([format!("127.0.0.1:{}", test_env::keep_port().unwrap())]);
+    let client = chainfire_client::Client::connect(&config, None).unwrap();
+    let unused = |_: &_| {
+        Err(ApiError::new(
+            ErrorKind::Unimplemented,
+            "this test has no Chainfire",
+        ))
+    };
+    let requests = hearth_api::RequestStore::new(&client, "/unused/", &Tasks::new(), unused);
+    api::router(aegis.clone(), requests, Router::new())
+}
+
 pub(crate) async fn server() -> Server {
     server_at(URL).await
 }
@@ -92,13 +110,48 @@ pub(crate) async fn server_at(url: &str) -> Server {
     let aegis = Aegis::open(store.clone().into_store(), authorizer, settings, &secrets)
         .await
         .unwrap();
-    let router = api::router(aegis.clone());
+    let router = router(&aegis);
     Server {
         aegis,
         router,
         store,
         ca_key: secrets.ca_key.unwrap(),
         ca_cert: secrets.ca_cert,
+    }
+}
+
+impl Server {
+    /// Another replica on the same store, with its own `public_url`.
+    pub(crate) async fn replica(&self, url: &str) -> Self {
+        let secrets = Secrets {
+            ca_cert: self.ca_cert.clone(),
+            ..secrets()
+        };
+        let settings = Settings {
+            public_url: url.to_owned(),
+            ..settings()
+        };
+        let authorizer = self.aegis.authorizer().clone();
+        let aegis = Aegis::open(memory(self), authorizer, settings, &secrets)
+            .await
+            .unwrap();
+        Self {
+            router: router(&aegis),
+            aegis,
+            ..self.clone()
+        }
+    }
+
+    /// The same server, for clients that address it as `host`.
+    pub(crate) fn at(&self, host: &'static str) -> Self {
+        let set_host = move |mut request: Request<Body>| async move {
+            request.headers_mut().insert("host", host.parse().unwrap());
+            request
+        };
+        Self {
+            router: self.router.clone().layer(axum::middleware::map_request(set_host)),
+            ..self.clone()
+        }
     }
 }
 

@@ -168,7 +168,7 @@ device = session("hearth-cli", None, token_endpoint_auth_method="none")
 begun = requests.post(
     discovery["device_authorization_endpoint"], {"client_id": "hearth-cli"}, verify=ca
 ).json()
-assert "goes on" in person.open(begun["verification_uri_complete"])
+assert "Device approved" in person.open(begun["verification_uri_complete"])
 time.sleep(begun["interval"])
 device.fetch_token(
     discovery["token_endpoint"],

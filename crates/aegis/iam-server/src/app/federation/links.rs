@@ -2,15 +2,15 @@
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
-use iam_authz::{Change, ResourceRef, Subject};
+use iam_authz::{Change, Subject};
+use iam_client::OpContext;
 use iam_client::wire::{Link, VM_PROVIDER};
-use iam_client::{OpContext, Snapshot};
 
 use super::VMS;
 use crate::app::changes::refuse_acting_as;
+use crate::app::directory::READ_PRINCIPAL;
 use crate::app::mutate::Plan;
-use crate::app::paths::{find_account, no_such};
-use crate::app::signin::find_user;
+use crate::app::paths::no_such;
 use crate::app::{Aegis, Revised, invalid};
 use crate::store::records::VERSION;
 use crate::store::trust_records::{LINKS, LinkRecord, link_key};
@@ -21,36 +21,9 @@ const MAX_LINKS: usize = 100;
 /// Longest `sub` (OpenID Connect Core section 2).
 const MAX_SUB: usize = 255;
 /// The permissions for users and for service accounts.
-const SEE: [&str; 2] = ["iam.user.get", "iam.serviceaccount.get"];
 const CHANGE: [&str; 2] = ["iam.user.update", "iam.serviceaccount.update"];
 
 impl Aegis {
-    /// The user or service account at a path, if the caller may do that to it.
-    fn link_holder(
-        &self,
-        context: &OpContext,
-        snapshot: &Snapshot,
-        path: &str,
-        [for_user, for_account]: [&'static str; 2],
-    ) -> Result<(Subject, PrincipalId), ApiError> {
-        let found = match path.split('/').collect::<Vec<_>>()[..] {
-            ["user", name] => {
-                context.check(for_user, &ResourceRef::Root)?;
-                find_user(snapshot, name).map(|(id, _)| (Subject::User(id), id))
-            }
-            ["service-account", project, name] => {
-                self.checked_project(context, for_account, project)?;
-                find_account(snapshot, project, name).map(|(id, _)| (Subject::ServiceAccount(id), id))
-            }
-            _ => {
-                return Err(invalid(
-                    "links are of `user/NAME` or `service-account/PROJECT/NAME`",
-                ));
-            }
-        };
-        found.ok_or_else(|| no_such("subject", path))
-    }
-
     async fn links_of(&self, holder: PrincipalId) -> Result<Vec<(Stored, LinkRecord)>, StoreError> {
         let mut links = Vec::new();
         for stored in self.store().list(LINKS).await? {
@@ -67,7 +40,8 @@ impl Aegis {
     /// # Errors
     /// 400, 403, 404.
     pub async fn links(&self, context: &OpContext, subject: &str) -> Result<Vec<Link>, ApiError> {
-        let (_, id) = self.link_holder(context, &self.authorizer().snapshot(), subject, SEE)?;
+        let (_, id) =
+            self.checked_principal(context, &self.authorizer().snapshot(), subject, READ_PRINCIPAL)?;
         let view = |(_, record): (Stored, LinkRecord)| Link {
             subject: subject.to_owned(),
             provider: record.provider,
@@ -81,30 +55,32 @@ impl Aegis {
     /// # Errors
     /// As every change; 400 for a pattern; 409 when it is there, or somebody is another user already.
     pub async fn create_link(&self, context: &OpContext, link: &Link) -> Result<Revised<()>, ApiError> {
-        let (holder, id) = self.link_holder(context, &self.authorizer().snapshot(), &link.subject, CHANGE)?;
+        let (holder, id) =
+            self.checked_principal(context, &self.authorizer().snapshot(), &link.subject, CHANGE)?;
         if !(1..=MAX_SUB).contains(&link.sub.len()) || link.sub.contains('*') {
             return Err(invalid(format!(
-                "a link names one `sub` of at most {MAX_SUB} bytes, and no pattern"
+                "`sub` must have 1 to {MAX_SUB} bytes and no wildcard"
             )));
         }
         let account = matches!(holder, Subject::ServiceAccount(_)).then_some(id);
         let provider = match link.provider.as_str() {
             VM_PROVIDER if account.is_some() && link.sub.parse::<uuid::Uuid>().is_ok() => VMS,
-            VM_PROVIDER => return Err(invalid("a VM is linked by its id, and to a service account")),
+            VM_PROVIDER => return Err(invalid("a VM must be linked by its ID, and to a service account")),
             name => self.provider(name).await?.id,
         };
         let key = link_key(provider, &link.sub, account);
         if self.store().get(&key).await?.is_some() {
             return Err(ApiError::new(
                 ErrorKind::AlreadyExists,
-                format!("`{}` of `{}` is linked already", link.sub, link.provider),
+                format!("`{}` of `{}` is already linked", link.sub, link.provider),
             ));
         }
         if self.links_of(id).await?.len() >= MAX_LINKS {
-            return Err(
-                ApiError::new(ErrorKind::ResourceExhausted, format!("it has {MAX_LINKS} links"))
-                    .hint("delete some"),
-            );
+            return Err(ApiError::new(
+                ErrorKind::ResourceExhausted,
+                format!("the limit of {MAX_LINKS} links is reached"),
+            )
+            .hint("delete some"));
         }
         let record = LinkRecord {
             v: VERSION,
@@ -113,7 +89,7 @@ impl Aegis {
             principal: id,
         };
         self.mutate(context, |snapshot| {
-            self.link_holder(context, snapshot, &link.subject, CHANGE)?;
+            self.checked_principal(context, snapshot, &link.subject, CHANGE)?;
             refuse_acting_as(context, snapshot, &holder)?;
             Ok(Plan {
                 value: (),
@@ -131,14 +107,15 @@ impl Aegis {
     /// # Errors
     /// As every change.
     pub async fn delete_link(&self, context: &OpContext, link: &Link) -> Result<Revised<()>, ApiError> {
-        let (holder, id) = self.link_holder(context, &self.authorizer().snapshot(), &link.subject, CHANGE)?;
+        let (holder, id) =
+            self.checked_principal(context, &self.authorizer().snapshot(), &link.subject, CHANGE)?;
         let links = self.links_of(id).await?;
         let found = links
             .iter()
             .find(|(_, one)| one.provider == link.provider && one.sub == link.sub);
         let (stored, _) = found.ok_or_else(|| no_such("link", &link.sub))?;
         self.mutate(context, |snapshot| {
-            self.link_holder(context, snapshot, &link.subject, CHANGE)?;
+            self.checked_principal(context, snapshot, &link.subject, CHANGE)?;
             let mut commit = Commit::default()
                 .guard(&stored.key, stored.mod_revision)
                 .delete(&stored.key);

@@ -30,7 +30,7 @@ const SEALED_FOR: &str = "provider's secret";
 const VMS: Uuid = Uuid::nil();
 
 impl Aegis {
-    async fn provider_records(&self) -> Result<Vec<ProviderRecord>, StoreError> {
+    pub(super) async fn provider_records(&self) -> Result<Vec<ProviderRecord>, StoreError> {
         self.store()
             .list(PROVIDERS)
             .await?
@@ -45,19 +45,18 @@ impl Aegis {
     }
 
     /// One for each provider, so that none can pass its answer off as another's (RFC 9700 section 4.4.2.2).
-    fn redirect_uri(&self, provider: &ProviderRecord) -> String {
-        format!(
-            "{}/federation/{}/callback",
-            self.settings().public_url,
-            provider.name
-        )
+    fn redirect_uri(issuer: &str, provider: &ProviderRecord) -> String {
+        format!("{issuer}/federation/{}/callback", provider.name)
     }
 
     fn provider_view(&self, provider: &ProviderRecord) -> ProviderView {
         ProviderView {
             name: provider.name.clone(),
             issuer: provider.issuer.clone(),
-            redirect_uri: provider.client.as_ref().map(|_| self.redirect_uri(provider)),
+            redirect_uri: provider
+                .client
+                .as_ref()
+                .map(|_| Self::redirect_uri(&self.settings().public_url, provider)),
             creates_users: provider
                 .client
                 .as_ref()
@@ -90,6 +89,15 @@ impl Aegis {
             .collect())
     }
 
+    /// One provider.
+    ///
+    /// # Errors
+    /// 403, 404.
+    pub async fn get_provider(&self, context: &OpContext, name: &str) -> Result<ProviderView, ApiError> {
+        context.check("iam.provider.list", &ResourceRef::Root)?;
+        Ok(self.provider_view(&self.provider(name).await?))
+    }
+
     /// Adds a provider, or changes what Aegis is registered as there. Who the provider is cannot change: whoever could say that would
     /// be everybody who is linked to it.
     ///
@@ -109,20 +117,22 @@ impl Aegis {
             .map_err(|error: hearth_types::NameError| invalid(error.to_string()))?;
         if !new.issuer.starts_with("https://") || new.issuer.contains(['?', '#', '@']) {
             return Err(invalid(
-                "an issuer is an address that begins with https:// and has no query",
+                "an issuer must be an https:// URL without a query, fragment or user name",
             ));
         }
         let mut others = self.provider_records().await?;
         others.retain(|other| other.name != name);
-        let is_own = name.as_str() == VM_PROVIDER || new.issuer == self.settings().public_url;
+        let is_own = name.as_str() == VM_PROVIDER || self.accepted_issuers().contains(&new.issuer);
         if is_own || others.iter().any(|other| other.issuer == new.issuer) {
             return Err(ApiError::new(
                 ErrorKind::AlreadyExists,
-                "that name or that issuer is known already",
+                "this provider name or issuer is already in use",
             ));
         }
         if others.len() >= MAX_PROVIDERS {
-            return Err(invalid(format!("there are at most {MAX_PROVIDERS} providers")));
+            return Err(invalid(format!(
+                "the limit of {MAX_PROVIDERS} identity providers is reached"
+            )));
         }
         let key = format!("{PROVIDERS}{name}");
         let stored = self.store().get(&key).await?;
@@ -130,9 +140,9 @@ impl Aegis {
             None => Uuid::now_v7(),
             Some(before) if before.issuer == new.issuer && before.ca == new.ca => before.id,
             Some(_) => {
-                let message = format!("`{name}` has another issuer or authority");
+                let message = format!("`{name}` already exists with a different issuer or CA");
                 return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
-                    .hint("delete it first; its links go with it"));
+                    .hint("delete it first, which also deletes its links"));
             }
         };
         let client = new
@@ -175,7 +185,7 @@ impl Aegis {
         let secret = self.inner.sealer.seal(SEALED_FOR, client.secret.as_bytes());
         Ok(RegistrationRecord {
             id: client.id,
-            secret: secret.map_err(|error| ApiError::internal("sealing the secret", error))?,
+            secret: secret.map_err(|error| ApiError::internal("encrypting the secret", error))?,
             creates_users: client.creates_users,
         })
     }

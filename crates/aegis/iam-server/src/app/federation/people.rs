@@ -100,7 +100,7 @@ impl Aegis {
             &[
                 ("response_type", "code"),
                 ("client_id", &client.id),
-                ("redirect_uri", &self.redirect_uri(&provider)),
+                ("redirect_uri", &Self::redirect_uri(self.issuer(), &provider)),
                 ("scope", "openid profile"),
                 ("state", &journey.state),
                 ("nonce", &journey.nonce),
@@ -137,11 +137,11 @@ impl Aegis {
             .journey(&provider, cookie)
             .filter(|journey| brought.state.as_ref() == Some(&journey.state));
         let journey =
-            journey.ok_or_else(|| refused("this sign-in was not begun in this browser, or too long ago"))?;
+            journey.ok_or_else(|| refused("this sign-in has expired or was not started in this browser"))?;
         let code = brought
             .code
             .as_deref()
-            .ok_or_else(|| refused(format!("`{}` has not signed you in", provider.name)))?;
+            .ok_or_else(|| refused(format!("`{}` did not sign you in", provider.name)))?;
         let (failures, address) = (&self.inner.failures, caller.origin.address);
         refuse_when_limited(failures.wait(address, LIMITED, Instant::now()))?;
         let said = self.redeem(&provider, code, &journey).await;
@@ -198,7 +198,7 @@ impl Aegis {
             .form(&[
                 ("grant_type", "authorization_code"),
                 ("code", code),
-                ("redirect_uri", &self.redirect_uri(provider)),
+                ("redirect_uri", &Self::redirect_uri(self.issuer(), provider)),
                 ("code_verifier", &journey.verifier),
             ]);
         let tokens: Tokens = fetch(request).await?;
@@ -214,7 +214,7 @@ impl Aegis {
         })
         .ok_or_else(|| {
             refused(format!(
-                "the answer of `{}` is not one to this sign-in",
+                "the response from `{}` does not match this sign-in",
                 provider.name
             ))
         })

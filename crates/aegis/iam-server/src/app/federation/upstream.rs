@@ -120,7 +120,7 @@ impl Upstream {
             outcome => outcome,
         };
         Ok(outcome
-            .inspect_err(|why| tracing::info!(provider = %provider.name, ?why, "a token was refused"))
+            .inspect_err(|why| tracing::info!(provider = %provider.name, ?why, "a token was rejected"))
             .ok())
     }
 }
@@ -128,7 +128,7 @@ impl Upstream {
 fn unusable(why: impl std::fmt::Display) -> ApiError {
     ApiError::new(
         ErrorKind::Unavailable,
-        format!("the other provider cannot be used: {why}"),
+        format!("the identity provider cannot be used: {why}"),
     )
 }
 
@@ -147,13 +147,13 @@ pub(super) async fn discover(provider: &ProviderRecord) -> Result<Published, Api
     // Section 4.3.
     if endpoints.issuer != provider.issuer {
         return Err(unusable(format!(
-            "it calls itself `{}`",
+            "its discovery document names the issuer `{}`",
             endpoints.issuer.escape_debug()
         )));
     }
     let for_people = [&endpoints.authorization_endpoint, &endpoints.token_endpoint];
     if provider.client.is_some() && !for_people.iter().all(|url| url.starts_with("https://")) {
-        return Err(unusable("it names no https addresses for signing people in"));
+        return Err(unusable("it has no https authorization and token endpoints"));
     }
     let jwks: Jwks = fetch(http.get(&endpoints.jwks_uri)).await?;
     let keys = jwks
@@ -188,7 +188,7 @@ pub(super) async fn fetch<T: DeserializeOwned>(request: reqwest::RequestBuilder)
     let mut response = request.send().await.map_err(failed)?;
     if !response.status().is_success() {
         return Err(unusable(format!(
-            "{} answers {}",
+            "{} responded with {}",
             response.url(),
             response.status()
         )));
@@ -197,8 +197,8 @@ pub(super) async fn fetch<T: DeserializeOwned>(request: reqwest::RequestBuilder)
     while let Some(piece) = response.chunk().await.map_err(failed)? {
         body.extend_from_slice(&piece);
         if body.len() > MAX_ANSWER {
-            return Err(unusable("its answer is too long"));
+            return Err(unusable("its response is too large"));
         }
     }
-    serde_json::from_slice(&body).map_err(|_| unusable("its answer is not one of OpenID Connect"))
+    serde_json::from_slice(&body).map_err(|_| unusable("its response is not valid OpenID Connect"))
 }

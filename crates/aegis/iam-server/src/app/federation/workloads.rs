@@ -25,16 +25,16 @@ impl Aegis {
         if !context.actor().is_service("plasmavmc") {
             return Err(ApiError::new(
                 ErrorKind::PermissionDenied,
-                "only PlasmaVMC says which VM somebody is",
+                "only PlasmaVMC can request VM identity tokens",
             )
-            .hint("a guest asks its metadata service"));
+            .hint("a guest gets its token from the metadata service"));
         }
         let (settings, iat) = (self.settings(), now_ms() / 1000);
         let aud = new.audience.as_ref().unwrap_or(&settings.public_url);
         // With a colon it is the name of no program that signs people in here, so none takes it for a person's ID token.
         if aud.len() > MAX_AUDIENCE || !aud.contains(':') {
             return Err(invalid(format!(
-                "an audience is a URI of at most {MAX_AUDIENCE} bytes"
+                "the audience must be a URI of at most {MAX_AUDIENCE} bytes"
             )));
         }
         let claims = VmClaims {
@@ -52,7 +52,7 @@ impl Aegis {
     }
 
     /// An ordinary access token of the service account at the path `account`, for a token of somebody who is linked to it. That token
-    /// must be meant for Aegis's public URL.
+    /// must have one of the cluster's issuers as its audience.
     ///
     /// # Errors
     /// [`SessionError::Unlinked`], whatever is wrong.
@@ -62,7 +62,7 @@ impl Aegis {
             return Err(SessionError::Unlinked);
         };
         let link = self.store().get(&link_key(provider, &sub, Some(id))).await?;
-        tracing::info!(%provider, sub, account, linked = link.is_some(), "a workload asks for a token");
+        tracing::info!(%provider, sub, account, linked = link.is_some(), "a workload requested a token");
         link.ok_or(SessionError::Unlinked)?;
         Ok(TokenResponse {
             issued_token_type: Some(ACCESS_TOKEN_TYPE.to_owned()),
@@ -72,28 +72,27 @@ impl Aegis {
 
     /// The provider and the `sub` that a token proves.
     async fn workload(&self, token: &str) -> Result<Option<(Uuid, String)>, ApiError> {
-        let (own, issuer) = (
-            &self.settings().public_url,
-            claimed_issuer(token).unwrap_or_default(),
-        );
-        if issuer == *own {
-            let expect = Expectation {
-                issuer: own,
-                audience: own,
-            };
-            let said = verify_of_vm(
-                token,
-                self.authorizer().snapshot().keys(),
-                expect,
-                now_ms() / 1000,
-            );
-            return Ok(said.ok().map(|said| (VMS, said.sub)));
+        let (own, issuer) = (self.accepted_issuers(), claimed_issuer(token).unwrap_or_default());
+        if own.contains(&issuer) {
+            let snapshot = self.authorizer().snapshot();
+            let verified = own.iter().find_map(|audience| {
+                let expect = Expectation {
+                    issuer: &issuer,
+                    audience,
+                };
+                verify_of_vm(token, snapshot.keys(), expect, now_ms() / 1000).ok()
+            });
+            return Ok(verified.map(|claims| (VMS, claims.sub)));
         }
         let providers = self.provider_records().await?;
         let Some(provider) = providers.iter().find(|one| one.issuer == issuer) else {
             return Ok(None);
         };
-        let said = self.inner.upstream.verify(provider, token, own).await?;
-        Ok(said.map(|said| (provider.id, said.sub)))
+        for audience in &own {
+            if let Some(claims) = self.inner.upstream.verify(provider, token, audience).await? {
+                return Ok(Some((provider.id, claims.sub)));
+            }
+        }
+        Ok(None)
     }
 }

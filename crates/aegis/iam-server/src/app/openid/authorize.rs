@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_authn::{Secret, SecretKind, pkce, redirect};
 use serde::Deserialize;
@@ -20,37 +21,36 @@ const CODE_LIFETIME: Duration = Duration::from_secs(60);
 /// Longest `state` and `nonce`.
 const MAX_TEXT: usize = 2048;
 /// Tries to remember a consent against others of the same person.
-const MAX_TRIES: usize = 4;
+const MAX_TRIES: u32 = 4;
 /// Most programs that a person has agreed to; the oldest program is forgotten first, and asks again.
 const MAX_CONSENTS: usize = 1000;
 
-/// What a program asks, as the browser brings it. Parameters that we do not know are ignored; one that stands twice is
-/// refused before it comes here.
+/// An authorization request. Unknown parameters are ignored; repeated ones are rejected.
 #[derive(Clone, Debug, Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(default)]
 pub struct AuthorizationRequest {
-    /// The program's name.
+    /// The OAuth client's name.
     pub client_id: String,
-    /// Where the person goes on; exactly as registered.
+    /// A registered redirect URI.
     pub redirect_uri: String,
-    /// `code`.
+    /// Must be `code`.
     pub response_type: String,
-    /// `openid`, `profile`, `groups`, `offline_access`.
+    /// Space-separated: `openid` (required), `profile`, `groups`, `offline_access`.
     pub scope: String,
-    /// Comes back unchanged.
+    /// Returned unchanged. At most 2048 bytes.
     pub state: Option<String>,
-    /// Comes back in the ID token.
+    /// Returned in the ID token. At most 2048 bytes.
     pub nonce: Option<String>,
-    /// The S256 challenge of PKCE.
+    /// The PKCE challenge.
     pub code_challenge: Option<String>,
-    /// `S256`.
+    /// Must be `S256`.
     pub code_challenge_method: Option<String>,
     /// `none`, `login`, `consent` or `select_account`.
     pub prompt: Option<String>,
-    /// Most seconds since the person last signed in.
+    /// Maximum seconds since the user last signed in.
     pub max_age: Option<u64>,
-    /// `query`.
+    /// Only `query` is supported.
     pub response_mode: Option<String>,
     /// Not supported.
     pub request: Option<String>,
@@ -153,13 +153,16 @@ impl Known<'_> {
             .filter(|text| pkce::is_challenge(text));
         let challenge = challenge.ok_or(Refusal(
             "invalid_request",
-            "the code_challenge is not one of S256",
+            "the code_challenge is not a valid S256 challenge",
         ))?;
         if !Scopes::parse(&request.scope).has("openid") {
             return Err(Refusal("invalid_scope", "the scope must contain `openid`"));
         }
         if self.prompts("none") && request.prompt.as_deref() != Some("none") {
-            return Err(Refusal("invalid_request", "prompt=none stands alone"));
+            return Err(Refusal(
+                "invalid_request",
+                "prompt=none cannot be combined with other values",
+            ));
         }
         Ok(challenge)
     }
@@ -185,23 +188,21 @@ impl Aegis {
     async fn known<'a>(&self, request: &'a AuthorizationRequest) -> Result<Known<'a>, ApiError> {
         let wrong = |message: &str| {
             ApiError::new(ErrorKind::InvalidArgument, message)
-                .hint("whoever runs the program can compare with `hearth iam client show`")
+                .hint("the application's administrator can check its settings with `hearth iam client show`")
         };
         let (_, client) = self
             .find_client(&request.client_id)
             .await?
-            .ok_or_else(|| wrong("the program that sent you here is not registered"))?;
+            .ok_or_else(|| wrong("the application that sent you here is not registered"))?;
         let uris = &client.redirect_uris;
         if !uris
             .iter()
             .any(|uri| redirect::matches(uri, &request.redirect_uri))
         {
-            return Err(wrong(
-                "the program wants you to go on at an address that is not registered for it",
-            ));
+            return Err(wrong("the redirect URI is not registered for this application"));
         }
         if request.state.as_ref().is_some_and(|state| state.len() > MAX_TEXT) {
-            return Err(wrong("the program's request is too long"));
+            return Err(wrong("the application's `state` parameter is too long"));
         }
         Ok(Known { request, client })
     }
@@ -218,13 +219,13 @@ impl Aegis {
         caller: &Caller,
     ) -> Result<Next, ApiError> {
         let known = self.known(request).await?;
-        let issuer = &self.settings().public_url;
+        let issuer = self.issuer();
         let challenge = match known.check() {
             Ok(challenge) => challenge,
             Err(refusal) => return Ok(known.refuse(issuer, &refusal)),
         };
         if step == Step::Refused {
-            return Ok(known.refuse(issuer, &Refusal("access_denied", "the person refused")));
+            return Ok(known.refuse(issuer, &Refusal("access_denied", "the user denied the request")));
         }
         let silent = known.prompts("none");
         let must_sign_in = step == Step::Begun && (known.prompts("login") || known.prompts("select_account"));
@@ -234,7 +235,7 @@ impl Aegis {
         };
         let Some(browser) = browser.filter(|_| !must_sign_in).filter(is_recent) else {
             return Ok(if silent {
-                known.refuse(issuer, &Refusal("login_required", "nobody is signed in"))
+                known.refuse(issuer, &Refusal("login_required", "the user is not signed in"))
             } else {
                 Next::SignIn {
                     client: known.client.name.to_string(),
@@ -249,7 +250,7 @@ impl Aegis {
             return Ok(if silent {
                 known.refuse(
                     issuer,
-                    &Refusal("consent_required", "the person has not agreed yet"),
+                    &Refusal("consent_required", "the user has not given consent"),
                 )
             } else {
                 Next::Consent {
@@ -319,7 +320,8 @@ impl Aegis {
         caller: &Caller,
     ) -> Result<(), ApiError> {
         let key = consents_key(browser.principal);
-        for _ in 0..MAX_TRIES {
+        let mut retry = Retry::with_limit(MAX_TRIES);
+        while retry.attempt().await.is_ok() {
             let stored = self.store().get(&key).await?;
             let at = stored.as_ref().map_or(0, |stored| stored.mod_revision);
             let mut record: ConsentsRecord = stored

@@ -240,7 +240,10 @@ impl Aegis {
     /// 401 for a wrong code or when the password was shown too long ago, 429 after too many wrong codes.
     pub async fn show_factor(&self, cookie: &str, code: &str, caller: &Caller) -> Result<Browser, ApiError> {
         let half = self.browser_at(cookie, half_browser_key).await?.ok_or_else(|| {
-            ApiError::new(ErrorKind::FailedPrecondition, "this took too long; sign in again")
+            ApiError::new(
+                ErrorKind::FailedPrecondition,
+                "the sign-in has expired; sign in again",
+            )
         })?;
         self.check_factor(half.principal, code).await?;
         let person = self.current(half.principal, half.epoch)?;
@@ -288,12 +291,7 @@ impl Aegis {
             .map(|one| one.epoch);
         let person = self
             .current(principal, epoch.unwrap_or_default())?
-            .ok_or_else(|| {
-                ApiError::new(
-                    ErrorKind::Unauthenticated,
-                    "this passkey does not sign anybody in (any more)",
-                )
-            })?;
+            .ok_or_else(|| ApiError::new(ErrorKind::Unauthenticated, "this passkey's account is disabled"))?;
         let (mut methods, mut how) = (vec!["pop", "mfa"], "by passkey".to_owned());
         if let Some(half) = &half {
             commit = commit.delete(half_browser_key(&half.handle));

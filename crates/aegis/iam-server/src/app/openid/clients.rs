@@ -59,7 +59,7 @@ fn view(record: ClientRecord) -> ClientView {
 fn check_uris(uris: &[String], what: &str) -> Result<(), ApiError> {
     if uris.len() > MAX_URIS {
         return Err(invalid(format!(
-            "a program has at most {MAX_URIS} {what} addresses"
+            "an OAuth client has at most {MAX_URIS} {what} URIs"
         )));
     }
     uris.iter()
@@ -117,21 +117,19 @@ impl Aegis {
     ) -> Result<Revised<NewClientSecret>, ApiError> {
         context.check("iam.client.create", &ResourceRef::Root)?;
         if new.redirect_uris.is_empty() {
-            return Err(invalid(
-                "a program needs a redirect address, where people go on after the sign-in",
-            ));
+            return Err(invalid("an OAuth client requires at least one redirect URI"));
         }
         check_uris(&new.redirect_uris, "redirect")?;
         check_uris(&new.logout_uris, "logout")?;
         let taken = || {
-            let message = format!("there is a client `{}` already", new.name);
+            let message = format!("client `{}` already exists", new.name);
             ApiError::new(ErrorKind::AlreadyExists, message)
         };
         if new.name.as_str() == CLI_CLIENT || self.find_client(new.name.as_str()).await?.is_some() {
             return Err(taken());
         }
         if self.store().list(CLIENTS).await?.len() >= MAX_CLIENTS {
-            let message = format!("there are {MAX_CLIENTS} clients, which is the most");
+            let message = format!("the limit of {MAX_CLIENTS} OAuth clients is reached");
             return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete some first"));
         }
         let secret = Secret::new(SecretKind::Client, new.name.as_str(), &random()?);

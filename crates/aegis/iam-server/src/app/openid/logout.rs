@@ -12,18 +12,18 @@ use crate::app::Aegis;
 /// Longest `state`.
 const MAX_STATE: usize = 2048;
 
-/// What a program asks, as the browser brings it.
+/// An RP-initiated logout request.
 #[derive(Clone, Debug, Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(default)]
 pub struct LogoutRequest {
-    /// The ID token that the program got.
+    /// An ID token that was issued to the client.
     pub id_token_hint: Option<String>,
-    /// The program's name.
+    /// The OAuth client's name.
     pub client_id: Option<String>,
-    /// Where the person goes on; exactly as registered.
+    /// A registered logout URI.
     pub post_logout_redirect_uri: Option<String>,
-    /// Comes back unchanged.
+    /// Returned unchanged. At most 2048 bytes.
     pub state: Option<String>,
 }
 
@@ -51,10 +51,10 @@ impl Aegis {
         let snapshot = self.authorizer().snapshot();
         let hint = request.id_token_hint.as_deref();
         // A hint of an old key or of somebody else proves nothing; the person is asked then.
-        let hint = hint.and_then(|text| verify_hint(text, snapshot.keys(), &self.settings().public_url).ok());
+        let hint = hint.and_then(|text| verify_hint(text, snapshot.keys(), &self.expected_issuer(text)).ok());
         let named = match (&request.client_id, &hint) {
             (Some(client), Some(hint)) if *client != hint.aud => {
-                return Err(refused("the ID token belongs to another program"));
+                return Err(refused("the ID token belongs to another application"));
             }
             (Some(client), _) => Some(client.as_str()),
             (None, hint) => hint.as_ref().map(|hint| hint.aud.as_str()),
@@ -77,9 +77,7 @@ impl Aegis {
                     .as_ref()
                     .is_some_and(|state| state.len() > MAX_STATE);
                 if !is_registered || long {
-                    return Err(refused(
-                        "the program wants you to go on at an address that is not registered for it",
-                    ));
+                    return Err(refused("the redirect URI is not registered for this application"));
                 }
                 let state = request.state.as_deref().map(|state| ("state", state));
                 let state: Vec<_> = state.into_iter().collect();

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use chainfire_client::Retry;
 use hearth_service::error::ApiError;
 use hearth_types::PrincipalId;
 use iam_authn::openid::{AppClaims, IdClaims, at_hash, sign_access, sign_id, verify_access};
@@ -27,16 +28,16 @@ const IDLE: Duration = Duration::from_secs(14 * 24 * 3600);
 /// A chain ends after this in any case.
 const LIFETIME: Duration = Duration::from_secs(90 * 24 * 3600);
 /// Tries against others that use the same code or token at the same moment.
-const MAX_TRIES: usize = 4;
+const MAX_TRIES: u32 = 4;
 
 /// Why a program gets no tokens.
 #[derive(Debug, thiserror::Error)]
 pub enum GrantError {
     /// It does not prove who it is.
-    #[error("there is no such client, or its secret is wrong")]
+    #[error("unknown client or invalid client credentials")]
     Client,
     /// The code or token is unknown, was used before, has ended, or belongs to somebody else. One answer for all.
-    #[error("the code or token is not valid (any more); let the person sign in again")]
+    #[error("the code or token is invalid or expired; the user must sign in again")]
     Invalid,
     /// Something else.
     #[error(transparent)]
@@ -49,51 +50,51 @@ impl From<StoreError> for GrantError {
     }
 }
 
-/// What a program learns of a person (OpenID Connect Core section 5.3).
+/// Claims about the user (OpenID Connect Core section 5.3).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct UserInfo {
-    /// The person's id; never reused.
+    /// The user's ID, which is never reused.
     #[schema(value_type = String)]
     pub sub: PrincipalId,
-    /// The person's name, with the scope `profile`.
+    /// The user's name. Requires the scope `profile`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub preferred_username: Option<String>,
-    /// The names of the groups that the person is in, with the scope `groups`.
+    /// Names of the user's groups. Requires the scope `groups`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub groups: Option<Vec<String>>,
 }
 
-/// What a token is (RFC 7662 section 2.2). Of one that is not valid, nothing is said.
+/// A token introspection response (RFC 7662 section 2.2). For an invalid token it has only `active`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, ToSchema)]
 pub struct Introspection {
-    /// Whether it is valid now.
+    /// Whether the token is valid.
     pub active: bool,
-    /// Whose.
+    /// ID of the token's subject.
     #[schema(value_type = Option<String>)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sub: Option<PrincipalId>,
-    /// Whose, by name.
+    /// Name of the token's subject.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub username: Option<String>,
-    /// Which program got it.
+    /// The client that it was issued to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_id: Option<String>,
-    /// What it is good for.
+    /// The token's scopes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scope: Option<String>,
-    /// For whom it is meant.
+    /// The audience.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub aud: Option<String>,
-    /// Who issued it.
+    /// The issuer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub iss: Option<String>,
-    /// `Bearer`.
+    /// Always `Bearer`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token_type: Option<&'static str>,
-    /// When it ends, in seconds since 1970.
+    /// Expiry time, in Unix seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub exp: Option<u64>,
-    /// When it was issued, in seconds since 1970.
+    /// Issue time, in Unix seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub iat: Option<u64>,
 }
@@ -113,7 +114,8 @@ impl Aegis {
         caller: &Caller,
     ) -> Result<TokenResponse, GrantError> {
         let given = Secret::parse(SecretKind::AuthorizationCode, code).map_err(|_| GrantError::Invalid)?;
-        for _ in 0..MAX_TRIES {
+        let mut retry = Retry::with_limit(MAX_TRIES);
+        while retry.attempt().await.is_ok() {
             let stored = self.store().get(&code_key(given.handle())).await?;
             let stored = stored.ok_or(GrantError::Invalid)?;
             let record: CodeRecord = stored.read()?;
@@ -184,7 +186,8 @@ impl Aegis {
         caller: &Caller,
     ) -> Result<TokenResponse, GrantError> {
         let given = Secret::parse(SecretKind::AppRefresh, token).map_err(|_| GrantError::Invalid)?;
-        for _ in 0..MAX_TRIES {
+        let mut retry = Retry::with_limit(MAX_TRIES);
+        while retry.attempt().await.is_ok() {
             let (stored, record) = self.chain(given.handle()).await?.ok_or(GrantError::Invalid)?;
             // Another program's: it does not learn more, and cannot end what is not its own.
             if record.grant.client != client.record.id {
@@ -272,7 +275,7 @@ impl Aegis {
             chain = handle,
             client = grant.client_name.as_str(),
             act,
-            "a program's chain of tokens was ended"
+            "an OAuth client's refresh tokens were revoked"
         );
         Ok(())
     }
@@ -308,9 +311,9 @@ impl Aegis {
         let lifetime = settings.access_token_lifetime_s;
         let iat = now_ms() / 1000;
         let access = AppClaims {
-            iss: settings.public_url.clone(),
+            iss: self.issuer().to_owned(),
             sub: grant.principal,
-            aud: settings.public_url.clone(),
+            aud: self.issuer().to_owned(),
             exp: iat + lifetime,
             iat,
             jti: Uuid::now_v7().to_string(),
@@ -323,7 +326,7 @@ impl Aegis {
         let known = self.known_as(grant.principal, Scopes::parse(&grant.scope));
         let two = grant.proof.methods.len() > 1;
         let id = IdClaims {
-            iss: settings.public_url.clone(),
+            iss: self.issuer().to_owned(),
             sub: grant.principal,
             aud: grant.client_name.to_string(),
             exp: iat + lifetime,
@@ -352,7 +355,7 @@ impl Aegis {
     async fn live_access(&self, token: &str) -> Result<Option<AppClaims>, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let now_s = now_ms() / 1000;
-        let Ok(claims) = verify_access(token, snapshot.keys(), &self.settings().public_url, now_s) else {
+        let Ok(claims) = verify_access(token, snapshot.keys(), &self.expected_issuer(token), now_s) else {
             return Ok(None);
         };
         let Some((_, chain)) = self.chain(&claims.chain).await? else {
@@ -377,7 +380,7 @@ impl Aegis {
     /// # Errors
     /// When the store does not answer.
     pub async fn introspect(&self, client: &Client, text: &str) -> Result<Introspection, GrantError> {
-        let issuer = self.settings().public_url.clone();
+        let issuer = self.expected_issuer(text);
         let name = |id| self.known_as(id, Scopes::parse("profile")).preferred_username;
         if let Some(claims) = self.live_access(text).await? {
             return Ok(Introspection {
@@ -442,7 +445,7 @@ impl Aegis {
             sub: Some(chain.grant.principal),
             client_id: Some(chain.grant.client_name.to_string()),
             scope: Some(chain.grant.scope),
-            iss: Some(self.settings().public_url.clone()),
+            iss: Some(self.issuer().to_owned()),
             exp: Some(chain.end_ms.min(chain.idle_end_ms) / 1000),
             ..Introspection::default()
         })

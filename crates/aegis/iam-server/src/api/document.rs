@@ -1,0 +1,103 @@
+//! The routes that follow a foreign protocol, and the parts of the OpenAPI document that the frame leaves to them.
+
+use serde_json::{Map, Value, json};
+
+use super::{authzen, oauth};
+
+/// How a foreign protocol reports errors.
+#[derive(Clone, Copy)]
+pub(super) enum Errors {
+    /// RFC 6749 section 5.2.
+    OAuth,
+    /// A page; a malformed URL or an internal failure gets the common error body.
+    Page,
+    /// The common error body.
+    Common,
+}
+
+/// Path prefixes; the first match counts.
+pub(super) const PROTOCOLS: [(&str, Errors); 15] = [
+    ("/oauth2/authorize", Errors::Page),
+    ("/oauth2/logout", Errors::Page),
+    ("/oauth2/userinfo", Errors::Common),
+    ("/oauth2/", Errors::OAuth),
+    ("/.well-known/", Errors::Common),
+    ("/jwks.json", Errors::Common),
+    ("/access/", Errors::Common),
+    ("/account", Errors::Page),
+    ("/consent", Errors::Page),
+    ("/device", Errors::Page),
+    ("/federation/", Errors::Page),
+    ("/passkey", Errors::Page),
+    ("/second-factor", Errors::Page),
+    ("/sign-in", Errors::Page),
+    ("/sign-out", Errors::Page),
+];
+
+pub(super) fn complete(document: &mut Value) {
+    document["components"]["securitySchemes"]["certificate"] = json!({
+        "type": "mutualTLS",
+        "description": "A certificate from the cluster's CA. Accepted only on Aegis's own port.",
+    });
+    let jwk = iam_authn::token::PublicKey {
+        kid: String::new(),
+        x: String::new(),
+        y: String::new(),
+    };
+    for (path, sample) in [
+        ("/.well-known/openid-configuration", oauth::server_metadata("")),
+        (
+            "/.well-known/oauth-authorization-server",
+            oauth::server_metadata(""),
+        ),
+        ("/.well-known/authzen-configuration", authzen::metadata("")),
+        ("/jwks.json", json!({"keys": [jwk.to_jwk()]})),
+    ] {
+        let response = &mut document["paths"][path]["get"]["responses"]["200"];
+        response["content"]["application/json"]["schema"] = schema_of(&sample);
+    }
+    for (path, methods) in entries(&mut document["paths"]) {
+        if let Some((_, errors)) = PROTOCOLS.iter().find(|(prefix, _)| path.starts_with(prefix)) {
+            entries(methods).for_each(|(_, operation)| add_errors(&mut operation["responses"], *errors));
+        }
+    }
+}
+
+fn entries(object: &mut Value) -> impl Iterator<Item = (&String, &mut Value)> {
+    object.as_object_mut().into_iter().flatten()
+}
+
+fn add_errors(responses: &mut Value, errors: Errors) {
+    let page = json!({"schema": {"type": "string"}});
+    let body = match errors {
+        Errors::OAuth => "#/components/schemas/OAuthError",
+        Errors::Page | Errors::Common => "#/components/schemas/ErrorBody",
+    };
+    responses["4XX"]["description"] = "Client error".into();
+    responses["5XX"]["description"] = "Server error".into();
+    for (status, response) in entries(responses) {
+        let is_error = status.starts_with(['4', '5']);
+        if is_error {
+            response["content"]["application/json"]["schema"]["$ref"] = body.into();
+        }
+        if is_error && matches!(errors, Errors::Page) || response.pointer("/content/text~1html").is_some() {
+            response["content"]["text/html"] = page.clone();
+        }
+    }
+}
+
+/// The schema of a fixed document of objects, arrays, booleans and strings.
+fn schema_of(sample: &Value) -> Value {
+    match sample {
+        Value::Object(fields) => {
+            let schemas = fields
+                .iter()
+                .map(|(name, value)| (name.clone(), schema_of(value)));
+            let required: Vec<_> = fields.keys().collect();
+            json!({"type": "object", "required": required, "properties": schemas.collect::<Map<_, _>>()})
+        }
+        Value::Array(items) => json!({"type": "array", "items": items.first().map_or(json!({}), schema_of)}),
+        Value::Bool(_) => json!({"type": "boolean"}),
+        _ => json!({"type": "string"}),
+    }
+}

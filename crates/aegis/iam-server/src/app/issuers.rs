@@ -1,0 +1,256 @@
+//! The URLs under which the cluster issues tokens, so that `public_url` can change one node at a time.
+//!
+//! ```text
+//!  a server starts with a URL ──> published ──90 days after the last server used it, or deleted──> refused
+//! ```
+//!
+//! Every verifier accepts the published issuers, and Aegis answers a request as the issuer that its `Host` names. A
+//! client that knows only the old URL therefore sees no change.
+
+use std::sync::Arc;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_authn::SecretHash;
+use iam_client::records::{ISSUERS, IssuerRecord, POLICY_KEY, PolicyRecord, VERSION};
+use iam_client::wire::IssuerView;
+use iam_client::{OpContext, ResourceRef, Snapshot};
+use url::Url;
+
+use super::changes::refuse_ordinary_token;
+use super::mutate::{CATCH_UP, Plan};
+use super::paths::no_such;
+use super::{Acting, Aegis, Revised, invalid, now_ms};
+use crate::store::Commit;
+
+const DAY_S: u64 = 24 * 3600;
+/// How long an issuer is accepted after its last renewal: the longest life of an OAuth client's refresh tokens.
+const LIFETIME_S: u64 = 90 * DAY_S;
+/// Most issuers that administrators can publish.
+const MAX_ISSUERS: usize = 16;
+/// Longest issuer URL, in bytes.
+const MAX_URL: usize = 300;
+/// Issuers and signing keys together decide which tokens are valid, so one permission covers both.
+const MANAGE: &str = "iam.signingkey.rotate";
+
+fn issuer_key(url: &str) -> String {
+    format!("{ISSUERS}{}", SecretHash::of(url).as_str())
+}
+
+fn renewed(url: &str, now_s: u64) -> IssuerRecord {
+    IssuerRecord {
+        v: VERSION,
+        url: url.to_owned(),
+        expires_s: now_s + LIFETIME_S,
+    }
+}
+
+/// Whether two URLs have the same scheme, host and port.
+pub(crate) fn is_same_origin(one: &str, other: &str) -> bool {
+    matches!((Url::parse(one), Url::parse(other)), (Ok(one), Ok(other)) if one.origin() == other.origin())
+}
+
+/// An issuer is compared as text, so nothing but a trailing slash is normalised.
+fn checked_url(text: &str) -> Result<&str, ApiError> {
+    let url = text.trim_end_matches('/');
+    let is_plain = |rest: &str| {
+        rest.bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"-._:[]".contains(&byte))
+    };
+    if url.len() > MAX_URL || !url.strip_prefix("https://").is_some_and(is_plain) || Url::parse(url).is_err()
+    {
+        return Err(
+            invalid("invalid issuer URL").hint("use https://HOST or https://HOST:PORT, without a path")
+        );
+    }
+    Ok(url)
+}
+
+impl Aegis {
+    /// The issuer that this request is answered as.
+    #[must_use]
+    pub fn issuer(&self) -> &str {
+        self.issuer.as_deref().unwrap_or(&self.settings().public_url)
+    }
+
+    /// This server for a request that was sent to `host` (`NAME[:PORT]`). A client can choose among the published
+    /// issuers in this way; any other host gets `public_url`.
+    #[must_use]
+    pub(crate) fn for_host(&self, host: &str) -> Self {
+        let requested = format!("https://{host}");
+        let mut accepted = self.accepted_issuers().into_iter();
+        Self {
+            inner: self.inner.clone(),
+            issuer: accepted
+                .find(|url| is_same_origin(url, &requested))
+                .map(Arc::from),
+        }
+    }
+
+    /// The DNS name in `public_url`; `None` for an IP address.
+    pub(super) fn public_name(&self) -> Option<String> {
+        Url::parse(&self.settings().public_url)
+            .ok()?
+            .domain()
+            .map(str::to_owned)
+    }
+
+    /// `public_url`, then the other published issuers.
+    pub(super) fn accepted_issuers(&self) -> Vec<String> {
+        let (own, snapshot) = (self.settings().public_url.as_str(), self.authorizer().snapshot());
+        let published = snapshot
+            .issuers(now_ms() / 1000)
+            .map(|record| record.url.as_str());
+        let all = std::iter::once(own).chain(published.filter(|url| *url != own));
+        all.map(str::to_owned).collect()
+    }
+
+    /// The issuer to verify `token` against: the one that it names if that is accepted, else one that it will fail.
+    pub(super) fn expected_issuer(&self, token: &str) -> String {
+        let snapshot = self.authorizer().snapshot();
+        let own = &self.settings().public_url;
+        snapshot.expected_issuer(token, own, now_ms() / 1000).to_owned()
+    }
+
+    /// Publishes or renews this server's issuer and removes expired ones. Every replica does it before it serves, and
+    /// then periodically. `previous` is the issuer of a cluster that an older release ran, which published none.
+    ///
+    /// # Errors
+    /// When the store is unavailable; 409 when the policy changed meanwhile.
+    pub async fn publish_issuer(&self, previous: Option<&str>, now_s: u64) -> Result<(), ApiError> {
+        let own = renewed(&self.settings().public_url, now_s);
+        let key = issuer_key(&own.url);
+        let (generation, policy_revision) = self.policy().await?;
+        let mut commit = Commit::default();
+        let (mut published, mut has_others) = (None, false);
+        let all = self.store().list(ISSUERS).await?;
+        // A new cluster is at its first generation, and has never had another issuer.
+        let previous = previous.filter(|url| all.is_empty() && generation > 1 && *url != own.url);
+        for stored in all {
+            let record: IssuerRecord = stored.read()?;
+            if stored.key == key {
+                published = Some(record);
+            } else if record.expires_s <= now_s {
+                commit = commit.delete(stored.key);
+            } else {
+                has_others = true;
+            }
+        }
+        if published.is_none() && (has_others || previous.is_some()) {
+            let mut commit = Commit::default().put(&key, &own);
+            if let Some(url) = previous {
+                commit = commit.put(issuer_key(url), &renewed(url, now_s));
+            }
+            let plan = |_: &Snapshot| {
+                Ok(Plan {
+                    value: (),
+                    commit: commit.clone(),
+                    action: "issuer.publish",
+                    target: "root".to_owned(),
+                    detail: own.url.clone(),
+                })
+            };
+            self.mutate_as(&Acting::itself(), plan).await?;
+            return Ok(());
+        }
+        if published.is_none_or(|record| record.expires_s + DAY_S <= own.expires_s) {
+            commit = commit.put(&key, &own);
+        }
+        if commit.puts.is_empty() && commit.deletes.is_empty() {
+            return Ok(());
+        }
+        // This changes nothing that is accepted today, so it has no audit record. The generation must then stay as it is:
+        // the revocation snapshot (`restore.rs`) follows the audit log, and would look older than the next backup.
+        let policy = PolicyRecord {
+            v: VERSION,
+            generation,
+        };
+        let commit = commit.guard(POLICY_KEY, policy_revision).put(POLICY_KEY, &policy);
+        let revision = self.store().commit(commit).await?;
+        Ok(self.authorizer().at_least(revision, CATCH_UP).await?)
+    }
+
+    fn issuer_view(&self, record: &IssuerRecord) -> IssuerView {
+        IssuerView {
+            url: record.url.clone(),
+            current: record.url == self.settings().public_url,
+            expires_s: record.expires_s,
+        }
+    }
+
+    /// The published issuers.
+    ///
+    /// # Errors
+    /// 403.
+    pub fn issuers(&self, context: &OpContext) -> Result<Vec<IssuerView>, ApiError> {
+        context.check("iam.authority.get", &ResourceRef::Root)?;
+        let snapshot = self.authorizer().snapshot();
+        let published = snapshot.issuers(now_ms() / 1000);
+        Ok(published.map(|record| self.issuer_view(record)).collect())
+    }
+
+    /// Accepts an issuer for 90 days from now.
+    ///
+    /// # Errors
+    /// As every change; 400 for an invalid URL, 401 with an ordinary token, 409 for the issuer of an identity provider.
+    pub async fn add_issuer(&self, context: &OpContext, url: &str) -> Result<Revised<IssuerView>, ApiError> {
+        context.check(MANAGE, &ResourceRef::Root)?;
+        refuse_ordinary_token(context)?;
+        let now_s = now_ms() / 1000;
+        let record = renewed(checked_url(url)?, now_s);
+        if self
+            .provider_records()
+            .await?
+            .iter()
+            .any(|provider| provider.issuer == record.url)
+        {
+            let message = format!("`{}` is the issuer of an identity provider", record.url);
+            return Err(ApiError::new(ErrorKind::AlreadyExists, message));
+        }
+        self.mutate(context, |snapshot| {
+            context.check(MANAGE, &ResourceRef::Root)?;
+            if snapshot
+                .issuers(now_s)
+                .filter(|other| other.url != record.url)
+                .count()
+                >= MAX_ISSUERS
+            {
+                let message = format!("the limit of {MAX_ISSUERS} issuers is reached");
+                return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete one first"));
+            }
+            Ok(Plan {
+                value: self.issuer_view(&record),
+                commit: Commit::default().put(issuer_key(&record.url), &record),
+                action: "issuer.add",
+                target: "root".to_owned(),
+                detail: record.url.clone(),
+            })
+        })
+        .await
+    }
+
+    /// Stops accepting an issuer. A server that still has it as its `public_url` publishes it again.
+    ///
+    /// # Errors
+    /// As every change; 404; 412 for this server's own issuer.
+    pub async fn delete_issuer(&self, context: &OpContext, url: &str) -> Result<Revised<()>, ApiError> {
+        let url = url.trim_end_matches('/');
+        self.mutate(context, |snapshot| {
+            context.check(MANAGE, &ResourceRef::Root)?;
+            if url == self.settings().public_url {
+                let message = format!("`{url}` is the current issuer");
+                return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
+                    .hint("change the cluster's public name on every node first"));
+            }
+            let found = snapshot.issuers(now_ms() / 1000).find(|record| record.url == url);
+            let record = found.ok_or_else(|| no_such("issuer", url))?;
+            Ok(Plan {
+                value: (),
+                commit: Commit::default().replace(issuer_key(url), Some(record), None),
+                action: "issuer.delete",
+                target: "root".to_owned(),
+                detail: url.to_owned(),
+            })
+        })
+        .await
+    }
+}

@@ -1,0 +1,237 @@
+//! A cluster changes its issuer one node at a time.
+
+use std::time::{Duration, SystemTime};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use iam_client::{AuthnError, Authorizer, AuthorizerConfig, Snapshot};
+use serde_json::{Value, json};
+
+use crate::common::browser::{Browser, field, form, onward, parameter};
+use crate::common::program::Program;
+use crate::common::{As, DOMAIN, PASSWORD, Server, URL as OLD, bootstrapped};
+
+const NEW: &str = "https://cloud.test:8440";
+const DAY_S: u64 = 24 * 3600;
+
+fn now_s() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs()
+}
+
+fn issuer_of(token: &str) -> String {
+    let claims = URL_SAFE_NO_PAD.decode(token.split('.').nth(1).unwrap()).unwrap();
+    let claims: Value = serde_json::from_slice(&claims).unwrap();
+    claims["iss"].as_str().unwrap().to_owned()
+}
+
+/// What another service, configured with `issuer`, says of a token.
+fn verify(cluster: &Server, issuer: &str, token: &str) -> Result<String, AuthnError> {
+    let snapshot = Snapshot::clone(&cluster.aegis.authorizer().snapshot());
+    let service = Authorizer::from_snapshot(AuthorizerConfig::new(issuer, DOMAIN), snapshot, Duration::ZERO);
+    let actor = service.authenticate(token, SystemTime::now())?;
+    Ok(actor.name().to_owned())
+}
+
+const REJECTED: Result<String, AuthnError> = Err(AuthnError::Token(iam_authn::token::TokenError::Issuer));
+
+async fn started(server: Server) -> Server {
+    server.aegis.publish_issuer(None, now_s()).await.unwrap();
+    server
+}
+
+async fn published(server: &Server, root: &str) -> Vec<String> {
+    let list = server.get("/v1/issuers", root).await.json();
+    let urls = list["items"].as_array().unwrap().iter();
+    urls.map(|one| one["url"].as_str().unwrap().to_owned()).collect()
+}
+
+#[tokio::test]
+async fn credentials_survive_the_change_and_every_verifier_accepts_both_issuers() {
+    let (old, root) = bootstrapped().await;
+    let old = started(old).await;
+    let before = old.tokens("root").await;
+    let key = old.post("/v1/keys", Some(&root), &json!({"name": "ci"})).await;
+
+    let new = old.replica(NEW).await;
+    let after = new.tokens("root").await.str("/access_token");
+    assert_eq!(issuer_of(&after), NEW);
+    assert_eq!(verify(&old, OLD, &after), REJECTED, "not published yet");
+
+    let new = started(new).await;
+    for configured in [OLD, NEW] {
+        for token in [&before.str("/access_token"), &after, &key.str("/secret")] {
+            assert_eq!(verify(&new, configured, token).as_deref(), Ok("root"));
+        }
+    }
+    let refresh = format!(
+        "grant_type=refresh_token&refresh_token={}",
+        before.str("/refresh_token")
+    );
+    assert_eq!(
+        issuer_of(&new.form("/oauth2/token", &refresh).await.str("/access_token")),
+        NEW
+    );
+    let log = new.get("/v1/audit?action=issuer.*", &root).await.json();
+    assert_eq!(log["items"].as_array().unwrap().len(), 1, "{log}");
+    assert_eq!(log["items"][0]["detail"], NEW);
+
+    let admin = As::Token(root.clone());
+    let delete = async |url: &str| {
+        let path = format!("/v1/issuers?{}", form(&[("url", url)]));
+        new.send("DELETE", &path, &admin, "", String::new()).await.status
+    };
+    assert_eq!(delete(NEW).await, 412);
+    assert_eq!(delete(OLD).await, 204);
+    assert_eq!(delete(OLD).await, 404);
+    assert_eq!(verify(&new, NEW, &before.str("/access_token")), REJECTED);
+
+    for (url, status) in [
+        ("http://aegis.test", 400),
+        ("https://aegis.test/x", 400),
+        ("https://", 400),
+        (OLD, 200),
+    ] {
+        let added = new.post("/v1/issuers", Some(&root), &json!({"url": url})).await;
+        assert_eq!(added.status, status, "{url}: {}", added.text);
+    }
+    assert!(verify(&new, NEW, &before.str("/access_token")).is_ok());
+}
+
+#[tokio::test]
+async fn an_issuer_expires_90_days_after_its_last_use() {
+    let (old, root) = bootstrapped().await;
+    let token = old.tokens("root").await.str("/access_token");
+    old.aegis
+        .publish_issuer(None, now_s() - 90 * DAY_S)
+        .await
+        .unwrap();
+    assert_eq!(verify(&old, NEW, &token), REJECTED);
+    old.aegis
+        .publish_issuer(None, now_s() - 89 * DAY_S)
+        .await
+        .unwrap();
+    assert!(verify(&old, NEW, &token).is_ok(), "renewed while it is in use");
+
+    let new = started(old.replica(NEW).await).await;
+    assert_eq!(published(&new, &root).await, [OLD, NEW]);
+    let revision = new.aegis.authorizer().revision();
+    new.aegis.publish_issuer(None, now_s() + 3600).await.unwrap();
+    assert_eq!(new.aegis.authorizer().revision(), revision, "renewed only daily");
+    new.aegis.publish_issuer(None, now_s() + 2 * DAY_S).await.unwrap();
+    assert_eq!(published(&new, &root).await, [NEW]);
+}
+
+#[tokio::test]
+async fn a_cluster_that_is_upgraded_and_renamed_at_once_keeps_its_old_issuer() {
+    let (old, root) = bootstrapped().await;
+    let new = old.replica(NEW).await;
+    new.aegis.publish_issuer(Some(OLD), now_s()).await.unwrap();
+    assert_eq!(published(&new, &root).await, [OLD, NEW]);
+    // Once it has expired, the configuration does not bring it back.
+    for _restart in 0..2 {
+        new.aegis
+            .publish_issuer(Some(OLD), now_s() + 91 * DAY_S)
+            .await
+            .unwrap();
+        assert_eq!(published(&new, &root).await, [NEW]);
+    }
+}
+
+#[tokio::test]
+async fn an_oidc_client_sees_the_issuer_that_it_addresses() {
+    let (old, root) = bootstrapped().await;
+    let old = started(old).await;
+    let wiki = Program::new(&old, &root, "wiki", false).await;
+    let mut browser = Browser::default();
+    let first = wiki.signed_in(&old, &mut browser).await;
+    let new = started(old.replica(NEW).await).await;
+
+    let mut refresh = first.str("/refresh_token");
+    for (server, issuer) in [
+        (new.at("aegis.test"), OLD),
+        (new.at("AEGIS.test:443"), OLD),
+        (new.at("cloud.test:8440"), NEW),
+        (old.at("cloud.test:8440"), NEW),
+        (new.at("elsewhere.test"), NEW),
+    ] {
+        let discovery = server.get("/.well-known/openid-configuration", "").await;
+        assert_eq!(discovery.str("/issuer"), issuer);
+        assert_eq!(discovery.str("/token_endpoint"), format!("{issuer}/oauth2/token"));
+        let back = onward(&browser.get(&server, &wiki.request(&[])).await).unwrap();
+        assert_eq!(parameter(&back, "iss").unwrap(), issuer);
+        let tokens = wiki.redeem(&server, &parameter(&back, "code").unwrap()).await;
+        assert_eq!(issuer_of(&tokens.str("/id_token")), issuer);
+        let refreshed = wiki.refresh(&server, &refresh).await;
+        assert_eq!(issuer_of(&refreshed.str("/id_token")), issuer);
+        refresh = refreshed.str("/refresh_token");
+        let info = server.get("/oauth2/userinfo", &first.str("/access_token")).await;
+        assert_eq!(info.str("/preferred_username"), "root");
+        let device = server
+            .form("/oauth2/device_authorization", "client_id=hearth-cli")
+            .await;
+        assert_eq!(device.str("/verification_uri"), format!("{issuer}/device"));
+    }
+    let logout = format!("/oauth2/logout?id_token_hint={}", first.str("/id_token"));
+    browser.get(&new, &logout).await;
+    assert!(
+        browser.cookie.is_none(),
+        "the old issuer's ID token is a valid hint"
+    );
+}
+
+#[tokio::test]
+async fn forms_are_accepted_on_any_node_but_only_from_their_own_origin() {
+    let (old, _) = bootstrapped().await;
+    let new = started(started(old).await.replica(NEW).await).await;
+    let sign_in = form(&[("then", "/account"), ("username", "root"), ("password", PASSWORD)]);
+    for (host, origin, status) in [
+        ("cloud.test:8440", NEW, 303),
+        ("aegis.test", OLD, 303),
+        ("10.0.0.2:8440", "https://10.0.0.2:8440", 303),
+        // A reverse proxy has rewritten the host.
+        ("10.0.0.2:8440", NEW, 303),
+        ("cloud.test:8440", OLD, 403),
+        ("cloud.test:8440", "https://cloud.test", 403),
+        ("10.0.0.2:8440", "http://10.0.0.2:8440", 403),
+        ("10.0.0.2:8440", "https://10.0.0.3:8440", 403),
+    ] {
+        let (server, mut browser) = (new.at(host), Browser::default());
+        let page = browser
+            .ask(&server, "POST", "/sign-in", Some(origin), sign_in.clone())
+            .await;
+        assert_eq!(page.status, status, "{origin} at {host}");
+        let account = browser.get(&server, "/account").await;
+        assert_eq!(field(&account.text, "token").is_some(), status == 303);
+    }
+}
+
+#[tokio::test]
+async fn a_vm_token_of_the_old_issuer_can_still_be_exchanged() {
+    let (old, root) = bootstrapped().await;
+    let old = started(old).await;
+    let (vm, account) = (
+        "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d",
+        "service-account/default/robot",
+    );
+    let accounts = "/v1/projects/default/service-accounts";
+    old.post(accounts, Some(&root), &json!({"name": "robot"})).await;
+    let link = json!({"subject": account, "provider": "vm", "sub": vm});
+    assert_eq!(old.post("/v1/links", Some(&root), &link).await.status, 204);
+    let request = json!({"vm": vm, "name": "web", "project": "default"}).to_string();
+    let plasmavmc = As::Certificate("service/plasmavmc");
+    let token = old
+        .send("POST", "/v1/vm-tokens", &plasmavmc, "application/json", request)
+        .await;
+
+    let new = started(old.replica(NEW).await).await;
+    let exchange = form(&[
+        ("grant_type", iam_client::wire::EXCHANGE_GRANT),
+        ("subject_token_type", iam_client::wire::JWT_TOKEN_TYPE),
+        ("subject_token", &token.str("/token")),
+        ("client_id", account),
+    ]);
+    assert_eq!(
+        issuer_of(&new.form("/oauth2/token", &exchange).await.str("/access_token")),
+        NEW
+    );
+}
