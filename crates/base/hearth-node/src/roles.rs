@@ -224,6 +224,7 @@ pub static ROLES: &[Role] = &[
             read: &[],
         },
         settings: aegis,
+        newer_keys: &["previous_public_url"],
         ..SERVICE
     },
     Role {
@@ -405,6 +406,7 @@ fn aegis(layout: &Layout, process: &Process) -> Value {
     json!({
         "listen": process.listen(0),
         "public_url": layout.issuer(),
+        "previous_public_url": layout.public_url().map(|_| layout.internal_issuer()),
         "domain": layout.spec.domain,
         "ca_key": layout.pki("ca.key"),
         "bootstrap_token_file": layout.pki("bootstrap.token"),
