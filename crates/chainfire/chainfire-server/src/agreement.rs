@@ -37,9 +37,9 @@ const ALARM_PATIENCE: Duration = Duration::from_secs(5);
 /// The state of this member is wrong.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "at log index {index} the state of this member is not that of the majority: a disk or memory error, or a defect. \
-     It stops, so that nobody reads wrong data. Remove it from the cluster and add it anew with an empty data folder; \
-     keep the old folder for whoever looks for the cause. The alarm CORRUPT stays until it is disarmed"
+    "at log index {index} the state of this member differs from the majority's (a disk error, a memory error \
+     or a bug), so it stops to avoid serving wrong data. Remove it from the cluster and add it again with an \
+     empty data directory; keep the old directory for analysis. The CORRUPT alarm stays until it is disarmed"
 )]
 pub(crate) struct Diverged {
     index: u64,
@@ -120,18 +120,14 @@ pub(crate) async fn run(node: &Node) -> Diverged {
             Some((index, Verdict::OwnWrong)) => {
                 tracing::error!(
                     index,
-                    "the state of this member is wrong: a majority has another hash; stopping"
+                    "this member's state hash differs from the majority's; stopping"
                 );
                 raise(node, node.id).await;
                 return Diverged { index };
             }
             Some((index, Verdict::OthersWrong(members))) => {
                 for member in members {
-                    tracing::error!(
-                        index,
-                        member,
-                        "the state of a member is wrong: a majority has another hash"
-                    );
+                    tracing::error!(index, member, "a member's state hash differs from the majority's");
                     raise(node, member).await;
                 }
             }
@@ -205,7 +201,7 @@ async fn ask(node: &Node, members: &[NodeId], index: u64) -> BTreeMap<NodeId, St
 }
 
 async fn restart(node: &Node) {
-    tracing::info!("the members' hashes began at different places: they begin anew");
+    tracing::info!("the members' hashes started at different indexes; restarting them");
     if let Err(error) = node.propose(LogBody::RestartDigest(RestartDigest {})).await {
         tracing::debug!(%error, "not yet");
     }

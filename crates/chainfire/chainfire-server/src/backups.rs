@@ -30,7 +30,7 @@ enum ScheduleError {
     State(String),
     #[error("cannot write `{path}`")]
     Write { path: PathBuf, source: io::Error },
-    #[error("what was written is not sound")]
+    #[error("the written backup failed verification")]
     Check(#[from] BackupError),
 }
 
@@ -54,13 +54,13 @@ pub(crate) async fn run(node: &Node) {
         }
         match one(node, &dir).await {
             Ok((path, info)) => {
-                tracing::info!(path = %path.display(), revision = info.revision, bytes = info.bytes, "made a backup");
+                tracing::info!(path = %path.display(), revision = info.revision, bytes = info.bytes, "backup created");
                 rotate(&dir, &config.member, config.backup_keep);
             }
             Err(ScheduleError::Stopping) => return,
             Err(error) => {
                 let error = hearth_service::tasks::chain(&error);
-                tracing::error!(error, dir = %dir.display(), "no backup was made; the next is tried after the usual time");
+                tracing::error!(error, dir = %dir.display(), "backup failed; retrying at the next interval");
             }
         }
     }

@@ -163,7 +163,7 @@ impl Collector for Calls {
         // All from the start: a rate needs a zero to begin at.
         let mut started = encoder.encode_descriptor(
             "grpc_server_started",
-            "Calls that began",
+            "gRPC calls started",
             None,
             MetricType::Counter,
         )?;
@@ -174,7 +174,7 @@ impl Collector for Calls {
         }
         let mut handled = encoder.encode_descriptor(
             "grpc_server_handled",
-            "Calls that ended, by how",
+            "gRPC calls completed, by status code",
             None,
             MetricType::Counter,
         )?;

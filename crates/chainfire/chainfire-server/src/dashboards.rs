@@ -98,7 +98,7 @@ impl Dashboards {
         let server = registry.sub_registry_with_prefix("etcd_server");
         let mut gauge = |name: &str, help: &str, gauge: &Number| server.register(name, help, gauge.clone());
         gauge("has_leader", "Whether a leader is known", &all.has_leader);
-        gauge("is_leader", "Whether this member leads", &all.is_leader);
+        gauge("is_leader", "Whether this member is the leader", &all.is_leader);
         gauge("is_learner", "Whether this member is a learner", &all.is_learner);
         // Gauges with a counter's name, as in etcd.
         gauge(
@@ -117,7 +117,7 @@ impl Dashboards {
         );
         mvcc.register(
             "db_total_size_in_use_in_bytes",
-            "The same: space comes back by itself",
+            "Bytes of the state in use; equal to the total, as space is reclaimed automatically",
             all.size_in_use.clone(),
         );
         let debugging = registry.sub_registry_with_prefix("etcd_debugging_mvcc");

@@ -58,10 +58,10 @@ pub(crate) async fn run(node: &Node) {
             physical: false,
         });
         match node.propose(command).await {
-            Ok(_) => tracing::info!(revision, "forgot old history"),
+            Ok(_) => tracing::info!(revision, "compacted old history"),
             // Somebody else compacted further meanwhile.
             Err(OpError::Compacted) => {}
-            Err(error) => tracing::warn!(%error, revision, "old history could not be forgotten yet"),
+            Err(error) => tracing::warn!(%error, revision, "automatic compaction failed; will retry"),
         }
     }
 }

@@ -25,7 +25,7 @@ pub(crate) fn read(data_dir: &Path) -> io::Result<String> {
     } else {
         Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            "it is not an incarnation: 1 to 64 letters, digits, `-` and `_`",
+            "invalid incarnation: use 1 to 64 letters, digits, `-` and `_`",
         ))
     }
 }

@@ -29,7 +29,7 @@ impl KvService {
 
 /// A reply of another kind than the command's: a defect.
 fn wrong_reply() -> Status {
-    Status::internal("the state machine answered another question")
+    Status::internal("the state machine returned an unexpected response")
 }
 
 /// Whether every read of a transaction may be answered from the member's own, perhaps old, state.

@@ -116,7 +116,11 @@ impl Lease for LeaseService {
                     self.node.fill(&mut reply.header);
                     return Ok(Response::new(reply));
                 }
-                Ok(_) => return Err(Status::internal("the state machine answered another question")),
+                Ok(_) => {
+                    return Err(Status::internal(
+                        "the state machine returned an unexpected response",
+                    ));
+                }
                 // The random id was taken, and the caller did not ask for it.
                 Err(OpError::LeaseExists) if chosen_here => {}
                 Err(error) => return Err(status(error)),
@@ -144,7 +148,9 @@ impl Lease for LeaseService {
         let command = LogBody::Revoke(message);
         let reply = self.node.propose_for(&caller, command).await.map_err(status)?;
         let ReplyBody::Done(revision) = reply else {
-            return Err(Status::internal("the state machine answered another question"));
+            return Err(Status::internal(
+                "the state machine returned an unexpected response",
+            ));
         };
         Ok(Response::new(pb::LeaseRevokeResponse {
             header: self.node.header_at(revision),

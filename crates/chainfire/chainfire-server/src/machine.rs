@@ -368,7 +368,7 @@ fn apply_entry(
     })?;
     let body = record.body.ok_or_else(|| {
         format!(
-            "log entry {} is of a kind that this release does not know; update it",
+            "log entry {} is of a kind that this release does not know; upgrade this member",
             entry.index
         )
     })?;
@@ -573,7 +573,7 @@ impl StateMachine for Machine {
         self.applied = applied;
         self.shared.ring_mut().clear(revision);
         self.shared.revision.send_replace(revision);
-        tracing::info!(index, revision, "a snapshot has taken the place of the state");
+        tracing::info!(index, revision, "the state was replaced by a snapshot");
         Ok(())
     }
 }
@@ -612,7 +612,7 @@ mod tests {
         let why = machine.apply(&[entry]).unwrap_err().to_string();
         assert_eq!(
             why,
-            "log entry 2 is of a kind that this release does not know; update it"
+            "log entry 2 is of a kind that this release does not know; upgrade this member"
         );
     }
 }

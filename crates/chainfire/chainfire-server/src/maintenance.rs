@@ -70,7 +70,11 @@ impl Maintenance for MaintenanceService {
                     .map_err(status)?
                 {
                     ReplyBody::Alarms(reply) => reply.alarms,
-                    _ => return Err(Status::internal("the state machine answered another question")),
+                    _ => {
+                        return Err(Status::internal(
+                            "the state machine returned an unexpected response",
+                        ));
+                    }
                 }
             }
             // As in etcd, no alarm is named, so none changes.

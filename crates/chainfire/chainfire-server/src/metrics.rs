@@ -56,7 +56,7 @@ pub(crate) async fn run(node: &Node, health: &Health, reporter: &HealthReporter)
             shown.revision,
         );
         registry.register("has_leader", "1 when a leader is known", shown.has_leader);
-        registry.register("is_leader", "1 when this member leads", shown.is_leader);
+        registry.register("is_leader", "1 when this member is the leader", shown.is_leader);
         registry.register(
             "raft_applied_index",
             "Last log entry applied here",
@@ -69,12 +69,12 @@ pub(crate) async fn run(node: &Node, health: &Health, reporter: &HealthReporter)
         );
         registry.register(
             "fsync_p50_us",
-            "Half of the last 128 log syncs took at most this, microseconds",
+            "Median duration of the last 128 log syncs, in microseconds",
             shown.fsync_p50_us,
         );
         registry.register(
             "fsync_p99_us",
-            "99 % of the last 128 log syncs took at most this, microseconds",
+            "99th percentile of the last 128 log syncs, in microseconds",
             shown.fsync_p99_us,
         );
         registry.register(
@@ -84,14 +84,10 @@ pub(crate) async fn run(node: &Node, health: &Health, reporter: &HealthReporter)
         );
         registry.register("keys", "Live keys", shown.keys);
         registry.register("leases", "Leases", shown.leases);
-        registry.register(
-            "is_learner",
-            "1 when this member learns and has no vote",
-            shown.is_learner,
-        );
+        registry.register("is_learner", "1 when this member is a learner", shown.is_learner);
         registry.register(
             "cluster_level",
-            "Kinds of log entries that all members understand; 0: not all have said so yet",
+            "Feature level that all members support; 0 until all have reported theirs",
             shown.cluster_level,
         );
     });

@@ -35,7 +35,7 @@ pub(crate) fn migrate(tables: &Tables) -> Result<(), StorageError> {
     }
     tracing::info!(
         revision = meta.revision,
-        "the state is of an earlier release: building its index of keys, once"
+        "migrating state from an earlier release: building the key index"
     );
     let mut batch = Batch::new();
     for keyspace in [&tables.history, &tables.keys] {

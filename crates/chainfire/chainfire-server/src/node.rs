@@ -303,11 +303,11 @@ impl Node {
                         if low {
                             tracing::error!(dir = %self.data_dir.display(), free, "the disk is full: writes are refused until there is space again");
                         } else {
-                            tracing::info!(free, "there is space again: writes are accepted");
+                            tracing::info!(free, "disk space is available again: writes are accepted");
                         }
                     }
                 }
-                Err(error) => tracing::warn!(%error, "cannot see how much space is free"),
+                Err(error) => tracing::warn!(%error, "cannot determine free disk space"),
             }
             tokio::select! {
                 () = self.tasks.stopping() => return,

@@ -339,7 +339,7 @@ impl Delivery {
         let mut stub = self.client.clone();
         let hello = timeout(HELLO_PATIENCE, stub.hello(HelloRequest {}))
             .await
-            .map_err(|_| Status::deadline_exceeded("it does not say who it is"))?;
+            .map_err(|_| Status::deadline_exceeded("it did not identify itself"))?;
         let told = match hello {
             Ok(reply) => reply.into_inner().sender.unwrap_or_default(),
             // A member of an earlier release.
@@ -351,7 +351,7 @@ impl Delivery {
             return Err(Status::unavailable("another member has its address"));
         }
         if disk.is_some_and(|disk| disk != told.disk) {
-            return Err(Status::unavailable("it lost its log, and is waited for no more"));
+            return Err(Status::unavailable("it lost its log and is no longer waited for"));
         }
         Ok(())
     }

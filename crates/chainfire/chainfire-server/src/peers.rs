@@ -104,7 +104,7 @@ fn check_member<T>(request: &Request<T>) -> Result<(), Status> {
     match request.extensions().get::<PeerIdentity>() {
         Some(identity) if identity.path == MEMBER_IDENTITY => Ok(()),
         _ => Err(Status::permission_denied(
-            "only members of the cluster may speak to the peer port",
+            "only cluster members may use the peer port",
         )),
     }
 }
@@ -194,7 +194,7 @@ impl Peer for PeerService {
             Some(change) => self.changer.change_here(&change).await,
             None => {
                 return Err(Status::invalid_argument(
-                    "a change that this release does not know",
+                    "this release does not support that membership change",
                 ));
             }
         };
@@ -210,7 +210,7 @@ impl Peer for PeerService {
             .node
             .shared
             .stamp(request.into_inner().index)
-            .ok_or_else(|| Status::not_found("the hash of this index is forgotten"))?;
+            .ok_or_else(|| Status::not_found("the hash at this index is no longer available"))?;
         Ok(Response::new(StateHashReply {
             index: stamp.index,
             since: stamp.since,

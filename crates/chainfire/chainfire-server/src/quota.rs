@@ -69,11 +69,11 @@ pub(crate) async fn run(node: &Node) {
                     tracing::error!(
                         stored,
                         quota,
-                        "the quota is used up: puts are refused until keys are deleted and history is compacted"
+                        "quota exceeded: puts are refused until keys are deleted and history is compacted"
                     );
                 }
                 Ok(_) => tracing::info!(stored, quota, "below the quota again: puts are accepted"),
-                Err(error) => tracing::warn!(%error, "the alarm about the quota could not be changed yet"),
+                Err(error) => tracing::warn!(%error, "cannot update the quota alarm yet"),
             }
         }
         sleep(PERIOD).await;

@@ -75,7 +75,7 @@ impl RecordCheck {
             Ok(())
         } else {
             Err(format!(
-                "its header tells of revision {revision} and entry {applied}, its content of revision {} (newest change \
+                "its header says revision {revision} and entry {applied}, but its content has revision {} (newest change \
                  {}) and entry {}",
                 meta.revision, self.newest, meta.applied
             ))

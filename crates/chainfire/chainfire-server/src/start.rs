@@ -70,7 +70,7 @@ pub enum ServerError {
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// The certificate is of somebody else.
-    #[error("the certificate says `{found}`; a Chainfire member needs `{MEMBER_IDENTITY}`: give it its own")]
+    #[error("the certificate's identity is `{found}`, but a Chainfire member needs `{MEMBER_IDENTITY}`")]
     Identity {
         /// What it says.
         found: String,
@@ -91,24 +91,24 @@ pub enum ServerError {
         peer: String,
     },
     /// The cluster could not be joined.
-    #[error("the cluster could not be joined: {0}")]
+    #[error("cannot join the cluster: {0}")]
     Unjoined(String),
     /// The member was removed.
     #[error(
-        "this member was removed from the cluster, for ever: delete its data folder, add it again as a new member \
-         (`etcdctl member add`), and start it with initial_cluster_state = \"existing\""
+        "this member was removed from the cluster permanently: delete its data directory, add it again as a new \
+         member (`etcdctl member add`), and start it with initial_cluster_state = \"existing\""
     )]
     Removed,
     /// The log is not the one that the cluster knows.
     #[error(
-        "the disk of this member is not the one that the cluster knows: its Raft log was lost, and with it the votes that \
-         it gave. It must not come back under its old id: remove the member (`etcdctl member remove`), delete its data \
-         folder, add it again (`etcdctl member add`), and start it with initial_cluster_state = \"existing\""
+        "the disk of this member is not the one that the cluster knows: its Raft log was lost, and with it its \
+         votes. It must not rejoin under its old ID: remove the member (`etcdctl member remove`), delete its data \
+         directory, add it again (`etcdctl member add`), and start it with initial_cluster_state = \"existing\""
     )]
     LostDisk,
     /// The data folder belongs to somebody else.
     #[error(
-        "the data folder `{dir}` belongs to another cluster than `{cluster}`; correct data_dir or cluster"
+        "the data directory `{dir}` belongs to another cluster than `{cluster}`; correct data_dir or cluster"
     )]
     OtherCluster {
         /// The folder.
@@ -120,7 +120,7 @@ pub enum ServerError {
     #[error(transparent)]
     Tokens(#[from] TokenConfigProblem),
     /// A folder or file of the data folder cannot be made or read.
-    #[error("cannot make or read `{path}`; see to its permissions and the disk")]
+    #[error("cannot create or read `{path}`; check its permissions and the disk")]
     Folder {
         /// The folder or file.
         path: PathBuf,
@@ -254,7 +254,7 @@ where
     let routes = client_routes(&node, &lessor, &hub, &changer).add_service(grpc_health);
     let routes = counted(without_learners(&node, routes), &health)?;
     let gateway = gateway::router(&routes, &tasks)
-        .map_err(|error| ServerError::State(format!("the JSON gateway cannot be made: {error}")))?;
+        .map_err(|error| ServerError::State(format!("cannot create the JSON gateway: {error}")))?;
     let router = routes
         .into_axum_router()
         .merge(gateway)
@@ -280,7 +280,7 @@ where
         member = config.chainfire.member,
         id = own,
         joining,
-        "chainfire serves"
+        "Chainfire member started"
     );
     Ok(())
 }
@@ -388,7 +388,7 @@ fn without_learners(node: &Node, routes: Routes) -> Routes {
 /// The services with their calls counted, the refused ones too.
 fn counted(routes: Routes, health: &Health) -> Result<Routes, ServerError> {
     let calls = Calls::new()
-        .map_err(|error| ServerError::State(format!("the table of calls cannot be made: {error}")))?;
+        .map_err(|error| ServerError::State(format!("cannot create the gRPC metrics: {error}")))?;
     health.register(|registry| registry.register_collector(Box::new(calls.clone())));
     let count = middleware::from_fn_with_state(calls, calls::count);
     Ok(Routes::from(routes.into_axum_router().layer(count)))

@@ -25,11 +25,11 @@ pub(crate) enum StorageError {
     #[error(transparent)]
     Engine(#[from] EngineError),
     #[error(
-        "the stored record of {what} cannot be read; remove this member and add it anew with an empty data folder"
+        "the stored record of {what} cannot be read; remove this member and add it again with an empty data directory"
     )]
     Record { what: String },
     #[error(
-        "the state was written by a newer release (layout {found}, this one knows {known}); update this one"
+        "the state was written by a newer release (layout {found}, this one supports {known}); upgrade this member"
     )]
     Layout { found: u32, known: u32 },
 }

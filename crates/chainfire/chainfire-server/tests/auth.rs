@@ -440,7 +440,7 @@ fn refused(code: Code, text: &str) -> Result<(), (Code, String)> {
 }
 
 /// What a member's log says when it takes a snapshot.
-const INSTALLED: &str = "a snapshot has taken the place of the state";
+const INSTALLED: &str = "the state was replaced by a snapshot";
 const DENIED: &str = "etcdserver: permission denied";
 const INVALID: &str = "etcdserver: invalid auth token";
 

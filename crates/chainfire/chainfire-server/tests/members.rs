@@ -96,7 +96,7 @@ fn published_in_log(cluster: &Cluster) -> bool {
     let running = cluster.members.iter().filter(|member| member.runs());
     running
         .into_iter()
-        .all(|member| member.log().contains("this member is published"))
+        .all(|member| member.log().contains("published this member's attributes"))
 }
 
 /// Promotes a learner as soon as it is ready.
@@ -595,7 +595,7 @@ async fn a_leader_with_a_slow_disk_hands_over_and_one_with_a_failing_disk_ends()
     let end = Instant::now() + PATIENCE * 2;
     while !cluster.members[slow]
         .log()
-        .contains("handing leadership over: the disk of this member is slow")
+        .contains("transferring leadership: this member's disk is slow")
     {
         assert!(Instant::now() < end, "{}", cluster.logs());
         sleep(Duration::from_millis(200)).await;

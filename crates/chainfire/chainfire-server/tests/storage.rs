@@ -312,7 +312,10 @@ async fn a_member_whose_state_went_wrong_stops_and_no_other() {
         sleep(Duration::from_millis(100)).await;
     }
     let log = cluster.members[wrong].log();
-    assert!(log.contains("is not that of the majority"), "{log}");
+    assert!(
+        log.contains("state of this member differs from the majority's"),
+        "{log}"
+    );
     let other = (wrong + 1) % 3;
     let list = AlarmRequest {
         action: AlarmAction::Get.into(),

@@ -167,7 +167,10 @@ async fn members_restart_one_by_one_and_no_call_fails() {
         let before = written();
         eventually("writes go on", async || written() > before + 50 || !used.go_on()).await;
         stops += 1;
-        given_way = cluster.logs().matches("handed over before the stop").count();
+        given_way = cluster
+            .logs()
+            .matches("transferred leadership before shutdown")
+            .count();
         let failed = used.failed.lock().unwrap().clone();
         assert!(failed.is_empty(), "{failed:#?}\n{}", cluster.logs());
     }
@@ -249,7 +252,7 @@ async fn members_are_updated_one_by_one_without_a_lost_write() {
     }
     // The newest release's rules come into force, and its members agree.
     eventually("the level is raised", async || {
-        cluster.logs().contains("the cluster's level is raised")
+        cluster.logs().contains("raised the cluster's feature level")
     })
     .await;
     written.stop.store(true, Ordering::SeqCst);

@@ -33,7 +33,7 @@ pub(super) fn to_frame(kind: &MessageDescriptor, text: &[u8]) -> Result<Bytes, S
 /// A message as JSON.
 pub(super) fn to_text(kind: &MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
     let broken =
-        |error: &dyn std::fmt::Display| Status::internal(format!("the answer cannot be shown: {error}"));
+        |error: &dyn std::fmt::Display| Status::internal(format!("cannot encode the response: {error}"));
     let message = DynamicMessage::decode(kind.clone(), message).map_err(|error| broken(&error))?;
     let options = SerializeOptions::new()
         .use_proto_field_name(true)
@@ -54,7 +54,7 @@ pub(super) fn take_message(read: &mut BytesMut) -> Result<Option<Bytes>, Status>
     let [flag, length @ ..] = *header;
     if flag != 0 {
         // Nobody offered to accept compression.
-        return Err(Status::internal("the answer is compressed"));
+        return Err(Status::internal("the response is compressed"));
     }
     let length = usize::try_from(u32::from_be_bytes(length)).unwrap_or(usize::MAX);
     if read.len() - FRAME_HEADER < length {

@@ -78,7 +78,7 @@ async fn answer(State(gateway): State<Arc<Gateway>>, request: Request) -> Respon
     }
     if request.headers().contains_key(header::ORIGIN) {
         return refusal(&Status::permission_denied(
-            "the store does not answer web pages; call it from a program",
+            "Chainfire does not accept requests from browsers; call it from a program",
         ));
     }
     let outcome = Call {
@@ -237,7 +237,7 @@ impl Objects {
                 Some(Ok(bytes)) => self.read.extend_from_slice(&bytes),
                 Some(Err(error)) => return Err(Status::cancelled(error.to_string())),
                 None if self.read.trim_ascii().is_empty() => return Ok(None),
-                None => return Err(Status::invalid_argument("the last object is not whole")),
+                None => return Err(Status::invalid_argument("the last JSON object is incomplete")),
             }
         }
     }

@@ -94,7 +94,7 @@ impl Lessor {
             Due::Wait(wait) => wait,
             Due::Expire(expire) => {
                 if let Err(error) = self.node.propose(expire.clone().into()).await {
-                    tracing::warn!(%error, leases = expire.ids.len(), "expired leases could not be ended yet");
+                    tracing::warn!(%error, leases = expire.ids.len(), "cannot revoke expired leases yet");
                     shared.not_expired(&expire.ids);
                     return RETRY_PAUSE;
                 }
@@ -105,7 +105,7 @@ impl Lessor {
             Due::Checkpoint(_) if shared.members().level() < MEMBER_ENTRIES => RETRY_PAUSE,
             Due::Checkpoint(checkpoint) => {
                 if let Err(error) = self.node.propose(checkpoint.clone().into()).await {
-                    tracing::warn!(%error, leases = checkpoint.ids.len(), "what is left of leases could not be stored");
+                    tracing::warn!(%error, leases = checkpoint.ids.len(), "cannot checkpoint the remaining TTL of leases");
                     return RETRY_PAUSE;
                 }
                 shared.checkpointed(&checkpoint);

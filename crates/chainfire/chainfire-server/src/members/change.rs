@@ -82,12 +82,12 @@ impl Changer {
                 let changed = from_reply(reply.into_inner())?;
                 // Who asked this member sees the change here next. It is made even if that cannot be had now.
                 if let Err(error) = self.node.read_barrier().await {
-                    tracing::info!(%error, "the members changed, and this member may not know it yet");
+                    tracing::info!(%error, "the membership changed, but this member may not have applied it yet");
                 }
                 Ok(changed)
             }
             Ok(Err(error)) => {
-                tracing::warn!(%error, "a change of the members was sent to the leader and not answered");
+                tracing::warn!(%error, "the leader did not confirm the membership change");
                 Err(OpError::Timeout)
             }
             Err(_) => Err(OpError::Timeout),
@@ -109,7 +109,7 @@ impl Changer {
             let (id, raft) = self.for_raft(change);
             let why = match self.node.raft.conf_change(GROUP, raft).await {
                 Ok(members) => {
-                    tracing::info!(?change, id = %format!("{id:x}"), members = members.members.len(), "the members changed");
+                    tracing::info!(?change, id = %format!("{id:x}"), members = members.members.len(), "membership changed");
                     return Ok(Changed { id, members });
                 }
                 Err(why) => why,
@@ -124,7 +124,7 @@ impl Changer {
                 }
                 ConfChangeError::Stopped | ConfChangeError::NoGroup(_) => return Err(OpError::Stopped),
                 ConfChangeError::IsLeader | ConfChangeError::Invalid(_) => {
-                    tracing::warn!(?change, error = %why, "Raft refuses a change that the rules allow");
+                    tracing::warn!(?change, error = %why, "Raft rejected a membership change that passed validation");
                     return Err(OpError::MemberNotFound);
                 }
             }
@@ -179,7 +179,7 @@ impl Changer {
         let Some(to) = view.successor() else {
             return OpError::Unhealthy;
         };
-        tracing::info!(to = %format!("{to:x}"), "handing leadership over, to be removed");
+        tracing::info!(to = %format!("{to:x}"), "transferring leadership before removal");
         match self.node.raft.transfer_leader(GROUP, to).await {
             Ok(()) | Err(TransferError::NotLeader { .. }) => OpError::NotLeader,
             Err(TransferError::NotVoter(_) | TransferError::TimedOut(_)) => OpError::TimeoutLeaderFailed,

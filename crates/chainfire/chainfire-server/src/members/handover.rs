@@ -35,8 +35,8 @@ pub(crate) async fn at_stop(node: &Node, patience: Duration) {
         };
         let name = format!("{:x}", to.id);
         match node.raft.transfer_leader(GROUP, to.id).await {
-            Ok(()) => tracing::info!(to = name, "leadership is handed over before the stop"),
-            Err(error) => tracing::warn!(to = name, %error, "leadership could not be handed over yet"),
+            Ok(()) => tracing::info!(to = name, "transferred leadership before shutdown"),
+            Err(error) => tracing::warn!(to = name, %error, "cannot transfer leadership yet"),
         }
     }
 }
@@ -82,7 +82,7 @@ async fn look(node: &Node) -> bool {
     let Some(to) = successor(&raft.fsyncs, raft.last_index, &followers) else {
         tracing::warn!(
             median_ms = median.as_millis(),
-            "the disk of this leader is slow, and no follower is fit to lead instead"
+            "this leader's disk is slow, but no follower is fit to take over"
         );
         return false;
     };
@@ -90,10 +90,10 @@ async fn look(node: &Node) -> bool {
         median_ms = median.as_millis(),
         to = %format!("{:x}", to.id),
         p99_ms = to.p99.as_millis(),
-        "handing leadership over: the disk of this member is slow (median of its latest log syncs), the other's is not"
+        "transferring leadership: this member's disk is slow (median of recent log syncs)"
     );
     if let Err(error) = node.raft.transfer_leader(GROUP, to.id).await {
-        tracing::warn!(%error, "leadership could not be handed over");
+        tracing::warn!(%error, "cannot transfer leadership");
     }
     true
 }

@@ -40,7 +40,7 @@ pub(crate) fn answer(node: &Node, request: &JoinRequest) -> Result<JoinReply, St
     let table = node.shared.members();
     if request.level < table.level() {
         return Err(Status::failed_precondition(format!(
-            "the cluster's members understand level {}, the joining one only {}; install the newer release there",
+            "the cluster is at feature level {}, but the joining member supports only {}; install the newer release there",
             table.level(),
             request.level
         )));

@@ -70,7 +70,7 @@ async fn round(node: &Node) -> bool {
         record: Some(record),
     });
     match propose(node, publish).await {
-        Ok(()) => tracing::info!(id = %format!("{:x}", node.id), level, "this member is published"),
+        Ok(()) => tracing::info!(id = %format!("{:x}", node.id), level, "published this member's attributes"),
         // It was published with another disk: this one is not the disk that the votes were promised on.
         Err(OpError::MemberExists) => node.peers.refused(Refusal::Disk),
         Err(error) => tracing::debug!(%error, "this member could not be published yet"),
@@ -113,10 +113,7 @@ async fn raise(node: &Node, members: &Membership) {
         members: ids,
     });
     match propose(node, raise).await {
-        Ok(()) => tracing::info!(
-            level = LEVEL,
-            "all members understand this: the cluster's level is raised"
-        ),
+        Ok(()) => tracing::info!(level = LEVEL, "raised the cluster's feature level"),
         Err(error) => tracing::debug!(%error, "the level could not be raised yet"),
     }
 }

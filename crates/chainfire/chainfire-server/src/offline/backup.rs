@@ -28,7 +28,7 @@ pub enum BackupError {
         source: io::Error,
     },
     /// It is something else.
-    #[error("`{path}` is not a backup of Chainfire: {what}")]
+    #[error("`{path}` is not a Chainfire backup: {what}")]
     NotOne {
         /// The file.
         path: PathBuf,
@@ -185,7 +185,7 @@ impl Hashed {
     fn fill(&mut self, buffer: &mut [u8]) -> Result<(), BackupError> {
         self.file.read_exact(buffer).map_err(|source| {
             if source.kind() == io::ErrorKind::UnexpectedEof {
-                self.damaged("it is cut off")
+                self.damaged("it is truncated")
             } else {
                 BackupError::Read {
                     path: self.path.clone(),
@@ -208,7 +208,8 @@ impl Hashed {
         self.fill(&mut prefix)?;
         let (magic, rest) = prefix.split_at(MAGIC.len());
         if magic != MAGIC {
-            let what = "it does not begin as one (a snapshot of etcd is a bbolt file)".to_owned();
+            let what =
+                "its header is unknown (etcd snapshots are bbolt files, which are not supported)".to_owned();
             let path = self.path.clone();
             return Err(BackupError::NotOne { path, what });
         }
@@ -223,12 +224,12 @@ impl Hashed {
         }
         if self.length % SECTOR != DIGEST_BYTES {
             return Err(self.damaged(format!(
-                "its length of {} bytes is impossible, it is cut off or something was added",
+                "its length of {} bytes is invalid: it is truncated or has trailing data",
                 self.length
             )));
         }
         if length > MAX_HEADER_BYTES || self.offset + length as u64 > self.body_end() {
-            return Err(self.damaged("its header has an impossible length"));
+            return Err(self.damaged("its header has an invalid length"));
         }
         let mut header = vec![0; length];
         self.fill(&mut header)?;
@@ -274,7 +275,7 @@ impl Hashed {
             return Err(self.damaged("its end is missing"));
         }
         if !filled {
-            return Err(self.damaged("something follows its content"));
+            return Err(self.damaged("it has trailing data"));
         }
         Ok(reader.pairs())
     }
@@ -284,7 +285,7 @@ impl Hashed {
         let mut told = [0; DIGEST_BYTES as usize];
         self.fill(&mut told)?;
         if computed.as_slice() != told {
-            return Err(self.damaged("its content does not fit the checksum at its end"));
+            return Err(self.damaged("its checksum does not match"));
         }
         if self.file.read(&mut [0]).is_ok_and(|more| more > 0) {
             return Err(self.damaged("it grew while it was read"));

@@ -34,7 +34,7 @@ impl<'a> Build<'a> {
         let member = &config.chainfire.member;
         let part = folder::begin(&config.service.data_dir)?;
         let state = part.join(STATE_DIR);
-        fs::create_dir_all(&state).map_err(folder::failed("make the folder", &state))?;
+        fs::create_dir_all(&state).map_err(folder::failed("create the directory", &state))?;
         let engine = Engine::open(&state, &ENGINE).map_err(|error| OfflineError::engine(member, &error))?;
         let tables = Tables::open(engine).map_err(|error| OfflineError::engine(member, &error))?;
         Ok(Build { config, part, tables })

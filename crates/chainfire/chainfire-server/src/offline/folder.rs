@@ -79,7 +79,7 @@ pub(crate) fn is_empty(dir: &Path) -> Result<bool, FolderError> {
     match fs::read_dir(dir) {
         Ok(mut entries) => Ok(entries.next().is_none()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
-        Err(error) => Err(failed("look into", dir)(error)),
+        Err(error) => Err(failed("inspect", dir)(error)),
     }
 }
 
@@ -90,7 +90,7 @@ pub(crate) fn begin(dir: &Path) -> Result<PathBuf, FolderError> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed("remove", &part)(error)),
         _ => {}
     }
-    fs::create_dir_all(&part).map_err(failed("make the folder", &part))?;
+    fs::create_dir_all(&part).map_err(failed("create the directory", &part))?;
     write(&part.join(MARK), BUILDING)?;
     Ok(part)
 }
@@ -150,7 +150,7 @@ fn exchange(part: &Path, dir: &Path) -> Result<bool, FolderError> {
     match renameat2(AT_FDCWD, part, AT_FDCWD, dir, RenameFlags::RENAME_EXCHANGE) {
         Ok(()) => Ok(true),
         Err(Errno::EINVAL | Errno::ENOSYS) => Ok(false),
-        Err(errno) => Err(failed("exchange with the rebuilt folder", dir)(errno.into())),
+        Err(errno) => Err(failed("swap in the rebuilt directory for", dir)(errno.into())),
     }
 }
 
@@ -187,8 +187,8 @@ fn sync(path: &Path) -> Result<(), FolderError> {
 
 /// Syncs every file and folder below `dir`.
 fn sync_all(dir: &Path) -> Result<(), FolderError> {
-    for entry in fs::read_dir(dir).map_err(failed("look into", dir))? {
-        let path = entry.map_err(failed("look into", dir))?.path();
+    for entry in fs::read_dir(dir).map_err(failed("inspect", dir))? {
+        let path = entry.map_err(failed("inspect", dir))?.path();
         if path.is_dir() {
             sync_all(&path)?;
         } else {
@@ -200,9 +200,9 @@ fn sync_all(dir: &Path) -> Result<(), FolderError> {
 
 /// Copies a folder of plain files.
 pub(crate) fn copy(from: &Path, to: &Path) -> Result<(), FolderError> {
-    fs::create_dir_all(to).map_err(failed("make the folder", to))?;
-    for entry in fs::read_dir(from).map_err(failed("look into", from))? {
-        let path = entry.map_err(failed("look into", from))?.path();
+    fs::create_dir_all(to).map_err(failed("create the directory", to))?;
+    for entry in fs::read_dir(from).map_err(failed("inspect", from))? {
+        let path = entry.map_err(failed("inspect", from))?.path();
         if let (true, Some(name)) = (path.is_file(), path.file_name()) {
             fs::copy(&path, to.join(name)).map_err(failed("copy", &path))?;
         }

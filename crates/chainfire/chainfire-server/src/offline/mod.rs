@@ -52,8 +52,8 @@ pub enum OfflineError {
     Folder(#[from] FolderError),
     /// There is something where a new folder should go.
     #[error(
-        "the data folder `{path}` of `{member}` is not empty: stop the member, move the folder away, and repeat; for \
-         a cluster that lost its majority, `hearth chainfire recover` keeps more than a backup does"
+        "the data directory `{path}` of `{member}` is not empty: stop the member, move the directory away, and \
+         retry; for a cluster that lost its quorum, `hearth chainfire recover` preserves more than a backup does"
     )]
     NotEmpty {
         /// The member.
@@ -62,14 +62,17 @@ pub enum OfflineError {
         path: PathBuf,
     },
     /// Its process has the data open.
-    #[error("the member `{member}` runs: stop it first (on a machine of `hearth up`: `hearth down`)")]
+    #[error(
+        "the member `{member}` is running: stop it first (with `hearth down` if it was started by `hearth up`)"
+    )]
     Running {
         /// The member.
         member: String,
     },
     /// An earlier recovery was cut off between its last steps.
     #[error(
-        "an interrupted recovery waits in `{path}`: repeat `hearth chainfire recover`, or move that folder away"
+        "an interrupted recovery is pending in `{path}`: run `hearth chainfire recover` again, or move that \
+         directory away"
     )]
     Interrupted {
         /// The rebuilt folder.
@@ -77,7 +80,7 @@ pub enum OfflineError {
     },
     /// There is nothing to recover from.
     #[error(
-        "none of the data folders can be used:\n{found}\nrestore a backup with `hearth chainfire restore` instead"
+        "none of the data directories is usable:\n{found}\nrestore a backup with `hearth chainfire restore` instead"
     )]
     NoSurvivor {
         /// One line for each.
@@ -85,8 +88,8 @@ pub enum OfflineError {
     },
     /// The cluster is not lost.
     #[error(
-        "{sound} of {members} members have sound data, which is a majority: start them instead, and replace the others \
-         (to give up what the others hold nevertheless: --force)"
+        "{sound} of {members} members have intact data, which is a majority: start them instead, and replace the \
+         others (use --force to recover anyway and discard what the others hold)"
     )]
     MajorityLeft {
         /// How many.
@@ -96,8 +99,8 @@ pub enum OfflineError {
     },
     /// The others go on without this member.
     #[error(
-        "`{member}` answers and knows a leader, so the cluster lives: replace this member with `hearth chainfire member \
-         remove` and `add` instead (to make a second cluster of it nevertheless: --force)"
+        "`{member}` is running and has a leader, so the cluster is alive: replace this member with `hearth \
+         chainfire member remove` and `add` instead (use --force to create a second cluster anyway)"
     )]
     ClusterLives {
         /// Who answered.
@@ -107,12 +110,10 @@ pub enum OfflineError {
     #[error("`{0}` is not among the members whose configuration was given")]
     UnknownMember(String),
     /// An incarnation is malformed.
-    #[error("`{0}` cannot be an incarnation: use 1 to 40 letters, digits, `-` and `_`")]
+    #[error("invalid incarnation `{0}`: use 1 to 40 letters, digits, `-` and `_`")]
     Incarnation(String),
     /// The configurations are not of one cluster.
-    #[error(
-        "the configuration of `{0}` has another cluster name or another list of members than the first one's"
-    )]
+    #[error("the configuration of `{0}` has a different cluster name or member list than the first one")]
     Mixed(String),
     /// Stored state.
     #[error("the state of `{member}` cannot be used: {what}")]
