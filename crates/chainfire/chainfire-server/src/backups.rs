@@ -7,7 +7,7 @@ use std::{
     fs::{self, File},
     io::{self, Write},
     path::{Path, PathBuf},
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::Duration,
 };
 
 use tokio::time::sleep;
@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use crate::{
     node::{GROUP, Node},
     offline::{BackupError, BackupInfo, Maker, WriteEnd, check_backup, take_picture},
-    tables::StorageError,
+    state::error::StorageError,
 };
 
 /// End of a backup's name.
@@ -79,10 +79,7 @@ async fn one(node: &Node, dir: &Path) -> Result<(PathBuf, BackupInfo), ScheduleE
     let (shared, dir) = (node.shared.clone(), dir.to_owned());
     let work = move || {
         let picture = take_picture(&shared, maker)?;
-        let seconds = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default()
-            .as_secs();
+        let seconds = hearth_service::clock::now_s();
         // Ten digits until the year 2286: names sort by age.
         let name = format!(
             "{}-{seconds}-r{}.{EXTENSION}",
@@ -103,8 +100,7 @@ async fn one(node: &Node, dir: &Path) -> Result<(PathBuf, BackupInfo), ScheduleE
         };
         let checked = kept.and_then(|()| Ok(check_backup(&part)?));
         let info = checked.inspect_err(|_| drop(fs::remove_file(&part)))?;
-        fs::rename(&part, &path).map_err(cannot)?;
-        File::open(&dir).and_then(|dir| dir.sync_all()).map_err(cannot)?;
+        hearth_service::fs::rename_durably(&part, &path).map_err(cannot)?;
         Ok((path, info))
     };
     tokio::task::spawn_blocking(work)

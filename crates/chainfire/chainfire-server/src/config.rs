@@ -127,7 +127,7 @@ fn default_backup_keep() -> usize {
 }
 
 fn default_watch_ring_bytes() -> usize {
-    crate::machine::RING_BYTES
+    crate::state::machine::RING_BYTES
 }
 
 fn default_max_watchers() -> usize {

@@ -6,7 +6,7 @@
 
 use std::{io, path::Path};
 
-use crate::Chainfire;
+use crate::config::Chainfire;
 
 /// The file within the data folder.
 pub(crate) const FILE: &str = "incarnation";

@@ -5,9 +5,9 @@
 
 use std::sync::{Mutex, PoisonError};
 
-use tokio::time::Instant;
-
-use crate::node::Node;
+use hearth_service::tasks::Tasks;
+use raft_host::LeaderInfo;
+use tokio::{sync::watch, time::Instant};
 
 /// Name of the time, in milliseconds, in the metadata of a status.
 pub(crate) const METADATA: &str = "hearth-leaderless-ms";
@@ -32,12 +32,11 @@ impl Leaderless {
 }
 
 /// Follows the leader until the member stops.
-pub(crate) async fn follow(node: &Node) {
-    let mut leader = node.leader.clone();
+pub(crate) async fn follow(timer: &Leaderless, mut leader: watch::Receiver<LeaderInfo>, tasks: &Tasks) {
     let follow = async {
         loop {
             let leaderless = leader.borrow_and_update().leader.is_none();
-            node.leaderless.set(leaderless);
+            timer.set(leaderless);
             if leader.changed().await.is_err() {
                 return;
             }
@@ -45,6 +44,6 @@ pub(crate) async fn follow(node: &Node) {
     };
     tokio::select! {
         () = follow => {}
-        () = node.tasks.stopping() => {}
+        () = tasks.stopping() => {}
     }
 }

@@ -10,9 +10,7 @@ use std::{
 };
 
 use chainfire_client::wire::etcdserverpb as pb;
-use chainfire_core::{
-    Alarm, AlarmKind, Code, OpError, Range, RangeOutcome, auth::By, storage::RevisionReader,
-};
+use chainfire_core::{Alarm, AlarmKind, OpError, Range, RangeOutcome, auth::By};
 use hearth_service::SyncArc;
 use hearth_service::tasks::Tasks;
 use prost::Message;
@@ -23,14 +21,18 @@ use tokio::{
 };
 use tonic::{Status, metadata::MetadataMap};
 
+use crate::status::{status, storage_status};
 use crate::{
     auth::{Caller, TokenProvider, record::CallerRecord},
     config::Chainfire,
     leaderless::Leaderless,
-    machine::Shared,
-    outbox::Peers,
-    record::{LogBody, LogRecord, ReplyBody, ReplyRecord},
-    tables::{StorageError, Tables},
+    peer::outbox::Peers,
+    state::{
+        error::StorageError,
+        machine::SharedState,
+        record::{LogBody, LogRecord, ReplyBody, ReplyRecord},
+        tables::Tables,
+    },
 };
 
 /// Chainfire is one Raft group.
@@ -54,13 +56,13 @@ const SPACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// A member. Clones share it.
 #[derive(Clone)]
-pub(crate) struct Node(SyncArc<Inner>);
+pub(crate) struct Node(SyncArc<NodeInner>);
 
-pub(crate) struct Inner {
+pub(crate) struct NodeInner {
     pub(crate) id: NodeId,
     pub(crate) config: Chainfire,
     pub(crate) data_dir: PathBuf,
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedState>,
     pub(crate) tokens: TokenProvider,
     pub(crate) raft: HostHandle,
     pub(crate) leader: watch::Receiver<LeaderInfo>,
@@ -74,29 +76,11 @@ pub(crate) struct Inner {
 }
 
 impl std::ops::Deref for Node {
-    type Target = Inner;
+    type Target = NodeInner;
 
-    fn deref(&self) -> &Inner {
+    fn deref(&self) -> &NodeInner {
         &self.0
     }
-}
-
-/// A refusal as it goes over the wire.
-pub(crate) fn status(error: OpError) -> Status {
-    let code = match error.code() {
-        Code::InvalidArgument => tonic::Code::InvalidArgument,
-        Code::NotFound => tonic::Code::NotFound,
-        Code::PermissionDenied => tonic::Code::PermissionDenied,
-        Code::ResourceExhausted => tonic::Code::ResourceExhausted,
-        Code::FailedPrecondition => tonic::Code::FailedPrecondition,
-        Code::OutOfRange => tonic::Code::OutOfRange,
-        Code::Unavailable => tonic::Code::Unavailable,
-        Code::DataLoss => tonic::Code::DataLoss,
-        Code::Canceled => tonic::Code::Cancelled,
-        Code::DeadlineExceeded => tonic::Code::DeadlineExceeded,
-        Code::Unauthenticated => tonic::Code::Unauthenticated,
-    };
-    Status::new(code, error.text())
 }
 
 /// Whether the caller wants an error rather than wait for a leader.
@@ -105,7 +89,7 @@ pub(crate) fn wants_leader(metadata: &MetadataMap) -> bool {
 }
 
 impl Node {
-    pub(crate) fn new(inner: Inner) -> Node {
+    pub(crate) fn new(inner: NodeInner) -> Node {
         Node(SyncArc::new(inner))
     }
 
@@ -338,30 +322,4 @@ impl Node {
             () = self.tasks.stopping() => Err(OpError::Stopped),
         }
     }
-}
-
-/// Storage failed under a read: the log has the detail, the caller what etcd would say.
-pub(crate) fn storage_status<E: std::error::Error>(error: &E) -> Status {
-    tracing::error!(%error, "stored state cannot be read");
-    status(OpError::Corrupt)
-}
-
-/// The pair that an event replaced: what a watcher calls `prev_kv`. One read of storage, without the store's lock (but to
-/// ask what is compacted). `None` where there was none, and where compaction has forgotten it: as in etcd, the pair before
-/// an event at the compacted revision is gone.
-pub(crate) fn previous(
-    shared: &Shared,
-    event: &chainfire_core::Event,
-) -> Result<Option<chainfire_core::KeyValue>, StorageError> {
-    let revision = event.kv.mod_revision;
-    if revision <= shared.store().compacted() {
-        return Ok(None);
-    }
-    let mut at = event.prev;
-    // A key that changes twice in one revision: what counts is the pair before the revision.
-    while let Some(same) = at.filter(|at| at.main >= revision) {
-        at = shared.tables.get(same)?.and_then(|event| event.prev);
-    }
-    let Some(at) = at else { return Ok(None) };
-    Ok(shared.tables.get(at)?.map(|event| event.kv))
 }

@@ -15,8 +15,8 @@ use http::{StatusCode, header};
 use tokio::time::timeout;
 
 use crate::{
-    maintenance::ETCD_VERSION,
     node::{GROUP, Node},
+    version::ETCD_VERSION,
 };
 
 /// How long a read may take before the member counts as unhealthy (etcd's request time-out).

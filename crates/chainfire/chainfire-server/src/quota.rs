@@ -13,7 +13,10 @@ use chainfire_client::wire::etcdserverpb::{AlarmRequest, alarm_request::AlarmAct
 use chainfire_core::{Alarm, AlarmKind};
 use tokio::time::sleep;
 
-use crate::{convert, members::table::MEMBER_ENTRIES, node::Node, record::LogBody};
+use crate::{
+    node::Node,
+    state::{convert, members::MEMBER_ENTRIES, record::LogBody},
+};
 
 /// How often the count is looked at.
 const PERIOD: Duration = Duration::from_millis(500);

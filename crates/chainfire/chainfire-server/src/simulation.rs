@@ -15,15 +15,17 @@ use prost::Message;
 use raft_host::{LeaderInfo, StateMachine};
 
 use crate::{
-    clock::Clock,
-    convert,
-    hash::hash_all,
-    leading::Due,
-    machine::{Machine, Shared},
-    members::table::{self, LEVEL},
-    node::previous,
-    record::{CheckpointLeases, ExpireLeases, LogBody, LogRecord, ReplyBody, ReplyRecord},
-    tables::{StorageError, Tables},
+    lease::leader::LeaseAction,
+    state::{
+        clock::Clock,
+        convert,
+        error::StorageError,
+        hash::hash_all,
+        machine::{Machine, SharedState, previous},
+        members::{self, LEVEL},
+        record::{CheckpointLeases, ExpireLeases, LogBody, LogRecord, ReplyBody, ReplyRecord},
+        tables::Tables,
+    },
 };
 
 /// Memory for recent changes: so little that watchers often have to read storage.
@@ -177,7 +179,7 @@ pub enum LeaseStep {
 /// A running member, as its services see it.
 #[derive(Clone, Debug)]
 pub struct Member {
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
 }
 
 impl Member {
@@ -286,12 +288,12 @@ impl Member {
     /// The leader's next step about leases.
     pub fn due(&self) -> LeaseStep {
         match self.shared.due() {
-            Due::Expire(expire) => {
+            LeaseAction::Expire(expire) => {
                 let ids = expire.ids.clone();
                 LeaseStep::Expire(Command::Expire(expire.into()), ids)
             }
-            Due::Checkpoint(checkpoint) => LeaseStep::Checkpoint(decided(checkpoint)),
-            Due::Wait(wait) => LeaseStep::Wait(u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)),
+            LeaseAction::Checkpoint(checkpoint) => LeaseStep::Checkpoint(decided(checkpoint)),
+            LeaseAction::Wait(wait) => LeaseStep::Wait(u64::try_from(wait.as_millis()).unwrap_or(u64::MAX)),
         }
     }
 
@@ -325,7 +327,7 @@ fn begin_at_level(engine: &Engine) -> Result<(), StorageError> {
     if tables.members()?.level() >= LEVEL {
         return Ok(());
     }
-    let (key, value) = table::level_pair(LEVEL);
+    let (key, value) = members::level_pair(LEVEL);
     let mut batch = Batch::new();
     batch.put(&tables.members, key, value);
     Ok(tables.engine.write(batch)?)

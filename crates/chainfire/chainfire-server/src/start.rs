@@ -1,6 +1,6 @@
 //! Bringing a member up: ports first, then the state, then Raft, then the services.
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use axum::middleware;
 use chainfire_client::wire::{
@@ -13,144 +13,60 @@ use chainfire_client::wire::{
 };
 use hearth_service::{
     health::{self, Health},
-    server::{BindError, Listener, ServeOptions, serve},
+    server::{Listener, ServeOptions, serve},
     tasks::{Kind, Tasks},
-    tls::{ClientAuth, Identity, TlsError},
+    tls::{ClientAuth, Identity},
 };
-use raft_host::{DefaultFileSystem, FileSystem, GroupConfig, HostConfig, HostHandle, OpenError, Transport};
+use raft_host::{DefaultFileSystem, FileSystem, GroupConfig, HostConfig, HostHandle, Transport};
 use tonic::service::Routes;
 use tonic_health::server::HealthReporter;
 
+use crate::error::ServerError;
 use crate::{
-    Config, ConfigProblem, agreement,
-    auth::{AuthService, Hasher, TokenConfig, TokenConfigProblem, TokenProvider},
-    backups,
-    calls::{self, Calls},
-    cluster::ClusterService,
-    election::ElectionService,
-    gateway, history, incarnation,
-    kv::KvService,
+    auth::{Hasher, TokenConfig, TokenProvider, service::AuthService},
+    backups, compaction,
+    config::Config,
+    gateway,
+    grpc::{
+        call_metrics::{self, CallMetrics},
+        cluster::ClusterService,
+        election::ElectionService,
+        kv::KvService,
+        lease::LeaseService,
+        lock::LockService,
+        maintenance::MaintenanceService,
+        oversize,
+    },
+    incarnation,
     leaderless::{self, Leaderless},
-    lease::LeaseService,
-    lessor::{Lessor, Renewals},
-    lock::LockService,
-    machine::{Machine, Shared},
-    maintenance::MaintenanceService,
+    lease::{lessor::Lessor, queue::Renewals},
     members::{
         begin::{self, Begun},
         change::Changer,
         handover,
         identity::MemberFile,
-        learner, publish,
-        table::LEVEL,
+        join, learner, publish,
     },
     metrics,
-    node::{GROUP, Inner, MAX_MESSAGE_BYTES, Node},
-    outbox::{MAX_FRAME_BYTES, Outbox, Peers},
-    oversize,
-    peers::{MEMBER_IDENTITY, PeerService},
-    probes, quota, reclaim,
-    tables::StorageError,
+    node::{GROUP, MAX_MESSAGE_BYTES, Node, NodeInner},
+    peer::{
+        consistency,
+        outbox::{MAX_FRAME_BYTES, Outbox, Peers},
+        service::PeerService,
+        wire::{MEMBER_IDENTITY, Sender, peer_server::PeerServer},
+    },
+    probes, quota,
+    state::{
+        machine::{Machine, SharedState},
+        members::LEVEL,
+    },
     watch::{Hub, HubLimits, WatchService},
-    wire::{Sender, peer_server::PeerServer},
 };
 
 /// Connections of clients at once.
 const MAX_CLIENTS: usize = 4096;
 /// Connections of members at once.
 const MAX_PEERS: usize = 64;
-
-/// Why a member cannot start, or had to stop.
-#[derive(Debug, thiserror::Error)]
-pub enum ServerError {
-    /// The configuration cannot work.
-    #[error(transparent)]
-    Config(#[from] ConfigProblem),
-    /// The certificate cannot be used.
-    #[error(transparent)]
-    Tls(#[from] TlsError),
-    /// The certificate is of somebody else.
-    #[error("the certificate's identity is `{found}`, but a Chainfire member needs `{MEMBER_IDENTITY}`")]
-    Identity {
-        /// What it says.
-        found: String,
-    },
-    /// A port is taken.
-    #[error(transparent)]
-    Bind(#[from] BindError),
-    /// Nobody has added this member.
-    #[error(
-        "the cluster has no member with the peer address {peer}: add it first, on a machine that reaches a member, with \
-         `etcdctl member add {member} --peer-urls=https://{peer}` or `hearth chainfire member add {member} \
-         --peer-urls=https://{peer}`, then start this one again"
-    )]
-    NotAdded {
-        /// Its name.
-        member: String,
-        /// Its address.
-        peer: String,
-    },
-    /// The cluster could not be joined.
-    #[error("cannot join the cluster: {0}")]
-    Unjoined(String),
-    /// The member was removed.
-    #[error(
-        "this member was removed from the cluster permanently: delete its data directory, add it again as a new \
-         member (`etcdctl member add`), and start it with initial_cluster_state = \"existing\""
-    )]
-    Removed,
-    /// The log is not the one that the cluster knows.
-    #[error(
-        "the disk of this member is not the one that the cluster knows: its Raft log was lost, and with it its \
-         votes. It must not rejoin under its old ID: remove the member (`etcdctl member remove`), delete its data \
-         directory, add it again (`etcdctl member add`), and start it with initial_cluster_state = \"existing\""
-    )]
-    LostDisk,
-    /// The data folder belongs to somebody else.
-    #[error(
-        "the data directory `{dir}` belongs to another cluster than `{cluster}`; correct data_dir or cluster"
-    )]
-    OtherCluster {
-        /// The folder.
-        dir: PathBuf,
-        /// The cluster of the configuration.
-        cluster: String,
-    },
-    /// The keys that tokens are signed with cannot be used.
-    #[error(transparent)]
-    Tokens(#[from] TokenConfigProblem),
-    /// A folder or file of the data folder cannot be made or read.
-    #[error("cannot create or read `{path}`; check its permissions and the disk")]
-    Folder {
-        /// The folder or file.
-        path: PathBuf,
-        /// What the system says.
-        source: std::io::Error,
-    },
-    /// The file that says which life of the cluster this is cannot be used.
-    #[error(
-        "cannot read `{path}`, which `hearth chainfire restore` or `recover` wrote; without it this member would be \
-         taken for one of the old cluster"
-    )]
-    Incarnation {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong.
-        source: std::io::Error,
-    },
-    /// The stored state cannot be opened.
-    #[error("the member's state cannot be opened: {0}")]
-    State(String),
-    /// The Raft log cannot be opened.
-    #[error(transparent)]
-    Log(#[from] OpenError),
-}
-
-impl From<StorageError> for ServerError {
-    fn from(error: StorageError) -> ServerError {
-        ServerError::State(error.to_string())
-    }
-}
 
 /// Starts a member in the task group and returns when it serves; it goes on until the group stops.
 ///
@@ -193,7 +109,7 @@ where
         member: own,
         disk: begun.disk,
         level: LEVEL,
-        address: begin::own_address(&config.chainfire),
+        address: join::own_address(&config.chainfire),
     };
     let peers = Peers::new(sender, identity.clone());
     let (raft, shared) = open(&config, &begun, Outbox(peers.clone()), file_system).await?;
@@ -206,7 +122,7 @@ where
         let members = begin::others(&config, &identity, &begun).await?;
         peers.set(&members, &raft, &shared, &tasks.foundation());
     }
-    let node = Node::new(Inner {
+    let node = Node::new(NodeInner {
         id: own,
         config: config.chainfire.clone(),
         data_dir: config.service.data_dir.clone(),
@@ -291,7 +207,7 @@ async fn open<T: Transport + 'static, F: FileSystem + 'static>(
     begun: &Begun,
     transport: T,
     file_system: Arc<F>,
-) -> Result<(HostHandle, Arc<Shared>), ServerError> {
+) -> Result<(HostHandle, Arc<SharedState>), ServerError> {
     let data_dir = config.service.data_dir.clone();
     let keep_entries = config.chainfire.keep_log_entries;
     let ring_bytes = config.chainfire.watch_ring_bytes;
@@ -345,7 +261,7 @@ fn supervise_membership(tasks: &Tasks, node: &Node, file: MemberFile) {
     });
     let follower = node.clone();
     tasks.spawn("leaderless", Kind::Critical, async move {
-        leaderless::follow(&follower).await;
+        leaderless::follow(&follower.leaderless, follower.leader.clone(), &follower.tasks).await;
         Ok(())
     });
     let member = node.clone();
@@ -387,10 +303,10 @@ fn without_learners(node: &Node, routes: Routes) -> Routes {
 
 /// The services with their calls counted, the refused ones too.
 fn counted(routes: Routes, health: &Health) -> Result<Routes, ServerError> {
-    let calls = Calls::new()
+    let calls = CallMetrics::new()
         .map_err(|error| ServerError::State(format!("cannot create the gRPC metrics: {error}")))?;
     health.register(|registry| registry.register_collector(Box::new(calls.clone())));
-    let count = middleware::from_fn_with_state(calls, calls::count);
+    let count = middleware::from_fn_with_state(calls, call_metrics::count);
     Ok(Routes::from(routes.into_axum_router().layer(count)))
 }
 
@@ -459,7 +375,7 @@ fn supervise(tasks: &Tasks, node: &Node, health: &Health, reporter: &HealthRepor
     tasks.spawn("state hash", Kind::Critical, async move {
         tokio::select! {
             () = stop.stopping() => Ok(()),
-            diverged = agreement::run(&comparer) => Err(diverged.into()),
+            diverged = consistency::run(&comparer) => Err(diverged.into()),
         }
     });
     let (counter, stop) = (node.clone(), tasks.clone());
@@ -474,14 +390,14 @@ fn supervise(tasks: &Tasks, node: &Node, health: &Health, reporter: &HealthRepor
     tasks.spawn("reclaim", Kind::Critical, async move {
         tokio::select! {
             () = stop.stopping() => Ok(()),
-            Err(error) = reclaim::run(&worker) => Err(error.into()),
+            Err(error) = compaction::reclaim(&worker) => Err(error.into()),
         }
     });
     let (compactor, stop) = (node.clone(), tasks.clone());
     tasks.spawn("history", Kind::Critical, async move {
         tokio::select! {
             () = stop.stopping() => {}
-            () = history::run(&compactor) => {}
+            () = compaction::run(&compactor) => {}
         }
         Ok(())
     });

@@ -7,7 +7,7 @@ use std::{path::PathBuf, time::Duration};
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, EncodingKey, Header, Validation};
 use serde::{Deserialize, Serialize};
 
-use super::tokens::DEFAULT_TTL_S;
+use crate::auth::tokens::DEFAULT_TTL_S;
 
 /// Why signed tokens cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

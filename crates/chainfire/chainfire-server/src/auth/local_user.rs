@@ -7,7 +7,7 @@
 
 use chainfire_core::{Lease, Op, OpError, Txn};
 
-use super::{Credential, Rights, table::HEARTH_PREFIXES};
+use crate::auth::{Credential, Rights, table::HEARTH_PREFIXES};
 use crate::node::Node;
 
 /// The lowest 16 bits of the lease ids that the server chooses for local users, and for nobody else.

@@ -11,11 +11,12 @@
 //! before it is proposed only the fixed table is asked: this member's users may be older than the log
 //! ([`crate::node::Node::propose_for`]).
 
+mod authenticate;
 mod jwt;
-mod local_user;
+pub(crate) mod local_user;
 mod password;
 pub(crate) mod record;
-mod service;
+pub(crate) mod service;
 mod state;
 mod table;
 #[cfg(test)]
@@ -32,9 +33,7 @@ use hearth_service::tls::CommonName;
 use http::Extensions;
 use tonic::{Request, metadata::MetadataMap};
 
-pub(crate) use local_user::leases_in;
 pub(crate) use password::{COSTS, DEFAULT_COST, Hasher};
-pub(crate) use service::AuthService;
 pub(crate) use state::AuthState;
 pub(crate) use table::Rights;
 pub use tokens::TokenConfigProblem;

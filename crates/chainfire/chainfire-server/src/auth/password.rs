@@ -10,7 +10,7 @@ use chainfire_core::OpError;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
-use crate::node::status;
+use crate::status::status;
 
 /// etcd's default strength; each step more doubles the time.
 pub(crate) const DEFAULT_COST: u32 = 10;

@@ -8,14 +8,15 @@ use chainfire_core::{
 };
 use tonic::{Request, Response, Status};
 
-use super::{
+use crate::auth::{
     Caller, Credential, Hasher,
     record::{AuthBody, AuthRecord, AuthenticateRecord, PasswordRecord, permission, permission_message},
     tokens::{TokenProvider, random_token},
 };
 use crate::{
-    node::{Node, status},
-    record::{LogBody, ReplyBody},
+    node::Node,
+    state::record::{LogBody, ReplyBody},
+    status::status,
 };
 
 /// How often a password is checked again because auth changed under it.

@@ -8,7 +8,7 @@ use std::{
 
 use rand::RngExt;
 
-use super::jwt::{Jwt, JwtProblem};
+use crate::auth::jwt::{Jwt, JwtProblem};
 
 /// Tokens remembered; the ones that would end first make room.
 const MAX_TOKENS: usize = 65_536;

@@ -13,15 +13,15 @@ use std::path::Path;
 use hearth_service::tls::Identity;
 use raft_host::{NodeId, Peer};
 
-use super::{
+use crate::members::{
     identity::{self, MemberFile},
     join::{self, Known},
 };
 use crate::{
-    Config, ServerError,
-    config::{Chainfire, InitialState},
+    config::{Chainfire, Config, InitialState},
+    error::ServerError,
     node::Node,
-    outbox::Refusal,
+    peer::outbox::Refusal,
 };
 
 /// Folder of the Raft log within the data folder.
@@ -93,17 +93,11 @@ pub(crate) fn initial(config: &Chainfire, begun: &Begun) -> Vec<Peer> {
     if begun.file.joined {
         return Vec::new();
     }
-    let peer = |member: &crate::Member| Peer {
+    let peer = |member: &crate::config::Member| Peer {
         id: config.node_id(&member.name),
         address: member.peer.clone(),
     };
     config.members.iter().map(peer).collect()
-}
-
-/// Where this member is reached by the others.
-pub(crate) fn own_address(config: &Chainfire) -> String {
-    let own = config.members.iter().find(|member| member.name == config.member);
-    own.map(|own| own.peer.clone()).unwrap_or_default()
 }
 
 /// The other members, asked of the cluster.

@@ -9,13 +9,15 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-use super::{
-    rules::{Seen, View},
-    table::MEMBER_ENTRIES,
+use crate::{
+    members::rules::{Seen, View},
+    state::members::MEMBER_ENTRIES,
 };
 use crate::{
     node::{GROUP, Node},
-    wire::{ChangeMembersReply, ChangeMembersRequest, MemberAddress, change_members_request::Change as Wire},
+    peer::wire::{
+        ChangeMembersReply, ChangeMembersRequest, MemberAddress, change_members_request::Change as Wire,
+    },
 };
 
 /// How long a change looks for a leader, and waits for an earlier change.
@@ -292,7 +294,7 @@ pub(crate) fn to_reply(outcome: Result<Changed, OpError>) -> ChangeMembersReply 
 
 fn from_reply(reply: ChangeMembersReply) -> Result<Changed, OpError> {
     if let Some(place) = reply.refused {
-        return Err(crate::record::ReplyBody::error(place));
+        return Err(crate::state::record::ReplyBody::error(place));
     }
     let member = |member: MemberAddress| raft_host::Member {
         id: member.id,

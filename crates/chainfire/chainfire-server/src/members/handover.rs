@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::{
+use crate::members::{
     publish::hello,
     slow_disk::{Follower, slow, successor},
 };

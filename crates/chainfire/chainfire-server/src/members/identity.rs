@@ -2,14 +2,13 @@
 //! the Raft log, which is lost with the log.
 
 use std::{
-    fs::File,
-    io::{self, ErrorKind, Write},
+    io::ErrorKind,
     path::{Path, PathBuf},
 };
 
 use raft_host::NodeId;
 
-use crate::ServerError;
+use crate::error::ServerError;
 
 /// In the data folder.
 const MEMBER_FILE: &str = "member";
@@ -106,15 +105,7 @@ pub(crate) fn has_log(log_dir: &Path) -> bool {
 
 fn replace(dir: &Path, name: &str, text: &str) -> Result<(), ServerError> {
     let path: PathBuf = dir.join(name);
-    let new = dir.join(format!("{name}.new"));
-    let write = || -> io::Result<()> {
-        let mut file = File::create(&new)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        std::fs::rename(&new, &path)?;
-        File::open(dir)?.sync_all()
-    };
-    write().map_err(|source| ServerError::Folder {
+    hearth_service::fs::write_atomic(&path, text.as_bytes(), 0o666).map_err(|source| ServerError::Folder {
         path: path.clone(),
         source,
     })

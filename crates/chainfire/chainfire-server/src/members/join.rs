@@ -11,13 +11,18 @@ use subtle::ConstantTimeEq;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
-use super::{begin::own_address, change::addresses, table::LEVEL, urls};
 use crate::{
-    ServerError,
     config::Chainfire,
+    error::ServerError,
     node::Node,
-    outbox::{MAX_FRAME_BYTES, Refusal, connect},
-    wire::{JoinReply, JoinRequest, peer_client::PeerClient},
+    peer::{
+        outbox::{MAX_FRAME_BYTES, Refusal, connect},
+        wire::{JoinReply, JoinRequest, peer_client::PeerClient},
+    },
+};
+use crate::{
+    members::{change::addresses, urls},
+    state::members::LEVEL,
 };
 
 /// How long a joining member asks before it gives up.
@@ -182,6 +187,12 @@ fn token(file: Option<&Path>) -> Result<String, ServerError> {
         source,
     })?;
     Ok(text.trim().to_owned())
+}
+
+/// Where this member is reached by the others.
+pub(crate) fn own_address(config: &Chainfire) -> String {
+    let own = config.members.iter().find(|member| member.name == config.member);
+    own.map(|own| own.peer.clone()).unwrap_or_default()
 }
 
 #[cfg(test)]

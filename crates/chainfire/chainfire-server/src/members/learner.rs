@@ -7,7 +7,7 @@ use axum::{
 };
 use chainfire_core::OpError;
 
-use crate::node::{Node, status};
+use crate::{node::Node, status::status};
 
 /// Calls that a learner answers. A range only when it is serializable, which its handler looks at.
 const SERVED: &[&str] = &[

@@ -12,12 +12,14 @@ use chainfire_core::OpError;
 use raft_host::Membership;
 use tokio::time::{sleep, timeout};
 
-use super::table::{LEVEL, MemberRecord, MembersBody, MembersEntry, Publish, RaiseLevel};
+use crate::state::members::{LEVEL, MemberRecord, MembersBody, MembersEntry, Publish, RaiseLevel};
 use crate::{
     node::Node,
-    outbox::Refusal,
-    record::LogBody,
-    wire::{HelloReply, HelloRequest},
+    peer::{
+        outbox::Refusal,
+        wire::{HelloReply, HelloRequest},
+    },
+    state::record::LogBody,
 };
 
 /// Pause while something is still to be told.

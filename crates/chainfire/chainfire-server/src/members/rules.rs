@@ -6,7 +6,7 @@
 use chainfire_core::OpError;
 use raft_host::NodeId;
 
-use super::urls;
+use crate::members::urls;
 
 /// Learners at one time.
 const MAX_LEARNERS: usize = 1;

@@ -11,7 +11,9 @@ use prost::Message;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
-use super::format::{BackupHeader, DIGEST_BYTES, FORMAT, MAGIC, MAX_HEADER_BYTES, PREFIX_BYTES, SECTOR};
+use crate::offline::format::{
+    BackupHeader, DIGEST_BYTES, FORMAT, MAGIC, MAX_HEADER_BYTES, PREFIX_BYTES, SECTOR,
+};
 
 /// Read at a time, bytes.
 const READ_BYTES: usize = 256 << 10;
@@ -102,7 +104,7 @@ pub struct BackupInfo {
 
 /// Checks a backup from end to end.
 pub fn check_backup(path: &Path) -> Result<BackupInfo, BackupError> {
-    let mut check = crate::record_check::RecordCheck::default();
+    let mut check = crate::state::record_check::RecordCheck::default();
     let info = read_backup(path, |exported| {
         let pairs = exported.pairs.iter();
         pairs

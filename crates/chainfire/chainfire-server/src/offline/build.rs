@@ -5,15 +5,17 @@ use std::{fs, path::PathBuf, sync::Arc};
 use kv_engine::{Engine, ExportReader};
 use raft_host::{DefaultFileSystem, LogConfig, Peer};
 
-use super::{OfflineError, folder};
+use crate::offline::{error::OfflineError, folder};
 use crate::{
-    Config,
-    clock::Clock,
+    config::Config,
     incarnation,
-    machine::{ENGINE, Machine, RING_BYTES},
     members::begin::{LOG_DIR, STATE_DIR},
     node::GROUP,
-    tables::Tables,
+    state::{
+        clock::Clock,
+        machine::{ENGINE, Machine, RING_BYTES},
+        tables::Tables,
+    },
 };
 
 /// The first entry that there can be in a new cluster's log (`raft-host` begins there); all states begin with it.

@@ -8,16 +8,16 @@ use kv_engine::Engine;
 use raft_host::{DefaultFileSystem, Found, LogConfig};
 use serde::Serialize;
 
-use super::{
-    OfflineError,
+use crate::offline::{
+    error::OfflineError,
     folder::{self, Mark},
 };
 use crate::{
-    Config, incarnation,
-    machine::ENGINE,
+    config::Config,
+    incarnation,
     members::begin::{LOG_DIR, STATE_DIR},
     node::GROUP,
-    tables::Tables,
+    state::{machine::ENGINE, tables::Tables},
 };
 
 /// Whether a folder can be recovered from.

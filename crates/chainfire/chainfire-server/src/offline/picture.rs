@@ -1,11 +1,9 @@
 //! A consistent picture of a running member.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use raft_host::Membership;
 
-use super::format::{BackupHeader, BackupMember, Picture};
-use crate::{machine::Shared, tables::StorageError};
+use crate::offline::format::{BackupHeader, BackupMember, Picture};
+use crate::state::{error::StorageError, machine::SharedState};
 
 /// Who makes a picture.
 pub(crate) struct Maker {
@@ -18,7 +16,7 @@ pub(crate) struct Maker {
 }
 
 /// Takes the picture: state, revision and applied index of one moment.
-pub(crate) fn take(shared: &Shared, maker: Maker) -> Result<Picture, StorageError> {
+pub(crate) fn take(shared: &SharedState, maker: Maker) -> Result<Picture, StorageError> {
     let store = shared.store();
     // The writer commits under the store's lock: what the store says and what the engine holds is one moment.
     let snapshot = shared.tables.engine.snapshot()?;
@@ -27,7 +25,7 @@ pub(crate) fn take(shared: &Shared, maker: Maker) -> Result<Picture, StorageErro
     let leases = store.leases().len();
     drop(store);
     let applied = shared.tables.meta_in(&snapshot)?.map_or(0, |meta| meta.applied);
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = hearth_service::clock::since_epoch();
     let members = maker.members.members.iter().map(|member| BackupMember {
         id: member.id,
         peer: member.address.clone(),

@@ -9,17 +9,18 @@ use std::{fs, path::PathBuf, sync::Arc};
 use raft_host::{DefaultFileSystem, GroupConfig, HostConfig};
 use serde::Serialize;
 
-use super::{
-    OfflineError,
+use crate::offline::{
     build::{self, Build},
+    error::OfflineError,
     folder::{self, Mark},
     inspect::{Condition, Inspection, inspect, open_state},
 };
 use crate::{
-    Config, incarnation,
+    config::Config,
+    incarnation,
     members::{begin::LOG_DIR, identity::MemberFile},
     node::GROUP,
-    tables::Tables,
+    state::tables::Tables,
 };
 
 /// The survivor's log, copied, within the folder under construction.

@@ -5,13 +5,13 @@ use std::path::Path;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
-use super::{
-    BackupInfo, OfflineError,
-    backup::{check_backup, read_backup},
+use crate::offline::{
+    backup::{BackupInfo, check_backup, read_backup},
     build::{self, Build},
+    error::OfflineError,
     folder::{self, Mark},
 };
-use crate::{Config, incarnation};
+use crate::{config::Config, incarnation};
 
 /// Longest token that an operator may give.
 const MAX_TOKEN_BYTES: usize = 40;

@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use super::reader::Reader;
-use crate::{machine::Shared, tables::StorageError};
+use crate::state::{error::StorageError, machine::SharedState};
 
 /// Streams that read a page from storage at once; the others wait in turn.
 const CATCH_UPS: usize = 2;
@@ -76,22 +76,22 @@ struct Index {
     matched: i64,
 }
 
-struct Inner {
+struct NodeInner {
     index: Mutex<Index>,
     matched: watch::Sender<i64>,
     catch_ups: Arc<Semaphore>,
     limits: HubLimits,
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
 }
 
 /// The hub of a member. Clones share it.
 #[derive(Clone)]
-pub(crate) struct Hub(Arc<Inner>);
+pub(crate) struct Hub(Arc<NodeInner>);
 
 impl Hub {
-    pub(crate) fn new(shared: Arc<Shared>, limits: HubLimits) -> Hub {
+    pub(crate) fn new(shared: Arc<SharedState>, limits: HubLimits) -> Hub {
         let now = *shared.revisions().borrow();
-        Hub(Arc::new(Inner {
+        Hub(Arc::new(NodeInner {
             index: Mutex::new(Index {
                 matched: now,
                 ..Index::default()

@@ -26,7 +26,8 @@ use session::Session;
 
 use crate::{
     auth::Credential,
-    node::{Node, status, wants_leader},
+    node::{Node, wants_leader},
+    status::status,
 };
 
 /// The Watch service of a member.

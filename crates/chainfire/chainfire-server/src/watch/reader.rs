@@ -7,7 +7,10 @@ use chainfire_core::{
     watch::{Change, Page, Source},
 };
 
-use crate::{machine::Shared, node::previous, tables::StorageError};
+use crate::state::{
+    error::StorageError,
+    machine::{SharedState, previous},
+};
 
 /// Changes taken from the ring at a time.
 const RING_PAGE: usize = 256;
@@ -20,7 +23,7 @@ const STORED_BYTES: usize = 64 << 10;
 
 #[derive(Clone)]
 pub(super) struct Reader {
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     /// Events of the next page from storage.
     events: usize,
     /// The store's revision when that was decided.
@@ -28,7 +31,7 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    pub(super) fn new(shared: Arc<Shared>) -> Reader {
+    pub(super) fn new(shared: Arc<SharedState>) -> Reader {
         Reader {
             shared,
             events: STORED_EVENTS,

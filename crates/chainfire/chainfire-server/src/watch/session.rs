@@ -29,8 +29,9 @@ use super::{
 };
 use crate::{
     auth::{Caller, Credential},
-    node::{Node, status, storage_status},
-    tables::StorageError,
+    node::Node,
+    state::error::StorageError,
+    status::{status, storage_status},
 };
 
 /// Watchers on one stream.
@@ -412,7 +413,7 @@ fn wire(node: &Node, response: Response) -> WatchResponse {
         Say::Events { events, fragment } => WatchResponse {
             events: events
                 .into_iter()
-                .map(|told| crate::convert::event(told.event, told.prev))
+                .map(|told| crate::state::convert::event(told.event, told.prev))
                 .collect(),
             fragment,
             ..plain

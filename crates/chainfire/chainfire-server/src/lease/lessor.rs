@@ -1,0 +1,152 @@
+//! The lessor: on the leader it renews leases, checkpoints their remaining TTL for the next leader, and proposes their
+//! expiry. [`crate::lease::leader`] makes the decisions; this module does the waiting.
+//!
+//! ```text
+//!   elected ──read barrier──> timers (checkpointed TTL, else full TTL) ──deposed──> no timers
+//! ```
+//! All of this happens only in the current term, after every entry of earlier terms is applied.
+
+use std::time::Duration;
+
+use chainfire_core::OpError;
+use raft_host::{NodeId, Role};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep, timeout},
+};
+
+use crate::lease::queue::{RenewalRequest, Renewals};
+use crate::{
+    lease::leader::LeaseAction, node::Node, peer::wire::LeaseRemainingRequest, state::members::MEMBER_ENTRIES,
+};
+
+/// Longest pause between two entries that end leases, in which other writes go first.
+const MAX_EXPIRE_PAUSE: Duration = Duration::from_millis(50);
+/// Pause after something could not be proposed.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// How long a call about a lease looks for the leader.
+pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+/// Time one attempt at the leader may take.
+pub(super) const ATTEMPT: Duration = Duration::from_secs(2);
+/// Pause between attempts.
+pub(super) const PAUSE: Duration = Duration::from_millis(100);
+
+/// Leases, as one member serves them.
+#[derive(Clone)]
+pub(crate) struct Lessor {
+    pub(super) node: Node,
+    pub(super) renewals: mpsc::Sender<RenewalRequest>,
+}
+
+impl Lessor {
+    /// The lessor, and what [`Lessor::renew_in_batches`] works on.
+    pub(crate) fn new(node: Node) -> (Lessor, Renewals) {
+        let (renewals, to_renew) = Renewals::channel();
+        (Lessor { node, renewals }, to_renew)
+    }
+
+    /// Runs the timers whenever this member leads, until the stop.
+    pub(crate) async fn run(&self) {
+        let mut leader = self.node.leader.clone();
+        loop {
+            let info = *leader.borrow_and_update();
+            let lead = async {
+                if info.role == Role::Leader {
+                    self.lead(info.term).await;
+                } else {
+                    std::future::pending::<()>().await;
+                }
+            };
+            // Within one term the timers stay: what is on its way to the log knows of them.
+            let deposed = leader.wait_for(|now| (now.role, now.term) != (info.role, info.term));
+            tokio::select! {
+                () = self.node.tasks.stopping() => return,
+                () = lead => {}
+                changed = deposed => if changed.is_err() { return },
+            }
+            self.node.shared.end_leading();
+        }
+    }
+
+    async fn lead(&self, term: u64) {
+        // The barrier passes only when this term's first entry is applied, and with it all of the earlier terms.
+        while let Err(error) = self.node.read_barrier().await {
+            tracing::debug!(%error, "the new leader waits for its barrier");
+            sleep(PAUSE).await;
+        }
+        self.node.shared.begin_leading(term);
+        loop {
+            let wait = self.step().await;
+            tokio::select! {
+                () = sleep(wait) => {}
+                () = self.node.shared.leases_changed.notified() => {}
+            }
+        }
+    }
+
+    /// Proposes what is due; how long nothing will be.
+    async fn step(&self) -> Duration {
+        let shared = &self.node.shared;
+        let started = Instant::now();
+        match shared.due() {
+            LeaseAction::Wait(wait) => wait,
+            LeaseAction::Expire(expire) => {
+                if let Err(error) = self.node.propose(expire.clone().into()).await {
+                    tracing::warn!(%error, leases = expire.ids.len(), "cannot revoke expired leases yet");
+                    shared.not_expired(&expire.ids);
+                    return RETRY_PAUSE;
+                }
+                // As long as it took others go first.
+                started.elapsed().min(MAX_EXPIRE_PAUSE)
+            }
+            // A member of an earlier release would stop at such an entry.
+            LeaseAction::Checkpoint(_) if shared.members().level() < MEMBER_ENTRIES => RETRY_PAUSE,
+            LeaseAction::Checkpoint(checkpoint) => {
+                if let Err(error) = self.node.propose(checkpoint.clone().into()).await {
+                    tracing::warn!(%error, leases = checkpoint.ids.len(), "cannot checkpoint the remaining TTL of leases");
+                    return RETRY_PAUSE;
+                }
+                shared.checkpointed(&checkpoint);
+                Duration::ZERO
+            }
+        }
+    }
+
+    /// Whole seconds left, wherever the leader is; -1 when there is no such lease.
+    pub(crate) async fn remaining(&self, id: i64) -> Result<i64, OpError> {
+        let end = Instant::now() + PATIENCE;
+        loop {
+            let outcome = match self.node.leader_info().leader {
+                None => Err(OpError::NoLeader),
+                Some(leader) if leader == self.node.id => self.remaining_here(id).await,
+                Some(leader) => self.ask_remaining(leader, id).await,
+            };
+            match outcome {
+                Ok(ttl_s) => return Ok(ttl_s),
+                Err(_) if Instant::now() < end => sleep(PAUSE).await,
+                Err(_) => return Err(OpError::NoLeader),
+            }
+        }
+    }
+
+    async fn ask_remaining(&self, leader: NodeId, id: i64) -> Result<i64, OpError> {
+        let mut peer = self.node.peers.get(leader).ok_or(OpError::NoLeader)?;
+        let request = LeaseRemainingRequest { id };
+        match timeout(ATTEMPT, peer.lease_remaining(request)).await {
+            Ok(Ok(reply)) => Ok(reply.into_inner().ttl_s),
+            Ok(Err(_)) | Err(_) => Err(OpError::NotLeader),
+        }
+    }
+
+    pub(crate) async fn remaining_here(&self, id: i64) -> Result<i64, OpError> {
+        self.node.read_barrier().await?;
+        self.node.shared.remaining(id, self.node.leader_info())
+    }
+
+    /// Renews leases on the leader itself; see [`crate::state::machine::SharedState::renew`]. One barrier for all proves that this
+    /// member still leads: a deposed leader must not promise time that its successor does not know of.
+    pub(crate) async fn renew_here(&self, ids: &[i64]) -> Result<Vec<Option<i64>>, OpError> {
+        self.node.read_barrier().await?;
+        self.node.shared.renew(ids, self.node.leader_info())
+    }
+}

@@ -1,0 +1,6 @@
+//! The peer protocol between members: Raft transport, forwarded requests and the consistency check.
+
+pub(crate) mod consistency;
+pub(crate) mod outbox;
+pub(crate) mod service;
+pub(crate) mod wire;

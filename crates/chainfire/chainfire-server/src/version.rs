@@ -1,0 +1,4 @@
+//! The etcd version that this server reports.
+
+/// What clients take this server for: they switch features on it.
+pub(crate) const ETCD_VERSION: &str = "3.6.5";
