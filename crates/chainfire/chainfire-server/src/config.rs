@@ -12,7 +12,7 @@ use crate::auth::{self, TokenConfig, TokenConfigProblem};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// The process.
+    /// Process name, data directory and logging.
     pub service: ServiceConfig,
     /// Its certificate: identity `service/chainfire`.
     pub tls: TlsConfig,
@@ -24,70 +24,69 @@ pub struct Config {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Chainfire {
-    /// Which of `members` this is.
+    /// Name of this member in `members`.
     pub member: String,
-    /// Name of the cluster; with the members' names it makes their ids, so it never changes.
+    /// Name of the cluster. Member IDs are derived from it, so it must never change.
     pub cluster: String,
-    /// Where clients are served.
+    /// Listen address for clients.
     pub listen_client: SocketAddr,
-    /// Where the other members are served.
+    /// Listen address for other members.
     pub listen_peer: SocketAddr,
-    /// Also serve tools in plain text on the client port, from loopback addresses only.
+    /// Also accept plain text on the client port, from loopback addresses only.
     #[serde(default)]
     pub plaintext_loopback: bool,
-    /// Whether TLS clients must show a certificate. Without one they say by a token whose they are, and so can do
-    /// nothing but ask for one until auth is switched on.
+    /// Require a certificate from TLS clients. Clients without one must use a token, so they have no access until authentication
+    /// is enabled.
     #[serde(default = "default_client_cert_required")]
     pub client_cert_required: bool,
-    /// How etcd's users are known by: `simple`, or `jwt,pub-key=FILE,priv-key=FILE,sign-method=METHOD,ttl=10m`.
-    /// The same on all members.
+    /// Token type for etcd users: `simple`, or `jwt,pub-key=FILE,priv-key=FILE,sign-method=METHOD,ttl=10m`. The same on all
+    /// members.
     #[serde(default = "default_auth_token")]
     pub auth_token: String,
-    /// Seconds that a simple token lives after its last use.
+    /// Lifetime of a simple token after its last use, in seconds.
     #[serde(default = "default_auth_token_ttl_s")]
     pub auth_token_ttl_s: u64,
-    /// Strength of password hashes, 4 to 31: each step more doubles the time of making and of guessing.
+    /// bcrypt cost of password hashes, 4 to 31. Each step doubles the hashing time.
     #[serde(default = "default_bcrypt_cost")]
     pub bcrypt_cost: u32,
-    /// Entries kept in the Raft log for members that lag; who misses more gets a snapshot. Twice as many are let
-    /// collect before the older ones are dropped.
+    /// Raft log entries retained for lagging members; a member further behind gets a snapshot. The log grows to twice this before
+    /// it is truncated.
     #[serde(default = "default_keep_log_entries")]
     pub keep_log_entries: u64,
-    /// Where this member writes backups by itself; nowhere when absent.
+    /// Directory for scheduled backups. Default: no scheduled backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup_dir: Option<PathBuf>,
-    /// Seconds between two of them.
+    /// Seconds between scheduled backups.
     #[serde(default = "default_backup_every_s")]
     pub backup_every_s: u64,
-    /// How many of them are kept; older ones are removed.
+    /// Number of scheduled backups to retain.
     #[serde(default = "default_backup_keep")]
     pub backup_keep: usize,
-    /// Memory for recent changes that watchers share, bytes. Who lags further behind is caught up from storage.
+    /// Size of the buffer of recent changes that watchers share. Watchers further behind read from storage.
     #[serde(default = "default_watch_ring_bytes")]
     pub watch_ring_bytes: usize,
-    /// Watchers of all clients of this member.
+    /// Maximum number of watchers on this member.
     #[serde(default = "default_max_watchers")]
     pub max_watchers: usize,
-    /// How often idle watchers that asked for it are told the progress, milliseconds; up to a tenth more is added.
+    /// Interval of progress notifications to idle watchers that request them, plus up to a tenth.
     #[serde(default = "default_watch_progress_notify_interval_ms")]
     pub watch_progress_notify_interval_ms: u64,
-    /// Logical bytes (keys and values of all changes that are not compacted away, and a little for each) that may be
-    /// stored; beyond them, puts are refused until keys are deleted and history is compacted. The same on all members.
+    /// Storage quota: the keys and values of all uncompacted changes, plus a small overhead each. Above it, puts are refused
+    /// until keys are deleted and history is compacted. The same on all members.
     #[serde(default = "default_quota_bytes")]
     pub quota_bytes: u64,
-    /// Whether this member begins a cluster together with the others in `members`, or joins one that runs. Only looked
-    /// at when there is no data yet.
+    /// Whether this member bootstraps a new cluster with `members` or joins an existing one. Used only when it has no data.
     #[serde(default)]
     pub initial_cluster_state: InitialState,
-    /// SHA-256 of the token that a joining member must show, in hex; without it the certificate alone decides. The
-    /// token must be random (16 bytes or more).
+    /// SHA-256, in hexadecimal, of the token that a joining member must present. The token must be random and at least 16 bytes.
+    /// Default: the certificate is enough.
     #[serde(default)]
     pub join_token_sha256: Option<String>,
-    /// File with the token, on a member that joins; not needed any more when it has joined.
+    /// File with the join token. Needed only until this member has joined.
     #[serde(default)]
     pub join_token_file: Option<PathBuf>,
-    /// State `new`: the whole initial cluster, this member included; the same on all members. State `existing`: this
-    /// member and some of those that run. Once there is data, the cluster knows its members itself (`member list`).
+    /// With state `new`: all initial members, including this one, the same everywhere. With `existing`: this member and some
+    /// running ones. Once the member has data, the cluster's own member list applies.
     pub members: Vec<Member>,
 }
 
@@ -106,7 +105,7 @@ pub enum InitialState {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Member {
-    /// Its name, unique for ever.
+    /// Unique name, never reused.
     pub name: String,
     /// `host:port` for clients.
     pub client: String,
@@ -165,7 +164,7 @@ fn default_quota_bytes() -> u64 {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigProblem {
     /// `member` is not in `members`.
-    #[error("[chainfire] member `{0}` does not stand in [[chainfire.members]]; add it or correct the name")]
+    #[error("[chainfire] member `{0}` is not listed in [[chainfire.members]]; add it or correct the name")]
     Unlisted(String),
     /// Backups would be made without end, or none kept.
     #[error("[chainfire] backup_every_s and backup_keep must be at least 1 where backup_dir is given")]
@@ -188,7 +187,7 @@ pub enum ConfigProblem {
     )]
     ProgressInterval(u64),
     /// A strength that bcrypt does not know.
-    #[error("[chainfire] bcrypt_cost is {0}; it has to be from 4 to 31")]
+    #[error("[chainfire] bcrypt_cost is {0}; it must be from 4 to 31")]
     BcryptCost(u32),
     /// Tokens cannot be made so.
     #[error(transparent)]

@@ -57,7 +57,7 @@ async fn a_damaged_log_a_taken_port_and_a_wrong_configuration_are_explained() {
     std::fs::write(&conf, good.replace("member = \"m0\"", "member = \"nobody\"")).unwrap();
     let (code, text) = cluster.members[0].run_to_end();
     assert!(
-        code != Some(0) && text.contains("`nobody` does not stand in [[chainfire.members]]"),
+        code != Some(0) && text.contains("`nobody` is not listed in [[chainfire.members]]"),
         "{text}"
     );
     std::fs::write(&conf, good.replace("[chainfire]", "[chainfire]\nunknown = 1")).unwrap();

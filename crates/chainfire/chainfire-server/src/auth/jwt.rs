@@ -13,15 +13,13 @@ use crate::auth::tokens::DEFAULT_TTL_S;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum JwtProblem {
     /// An option that does not exist.
-    #[error("there is no option `{0}`; there are pub-key, priv-key, sign-method and ttl")]
+    #[error("unknown option `{0}`; use pub-key, priv-key, sign-method or ttl")]
     Unknown(String),
     /// The method of signing.
-    #[error(
-        "`{0}` is no sign-method that is served; take one of HS256, RS256, PS256, ES256 (or their 384 and, but for ES, 512) or EdDSA"
-    )]
+    #[error("unsupported sign-method `{0}`; use HS, RS or PS with 256, 384 or 512, ES256, ES384 or EdDSA")]
     Method(String),
     /// The time to live.
-    #[error("`{0}` is no ttl; write for example 10m or 90s")]
+    #[error("invalid ttl `{0}`; use a duration such as 10m or 90s")]
     Ttl(String),
     /// A key's file.
     #[error("cannot read the key `{path}`: {why}", path = path.display())]
@@ -41,7 +39,7 @@ pub enum JwtProblem {
     #[error("{0} is needed for this sign-method")]
     Missing(&'static str),
     /// Keys of two pairs.
-    #[error("pub-key and priv-key do not belong together")]
+    #[error("pub-key and priv-key do not match")]
     Mismatch,
 }
 

@@ -29,7 +29,7 @@ pub(crate) struct AuthService {
 }
 
 fn wrong_reply() -> Status {
-    Status::internal("the state machine answered another question")
+    Status::internal("the state machine returned an unexpected response")
 }
 
 impl AuthService {
@@ -90,7 +90,7 @@ impl AuthService {
         if self.hasher.fits(password.to_owned(), hash).await? {
             Ok(auth.revision())
         } else {
-            tracing::info!(user = name, "a wrong user name or password was given");
+            tracing::info!(user = name, "authentication failed: wrong user name or password");
             Err(status(OpError::AuthFailed))
         }
     }
@@ -125,7 +125,7 @@ impl AuthRpc for AuthService {
         request: Request<pb::AuthEnableRequest>,
     ) -> Result<Response<pb::AuthEnableResponse>, Status> {
         let header = self.change(request, AuthBody::Enable).await?;
-        tracing::info!("authentication was switched on");
+        tracing::info!("authentication enabled");
         Ok(Response::new(pb::AuthEnableResponse { header }))
     }
 
@@ -134,7 +134,7 @@ impl AuthRpc for AuthService {
         request: Request<pb::AuthDisableRequest>,
     ) -> Result<Response<pb::AuthDisableResponse>, Status> {
         let header = self.change(request, AuthBody::Disable).await?;
-        tracing::warn!("authentication was switched off");
+        tracing::warn!("authentication disabled");
         Ok(Response::new(pb::AuthDisableResponse { header }))
     }
 

@@ -37,7 +37,7 @@ pub enum TokenConfigProblem {
     )]
     Kind(String),
     /// Not `name=value`, or twice.
-    #[error("[chainfire] auth_token: the option `{0}` is not of the form name=value, or stands there twice")]
+    #[error("[chainfire] auth_token: the option `{0}` is not of the form name=value, or appears twice")]
     Option(String),
     /// The keys or the method of signing.
     #[error("[chainfire] auth_token: {0}")]
