@@ -114,6 +114,11 @@ fn values(platform: &Platform, token: &str) -> Result<()> {
         ("PUT", "/ff?encoding=hex", &[], 204, ""),
         ("GET", "?prefix=a/&limit=1", &[], 200, r#"["a/1"],"more":true"#),
         ("GET", "?prefix=a/&after=a/1", &[], 200, r#"["a/2"],"more":false"#),
+        ("GET", "?page_token=612f31&prefix=a/", &[], 200, r#"["a/2"]"#),
+        // The retry is not applied: the value stays 1.
+        ("PUT", "/a%2F2", &["-d2", "-HIdempotency-Key:once"], 204, ""),
+        ("PUT", "/a%2F2", &["-d1"], 204, ""),
+        ("PUT", "/a%2F2", &["-d2", "-HIdempotency-Key:once"], 204, ""),
         ("DELETE", "/a%2F2", &[IF_ONE], 204, ""),
         ("GET", "?encoding=hex", &[], 200, r#"["612f31","ff"]"#),
         ("GET", "", &[], 400, "encoding=hex"),
