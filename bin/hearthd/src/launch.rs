@@ -132,6 +132,12 @@ impl Job<'_> {
             Source::Node(node) => Some(node),
             Source::File(_) => None,
         };
+        if let Some(Err(error)) = node.map(|node| node.record_config()) {
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "cannot record the configuration for `hearth config apply`"
+            );
+        }
         if let Some(node) = node.filter(|node| node.layout.tls(&node.process.name) == tls) {
             runtime.block_on(certificate::ensure(&node.layout, &node.process))?;
         }

@@ -1,4 +1,4 @@
-//! Where a process's configuration comes from. Nothing here writes a file.
+//! Where a process's configuration comes from.
 
 use std::path::{Path, PathBuf};
 
@@ -19,6 +19,17 @@ pub(crate) struct NodeProcess {
     pub(crate) process: Process,
     /// Whether edits in `conf/NAME.toml` apply.
     pub(crate) with_edits: bool,
+}
+
+impl NodeProcess {
+    /// Lets `hearth config` tell which processes need a restart.
+    pub(crate) fn record_config(&self) -> Result<()> {
+        let text = self.layout.config(&self.process)?.to_string();
+        Ok(std::fs::write(
+            self.layout.running_config(&self.process.name),
+            text,
+        )?)
+    }
 }
 
 /// The data directory whose `conf/` holds this file.

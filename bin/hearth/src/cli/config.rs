@@ -18,7 +18,7 @@ pub(crate) enum Config {
         /// One or more pairs, as KEY VALUE or KEY=VALUE
         #[arg(required = true, value_name = "KEY VALUE", allow_negative_numbers = true)]
         settings: Vec<String>,
-        /// Restart the affected processes, one at a time; guests keep running
+        /// Also run `hearth config apply`
         #[arg(long)]
         restart: bool,
     },
@@ -27,10 +27,12 @@ pub(crate) enum Config {
         /// One or more keys
         #[arg(required = true, value_name = "KEY")]
         keys: Vec<String>,
-        /// Restart the affected processes, one at a time; guests keep running
+        /// Also run `hearth config apply`
         #[arg(long)]
         restart: bool,
     },
+    /// Restart the processes whose configuration has changed, one at a time; guests keep running
+    Apply,
     /// Validate the node spec and the configuration of every process
     Validate,
 }

@@ -53,7 +53,13 @@ pub(crate) async fn run(data: &Path, command: Config, out: Output) -> Result<()>
             let changes: Vec<_> = keys.iter().map(|key| (key.as_str(), None)).collect();
             change(data, &changes, restart).await
         }
+        Config::Apply => {
+            let layout = Layout::load(data)?;
+            init::complete(&layout)?;
+            apply(&layout).await
+        }
         Config::Validate => {
+            Layout::load(data)?;
             let processes = validate(&SpecFile::path(data), &[])?;
             note(format!(
                 "the node spec and the configuration of all {processes} processes are valid"
@@ -165,8 +171,8 @@ fn validate(spec: &Path, options: &[&str]) -> Result<usize> {
 /// Checks a changed spec as a whole, without writing it to its place.
 fn check(old: &Layout, file: &SpecFile) -> Result<Layout> {
     let new = Layout::new(&old.data, file.parse()?)?;
-    new.check_unchanged()?;
     new.spec.validate()?;
+    new.check_unchanged()?;
     if new.spec.networks != old.spec.networks && old.state("plasmavmc").exists() {
         return Err(fail(
             ErrorKind::FailedPrecondition,
@@ -237,11 +243,6 @@ async fn change(data: &Path, changes: &[(&str, Option<&str>)], restart: bool) ->
     let old = Layout::load(data)?;
     let lock = lock.with_context(|| format!("cannot lock `{}`", data.display()))?;
     old.check_config_versions()?;
-    let before: Vec<_> = old
-        .processes()
-        .into_iter()
-        .map(|process| (old.config(&process).ok(), process.name))
-        .collect();
     let new = changed_spec(&old, changes)?;
     new.save_spec()?;
     for (key, _) in changes {
@@ -254,8 +255,7 @@ async fn change(data: &Path, changes: &[(&str, Option<&str>)], restart: bool) ->
     init::complete(&new)?;
     drop(lock);
 
-    let mut affected = new.processes();
-    for process in &affected {
+    for process in &new.processes() {
         let (was, is) = (old.config_from_spec(process), new.config_from_spec(process));
         for key in new.hidden_changes(process, &was, &is).unwrap_or_default() {
             note(format!(
@@ -263,48 +263,56 @@ async fn change(data: &Path, changes: &[(&str, Option<&str>)], restart: bool) ->
             ));
         }
     }
-    let has_other_processes = !before
-        .iter()
-        .map(|(_, name)| name)
-        .eq(affected.iter().map(|process| &process.name));
-    affected.retain(|process| {
-        let is_running = Known::from_file(&new.pid_file(&process.name)).is_some();
-        is_running && !before.contains(&(new.config(process).ok(), process.name.clone()))
-    });
-    affected.sort_by_key(|process| process.role.stage);
-    apply(&new, &affected, has_other_processes, restart).await
+    note("saved");
+    if restart {
+        return apply(&new).await;
+    }
+    let outdated = outdated(&new);
+    if !outdated.is_empty() {
+        note(format!(
+            "these processes must be restarted: {}; run `hearth config apply`",
+            names(&outdated)
+        ));
+    }
+    if names(&old.processes()) != names(&new.processes()) {
+        note(
+            "the node's set of processes has changed; `hearth config apply` or `hearth up` starts and stops them",
+        );
+    }
+    Ok(())
 }
 
-/// Restarts the affected processes, or says how to.
-async fn apply(
-    layout: &Layout,
-    affected: &[Process],
-    has_other_processes: bool,
-    restart: bool,
-) -> Result<()> {
-    let supervised = Known::from_file(&layout.pid_file("supervisor")).is_some();
-    if !(restart && supervised) {
-        note("saved");
-        if !affected.is_empty() {
-            let how = if supervised {
-                "run `hearth down` and `hearth up`, or use --restart next time"
-            } else {
-                "restart their systemd units"
-            };
-            note(format!(
-                "these processes must be restarted to use the change: {}; {how}",
-                names(affected)
-            ));
+/// The running processes that were started with another configuration, in start order.
+fn outdated(layout: &Layout) -> Vec<Process> {
+    let mut processes = layout.processes();
+    processes.retain(|process| {
+        let text = std::fs::read_to_string(layout.running_config(&process.name)).unwrap_or_default();
+        Known::from_file(&layout.pid_file(&process.name)).is_some()
+            && text.parse().ok() != layout.config(process).ok()
+    });
+    processes.sort_by_key(|process| process.role.stage);
+    processes
+}
+
+async fn apply(layout: &Layout) -> Result<()> {
+    validate(&SpecFile::path(&layout.data), &[])?;
+    let outdated = outdated(layout);
+    if Known::from_file(&layout.pid_file("supervisor")).is_none() {
+        if outdated.is_empty() {
+            note("nothing to restart");
+            return Ok(());
         }
-        if has_other_processes {
-            note("the node's set of processes has changed; `hearth up` starts and stops them");
-        }
-        return Ok(());
+        return Err(fail(
+            ErrorKind::FailedPrecondition,
+            format!("no supervisor is running to restart {}", names(&outdated)),
+            "restart their systemd units",
+        ));
     }
     up::start_supervisor(layout)?;
-    for process in affected {
+    for process in &outdated {
         // The supervisor starts it again.
         if let Some(running) = Known::from_file(&layout.pid_file(&process.name)) {
+            note(format!("restarting {}", process.name));
             running.signal(Signal::SIGTERM);
             if !down::wait_gone(running, STOP_TIMEOUT).await {
                 running.signal(Signal::SIGKILL);
@@ -312,11 +320,7 @@ async fn apply(
         }
         up::wait_for(layout, std::slice::from_ref(process)).await?;
     }
-    if has_other_processes {
-        up::wait_ready(layout).await?;
-    }
-    note("saved and applied");
-    Ok(())
+    up::wait_ready(layout).await
 }
 
 #[cfg(test)]

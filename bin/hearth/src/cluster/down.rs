@@ -20,7 +20,8 @@ const PROCESS_LIMIT: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(100);
 
 pub(crate) async fn run(data: &Path, guest_deadline: Duration) -> Result<()> {
-    let layout = Layout::load(data)?;
+    // A mistake in the node spec must not prevent a clean shutdown.
+    let layout = Layout::load(data).or_else(|_| Layout::as_created(data))?;
     let mut progress = Progress::new();
     stop_guests(&layout, guest_deadline, &mut progress).await;
     progress.show("stopping the services");

@@ -22,6 +22,9 @@ pub(crate) struct ClusterFile {
     base_port: Option<u16>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     machine: Option<Machine>,
+    /// The name of a node without `machine`. It is kept in a comment, because 0.1.0 refuses unknown keys.
+    #[serde(skip)]
+    name: Option<Name>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -46,6 +49,7 @@ struct Other {
 
 /// Release 0.1.0 named the nodes of a single machine `node01`, `node02`...
 const FIRST_RELEASE_NAME: &str = "node01";
+const NAME_COMMENT: &str = "# Node name: ";
 
 impl ClusterFile {
     pub(crate) fn path(data: &Path) -> PathBuf {
@@ -53,13 +57,38 @@ impl ClusterFile {
     }
 
     pub(crate) fn read(data: &Path) -> Result<Option<Self>, NodeError> {
-        document::load(&Self::path(data))
+        let path = Self::path(data);
+        let text = document::read(&path)?.unwrap_or_default();
+        let name = text
+            .lines()
+            .find_map(|line| line.strip_prefix(NAME_COMMENT))
+            .unwrap_or(FIRST_RELEASE_NAME);
+        Ok(document::load(&path)?.map(|file| Self {
+            name: name.trim().parse().ok(),
+            ..file
+        }))
+    }
+
+    pub(crate) fn header(name: &Name) -> String {
+        format!(
+            "# The choices that this node was created with. Do not edit; its settings are in node.toml.\n{NAME_COMMENT}{name}\n"
+        )
+    }
+
+    fn name(&self) -> Result<&Name, NodeError> {
+        let name = self
+            .machine
+            .as_ref()
+            .map(|machine| &machine.node)
+            .or(self.name.as_ref());
+        name.ok_or_else(|| NodeError::invalid("name", "the node name in conf/cluster.toml is damaged"))
     }
 
     pub(crate) fn of(layout: &Layout) -> Self {
         let spec = &layout.spec;
         let others = spec.peers.iter().filter(|_| spec.joined);
         Self {
+            name: Some(spec.name.clone()),
             domain: spec.domain.clone(),
             nodes: spec.local_nodes,
             members: members(spec),
@@ -81,12 +110,6 @@ impl ClusterFile {
 
     /// The spec of a node that release 0.1.0 created.
     pub(crate) fn spec(&self) -> Result<NodeSpec, NodeError> {
-        let name = match &self.machine {
-            Some(machine) => machine.node.clone(),
-            None => FIRST_RELEASE_NAME
-                .parse()
-                .map_err(|_| NodeError::invalid("name", FIRST_RELEASE_NAME))?,
-        };
         let others = self.machine.iter().flat_map(|machine| &machine.others);
         let mut spec = NodeSpec {
             domain: self.domain.clone(),
@@ -102,7 +125,7 @@ impl ClusterFile {
                     address: other.address,
                 })
                 .collect(),
-            ..NodeSpec::new(name)
+            ..NodeSpec::new(self.name()?.clone())
         };
         // A node that never had a store member must not start one because its spec was deleted.
         if self.members == 0 {
@@ -143,10 +166,7 @@ impl ClusterFile {
             return Err(NodeError::invalid("roles", reason));
         }
         same("local_members", Some(self.members), Some(members(spec)))?;
-        match &self.machine {
-            Some(machine) => same("name", Some(&machine.node), Some(&spec.name)),
-            None => Ok(()),
-        }
+        same("name", Some(self.name()?), Some(&spec.name))
     }
 }
 

@@ -93,6 +93,15 @@ impl Layout {
         Self::new(data, spec)
     }
 
+    /// The node as it was created, for when its spec cannot be read.
+    ///
+    /// # Errors
+    /// When there is no node.
+    pub fn as_created(data: &Path) -> Result<Self, NodeError> {
+        let created = ClusterFile::read(data)?.ok_or_else(|| NodeError::NotInitialized(data.to_owned()))?;
+        Self::new(data, created.spec()?)
+    }
+
     /// Checks that the spec keeps the settings that the node was created with, if it exists.
     ///
     /// # Errors
@@ -270,6 +279,12 @@ impl Layout {
     #[must_use]
     pub fn pid_file(&self, name: &str) -> PathBuf {
         self.data.join(format!("run/{name}.pid"))
+    }
+
+    /// Where a process records the configuration that it was started with.
+    #[must_use]
+    pub fn running_config(&self, name: &str) -> PathBuf {
+        self.data.join(format!("run/{name}.toml"))
     }
 
     /// The data directory of a process.

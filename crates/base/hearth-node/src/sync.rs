@@ -44,8 +44,8 @@ impl Layout {
         self.write_plan()?;
         if !Self::exists(&self.data) {
             let path = ClusterFile::path(&self.data);
-            let header = "# The choices that this node was created with. Its settings are in node.toml.\n";
-            write_table(&path, header, &table(&path, &ClusterFile::of(self))?, &[])?;
+            let header = ClusterFile::header(&self.spec.name);
+            write_table(&path, &header, &table(&path, &ClusterFile::of(self))?, &[])?;
         }
         Ok(())
     }

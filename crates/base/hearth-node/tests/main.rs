@@ -254,6 +254,16 @@ fn a_change_keeps_the_comments_of_the_spec_and_refuses_what_is_immutable() {
 }
 
 #[test]
+fn a_single_machine_remembers_its_name() {
+    let data = tempfile::tempdir().unwrap();
+    let mut layout = Layout::new(data.path(), spec("name = 'lab'").unwrap()).unwrap();
+    layout.sync().unwrap();
+    assert_eq!(Layout::as_created(data.path()).unwrap().spec, load(&data).spec);
+    layout.spec.name = "node01".parse().unwrap();
+    assert!(layout.save_spec().unwrap_err().to_string().contains("keep `lab`"));
+}
+
+#[test]
 fn a_linked_spec_is_never_replaced() {
     let data = unpack(FIRST);
     fs::write(
