@@ -1,8 +1,10 @@
-//! The supervisor as a program: order, restart, take-over, stop.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
+//! The supervisor as a program: start order, restarts, adoption, upgrades and shutdown.
 
 use std::fs;
-use std::os::unix::net::UnixListener;
+use std::io::{Read, Write};
+use std::net::Shutdown;
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant, SystemTime};
@@ -86,7 +88,7 @@ impl Drop for Folder {
             let _ = child.kill();
             let _ = child.wait();
         }
-        for name in ["first", "second", "late"] {
+        for name in ["first", "second", "late", "kindling", "added"] {
             if let Some(pid) = self.pid(name) {
                 signal(pid, Signal::SIGKILL);
             }
@@ -220,6 +222,63 @@ fn an_init_system_may_look_after_a_process() {
     signal(supervisor, Signal::SIGTERM);
     assert!(folder.supervisors.remove(0).wait().unwrap().success());
     child.wait().unwrap();
+}
+
+#[test]
+fn a_release_brings_its_processes_and_a_rollback_removes_them() {
+    let mut folder = Folder::new();
+    let _ready = ["first.sock", "late.sock"].map(|name| UnixListener::bind(folder.path(name)).unwrap());
+    let (list, ready) = (folder.path("conf/processes.toml"), folder.path("late.sock"));
+    let plan = fs::read_to_string(&list)
+        .unwrap()
+        .replace("name='second'", "name='kindling'");
+    fs::write(&list, &plan).unwrap();
+    let added = format!(
+        "[[process]]\nname='added'\nstage=3\nargs=['added']\nready='unix:{}'",
+        ready.display()
+    );
+    let releases = folder.path("kindling/releases");
+    fs::create_dir_all(&releases).unwrap();
+    let supervisor = folder.supervise();
+    // Returns the status before the trial that it asks for.
+    let request = |trial: &str| {
+        let mut stream = wait("the socket", || {
+            UnixStream::connect(releases.join("supervisor.sock")).ok()
+        });
+        stream.write_all(trial.as_bytes()).unwrap();
+        stream.shutdown(Shutdown::Write).unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        response
+    };
+    let upgrade = |release: &str, script: &str| {
+        let program = releases.join(release);
+        fs::write(&program, format!("#!/bin/sh\n{script}\n")).unwrap();
+        fs::set_permissions(&program, fs::Permissions::from_mode(0o700)).unwrap();
+        request(&format!(r#"{{"release":"{release}"}}"#));
+        request("null")
+    };
+    let with_added = |run: &str| format!("[ $1 = plan ] || {run}\ncat <<'END'\n{plan}{added}\nEND");
+
+    let status = upgrade("000000000000000a", &with_added("exit 1"));
+    assert!(
+        status.contains("`added`") && status.contains(r#""running":"installed""#),
+        "{status}"
+    );
+    assert_eq!(folder.pid("added"), None);
+
+    let status = upgrade("000000000000000b", &with_added("exec sleep 1000"));
+    assert!(status.contains(r#""running":"000000000000000b""#), "{status}");
+    let pid = folder.wait_for("added", None);
+    assert!(alive(pid));
+
+    // Release 0.1.0 has no `plan`.
+    let status = upgrade("000000000000000c", "exit 2");
+    assert!(status.contains(r#""running":"000000000000000c""#), "{status}");
+    assert!(!alive(pid) && folder.pid("added").is_none());
+
+    signal(supervisor, Signal::SIGTERM);
+    assert!(folder.supervisors.remove(0).wait().unwrap().success());
 }
 
 fn refused(data: &Path) -> String {

@@ -1,0 +1,5 @@
+//! `hearthd` as a program.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
+
+mod reference;
+mod supervise;

@@ -1,0 +1,367 @@
+//! Generates the key tables of docs/guides/configuration.md.
+//!
+//! Keys and descriptions come from the source of the `Config` structs, values from `--dump-config` of an example node.
+
+use std::collections::BTreeMap;
+use std::fmt::Write;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use hearth_node::roles::ROLES;
+use hearth_node::{Layout, Role, SpecFile};
+use quote::ToTokens;
+use syn::{Attribute, Expr, GenericArgument, Item, Lit, Meta, PathArguments, Type};
+use toml::{Table, Value};
+
+const MARKER: &str =
+    "<!-- Generated from here on by `UPDATE_EXPECT=1 cargo test -p hearthd reference`. -->\n";
+const CONTROL_PLANE: &str = "name = 'node01'\naddress = '10.0.0.1'";
+const COMPUTE: &str = "name = 'node02'\naddress = '10.0.0.2'\nroles = ['compute']\njoined = true\n\
+                       peers = [{ name = 'node01', address = '10.0.0.1' }]";
+const SHARED: [&str; 3] = ["service", "tls", "chainfire_client"];
+
+fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
+}
+
+fn children(directory: &Path) -> Vec<PathBuf> {
+    let mut all: Vec<_> = fs::read_dir(directory)
+        .into_iter()
+        .flatten()
+        .map(|entry| entry.unwrap().path())
+        .collect();
+    all.sort();
+    all
+}
+
+/// The files of the workspace that define configuration types.
+struct Sources(Vec<(PathBuf, Vec<Item>)>);
+
+impl Sources {
+    fn read() -> Self {
+        let (mut pending, mut files) = (vec![], vec![]);
+        for group in children(&root().join("crates")) {
+            pending.extend(children(&group).into_iter().map(|member| member.join("src")));
+        }
+        while let Some(path) = pending.pop() {
+            pending.extend(children(&path));
+            let text = fs::read_to_string(&path).unwrap_or_default();
+            if path.extension().is_some_and(|extension| extension == "rs") && text.contains("Deserialize") {
+                files.push((path, syn::parse_file(&text).unwrap().items));
+            }
+        }
+        Self(files)
+    }
+
+    /// The deserializable type `name` whose path shares the most with `near`; `config.rs` wins ties.
+    fn find(&self, name: &str, near: &Path) -> Option<(&Path, &Item)> {
+        let defines = |item: &&Item| match item {
+            Item::Struct(item) => item.ident == name && tokens(&item.attrs, "derive").contains("Deserialize"),
+            Item::Enum(item) => item.ident == name && tokens(&item.attrs, "derive").contains("Deserialize"),
+            _ => false,
+        };
+        let all = self
+            .0
+            .iter()
+            .filter_map(|(path, items)| Some((path.as_path(), items.iter().find(defines)?)));
+        all.max_by_key(|(path, _)| {
+            let (stem, near) = (path.with_extension(""), near.with_extension(""));
+            (
+                stem.iter().zip(&near).take_while(|(a, b)| a == b).count(),
+                path.ends_with("config.rs"),
+            )
+        })
+    }
+
+    fn crate_source(&self, name: &str) -> PathBuf {
+        let suffix = format!("{}/src", name.replace('_', "-"));
+        let mut directories = self.0.iter().flat_map(|(path, _)| path.ancestors());
+        directories
+            .find(|path| path.ends_with(&suffix))
+            .unwrap()
+            .to_owned()
+    }
+}
+
+fn tokens(attributes: &[Attribute], name: &str) -> String {
+    let named = attributes
+        .iter()
+        .filter(|attribute| attribute.path().is_ident(name));
+    named
+        .map(|attribute| attribute.meta.to_token_stream().to_string())
+        .collect()
+}
+
+fn description(attributes: &[Attribute]) -> String {
+    let line = |attribute: &Attribute| match &attribute.meta {
+        Meta::NameValue(doc) if doc.path.is_ident("doc") => match &doc.value {
+            Expr::Lit(syn::ExprLit {
+                lit: Lit::Str(text), ..
+            }) => Some(text.value().trim().to_owned()),
+            _ => None,
+        },
+        _ => None,
+    };
+    let text = attributes.iter().filter_map(line).collect::<Vec<_>>().join(" ");
+    // Links to Rust items mean nothing in the guide.
+    text.replace(" [`", " `")
+        .replace("`] ", "` ")
+        .replace("`].", "`.")
+}
+
+/// The name of a type inside `Option` and `Vec`, and those wrappers.
+fn unwrapped(ty: &Type) -> (String, Vec<String>) {
+    let Type::Path(path) = ty else {
+        return Default::default();
+    };
+    let last = path.path.segments.last().unwrap();
+    if let PathArguments::AngleBracketed(arguments) = &last.arguments
+        && let Some(GenericArgument::Type(inner)) = arguments.args.first()
+        && (last.ident == "Option" || last.ident == "Vec")
+    {
+        let (name, wrappers) = unwrapped(inner);
+        return (name, [vec![last.ident.to_string()], wrappers].concat());
+    }
+    (last.ident.to_string(), vec![])
+}
+
+/// The values of a table: all that are in effect, and those of them that the spec derives.
+#[derive(Clone, Copy, Default)]
+struct Values<'a> {
+    effective: Option<&'a Value>,
+    derived: Option<&'a Value>,
+}
+
+impl<'a> Values<'a> {
+    fn get(self, key: &str) -> Self {
+        let get = |value: Option<&'a Value>| value?.get(key);
+        Self {
+            effective: get(self.effective),
+            derived: get(self.derived),
+        }
+    }
+}
+
+/// Appends one row for each key of the struct `item`.
+fn describe(
+    sources: &Sources,
+    (file, item): (&Path, &Item),
+    prefix: &str,
+    values: Values,
+    page: &mut String,
+) {
+    let Item::Struct(item) = item else { return };
+    let all_optional = tokens(&item.attrs, "serde").contains("default");
+    for field in &item.fields {
+        let serde = tokens(&field.attrs, "serde");
+        let renamed = serde
+            .split_once("rename = \"")
+            .and_then(|(_, rest)| rest.split('"').next());
+        let key = renamed.map_or_else(|| field.ident.as_ref().unwrap().to_string(), str::to_owned);
+        let ((name, wrappers), values) = (unwrapped(&field.ty), values.get(&key));
+        let is_list = wrappers.iter().any(|wrapper| wrapper == "Vec");
+        let mut text = description(&field.attrs);
+        assert!(
+            !text.is_empty(),
+            "`{prefix}{key}` in {} has no description",
+            file.display()
+        );
+        let inner = sources.find(&name, file);
+        let table = inner.filter(|(_, item)| {
+            matches!(item, Item::Struct(item) if tokens(&item.attrs, "serde").contains("deny_unknown_fields"))
+        });
+        if let Some((_, Item::Enum(choices))) = inner {
+            let lowercase = tokens(&choices.attrs, "serde");
+            if ["lowercase", "snake_case"]
+                .iter()
+                .any(|case| lowercase.contains(case))
+            {
+                let names = choices
+                    .variants
+                    .iter()
+                    .map(|choice| format!("`{}`", snake_case(&choice.ident.to_string())));
+                write!(text, " One of {}.", names.collect::<Vec<_>>().join(", ")).unwrap();
+            }
+        }
+        let is_optional =
+            all_optional || serde.contains("default") || wrappers.first().is_some_and(|w| w == "Option");
+        let default = match (values.derived, values.effective) {
+            (Some(_), _) if table.is_some() => "derived".to_owned(),
+            (_, Some(Value::Table(_))) if table.is_some() => String::new(),
+            (Some(value), _) => format!("derived: `{value}`"),
+            (None, Some(value)) => format!("`{value}`"),
+            (None, None) if is_optional => "unset".to_owned(),
+            (None, None) => "required".to_owned(),
+        };
+        writeln!(
+            page,
+            "| `{prefix}{key}` | {default} | {} |",
+            text.replace('|', "\\|")
+        )
+        .unwrap();
+        match table {
+            Some(table) if is_list => describe(
+                sources,
+                table,
+                &format!("{prefix}{key}[]."),
+                Values::default(),
+                page,
+            ),
+            Some(table) => describe(sources, table, &format!("{prefix}{key}."), values, page),
+            None => {}
+        }
+    }
+}
+
+fn snake_case(name: &str) -> String {
+    let words = name.chars().map(|c| {
+        if c.is_uppercase() {
+            format!("_{c}")
+        } else {
+            c.to_string()
+        }
+    });
+    words.collect::<String>().trim_start_matches('_').to_lowercase()
+}
+
+/// The effective and the derived configuration of a role on an example node that runs it.
+fn example(role: &Role) -> (Value, Value) {
+    let data = tempfile::tempdir().unwrap();
+    let path = SpecFile::path(data.path());
+    fs::create_dir(path.parent().unwrap()).unwrap();
+    let with_role = |text: &str| {
+        fs::write(&path, text).unwrap();
+        let layout = Layout::new(data.path(), SpecFile::read(&path).unwrap()?.spec().unwrap()).unwrap();
+        Some(layout.config_from_spec(layout.processes_of(role.name).first()?))
+    };
+    let derived = [CONTROL_PLANE, COMPUTE].into_iter().find_map(with_role).unwrap();
+    let mut dump = Command::new(env!("CARGO_BIN_EXE_hearthd"));
+    let dump = dump
+        .args([role.name, "--dump-config", "--node"])
+        .arg(&path)
+        .output()
+        .unwrap();
+    assert!(dump.status.success(), "{dump:?}");
+    let parse = |text: &str| {
+        Value::Table(
+            text.replace(data.path().to_str().unwrap(), "DATA")
+                .parse()
+                .unwrap(),
+        )
+    };
+    (
+        parse(&String::from_utf8(dump.stdout).unwrap()),
+        parse(&derived.to_string()),
+    )
+}
+
+/// The `Config` of the function that `src/roles.rs` runs for a role.
+fn config_of<'a>(sources: &'a Sources, role: &Role) -> (&'a Path, &'a Item) {
+    let (_, arm) = include_str!("../src/roles.rs")
+        .split_once(&format!("\"{}\" =>", role.name))
+        .unwrap();
+    let module = arm
+        .split_once("::run")
+        .unwrap()
+        .0
+        .rsplit([' ', '\n'])
+        .next()
+        .unwrap();
+    let mut path = module.split("::");
+    let source = sources.crate_source(path.next().unwrap());
+    sources
+        .find("Config", &path.fold(source, |path, part| path.join(part)))
+        .unwrap()
+}
+
+#[test]
+fn the_reference_is_up_to_date() {
+    const HEADER: &str = "\n| key | default | description |\n|---|---|---|\n";
+    let sources = Sources::read();
+    let mut page =
+        "\n## Processes\n\n| role | selected by | ports | identity | start stage |\n|---|---|---|---|---|\n"
+            .to_owned();
+    for role in ROLES {
+        let sets: Vec<_> = role.sets.iter().map(|set| format!("`{set}`")).collect();
+        let ports: Vec<_> = role.ports.iter().map(|port| port.standard.to_string()).collect();
+        let (name, identity, stage) = (role.name, role.identity, role.stage);
+        writeln!(
+            page,
+            "| `{name}` | {} | {} | `{identity}` | {stage} |",
+            sets.join(", "),
+            ports.join(", ")
+        )
+        .unwrap();
+    }
+
+    let mut spec = Table::try_from(hearth_node::NodeSpec::new("node01".parse().unwrap())).unwrap();
+    spec.remove("name");
+    spec.insert("joined".to_owned(), false.into());
+    let spec = Value::Table(spec);
+    write!(page, "\n## Keys of the node spec\n{HEADER}").unwrap();
+    let item = sources
+        .find("NodeSpec", &sources.crate_source("hearth-node"))
+        .unwrap();
+    describe(
+        &sources,
+        item,
+        "",
+        Values {
+            effective: Some(&spec),
+            derived: None,
+        },
+        &mut page,
+    );
+
+    page.push_str("\n## Keys of the processes\n\nDerived values are those of a node `node01` at 10.0.0.1.\n");
+    let mut shared = BTreeMap::new();
+    for role in ROLES {
+        let (effective, derived) = example(role);
+        let values = Values {
+            effective: Some(&effective),
+            derived: Some(&derived),
+        };
+        let (file, Item::Struct(config)) = config_of(&sources, role) else {
+            unreachable!()
+        };
+        let heading = format!(
+            "\n### {}\n\n{}. Its table in the file is `[{}]`.\n{HEADER}",
+            role.name, role.about, role.table
+        );
+        page.push_str(&heading);
+        for field in &config.fields {
+            let table = field.ident.as_ref().unwrap().to_string();
+            let item = sources.find(&unwrapped(&field.ty).0, file).unwrap();
+            if !SHARED.contains(&table.as_str()) {
+                describe(
+                    &sources,
+                    item,
+                    &format!("{}.", role.name),
+                    values.get(&table),
+                    &mut page,
+                );
+            } else if role.name == "flashdns" {
+                let rows = shared.entry(table.clone()).or_default();
+                describe(
+                    &sources,
+                    item,
+                    &format!("ROLE.{table}."),
+                    values.get(&table),
+                    rows,
+                );
+            }
+        }
+    }
+    let rows: String = SHARED.iter().map(|table| shared[*table].as_str()).collect();
+    write!(
+        page,
+        "\n### Keys of every role\n\nThe values are those of `flashdns`. Only clients of Chainfire have `chainfire_client`.\n{HEADER}{rows}"
+    )
+    .unwrap();
+
+    let path = root().join("docs/guides/configuration.md");
+    let current = fs::read_to_string(&path).unwrap();
+    let (prose, _) = current.split_once(MARKER).unwrap();
+    expect_test::expect_file![path].assert_eq(&format!("{prose}{MARKER}{page}"));
+}
