@@ -60,6 +60,12 @@ fn a_live_cluster_upgrades_from_the_baseline_and_rolls_back() -> Result<()> {
 
         let upgrade = cluster.old(first, "cluster upgrade").arg(program("hearthd")?);
         upgrade.limit_s(1200).ok()?;
+        // The baseline's supervisors still run. The status includes the roles that this build adds.
+        for number in 1..=3 {
+            wait::until_ok("every process of this build is ready", 120, || {
+                machines.get(number)?.hearth("status").ok().map(drop)
+            })?;
+        }
         cluster.all_run(&program("hearthd")?)?;
         cluster
             .check(&["before"], key, guest)

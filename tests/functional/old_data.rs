@@ -50,7 +50,14 @@ fn data_of_9542c81_opens_whole_and_newer_formats_are_refused() -> Result<()> {
 }
 
 fn opens(fixture: &Fixture) -> Result<()> {
+    // Before the old node takes its ports.
+    fixture
+        .shell(&format!(
+            "hearth --data-dir {ROOT}/new cluster init --address 10.90.0.1"
+        ))
+        .ok()?;
     fixture.shell("hearth up").ok()?;
+    equals_a_new_node(fixture).context("processes and settings")?;
     let checks = fixture.expected["checks"].as_array().context("no checks")?;
     ensure!(!checks.is_empty(), "no checks");
     for check in checks {
@@ -78,6 +85,50 @@ fn opens(fixture: &Fixture) -> Result<()> {
     // Last, because from here on etcd's tools need a password.
     let as_reader = "etcdctl auth enable; etcdctl --user reader:throwaway-password get /app/config";
     fixture.shell(as_reader).ok()?.says(&["second"]).map(drop)
+}
+
+/// The upgraded node runs the processes of a new one, with its settings except for the fixture's edits.
+fn equals_a_new_node(fixture: &Fixture) -> Result<()> {
+    let lines = |script: &str| {
+        anyhow::Ok(
+            fixture
+                .shell(script)
+                .ok()?
+                .stdout
+                .lines()
+                .map(str::to_owned)
+                .collect::<Vec<_>>(),
+        )
+    };
+    let processes = lines(&format!(
+        "hearthd validate --node {ROOT}/new/conf/node.toml | cut -d' ' -f1 | sort"
+    ))?;
+    let running = lines("json status | jq -r '.[] | select(.ready) | .name' | sort")?;
+    ensure!(
+        running == processes,
+        "{running:?} run, but a new node has {processes:?}"
+    );
+    let settings = |data: &str| {
+        lines(&format!(
+            r#"json --data-dir {ROOT}/{data} config show all | jq -r '.[] | "\(.key) \(.value) \(.source)"' | sed 's|{ROOT}/{data}|DATA|g'"#
+        ))
+    };
+    let (upgraded, new) = (settings("data")?, settings("new")?);
+    let different: Vec<_> = upgraded.iter().filter(|setting| !new.contains(setting)).collect();
+    let edits = [
+        "agent-node01.accelerator tcg file-edit",
+        "agent-node01.memory_mib 2048 file-edit",
+        "agent-node01.vcpus 8 file-edit",
+    ];
+    ensure!(
+        different == edits && upgraded.len() == new.len(),
+        "{different:#?}"
+    );
+    fixture
+        .shell("hearthd agent --node ../data/conf/node.toml --dump-config")
+        .ok()?
+        .says(&["vcpus = 8"])
+        .map(drop)
 }
 
 /// Whether `found` has everything of `expected`. Later builds may add fields and list items.

@@ -43,7 +43,7 @@ pub(crate) fn check(machines: &Machines, first: &Machine, second: &Machine) -> R
     let broken = build(machines, "broken", "[ $1 != flashdns ] || exit 1")?;
     upgrade(broken)
         .refused()?
-        .says(&["node01 went back to installed", "`flashdns`"])?;
+        .says(&["node01 rolled back to installed", "`flashdns`"])?;
     ensure!(running(machines, "broken") == 0, "the broken build still runs");
     ensure!(
         second.pid("chainfire-node02")? == untouched,
@@ -57,7 +57,7 @@ pub(crate) fn check(machines: &Machines, first: &Machine, second: &Machine) -> R
     let fussy = build(machines, "fussy", "case $3 in *node03*) exit 1 ;; esac")?;
     upgrade(fussy)
         .refused()?
-        .says(&["node02 runs", "node03 went back"])?;
+        .says(&["node02 runs", "node03 rolled back"])?;
     let each = first
         .done("-o json status")?
         .json()?
