@@ -71,7 +71,7 @@ fn wrong_things(first: &Machine, metal: &mut Metal) -> Result<()> {
     disk.write_all_at(b"somebody's", 4096)?;
     let written = disk.metadata()?.modified()?;
     metal.switch_on(&["DISK7"])?;
-    metal.until_says("it starts from its own disk")?;
+    metal.until_says("booting from the local disk")?;
     metal.cut_power();
 
     approve(first, metal)?;
@@ -90,7 +90,7 @@ fn wrong_things(first: &Machine, metal: &mut Metal) -> Result<()> {
     system.read_exact_at(&mut byte, middle)?;
     system.write_all_at(&[byte[0] ^ 1], middle)?;
     start(first, metal)?;
-    metal.until_says("is not the file that the signed manifest lists")?;
+    metal.until_says("does not match the signed manifest")?;
     let last = &metal.shown(first)?["last"];
     ensure!(last["step"] == "verify" && last["outcome"] == "failed", "{last}");
     metal.cut_power();
@@ -103,11 +103,11 @@ fn start(first: &Machine, metal: &mut Metal) -> Result<bool> {
     metal.switch_on(&["DISK7"])?;
     let says = |words: &str| metal.console().contains(words);
     metal.until("it has started", || {
-        Ok(["it waits for", "verify begun", "node07 at"]
+        Ok(["waiting for `hearth metal approve", "verify begun", "node07 at"]
             .into_iter()
             .any(says))
     })?;
-    if says("it waits for") {
+    if says("waiting for `hearth metal approve") {
         let shown = metal.shown(first)?;
         ensure!(shown["state"] == "doubted", "{shown}");
         println!("approved again after {}", shown["last"]["step"]);

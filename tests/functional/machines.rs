@@ -1,5 +1,7 @@
 //! Three machines become one cluster by the commands of the README, and the cluster outlives the loss of any of them.
 
+mod compute_only;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -20,11 +22,14 @@ fn three_machines_are_one_cluster_and_any_may_be_lost() -> Result<()> {
         Need::Program("ping", "iputils-ping"),
         Need::Program("curl", "curl"),
     ];
-    Machines::scenario(3, &needs, |machines| {
+    Machines::scenario(4, &needs, |machines| {
         let (first, second, third) = (machines.get(1)?, machines.get(2)?, machines.get(3)?);
         first
             .hearth(&format!("up --no-first-vm --address {}", first.address))
             .ok()?;
+        // It joins while the first machine is the whole control plane, and must outlive that machine.
+        let worker = machines.get(4)?;
+        compute_only::join(first, worker, "worker")?;
         let token = token(first, "")?;
         second
             .hearth(&format!("join {} --token {token}", first.address))
@@ -44,7 +49,8 @@ fn three_machines_are_one_cluster_and_any_may_be_lost() -> Result<()> {
 
         first.cut_power(machines)?;
         goes_on(machines, second, third, &third_data).context("without the first machine")?;
-        removed(first, second).context("the first machine is removed")
+        removed(first, second).context("the first machine is removed")?;
+        worker_goes_on(first, second, worker).context("the compute-only node")
     })
 }
 
@@ -68,17 +74,17 @@ fn refusals(first: &Machine, third: &Machine, used: &str) -> Result<()> {
     };
     join(used)?.says(&["was used by another machine"])?;
     let fresh = token(first, "--name node07 --ttl 1m")?;
-    join(&fresh.replace("node07", "node08"))?.says(&["not known"])?;
+    join(&fresh.replace("node07", "node08"))?.says(&["unknown join token"])?;
     let (start, hash) = fresh.rsplit_once('.').context("no hash")?;
     let (first_letter, rest) = hash.split_at(1);
     let other = if first_letter == "A" { "B" } else { "A" };
     join(&format!("{start}.{other}{rest}"))?.says(&["does not belong to the cluster"])?;
-    join("nonsense")?.says(&["not a token"])?;
+    join("nonsense")?.says(&["invalid join token"])?;
     let taken = first.ask("node token create --name node02")?;
     ensure!(taken.code == Some(7), "{taken}");
     taken.says(&["in the cluster already"])?;
     first.done("node remove node07")?;
-    join(&fresh)?.says(&["not known"]).map(drop)
+    join(&fresh)?.says(&["unknown join token"]).map(drop)
 }
 
 /// One of many gets in, and becomes the third machine; the others get nothing.
@@ -268,6 +274,23 @@ fn goes_on(machines: &Machines, second: &Machine, third: &Machine, third_data: &
     })?;
     wait::until_ok("everything on the third machine is ready", 120, || {
         third.hearth_in(third_data, "status").ok().map(drop)
+    })
+}
+
+/// It has learned of the control-plane nodes that joined after it, and of the removal.
+fn worker_goes_on(first: &Machine, second: &Machine, worker: &Machine) -> Result<()> {
+    wait::until_ok("it works with the other two", 120, || {
+        worker.hearth("status").ok()?;
+        let node = second.hearth("-o json node show worker").ok()?.json()?;
+        ensure!(node["state"] == "ready", "{node}");
+        let known = fs::read_to_string(worker.data().join("relay/control-plane"))?;
+        ensure!(
+            known.lines().count() == 2 && known.lines().all(|address| address != first.address),
+            "{known}"
+        );
+        let revoked = fs::read_to_string(worker.data().join("pki/refused-machines"))?;
+        ensure!(revoked.contains("node01-"), "{revoked}");
+        Ok(())
     })
 }
 

@@ -22,7 +22,7 @@ fn a_blank_machine_becomes_a_node() -> Result<()> {
 
 fn becomes_a_node(machines: &Machines, first: &Machine, metal: &Metal) -> Result<()> {
     let mac = &metal.mac;
-    metal.until_says("it waits for")?;
+    metal.until_says("waiting for `hearth metal approve")?;
     let found = metal.shown(first)?;
     ensure!(found["state"] == "discovered", "{found}");
     ensure!(

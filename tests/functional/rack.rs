@@ -70,7 +70,7 @@ struct Node<'a> {
 
 impl Node<'_> {
     fn approve(&self) -> Result<()> {
-        self.metal.until_says("it waits for")?;
+        self.metal.until_says("waiting for `hearth metal approve")?;
         self.seed
             .done(&format!("metal approve {} --as {}", self.metal.mac, self.name))
             .map(drop)

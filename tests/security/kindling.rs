@@ -11,13 +11,19 @@ use serde_json::Value;
 const TABLE: &str = r#"
 get    /v1/authority                 200 200 200 200 {}
 post   /v1/join                      400 400 400 400 {}
+post   /v1/join/plan                 403 403 403 403 {"node":"ghost","secret":""}
+get    /v1/membership                401 403 403 403 {}
 post   /v1/installer/hello           400 400 400 400 {}
 post   /v1/installer/reports         400 400 400 400 {}
 post   /v1/installer/token           403 403 403 403 {"machine":"abcdefabcdef","secret":""}
 get    /v1/seal-key                  401 403 403 403 {}
 post   /v1/tokens                    401 403 403 400 {"ttl_s":1}
 get    /v1/machines                  401 403 200 200 {}
+get    /v1/machines/{node}           401 403 404 404 {}
 delete /v1/machines/{node}           401 403 403 404 {}
+get    /v1/machines/{node}/releases  401 403 404 404 {}
+post   /v1/machines/{node}/releases  401 403 403 404 {"release":"0123456789abcdef"}
+put    /v1/machines/{node}/releases/{release} 401 403 403 404 {}
 get    /v1/metal                     401 403 200 200 {}
 get    /v1/metal/{machine}           401 403 404 404 {}
 delete /v1/metal/{machine}           401 403 403 404 {}
@@ -50,12 +56,10 @@ pub(crate) fn check(at: &Machine) -> Result<()> {
         };
         let parts: Vec<&str> = path
             .split('/')
-            .map(|part| {
-                if part.starts_with('{') {
-                    "abcdefabcdef"
-                } else {
-                    part
-                }
+            .map(|part| match part {
+                "{release}" => "0123456789abcdef",
+                "{node}" | "{machine}" => "abcdefabcdef",
+                _ => part,
             })
             .collect();
         let status = |header: &String| {

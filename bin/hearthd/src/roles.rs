@@ -19,6 +19,7 @@ pub(crate) fn dispatch(job: Job<'_>) -> Result<()> {
         "metrics" => job.run(STATELESS, flaredb_metrics::run),
         "guard" => job.run(GUARD, plasmavmc_guard::run),
         "agent" => job.run(AGENT, plasmavmc_agent::run),
+        "relay" => job.run(STATELESS, kindling_server::relay::run),
         other => bail!("this build has no server for the role `{other}`"),
     }
 }

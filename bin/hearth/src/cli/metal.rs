@@ -7,6 +7,8 @@ use clap::{Args, Subcommand};
 use hearth_types::Name;
 use kindling_client::metal::Mac;
 
+use super::node::JoinRoles;
+
 #[derive(Subcommand)]
 pub(crate) enum Metal {
     /// List the machines that have booted from the network
@@ -32,6 +34,8 @@ pub(crate) enum Metal {
         /// Overwrite a disk that is not empty
         #[arg(long)]
         wipe: bool,
+        #[command(flatten)]
+        roles: JoinRoles,
     },
     /// Withdraw an approval; an installed disk is erased at the next network boot
     Wipe {
@@ -56,6 +60,7 @@ pub(crate) enum Metal {
     /// Serve the installer that `./hearth metal image` built
     Publish {
         /// Directory with kernel, initrd and system.tar.gz
+        #[arg(value_name = "DIRECTORY")]
         folder: PathBuf,
         /// Extra kernel arguments
         #[arg(long, default_value = "console=tty0 console=ttyS0,115200")]

@@ -1,6 +1,6 @@
 //! Arguments of `hearth node` and `hearth group`.
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use hearth_types::Name;
 
 use super::Wait;
@@ -19,7 +19,7 @@ pub(crate) enum Node {
     /// Manage join tokens
     #[command(subcommand)]
     Token(NodeToken),
-    /// List the cluster's machines, including those that have not joined yet
+    /// List the cluster's machines and their roles, including those that have not joined yet
     Machines,
     /// Remove a machine permanently and revoke its certificates
     Remove {
@@ -53,7 +53,16 @@ pub(crate) enum NodeToken {
         /// Lifetime, such as 30m, 1h or 2d
         #[arg(long, default_value = "1h", value_parser = seconds)]
         ttl: u64,
+        #[command(flatten)]
+        roles: JoinRoles,
     },
+}
+
+#[derive(Args)]
+pub(crate) struct JoinRoles {
+    /// Roles of the new node; a `compute` node runs VMs and holds no cluster secrets (default: both)
+    #[arg(long, visible_alias = "role", value_delimiter = ',', value_parser = ["control-plane", "compute"])]
+    pub(crate) roles: Vec<String>,
 }
 
 #[derive(Subcommand)]

@@ -1,12 +1,14 @@
-//! `hearth join`: this machine becomes one of a cluster that others have begun.
+//! `hearth join`: adds this machine to an existing cluster.
 //!
 //! ```text
-//!   token ─> authority, checked by its hash ─> certificates for keys made here ─> configuration files
-//!         ─> conf/cluster.toml: from here on `hearth up` goes on as well ─> learner ─> processes ─> vote
+//!   token ─> CA, checked by its hash ─> roles ─> certificates for keys made here ─> node spec
+//!         ─> conf/cluster.toml: from here on `hearth up` resumes too ─> learner ─> processes ─> voter
 //! ```
 //!
-//! Cut off anywhere, the same command goes on where it was: the keys are kept before they are used.
+//! A compute-only node has no Chainfire member, and skips those steps. The command can be interrupted anywhere and run again,
+//! because keys are stored before they are used.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::unix::fs::PermissionsExt;
@@ -17,15 +19,18 @@ use anyhow::{Context as _, Result};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use chainfire_client::{Client, ClientConfig, Member};
-use hearth_node::{NodeSpec, Peer, roles};
+use hearth_node::{NodeSpec, Peer, RoleSet, SpecFile, roles};
 use hearth_service::pki::{signing_request, write_private};
 use hearth_service::rest::RestError;
 use hearth_service::tls::Identity;
-use hearth_types::{ErrorKind, Name};
-use kindling_client::types::{JoinAnswer, JoinRequest, SigningRequest, identities};
+use hearth_types::ErrorKind;
+use kindling_client::types::{
+    ClusterSettings, JoinAnswer, JoinPlan, JoinPlanRequest, JoinRequest, PlannedProcess, SigningRequest,
+    identities,
+};
 use kindling_client::{KindlingClient, Token};
 
-use super::init::{self, tls_files};
+use super::init;
 use super::layout::Layout;
 use super::up;
 use crate::context::{Context, Settings};
@@ -37,7 +42,7 @@ const KINDLING_PORT: u16 = roles::KINDLING.standard;
 const STORE_LIMIT: Duration = Duration::from_secs(180);
 /// How long the cluster may take to answer at all: its members may be electing a leader.
 const ANSWER_LIMIT: Duration = Duration::from_secs(60);
-const LOOK: Duration = Duration::from_millis(500);
+const POLL: Duration = Duration::from_millis(500);
 
 pub(crate) struct Options {
     /// A machine of the cluster.
@@ -53,7 +58,7 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
         known(data, &options.token)?
     } else {
         let layout = admitted(data, options).await?;
-        note("this machine has its certificates");
+        note("received this node's certificates");
         layout
     };
     start(&layout, options.image.as_deref(), context).await
@@ -68,11 +73,10 @@ fn known(data: &Path, token: &Token) -> Result<Layout> {
     Err(fail(
         ErrorKind::AlreadyExists,
         format!(
-            "there is a cluster in the data folder `{}` already",
+            "the data directory `{}` already belongs to a cluster",
             data.display()
         ),
-        "`hearth up` continues with it; to join another one, stop it (`hearth down`) and name another folder with \
-         --data-dir, or move this one away",
+        "`hearth up` starts it; to join another cluster, run `hearth down`, then move the directory away or use --data-dir",
     ))
 }
 
@@ -89,10 +93,17 @@ pub(crate) async fn start(layout: &Layout, image: Option<&Path>, context: &Conte
             session: None,
         })?;
     }
-    super::tiny_image::provide(layout, image)?;
-    enter_store(layout).await?;
+    if layout.spec.runs("agent") {
+        super::tiny_image::provide(layout, image)?;
+    }
+    let is_member = layout.spec.runs("chainfire");
+    if is_member {
+        add_learner(layout).await?;
+    }
     up::start_supervisor(layout)?;
-    get_vote(layout).await?;
+    if is_member {
+        promote(layout).await?;
+    }
     up::wait_ready(layout).await?;
     // The stores of other machines decide this, so the machine has joined either way.
     if let Err(error) = super::database::wait_ready(layout).await {
@@ -102,66 +113,144 @@ pub(crate) async fn start(layout: &Layout, image: Option<&Path>, context: &Conte
     summary(layout)
 }
 
-/// Name of a process's files on this machine.
-fn file_name(process: &str, node: &Name) -> String {
-    match process {
-        "chainfire" | "guard" | "agent" => format!("{process}-{node}"),
-        _ => process.to_owned(),
-    }
-}
-
-/// Shows the token, and writes down what it is good for.
+/// Exchanges the token for certificates, and writes the node spec.
 async fn admitted(data: &Path, options: &Options) -> Result<Layout> {
-    let server = resolved(&options.at).await?;
-    let address = match options.address {
+    let (server, token) = (resolved(&options.at).await?, &options.token);
+    // Such as the one that NixOS links there.
+    let given = SpecFile::read(&SpecFile::path(data))?
+        .map(|file| file.spec())
+        .transpose()?;
+    let address = match options.address.or_else(|| given.as_ref()?.address) {
         Some(address) => address,
         None => own_address(server)?,
     };
     init::is_own(address)?;
-    let node = &options.token.node;
     let spec = NodeSpec {
         address: Some(address),
         joined: true,
-        ..NodeSpec::new(node.clone())
+        ..NodeSpec::new(token.node.clone())
     };
     let mut layout = Layout::new(data, spec)?;
-    init::ports_are_free(&layout)?;
     let url = format!("https://{server}");
-    let authority = kindling_client::authority(&url, &options.token.authority).await?;
+    let authority = kindling_client::authority(&url, &token.authority).await?;
     init::directories(&layout)?;
     let ca = layout.pki("ca.crt");
     write_private(&ca, authority.as_bytes())?;
     fs::set_permissions(&ca, fs::Permissions::from_mode(0o644))?;
 
-    let request = JoinRequest {
-        node: node.clone(),
-        secret: options.token.secret.clone(),
-        address,
-        requests: signing_requests(&layout, node)?,
-    };
     let kindling = KindlingClient::new(&url, &ca, None)?;
+    let plan = plan(&kindling, token).await?;
+    let roles = plan.roles.iter().map(|role| role.parse::<RoleSet>());
+    layout.spec.roles = roles
+        .collect::<Result<_, _>>()
+        .context("the token grants a role that this version does not know")?;
+    if let Some(given) = &given {
+        check_spec(given, &layout.spec)?;
+    }
+    init::ports_are_free(&layout)?;
+    let request = JoinRequest {
+        node: token.node.clone(),
+        secret: token.secret.clone(),
+        address,
+        requests: signing_requests(&layout, &plan)?,
+    };
     let answer = patiently(async || kindling.join(&request).await).await?;
-    for certificate in &answer.certificates {
-        let name = file_name(&certificate.process, node);
-        write_private(
-            &layout.pki(&format!("{name}.crt")),
-            certificate.certificate.as_bytes(),
-        )?;
+    store_credentials(&layout, &url, &answer).await?;
+    match given {
+        Some(given) if given.domain != answer.domain => {
+            return Err(mismatch("domain", &given.domain, &answer.domain));
+        }
+        Some(given) => layout.spec = given,
+        None => {
+            inherit(&mut layout.spec, answer, plan.settings)?;
+            layout.save_spec()?;
+        }
     }
-    for (service, file) in [("aegis", "seal.key"), ("flashdns", "dns-seal.key")] {
-        let identity = Identity::load(&tls_files(&layout, service))?;
-        let kindling = KindlingClient::with_identity(&url, &identity)?;
-        let seal = patiently(async || kindling.seal_key().await).await?;
-        let key = STANDARD.decode(seal.key).context("a seal key is not readable")?;
-        write_private(&layout.pki(file), &key)?;
-    }
-    adopt(&mut layout.spec, answer);
-    layout.save_spec()?;
     init::complete(&layout)?;
-    for (process, _) in identities(node) {
-        let _ = fs::remove_file(csr_file(&layout, &file_name(process, node)));
+    for process in layout.processes() {
+        let _ = fs::remove_file(csr_file(&layout, &process.name));
     }
     Ok(layout)
+}
+
+/// What the token grants. Kindling of release 0.1.0 lacks this call, and always grants the same.
+async fn plan(kindling: &KindlingClient, token: &Token) -> Result<JoinPlan, RestError> {
+    let request = JoinPlanRequest {
+        node: token.node.clone(),
+        secret: token.secret.clone(),
+    };
+    match patiently(async || kindling.join_plan(&request).await).await {
+        Err(error) if error.kind() == Some(ErrorKind::NotFound) => Ok(JoinPlan {
+            roles: [RoleSet::ControlPlane, RoleSet::Compute]
+                .map(|role| role.to_string())
+                .into(),
+            processes: identities(&token.node)
+                .map(|(process, identity)| PlannedProcess {
+                    process: process.to_owned(),
+                    identity,
+                })
+                .collect(),
+            settings: None,
+        }),
+        plan => plan,
+    }
+}
+
+fn mismatch(key: &str, given: &str, required: &str) -> anyhow::Error {
+    fail(
+        ErrorKind::FailedPrecondition,
+        format!("`{key}` is `{given}` in the existing conf/node.toml, but this join needs `{required}`"),
+        "correct or delete that file, or create a matching token with `hearth node token create --name NAME --roles ROLES`",
+    )
+}
+
+/// A spec that is already there must describe the node that the token and the options describe.
+fn check_spec(given: &NodeSpec, required: &NodeSpec) -> Result<()> {
+    let facts = |spec: &NodeSpec| {
+        let roles: BTreeSet<_> = spec.roles.iter().map(|role| role.as_str()).collect();
+        [
+            ("name", spec.name.to_string()),
+            ("joined", spec.joined.to_string()),
+            ("roles", Vec::from_iter(roles).join(",")),
+            (
+                "address",
+                spec.address
+                    .map(|address| address.to_string())
+                    .unwrap_or_default(),
+            ),
+        ]
+    };
+    let differing = facts(given)
+        .into_iter()
+        .zip(facts(required))
+        .find(|(given, required)| given != required);
+    differing.map_or(Ok(()), |((key, given), (_, required))| {
+        Err(mismatch(key, &given, &required))
+    })
+}
+
+/// Writes the certificates, and fetches the seal key of each service that has one.
+async fn store_credentials(layout: &Layout, url: &str, answer: &JoinAnswer) -> Result<()> {
+    for process in layout.processes() {
+        let issued = answer
+            .certificates
+            .iter()
+            .find(|issued| issued.process == process.role.join_name());
+        if let Some(issued) = issued {
+            write_private(&layout.tls(&process.name).cert, issued.certificate.as_bytes())?;
+        }
+    }
+    for (service, file) in [("aegis", "seal.key"), ("flashdns", "dns-seal.key")] {
+        if layout.spec.runs(service) {
+            let kindling = KindlingClient::with_identity(url, &Identity::load(&layout.tls(service))?)?;
+            let seal = patiently(async || kindling.seal_key().await).await?;
+            let key = STANDARD
+                .decode(seal.key)
+                .context("Kindling sent an invalid seal key")?;
+            write_private(&layout.pki(file), &key)?;
+        }
+    }
+    Ok(())
 }
 
 /// Repeats what the cluster cannot answer for the time being: the same request gets the same answer.
@@ -175,14 +264,15 @@ async fn patiently<T>(call: impl AsyncFn() -> Result<T, RestError>) -> Result<T,
                     Some(ErrorKind::Unavailable | ErrorKind::DeadlineExceeded)
                 ) && begin.elapsed() < ANSWER_LIMIT =>
             {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL).await;
             }
             answer => return answer,
         }
     }
 }
 
-fn adopt(spec: &mut NodeSpec, answer: JoinAnswer) {
+/// Takes over what all nodes of the cluster share.
+fn inherit(spec: &mut NodeSpec, answer: JoinAnswer, settings: Option<ClusterSettings>) -> Result<()> {
     let peers = answer.others.into_iter();
     spec.peers = peers
         .map(|other| Peer {
@@ -192,25 +282,39 @@ fn adopt(spec: &mut NodeSpec, answer: JoinAnswer) {
         .collect();
     spec.domain = answer.domain;
     spec.issuer = Some(answer.issuer);
+    if let Some(settings) = settings {
+        let invalid = "Kindling sent an invalid guest network";
+        spec.issuer = Some(settings.issuer);
+        spec.networks.routed = settings.routed_network.parse().context(invalid)?;
+        spec.networks.user = settings.user_network.parse().context(invalid)?;
+        spec.public.name = settings.public_name;
+        spec.public.url = settings.public_url;
+        spec.public.trusted_proxies = settings.trusted_proxies;
+    }
+    Ok(())
 }
 
 fn csr_file(layout: &Layout, name: &str) -> PathBuf {
     layout.pki(&format!("{name}.csr"))
 }
 
-/// One for each process. The keys are made once: the token is good for these.
-fn signing_requests(layout: &Layout, node: &Name) -> Result<Vec<SigningRequest>> {
+/// One for each process that both sides know; any other gets its certificate when it first starts. The keys are generated once,
+/// because the token becomes bound to them.
+fn signing_requests(layout: &Layout, plan: &JoinPlan) -> Result<Vec<SigningRequest>> {
     let mut requests = vec![];
-    for (process, path) in identities(node) {
-        let name = file_name(process, node);
-        let file = csr_file(layout, &name);
+    for process in layout.processes() {
+        let name = process.role.join_name();
+        if plan.processes.iter().all(|planned| planned.process != name) {
+            continue;
+        }
+        let file = csr_file(layout, &process.name);
         if !file.exists() {
-            let (key, csr) = signing_request(&path)?;
-            write_private(&layout.pki(&format!("{name}.key")), key.as_bytes())?;
+            let (key, csr) = signing_request(&process.identity)?;
+            write_private(&layout.tls(&process.name).key, key.as_bytes())?;
             write_private(&file, csr.as_bytes())?;
         }
         requests.push(SigningRequest {
-            process: process.to_owned(),
+            process: name,
             csr: fs::read_to_string(&file).with_context(|| format!("cannot read `{}`", file.display()))?,
         });
     }
@@ -234,8 +338,8 @@ async fn resolved(at: &str) -> Result<SocketAddr> {
     found.ok_or_else(|| {
         fail(
             ErrorKind::InvalidArgument,
-            format!("`{at}` is neither an address nor a name that is known here"),
-            "give the address that the first machine was started with (`hearth up --address`)",
+            format!("cannot resolve `{at}`"),
+            "use the address of a control-plane node, as shown by `hearth node machines`",
         )
     })
 }
@@ -251,13 +355,13 @@ fn own_address(server: SocketAddr) -> Result<IpAddr> {
         socket.connect(server)?;
         socket.local_addr()
     });
-    let address = address.with_context(|| format!("there is no way from this machine to {}", server.ip()))?;
+    let address = address.with_context(|| format!("no route to {}", server.ip()))?;
     Ok(address.ip())
 }
 
 /// The store, as this machine's member reaches it.
 fn store(layout: &Layout) -> Result<Client> {
-    let identity = Identity::load(&tls_files(layout, &layout.operator()))?;
+    let identity = Identity::load(&layout.tls(&layout.operator()))?;
     // The others first: this machine's member may not run yet, and answers little before it has a vote.
     let mut endpoints = layout.chainfire_endpoints();
     endpoints.rotate_left(1);
@@ -278,12 +382,12 @@ fn own<'a>(members: &'a [Member], url: &str) -> Option<&'a Member> {
 }
 
 /// Has the store expect this machine's member, as a learner. Not again once it has been one: who was removed stays so.
-async fn enter_store(layout: &Layout) -> Result<()> {
+async fn add_learner(layout: &Layout) -> Result<()> {
     if layout.state(&layout.operator()).join("member").exists() {
         return Ok(());
     }
     let (client, url) = (store(layout)?, peer_url(layout)?);
-    until_done("the store to let this machine's member in", async || {
+    until_done("Chainfire to add this node as a learner", async || {
         if own(&client.member_list().await?, &url).is_some() {
             return Ok(true);
         }
@@ -294,9 +398,9 @@ async fn enter_store(layout: &Layout) -> Result<()> {
 }
 
 /// A learner has caught up after a while; then it gets its vote.
-async fn get_vote(layout: &Layout) -> Result<()> {
+async fn promote(layout: &Layout) -> Result<()> {
     let (client, url) = (store(layout)?, peer_url(layout)?);
-    until_done("this machine's member to catch up", async || {
+    until_done("this node's Chainfire member to catch up", async || {
         let members = client.member_list().await?;
         match own(&members, &url) {
             Some(member) if member.is_learner => {
@@ -317,18 +421,18 @@ async fn until_done(what: &str, attempt: impl AsyncFn() -> chainfire_client::Res
     loop {
         let why = match attempt().await {
             Ok(true) => return Ok(()),
-            Ok(false) => "the cluster does not know it: it was removed".to_owned(),
+            Ok(false) => "this node was removed from the cluster".to_owned(),
             Err(error) => error.to_string(),
         };
         if begin.elapsed() > STORE_LIMIT {
             return Err(fail(
                 ErrorKind::Unavailable,
-                format!("waited in vain for {what}: {why}"),
-                "`hearth status` on the other machines shows whether they are well; `hearth up` tries again here",
+                format!("timed out waiting for {what}: {why}"),
+                "check `hearth status` on the other nodes, then run `hearth up` here to retry",
             ));
         }
         progress.show(format!("waiting for {what} ({why})"));
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL).await;
     }
 }
 
@@ -341,8 +445,12 @@ fn summary(layout: &Layout) -> Result<()> {
         .map(|other| format!("{} at {}", other.name, other.address))
         .collect();
     let rows = [
-        ("this machine", format!("{} at {address}", layout.spec.name)),
-        ("joined", others.join(", ")),
+        ("node", format!("{} at {address}", layout.spec.name)),
+        (
+            "roles",
+            Vec::from_iter(layout.spec.roles.iter().map(|role| role.as_str())).join(", "),
+        ),
+        ("peers", others.join(", ")),
         ("data", layout.data.display().to_string()),
         ("logs", layout.data.join("log").display().to_string()),
         (
@@ -351,5 +459,30 @@ fn summary(layout: &Layout) -> Result<()> {
         ),
     ];
     let rows = rows.into_iter().map(|(name, value)| vec![name.to_owned(), value]);
-    print(&table(&["what", "where"], rows))
+    print(&table(&["item", "value"], rows))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_existing_spec_must_match_the_token() {
+        let required = NodeSpec {
+            joined: true,
+            ..NodeSpec::new("gpu".parse().unwrap())
+        };
+        let with_roles = |roles: &[RoleSet]| NodeSpec {
+            roles: roles.to_vec(),
+            ..required.clone()
+        };
+        check_spec(&with_roles(&[RoleSet::Compute, RoleSet::ControlPlane]), &required).unwrap();
+        let error = check_spec(&with_roles(&[RoleSet::Compute]), &required)
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains("`roles` is `compute`") && error.contains("`compute,control-plane`"),
+            "{error}"
+        );
+    }
 }

@@ -32,22 +32,22 @@ const PIECE: usize = 1 << 20;
 
 /// Takes the files over, signs the list of them, and has Kindling serve them.
 pub(crate) async fn publish(data: &Path, from: &Path, kernel_args: &str) -> Result<()> {
-    let layout = Layout::load(data)?;
+    let mut layout = Layout::load(data)?;
     layout.check_config_versions()?;
     let address = address(&layout)?;
-    if kernel_args.contains(['"', '\\', '\n']) {
+    if kernel_args.contains(char::is_control) {
         return Err(fail(
             ErrorKind::InvalidArgument,
-            "--kernel-args has characters that configuration files cannot carry",
-            "leave quotes and backslashes out",
+            "--kernel-args contains a control character",
+            "separate the arguments with spaces",
         ));
     }
     for name in ARTIFACTS {
         if !from.join(name).is_file() {
             return Err(fail(
                 ErrorKind::NotFound,
-                format!("there is no file `{}`", from.join(name).display()),
-                "`./hearth metal image` makes the files and publishes them",
+                format!("file `{}` not found", from.join(name).display()),
+                "`./hearth metal image` builds the files and publishes them",
             ));
         }
     }
@@ -57,7 +57,8 @@ pub(crate) async fn publish(data: &Path, from: &Path, kernel_args: &str) -> Resu
     let key = ManifestKey::from_seed(&seed)?;
 
     let folder = layout.data.join("metal");
-    fs::create_dir_all(&folder).with_context(|| format!("cannot make the folder `{}`", folder.display()))?;
+    fs::create_dir_all(&folder)
+        .with_context(|| format!("cannot create the directory `{}`", folder.display()))?;
     let mut artifacts = vec![];
     for name in ARTIFACTS {
         artifacts.push(take_over(&from.join(name), &folder, name)?);
@@ -67,13 +68,16 @@ pub(crate) async fn publish(data: &Path, from: &Path, kernel_args: &str) -> Resu
     write_private(&folder.join(MANIFEST), &text)?;
     write_private(&folder.join(SIGNATURE), key.sign(&text).as_bytes())?;
 
-    let table = format!(
-        "[kindling.netboot]\nlisten = \"{}\"\nartifacts = \"{}\"\nkey = \"{}\"\nkernel_args = \"{kernel_args}\"\n",
-        SocketAddr::new(address, NETBOOT_PORT),
-        folder.display(),
-        key.public(),
+    let netboot = toml::Table::from_iter(
+        [
+            ("listen", SocketAddr::new(address, NETBOOT_PORT).to_string()),
+            ("artifacts", folder.display().to_string()),
+            ("key", key.public()),
+            ("kernel_args", kernel_args.to_owned()),
+        ]
+        .map(|(key, value)| (key.to_owned(), value.into())),
     );
-    if set_table(&layout.conf("kindling"), &table)? {
+    if set_netboot(&mut layout, netboot)? {
         let supervised = Known::from_file(&layout.pid_file("supervisor")).is_some();
         match Known::from_file(&layout.pid_file("kindling")) {
             // Its supervisor starts it again, with the new table.
@@ -82,12 +86,12 @@ pub(crate) async fn publish(data: &Path, from: &Path, kernel_args: &str) -> Resu
                 up::wait_ready(&layout).await?;
             }
             // systemd does not start again what has ended in good order.
-            Some(_) => note("restart Kindling for it: systemctl restart hearth@kindling"),
+            Some(_) => note("restart Kindling to apply this: systemctl restart hearth@kindling"),
             None => {}
         }
     }
     note(format!(
-        "machines start from the network here: http://{}/boot.ipxe (`hearth metal dhcp` leads them there)",
+        "serving http://{}/boot.ipxe; point DHCP at it with `hearth metal dhcp`",
         SocketAddr::new(address, NETBOOT_PORT)
     ));
     Ok(())
@@ -142,25 +146,29 @@ pub(crate) async fn serve_dhcp(data: &Path, wanted: &Dhcp) -> Result<()> {
         if begin.elapsed() > END_LIMIT {
             return Err(fail(
                 ErrorKind::Unavailable,
-                "dnsmasq does not stay running",
-                format!("{} says why", layout.log("dhcp").display()),
+                "dnsmasq keeps exiting",
+                format!("see {}", layout.log("dhcp").display()),
             ));
         }
         tokio::time::sleep(LOOK).await;
     }
-    note(format!("machines on `{}` are led here", wanted.interface));
+    note(format!("serving DHCP and PXE on `{}`", wanted.interface));
     Ok(())
 }
 
 /// The machine's address for others.
 fn address(layout: &Layout) -> Result<IpAddr> {
-    layout.spec.address.ok_or_else(|| {
-        fail(
-            ErrorKind::FailedPrecondition,
-            "this cluster stays on its machine, so that no other can join",
-            "one for several machines begins with `hearth up --address IP`, in a data folder of its own",
-        )
-    })
+    layout
+        .spec
+        .address
+        .filter(|_| layout.spec.runs("kindling"))
+        .ok_or_else(|| {
+            fail(
+                ErrorKind::FailedPrecondition,
+                "this node does not run Kindling, so machines cannot join through it",
+                "use a control-plane node of a cluster that was created with `hearth up --address IP`",
+            )
+        })
 }
 
 /// Copies a file, whole or not at all.
@@ -179,7 +187,7 @@ fn take_over(from: &Path, folder: &Path, name: &str) -> Result<Artifact> {
             size += read.len() as u64;
         }
         target.sync_all()?;
-        fs::rename(&new, folder.join(name))?;
+        hearth_service::fs::rename_durably(&new, &folder.join(name))?;
         Ok((size, hex::encode(digest.finalize())))
     };
     let (size_bytes, sha256) =
@@ -191,34 +199,19 @@ fn take_over(from: &Path, folder: &Path, name: &str) -> Result<Artifact> {
     })
 }
 
-/// Puts a table at the end of a configuration file, in the place of an earlier one; false when it is there already.
-fn set_table(file: &Path, table: &str) -> Result<bool> {
-    let text = fs::read_to_string(file).with_context(|| format!("cannot read `{}`", file.display()))?;
-    let Some(text) = with_table(&text, table) else {
-        return Ok(false);
-    };
-    write_private(file, text.as_bytes())?;
-    Ok(true)
-}
-
-/// The text with the table; none when it has it.
-fn with_table(text: &str, table: &str) -> Option<String> {
-    if text.contains(table) {
-        return None;
-    }
-    let header = table.lines().next().unwrap_or_default();
-    let mut kept = String::new();
-    let mut inside = false;
-    for line in text.lines() {
-        if line.starts_with('[') {
-            inside = line.trim_end() == header;
-        }
-        if !inside {
-            kept.push_str(line);
-            kept.push('\n');
-        }
-    }
-    Some(format!("{}\n\n{table}", kept.trim_end()))
+/// Stores `[kindling.netboot]` in the node spec, and returns whether Kindling's configuration has changed.
+fn set_netboot(layout: &mut Layout, netboot: toml::Table) -> Result<bool> {
+    let kindling = layout
+        .process("kindling")
+        .context("this node does not run Kindling")?;
+    let before = layout.config(&kindling)?;
+    let overrides = layout.spec.overrides.entry("kindling".to_owned()).or_default();
+    overrides.insert("netboot".to_owned(), netboot.into());
+    layout.save_spec()?;
+    // Release 0.1.0 wrote the table into conf/kindling.toml, where it would take precedence.
+    layout.drop_edits("kindling.netboot")?;
+    layout.sync()?;
+    Ok(layout.config(&kindling)? != before)
 }
 
 /// A configuration for Debian's dnsmasq: full DHCP, or proxy DHCP beside another server.
@@ -240,7 +233,7 @@ pub(crate) fn dnsmasq(data: &Path, wanted: &Dhcp) -> Result<String> {
     {
         return Err(fail(
             ErrorKind::InvalidArgument,
-            format!("`{}` is no network interface", wanted.interface),
+            format!("`{}` is not a valid interface name", wanted.interface),
             "`ip -brief link` shows them",
         ));
     }
@@ -255,8 +248,8 @@ fn dnsmasq_text(address: IpAddr, wanted: &Dhcp) -> String {
     let script = format!("http://{}/boot.ipxe", SocketAddr::new(address, NETBOOT_PORT));
     let answers = match wanted.first.zip(wanted.last) {
         Some((first, last)) => format!(
-            "# It answers every machine on this link: there must be no other DHCP server there.\n\
-             # A machine keeps its address for ever: it is a node's then.\n\
+            "# Authoritative: this network must have no other DHCP server.\n\
+             # Leases are permanent, because they become the nodes' addresses.\n\
              dhcp-range={first},{last},infinite\ndhcp-ignore-clid\ndhcp-authoritative\n{}{}\
              dhcp-match=set:uefi,option:client-arch,7\ndhcp-match=set:uefi,option:client-arch,9\n\
              dhcp-boot=tag:ipxe,{script}\n\
@@ -274,13 +267,13 @@ fn dnsmasq_text(address: IpAddr, wanted: &Dhcp) -> String {
                 format!("pxe-service=tag:!ipxe,{kind},Hearth,{ipxe}\npxe-service=tag:ipxe,{kind},Hearth,{script}\n")
             });
             format!(
-                "# It gives out no address.\ndhcp-range={address},proxy\n{}",
+                "# Proxy DHCP: assigns no addresses.\ndhcp-range={address},proxy\n{}",
                 services.concat()
             )
         }
     };
     format!(
-        "# Machines start from the network and are installed by Hearth. Made by `hearth metal dhcp`.\n\
+        "# PXE boot of Hearth's installer. Generated by `hearth metal dhcp`.\n\
          port=0\ninterface={}\nbind-interfaces\n\
          # Firmware gets iPXE (Debian's package `ipxe`), iPXE gets its script.\n\
          enable-tftp\ntftp-root=/usr/lib/ipxe\ndhcp-match=set:ipxe,175\n{answers}",
@@ -293,13 +286,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_replaces_the_earlier_one() {
-        let before = "[service]\nname = \"kindling\"\n\n[kindling]\nnode = \"node01\"\n";
-        let first = with_table(before, "[kindling.netboot]\nkey = \"a\"\n").unwrap();
-        assert_eq!(first, format!("{before}\n[kindling.netboot]\nkey = \"a\"\n"));
-        assert_eq!(with_table(&first, "[kindling.netboot]\nkey = \"a\"\n"), None);
-        let second = with_table(&first, "[kindling.netboot]\nkey = \"b\"\n").unwrap();
-        assert_eq!(second, format!("{before}\n[kindling.netboot]\nkey = \"b\"\n"));
+    fn netboot_settings_replace_those_in_kindlings_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut spec = hearth_node::NodeSpec::new("first".parse().unwrap());
+        spec.address = Some([192, 0, 2, 1].into());
+        let mut layout = Layout::new(dir.path(), spec).unwrap();
+        layout.sync().unwrap();
+        let file = layout.conf("kindling");
+        fs::write(
+            &file,
+            fs::read_to_string(&file).unwrap() + "\n[kindling.netboot]\nkey = \"old\"\n",
+        )
+        .unwrap();
+        let table = || "key = \"new\"".parse().unwrap();
+        assert!(set_netboot(&mut layout, table()).unwrap());
+        assert!(!set_netboot(&mut layout, table()).unwrap());
+        let layout = Layout::load(dir.path()).unwrap();
+        let config = layout.config(&layout.process("kindling").unwrap()).unwrap();
+        assert_eq!(config["kindling"]["netboot"]["key"].as_str(), Some("new"));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Result;
 use hearth_types::ErrorKind;
 use kindling_client::KindlingClient;
-use kindling_client::metal::{Approval, Disk, LogEntry, Mac, MetalMachine, MetalState, Outcome};
+use kindling_client::metal::{ApprovalRequest, Disk, LogEntry, Mac, MetalMachine, MetalState, Outcome};
 
 use super::Env;
 use crate::cli::metal::Metal as Command;
@@ -80,16 +80,18 @@ pub(crate) async fn run(env: &Env, data: &Path, command: Command) -> Result<()> 
             disk,
             fingerprint,
             wipe,
+            roles,
         } => {
-            let approval = Approval {
+            let approval = ApprovalRequest {
                 node,
                 disk,
                 fingerprint,
                 wipe,
+                roles: roles.roles,
             };
-            let approved = kindling().await?.approve_metal(&machine, &approval).await?;
+            let approved = kindling().await?.approve_machine(&machine, &approval).await?;
             if approved.fingerprint.is_none() {
-                note("it is not waiting now: start it from the network");
+                note("the machine is not waiting; boot it from the network");
             }
             show(env, &approved)
         }
@@ -118,8 +120,8 @@ async fn watch(kindling: &KindlingClient, only: Option<&Mac>) -> Result<()> {
         if machines.is_empty() {
             return Err(fail(
                 ErrorKind::NotFound,
-                "no machine has started from the network",
-                "docs/guides/bare-metal.md says what they need for it",
+                "no machine has booted from the network",
+                "see docs/guides/bare-metal.md for the setup",
             ));
         }
         for machine in &machines {
@@ -174,9 +176,9 @@ fn show(env: &Env, machine: &MetalMachine) -> Result<()> {
             "" => "no serial number",
             serial => serial,
         };
-        let holds = if disk.in_use { "holds something" } else { "blank" };
+        let holds = if disk.in_use { "not empty" } else { "blank" };
         people.push((
-            "has disk",
+            "found disk",
             format!("{serial}: {}, {}, {holds}", gib(disk), disk.name),
         ));
     }

@@ -4,9 +4,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use hearth_types::{ErrorKind, Name};
-use kindling_client::types::{Machine, MachineState, NewToken};
+use kindling_client::types::{MachineDetails, MachineState, TokenRequest};
 use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::types::{Node, NodeState, NodeUpdate, NodeVm};
+use serde::Serialize;
 
 use super::Env;
 use crate::cli::{Node as Command, NodeToken, Wait};
@@ -17,7 +18,45 @@ const LOOK: Duration = Duration::from_millis(250);
 /// How long the session of a machine that was put out may last.
 const SESSION_LIMIT: Duration = Duration::from_secs(90);
 
-impl Row for Node {
+/// How long a listing waits for Kindling.
+const ROLES_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A node as PlasmaVMC reports it, with its roles from Kindling.
+#[derive(Serialize)]
+struct NodeWithRoles {
+    #[serde(flatten)]
+    node: Node,
+    /// Empty where Kindling does not respond, as in a cluster on one machine.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    roles: Vec<String>,
+}
+
+impl NodeWithRoles {
+    fn new(node: Node, machines: &[MachineDetails]) -> Self {
+        let machine = machines.iter().find(|machine| machine.node.as_str() == node.name);
+        let roles = machine.map(|machine| machine.roles.clone()).unwrap_or_default();
+        Self { node, roles }
+    }
+}
+
+async fn machines_if_available(env: &Env) -> Vec<MachineDetails> {
+    let list = async { env.context.kindling().await.ok()?.machine_details().await.ok() };
+    tokio::time::timeout(ROLES_TIMEOUT, list)
+        .await
+        .ok()
+        .flatten()
+        .unwrap_or_default()
+}
+
+fn roles_cell(roles: &[String]) -> String {
+    if roles.is_empty() {
+        "-".to_owned()
+    } else {
+        roles.join(",")
+    }
+}
+
+impl Row for NodeWithRoles {
     const HEADER: &'static [&'static str] = &[
         "name",
         "state",
@@ -27,55 +66,55 @@ impl Row for Node {
         "network",
         "accelerator",
         "agent",
+        "roles",
     ];
 
     fn cells(&self) -> Vec<String> {
+        let node = &self.node;
         vec![
-            self.name.clone(),
-            state(self),
-            self.vms.to_string(),
-            format!("{}/{}", self.vcpus_claimed, self.vcpus),
+            node.name.clone(),
+            state(node),
+            node.vms.to_string(),
+            format!("{}/{}", node.vcpus_claimed, node.vcpus),
             format!(
                 "{}/{}",
-                bytes(self.memory_bytes_claimed),
-                bytes(self.memory_bytes >> 20 << 20)
+                bytes(node.memory_bytes_claimed),
+                bytes(node.memory_bytes >> 20 << 20)
             ),
-            self.network_mode.clone(),
-            self.accelerator.clone(),
-            self.agent_version.clone(),
+            node.network_mode.clone(),
+            node.accelerator.clone(),
+            node.agent_version.clone(),
+            roles_cell(&self.roles),
         ]
     }
 }
 
-impl Row for Machine {
-    const HEADER: &'static [&'static str] = &["node", "state", "address"];
+impl Row for MachineDetails {
+    const HEADER: &'static [&'static str] = &["node", "state", "address", "roles"];
 
     fn cells(&self) -> Vec<String> {
         let state = match self.state {
-            MachineState::Invited => "has a token",
-            MachineState::Admitted => "joins",
+            MachineState::Invited => "invited",
+            MachineState::Admitted => "joining",
             MachineState::Joined => "joined",
         };
         vec![
             self.node.to_string(),
             state.to_owned(),
             self.address.map_or_else(|| "-".to_owned(), |a| a.to_string()),
+            roles_cell(&self.roles),
         ]
     }
 }
 
-async fn create_token(env: &Env, name: Option<Name>, ttl_s: u64) -> Result<()> {
-    let new = NewToken {
-        node: name,
-        ttl_s: Some(ttl_s),
-    };
-    let made = env.context.kindling().await?.create_token(&new).await?;
+async fn create_token(env: &Env, request: &TokenRequest) -> Result<()> {
+    let made = env.context.kindling().await?.create_join_token(request).await?;
     if env.out.format != Format::Table {
         return env.out.one(&made, &[]);
     }
     print(&made.token)?;
     note(format!(
-        "it makes one machine the node {}; there: ./hearth join ADDRESS --token TOKEN",
+        "to add {}, run this on the new machine: ./hearth join ADDRESS --token TOKEN",
         made.node
     ));
     Ok(())
@@ -93,7 +132,7 @@ async fn remove(env: &Env, client: &PlasmaClient, name: &Name, force: bool) -> R
             return Err(fail(
                 ErrorKind::FailedPrecondition,
                 format!("{} VMs are placed on `{name}`", node.vms),
-                "delete them first, or say --force: what is on that machine's disks is lost to the cluster then",
+                "move them with `hearth node drain` or delete them; --force abandons the data on that node",
             ));
         }
         Ok(node) => Some(node),
@@ -110,7 +149,7 @@ async fn remove(env: &Env, client: &PlasmaClient, name: &Name, force: bool) -> R
         forget(client, name).await?;
     }
     note(format!(
-        "`{name}` is out of the cluster; `hearth down` there stops what still runs, and its data folder is of no use any more"
+        "removed `{name}`; on that machine, run `hearth down` and delete the data directory"
     ));
     Ok(())
 }
@@ -123,7 +162,7 @@ async fn forget(client: &PlasmaClient, name: &Name) -> Result<()> {
     }
     match client.delete_node(name).await {
         Err(error) if error.kind() == Some(ErrorKind::FailedPrecondition) => {
-            note(format!("it stays on the list of nodes, cordoned: {error}"));
+            note(format!("the node stays listed and cordoned: {error}"));
             Ok(())
         }
         deleted => Ok(deleted?),
@@ -137,28 +176,42 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         ..NodeUpdate::default()
     };
     match command {
-        Command::Token(NodeToken::Create { name, ttl }) => create_token(env, name, ttl).await,
+        Command::Token(NodeToken::Create { name, ttl, roles }) => {
+            let request = TokenRequest {
+                node: name,
+                ttl_s: Some(ttl),
+                roles: roles.roles,
+            };
+            create_token(env, &request).await
+        }
         Command::Machines => env
             .out
-            .list(&env.context.kindling().await?.machines().await?.machines),
+            .list(&env.context.kindling().await?.machine_details().await?),
         Command::Remove { name, force } => remove(env, &client, &name, force).await,
-        Command::List => env.out.list(&client.list_nodes().await?.items),
-        Command::Show { name } => show(env, &client.get_node(&name).await?),
-        Command::Cordon { name } => show(env, &client.update_node(&name, &cordon(false)).await?),
-        Command::Uncordon { name } => show(env, &client.update_node(&name, &cordon(true)).await?),
+        Command::List => {
+            let (nodes, machines) = tokio::join!(client.list_nodes(), machines_if_available(env));
+            let nodes = nodes?
+                .items
+                .into_iter()
+                .map(|node| NodeWithRoles::new(node, &machines));
+            env.out.list(&nodes.collect::<Vec<_>>())
+        }
+        Command::Show { name } => show(env, client.get_node(&name).await?).await,
+        Command::Cordon { name } => show(env, client.update_node(&name, &cordon(false)).await?).await,
+        Command::Uncordon { name } => show(env, client.update_node(&name, &cordon(true)).await?).await,
         Command::Drain { name, wait } => drain(env, &client, &name, &wait).await,
         Command::Label { name, labels } => {
             let change = NodeUpdate {
                 labels: labels.into_iter().collect(),
                 ..NodeUpdate::default()
             };
-            show(env, &client.update_node(&name, &change).await?)
+            show(env, client.update_node(&name, &change).await?).await
         }
     }
 }
 
 impl Row for NodeVm {
-    const HEADER: &'static [&'static str] = &["project", "vm", "state", "on its way to", "stays because"];
+    const HEADER: &'static [&'static str] = &["project", "vm", "state", "migrating to", "blocked by"];
 
     fn cells(&self) -> Vec<String> {
         vec![
@@ -184,7 +237,7 @@ async fn drain(env: &Env, client: &PlasmaClient, name: &Name, wait: &Wait) -> Re
             Ok(left) if !wait.wait || left.items.iter().all(|vm| vm.stays.is_some()) => break left.items,
             Ok(left) => {
                 let going = left.items.iter().filter(|vm| vm.stays.is_none()).count();
-                progress.show(format!("{name}: {going} VMs are still to go"));
+                progress.show(format!("{name}: {going} VMs left to migrate"));
             }
             Err(error) if error.kind() == Some(ErrorKind::Unavailable) => {
                 progress.show(format!("{name}: waiting for PlasmaVMC"));
@@ -195,7 +248,7 @@ async fn drain(env: &Env, client: &PlasmaClient, name: &Name, wait: &Wait) -> Re
             return Err(fail(
                 ErrorKind::DeadlineExceeded,
                 format!("node `{name}` was not drained after {} s", wait.timeout),
-                "it goes on; the same command waits for it again",
+                "draining continues; run the same command to keep waiting",
             ));
         }
         tokio::time::sleep(LOOK).await;
@@ -206,8 +259,8 @@ async fn drain(env: &Env, client: &PlasmaClient, name: &Name, wait: &Wait) -> Re
     if wait.wait && stay > 0 {
         return Err(fail(
             ErrorKind::FailedPrecondition,
-            format!("{stay} VMs cannot leave node `{name}` now"),
-            "stop them or do what the list says; the node takes no new VMs until `hearth node uncordon`",
+            format!("{stay} VMs cannot leave node `{name}`"),
+            "stop them or resolve the listed causes; the node stays cordoned until `hearth node uncordon`",
         ));
     }
     Ok(())
@@ -226,7 +279,9 @@ fn state(node: &Node) -> String {
     format!("{state}{more}")
 }
 
-fn show(env: &Env, node: &Node) -> Result<()> {
+async fn show(env: &Env, node: Node) -> Result<()> {
+    let shown = NodeWithRoles::new(node, &machines_if_available(env).await);
+    let node = &shown.node;
     let claimed = |claimed: String, all: String| format!("{claimed} of {all} claimed");
     let labels: Vec<String> = node
         .labels
@@ -236,6 +291,7 @@ fn show(env: &Env, node: &Node) -> Result<()> {
     let people = [
         ("name", node.name.clone()),
         ("state", state(node)),
+        ("roles", shown.roles.join(", ")),
         ("vms", node.vms.to_string()),
         (
             "cpus",
@@ -260,5 +316,5 @@ fn show(env: &Env, node: &Node) -> Result<()> {
         ),
         ("agent", node.agent_version.clone()),
     ];
-    env.out.one(node, &people)
+    env.out.one(&shown, &people)
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use hearth_types::{ErrorKind, Name};
+use kindling_client::KindlingClient;
 use kindling_client::release::{Release, Releases, Trial};
 use serde::Serialize;
 use sha2::{Digest, Sha256};
@@ -23,7 +24,8 @@ const POLL: Duration = Duration::from_millis(500);
 
 struct Machine {
     node: Name,
-    url: String,
+    /// Its Kindling. A compute-only node has none, and is reached through that of any control-plane node.
+    url: Option<String>,
 }
 
 #[derive(Serialize)]
@@ -53,23 +55,29 @@ impl Row for Shown {
 }
 
 impl Machine {
+    /// The control-plane nodes first, so that no agent is newer than its servers.
     async fn all(env: &Env) -> Result<Vec<Machine>> {
-        let all = env.context.kindling().await?.machines().await?.machines;
-        let reached = all.into_iter().filter_map(|machine| {
-            let url = format!(
-                "https://{}",
-                SocketAddr::new(machine.address?, hearth_node::roles::KINDLING.standard)
-            );
+        let mut all = env.context.kindling().await?.machine_details().await?;
+        all.sort_by_key(|machine| machine.compute_only);
+        let joined = all.into_iter().filter_map(|machine| {
+            let address = SocketAddr::new(machine.address?, hearth_node::roles::KINDLING.standard);
             Some(Machine {
                 node: machine.node,
-                url,
+                url: (!machine.compute_only).then(|| format!("https://{address}")),
             })
         });
-        Ok(reached.collect())
+        Ok(joined.collect())
+    }
+
+    async fn kindling(&self, env: &Env) -> Result<KindlingClient> {
+        match &self.url {
+            Some(url) => env.context.kindling_at(url).await,
+            None => Ok(env.context.kindling().await?.for_node(&self.node)),
+        }
     }
 
     async fn releases(&self, env: &Env) -> Result<Releases> {
-        let answer = env.context.kindling_at(&self.url).await?.releases().await;
+        let answer = self.kindling(env).await?.releases().await;
         answer.with_context(|| format!("cannot get the release status of {}", self.node))
     }
 }
@@ -125,7 +133,7 @@ async fn roll(env: &Env, machines: &[Machine], release: Release, program: Option
                 .is_ok_and(|known| known.running == release)
         {
             progress.show(format!("uploading {release} to {node}"));
-            let kindling = env.context.kindling_at(&machine.url).await?;
+            let kindling = machine.kindling(env).await?;
             kindling
                 .send_release(&release, program.to_vec())
                 .await
@@ -143,10 +151,13 @@ async fn roll(env: &Env, machines: &[Machine], release: Release, program: Option
     Ok(())
 }
 
-/// Every process of all other machines is ready, their members of the store among them: the quorum does without this one.
+/// Every process of all other control-plane nodes is ready, their members of the store among them: the quorum does without this one.
 async fn gate(env: &Env, machines: &[Machine], next: &Machine) -> Result<()> {
     let are_healthy = async || {
-        for machine in machines {
+        for machine in machines
+            .iter()
+            .filter(|machine| machine.url.is_some() || machine.node == next.node)
+        {
             let unready = machine.releases(env).await?.unready;
             ensure!(
                 unready.is_empty() || machine.node == next.node,
@@ -173,11 +184,7 @@ async fn try_on(env: &Env, machine: &Machine, release: &Release) -> Result<()> {
     let trial = Trial {
         release: release.clone(),
     };
-    env.context
-        .kindling_at(&machine.url)
-        .await?
-        .try_release(&trial)
-        .await?;
+    machine.kindling(env).await?.try_release(&trial).await?;
     let after = within(TRIAL_LIMIT, async || machine.releases(env).await).await?;
     if after.running == *release {
         return Ok(());

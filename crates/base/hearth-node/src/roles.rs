@@ -100,6 +100,8 @@ pub const FLAREDB_STORE: Port = Port::new(20160, 15);
 pub const METRICS: Port = Port::new(8447, 18);
 /// Kindling.
 pub const KINDLING: Port = Port::new(8445, 19);
+/// The relay of a compute-only node.
+pub const RELAY: Port = Port::new(8449, 7);
 
 /// How many processes of a role a machine runs, and their names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -266,6 +268,7 @@ pub static ROLES: &[Role] = &[
             read: &[POLICY],
         },
         settings: kindling,
+        newer_keys: &["node_dir"],
         ..SERVICE
     },
     Role {
@@ -351,6 +354,19 @@ pub static ROLES: &[Role] = &[
         settings: agent,
         ..SERVICE
     },
+    Role {
+        name: "relay",
+        about: "Run a compute-only node's relay to the control plane",
+        table: "relay",
+        identity: NODE_IDENTITY,
+        sets: &[RoleSet::Compute],
+        when: |spec| !spec.roles.contains(&RoleSet::ControlPlane),
+        needs: &[],
+        stage: 1,
+        ports: &[RELAY],
+        settings: relay,
+        ..SERVICE
+    },
 ];
 
 /// The role of this name.
@@ -364,6 +380,15 @@ impl Role {
     #[must_use]
     pub fn identity_on(&self, node: &str) -> String {
         self.identity.replace("NODE", node)
+    }
+
+    /// The name of its process in a join request.
+    #[must_use]
+    pub fn join_name(&self) -> String {
+        match self.scale {
+            Scale::Stores => format!("{}-1", self.table),
+            _ => self.name.to_owned(),
+        }
     }
 
     /// Whether release 0.1.0 can run it.
@@ -457,6 +482,7 @@ fn kindling(layout: &Layout, process: &Process) -> Value {
         "domain": layout.spec.domain,
         "aegis_url": layout.issuer(),
         "sign_at": layout.url(AEGIS),
+        "node_dir": layout.data,
         "seal_key_file": layout.pki("seal.key"),
         "dns_seal_key_file": layout.pki("dns-seal.key"),
     })
@@ -506,6 +532,20 @@ fn metrics(layout: &Layout, process: &Process) -> Value {
     })
 }
 
+fn relay(layout: &Layout, process: &Process) -> Value {
+    let services = ROLES
+        .iter()
+        .filter(|role| role.exposed && role.sets.contains(&RoleSet::ControlPlane));
+    json!({
+        "listen": process.listen(0),
+        "control_plane": layout.spec.peers.iter().map(|peer| peer.address).collect::<Vec<_>>(),
+        "forward_ports": services.filter_map(|role| Some(layout.port(*role.ports.first()?))).collect::<Vec<_>>(),
+        "kindling_port": layout.port(KINDLING),
+        // Where the supervisor expects them on every node.
+        "releases": layout.state("kindling").join("releases"),
+    })
+}
+
 fn guard(layout: &Layout, process: &Process) -> Value {
     json!({
         "node": process.node,
@@ -521,12 +561,18 @@ fn agent(layout: &Layout, process: &Process) -> Value {
         nodes => layout.memory_mib.saturating_sub(RESERVE_MIB).max(512) / u64::from(nodes),
     };
     let guests = spec.networks.routed;
+    let has_dns = spec.runs("flashdns");
+    let remote_dns = spec
+        .peers
+        .iter()
+        .map(|peer| SocketAddr::new(peer.address, layout.port(DNS)));
     json!({
         "node": process.node,
         "hubs": layout.endpoints(PLASMAVMC),
         "network": "auto",
         "accelerator": "auto",
-        "resolver": SocketAddr::from((Ipv4Addr::LOCALHOST, layout.port(DNS))),
+        "resolver": has_dns.then(|| SocketAddr::from((Ipv4Addr::LOCALHOST, layout.port(DNS)))),
+        "resolvers": (!has_dns).then(|| remote_dns.collect::<Vec<_>>()),
         "vcpus": 0,
         "memory_mib": memory_mib,
         "probe_image": layout.probe_image(),

@@ -291,7 +291,10 @@ fn role_sets_bring_what_they_need_under_any_name() {
             "roles = ['database']",
             "chainfire-1 aegis flaredb-pd flaredb-1 flaredb-gateway",
         ),
-        (&format!("roles = ['compute']\n{joined}"), "guard-lab agent-lab"),
+        (
+            &format!("roles = ['compute']\n{joined}"),
+            "guard-lab agent-lab relay",
+        ),
     ] {
         assert_eq!(names(&layout(&format!("name = 'lab'\n{text}"))), expected);
     }

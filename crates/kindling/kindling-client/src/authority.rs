@@ -25,7 +25,7 @@ pub async fn authority(url: &str, hash: &[u8; 32]) -> Result<String, RestError> 
         .with_safe_default_protocol_versions()
         .map_err(TlsError::Setup)?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Whoever(provider)))
+        .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate(provider)))
         .with_no_client_auth();
     let pem = KindlingClient::with(url, tls, None)?.authority().await?;
     if pinned(&pem).is_none_or(|der| Sha256::digest(der).as_slice() != hash) {
@@ -45,17 +45,17 @@ pub fn pinned(pem: &str) -> Option<Vec<u8>> {
 fn foreign() -> RestError {
     RestError::Refused(ErrorDetail {
         kind: ErrorKind::Unauthenticated,
-        message: "the machine that answers does not belong to the cluster that the token is of".to_owned(),
-        hint: Some("check the address, and that the token is whole".to_owned()),
+        message: "the server does not belong to the cluster that issued the token".to_owned(),
+        hint: Some("check the address, and that you copied the whole token".to_owned()),
         request_id: None,
     })
 }
 
 /// Takes any server's certificate: what it answers is checked instead.
 #[derive(Debug)]
-struct Whoever(Arc<CryptoProvider>);
+struct AcceptAnyCertificate(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for Whoever {
+impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
         &self,
         _end_entity: &CertificateDer<'_>,

@@ -4,12 +4,13 @@
 //! It does not know who may join, how tokens are kept, nor what a machine does once it has its certificates.
 //!
 //! Entry points: [`Token`]; [`authority()`], with which a machine that knows nobody begins; [`KindlingClient`]; [`types`];
-//! [`metal`] for machines that have no system yet; [`manifest`]; [`release`] for upgrades.
+//! [`metal`] for machines that have no system yet; [`manifest`]; [`release`] for upgrades; [`cluster`] for compute-only nodes.
 //!
 //! Invariants: a token goes only to a server that the cluster's authority vouches for, and the authority is the one whose
 //! hash the token names; wire types only ever gain optional fields.
 
 mod authority;
+pub mod cluster;
 pub mod manifest;
 pub mod metal;
 pub mod release;

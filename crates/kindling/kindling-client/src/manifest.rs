@@ -43,12 +43,10 @@ pub struct Artifact {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ManifestError {
     /// The key is not one.
-    #[error("the key of the manifest cannot be used")]
+    #[error("invalid manifest signing key")]
     Key,
     /// Somebody else has written it, or changed it since.
-    #[error(
-        "the manifest is not the one that was signed: somebody has changed it, or another cluster has made it"
-    )]
+    #[error("invalid manifest signature: it was modified after it was signed, or belongs to another cluster")]
     Signature,
     /// Signed, but of a later version.
     #[error(

@@ -8,6 +8,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use hearth_service::rest::RestError;
+use hearth_types::Name;
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -24,10 +25,10 @@ const INSTALLED: &str = "installed";
 /// Longest that sending a program may take.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1800);
 
-/// The first 16 digits of the program's SHA-256; by default `installed`, the program that the machine has by itself.
+/// A build of `hearthd`: the first 16 hexadecimal digits of its SHA-256, or `installed` for the installed binary.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(try_from = "String", into = "String")]
-#[schema(value_type = String)]
+#[schema(value_type = String, pattern = "^(installed|[0-9a-fA-F]{16})$")]
 pub struct Release(Option<String>);
 
 /// A text that names no release.
@@ -83,35 +84,42 @@ impl From<Release> for String {
     }
 }
 
-/// Has a machine's processes started again with a release, one by one. It stays if all become ready and stay so.
+/// Request to restart a machine's processes with another release. The machine rolls back unless all become ready.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Trial {
-    /// Which.
+    /// The release to run.
     pub release: Release,
 }
 
-/// What a machine runs.
+/// The upgrade status of a machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Releases {
-    /// Now.
+    /// The current release.
     pub running: Release,
-    /// Before; it is still there.
+    /// The previous release, which is kept for rollback.
     pub previous: Option<Release>,
-    /// Why the last trial was taken back, if it was.
+    /// Why the last upgrade was rolled back, if it was.
     pub failure: Option<String>,
     /// Processes that are not ready.
     pub unready: Vec<String>,
 }
 
 impl KindlingClient {
+    /// A client whose release calls go to a compute-only node. The server forwards them, so the node never sees the caller's token.
+    #[must_use]
+    pub fn for_node(mut self, node: &Name) -> Self {
+        self.releases = format!("/v1/machines/{node}/releases");
+        self
+    }
+
     /// What this server's machine runs.
     ///
     /// # Errors
     /// [`RestError`]; unavailable during a trial.
     pub async fn releases(&self) -> Result<Releases, RestError> {
         self.rest
-            .json(self.rest.request(Method::GET, "/v1/releases"))
+            .json(self.rest.request(Method::GET, &self.releases))
             .await
     }
 
@@ -120,7 +128,18 @@ impl KindlingClient {
     /// # Errors
     /// [`RestError`]; a refusal when the bytes are not that release.
     pub async fn send_release(&self, release: &Release, program: Vec<u8>) -> Result<(), RestError> {
-        let request = self.rest.request(Method::PUT, &format!("/v1/releases/{release}"));
+        self.stream_release(release, program.into()).await
+    }
+
+    /// The same from a stream.
+    ///
+    /// # Errors
+    /// As [`Self::send_release`].
+    pub async fn stream_release(&self, release: &Release, program: reqwest::Body) -> Result<(), RestError> {
+        let request = self
+            .rest
+            .request(Method::PUT, &format!("{}/{release}", self.releases));
+        let request = request.header(reqwest::header::CONTENT_TYPE, "application/octet-stream");
         self.rest
             .body(request.timeout(SEND_TIMEOUT).body(program))
             .await
@@ -133,7 +152,7 @@ impl KindlingClient {
     /// [`RestError`]; a refusal when the machine has not that release.
     pub async fn try_release(&self, trial: &Trial) -> Result<(), RestError> {
         self.rest
-            .body(self.rest.request(Method::POST, "/v1/releases").json(trial))
+            .body(self.rest.request(Method::POST, &self.releases).json(trial))
             .await
             .map(drop)
     }

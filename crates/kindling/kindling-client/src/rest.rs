@@ -8,19 +8,24 @@ use hearth_service::tls::{Identity, anonymous_client_config};
 use hearth_types::Name;
 use reqwest::Method;
 
-use crate::types::{JoinAnswer, JoinRequest, MachineList, MadeToken, NewToken, SealKey};
+use crate::types::{
+    JoinAnswer, JoinPlan, JoinPlanRequest, JoinRequest, MachineDetails, MachineList, MachinePage, MadeToken,
+    NewToken, SealKey, TokenRequest,
+};
 
 /// Longest a call may take.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 const KINDLING: Server = Server {
     name: "Kindling",
-    hint: "it runs in clusters that were begun with `hearth up --address`",
+    hint: "it runs only in clusters created with `hearth up --address`",
 };
 
 /// A client of one Kindling server.
 #[derive(Clone, Debug)]
 pub struct KindlingClient {
     pub(crate) rest: RestClient,
+    /// Path of the releases that this client manages.
+    pub(crate) releases: String,
 }
 
 impl KindlingClient {
@@ -43,7 +48,17 @@ impl KindlingClient {
 
     pub(crate) fn with(url: &str, tls: rustls::ClientConfig, token: Option<&str>) -> Result<Self, RestError> {
         let rest = RestClient::new(KINDLING, url, tls, token, CALL_TIMEOUT)?;
-        Ok(Self { rest })
+        Ok(Self {
+            rest,
+            releases: "/v1/releases".to_owned(),
+        })
+    }
+
+    /// The same client, whose mutations carry this idempotency key.
+    #[must_use]
+    pub fn with_idempotency_key(mut self, key: &str) -> Self {
+        self.rest = self.rest.with_idempotency_key(key);
+        self
     }
 
     /// The authority's certificate, PEM. Whoever does not trust the server yet asks [`crate::authority()`].
@@ -60,6 +75,26 @@ impl KindlingClient {
     pub async fn create_token(&self, new: &NewToken) -> Result<MadeToken, RestError> {
         self.rest
             .json(self.rest.request(Method::POST, "/v1/tokens").json(new))
+            .await
+    }
+
+    /// Creates a join token that may be limited to some roles.
+    ///
+    /// # Errors
+    /// [`RestError`]; servers of the first release refuse roles.
+    pub async fn create_join_token(&self, request: &TokenRequest) -> Result<MadeToken, RestError> {
+        self.rest
+            .json(self.rest.request(Method::POST, "/v1/tokens").json(request))
+            .await
+    }
+
+    /// The roles and certificates that a token grants. The token stays unused.
+    ///
+    /// # Errors
+    /// [`RestError`]; not found on servers of the first release.
+    pub async fn join_plan(&self, request: &JoinPlanRequest) -> Result<JoinPlan, RestError> {
+        self.rest
+            .json(self.rest.request(Method::POST, "/v1/join/plan").json(request))
             .await
     }
 
@@ -91,6 +126,18 @@ impl KindlingClient {
         self.rest
             .json(self.rest.request(Method::GET, "/v1/machines"))
             .await
+    }
+
+    /// The machines with their roles.
+    ///
+    /// # Errors
+    /// [`RestError`].
+    pub async fn machine_details(&self) -> Result<Vec<MachineDetails>, RestError> {
+        let page: MachinePage = self
+            .rest
+            .json(self.rest.request(Method::GET, "/v1/machines"))
+            .await?;
+        Ok(page.machines)
     }
 
     /// Takes a machine out of the cluster, for ever: its certificates are refused from then on.

@@ -24,7 +24,7 @@ pub struct Token {
 
 /// A text that is no token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("this is not a token; copy the whole line that `hearth node token create` printed")]
+#[error("invalid join token; copy the whole line that `hearth node token create` printed")]
 pub struct TokenError;
 
 impl Token {

@@ -6,7 +6,7 @@ use hearth_types::Name;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// The processes of a machine that joins, and the identity of each; `NODE` stands for its node's name.
+/// The processes of the first release and their identities; `NODE` stands for the node's name. This list is frozen.
 const PROCESSES: [(&str, &str); 11] = [
     ("chainfire", "service/chainfire"),
     ("aegis", "service/aegis"),
@@ -21,43 +21,117 @@ const PROCESSES: [(&str, &str); 11] = [
     ("agent", "node/NODE"),
 ];
 
-/// Processes and identities of the machine that is this node: it gets a certificate for each, and for nothing else.
+/// The processes and identities of a node that joins a cluster of the first release. Later releases return them as a [`JoinPlan`].
 pub fn identities(node: &Name) -> impl Iterator<Item = (&'static str, String)> {
     PROCESSES
         .iter()
         .map(|(process, identity)| (*process, identity.replace("NODE", node.as_str())))
 }
 
-/// Asks for a token.
+/// Request for a join token with all roles. See [`TokenRequest`] to choose the roles.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NewToken {
-    /// The node that the machine becomes; the next free `nodeNN` when absent.
+    /// Name of the new node. Default: the next free `nodeNN`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub node: Option<Name>,
-    /// Seconds until it expires, 60 to 604800; an hour when absent.
+    /// Lifetime in seconds, 60 to 604800. Default: one hour.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_s: Option<u64>,
 }
 
-/// A token. It is shown this once.
+/// Request for a join token.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(as = NewToken)]
+pub struct TokenRequest {
+    /// Name of the new node. Default: the next free `nodeNN`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
+    pub node: Option<Name>,
+    /// Lifetime in seconds. Default: one hour.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(minimum = 60, maximum = 604_800)]
+    pub ttl_s: Option<u64>,
+    /// Roles of the new node, such as `["compute"]`. Default: all roles.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub roles: Vec<String>,
+}
+
+/// A new join token. It cannot be retrieved again.
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 #[expect(
     missing_debug_implementations,
     reason = "it carries a secret, which no log shall have"
 )]
 pub struct MadeToken {
-    /// The line to carry to the machine.
+    /// The token, for `hearth join --token`.
     pub token: String,
-    /// The node that the machine becomes.
+    /// Name of the new node.
     #[schema(value_type = String)]
     pub node: Name,
-    /// When it expires, in seconds since 1970.
+    /// Expiry time, in seconds since the Unix epoch.
     pub expires_s: u64,
 }
 
-/// A machine asks to be let in.
+/// Request for the roles that a join token grants.
+#[derive(Clone, Serialize, Deserialize, ToSchema)]
+#[expect(
+    missing_debug_implementations,
+    reason = "it carries a secret, which no log shall have"
+)]
+#[serde(deny_unknown_fields)]
+pub struct JoinPlanRequest {
+    /// Node name, the first part of the token.
+    #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
+    pub node: Name,
+    /// Secret, the second part of the token.
+    pub secret: String,
+}
+
+/// What a join token grants.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct JoinPlan {
+    /// Roles of the new node.
+    pub roles: Vec<String>,
+    /// The processes that get a certificate.
+    pub processes: Vec<PlannedProcess>,
+    /// Settings that all nodes share. Absent if the server has no node spec.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settings: Option<ClusterSettings>,
+}
+
+/// The settings of the node spec that a new node inherits.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ClusterSettings {
+    /// Issuer of access tokens while the cluster has no public name.
+    pub issuer: String,
+    /// Address range of guests on the routed network, in CIDR notation.
+    pub routed_network: String,
+    /// Address range of guests with user-mode networking, in CIDR notation.
+    pub user_network: String,
+    /// The cluster's public DNS name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub public_name: Option<String>,
+    /// The URL of a reverse proxy in front of the cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub public_url: Option<String>,
+    /// Addresses or networks of trusted reverse proxies.
+    #[serde(default)]
+    pub trusted_proxies: Vec<String>,
+}
+
+/// A process that gets a certificate.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct PlannedProcess {
+    /// Process name, such as `chainfire` or `agent`.
+    pub process: String,
+    /// Path of its SPIFFE identity, such as `node/node02`.
+    pub identity: String,
+}
+
+/// Request to join the cluster.
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 #[expect(
     missing_debug_implementations,
@@ -65,64 +139,64 @@ pub struct MadeToken {
 )]
 #[serde(deny_unknown_fields)]
 pub struct JoinRequest {
-    /// From the token.
-    #[schema(value_type = String)]
+    /// Node name, the first part of the token.
+    #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
     pub node: Name,
-    /// From the token.
+    /// Secret, the second part of the token.
     pub secret: String,
-    /// Where the other machines reach it: the address that this request comes from.
+    /// The machine's IP address. It must be the source address of this request.
     #[schema(value_type = String)]
     pub address: IpAddr,
-    /// One signing request for each of its processes.
+    /// One certificate signing request per process.
     pub requests: Vec<SigningRequest>,
 }
 
-/// A process that wants a certificate.
+/// A certificate signing request for one process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SigningRequest {
-    /// `chainfire`, `aegis`, ...
+    /// Process name, such as `chainfire` or `agent`.
     pub process: String,
-    /// PKCS#10, PEM. Only its key is used.
+    /// PKCS#10 request in PEM format. Only its public key is used.
     pub csr: String,
 }
 
-/// What a machine that was let in needs.
+/// Certificates and cluster settings for a machine that has joined.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct JoinAnswer {
-    /// The machine, as it stands in its certificates.
+    /// Unique machine name, as it appears in the certificates.
     pub machine: String,
     /// The cluster's domain.
     pub domain: String,
-    /// Who issues tokens for people: the same on all machines.
+    /// Issuer URL of the cluster's access tokens.
     pub issuer: String,
     /// One for each signing request.
     pub certificates: Vec<Certificate>,
-    /// The machines that were there before.
+    /// The other control-plane nodes.
     pub others: Vec<Neighbour>,
 }
 
 /// A process's certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Certificate {
-    /// `chainfire`, `aegis`, ...
+    /// Process name, such as `chainfire` or `agent`.
     pub process: String,
-    /// PEM.
+    /// The certificate in PEM format.
     pub certificate: String,
 }
 
-/// Another machine of the cluster.
+/// A control-plane node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Neighbour {
-    /// Its node.
+    /// Node name.
     #[schema(value_type = String)]
     pub node: Name,
-    /// Where it is reached.
+    /// IP address.
     #[schema(value_type = String)]
     pub address: IpAddr,
 }
 
-/// The key with which the service that asks seals what it stores; the same on all machines.
+/// The key with which the calling service encrypts stored secrets. All its replicas share it.
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 #[expect(
     missing_debug_implementations,
@@ -133,35 +207,67 @@ pub struct SealKey {
     pub key: String,
 }
 
-/// How far a machine is.
+/// Join state of a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum MachineState {
-    /// There is a token for it.
+    /// A token was created and has not been used.
     Invited,
-    /// It has shown the token; its certificates are being made.
+    /// The token was accepted; certificates are being issued.
     Admitted,
-    /// It has its certificates.
+    /// The machine has its certificates.
     Joined,
 }
 
 /// A machine of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Machine {
-    /// Its node.
+    /// Node name.
     #[schema(value_type = String)]
     pub node: Name,
-    /// How far it is.
+    /// Join state.
     pub state: MachineState,
-    /// Where the others reach it; none before it has come.
+    /// IP address. Absent until the token is used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub address: Option<IpAddr>,
 }
 
-/// The machines by node.
+/// The machines, sorted by node name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MachineList {
-    /// All of them.
+    /// The machines.
     pub machines: Vec<Machine>,
+}
+
+/// A machine of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = Machine)]
+pub struct MachineDetails {
+    /// Node name.
+    #[schema(value_type = String)]
+    pub node: Name,
+    /// Join state.
+    pub state: MachineState,
+    /// IP address. Absent until the token is used.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub address: Option<IpAddr>,
+    /// Roles of the node. Servers of the first release omit them: all their nodes have every role.
+    #[serde(default)]
+    pub roles: Vec<String>,
+    /// Whether the node has no control plane. Its upgrades go through a control-plane node.
+    #[serde(default)]
+    pub compute_only: bool,
+}
+
+/// A page of machines, sorted by node name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = MachineList)]
+pub struct MachinePage {
+    /// The machines.
+    pub machines: Vec<MachineDetails>,
+    /// Pass it as `page_token` to get the next page. Absent on the last page.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_page_token: Option<String>,
 }

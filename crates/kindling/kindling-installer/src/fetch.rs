@@ -49,7 +49,7 @@ async fn short(kindling: &KindlingClient, order: &Order, name: &str) -> Result<V
         anyhow::Ok(text)
     };
     let arrived = tokio::time::timeout(SILENCE, whole).await;
-    arrived.with_context(|| format!("`{name}` does not come"))?
+    arrived.with_context(|| format!("timed out downloading `{name}`"))?
 }
 
 /// A file on its way into memory.
@@ -85,7 +85,7 @@ async fn one(kindling: &KindlingClient, order: &Order, artifact: &Artifact, path
     }
     ensure!(
         hex::encode(arriving.digest.finalize()) == artifact.sha256,
-        "`{name}` is not the file that the signed manifest lists; no disk was touched"
+        "`{name}` does not match the signed manifest; nothing was written"
     );
     Ok(())
 }
@@ -94,16 +94,16 @@ impl Arriving {
     /// Takes what one connection brings.
     async fn go_on(&mut self, kindling: &KindlingClient, url: &str, limit: u64) -> Result<()> {
         let download = tokio::time::timeout(SILENCE, kindling.download(url, self.size_bytes)).await;
-        let mut download = download.context("no answer came for a while")??;
+        let mut download = download.context("timed out waiting for a response")??;
         while self.size_bytes < limit {
             let piece = tokio::time::timeout(SILENCE, download.piece()).await;
-            let Some(piece) = piece.context("nothing came for a while")?? else {
+            let Some(piece) = piece.context("the download stalled")?? else {
                 break;
             };
             let piece = piece.as_ref();
             self.file
                 .write_all(piece)
-                .context("the machine has too little memory for what is installed")?;
+                .context("not enough memory to hold the system image")?;
             self.digest.update(piece);
             self.size_bytes += piece.len() as u64;
         }

@@ -82,7 +82,7 @@ impl Installer<'_> {
         .await?;
         let (boot, root) = (partition_device(&device, 1), partition_device(&device, 2));
         let id = fs::read_to_string("/proc/sys/kernel/random/uuid")
-            .context("cannot make a name for the file system")?;
+            .context("cannot generate a file system UUID")?;
         let id = id.trim();
         self.step(Step::Format, async { Ok(((), format_both(&boot, &root, id)?)) })
             .await?;
@@ -113,7 +113,7 @@ impl Installer<'_> {
         })
         .await?;
         // Not before Kindling knows: cut off until then, the machine must be known again.
-        disk::forget(&device).context("cannot take the machine's secret off its disk")
+        disk::forget(&device).context("cannot remove the installer's secret from the disk")
     }
 
     /// Erases a disk that an earlier installation has written to.
@@ -124,9 +124,9 @@ impl Installer<'_> {
             let discarded = run("blkdiscard", &[&text(&found.device)], "").is_ok();
             disk::erase(&found.device)?;
             let log = if discarded {
-                "all of it was discarded"
+                "discarded all blocks"
             } else {
-                "both ends; what lies between can still be read"
+                "zeroed the start and the end; the remaining data is still readable"
             };
             Ok(((), log.to_owned()))
         })
@@ -227,7 +227,7 @@ fn with_serial(disks: Vec<Found>, serial: &str) -> Result<Found> {
         (Some(found), None) if !serial.is_empty() => Ok(found),
         (Some(_), Some(_)) => bail!("several disks have the serial number `{serial}`; nothing was written"),
         _ => bail!(
-            "there is no disk with the serial number `{serial}`; nothing was written; there are: {}",
+            "there is no disk with the serial number `{serial}`; nothing was written; available disks: {}",
             there.join(", ")
         ),
     }
@@ -238,7 +238,7 @@ fn chosen(disks: Vec<Found>, order: &Order) -> Result<Found> {
     let found = with_serial(disks, &order.disk)?;
     ensure!(
         order.wipe || !found.disk.in_use,
-        "the disk `{}` holds something, and nobody has said that it may go; nothing was written",
+        "disk `{}` is not empty and was approved without --wipe; nothing was written",
         order.disk
     );
     Ok(found)
@@ -265,7 +265,7 @@ fn partition(device: &Path) -> Result<String> {
     while !partition_device(device, 2).exists() {
         ensure!(
             begin.elapsed() < DEVICE_LIMIT,
-            "the kernel does not show the new partitions"
+            "timed out waiting for the new partition devices"
         );
         std::thread::sleep(LOOK);
     }
@@ -361,7 +361,7 @@ mod tests {
         };
         assert_eq!(name("BLANK", false).unwrap(), "sda");
         assert_eq!(name("FULL", true).unwrap(), "sdb");
-        assert!(name("FULL", false).unwrap_err().contains("holds something"));
+        assert!(name("FULL", false).unwrap_err().contains("is not empty"));
         assert!(name("TWIN", true).unwrap_err().contains("several disks"));
         assert!(name("OTHER", true).unwrap_err().contains("`BLANK` (sda)"));
         assert!(name("", true).is_err());

@@ -49,10 +49,10 @@ const MEMORY: &str = "/run/hearth";
 #[command(
     name = "kindling-installer",
     version,
-    about = "Makes a node of a machine that started from the network"
+    about = "Install a network-booted machine as a Hearth node"
 )]
 struct Cli {
-    /// The kernel's command line, which says whom to ask
+    /// File with the kernel command line, which names the Kindling server
     #[arg(long, default_value = "/proc/cmdline")]
     command_line: PathBuf,
 }
@@ -81,7 +81,7 @@ fn new_secret() -> String {
 /// Says on the console what people know the machine by.
 fn introduce(claim: &Claim) {
     println!(
-        "hearth: this is the machine {}, fingerprint {}",
+        "hearth: machine {}, fingerprint {}",
         claim.machine,
         fingerprint(&hex::encode(Sha256::digest(&claim.secret)))
     );
@@ -119,7 +119,7 @@ async fn run(command_line: &Path) -> Result<()> {
                 (words, LOOK)
             }
             Ok(None) => return restart(),
-            Err(error) => (format!("{error:#}; it tries again"), RETRY),
+            Err(error) => (format!("{error:#}; retrying"), RETRY),
         };
         if words != said {
             println!("hearth: {words}");
@@ -138,16 +138,16 @@ async fn next(installer: &Installer<'_>) -> Result<Option<String>> {
     };
     match installer.kindling.hello(&hello).await? {
         Instruction::Wait => Ok(Some(format!(
-            "it waits for `hearth metal approve {} --as NODE`",
+            "waiting for `hearth metal approve {} --as NODE`",
             hello.machine
         ))),
         Instruction::Leave => {
-            println!("hearth: it starts from its own disk");
+            println!("hearth: booting from the local disk");
             Ok(None)
         }
         Instruction::Erase(serial) => {
             installer.erase(&serial).await?;
-            Ok(Some(format!("the disk {serial} is erased")))
+            Ok(Some(format!("disk {serial} is erased")))
         }
         Instruction::Install(order) => {
             installer.install(&order).await?;
@@ -163,14 +163,14 @@ async fn connect(settings: &Settings) -> Result<KindlingClient> {
     let authority = loop {
         match kindling_client::authority(&url, &settings.authority).await {
             Ok(authority) => break authority,
-            Err(error) if !said => println!("hearth: {error}; it tries again"),
+            Err(error) if !said => println!("hearth: {error}; retrying"),
             Err(_) => {}
         }
         said = true;
         tokio::time::sleep(LOOK).await;
     };
     let folder = Path::new(MEMORY);
-    std::fs::create_dir_all(folder).with_context(|| format!("cannot make `{MEMORY}`"))?;
+    std::fs::create_dir_all(folder).with_context(|| format!("cannot create `{MEMORY}`"))?;
     let ca = folder.join("ca.crt");
     write_private(&ca, authority.as_bytes())?;
     Ok(KindlingClient::new(&url, &ca, None)?)

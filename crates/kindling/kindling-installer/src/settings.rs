@@ -21,7 +21,7 @@ impl Settings {
                 .split_whitespace()
                 .find_map(|word| word.strip_prefix(name)?.strip_prefix('='));
             found.with_context(|| {
-                format!("`{name}=` is not on the kernel's command line: Kindling's boot script puts it there")
+                format!("`{name}=` is missing from the kernel command line; boot with Kindling's iPXE script")
             })
         };
         let mut authority = [0; 32];

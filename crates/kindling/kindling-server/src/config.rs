@@ -26,21 +26,24 @@ pub struct Config {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Kindling {
-    /// The node that this machine is.
+    /// Name of this node.
     pub node: Name,
-    /// Where it listens, besides the machine's address.
+    /// Listen address. The same port is also bound on `service.address`.
     pub listen: SocketAddr,
     /// The cluster's domain.
     pub domain: String,
-    /// Aegis's public URL, the issuer of tokens for people.
+    /// Aegis's public URL, the issuer of access tokens.
     pub aegis_url: String,
     /// Aegis on this machine, which signs certificates.
     pub sign_at: String,
-    /// What Aegis seals its secrets with; given to the Aegis of a machine that joins.
+    /// Aegis's encryption key, which is handed to the Aegis of each new control-plane node.
     pub seal_key_file: PathBuf,
     /// The same for FlashDNS.
     pub dns_seal_key_file: PathBuf,
-    /// How machines without a system start from the network; without this table they do not.
+    /// The node's data directory. Nodes that join inherit the cluster-wide settings of the node spec there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node_dir: Option<PathBuf>,
+    /// Network boot (PXE) of bare-metal machines. Default: disabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub netboot: Option<Netboot>,
 }
@@ -49,13 +52,13 @@ pub struct Kindling {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Netboot {
-    /// Where it answers, in plain HTTP: firmware speaks nothing else.
+    /// Listen address. It serves plain HTTP, because firmware supports nothing else.
     pub listen: SocketAddr,
-    /// Folder with the kernel, the initramfs, the system and their signed manifest.
+    /// Directory with the kernel, the initramfs, the system and their signed manifest.
     pub artifacts: PathBuf,
     /// Public key that the manifest is signed with.
     pub key: String,
-    /// More of the command line of the kernels, the installer's and the installed system's.
+    /// Extra kernel arguments for the installer and the installed system.
     #[serde(default)]
     pub kernel_args: String,
 }

@@ -1,131 +1,178 @@
-//! The REST interface.
+//! The REST API.
 
 use std::net::SocketAddr;
 
-use axum::extract::rejection::JsonRejection;
-use axum::extract::{ConnectInfo, DefaultBodyLimit, Path, State};
+use axum::Router;
+use axum::extract::{ConnectInfo, State};
 use axum::http::StatusCode;
-use axum::{Json, Router};
-use hearth_service::error::{ApiError, ErrorKind};
+use hearth_api::{Api, Json, ListQuery, Pagination, Path, RequestStore, TimeUnit};
+use hearth_service::error::ApiError;
+use hearth_types::Name;
 use iam_client::OpContext;
-use kindling_client::types::{JoinAnswer, JoinRequest, MachineList, MadeToken, NewToken, SealKey};
-use utoipa::OpenApi;
+use kindling_client::cluster::Membership;
+use kindling_client::types::{
+    JoinAnswer, JoinPlan, JoinPlanRequest, JoinRequest, MachineDetails, MachinePage, MadeToken, SealKey,
+    TokenRequest,
+};
+use serde::Deserialize;
+use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::app::{App, invalid};
+use crate::app::App;
 
-/// Largest body: the signing requests of a machine, with room.
-const MAX_BODY: usize = 64 << 10;
-const DESCRIBED: &str = "the interface is described in openapi/kindling.json";
+const DESCRIPTION: &str =
+    "Adds machines to the cluster and removes them, provisions bare-metal machines, and upgrades nodes.";
 
-pub(crate) type Body<T> = Result<Json<T>, JsonRejection>;
+/// The path of one machine.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+pub(crate) struct NodePath {
+    /// Node name.
+    #[param(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
+    pub(crate) node: Name,
+}
 
-#[derive(OpenApi)]
-#[openapi(info(
-    title = "Kindling",
-    description = "Machines join and leave the cluster. Requests of people need a bearer token of Aegis. Errors have \
-        the body `{\"error\": {kind, message, hint, request_id}}`.",
-    license(name = "Apache-2.0", identifier = "Apache-2.0")
-))]
-struct Api;
-
-fn api() -> (Router<App>, utoipa::openapi::OpenApi) {
-    OpenApiRouter::with_openapi(Api::openapi())
+fn api() -> Api<App> {
+    let routes = OpenApiRouter::new()
         .routes(routes!(get_authority))
         .routes(routes!(create_token))
+        .routes(routes!(get_join_plan))
         .routes(routes!(join))
         .routes(routes!(get_seal_key))
+        .routes(routes!(get_membership))
         .routes(routes!(list_machines))
-        .routes(routes!(remove_machine))
+        .routes(routes!(get_machine, remove_machine))
         .merge(crate::metal::http::routes())
-        .merge(crate::release::routes())
-        .split_for_parts()
+        .merge(crate::release::http::routes());
+    Api::new("Kindling", DESCRIPTION, routes)
+        .public("/v1/authority")
+        .public("/v1/join")
+        .public("/v1/installer/")
+        .timestamp("expires_s", TimeUnit::Seconds, "expires_at")
+        .timestamp("seen_s", TimeUnit::Seconds, "seen_at")
+        .timestamp("at_s", TimeUnit::Seconds, "created_at")
 }
 
 /// All routes, and `others` beside them.
-pub(crate) fn router(app: App, others: Router) -> Router {
-    let (router, _) = api();
-    router
-        .layer(DefaultBodyLimit::max(MAX_BODY))
-        .with_state(app)
-        .merge(others)
-        .fallback(async || {
-            ApiError::new(ErrorKind::NotFound, "there is nothing at this address").hint(DESCRIBED)
-        })
+pub(crate) fn router(app: App, requests: RequestStore, others: Router) -> Router {
+    api().into_router(app, requests, others)
 }
 
-/// The OpenAPI description, JSON, as it is committed in `openapi/kindling.json`.
+/// The OpenAPI document, as it is committed in `openapi/kindling.json`.
 ///
 /// # Errors
-/// Never in practice: every part of it has a JSON form.
+/// None.
 pub fn openapi_json() -> Result<String, serde_json::Error> {
-    let (_, openapi) = api();
-    Ok(openapi.to_pretty_json()? + "\n")
+    Ok(api().into_document_text())
 }
 
-pub(crate) fn read<T>(body: Body<T>) -> Result<T, ApiError> {
-    let Json(body) = body.map_err(|error| {
-        invalid(format!("the body cannot be read: {}", error.body_text())).hint(DESCRIBED)
-    })?;
-    Ok(body)
-}
-
-/// The certificate of the cluster's authority, PEM. A machine that does not trust this server yet compares its hash with
-/// the one in its token.
+/// Get CA certificate
+///
+/// Returns the cluster's CA certificates in PEM format. A joining machine compares their hash with the one in its token.
 #[utoipa::path(get, path = "/v1/authority", tag = "joining", responses((status = 200, body = String)))]
 async fn get_authority(State(app): State<App>) -> Result<String, ApiError> {
     Ok(app.authorities()?.0)
 }
 
-/// Makes a token that lets one machine in, once.
-#[utoipa::path(post, path = "/v1/tokens", tag = "machines", request_body = NewToken,
-    responses((status = 201, body = MadeToken), (status = 409, description = "That machine is in the cluster")))]
+/// Create join token
+///
+/// The token admits one machine, once, with the given roles. It replaces an unused token for the same node.
+#[utoipa::path(post, path = "/v1/tokens", tag = "machines", request_body = TokenRequest,
+    responses((status = 201, body = MadeToken), (status = 409, description = "The node is already in the cluster")))]
 async fn create_token(
     ctx: OpContext,
     State(app): State<App>,
-    body: Body<NewToken>,
+    Json(request): Json<TokenRequest>,
 ) -> Result<(StatusCode, Json<MadeToken>), ApiError> {
-    let made = app.create_token(&ctx, &read(body)?).await?;
-    Ok((StatusCode::CREATED, Json(made)))
+    Ok((StatusCode::CREATED, Json(app.create_token(&ctx, &request).await?)))
 }
 
-/// Lets a machine in that shows its token, and gives it its certificates. The same keys again get the same answer.
+/// Get join plan
+///
+/// Returns the roles that a join token grants, and the processes that need a signing request. The token stays unused.
+#[utoipa::path(post, path = "/v1/join/plan", tag = "joining", request_body = JoinPlanRequest,
+    responses((status = 200, body = JoinPlan), (status = 403, description = "The token is unknown or has expired")))]
+async fn get_join_plan(
+    State(app): State<App>,
+    Json(request): Json<JoinPlanRequest>,
+) -> Result<Json<JoinPlan>, ApiError> {
+    app.join_plan(&request).await.map(Json)
+}
+
+/// Join cluster
+///
+/// Exchanges a join token for certificates. A retry with the same keys returns the same certificates.
 #[utoipa::path(post, path = "/v1/join", tag = "joining", request_body = JoinRequest,
-    responses((status = 200, body = JoinAnswer), (status = 403, description = "The token is not good, or not any more")))]
+    responses((status = 200, body = JoinAnswer),
+        (status = 403, description = "The token is unknown, expired or used, or does not grant a requested process")))]
 async fn join(
     State(app): State<App>,
     ConnectInfo(source): ConnectInfo<SocketAddr>,
-    body: Body<JoinRequest>,
+    Json(request): Json<JoinRequest>,
 ) -> Result<Json<JoinAnswer>, ApiError> {
-    app.join(&read(body)?, source.ip().to_canonical()).await.map(Json)
+    app.join(&request, source.ip().to_canonical()).await.map(Json)
 }
 
-/// The seal key of the service that asks, known by its certificate.
+/// Get seal key
+///
+/// Returns the encryption key of the calling service. Requires the client certificate of Aegis or FlashDNS.
 #[utoipa::path(get, path = "/v1/seal-key", tag = "joining",
-    responses((status = 200, body = SealKey), (status = 403, description = "Not a service that has one")))]
+    responses((status = 200, body = SealKey), (status = 403, description = "The caller is neither Aegis nor FlashDNS")))]
 async fn get_seal_key(ctx: OpContext, State(app): State<App>) -> Result<Json<SealKey>, ApiError> {
     app.seal_key(&ctx).await.map(Json)
 }
 
-/// Lists the machines.
-#[utoipa::path(get, path = "/v1/machines", tag = "machines", responses((status = 200, body = MachineList)))]
-async fn list_machines(ctx: OpContext, State(app): State<App>) -> Result<Json<MachineList>, ApiError> {
-    app.list(&ctx).await.map(Json)
+/// Get cluster membership
+///
+/// Returns the control-plane nodes and the revoked machines. Requires the client certificate of a node.
+#[utoipa::path(get, path = "/v1/membership", tag = "joining",
+    responses((status = 200, body = Membership), (status = 403, description = "The caller is not a node")))]
+async fn get_membership(ctx: OpContext, State(app): State<App>) -> Result<Json<Membership>, ApiError> {
+    app.membership(&ctx).await.map(Json)
 }
 
-/// Takes a machine out of the cluster: its member leaves the store, its certificates are refused.
-#[utoipa::path(delete, path = "/v1/machines/{node}", tag = "machines",
-    params(("node" = String, Path, description = "The machine's node")),
-    responses((status = 204), (status = 412, description = "The store would lose its majority")))]
+/// List machines
+///
+/// Includes machines that have a join token and have not used it yet.
+#[utoipa::path(get, path = "/v1/machines", tag = "machines", params(Pagination), responses((status = 200, body = MachinePage)))]
+async fn list_machines(
+    ctx: OpContext,
+    State(app): State<App>,
+    query: ListQuery,
+) -> Result<Json<MachinePage>, ApiError> {
+    let (machines, next) = query
+        .page
+        .select(app.list(&ctx).await?, |machine| machine.node.to_string());
+    Ok(Json(MachinePage {
+        machines,
+        next_page_token: next.map(|token| token.to_string()),
+    }))
+}
+
+/// Get machine
+///
+/// Returns a machine's join state, address and roles.
+#[utoipa::path(get, path = "/v1/machines/{node}", tag = "machines", params(NodePath),
+    responses((status = 200, body = MachineDetails), (status = 404, description = "No such machine")))]
+async fn get_machine(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path(path): Path<NodePath>,
+) -> Result<Json<MachineDetails>, ApiError> {
+    app.show(&ctx, path.node).await.map(Json)
+}
+
+/// Remove machine
+///
+/// Removes the machine's Chainfire member, if it has one, and revokes its certificates or its unused token.
+#[utoipa::path(delete, path = "/v1/machines/{node}", tag = "machines", params(NodePath),
+    responses((status = 204), (status = 412, description = "Chainfire would lose its quorum, or the machine serves this request")))]
 async fn remove_machine(
     ctx: OpContext,
     State(app): State<App>,
-    Path(node): Path<String>,
+    Path(path): Path<NodePath>,
 ) -> Result<StatusCode, ApiError> {
-    let node = node
-        .parse()
-        .map_err(|error: hearth_types::NameError| invalid(error.to_string()))?;
-    app.remove(&ctx, &node).await?;
+    app.remove(&ctx, &path.node).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -10,27 +10,37 @@
 //! Machines that have no system yet start from the network here, once that is turned on (`metal`): they are recorded,
 //! approved by people, installed by `kindling-installer`, and then join as above.
 //!
-//! What it deliberately does not know: which processes run on a machine beyond their identities, where guests go, how
-//! certificates are signed.
+//! What it deliberately does not know: how processes are configured (it reads only their identities from the role table),
+//! where guests go, how certificates are signed.
 //!
-//! Entry points: [`Config`], [`run`], [`openapi_json`].
+//! Entry points: [`Config`], [`run`], [`openapi_json`]; [`relay`], which stands in for Kindling on compute-only nodes.
 //!
 //! Invariants:
 //! 1. A token is good for one set of keys: which, is decided by one transaction.
 //! 2. What a machine is given depends on its record alone, never on how often it asks.
 //! 3. A machine that nobody has approved, or another one in its place, gets nothing to install and no token.
-//! 4. Every machine's Kindling keeps the list of refused machines on its disk, where all of its processes read it.
+//! 4. Every machine's Kindling or relay keeps the list of refused machines on its disk, where all of its processes read it.
+//! 5. A token fixes a machine's roles. A compute-only machine gets no identity but its node's, and never sees a user's token.
+
+#![expect(
+    unused_qualifications,
+    reason = "`utoipa::path` expands `params(Type)` to qualified paths"
+)]
 
 mod app;
 mod config;
 mod http;
+mod join;
 mod metal;
 mod record;
 mod refused;
+pub mod relay;
 mod release;
 mod remove;
+mod roles;
 mod roster;
 mod run;
+mod signing;
 mod store;
 
 pub use config::{Config, Kindling, Netboot};

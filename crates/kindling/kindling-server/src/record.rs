@@ -11,6 +11,8 @@ use kindling_client::types::{Certificate, MachineState};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use crate::roles::Roles;
+
 /// The version that is written.
 pub(crate) const VERSION: u32 = 1;
 
@@ -20,10 +22,12 @@ pub(crate) struct MachineRecord {
     pub(crate) v: u32,
     /// As it stands in its certificates; new with each token, so that a name can be used again.
     pub(crate) machine: String,
-    /// SHA-256 of the token's secret, in hex; none of the first machine, which needed no token.
+    /// The [`token_digest`]; none of the first machine, which needed no token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) secret: Option<String>,
     pub(crate) stage: Stage,
+    #[serde(default, skip_serializing_if = "Roles::is_all")]
+    pub(crate) roles: Roles,
 }
 
 /// How far it is.
@@ -67,13 +71,13 @@ pub(crate) enum Step {
 /// Why a token is not taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
-    #[error("this token is not known: a newer one may have replaced it, or its machine was removed")]
+    #[error("unknown join token: it may have been replaced by a newer one, or its node was removed")]
     Unknown,
-    #[error("this token has expired")]
+    #[error("the join token has expired")]
     Expired,
-    #[error("this token was used by another machine, or by this one with other keys")]
+    #[error("the join token was used by another machine, or by this one with different keys")]
     Used,
-    #[error("this machine joined with another address")]
+    #[error("this machine joined with a different address")]
     Moved,
 }
 
@@ -82,15 +86,32 @@ pub(crate) fn digest(secret: &str) -> String {
     hex::encode(Sha256::digest(secret))
 }
 
+/// How a token's secret is stored. Release 0.1.0 ignores `roles` and would grant all of them, so a token with fewer gets a
+/// digest that it does not recognize.
+pub(crate) fn token_digest(secret: &str, roles: &Roles) -> String {
+    if roles.is_all() {
+        return digest(secret);
+    }
+    format!("{}:{}", roles.names().join(","), digest(secret))
+}
+
 impl MachineRecord {
-    /// What becomes of it when this is shown at `now_s`.
-    pub(crate) fn present(&self, shown: Shown<'_>, now_s: u64) -> Result<Step, Refusal> {
+    /// Checks a token's secret and, while it is unused, its expiry.
+    pub(crate) fn authenticate(&self, secret: &str, now_s: u64) -> Result<(), Refusal> {
         // Digests are compared: how long that takes says nothing about the secret.
-        if self.secret.as_deref() != Some(digest(shown.secret).as_str()) {
+        if self.secret != Some(token_digest(secret, &self.roles)) {
             return Err(Refusal::Unknown);
         }
+        match self.stage {
+            Stage::Invited { expires_s } if now_s >= expires_s => Err(Refusal::Expired),
+            _ => Ok(()),
+        }
+    }
+
+    /// What becomes of it when this is shown at `now_s`.
+    pub(crate) fn present(&self, shown: Shown<'_>, now_s: u64) -> Result<Step, Refusal> {
+        self.authenticate(shown.secret, now_s)?;
         match &self.stage {
-            Stage::Invited { expires_s } if now_s >= *expires_s => Err(Refusal::Expired),
             Stage::Invited { .. } => Ok(Step::Admit(self.at(Stage::Admitted {
                 keys: shown.keys.to_owned(),
                 address: shown.address,
@@ -151,6 +172,7 @@ mod tests {
     fn a_token_is_good_for_one_set_of_keys_and_in_time() {
         let invited = MachineRecord {
             v: VERSION,
+            roles: Roles::default(),
             machine: "node02-1".into(),
             secret: Some(digest("right")),
             stage: Stage::Invited { expires_s: 100 },
@@ -189,6 +211,7 @@ mod tests {
     fn the_first_machine_has_no_token_that_fits() {
         let first = MachineRecord {
             v: VERSION,
+            roles: Roles::default(),
             machine: "node01-1".into(),
             secret: None,
             stage: Stage::Joined {
@@ -198,6 +221,24 @@ mod tests {
             },
         };
         assert_eq!(first.present(shown("", ""), 0), Err(Refusal::Unknown));
+    }
+
+    #[test]
+    fn a_limited_token_is_void_once_its_roles_are_ignored() {
+        let roles = Roles::parse(&["compute".to_owned()]).unwrap();
+        let mut record = MachineRecord {
+            v: VERSION,
+            machine: "gpu-1".into(),
+            secret: Some(token_digest("right", &roles)),
+            stage: Stage::Invited { expires_s: 100 },
+            roles,
+        };
+        assert_eq!(record.authenticate("right", 1), Ok(()));
+        assert_eq!(record.authenticate("wrong", 1), Err(Refusal::Unknown));
+        record.roles = Roles::default();
+        for secret in ["right", "compute:right"] {
+            assert_eq!(record.authenticate(secret, 1), Err(Refusal::Unknown));
+        }
     }
 
     #[test]

@@ -2,13 +2,15 @@
 //! ([`hearth_service::machines`]). The list only grows: what a restore of Chainfire has lost is written back from the disk.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use chainfire_client::WatchUpdate;
+use chainfire_client::{ListWatch, ListWatchUpdate};
 use hearth_service::error::ApiError;
+use hearth_service::fs::write_atomic;
 use hearth_service::health::Health;
-use hearth_service::pki::{PkiError, write_private};
 use hearth_service::tasks::chain;
 
 use crate::roster;
@@ -18,74 +20,83 @@ use crate::store::{MACHINES, REFUSED, Store};
 const RETRY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, thiserror::Error)]
-enum KeepError {
-    #[error("the store does not say which machines are refused")]
-    Store(#[from] chainfire_client::Error),
+enum SyncError {
+    #[error("cannot watch the machines in Chainfire")]
+    Watch(#[from] chainfire_client::Error),
     #[error(transparent)]
     Records(#[from] ApiError),
-    #[error("cannot read the list of refused machines")]
-    Read(#[from] std::io::Error),
-    #[error(transparent)]
-    File(#[from] PkiError),
+    #[error("cannot update the file of revoked machines")]
+    File(#[from] io::Error),
 }
 
 /// Never ends. The server is ready once the list is on the disk.
-pub(crate) async fn keep(store: Store, file: PathBuf, roster: PathBuf, health: Health) {
+pub(crate) async fn run(store: Store, file: PathBuf, roster: PathBuf, health: Health) {
     loop {
-        if let Err(error) = follow(&store, &file, &roster, &health).await {
-            tracing::warn!(error = %chain(&error), "cannot look which machines are refused; retrying");
-            tokio::time::sleep(RETRY).await;
+        let Err(error) = follow(&store, &file, &roster, &health).await;
+        tracing::warn!(error = %chain(&error), "cannot update the revoked machines; retrying");
+        tokio::time::sleep(RETRY).await;
+    }
+}
+
+/// Brings disk and store into agreement at every change. The watches start before the first read, so none is missed.
+async fn follow(store: &Store, file: &Path, roster: &Path, health: &Health) -> Result<Infallible, SyncError> {
+    let (mut refusals, mut machines) = (
+        store.client().list_watch(REFUSED),
+        store.client().list_watch(MACHINES),
+    );
+    tokio::try_join!(changed(&mut refusals), changed(&mut machines))?;
+    loop {
+        let stored: BTreeSet<String> = store.revoked().await?.into_iter().collect();
+        let refused = extend(file, stored.iter().cloned())?;
+        for machine in refused.difference(&stored) {
+            tracing::warn!(
+                machine,
+                "restoring the revocation of a machine that was removed after the backup"
+            );
+            store.refuse(machine).await?;
+        }
+        if roster::sync(store, roster, &refused).await? {
+            health.ready();
+            tokio::select! {
+                outcome = changed(&mut refusals) => outcome?,
+                outcome = changed(&mut machines) => outcome?,
+            }
         }
     }
 }
 
-/// Brings disk and store into agreement, and returns at the next change.
-async fn follow(store: &Store, file: &Path, roster: &Path, health: &Health) -> Result<(), KeepError> {
-    let client = store.client();
-    let listing = client.list(REFUSED).await?;
-    let stored = listing.kvs.iter().map(|kv| kv.key_text());
-    let stored: BTreeSet<String> = stored
-        .filter_map(|key| key.strip_prefix(REFUSED).map(str::to_owned))
-        .collect();
-    let on_disk = match std::fs::read_to_string(file) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
-        read => read?,
-    };
-    let refused = merged(&stored, &on_disk);
-    let text: String = refused.iter().flat_map(|machine| [machine, "\n"]).collect();
+async fn changed(watch: &mut ListWatch) -> Result<(), chainfire_client::Error> {
+    while matches!(watch.next().await?, ListWatchUpdate::Events { events, .. } if events.is_empty()) {}
+    Ok(())
+}
+
+/// Adds machines to the file, and returns all that it holds.
+pub(crate) fn extend(
+    file: &Path,
+    machines: impl IntoIterator<Item = String>,
+) -> io::Result<BTreeSet<String>> {
+    let mut all = read_lines(file)?;
+    let before = all.len();
+    all.extend(machines);
     // Written only when it differs: every process looks at its time.
-    if on_disk != text {
-        write_private(file, text.as_bytes())?;
-        tracing::info!(
-            machines = refused.len(),
-            "the list of refused machines has changed"
-        );
+    if all.len() > before {
+        write_lines(file, &all)?;
+        tracing::info!(machines = all.len(), "the list of revoked machines has changed");
     }
-    for machine in refused.difference(&stored) {
-        tracing::warn!(
-            machine,
-            "refusing again a machine that was removed after the backup"
-        );
-        store.refuse(machine).await?;
-    }
-    if !roster::sync(store, roster, &refused).await? {
-        return Ok(());
-    }
-    health.ready();
-    let changed = async |prefix: &str| {
-        let mut watcher = client.watch(prefix, listing.revision.saturating_add(1));
-        while let WatchUpdate::Progress { .. } = watcher.next().await? {}
-        Ok(())
-    };
-    tokio::select! {
-        ended = changed(REFUSED) => ended,
-        ended = changed(MACHINES) => ended,
+    Ok(all)
+}
+
+/// A missing file has no lines.
+pub(crate) fn read_lines(file: &Path) -> io::Result<BTreeSet<String>> {
+    match std::fs::read_to_string(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeSet::new()),
+        text => Ok(text?.split_whitespace().map(str::to_owned).collect()),
     }
 }
 
-fn merged(stored: &BTreeSet<String>, on_disk: &str) -> BTreeSet<String> {
-    let on_disk = on_disk.split_whitespace().map(str::to_owned);
-    on_disk.chain(stored.iter().cloned()).collect()
+pub(crate) fn write_lines(file: &Path, lines: &BTreeSet<String>) -> io::Result<()> {
+    let text: String = lines.iter().flat_map(|line| [line, "\n"]).collect();
+    write_atomic(file, text.as_bytes(), 0o600)
 }
 
 #[cfg(test)]
@@ -94,8 +105,14 @@ mod tests {
 
     #[test]
     fn a_machine_that_the_store_has_forgotten_stays_refused() {
-        let stored = ["node02-a".to_owned()].into();
-        let all: Vec<String> = merged(&stored, "node03-b\r\n\n").into_iter().collect();
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("refused-machines");
+        std::fs::write(&file, "node03-b\r\n\n").unwrap();
+        let all: Vec<String> = extend(&file, ["node02-a".to_owned()])
+            .unwrap()
+            .into_iter()
+            .collect();
         assert_eq!(all, ["node02-a", "node03-b"]);
+        assert_eq!(std::fs::read_to_string(file).unwrap(), "node02-a\nnode03-b\n");
     }
 }

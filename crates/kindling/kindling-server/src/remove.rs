@@ -2,11 +2,12 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::{OpContext, ResourceRef};
 
-use crate::app::{App, MAX_CONTENTION, contended};
+use crate::app::{App, unknown_node};
 
 /// Whether one of these URLs leads to the address.
 fn leads_to(urls: &[String], address: IpAddr) -> bool {
@@ -23,35 +24,41 @@ impl App {
         if *node == self.config.node {
             return Err(ApiError::new(
                 ErrorKind::FailedPrecondition,
-                format!("`{node}` is the machine that answers, and cannot put itself out"),
+                format!("node `{node}` is serving this request and cannot remove itself"),
             )
-            .hint("run the command on another machine of the cluster"));
+            .hint("run the command on another control-plane node"));
         }
-        for _ in 0..MAX_CONTENTION {
-            let Some(kept) = self.store.machine(node).await? else {
-                return Err(
-                    ApiError::new(ErrorKind::NotFound, format!("there is no machine `{node}`"))
-                        .hint("`hearth node machines` shows them"),
-                );
-            };
-            if let Some(address) = kept.record.address() {
+        let mut retry = Retry::new();
+        loop {
+            retry.attempt().await?;
+            let stored = self
+                .store
+                .machine(node)
+                .await?
+                .ok_or_else(|| unknown_node(node))?;
+            if let Some(address) = stored
+                .value
+                .address()
+                .filter(|_| stored.value.roles.has_control_plane())
+            {
                 self.leave_store(node, address).await?;
             }
-            if self.store.remove(node, &kept).await? {
-                tracing::info!(%node, machine = kept.record.machine, by = ctx.actor().name(), "a machine was removed");
+            if self.store.remove(node, &stored).await? {
+                tracing::info!(%node, machine = stored.value.machine, by = ctx.actor().name(), "machine removed");
                 return Ok(());
             }
         }
-        Err(contended(node))
     }
 
     async fn leave_store(&self, node: &Name, address: IpAddr) -> Result<(), ApiError> {
         let failed = |error: chainfire_client::Error| {
             ApiError::new(
                 error.kind(),
-                format!("the store does not let the member of `{node}` go: {error}"),
+                format!("cannot remove the Chainfire member of `{node}`: {error}"),
             )
-            .hint("start the machines that are down first: without a majority of members nothing works")
+            .hint(
+                "first start the control-plane nodes that are down; the remaining members must keep a quorum",
+            )
         };
         let client = self.store.client();
         let members = client.member_list().await.map_err(failed)?;

@@ -65,9 +65,7 @@ fn read(file: &Path) -> Result<Machines, ApiError> {
 /// Repairs the records from the file, then brings the file up to date. False: records were changed, call it again.
 pub(crate) async fn sync(store: &Store, file: &Path, refused: &BTreeSet<String>) -> Result<bool, ApiError> {
     let kept = store.machines().await?;
-    let records = kept
-        .iter()
-        .map(|(node, kept)| (node.clone(), kept.record.clone()));
+    let records = kept.iter().map(|(node, kept)| (node.clone(), kept.value.clone()));
     let (mut machines, remembered): (Machines, _) = (records.collect(), read(file)?);
     let repairs = repairs(&machines, &remembered, refused);
     for repair in &repairs {
@@ -79,8 +77,8 @@ pub(crate) async fn sync(store: &Store, file: &Path, refused: &BTreeSet<String>)
             }
             Repair::Readmit(node, record) => {
                 let revision = kept.get(node).map_or(0, |kept| kept.revision);
-                if store.keep(node, revision, record).await? {
-                    tracing::warn!(%node, "put back the record of a machine that joined after the backup");
+                if store.put(node, revision, record).await? {
+                    tracing::warn!(%node, "restored the record of a machine that joined after the backup");
                 }
             }
         }
@@ -111,6 +109,7 @@ mod tests {
             v: VERSION,
             machine: name.to_owned(),
             secret: None,
+            roles: crate::roles::Roles::default(),
             stage: if joined {
                 admitted
             } else {

@@ -4,6 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use chainfire_client::Client;
+use hearth_api::RequestStore;
+use hearth_node::Layout;
 use hearth_service::error::ApiError;
 use hearth_service::health::{self, Health};
 use hearth_service::machines::refused_file;
@@ -20,7 +22,8 @@ use crate::metal::Pace;
 use crate::metal::netboot::Entrance;
 use crate::record::{MachineRecord, Stage, VERSION};
 use crate::refused;
-use crate::store::Store;
+use crate::roles::Roles;
+use crate::store::{REQUESTS, Store};
 
 /// Pause between attempts at entering this machine.
 const RETRY: Duration = Duration::from_secs(1);
@@ -35,14 +38,20 @@ pub enum RunError {
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// Chainfire's addresses cannot be used.
-    #[error("cannot use the addresses of Chainfire in the configuration")]
+    #[error("invalid Chainfire endpoints in the configuration")]
     Chainfire(#[from] chainfire_client::Error),
     /// Rights cannot be checked.
-    #[error("cannot set up the checking of rights")]
+    #[error("cannot start the authorizer")]
     Authorizer(#[from] StartError),
+    /// The seal key is unreadable.
+    #[error("cannot read `kindling.seal_key_file`")]
+    SealKey(#[source] std::io::Error),
+    /// The node spec is unreadable.
+    #[error(transparent)]
+    Spec(#[from] hearth_node::NodeError),
     /// The machine has no address, or its certificate does not name it.
     #[error(
-        "this machine has no address for others: Kindling is for clusters of several machines, which begin with \
+        "this node has no cluster address; Kindling runs only in multi-machine clusters, created with \
          `hearth up --address`"
     )]
     Alone,
@@ -66,7 +75,21 @@ pub async fn run(config: Config, tasks: Tasks) -> Result<(), RunError> {
     let client = Client::connect(&config.chainfire_client, Some(identity.clone()))?;
     let rights = AuthorizerConfig::new(&config.kindling.aegis_url, &config.kindling.domain);
     let authorizer = Authorizer::start(client.clone(), rights, &tasks).await?;
-    let store = Store::new(client);
+    let store = Store::new(&client);
+    // Responses carry join tokens.
+    let seal_key = std::fs::read(&config.kindling.seal_key_file).map_err(RunError::SealKey)?;
+    let callers = authorizer.clone();
+    let requests = RequestStore::new(&client, REQUESTS, &tasks, move |parts| {
+        callers.caller_scope(parts)
+    })
+    .sealed(&seal_key);
+    let layout = config
+        .kindling
+        .node_dir
+        .as_deref()
+        .map(Layout::load)
+        .transpose()?;
+    let roles = layout.map(|layout| Roles::of(&layout.spec.roles));
     let health = Health::new(&config.service.name);
 
     let (stop, node) = (tasks.clone(), config.kindling.node.clone());
@@ -74,8 +97,8 @@ pub async fn run(config: Config, tasks: Tasks) -> Result<(), RunError> {
     let roster = config.service.data_dir.join(crate::roster::FILE);
     tasks.spawn("machines", Kind::Background, async move {
         let work = async {
-            enter(&own, &node, machine, address).await;
-            refused::keep(own.clone(), file, roster, ready).await;
+            register(&own, &node, machine, address, roles).await;
+            refused::run(own.clone(), file, roster, ready).await;
         };
         tokio::select! {
             () = work => {}
@@ -100,22 +123,23 @@ pub async fn run(config: Config, tasks: Tasks) -> Result<(), RunError> {
             Ok(())
         });
     }
-    let router = http::router(app, health::router(health));
+    let router = http::router(app, requests, health::router(health));
     let options = ServeOptions::tls(identity, ClientAuth::Optional);
     let stop = tasks.clone();
-    tracing::info!(address = %listener.local_addr(), "Kindling serves");
+    tracing::info!(address = %listener.local_addr(), "listening");
     tasks.spawn("kindling-http", Kind::Critical, async move {
         Ok(serve(listener, router, options, stop).await?)
     });
     Ok(())
 }
 
-/// The first machine has no record yet: it needed no token.
-async fn enter(store: &Store, node: &Name, machine: String, address: IpAddr) {
+/// Writes the record of the first machine, which needed no token, and keeps the roles in this machine's record current.
+async fn register(store: &Store, node: &Name, machine: String, address: IpAddr, roles: Option<Roles>) {
     let first = MachineRecord {
         v: VERSION,
         machine,
         secret: None,
+        roles: roles.clone().unwrap_or_default(),
         stage: Stage::Joined {
             keys: String::new(),
             address,
@@ -124,14 +148,30 @@ async fn enter(store: &Store, node: &Name, machine: String, address: IpAddr) {
     };
     loop {
         let entered: Result<bool, ApiError> = async {
-            let known = store.machine(node).await?.is_some();
-            Ok(known || store.keep(node, 0, &first).await?)
+            let Some(stored) = store.machine(node).await? else {
+                return store.put(node, 0, &first).await;
+            };
+            match roles.clone() {
+                Some(roles) if stored.value.machine == first.machine && stored.value.roles != roles => {
+                    store
+                        .put(
+                            node,
+                            stored.revision,
+                            &MachineRecord {
+                                roles,
+                                ..stored.value
+                            },
+                        )
+                        .await
+                }
+                _ => Ok(true),
+            }
         }
         .await;
         match entered {
             Ok(true) => return,
             Ok(false) => {}
-            Err(error) => tracing::warn!(%error, "cannot look this machine up; retrying"),
+            Err(error) => tracing::warn!(%error, "cannot register this machine; retrying"),
         }
         tokio::time::sleep(RETRY).await;
     }

@@ -5,7 +5,9 @@ use std::time::Duration;
 use hearth_service::rest::{RestClient, RestError};
 use reqwest::Method;
 
-use super::{Approval, Claim, Hello, Instruction, Mac, MetalList, MetalLog, MetalMachine, Report};
+use super::{
+    Approval, ApprovalRequest, Claim, Hello, Instruction, Mac, MetalList, MetalLog, MetalMachine, Report,
+};
 use crate::rest::KindlingClient;
 use crate::types::MadeToken;
 
@@ -114,6 +116,21 @@ impl KindlingClient {
     /// # Errors
     /// [`RestError`].
     pub async fn approve_metal(&self, machine: &Mac, approval: &Approval) -> Result<MetalMachine, RestError> {
+        let path = format!("/v1/metal/{machine}/approval");
+        self.rest
+            .json(self.rest.request(Method::PUT, &path).json(approval))
+            .await
+    }
+
+    /// Approves it as a node that may be limited to some roles.
+    ///
+    /// # Errors
+    /// [`RestError`]; servers of the first release refuse roles.
+    pub async fn approve_machine(
+        &self,
+        machine: &Mac,
+        approval: &ApprovalRequest,
+    ) -> Result<MetalMachine, RestError> {
         let path = format!("/v1/metal/{machine}/approval");
         self.rest
             .json(self.rest.request(Method::PUT, &path).json(approval))

@@ -23,7 +23,7 @@ pub struct Mac(String);
 
 /// A text that is no MAC address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("this is not a MAC address; `hearth metal list` shows the machines by theirs")]
+#[error("invalid MAC address; `hearth metal list` shows the machines' addresses")]
 pub struct MacError;
 
 impl Mac {
@@ -72,39 +72,40 @@ impl From<Mac> for String {
     }
 }
 
-/// What a machine is made of, as its own kernel says.
+/// Hardware inventory, as reported by the machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Facts {
-    /// Maker and model.
+    /// Vendor and model.
     pub model: String,
-    /// Serial number of its case; may be empty.
+    /// Chassis serial number. May be empty.
     pub serial: String,
     /// `bios` or `uefi`.
     pub firmware: String,
-    /// Logical processors.
+    /// Number of logical CPUs.
     pub cpus: u32,
-    /// Memory.
+    /// Memory size in bytes.
     pub memory_bytes: u64,
-    /// Its own disks; no removable ones.
+    /// Non-removable disks.
+    #[schema(max_items = 64)]
     pub disks: Vec<Disk>,
 }
 
 /// A disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Disk {
-    /// As the kernel names it this time, such as `sda`.
+    /// Kernel device name, such as `sda`. It can change between boots.
     pub name: String,
-    /// By which it is known again; empty when it has none, and then nothing is installed on it.
+    /// Serial number. A disk with an empty serial number cannot be installed on.
     pub serial: String,
-    /// Its model.
+    /// Disk model.
     pub model: String,
-    /// Its size.
+    /// Size in bytes.
     pub size_bytes: u64,
-    /// Whether anything is written at its beginning or its end, where partition tables and file systems are known by.
+    /// Whether the start or the end of the disk holds data, such as a partition table or a file system.
     pub in_use: bool,
 }
 
-/// A machine that started from the network says who it is, again and again.
+/// Registration of a network-booted machine. The installer repeats it until the machine is approved.
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 #[expect(
     missing_debug_implementations,
@@ -112,68 +113,69 @@ pub struct Disk {
 )]
 #[serde(deny_unknown_fields)]
 pub struct Hello {
-    /// Its MAC address.
-    #[schema(value_type = String)]
+    /// MAC address.
+    #[schema(value_type = String, pattern = "^[0-9a-fA-F]{2}([:-]?[0-9a-fA-F]{2}){5}$")]
     pub machine: Mac,
-    /// Made by the machine when it started: what is approved for it goes to whoever shows the same one.
+    /// Secret generated at boot. An approval applies only to the holder of this secret.
+    #[schema(min_length = 20, max_length = 100)]
     pub secret: String,
-    /// What it is made of.
+    /// Hardware inventory.
     pub facts: Facts,
 }
 
-/// What a machine is to do.
+/// The installer's next action.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Instruction {
-    /// Nobody has approved it yet: ask again in a while.
+    /// The machine is not approved yet. Register again later.
     Wait,
-    /// Start from its own disk.
+    /// Boot from the local disk.
     Leave,
-    /// Erase the disk with this serial number, then ask again.
+    /// Erase the disk with this serial number, then register again.
     Erase(String),
-    /// Install.
+    /// Install the system.
     Install(Order),
 }
 
-/// What to install, and where.
+/// An installation plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Order {
-    /// The node that the machine becomes.
+    /// Name of the new node.
     #[schema(value_type = String)]
     pub node: Name,
     /// Serial number of the disk.
     pub disk: String,
-    /// Whether that disk may hold something, which is lost then.
+    /// Whether existing data on the disk may be overwritten.
     pub wipe: bool,
-    /// URL of the folder with the signed manifest and what it lists.
+    /// Base URL of the signed manifest and the files it lists.
     pub artifacts: String,
     /// Public key that the manifest is signed with.
     pub key: String,
-    /// More of the installed system's kernel command line.
+    /// Extra kernel arguments of the installed system.
     pub kernel_args: String,
 }
 
-/// A part of the work.
+/// An installation step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Step {
-    /// Fetches everything, and compares it with the signed manifest.
+    /// Download all files and verify them against the signed manifest.
     Verify,
-    /// Looks for the disk, and whether it may be written to.
+    /// Find the disk and check that it may be overwritten.
     Disk,
-    /// Makes partitions. From its beginning on, what the disk held is lost.
+    /// Create partitions. This step destroys the disk's contents.
     Partition,
-    /// Makes file systems.
+    /// Create file systems.
     Format,
-    /// Unpacks the system.
+    /// Unpack the system.
     Copy,
-    /// Writes who the machine is, with its token.
+    /// Write the machine's settings and join token.
     Configure,
-    /// Makes the disk bootable.
+    /// Install the boot loader.
     Boot,
-    /// Everything is on the disk.
+    /// Unmount and flush the disk.
     Finish,
-    /// Erases a disk.
+    /// Erase a disk.
     Erase,
 }
 
@@ -193,15 +195,15 @@ impl fmt::Display for Step {
     }
 }
 
-/// How a step stands.
+/// Status of an installation step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
-    /// It begins.
+    /// The step has started.
     Begun,
-    /// It is done.
+    /// The step has succeeded.
     Done,
-    /// It cannot be done; the machine tries again in a while.
+    /// The step has failed. The installer retries later.
     Failed,
 }
 
@@ -215,7 +217,7 @@ impl fmt::Display for Outcome {
     }
 }
 
-/// A machine says how far it is.
+/// An installer's progress report.
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 #[expect(
     missing_debug_implementations,
@@ -223,17 +225,17 @@ impl fmt::Display for Outcome {
 )]
 #[serde(deny_unknown_fields)]
 pub struct Report {
-    /// Who it is.
+    /// The installer's credentials.
     pub claim: Claim,
-    /// Which step.
+    /// The installation step.
     pub step: Step,
-    /// How it stands.
+    /// Status of the step.
     pub outcome: Outcome,
-    /// What programs said, and why it failed.
+    /// Program output and error message.
     pub log: String,
 }
 
-/// A machine shows that it is the one that was approved.
+/// An installer's credentials.
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 #[expect(
     missing_debug_implementations,
@@ -241,105 +243,149 @@ pub struct Report {
 )]
 #[serde(deny_unknown_fields)]
 pub struct Claim {
-    /// Its MAC address.
-    #[schema(value_type = String)]
+    /// MAC address.
+    #[schema(value_type = String, pattern = "^[0-9a-fA-F]{2}([:-]?[0-9a-fA-F]{2}){5}$")]
     pub machine: Mac,
-    /// The secret of its [`Hello`].
+    /// The secret with which the machine registered.
     pub secret: String,
 }
 
-/// Makes a machine a node.
+/// Approval to install a machine as a node with all roles. See [`ApprovalRequest`] to choose the roles.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Approval {
-    /// The node that it becomes.
+    /// Name of the new node.
     #[schema(value_type = String)]
     pub node: Name,
-    /// Serial number of the disk to install on; its only one when absent.
+    /// Serial number of the target disk. Default: the only usable disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<String>,
-    /// Fingerprint that the machine's console shows: nothing is approved when another machine waits in its place.
+    /// Approve only if the waiting machine has this fingerprint, which its console shows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fingerprint: Option<String>,
-    /// Install although the disk holds something, which is lost then.
+    /// Overwrite a disk that is not empty.
     #[serde(default)]
     pub wipe: bool,
 }
 
-/// How far a machine is.
+/// Approval to install a machine as a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(as = Approval)]
+pub struct ApprovalRequest {
+    /// Name of the new node.
+    #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
+    pub node: Name,
+    /// Serial number of the target disk. Default: the only usable disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk: Option<String>,
+    /// Approve only if the waiting machine has this fingerprint, which its console shows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fingerprint: Option<String>,
+    /// Overwrite a disk that is not empty.
+    #[serde(default)]
+    pub wipe: bool,
+    /// Roles of the new node, such as `["compute"]`. Default: all roles.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub roles: Vec<String>,
+}
+
+/// Provisioning state of a bare-metal machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum MetalState {
-    /// It was seen, and nobody has approved it.
+    /// Registered and not approved.
     Discovered,
-    /// It installs at its next start from the network, or in a moment when it waits.
+    /// Installation starts now if the machine is waiting, otherwise at its next network boot.
     Approved,
-    /// It was approved, and then came back with another secret, or another machine came: approve it again.
+    /// The machine registered with a different secret after approval, and must be approved again.
     Doubted,
-    /// It installs.
+    /// Installation is in progress.
     Installing,
-    /// It has its system, and starts from its disk.
+    /// Installed. The machine boots from its disk.
     Installed,
-    /// It is a node of the cluster.
+    /// The machine has joined the cluster.
     Joined,
-    /// Its disk is erased at its next start from the network.
+    /// The disk is erased at the next network boot.
     Erasing,
 }
 
-/// A machine.
+/// A bare-metal machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MetalMachine {
-    /// Its MAC address.
-    #[schema(value_type = String)]
+    /// MAC address.
+    #[schema(value_type = String, pattern = "^[0-9a-fA-F]{2}([:-]?[0-9a-fA-F]{2}){5}$")]
     pub machine: Mac,
-    /// How far it is.
+    /// Provisioning state.
     pub state: MetalState,
-    /// The node that it becomes or is.
+    /// The approved node name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub node: Option<Name>,
-    /// Serial number of the disk that was chosen.
+    /// Serial number of the approved disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<String>,
-    /// Of the secret that it has made; the machine's console shows the same. None while it is not waiting.
+    /// Fingerprint of the machine's secret, also shown on its console. Absent unless the installer is running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fingerprint: Option<String>,
-    /// When it was heard of last, to a minute, in seconds since 1970.
+    /// Time of the last registration, in seconds since the Unix epoch. Updated once a minute.
     pub seen_s: u64,
-    /// What it said last of its work.
+    /// The latest progress report.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last: Option<LogEntry>,
-    /// What it is made of.
+    /// Hardware inventory.
     pub facts: Facts,
 }
 
-/// The machines by address.
+/// Bare-metal machines, sorted by MAC address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MetalList {
-    /// All of them.
+    /// The machines.
     pub machines: Vec<MetalMachine>,
 }
 
-/// A report, as it is remembered.
+/// A page of bare-metal machines, sorted by MAC address.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = MetalList)]
+pub struct MetalPage {
+    /// The machines.
+    pub machines: Vec<MetalMachine>,
+    /// Pass it as `page_token` to get the next page. Absent on the last page.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_page_token: Option<String>,
+}
+
+/// A stored progress report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LogEntry {
-    /// Counts the machine's reports, from 1.
+    /// Sequence number, starting at 1.
     pub number: u64,
-    /// When it came, in seconds since 1970.
+    /// Time of receipt, in seconds since the Unix epoch.
     pub at_s: u64,
-    /// Which step.
+    /// The installation step.
     pub step: Step,
-    /// How it stands.
+    /// Status of the step.
     pub outcome: Outcome,
-    /// What programs said, and why it failed.
+    /// Program output and error message.
     pub log: String,
 }
 
 /// A machine's latest reports, oldest first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MetalLog {
-    /// At most 200.
+    /// The reports. The latest 200 are kept.
     pub entries: Vec<LogEntry>,
+}
+
+/// A page of a machine's reports, oldest first. The latest 200 are kept.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = MetalLog)]
+pub struct MetalLogPage {
+    /// The reports.
+    pub entries: Vec<LogEntry>,
+    /// Pass it as `page_token` to get the next page. Absent on the last page.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_page_token: Option<String>,
 }
 
 /// What people compare on the machine's console and in `hearth metal show`: the beginning of the secret's SHA-256 in hex.

@@ -1,20 +1,20 @@
-//! The REST interface about machines that have no system yet.
+//! The REST API of bare-metal provisioning.
 
-use axum::Json;
-use axum::extract::{Path, Query, State};
-use axum::http::StatusCode;
+use axum::extract::State;
+use axum::http::{HeaderName, HeaderValue, StatusCode, header};
+use hearth_api::{Json, ListQuery, Pagination, Path, etag_of};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use kindling_client::metal::{
-    Approval, Claim, Hello, Instruction, Mac, MacError, MetalList, MetalLog, MetalMachine, Report,
+    ApprovalRequest, Claim, Hello, Instruction, Mac, MetalLogPage, MetalMachine, MetalPage, Report,
 };
 use kindling_client::types::MadeToken;
 use serde::Deserialize;
+use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::app::{App, invalid};
-use crate::http::{Body, read};
+use crate::app::App;
 
 pub(crate) fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
@@ -27,108 +27,137 @@ pub(crate) fn routes() -> OpenApiRouter<App> {
         .routes(routes!(metal_log))
 }
 
-#[derive(Deserialize)]
-struct After {
-    #[serde(default)]
-    after: u64,
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+struct MachinePath {
+    /// MAC address.
+    #[param(value_type = String, pattern = "^[0-9a-fA-F]{2}([:-]?[0-9a-fA-F]{2}){5}$")]
+    machine: Mac,
 }
 
-fn address(text: &str) -> Result<Mac, ApiError> {
-    text.parse()
-        .map_err(|error: MacError| invalid(format!("`{text}`: {error}")))
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct LogFilter {
+    /// Return only reports with a higher sequence number.
+    after: Option<u64>,
 }
 
-/// A machine that started from the network says who it is, and hears what to do. It asks again and again.
+/// Register bare-metal machine
+///
+/// The installer reports its hardware and receives its next action. It repeats the call until the machine is approved.
 #[utoipa::path(post, path = "/v1/installer/hello", tag = "installing", request_body = Hello,
-    responses((status = 200, body = Instruction), (status = 412, description = "Machines do not start from the network here")))]
-async fn hello(State(app): State<App>, body: Body<Hello>) -> Result<Json<Instruction>, ApiError> {
-    app.hello(&read(body)?).await.map(Json)
+    responses((status = 200, body = Instruction), (status = 412, description = "Network boot is not enabled on this node")))]
+async fn hello(State(app): State<App>, Json(hello): Json<Hello>) -> Result<Json<Instruction>, ApiError> {
+    app.hello(&hello).await.map(Json)
 }
 
-/// A machine that installs says how far it is.
+/// Report installation progress
+///
+/// The installer reports each step before it starts and after it ends.
 #[utoipa::path(post, path = "/v1/installer/reports", tag = "installing", request_body = Report,
-    responses((status = 204), (status = 403, description = "It is not approved any more, or another machine has taken its place")))]
-async fn report(State(app): State<App>, body: Body<Report>) -> Result<StatusCode, ApiError> {
-    app.report(&read(body)?).await?;
+    responses((status = 204), (status = 403, description = "The machine is not approved, or its secret does not match")))]
+async fn report(State(app): State<App>, Json(report): Json<Report>) -> Result<StatusCode, ApiError> {
+    app.report(&report).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Gives a machine that installs the token with which it joins. Each ends the one before.
+/// Claim join token
+///
+/// Returns a join token with the approved name and roles. Each call revokes the previous token.
 #[utoipa::path(post, path = "/v1/installer/token", tag = "installing", request_body = Claim,
-    responses((status = 200, body = MadeToken), (status = 403, description = "It does not install")))]
-async fn claim_token(State(app): State<App>, body: Body<Claim>) -> Result<Json<MadeToken>, ApiError> {
-    app.claim_token(&read(body)?).await.map(Json)
+    responses((status = 200, body = MadeToken), (status = 403, description = "The machine is not being installed")))]
+async fn claim_token(State(app): State<App>, Json(claim): Json<Claim>) -> Result<Json<MadeToken>, ApiError> {
+    app.claim_token(&claim).await.map(Json)
 }
 
-/// Lists the machines that started from the network.
-#[utoipa::path(get, path = "/v1/metal", tag = "metal", responses((status = 200, body = MetalList)))]
-async fn list_metal(ctx: OpContext, State(app): State<App>) -> Result<Json<MetalList>, ApiError> {
-    app.list_metal(&ctx).await.map(Json)
+/// List bare-metal machines
+///
+/// Lists the machines that have booted from the network.
+#[utoipa::path(get, path = "/v1/metal", tag = "metal", params(Pagination), responses((status = 200, body = MetalPage)))]
+async fn list_metal(
+    ctx: OpContext,
+    State(app): State<App>,
+    query: ListQuery,
+) -> Result<Json<MetalPage>, ApiError> {
+    app.list_metal(&ctx, &query.page).await.map(Json)
 }
 
-/// Shows one of them.
-#[utoipa::path(get, path = "/v1/metal/{machine}", tag = "metal",
-    params(("machine" = String, Path, description = "Its MAC address")),
-    responses((status = 200, body = MetalMachine), (status = 404)))]
+/// Get bare-metal machine
+///
+/// Returns a machine's provisioning state and hardware inventory.
+#[utoipa::path(get, path = "/v1/metal/{machine}", tag = "metal", params(MachinePath),
+    responses((status = 200, body = MetalMachine), (status = 404, description = "No such machine")))]
 async fn show_metal(
     ctx: OpContext,
     State(app): State<App>,
-    Path(machine): Path<String>,
-) -> Result<Json<MetalMachine>, ApiError> {
-    app.show_metal(&ctx, address(&machine)?).await.map(Json)
+    Path(path): Path<MachinePath>,
+) -> Result<([(HeaderName, HeaderValue); 1], Json<MetalMachine>), ApiError> {
+    let machine = app.show_metal(&ctx, path.machine).await?;
+    // Without the times, which change while a machine waits.
+    let etag = etag_of(&(
+        machine.state,
+        &machine.node,
+        &machine.disk,
+        &machine.fingerprint,
+        &machine.facts,
+    ));
+    Ok(([(header::ETAG, etag)], Json(machine)))
 }
 
-/// Forgets a machine. It is found again at its next start from the network.
-#[utoipa::path(delete, path = "/v1/metal/{machine}", tag = "metal",
-    params(("machine" = String, Path, description = "Its MAC address")),
-    responses((status = 204), (status = 412, description = "It is a node of the cluster")))]
+/// Forget bare-metal machine
+///
+/// Deletes the machine's record and log. It registers again at its next network boot.
+#[utoipa::path(delete, path = "/v1/metal/{machine}", tag = "metal", params(MachinePath),
+    responses((status = 204), (status = 412, description = "The machine is in the cluster")))]
 async fn forget_metal(
     ctx: OpContext,
     State(app): State<App>,
-    Path(machine): Path<String>,
+    Path(path): Path<MachinePath>,
 ) -> Result<StatusCode, ApiError> {
-    app.forget_metal(&ctx, &address(&machine)?).await?;
+    app.forget_metal(&ctx, &path.machine).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Has a machine installed as a node.
-#[utoipa::path(put, path = "/v1/metal/{machine}/approval", tag = "metal", request_body = Approval,
-    params(("machine" = String, Path, description = "Its MAC address")),
-    responses((status = 200, body = MetalMachine), (status = 409, description = "There is such a node"),
-        (status = 412, description = "No disk, no choice between disks, or a disk that holds something")))]
+/// Approve bare-metal machine
+///
+/// The machine installs itself on the chosen disk and joins the cluster with the given name and roles.
+#[utoipa::path(put, path = "/v1/metal/{machine}/approval", tag = "metal", request_body = ApprovalRequest, params(MachinePath),
+    responses((status = 200, body = MetalMachine), (status = 409, description = "The node name is taken"),
+        (status = 412, description = "No disk is usable, several are, or the disk is not empty")))]
 async fn approve_metal(
     ctx: OpContext,
     State(app): State<App>,
-    Path(machine): Path<String>,
-    body: Body<Approval>,
+    Path(path): Path<MachinePath>,
+    Json(approval): Json<ApprovalRequest>,
 ) -> Result<Json<MetalMachine>, ApiError> {
-    app.approve_metal(&ctx, address(&machine)?, &read(body)?)
-        .await
-        .map(Json)
+    app.approve_metal(&ctx, path.machine, &approval).await.map(Json)
 }
 
-/// Takes an approval back. A disk that the installation has written to is erased at the next start from the network.
-#[utoipa::path(delete, path = "/v1/metal/{machine}/approval", tag = "metal",
-    params(("machine" = String, Path, description = "Its MAC address")),
-    responses((status = 200, body = MetalMachine), (status = 412, description = "It is a node of the cluster")))]
+/// Withdraw approval
+///
+/// Revokes the machine's unused join token. A disk that the installer has written to is erased at the next network boot.
+#[utoipa::path(delete, path = "/v1/metal/{machine}/approval", tag = "metal", params(MachinePath),
+    responses((status = 200, body = MetalMachine), (status = 412, description = "The machine is in the cluster, or has no approval")))]
 async fn wipe_metal(
     ctx: OpContext,
     State(app): State<App>,
-    Path(machine): Path<String>,
+    Path(path): Path<MachinePath>,
 ) -> Result<Json<MetalMachine>, ApiError> {
-    app.wipe_metal(&ctx, address(&machine)?).await.map(Json)
+    app.wipe_metal(&ctx, path.machine).await.map(Json)
 }
 
-/// Shows what a machine has reported, the latest 200 reports.
-#[utoipa::path(get, path = "/v1/metal/{machine}/log", tag = "metal",
-    params(("machine" = String, Path, description = "Its MAC address"),
-        ("after" = Option<u64>, Query, description = "Only reports after this number")),
-    responses((status = 200, body = MetalLog)))]
+/// List installation reports
+///
+/// Returns the latest 200 reports of a machine, oldest first.
+#[utoipa::path(get, path = "/v1/metal/{machine}/log", tag = "metal", params(MachinePath, LogFilter, Pagination),
+    responses((status = 200, body = MetalLogPage)))]
 async fn metal_log(
     ctx: OpContext,
     State(app): State<App>,
-    Path(machine): Path<String>,
-    Query(After { after }): Query<After>,
-) -> Result<Json<MetalLog>, ApiError> {
-    app.metal_log(&ctx, &address(&machine)?, after).await.map(Json)
+    Path(path): Path<MachinePath>,
+    query: ListQuery<LogFilter>,
+) -> Result<Json<MetalLogPage>, ApiError> {
+    app.metal_log(&ctx, &path.machine, query.filter.after.unwrap_or(0), &query.page)
+        .await
+        .map(Json)
 }

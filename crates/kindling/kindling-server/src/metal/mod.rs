@@ -12,20 +12,24 @@ mod store;
 
 use std::sync::{Mutex, PoisonError};
 
+use chainfire_client::{Retry, Stored};
+use hearth_api::Pagination;
+use hearth_service::clock::now_s;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::{OpContext, ResourceRef};
 use kindling_client::metal::{
-    Approval, Claim, Facts, Hello, Instruction, LogEntry, Mac, MetalList, MetalLog, MetalMachine, Order,
-    Report,
+    ApprovalRequest, Claim, Facts, Hello, Instruction, LogEntry, Mac, MetalLogPage, MetalMachine, MetalPage,
+    Order, Report,
 };
 use kindling_client::types::MadeToken;
 
-use crate::app::{App, MAX_CONTENTION, contended, invalid, now_s};
+use crate::app::{App, invalid};
 use crate::config::Netboot;
+use crate::join::already_joined;
 use crate::record::{Stage as NodeStage, digest};
+use crate::roles::Roles;
 use record::{Answer, MetalRecord, Refusal, Stage};
-use store::Kept;
 
 /// Most machines that are remembered.
 const MAX_MACHINES: usize = 2000;
@@ -83,32 +87,37 @@ fn checked(facts: &Facts) -> Result<Facts, ApiError> {
         }
     }
     if crate::store::json(&facts)?.len() > MAX_FACTS {
-        return Err(invalid("the machine says too much about itself"));
+        return Err(invalid("the hardware inventory is larger than 16 KiB"));
     }
     Ok(facts)
 }
 
 fn busy() -> ApiError {
-    ApiError::new(ErrorKind::Unavailable, "too many machines say hello at once").hint("try again")
+    ApiError::new(
+        ErrorKind::Unavailable,
+        "too many machines are registering at once",
+    )
+    .hint("try again")
 }
 
 fn stranger() -> ApiError {
     ApiError::new(
         ErrorKind::PermissionDenied,
-        "this machine is not being installed, or another one has taken its place",
+        "this machine is not approved for installation, or its secret does not match",
     )
-    .hint("start it from the network, and approve it with `hearth metal approve`")
+    .hint("boot it from the network, and approve it with `hearth metal approve`")
 }
 
 fn unknown(machine: &Mac) -> ApiError {
-    let message = format!("no machine `{machine}` has started from the network");
-    ApiError::new(ErrorKind::NotFound, message).hint("`hearth metal list` shows those that have")
+    let message = format!("machine `{machine}` not found");
+    ApiError::new(ErrorKind::NotFound, message)
+        .hint("`hearth metal list` shows the machines that have booted from the network")
 }
 
 fn refused(machine: &Mac, refusal: &Refusal) -> ApiError {
     ApiError::new(
         ErrorKind::FailedPrecondition,
-        format!("the machine `{machine}` cannot be changed so: {refusal}"),
+        format!("cannot update machine `{machine}`: {refusal}"),
     )
     .hint(refusal.hint())
 }
@@ -118,48 +127,50 @@ impl App {
         self.config.netboot.as_ref().ok_or_else(|| {
             ApiError::new(
                 ErrorKind::FailedPrecondition,
-                "machines do not start from the network here",
+                "network boot is not enabled on this node",
             )
-            .hint("`hearth metal publish` on this machine turns it on")
+            .hint("enable it with `hearth metal publish` on this node")
         })
     }
 
     /// Whether this node has shown its token: then it is one of the cluster, and its disk is not touched any more.
     async fn has_joined(&self, node: &Name) -> Result<bool, ApiError> {
-        let kept = self.store.machine(node).await?;
-        Ok(kept.is_some_and(|kept| !matches!(kept.record.stage, NodeStage::Invited { .. })))
+        let stored = self.store.machine(node).await?;
+        Ok(stored.is_some_and(|stored| !matches!(stored.value.stage, NodeStage::Invited { .. })))
     }
 
     /// The record. A machine whose last word was lost, and which has joined meanwhile, is installed.
-    async fn metal_record(&self, machine: &Mac) -> Result<Option<Kept>, ApiError> {
-        let Some(mut kept) = self.store.metal(machine).await? else {
+    async fn metal_record(&self, machine: &Mac) -> Result<Option<Stored<MetalRecord>>, ApiError> {
+        let Some(mut stored) = self.store.metal(machine).await? else {
             return Ok(None);
         };
-        if let Some(plan) = kept.record.may_have_joined()
+        if let Some(plan) = stored.value.may_have_joined()
             && self.has_joined(&plan.node).await?
         {
-            kept.record = kept.record.at(Stage::Installed(plan.clone()));
+            stored.value = stored.value.at(Stage::Installed(plan.clone()));
         }
-        Ok(Some(kept))
+        Ok(Some(stored))
     }
 
     /// Whether a machine that starts from the network gets the installer's image, or its own disk.
     pub(crate) async fn starts_installer(&self, machine: &Mac) -> Result<bool, ApiError> {
-        let kept = self.metal_record(machine).await?;
-        Ok(kept.is_none_or(|kept| kept.record.starts_installer()))
+        let stored = self.metal_record(machine).await?;
+        Ok(stored.is_none_or(|stored| stored.value.starts_installer()))
     }
 
     /// A machine says that it is there, and hears what to do.
     pub(crate) async fn hello(&self, hello: &Hello) -> Result<Instruction, ApiError> {
         let netboot = self.netboot()?;
         if !SECRET.contains(&hello.secret.len()) {
-            return Err(invalid("the machine's secret has not the right length"));
+            return Err(invalid("the secret must be 20 to 100 bytes long"));
         }
         let (machine, key, facts) = (&hello.machine, digest(&hello.secret), checked(&hello.facts)?);
-        for _ in 0..MAX_CONTENTION {
-            let kept = self.metal_record(machine).await?;
-            let revision = kept.as_ref().map_or(0, |kept| kept.revision);
-            let before = kept.map(|kept| kept.record);
+        let mut retry = Retry::new();
+        loop {
+            retry.attempt().await?;
+            let stored = self.metal_record(machine).await?;
+            let revision = stored.as_ref().map_or(0, |stored| stored.revision);
+            let before = stored.map(|stored| stored.value);
             let found = || MetalRecord::new(facts.clone(), now_s());
             let (next, answer) = before
                 .clone()
@@ -170,18 +181,17 @@ impl App {
                 return Err(busy());
             }
             if before.is_none() && self.store.all_metal().await?.len() >= MAX_MACHINES {
-                let message = format!("{MAX_MACHINES} machines are remembered already");
+                let message = format!("the limit of {MAX_MACHINES} registered machines is reached");
                 return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
-                    .hint("forget some with `hearth metal forget`"));
+                    .hint("remove some with `hearth metal forget`"));
             }
-            if !changed || self.store.keep_metal(machine, revision, &next, false).await? {
+            if !changed || self.store.put_metal(machine, revision, &next, false).await? {
                 if before.as_ref().map(|before| &before.stage) != Some(&next.stage) {
-                    tracing::info!(%machine, stage = ?next.stage, "a machine has started from the network");
+                    tracing::info!(%machine, stage = ?next.stage, "machine registered");
                 }
                 return Ok(instruction(answer, netboot));
             }
         }
-        Err(contended(machine))
     }
 
     /// A machine says how far it is.
@@ -194,23 +204,33 @@ impl App {
             outcome: report.outcome,
             log: plain(report.log.trim(), MAX_LOG),
         };
-        for _ in 0..MAX_CONTENTION {
-            let kept = self.metal_record(machine).await?.ok_or_else(stranger)?;
-            let next = kept.record.report(&key, entry.clone()).ok_or_else(stranger)?;
-            if self.store.keep_metal(machine, kept.revision, &next, true).await? {
-                tracing::info!(%machine, step = %entry.step, outcome = %entry.outcome, "a machine reports");
+        let mut retry = Retry::new();
+        loop {
+            retry.attempt().await?;
+            let stored = self.metal_record(machine).await?.ok_or_else(stranger)?;
+            let next = stored.value.report(&key, entry.clone()).ok_or_else(stranger)?;
+            if self
+                .store
+                .put_metal(machine, stored.revision, &next, true)
+                .await?
+            {
+                tracing::info!(%machine, step = %entry.step, outcome = %entry.outcome, "installation progress");
                 return Ok(());
             }
         }
-        Err(contended(machine))
     }
 
     /// The token of a machine that installs. An earlier one that it has not used ends.
     pub(crate) async fn claim_token(&self, claim: &Claim) -> Result<MadeToken, ApiError> {
-        let kept = self.metal_record(&claim.machine).await?.ok_or_else(stranger)?;
-        let node = kept.record.claims(&digest(&claim.secret)).ok_or_else(stranger)?;
-        self.invite(Some(node), TOKEN_TTL_S, &format!("machine {}", claim.machine))
-            .await
+        let stored = self.metal_record(&claim.machine).await?.ok_or_else(stranger)?;
+        let plan = stored.value.claims(&digest(&claim.secret)).ok_or_else(stranger)?;
+        self.invite(
+            Some(&plan.node),
+            &plan.roles,
+            TOKEN_TTL_S,
+            &format!("machine {}", claim.machine),
+        )
+        .await
     }
 
     async fn shown(&self, machine: Mac, record: MetalRecord) -> Result<MetalMachine, ApiError> {
@@ -221,20 +241,25 @@ impl App {
         Ok(record.shown(machine, joined))
     }
 
-    pub(crate) async fn list_metal(&self, ctx: &OpContext) -> Result<MetalList, ApiError> {
+    pub(crate) async fn list_metal(&self, ctx: &OpContext, page: &Pagination) -> Result<MetalPage, ApiError> {
         ctx.check("vmc.node.list", &ResourceRef::Root)?;
+        let all = self.store.all_metal().await?.into_iter().collect();
+        let (selected, next) = page.select(all, |(machine, _)| machine.to_string());
         let mut machines = vec![];
-        for (machine, kept) in self.store.all_metal().await? {
-            machines.push(self.shown(machine, kept.record).await?);
+        for (machine, stored) in selected {
+            machines.push(self.shown(machine, stored.value).await?);
         }
-        Ok(MetalList { machines })
+        Ok(MetalPage {
+            machines,
+            next_page_token: next.map(|token| token.to_string()),
+        })
     }
 
     pub(crate) async fn show_metal(&self, ctx: &OpContext, machine: Mac) -> Result<MetalMachine, ApiError> {
         ctx.check("vmc.node.list", &ResourceRef::Root)?;
-        let kept = self.metal_record(&machine).await?;
-        let kept = kept.ok_or_else(|| unknown(&machine))?;
-        self.shown(machine, kept.record).await
+        let stored = self.metal_record(&machine).await?;
+        let stored = stored.ok_or_else(|| unknown(&machine))?;
+        self.shown(machine, stored.value).await
     }
 
     pub(crate) async fn metal_log(
@@ -242,41 +267,42 @@ impl App {
         ctx: &OpContext,
         machine: &Mac,
         after: u64,
-    ) -> Result<MetalLog, ApiError> {
+        page: &Pagination,
+    ) -> Result<MetalLogPage, ApiError> {
         ctx.check("vmc.node.list", &ResourceRef::Root)?;
         let entries = self.store.metal_log(machine, after).await?;
-        Ok(MetalLog { entries })
+        let (entries, next) = page.select(entries, |entry| store::log_name(entry.number));
+        Ok(MetalLogPage {
+            entries,
+            next_page_token: next.map(|token| token.to_string()),
+        })
     }
 
     pub(crate) async fn approve_metal(
         &self,
         ctx: &OpContext,
         machine: Mac,
-        approval: &Approval,
+        approval: &ApprovalRequest,
     ) -> Result<MetalMachine, ApiError> {
         ctx.check("vmc.node.update", &ResourceRef::Root)?;
         let node = &approval.node;
-        crate::app::fits(node)?;
+        let roles = Roles::parse(&approval.roles)?;
         self.is_out(&machine).await?;
         if self.has_joined(node).await? {
-            return Err(ApiError::new(
-                ErrorKind::AlreadyExists,
-                format!("the machine `{node}` is in the cluster already"),
-            )
-            .hint("`hearth node remove` takes it out; or give another name"));
+            return Err(already_joined(node));
         }
-        for (other, kept) in self.store.all_metal().await? {
-            if other != machine && kept.record.node() == Some(node) {
+        for (other, stored) in self.store.all_metal().await? {
+            if other != machine && stored.value.node() == Some(node) {
                 return Err(ApiError::new(
                     ErrorKind::AlreadyExists,
-                    format!("the machine `{other}` was approved as `{node}`"),
+                    format!("machine `{other}` is already approved as `{node}`"),
                 )
-                .hint("give another name; or take that back with `hearth metal wipe`, or `forget` if it is gone"));
+                .hint("choose another name, withdraw that approval with `hearth metal wipe`, or use `hearth metal forget` if that machine is gone"));
             }
         }
-        let change = |record: &MetalRecord| record.approve(approval);
+        let change = |record: &MetalRecord| record.approve(approval, &roles);
         let shown = self.change_metal(machine, change).await?;
-        tracing::info!(machine = %shown.machine, %node, by = ctx.actor().name(), "a machine was approved");
+        tracing::info!(machine = %shown.machine, %node, by = ctx.actor().name(), "machine approved");
         Ok(shown)
     }
 
@@ -285,23 +311,20 @@ impl App {
         ctx.check("vmc.node.update", &ResourceRef::Root)?;
         self.end_token(&machine).await?;
         let shown = self.change_metal(machine, MetalRecord::wipe).await?;
-        tracing::info!(machine = %shown.machine, by = ctx.actor().name(), state = ?shown.state, "an approval was taken back");
+        tracing::info!(machine = %shown.machine, by = ctx.actor().name(), state = ?shown.state, "approval withdrawn");
         Ok(shown)
     }
 
     /// Refuses for a machine that is a node of the cluster.
     async fn is_out(&self, machine: &Mac) -> Result<(), ApiError> {
-        let kept = self.store.metal(machine).await?;
-        let kept = kept.ok_or_else(|| unknown(machine))?;
-        if let Some(plan) = kept.record.may_have_joined()
+        let stored = self.store.metal(machine).await?;
+        let stored = stored.ok_or_else(|| unknown(machine))?;
+        if let Some(plan) = stored.value.may_have_joined()
             && self.has_joined(&plan.node).await?
         {
-            let message = format!(
-                "the machine `{machine}` is the node `{}` of the cluster",
-                plan.node
-            );
+            let message = format!("machine `{machine}` is in the cluster as node `{}`", plan.node);
             return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
-                .hint(format!("take it out first: `hearth node remove {}`", plan.node)));
+                .hint(format!("remove it first: `hearth node remove {}`", plan.node)));
         }
         Ok(())
     }
@@ -309,22 +332,23 @@ impl App {
     /// Ends the token with which the machine would still join: no node's disk may be one that is to be erased. Refuses when it
     /// has joined.
     async fn end_token(&self, machine: &Mac) -> Result<(), ApiError> {
-        for _ in 0..MAX_CONTENTION {
+        let mut retry = Retry::new();
+        loop {
+            retry.attempt().await?;
             self.is_out(machine).await?;
-            let kept = self.store.metal(machine).await?;
-            let Some(plan) = kept.as_ref().and_then(|kept| kept.record.may_have_joined()) else {
+            let stored = self.store.metal(machine).await?;
+            let Some(plan) = stored.as_ref().and_then(|stored| stored.value.may_have_joined()) else {
                 return Ok(());
             };
             let Some(invited) = self.store.machine(&plan.node).await? else {
                 return Ok(());
             };
             // Whoever joins in this moment changes the record: then it is looked at again.
-            let unused = matches!(invited.record.stage, NodeStage::Invited { .. });
+            let unused = matches!(invited.value.stage, NodeStage::Invited { .. });
             if unused && self.store.remove(&plan.node, &invited).await? {
                 return Ok(());
             }
         }
-        Err(contended(machine))
     }
 
     async fn change_metal(
@@ -332,32 +356,34 @@ impl App {
         machine: Mac,
         change: impl Fn(&MetalRecord) -> Result<MetalRecord, Refusal>,
     ) -> Result<MetalMachine, ApiError> {
-        for _ in 0..MAX_CONTENTION {
-            let kept = self.store.metal(&machine).await?;
-            let kept = kept.ok_or_else(|| unknown(&machine))?;
-            let next = change(&kept.record).map_err(|refusal| refused(&machine, &refusal))?;
+        let mut retry = Retry::new();
+        loop {
+            retry.attempt().await?;
+            let stored = self.store.metal(&machine).await?;
+            let stored = stored.ok_or_else(|| unknown(&machine))?;
+            let next = change(&stored.value).map_err(|refusal| refused(&machine, &refusal))?;
             if self
                 .store
-                .keep_metal(&machine, kept.revision, &next, false)
+                .put_metal(&machine, stored.revision, &next, false)
                 .await?
             {
                 return self.shown(machine, next).await;
             }
         }
-        Err(contended(&machine))
     }
 
     pub(crate) async fn forget_metal(&self, ctx: &OpContext, machine: &Mac) -> Result<(), ApiError> {
         ctx.check("vmc.node.update", &ResourceRef::Root)?;
         self.is_out(machine).await?;
-        for _ in 0..MAX_CONTENTION {
-            let kept = self.store.metal(machine).await?;
-            let kept = kept.ok_or_else(|| unknown(machine))?;
-            if self.store.forget_metal(machine, kept.revision).await? {
+        let mut retry = Retry::new();
+        loop {
+            retry.attempt().await?;
+            let stored = self.store.metal(machine).await?;
+            let stored = stored.ok_or_else(|| unknown(machine))?;
+            if self.store.forget_metal(machine, stored.revision).await? {
                 return Ok(());
             }
         }
-        Err(contended(machine))
     }
 }
 

@@ -13,6 +13,7 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use hearth_service::clock::now_s;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::server::BindError;
 use hearth_service::tasks::{Kind, Tasks};
@@ -28,7 +29,7 @@ use tokio::sync::Semaphore;
 use tokio_util::io::ReaderStream;
 
 use super::script::{self, Installer};
-use crate::app::{App, now_s};
+use crate::app::App;
 
 /// Connections at once; further ones wait in the kernel's queue.
 const MAX_CONNECTIONS: usize = 256;
@@ -122,11 +123,11 @@ async fn boot(State(app): State<App>, Path(machine): Path<String>) -> Result<Str
     let installer = match looked {
         Ok(Ok(installer)) => installer,
         Ok(Err(error)) => {
-            tracing::warn!(%machine, %error, "cannot look a machine up; it starts from its disk");
+            tracing::warn!(%machine, %error, "cannot read the machine's record; booting it from its disk");
             false
         }
         Err(_) => {
-            tracing::warn!(%machine, "the store does not answer; the machine starts from its disk");
+            tracing::warn!(%machine, "Chainfire timed out; booting the machine from its disk");
             false
         }
     };
@@ -150,15 +151,15 @@ async fn artifact(
     Path(name): Path<String>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let absent = || ApiError::new(ErrorKind::NotFound, format!("there is no file `{name}`"));
+    let absent = || ApiError::new(ErrorKind::NotFound, format!("file `{name}` not found"));
     if !ARTIFACTS.contains(&name.as_str()) && name != MANIFEST && name != SIGNATURE {
         return Err(absent());
     }
     let path = app.netboot()?.artifacts.join(&name);
-    let failed = |error: std::io::Error| ApiError::internal("reading a file for machines", error);
+    let failed = |error: std::io::Error| ApiError::internal("reading a boot artifact", error);
     let mut file = match File::open(&path).await {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            return Err(absent().hint("`hearth metal publish` puts it there"));
+            return Err(absent().hint("publish the installer with `hearth metal publish`"));
         }
         file => file.map_err(failed)?,
     };

@@ -13,12 +13,17 @@
 
 use hearth_types::Name;
 use kindling_client::metal::{
-    Approval, Disk, Facts, LogEntry, Mac, MetalMachine, MetalState, Outcome, Step, fingerprint,
+    ApprovalRequest, Disk, Facts, LogEntry, Mac, MetalMachine, MetalState, Outcome, Step, fingerprint,
 };
 use serde::{Deserialize, Serialize};
 
+use crate::roles::Roles;
+
 /// The version that is written.
 const VERSION: u32 = 1;
+/// The version while a machine may still claim a token for fewer than all roles. Release 0.1.0 would give it one for all roles,
+/// and refuses a record of this version instead.
+pub(super) const VERSION_WITH_ROLES: u32 = 2;
 /// Smallest disk that is installed on.
 const LEAST_DISK: u64 = 4 << 30;
 /// How often at most it is noted that a machine was heard of.
@@ -62,6 +67,8 @@ pub(crate) struct Plan {
     wipe: bool,
     /// The installation has written to the disk: what it holds is of no use to anybody.
     begun: bool,
+    #[serde(default, skip_serializing_if = "Roles::is_all")]
+    pub(crate) roles: Roles,
 }
 
 impl Plan {
@@ -83,23 +90,23 @@ pub(crate) enum Answer {
 /// Why a machine is not changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
-    #[error("it installs now")]
+    #[error("installation is in progress")]
     Installing,
-    #[error("it has its system already")]
+    #[error("it is already installed")]
     Installed,
-    #[error("its disk is to be erased first")]
+    #[error("its disk must be erased first")]
     Erasing,
-    #[error("nothing was approved for it, so there is nothing to take back")]
+    #[error("it has no approval to withdraw")]
     Discovered,
     #[error("it has no disk of {} GiB or more with a serial number", LEAST_DISK >> 30)]
     NoDisk,
     #[error("it has several disks: {0}")]
     SeveralDisks(String),
-    #[error("it has no disk `{wanted}` of {} GiB or more; there are: {there}", LEAST_DISK >> 30)]
+    #[error("it has no disk `{wanted}` of {} GiB or more; available disks: {there}", LEAST_DISK >> 30)]
     UnknownDisk { wanted: String, there: String },
-    #[error("its disk `{0}` holds something")]
+    #[error("disk `{0}` is not empty")]
     InUse(String),
-    #[error("none with that fingerprint waits there now")]
+    #[error("the waiting machine does not have that fingerprint")]
     Fingerprint,
 }
 
@@ -108,18 +115,16 @@ impl Refusal {
     pub(crate) const fn hint(&self) -> &'static str {
         match self {
             Self::Installing => {
-                "`hearth metal log` shows how far it is; `hearth metal wipe` takes the approval back"
+                "`hearth metal log` shows the progress; `hearth metal wipe` withdraws the approval"
             }
-            Self::Installed => "`hearth metal wipe` has its disk erased at its next start from the network",
-            Self::Erasing => "start it from the network, and approve it once it is discovered again",
-            Self::Discovered => "`hearth metal approve --wipe` installs on a disk that holds something",
-            Self::NoDisk => "`hearth metal show` lists what was found",
-            Self::SeveralDisks(_) | Self::UnknownDisk { .. } => {
-                "name one by its serial number: --disk SERIAL"
-            }
-            Self::InUse(_) => "if all of it may go, say --wipe; else choose another disk with --disk SERIAL",
+            Self::Installed => "`hearth metal wipe` erases its disk at the next network boot",
+            Self::Erasing => "boot it from the network, and approve it when it is discovered again",
+            Self::Discovered => "`hearth metal approve --wipe` overwrites a disk that is not empty",
+            Self::NoDisk => "`hearth metal show` lists its disks",
+            Self::SeveralDisks(_) | Self::UnknownDisk { .. } => "choose one with --disk SERIAL",
+            Self::InUse(_) => "use --wipe to overwrite it, or choose another disk with --disk SERIAL",
             Self::Fingerprint => {
-                "if the machine's console still shows it, another machine on the link uses its address"
+                "if the console still shows that fingerprint, another machine on the network is using the same MAC address"
             }
         }
     }
@@ -168,13 +173,12 @@ impl MetalRecord {
             // Whoever leaves forgets its secret.
             key: (answer != Answer::Leave).then(|| key.to_owned()),
             facts,
-            stage,
             seen_s: if now_s < self.seen_s.saturating_add(SEEN_STEP_S) {
                 self.seen_s
             } else {
                 now_s
             },
-            ..self.clone()
+            ..self.at(stage)
         };
         (next, answer)
     }
@@ -195,7 +199,7 @@ impl MetalRecord {
     }
 
     /// Has it installed.
-    pub(crate) fn approve(&self, approval: &Approval) -> Result<Self, Refusal> {
+    pub(crate) fn approve(&self, approval: &ApprovalRequest, roles: &Roles) -> Result<Self, Refusal> {
         let waiting = self.key.as_deref().map(fingerprint);
         if approval.fingerprint.is_some() && approval.fingerprint != waiting {
             return Err(Refusal::Fingerprint);
@@ -218,6 +222,7 @@ impl MetalRecord {
             disk: disk.serial.clone(),
             wipe: approval.wipe,
             begun,
+            roles: roles.clone(),
         })))
     }
 
@@ -249,10 +254,10 @@ impl MetalRecord {
         }))
     }
 
-    /// The node that a machine with this secret may have a token for: it has begun to write, and may join from then on.
-    pub(crate) fn claims(&self, key: &str) -> Option<&Name> {
+    /// The plan that a machine with this secret may have a token for: it has begun to write, and may join from then on.
+    pub(crate) fn claims(&self, key: &str) -> Option<&Plan> {
         match &self.stage {
-            Stage::Installing(plan) if plan.begun && self.is(key) => Some(&plan.node),
+            Stage::Installing(plan) if plan.begun && self.is(key) => Some(plan),
             _ => None,
         }
     }
@@ -314,7 +319,16 @@ impl MetalRecord {
 
     /// The same machine, further on.
     pub(crate) fn at(&self, stage: Stage) -> Self {
+        let v = match &stage {
+            Stage::Approved(plan) | Stage::Doubted(plan) | Stage::Installing(plan)
+                if !plan.roles.is_all() =>
+            {
+                VERSION_WITH_ROLES
+            }
+            _ => VERSION,
+        };
         Self {
+            v,
             stage,
             ..self.clone()
         }
@@ -367,8 +381,9 @@ mod tests {
         }
     }
 
-    fn approval(disk: Option<&str>, wipe: bool) -> Approval {
-        Approval {
+    fn approval(disk: Option<&str>, wipe: bool) -> ApprovalRequest {
+        ApprovalRequest {
+            roles: vec![],
             node: "node07".parse().unwrap(),
             disk: disk.map(str::to_owned),
             fingerprint: None,
@@ -398,7 +413,7 @@ mod tests {
         let disks = [disk("A", 100, false)];
         let found = waiting(&disks);
         assert!(found.starts_installer() && found.claims("k").is_none());
-        let approved = found.approve(&approval(None, false)).unwrap();
+        let approved = found.approve(&approval(None, false), &Roles::default()).unwrap();
         let (approved, answer) = approved.greet("k", facts(&disks), 2);
         let Answer::Install(plan) = answer else {
             panic!("{answer:?}")
@@ -412,7 +427,7 @@ mod tests {
         let begun = checked
             .report("k", entry(Step::Partition, Outcome::Begun))
             .unwrap();
-        assert_eq!(begun.claims("k"), Some(&plan.node));
+        assert_eq!(begun.claims("k").map(|plan| &plan.node), Some(&plan.node));
         assert_eq!(begun.claims("other"), None);
         // Its power is cut: the disk holds something now, and that may go.
         let half = [disk("A", 100, true)];
@@ -425,7 +440,10 @@ mod tests {
         assert_eq!(done.last().unwrap().number, 3);
         assert_eq!(done.report("k", entry(Step::Finish, Outcome::Done)), None);
         assert_eq!(done.greet("k", facts(&half), 4).1, Answer::Leave);
-        assert_eq!(done.approve(&approval(None, true)), Err(Refusal::Installed));
+        assert_eq!(
+            done.approve(&approval(None, true), &Roles::default()),
+            Err(Refusal::Installed)
+        );
 
         let erasing = done.wipe().unwrap();
         let (erasing, answer) = erasing.greet("new", facts(&half), 5);
@@ -441,10 +459,12 @@ mod tests {
         assert_eq!(answer, Answer::Leave);
         assert!(!found.starts_installer());
         assert_eq!(
-            found.approve(&approval(Some("A"), false)),
+            found.approve(&approval(Some("A"), false), &Roles::default()),
             Err(Refusal::InUse("A".into()))
         );
-        let approved = found.approve(&approval(Some("A"), true)).unwrap();
+        let approved = found
+            .approve(&approval(Some("A"), true), &Roles::default())
+            .unwrap();
         // It was not waiting: whoever comes next is it.
         let (approved, answer) = approved.greet("k2", facts(&disks), 9);
         assert!(matches!(answer, Answer::Install(plan) if plan.may_wipe()));
@@ -456,7 +476,9 @@ mod tests {
     #[test]
     fn whoever_comes_in_the_place_of_an_approved_machine_gets_nothing() {
         let disks = [disk("A", 100, false)];
-        let approved = waiting(&disks).approve(&approval(None, false)).unwrap();
+        let approved = waiting(&disks)
+            .approve(&approval(None, false), &Roles::default())
+            .unwrap();
         let (doubted, answer) = approved.greet("other", facts(&disks), 2);
         assert_eq!(answer, Answer::Wait);
         assert!(matches!(doubted.stage, Stage::Doubted(_)));
@@ -464,7 +486,9 @@ mod tests {
             approved.report("other", entry(Step::Verify, Outcome::Begun)),
             None
         );
-        let again = doubted.approve(&approval(None, false)).unwrap();
+        let again = doubted
+            .approve(&approval(None, false), &Roles::default())
+            .unwrap();
         assert!(matches!(
             again.greet("other", facts(&disks), 3).1,
             Answer::Install(_)
@@ -475,19 +499,36 @@ mod tests {
             .unwrap();
         let (doubted, _) = begun.greet("other", facts(&[disk("A", 100, true)]), 4);
         assert_eq!(
-            doubted.approve(&approval(None, false)),
+            doubted.approve(&approval(None, false), &Roles::default()),
             Err(Refusal::InUse("A".into()))
         );
+    }
+
+    #[test]
+    fn an_approval_fixes_the_roles_of_the_token() {
+        let roles = Roles::parse(&["compute".to_owned()]).unwrap();
+        let approved = waiting(&[disk("A", 100, false)])
+            .approve(&approval(None, false), &roles)
+            .unwrap();
+        let begun = approved
+            .report("k", entry(Step::Partition, Outcome::Begun))
+            .unwrap();
+        assert_eq!(begun.claims("k").unwrap().roles, roles);
+        let done = begun.report("k", entry(Step::Finish, Outcome::Done)).unwrap();
+        assert_eq!([approved.v, begun.v, done.v], [2, 2, 1]);
     }
 
     #[test]
     fn an_approval_may_say_whom_it_means() {
         let found = waiting(&[disk("A", 100, false)]);
         let approved = |key: &str| {
-            found.approve(&Approval {
-                fingerprint: Some(fingerprint(key)),
-                ..approval(None, false)
-            })
+            found.approve(
+                &ApprovalRequest {
+                    fingerprint: Some(fingerprint(key)),
+                    ..approval(None, false)
+                },
+                &Roles::default(),
+            )
         };
         assert!(approved("k").is_ok());
         assert_eq!(approved("other"), Err(Refusal::Fingerprint));
@@ -496,7 +537,7 @@ mod tests {
     /// The disk that is taken.
     fn approve(disks: &[Disk], serial: Option<&str>) -> Result<String, Refusal> {
         let found = MetalRecord::new(facts(disks), 1);
-        match found.approve(&approval(serial, false))?.stage {
+        match found.approve(&approval(serial, false), &Roles::default())?.stage {
             Stage::Approved(plan) => Ok(plan.disk),
             stage => panic!("{stage:?}"),
         }

@@ -1,0 +1,283 @@
+//! Join tokens, and the machines that present them.
+
+use std::net::IpAddr;
+use std::path::Path;
+
+use chainfire_client::Retry;
+use hearth_node::Layout;
+use hearth_service::clock::now_s;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use iam_client::wire::IssueRequest;
+use iam_client::{AegisClient, ClientError, OpContext, ResourceRef};
+use kindling_client::Token;
+use kindling_client::types::{
+    Certificate, ClusterSettings, JoinAnswer, JoinPlan, JoinPlanRequest, JoinRequest, MadeToken,
+    PlannedProcess, TokenRequest,
+};
+
+use crate::app::{App, invalid};
+use crate::record::{MachineRecord, Refusal, Shown, Stage, Step, VERSION, token_digest};
+use crate::roles::Roles;
+use crate::signing::{self, Requested};
+
+/// Lifetimes of tokens, in seconds.
+const TTL_S: std::ops::RangeInclusive<u64> = 60..=7 * 24 * 3600;
+const DEFAULT_TTL_S: u64 = 3600;
+/// How much of a node's name begins the machine's name, which has a random suffix and must be a DNS label too.
+const MACHINE_PREFIX: usize = 54;
+/// Most machines that are named by number.
+const MAX_NUMBERED: u32 = 999;
+
+fn refused(refusal: Refusal) -> ApiError {
+    ApiError::new(ErrorKind::PermissionDenied, refusal.to_string())
+        .hint("create a new one with `hearth node token create`")
+}
+
+pub(crate) fn already_joined(node: &Name) -> ApiError {
+    ApiError::new(
+        ErrorKind::AlreadyExists,
+        format!("machine `{node}` is in the cluster already"),
+    )
+    .hint(format!(
+        "choose another name, or remove it with `hearth node remove {node}`"
+    ))
+}
+
+fn machine_name(node: &Name) -> String {
+    format!("{:.MACHINE_PREFIX$}-{:08x}", node.as_str(), rand::random::<u32>())
+}
+
+fn cluster_settings(node_dir: &Path) -> Result<ClusterSettings, ApiError> {
+    let layout =
+        Layout::load(node_dir).map_err(|error| ApiError::internal("reading the node spec", error))?;
+    Ok(ClusterSettings {
+        issuer: layout.internal_issuer(),
+        routed_network: layout.spec.networks.routed.to_string(),
+        user_network: layout.spec.networks.user.to_string(),
+        public_name: layout.spec.public.name,
+        public_url: layout.spec.public.url,
+        trusted_proxies: layout.spec.public.trusted_proxies,
+    })
+}
+
+impl App {
+    /// Creates a token for one machine. It replaces an unused one for the same node.
+    pub(crate) async fn create_token(
+        &self,
+        ctx: &OpContext,
+        request: &TokenRequest,
+    ) -> Result<MadeToken, ApiError> {
+        ctx.check("vmc.node.update", &ResourceRef::Root)?;
+        let ttl_s = request.ttl_s.unwrap_or(DEFAULT_TTL_S);
+        if !TTL_S.contains(&ttl_s) {
+            return Err(invalid(format!(
+                "a token lifetime of {ttl_s} seconds is out of range; use one minute to seven days"
+            )));
+        }
+        let roles = Roles::parse(&request.roles)?;
+        self.invite(request.node.as_ref(), &roles, ttl_s, ctx.actor().name())
+            .await
+    }
+
+    /// The same for a caller that is already authorized. `by` is for the log.
+    pub(crate) async fn invite(
+        &self,
+        name: Option<&Name>,
+        roles: &Roles,
+        ttl_s: u64,
+        by: &str,
+    ) -> Result<MadeToken, ApiError> {
+        let mut retry = Retry::new();
+        loop {
+            retry.attempt().await?;
+            let machines = self.store.machines().await?;
+            let node = match name {
+                Some(node) => node.clone(),
+                None => (1..=MAX_NUMBERED)
+                    .filter_map(|number| format!("node{number:02}").parse().ok())
+                    .find(|name| !machines.contains_key(name))
+                    .ok_or_else(|| invalid("all numbered node names are taken; choose one with --name"))?,
+            };
+            let before = machines.get(&node);
+            if before.is_some_and(|stored| !matches!(stored.value.stage, Stage::Invited { .. })) {
+                return Err(already_joined(&node));
+            }
+            let token = Token::new(node.clone(), rand::random(), &self.authorities()?.1);
+            let expires_s = now_s().saturating_add(ttl_s);
+            let record = MachineRecord {
+                v: VERSION,
+                machine: machine_name(&node),
+                secret: Some(token_digest(&token.secret, roles)),
+                stage: Stage::Invited { expires_s },
+                roles: roles.clone(),
+            };
+            if self
+                .store
+                .put(&node, before.map_or(0, |stored| stored.revision), &record)
+                .await?
+            {
+                tracing::info!(%node, roles = roles.names().join(","), by, expires_s, "join token created");
+                return Ok(MadeToken {
+                    token: token.to_string(),
+                    node,
+                    expires_s,
+                });
+            }
+        }
+    }
+
+    /// What a token grants. The token stays unused.
+    pub(crate) async fn join_plan(&self, request: &JoinPlanRequest) -> Result<JoinPlan, ApiError> {
+        let stored = self.store.machine(&request.node).await?;
+        let record = stored.ok_or_else(|| refused(Refusal::Unknown))?.value;
+        record.authenticate(&request.secret, now_s()).map_err(refused)?;
+        let processes = record
+            .roles
+            .processes(&request.node)
+            .into_iter()
+            .map(|role| PlannedProcess {
+                process: role.join_name(),
+                identity: role.identity_on(request.node.as_str()),
+            });
+        Ok(JoinPlan {
+            roles: record.roles.names(),
+            processes: processes.collect(),
+            settings: self
+                .config
+                .node_dir
+                .as_deref()
+                .map(cluster_settings)
+                .transpose()?,
+        })
+    }
+
+    /// Admits a machine with a valid token and returns its certificates. `source` is the address that the request came from.
+    pub(crate) async fn join(&self, request: &JoinRequest, source: IpAddr) -> Result<JoinAnswer, ApiError> {
+        let node = &request.node;
+        if request.address != source {
+            let message = format!(
+                "the machine's address is {}, but its request comes from {source}",
+                request.address
+            );
+            return Err(invalid(message)
+                .hint("machines must reach each other without NAT; --address selects another address"));
+        }
+        let mut retry = Retry::new();
+        loop {
+            retry.attempt().await?;
+            let stored = self
+                .store
+                .machine(node)
+                .await?
+                .ok_or_else(|| refused(Refusal::Unknown))?;
+            let record = stored.value;
+            record.authenticate(&request.secret, now_s()).map_err(refused)?;
+            let requested = signing::check(node, &record.roles, &request.requests)?;
+            let shown = Shown {
+                secret: &request.secret,
+                keys: &requested.keys,
+                address: source,
+            };
+            let next = match record.present(shown, now_s()).map_err(refused)? {
+                Step::Give(certificates) => return self.welcome(node, record.machine, certificates).await,
+                Step::Admit(admitted) => {
+                    self.check_address_is_free(node, source).await?;
+                    admitted
+                }
+                Step::Sign => record.at(Stage::Joined {
+                    certificates: self
+                        .issue_certificates(&record.machine, source, &requested)
+                        .await?,
+                    keys: requested.keys,
+                    address: source,
+                }),
+            };
+            // The first writer decides, and the others read again.
+            if self.store.put(node, stored.revision, &next).await? {
+                tracing::info!(%node, %source, state = ?next.state(), "machine is joining");
+            }
+        }
+    }
+
+    /// Two machines at one address could impersonate each other.
+    async fn check_address_is_free(&self, node: &Name, address: IpAddr) -> Result<(), ApiError> {
+        let machines = self.store.machines().await?;
+        let other = machines
+            .iter()
+            .find(|(name, stored)| *name != node && stored.value.address() == Some(address));
+        let Some((name, _)) = other else { return Ok(()) };
+        Err(ApiError::new(
+            ErrorKind::AlreadyExists,
+            format!("machine `{name}` already has the address {address}"),
+        )
+        .hint(format!(
+            "if that machine is gone, remove it first: `hearth node remove {name}`"
+        )))
+    }
+
+    async fn issue_certificates(
+        &self,
+        machine: &str,
+        address: IpAddr,
+        requested: &Requested<'_>,
+    ) -> Result<Vec<Certificate>, ApiError> {
+        let failed = |error: ClientError| {
+            ApiError::new(
+                ErrorKind::Unavailable,
+                "Aegis cannot issue certificates at the moment",
+            )
+            .hint("run the same command again; the token stays valid for this machine")
+            .source(error)
+        };
+        let aegis = AegisClient::with_identity(&self.config.sign_at, &self.identity).map_err(failed)?;
+        let mut certificates = Vec::new();
+        for (request, identity) in &requested.certificates {
+            let issue = IssueRequest {
+                path: identity.clone(),
+                machine: machine.to_owned(),
+                address,
+                csr: request.csr.clone(),
+            };
+            certificates.push(Certificate {
+                process: request.process.clone(),
+                certificate: aegis.issue_certificate(&issue).await.map_err(failed)?.certificate,
+            });
+        }
+        Ok(certificates)
+    }
+
+    async fn welcome(
+        &self,
+        node: &Name,
+        machine: String,
+        certificates: Vec<Certificate>,
+    ) -> Result<JoinAnswer, ApiError> {
+        let mut others = self.control_plane().await?;
+        others.retain(|other| other.node != *node);
+        Ok(JoinAnswer {
+            machine,
+            domain: self.config.domain.clone(),
+            issuer: self.config.aegis_url.clone(),
+            certificates,
+            others,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_node_name_gives_a_valid_machine_name() {
+        for node in [
+            "a".to_owned(),
+            "x".repeat(63),
+            format!("{}-{}", "x".repeat(53), "y".repeat(9)),
+        ] {
+            let machine = machine_name(&node.parse().unwrap());
+            assert!(machine.parse::<Name>().is_ok(), "{machine}");
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! TCP forwarding from loopback ports to the same port on any live control-plane node. TLS passes through unchanged.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures::future::select_ok;
+use futures::stream::{FuturesUnordered, StreamExt as _};
+use tokio::net::{TcpListener, TcpStream};
+
+/// Head start of each connection attempt over the next one (RFC 8305, section 5).
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Open connections per port; further ones wait in the kernel's queue.
+const MAX_CONNECTIONS: usize = 1024;
+/// Pause after a failed accept, so that a lack of file descriptors does not spin.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+
+/// The addresses of the control-plane nodes.
+#[derive(Debug, Default)]
+pub(super) struct ControlPlane {
+    addresses: Mutex<Vec<IpAddr>>,
+    connections: AtomicUsize,
+}
+
+impl ControlPlane {
+    pub(super) fn set(&self, addresses: Vec<IpAddr>) {
+        *self.addresses.lock().unwrap_or_else(PoisonError::into_inner) = addresses;
+    }
+
+    /// Each connection starts with the next node, so a client that reconnects gets away from one that accepts and then hangs.
+    fn next_order(&self) -> Vec<IpAddr> {
+        let mut addresses = self
+            .addresses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
+        let turn = self.connections.fetch_add(1, Ordering::Relaxed);
+        let first = turn.checked_rem(addresses.len()).unwrap_or(0);
+        addresses.rotate_left(first);
+        addresses
+    }
+
+    async fn connect(&self, port: u16) -> io::Result<TcpStream> {
+        let addresses = self.next_order();
+        if addresses.is_empty() {
+            return Err(io::Error::other("no control-plane node is known"));
+        }
+        let attempts = addresses.into_iter().zip(0..).map(|(address, earlier)| {
+            Box::pin(async move {
+                tokio::time::sleep(ATTEMPT_DELAY * earlier).await;
+                tokio::time::timeout(
+                    CONNECT_TIMEOUT,
+                    TcpStream::connect(SocketAddr::new(address, port)),
+                )
+                .await?
+            })
+        });
+        Ok(select_ok(attempts).await?.0)
+    }
+
+    async fn forward(&self, mut client: TcpStream, port: u16) -> io::Result<()> {
+        let mut server = self.connect(port).await?;
+        client.set_nodelay(true)?;
+        server.set_nodelay(true)?;
+        tokio::io::copy_bidirectional(&mut client, &mut server)
+            .await
+            .map(drop)
+    }
+}
+
+/// Forwards the listener's connections to `port` until the future is dropped.
+pub(super) async fn serve(listener: TcpListener, port: u16, control_plane: Arc<ControlPlane>) {
+    let mut open = FuturesUnordered::new();
+    loop {
+        tokio::select! {
+            accepted = listener.accept(), if open.len() < MAX_CONNECTIONS => match accepted {
+                Ok((client, _)) => open.push(control_plane.forward(client, port)),
+                Err(error) => {
+                    tracing::warn!(%error, port, "cannot accept a connection");
+                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                }
+            },
+            Some(ended) = open.next() => if let Err(error) = ended {
+                tracing::debug!(%error, port, "forwarded connection failed");
+            },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn every_connection_reaches_the_one_live_node() {
+        let live = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let local = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (port, entry) = (live.local_addr().unwrap().port(), local.local_addr().unwrap());
+        let control_plane = Arc::new(ControlPlane::default());
+        assert!(control_plane.connect(port).await.is_err());
+        control_plane.set(vec![[127, 0, 0, 2].into(), [127, 0, 0, 1].into()]);
+        let clients = async {
+            for number in 0..2 {
+                let mut client = TcpStream::connect(entry).await.unwrap();
+                client.write_u8(number).await.unwrap();
+                let (mut server, _) = live.accept().await.unwrap();
+                assert_eq!(server.read_u8().await.unwrap(), number);
+                server.write_u8(number + 10).await.unwrap();
+                assert_eq!(client.read_u8().await.unwrap(), number + 10);
+            }
+        };
+        tokio::select! {
+            () = clients => {}
+            () = serve(local, port, control_plane) => unreachable!(),
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! `hearthd relay`: connects a compute-only node to the control plane, with no identity but the node's own.
+//!
+//! ```text
+//!   agent, guard, CLI ──127.0.0.1:PORT──> any live control-plane node, same port
+//!   Kindling ──membership──> the list of control-plane nodes, the file of revoked machines
+//!   Kindling ──releases──> the supervisor
+//! ```
+//!
+//! The node's other processes are therefore configured as on a control-plane node, and need no restart when the control plane changes.
+
+mod forward;
+mod releases;
+
+use std::convert::Infallible;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hearth_service::config::{ServiceConfig, TlsConfig};
+use hearth_service::health::{self, Health};
+use hearth_service::machines::refused_file;
+use hearth_service::rest::RestError;
+use hearth_service::server::{BindError, Listener, ServeOptions, serve};
+use hearth_service::tasks::{Kind, Tasks, chain};
+use hearth_service::tls::{ClientAuth, Identity, TlsError};
+use kindling_client::KindlingClient;
+use serde::{Deserialize, Serialize};
+use tokio::net::TcpListener;
+
+use self::forward::ControlPlane;
+use crate::refused;
+
+/// How often the membership is fetched, and how soon after a failure.
+const SYNC_PERIOD: Duration = Duration::from_secs(5);
+const RETRY: Duration = Duration::from_millis(500);
+/// The last known control-plane addresses, one per line, in the relay's data directory.
+const CONTROL_PLANE_FILE: &str = "control-plane";
+
+/// The configuration file of `hearthd relay`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Config {
+    /// Process name, data directory and log level.
+    pub service: ServiceConfig,
+    /// The node's certificate.
+    pub tls: TlsConfig,
+    /// The relay's own settings.
+    pub relay: Relay,
+}
+
+/// The `[relay]` table.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Relay {
+    /// Loopback address for health checks and upgrades. The same port is also bound on `service.address`.
+    pub listen: SocketAddr,
+    /// Control-plane nodes to contact first. The relay then learns the current ones from Kindling.
+    pub control_plane: Vec<IpAddr>,
+    /// TCP ports that are forwarded from the address of `listen` to the control plane. Must include `kindling_port`.
+    pub forward_ports: Vec<u16>,
+    /// Kindling's port.
+    pub kindling_port: u16,
+    /// Directory of uploaded `hearthd` builds.
+    pub releases: PathBuf,
+}
+
+/// Why the relay cannot start, or cannot update the membership.
+#[derive(Debug, thiserror::Error)]
+pub enum RelayError {
+    /// A port is in use.
+    #[error(transparent)]
+    Bind(#[from] BindError),
+    /// The certificate is unusable.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// Kindling is unreachable or refuses this node.
+    #[error("no control-plane node is reachable, or this node was removed from the cluster")]
+    Kindling(#[from] RestError),
+    /// A file cannot be read or written.
+    #[error("cannot read or write the relay's state")]
+    File(#[from] io::Error),
+}
+
+/// Serves until `tasks` stop.
+///
+/// # Errors
+/// [`RelayError`] when it cannot start.
+pub async fn run(config: Config, tasks: Tasks) -> Result<(), RelayError> {
+    let Config { service, tls, relay } = config;
+    let listener = Listener::bind_with(relay.listen, service.address).await?;
+    let identity = Identity::load(&tls)?;
+
+    let state = service.data_dir.join(CONTROL_PLANE_FILE);
+    let mut known = remembered(&state)?;
+    known.extend(relay.control_plane);
+    known.sort_unstable();
+    known.dedup();
+    let control_plane = Arc::new(ControlPlane::default());
+    control_plane.set(known);
+    for port in relay.forward_ports {
+        let address = SocketAddr::new(relay.listen.ip(), port);
+        let listener = TcpListener::bind(address)
+            .await
+            .map_err(|source| BindError { address, source })?;
+        spawn(
+            &tasks,
+            "forward",
+            forward::serve(listener, port, control_plane.clone()),
+        );
+    }
+
+    let health = Health::new(&service.name);
+    let router = releases::router(relay.releases).merge(health::router(health.clone()));
+    let follower = Follower {
+        url: format!(
+            "https://{}",
+            SocketAddr::new(relay.listen.ip(), relay.kindling_port)
+        ),
+        identity: identity.clone(),
+        control_plane,
+        state,
+    };
+    spawn(&tasks, "membership", follower.run(health));
+
+    tracing::info!(address = %listener.local_addr(), "listening");
+    let (options, stop) = (ServeOptions::tls(identity, ClientAuth::Optional), tasks.clone());
+    tasks.spawn("relay-http", Kind::Critical, async move {
+        Ok(serve(listener, router, options, stop).await?)
+    });
+    Ok(())
+}
+
+fn spawn(tasks: &Tasks, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
+    let stop = tasks.clone();
+    tasks.spawn(name, Kind::Critical, async move {
+        tokio::select! {
+            () = work => {}
+            () = stop.stopping() => {}
+        }
+        Ok(())
+    });
+}
+
+/// The file is only a cache, so a damaged line is skipped.
+fn remembered(file: &Path) -> io::Result<Vec<IpAddr>> {
+    Ok(refused::read_lines(file)?
+        .iter()
+        .filter_map(|line| line.parse().ok())
+        .collect())
+}
+
+/// Keeps the list of control-plane nodes and the file of revoked machines current.
+struct Follower {
+    /// Kindling, through the relay's own forwarded port.
+    url: String,
+    identity: Identity,
+    control_plane: Arc<ControlPlane>,
+    state: PathBuf,
+}
+
+impl Follower {
+    async fn run(self, health: Health) {
+        loop {
+            let Err(error) = self.follow(&health).await;
+            let reason = error.to_string();
+            if health.reason().as_ref() != Some(&reason) {
+                tracing::warn!(error = %chain(&error), "cannot update the cluster membership; retrying");
+            }
+            health.not_ready(reason);
+            tokio::time::sleep(RETRY).await;
+        }
+    }
+
+    /// Polls over one connection until it fails.
+    async fn follow(&self, health: &Health) -> Result<Infallible, RelayError> {
+        let kindling = KindlingClient::with_identity(&self.url, &self.identity)?;
+        loop {
+            let membership = kindling.membership().await?;
+            let addresses: Vec<IpAddr> = membership.control_plane.iter().map(|node| node.address).collect();
+            // Empty only while a restored cluster rebuilds its records.
+            if !addresses.is_empty() {
+                let lines = addresses.iter().map(ToString::to_string).collect();
+                if refused::read_lines(&self.state)? != lines {
+                    refused::write_lines(&self.state, &lines)?;
+                    tracing::info!(?addresses, "control-plane nodes changed");
+                }
+                self.control_plane.set(addresses);
+            }
+            refused::extend(&refused_file(&self.identity.files().ca), membership.revoked)?;
+            health.ready();
+            tokio::time::sleep(SYNC_PERIOD).await;
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! Upgrades of a compute-only node. Only Kindling may ask; it has checked the user's permissions.
+
+use std::path::PathBuf;
+
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::http::StatusCode;
+use axum::middleware::{self, Next};
+use axum::response::Response;
+use axum::routing::{get, put};
+use hearth_api::{Json, Path};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::tls::PeerIdentity;
+use kindling_client::release::{Release, Releases, Trial};
+
+use crate::release::{ask_supervisor, store_release};
+
+pub(super) fn router(directory: PathBuf) -> Router {
+    Router::new()
+        .route("/v1/releases", get(show).post(upgrade))
+        .route("/v1/releases/{release}", put(upload))
+        .route_layer(middleware::from_fn(require_kindling))
+        .with_state(directory)
+}
+
+async fn require_kindling(request: Request, next: Next) -> Result<Response, ApiError> {
+    let peer = request.extensions().get::<PeerIdentity>();
+    if peer.is_none_or(|peer| peer.path != "service/kindling") {
+        return Err(ApiError::new(
+            ErrorKind::PermissionDenied,
+            "a compute-only node accepts upgrades only from Kindling",
+        )
+        .hint("run `hearth cluster upgrade`"));
+    }
+    Ok(next.run(request).await)
+}
+
+async fn show(State(directory): State<PathBuf>) -> Result<Json<Releases>, ApiError> {
+    ask_supervisor(&directory, None).await.map(Json)
+}
+
+async fn upgrade(State(directory): State<PathBuf>, Json(trial): Json<Trial>) -> Result<StatusCode, ApiError> {
+    tracing::info!(release = %trial.release, "upgrade requested");
+    ask_supervisor(&directory, Some(trial)).await?;
+    Ok(StatusCode::ACCEPTED)
+}
+
+async fn upload(
+    State(directory): State<PathBuf>,
+    Path(release): Path<Release>,
+    body: axum::body::Body,
+) -> Result<StatusCode, ApiError> {
+    store_release(&directory, &release, body).await?;
+    Ok(StatusCode::NO_CONTENT)
+}

@@ -1,0 +1,189 @@
+//! The REST API of upgrades: of this node, and of compute-only nodes through their relays.
+
+use std::net::SocketAddr;
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::StatusCode;
+use hearth_api::{Json, Path};
+use hearth_node::roles::RELAY;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::rest::RestError;
+use hearth_types::Name;
+use iam_client::{OpContext, ResourceRef};
+use kindling_client::KindlingClient;
+use kindling_client::release::{Release, Releases, Trial};
+use serde::Deserialize;
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::{ask_supervisor, store_release};
+use crate::app::{App, unknown_node};
+use crate::http::NodePath;
+
+pub(crate) fn routes() -> OpenApiRouter<App> {
+    OpenApiRouter::new()
+        .routes(routes!(show_releases, try_release))
+        .routes(routes!(put_release))
+        .routes(routes!(show_node_releases, try_node_release))
+        .routes(routes!(put_node_release))
+}
+
+/// A `hearthd` binary of at most 1 GiB.
+#[derive(ToSchema)]
+#[schema(value_type = String, format = Binary)]
+#[expect(dead_code, reason = "it only describes a body that is streamed")]
+struct Program(Vec<u8>);
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+struct ReleasePath {
+    /// The first 16 hexadecimal digits of the binary's SHA-256.
+    #[param(value_type = String, pattern = "^[0-9a-f]{16}$")]
+    release: Release,
+}
+
+/// Get upgrade status
+///
+/// Returns the releases of the node that serves this request.
+#[utoipa::path(get, path = "/v1/releases", tag = "releases",
+    responses((status = 200, body = Releases), (status = 503, description = "An upgrade is in progress")))]
+async fn show_releases(ctx: OpContext, State(app): State<App>) -> Result<Json<Releases>, ApiError> {
+    ctx.check("vmc.node.list", &ResourceRef::Root)?;
+    ask_supervisor(&app.releases, None).await.map(Json)
+}
+
+/// Upgrade node
+///
+/// Restarts the processes of the node that serves this request with another release. The node rolls back unless all become ready.
+#[utoipa::path(post, path = "/v1/releases", tag = "releases", request_body = Trial,
+    responses((status = 202), (status = 412, description = "The node lacks that release, or has no supervisor")))]
+async fn try_release(
+    ctx: OpContext,
+    State(app): State<App>,
+    Json(trial): Json<Trial>,
+) -> Result<StatusCode, ApiError> {
+    ctx.check("vmc.node.update", &ResourceRef::Root)?;
+    tracing::info!(release = %trial.release, by = ctx.actor().name(), "upgrade requested");
+    ask_supervisor(&app.releases, Some(trial)).await?;
+    Ok(StatusCode::ACCEPTED)
+}
+
+/// Upload release
+///
+/// Stores a build of `hearthd` on the node that serves this request.
+#[utoipa::path(put, path = "/v1/releases/{release}", tag = "releases", params(ReleasePath),
+    request_body(content = inline(Program), content_type = "application/octet-stream"),
+    responses((status = 204), (status = 400, description = "The checksum does not match")))]
+async fn put_release(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path(path): Path<ReleasePath>,
+    body: Body,
+) -> Result<StatusCode, ApiError> {
+    ctx.check("vmc.node.update", &ResourceRef::Root)?;
+    store_release(&app.releases, &path.release, body).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Get upgrade status of compute-only node
+///
+/// Returns the releases of a node that runs no Kindling.
+#[utoipa::path(get, path = "/v1/machines/{node}/releases", tag = "releases", params(NodePath),
+    responses((status = 200, body = Releases), (status = 503, description = "The node is unreachable, or an upgrade is in progress")))]
+async fn show_node_releases(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path(path): Path<NodePath>,
+) -> Result<Json<Releases>, ApiError> {
+    ctx.check("vmc.node.list", &ResourceRef::Root)?;
+    let releases = relay_of(&app, &path.node).await?.releases().await;
+    releases.map(Json).map_err(|error| forwarded(&path.node, error))
+}
+
+/// Upgrade compute-only node
+///
+/// Restarts the node's processes with another release. The node rolls back unless all become ready.
+#[utoipa::path(post, path = "/v1/machines/{node}/releases", tag = "releases", params(NodePath), request_body = Trial,
+    responses((status = 202), (status = 412, description = "The node lacks that release, has no supervisor, or is not compute-only")))]
+async fn try_node_release(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path(NodePath { node }): Path<NodePath>,
+    Json(trial): Json<Trial>,
+) -> Result<StatusCode, ApiError> {
+    ctx.check("vmc.node.update", &ResourceRef::Root)?;
+    let relay = relay_of(&app, &node).await?;
+    tracing::info!(%node, release = %trial.release, by = ctx.actor().name(), "upgrade requested");
+    relay
+        .try_release(&trial)
+        .await
+        .map_err(|error| forwarded(&node, error))?;
+    Ok(StatusCode::ACCEPTED)
+}
+
+/// Upload release to compute-only node
+///
+/// Stores a build of `hearthd` on a node that runs no Kindling.
+#[utoipa::path(put, path = "/v1/machines/{node}/releases/{release}", tag = "releases", params(NodePath, ReleasePath),
+    request_body(content = inline(Program), content_type = "application/octet-stream"),
+    responses((status = 204), (status = 400, description = "The checksum does not match")))]
+async fn put_node_release(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path(NodePath { node }): Path<NodePath>,
+    Path(ReleasePath { release }): Path<ReleasePath>,
+    body: Body,
+) -> Result<StatusCode, ApiError> {
+    ctx.check("vmc.node.update", &ResourceRef::Root)?;
+    let program = reqwest::Body::wrap_stream(body.into_data_stream());
+    let sent = relay_of(&app, &node)
+        .await?
+        .stream_release(&release, program)
+        .await;
+    sent.map(|()| StatusCode::NO_CONTENT)
+        .map_err(|error| forwarded(&node, error))
+}
+
+async fn relay_of(app: &App, node: &Name) -> Result<KindlingClient, ApiError> {
+    let record = app
+        .store
+        .machine(node)
+        .await?
+        .ok_or_else(|| unknown_node(node))?
+        .value;
+    let address = record
+        .address()
+        .filter(|_| !record.roles.has_control_plane())
+        .ok_or_else(|| {
+            ApiError::new(
+                ErrorKind::FailedPrecondition,
+                format!("`{node}` is not a compute-only node that has joined"),
+            )
+            .hint("for a control-plane node, use /v1/releases on that node")
+        })?;
+    let url = format!("https://{}", SocketAddr::new(address, RELAY.standard));
+    KindlingClient::with_identity(&url, &app.identity).map_err(|error| forwarded(node, error))
+}
+
+/// A relay's own refusals are passed on. Any other failure says nothing about the caller's request or credentials.
+fn forwarded(node: &Name, error: RestError) -> ApiError {
+    match error {
+        RestError::Refused(detail)
+            if matches!(
+                detail.kind,
+                ErrorKind::InvalidArgument | ErrorKind::FailedPrecondition | ErrorKind::Unavailable
+            ) =>
+        {
+            let refusal = ApiError::new(detail.kind, detail.message);
+            detail.hint.into_iter().fold(refusal, ApiError::hint)
+        }
+        error => ApiError::new(
+            ErrorKind::Unavailable,
+            format!("cannot reach the relay of node `{node}`"),
+        )
+        .hint("run `hearth status` on that node")
+        .source(error),
+    }
+}

@@ -1,0 +1,102 @@
+//! Upgrades of this machine: takes programs in, and asks the supervisor to try them.
+
+pub(crate) mod http;
+
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::fs::rename_durably;
+use hearth_service::socket;
+use kindling_client::release::{Release, Releases, SOCKET, Trial};
+use sha2::{Digest, Sha256};
+use tokio::fs::{self, File};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use crate::app::invalid;
+use crate::store::json;
+
+/// Largest program.
+const MAX_PROGRAM: usize = 1 << 30;
+/// Longest wait for the supervisor, who asks each process first.
+const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+
+/// Stores an uploaded program, if it is that release.
+pub(crate) async fn store_release(
+    directory: &Path,
+    release: &Release,
+    body: axum::body::Body,
+) -> Result<(), ApiError> {
+    let part = directory.join(format!("{:016x}.part", rand::random::<u64>()));
+    let stored = receive(body, &part, release).await;
+    let _renamed = fs::remove_file(part).await;
+    stored
+}
+
+async fn receive(body: axum::body::Body, part: &Path, expected: &Release) -> Result<(), ApiError> {
+    let failed = |error: io::Error| match error.kind() {
+        // The supervisor creates the directory.
+        io::ErrorKind::NotFound => no_supervisor(error),
+        _ => ApiError::internal("storing the program", error),
+    };
+    let mut file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o700)
+        .open(part)
+        .await
+        .map_err(failed)?;
+    let (mut pieces, mut digest, mut size) = (body.into_data_stream(), Sha256::new(), 0);
+    while let Some(piece) = pieces.next().await {
+        let piece = piece.map_err(|error| invalid("the upload was interrupted").source(error))?;
+        size += piece.len();
+        if size > MAX_PROGRAM {
+            return Err(invalid("the program is larger than 1 GiB"));
+        }
+        digest.update(&piece);
+        file.write_all(&piece).await.map_err(failed)?;
+    }
+    let release = Release::of(digest.finalize().into());
+    if release != *expected {
+        return Err(invalid(format!(
+            "checksum mismatch: the upload is release {release}, not {expected}"
+        )));
+    }
+    file.flush().await.map_err(failed)?;
+    file.sync_all().await.map_err(failed)?;
+    rename_durably(part, &part.with_file_name(release.to_string())).map_err(failed)
+}
+
+fn no_supervisor(error: io::Error) -> ApiError {
+    ApiError::new(
+        ErrorKind::FailedPrecondition,
+        "no supervisor is running on this node",
+    )
+    .hint("with one systemd unit per process, upgrade the package or the system; otherwise run `hearth up`")
+    .source(error)
+}
+
+/// Returns the supervisor's status, and starts the trial if there is one.
+pub(crate) async fn ask_supervisor(directory: &Path, trial: Option<Trial>) -> Result<Releases, ApiError> {
+    let mut stream = socket::connect(&directory.join(SOCKET))
+        .await
+        .map_err(no_supervisor)?;
+    let question = json(&trial)?;
+    let talk = async {
+        stream.write_all(&question).await?;
+        stream.shutdown().await?;
+        let mut answer = Vec::new();
+        stream.read_to_end(&mut answer).await?;
+        io::Result::Ok(serde_json::from_slice::<Result<Releases, String>>(&answer)?)
+    };
+    match tokio::time::timeout(ANSWER_LIMIT, talk).await {
+        Ok(Ok(answer)) => answer.map_err(|why| ApiError::new(ErrorKind::FailedPrecondition, why)),
+        Ok(Err(_)) | Err(_) => Err(ApiError::new(
+            ErrorKind::Unavailable,
+            "this node is starting its processes",
+        )
+        .hint("try again")),
+    }
+}

@@ -1,0 +1,110 @@
+//! The roles that a token or an approval grants, and the certificates that follow from them. Pure.
+
+use std::net::Ipv4Addr;
+
+use hearth_node::{NodeSpec, Role, RoleSet};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use serde::{Deserialize, Serialize};
+
+const ALL: [RoleSet; 2] = [RoleSet::ControlPlane, RoleSet::Compute];
+
+/// The roles of a node. All roles are stored as none, which is what records of release 0.1.0 have.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct Roles(Vec<RoleSet>);
+
+impl Roles {
+    /// No names mean all roles.
+    pub(crate) fn parse(names: &[String]) -> Result<Self, ApiError> {
+        let parse = |name: &String| {
+            ALL.into_iter().find(|set| set.as_str() == name).ok_or_else(|| {
+                ApiError::new(
+                    ErrorKind::InvalidArgument,
+                    format!("a node cannot join with the role `{name}`"),
+                )
+                .hint("use `control-plane`, `compute` or both")
+            })
+        };
+        Ok(Self::of(&names.iter().map(parse).collect::<Result<Vec<_>, _>>()?))
+    }
+
+    pub(crate) fn of(sets: &[RoleSet]) -> Self {
+        let chosen: Vec<_> = ALL.into_iter().filter(|set| sets.contains(set)).collect();
+        if chosen == ALL {
+            Self::default()
+        } else {
+            Self(chosen)
+        }
+    }
+
+    pub(crate) const fn is_all(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    fn sets(&self) -> &[RoleSet] {
+        if self.is_all() { &ALL } else { &self.0 }
+    }
+
+    pub(crate) fn has_control_plane(&self) -> bool {
+        self.sets().contains(&RoleSet::ControlPlane)
+    }
+
+    pub(crate) fn names(&self) -> Vec<String> {
+        self.sets().iter().map(ToString::to_string).collect()
+    }
+
+    /// The rows of the role table that a joined node with these roles runs.
+    pub(crate) fn processes(&self, node: &Name) -> Vec<&'static Role> {
+        let spec = NodeSpec {
+            // Only its presence selects rows.
+            address: Some(Ipv4Addr::UNSPECIFIED.into()),
+            joined: true,
+            roles: self.sets().to_vec(),
+            ..NodeSpec::new(node.clone())
+        };
+        spec.active_roles()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(names: &[&str]) -> Result<Roles, ApiError> {
+        Roles::parse(&names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>())
+    }
+
+    #[test]
+    fn roles_have_one_form() {
+        assert!(parse(&[]).unwrap().is_all());
+        assert!(parse(&["compute", "control-plane"]).unwrap().is_all());
+        assert_eq!(parse(&["compute", "compute"]).unwrap().names(), ["compute"]);
+        for unknown in ["dns", "Compute", ""] {
+            assert!(parse(&["compute", unknown]).is_err(), "{unknown}");
+        }
+    }
+
+    #[test]
+    fn a_compute_only_node_has_no_identity_but_its_own() {
+        let processes = parse(&["compute"]).unwrap().processes(&"gpu-7".parse().unwrap());
+        assert!(processes.iter().any(|role| role.name == "agent"));
+        for role in processes {
+            assert_eq!(role.identity_on("gpu-7"), "node/gpu-7", "{}", role.name);
+        }
+    }
+
+    /// Stored records hash the keys in this order.
+    #[test]
+    fn the_table_begins_with_the_processes_of_the_first_release() {
+        let node: Name = "node02".parse().unwrap();
+        let old: Vec<_> = kindling_client::types::identities(&node)
+            .map(|(name, path)| (name.to_owned(), path))
+            .collect();
+        let new = Roles::default().processes(&node).into_iter().take(old.len());
+        let new: Vec<_> = new
+            .map(|role| (role.join_name(), role.identity_on("node02")))
+            .collect();
+        assert_eq!(new, old);
+    }
+}

@@ -1,0 +1,119 @@
+//! Matches a machine's signing requests with the processes that its token grants. Pure.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::pki::requested_key;
+use hearth_types::Name;
+use kindling_client::types::SigningRequest;
+use sha2::{Digest, Sha256};
+
+use crate::roles::Roles;
+
+/// The certificates that a machine asks for and may have.
+#[derive(Debug)]
+pub(crate) struct Requested<'a> {
+    /// Each request with the identity that it gets, in the order of the role table.
+    pub(crate) certificates: Vec<(&'a SigningRequest, String)>,
+    /// Digest of their public keys.
+    pub(crate) keys: String,
+}
+
+/// Processes newer than release 0.1.0 are optional, because a machine with an older build does not know them.
+pub(crate) fn check<'a>(
+    node: &Name,
+    roles: &Roles,
+    requests: &'a [SigningRequest],
+) -> Result<Requested<'a>, ApiError> {
+    let invalid = |message: String| ApiError::new(ErrorKind::InvalidArgument, message);
+    let granted = roles.processes(node);
+    let is_granted =
+        |request: &&SigningRequest| granted.iter().any(|role| role.join_name() == request.process);
+    if let Some(request) = requests.iter().find(|request| !is_granted(request)) {
+        let message = format!(
+            "the join token grants the roles `{}`, which do not include the process `{}`",
+            roles.names().join(","),
+            request.process
+        );
+        return Err(ApiError::new(ErrorKind::PermissionDenied, message)
+            .hint("join with the same version of `hearth` as the cluster runs; the token is still valid"));
+    }
+    let (mut certificates, mut keys) = (vec![], Sha256::new());
+    for role in granted {
+        let process = role.join_name();
+        let Some(request) = requests.iter().find(|request| request.process == process) else {
+            if role.is_in_first_release() {
+                return Err(invalid(format!("the signing request of `{process}` is missing"))
+                    .hint("the machine's version may differ from the cluster's"));
+            }
+            continue;
+        };
+        let key = requested_key(&request.csr).map_err(|error| {
+            invalid(format!(
+                "the signing request of `{process}` is not PKCS#10 in PEM format"
+            ))
+            .source(error)
+        })?;
+        keys.update(Sha256::digest(&key));
+        certificates.push((request, role.identity_on(node.as_str())));
+    }
+    if certificates.len() < requests.len() {
+        return Err(invalid("a process has more than one signing request".to_owned()));
+    }
+    Ok(Requested {
+        certificates,
+        keys: hex::encode(keys.finalize()),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use hearth_service::pki::signing_request;
+
+    use super::*;
+
+    fn requests<'a>(processes: impl IntoIterator<Item = &'a str>) -> Vec<SigningRequest> {
+        let request = |process: &str| SigningRequest {
+            process: process.to_owned(),
+            // What a request claims to be is ignored.
+            csr: signing_request("service/chainfire").unwrap().1,
+        };
+        processes.into_iter().map(request).collect()
+    }
+
+    #[test]
+    fn a_request_of_the_first_release_has_the_digest_that_it_stored() {
+        let node = "node02".parse().unwrap();
+        let mut old = requests(kindling_client::types::identities(&node).map(|(process, _)| process));
+        let digests: Vec<_> = old
+            .iter()
+            .map(|request| Sha256::digest(requested_key(&request.csr).unwrap()))
+            .collect();
+        old.reverse();
+        assert_eq!(
+            check(&node, &Roles::default(), &old).unwrap().keys,
+            hex::encode(Sha256::digest(digests.concat()))
+        );
+        let error = check(&node, &Roles::default(), &old[1..]).unwrap_err();
+        assert!(error.to_string().contains("`agent` is missing"), "{error}");
+    }
+
+    #[test]
+    fn a_compute_only_token_gets_no_service_certificate() {
+        let (node, roles) = (
+            "gpu".parse().unwrap(),
+            Roles::parse(&["compute".to_owned()]).unwrap(),
+        );
+        let own = requests(["guard", "agent", "relay"]);
+        let granted = check(&node, &roles, &own).unwrap().certificates;
+        assert_eq!(
+            granted.iter().map(|(_, identity)| identity).collect::<Vec<_>>(),
+            ["node/gpu"; 3]
+        );
+        for (extra, why) in [
+            ("aegis", "do not include the process `aegis`"),
+            ("agent", "more than one"),
+        ] {
+            let error = check(&node, &roles, &requests(["guard", "agent", extra])).unwrap_err();
+            assert!(error.to_string().contains(why), "{error}");
+        }
+    }
+}
