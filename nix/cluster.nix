@@ -1,4 +1,4 @@
-# The machines of this cluster, and the one place where they are written down. Disks, addresses, configuration files, keys
+# The machines of this cluster, and the one place where they are written down. Disks, addresses, node specs, keys
 # and what starts from the network all derive from it. It is plain data: any program can read it with
 # `nix-instantiate --eval --strict --json cluster.nix`.
 #
@@ -9,6 +9,9 @@
 
   # The machine that begins the cluster. The others join it.
   first = "node01";
+
+  # Settings for the node spec of every machine, such as `public.name = "cloud.example.com";`.
+  spec = { };
 
   # Public keys of those who may log in to the machines as root. There is no other way in over the network.
   sshKeys = [ ];
@@ -26,16 +29,10 @@
       address = "10.90.0.11";
       # Serial number of the disk that is installed on (`lsblk --nodeps --output NAME,SERIAL`). No other is ever touched.
       diskSerial = "hearth-node01";
-      # What runs there: the options below `services.hearth` that are on.
+      # `control-plane`, `compute` or both. The first machine needs `control-plane`.
       roles = [
-        "chainfire"
-        "aegis"
-        "flaredb"
-        "flashdns"
-        "kindling"
-        "metrics"
-        "plasmavmc-server"
-        "plasmavmc-agent"
+        "control-plane"
+        "compute"
       ];
     };
 
@@ -44,14 +41,8 @@
       address = "10.90.0.12";
       diskSerial = "hearth-node02";
       roles = [
-        "chainfire"
-        "aegis"
-        "flaredb"
-        "flashdns"
-        "kindling"
-        "metrics"
-        "plasmavmc-server"
-        "plasmavmc-agent"
+        "control-plane"
+        "compute"
       ];
     };
 
@@ -60,14 +51,8 @@
       address = "10.90.0.13";
       diskSerial = "hearth-node03";
       roles = [
-        "chainfire"
-        "aegis"
-        "flaredb"
-        "flashdns"
-        "kindling"
-        "metrics"
-        "plasmavmc-server"
-        "plasmavmc-agent"
+        "control-plane"
+        "compute"
       ];
     };
   };

@@ -41,7 +41,7 @@ rustPlatform.buildRustPackage {
   nativeBuildInputs = [ installShellFiles ];
   postInstall = ''
     install -D -m 644 -t $out/lib/systemd/system packaging/systemd/*
-    install -D -m 755 -t $out/lib/hearth packaging/first-boot
+    install -D -m 755 -t $out/lib/hearth packaging/first-boot packaging/start-units
     sed -i \
       -e "s|/usr/bin/flock|${util-linux}/bin/flock|" \
       -e "s|/bin/true|${coreutils}/bin/true|" \
@@ -52,7 +52,7 @@ rustPlatform.buildRustPackage {
   '';
 
   meta = {
-    description = "Private cloud: virtual machines, their names, and who may touch them";
+    description = "Private cloud with virtual machines, DNS, IAM and databases";
     license = lib.licenses.asl20;
     mainProgram = "hearth";
     platforms = [ "x86_64-linux" ];

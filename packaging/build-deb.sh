@@ -20,7 +20,7 @@ if [ -z "${HEARTH_PROGRAMS:-}" ]; then
 fi
 for file in "$programs/hearth" "$programs/hearthd" "$image"; do
   if [ ! -s "$file" ]; then
-    echo "error: $file is not there. \`./hearth build\` builds it; HEARTH_PROGRAMS and HEARTH_TINY_IMAGE name other places." >&2
+    echo "error: $file not found. Run \`./hearth build\`, or set HEARTH_PROGRAMS and HEARTH_TINY_IMAGE." >&2
     exit 1
   fi
 done
@@ -38,7 +38,7 @@ for program in hearth hearthd; do
   ln -s "../lib/hearth/bin/$program" "$root/usr/bin/$program"
 done
 install -m 644 "$image" "$own/images/tiny.qcow2"
-install -m 755 "$here/packaging/first-boot" "$own/first-boot"
+install -m 755 -t "$own" "$here/packaging/first-boot" "$here/packaging/start-units"
 install -D -m 644 -t "$root/usr/lib/systemd/system" "$here"/packaging/systemd/*
 install -D -m 644 "$here/LICENSE" "$root/usr/share/doc/hearth/copyright"
 install -m 644 "$here/README.md" "$here/CHANGELOG.md" "$root/usr/share/doc/hearth"
@@ -59,10 +59,10 @@ Installed-Size: $(du -sk "$root/usr" | cut -f1)
 Depends: libc6 (>= $glibc), libgcc-s1, util-linux, $needs
 Section: admin
 Priority: optional
-Description: private cloud: virtual machines, their names, and who may touch them
- One machine or many: a consistent store that speaks etcd, sign-in and rights, a
- name server, a database that speaks TiKV's protocol, and virtual machines.
- \`hearth up\` makes a cluster on this machine, \`hearth join\` joins another one.
+Description: private cloud with virtual machines, DNS, IAM and databases
+ Runs on one machine or many: virtual machines, identity and access management,
+ DNS, an etcd-compatible key-value store and a TiKV-compatible database.
+ \`hearth up\` creates a cluster on this machine; \`hearth join\` joins one.
 CONTROL
 
 # Units are enabled as debhelper does it. An upgrade restarts nothing: machines of a cluster restart one after the other.
@@ -83,7 +83,7 @@ if [ "$1" = configure ]; then
     if [ -z "$2" ]; then
       deb-systemd-invoke start hearth-guests.service >/dev/null || true
     else
-      echo "Hearth's processes still run in their old version. On one machine after the other: systemctl restart hearth"
+      echo "Hearth still runs the old version. Restart one machine at a time: systemctl restart hearth"
     fi
   fi
 fi
@@ -104,7 +104,7 @@ if [ "$1" = purge ]; then
     deb-systemd-helper purge "$unit" >/dev/null || true
     deb-systemd-helper unmask "$unit" >/dev/null || true
   done
-  echo "Hearth's data stays in /var/lib/hearth. Delete that folder if nobody needs it."
+  echo "Hearth's data remains in /var/lib/hearth. Delete that directory if you no longer need it."
 fi
 if [ -d /run/systemd/system ]; then
   systemctl --system daemon-reload >/dev/null || true

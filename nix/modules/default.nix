@@ -1,16 +1,9 @@
 # All of Hearth's modules.
 {
   imports = [
-    ./aegis.nix
-    ./chainfire.nix
     ./first-boot.nix
-    ./flaredb.nix
-    ./flashdns.nix
     ./hearth.nix
-    ./kindling.nix
-    ./metrics.nix
-    ./plasmavmc-agent.nix
-    ./plasmavmc-server.nix
+    ./spec.nix
     ./update-gate.nix
   ];
 }

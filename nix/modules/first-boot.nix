@@ -4,15 +4,14 @@
 let
   cfg = config.services.hearth;
   own = cfg.cluster.nodes.${cfg.node};
-  others = lib.attrValues (removeAttrs cfg.cluster.nodes [ cfg.node ]);
 in
 {
   options.services.hearth.firstBoot.enable = lib.mkOption {
     type = lib.types.bool;
     default = true;
     description = ''
-      Whether the machine begins or joins the cluster by itself. Without it, that is done by hand with `hearth up` or
-      `hearth join`, followed by `hearth down` and `systemctl start hearth.target`.
+      Whether the machine creates or joins the cluster on its first boot. Otherwise run `hearth up` or `hearth join`,
+      then `hearth down` and `systemctl start hearth.target`.
     '';
   };
 
@@ -21,7 +20,7 @@ in
       NODE=${cfg.node}
       MAC=${own.mac}
       ADDRESS=${own.address}
-      KINDLING="${lib.concatMapStringsSep " " (other: other.address) others}"
+      KINDLING="${lib.concatMapStringsSep " " (peer: peer.address) cfg.spec.peers}"
       DOMAIN=${cfg.cluster.domain}
       UNIT=hearth.target
     ''

@@ -1,5 +1,4 @@
-# What all of Hearth's processes on a machine have in common: the program, the inventory, units and configuration files. The
-# units are those of the Debian package (packaging/systemd), which the program's package brings along.
+# Installs the programs, the node spec and the systemd units. The units are those of the Debian package (packaging/systemd).
 {
   config,
   lib,
@@ -13,19 +12,26 @@ let
   others = map (machine: machine.address) (
     lib.attrValues (removeAttrs cfg.cluster.nodes [ cfg.node ])
   );
-  toml = pkgs.formats.toml { };
 
-  # Read by hearthd itself while the system is built: what it would refuse at its start is refused here.
-  file =
-    name: process:
+  # hearthd validates the spec and its overrides while the system is built.
+  spec =
     let
-      written = toml.generate "${name}.toml" process.settings;
+      written = (pkgs.formats.toml { }).generate "node.toml" cfg.spec;
     in
-    pkgs.runCommand "${name}.toml" { } ''
-      ${cfg.package}/bin/hearthd ${process.role} --check-config --config ${written}
+    pkgs.runCommand "node.toml" { } ''
+      ${cfg.package}/bin/hearthd validate --node ${written} --data-dir "$PWD/empty"
       cp ${written} $out
     '';
-  files = lib.mapAttrs file cfg.processes;
+
+  dropIn = {
+    overrideStrategy = "asDropin";
+    restartTriggers = [ spec ];
+    path = cfg.programs;
+    # Until then there are no certificates, or the first boot still runs the processes.
+    unitConfig.ConditionPathExists = "${data}/${
+      if cfg.firstBoot.enable then "first-boot-done" else "conf/cluster.toml"
+    }";
+  };
 in
 {
   options.services.hearth = {
@@ -48,13 +54,13 @@ in
     node = mkOption {
       type = types.str;
       example = "node01";
-      description = "Which machine of the inventory this one is.";
+      description = "The name of this machine in the inventory.";
     };
 
     openFirewall = mkOption {
       type = types.bool;
       default = true;
-      description = "Whether the other machines reach the ports that they need here.";
+      description = "Whether to open the firewall for clients and for the other machines of the inventory.";
     };
 
     programs = mkOption {
@@ -68,54 +74,33 @@ in
         pkgs.util-linux
       ];
       defaultText = lib.literalMD "QEMU, nftables and others";
-      description = "Programs that the processes call, besides those that every unit finds.";
-    };
-
-    processes = mkOption {
-      internal = true;
-      default = { };
-      description = "The processes that run here, by name. The modules of the services fill it.";
-      type = types.attrsOf (
-        types.submodule {
-          options = {
-            role = mkOption { type = types.str; };
-            unit = mkOption { type = types.str; };
-            settings = mkOption { type = types.attrs; };
-          };
-        }
-      );
+      description = "Packages in the `PATH` of Hearth's units.";
     };
   };
 
   config = lib.mkIf cfg.enable {
     environment.systemPackages = [ cfg.package ];
 
-    # `hearth cluster init` and `hearth join` leave the files alone that are there, and make what lacks: keys, certificates
-    # and the list of processes.
     systemd.tmpfiles.rules = [
       "d ${data} 0700 root root -"
       "d ${data}/conf 0755 root root -"
-    ]
-    ++ lib.mapAttrsToList (name: path: "L+ ${data}/conf/${name}.toml - - - - ${path}") files;
+      "L+ ${data}/conf/node.toml - - - - ${spec}"
+    ];
 
     systemd.packages = [ cfg.package ];
     systemd.targets.hearth.wantedBy = [ "multi-user.target" ];
     systemd.services = {
       hearth-guests.wantedBy = [ "multi-user.target" ];
-    }
-    // lib.mapAttrs' (
-      name: process:
-      lib.nameValuePair process.unit {
-        overrideStrategy = "asDropin";
-        wantedBy = [ "hearth.target" ];
-        restartTriggers = [ files.${name} ];
-        path = cfg.programs;
-        # Before that there are no certificates, or another unit still uses them.
-        unitConfig.ConditionPathExists = "${data}/${
-          if cfg.firstBoot.enable then "first-boot-done" else "conf/cluster.toml"
-        }";
-      }
-    ) cfg.processes;
+      "hearth@" = dropIn;
+      "hearth-agent@" = dropIn;
+      "hearth-guard@" = dropIn;
+      hearth-units = dropIn // {
+        path = [ cfg.package ] ++ cfg.programs;
+        environment.HEARTH_DISABLED_ROLES = toString cfg.disabledRoles;
+        # Release 0.1.0 linked one file per process. Left in place, they would count as edits and hide the spec.
+        preStart = "find ${data}/conf -maxdepth 1 -lname '${builtins.storeDir}/*' ! -name node.toml -delete";
+      };
+    };
 
     boot.kernelModules = [
       "kvm-amd"
@@ -128,16 +113,17 @@ in
     networking.firewall = {
       # Guests have routes of their own to and from their machine.
       checkReversePath = "loose";
-      # People, and machines that want to join.
+      # Clients, and machines that join. Newer APIs are served on 8440 and need no entry here.
       allowedTCPPorts = lib.optionals cfg.openFirewall [
         5300
+        8440
         8443
         8444
         8445
         8448
       ];
       allowedUDPPorts = lib.optionals cfg.openFirewall [ 5300 ];
-      # The cluster's machines trust each other: the store, guests' networks and guests that move use further ports.
+      # The cluster's machines trust each other: Chainfire, guest networks and live migration use further ports.
       extraInputRules = lib.optionalString (cfg.openFirewall && others != [ ]) ''
         ip saddr { ${lib.concatStringsSep ", " others} } accept
       '';

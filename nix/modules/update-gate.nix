@@ -8,6 +8,7 @@
 }:
 let
   cfg = config.services.hearth;
+  hasChainfire = if lib.elem "control-plane" cfg.spec.roles then "yes" else "no";
 in
 {
   options.services.hearth.updateGate = {
@@ -15,12 +16,12 @@ in
       type = lib.types.bool;
       default = config.boot.loader.systemd-boot.enable;
       defaultText = lib.literalExpression "config.boot.loader.systemd-boot.enable";
-      description = "Whether systems are tried before they stay.";
+      description = "Whether to install `hearth-try-system`, which rolls back a new system that is not healthy.";
     };
     limit = lib.mkOption {
       type = lib.types.ints.positive;
       default = 600;
-      description = "Seconds after its start in which a new system must have brought the cluster back to health.";
+      description = "Seconds after boot within which a new system must become healthy.";
     };
   };
 
@@ -28,16 +29,19 @@ in
     assertions = [
       {
         assertion = config.boot.loader.systemd-boot.enable;
-        message = "services.hearth.updateGate needs boot.loader.systemd-boot: it has the firmware keep what starts next.";
+        message = "services.hearth.updateGate needs boot.loader.systemd-boot: it selects the next boot entry through EFI variables.";
       }
     ];
 
     environment.systemPackages = [
-      (pkgs.writeShellScriptBin "hearth-try-system" (builtins.readFile ../update/try-system.sh))
+      (pkgs.writeShellScriptBin "hearth-try-system" ''
+        HEARTH_HAS_CHAINFIRE=${hasChainfire}
+        ${builtins.readFile ../update/try-system.sh}
+      '')
     ];
 
     systemd.services.hearth-update-gate = {
-      description = "Hearth: decides whether a new system stays";
+      description = "Hearth health check of a new system";
       wantedBy = [ "multi-user.target" ];
       after = [ "hearth.target" ];
       path = [
@@ -47,6 +51,7 @@ in
       ];
       environment = {
         HOME = "/root";
+        HEARTH_HAS_CHAINFIRE = hasChainfire;
         HEARTH_UPDATE_LIMIT = toString cfg.updateGate.limit;
       };
       unitConfig.ConditionPathExists = "/var/lib/hearth-update/trial";

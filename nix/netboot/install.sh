@@ -39,7 +39,7 @@ step() {
     cat "$log" >&2
     hearth-kindling report "$name" failed <"$log" || true
     rm "$log"
-    say "$name failed; it tries again"
+    say "$name failed; retrying"
     exit 1
   fi
 }
@@ -54,11 +54,11 @@ may_wipe() {
 
 is_ours() {
   if [ ! -b "$disk" ]; then
-    echo "there is no disk with the serial number $serial; nothing was written; there are: $(cd "$by_serial" && echo *)"
+    echo "there is no disk with the serial number $serial; nothing was written; available disks: $(cd "$by_serial" && echo *)"
     return 1
   fi
   if [ -n "$(wipefs --no-act --noheadings "$disk")" ] && ! may_wipe; then
-    echo "the disk $serial holds something; nothing was written. What lets it go: hearth.wipe=$node on the kernel's command" \
+    echo "disk $serial is not empty; nothing was written. To overwrite it, add hearth.wipe=$node to the kernel command" \
       "line; with Kindling, \`hearth metal wipe\` and then \`hearth metal approve --wipe\`"
     return 1
   fi
@@ -79,9 +79,9 @@ while :; do
   order=$(hearth-kindling greet)
   case "$order" in
   alone | "install $node $serial" | "install $node $serial wipe") break ;;
-  wait) say "this is $node; it waits for \`hearth metal approve\`" ;;
+  wait) say "this is $node; waiting for \`hearth metal approve\`" ;;
   leave)
-    say "it has its system; starting from the disk"
+    say "already installed; booting from the local disk"
     systemctl reboot
     exit 0
     ;;
@@ -89,7 +89,7 @@ while :; do
     step erase wipefs --all "$disk"
     ;;
   *)
-    say "Kindling says \`$order\`, and the inventory \`install $node $serial\`: correct one of them"
+    say "the approval (\`$order\`) differs from the inventory (\`install $node $serial\`); correct one of them"
     ;;
   esac
   sleep "${HEARTH_PAUSE:-5}"

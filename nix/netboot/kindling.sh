@@ -27,7 +27,7 @@ trust() {
   while openssl x509 2>/dev/null; do :; done <"$state/ca.got" >"$state/ca.new"
   hash=$(while openssl x509 -outform der 2>/dev/null; do :; done <"$state/ca.new" | sha256sum | cut -d ' ' -f 1)
   if [ "$hash" != "$(value hearth.authority)" ]; then
-    echo "whoever answers at $kindling is not the cluster that this machine was started for" >&2
+    echo "the CA certificate of $kindling does not match the hash on the kernel command line" >&2
     exit 1
   fi
   mv "$state/ca.new" "$state/ca.crt"

@@ -2,12 +2,17 @@
 # their tokens. `nix build .#checks.x86_64-linux.cluster`.
 let
   inventory = import ../cluster.nix;
-  # The driver's network gives each machine an address by its number.
-  address = number: "192.168.1.${toString number}";
+  # The test driver numbers the machines in alphabetical order.
+  names = builtins.attrNames inventory.nodes;
   cluster = inventory // {
-    nodes = builtins.mapAttrs (
-      node: machine: machine // { address = address (builtins.substring 5 1 node); }
-    ) inventory.nodes;
+    nodes = builtins.listToAttrs (
+      builtins.genList (index: rec {
+        name = builtins.elemAt names index;
+        value = inventory.nodes.${name} // {
+          address = "192.168.1.${toString (index + 1)}";
+        };
+      }) (builtins.length names)
+    );
   };
   machine = node: {
     imports = [ ../modules ];

@@ -1,6 +1,9 @@
-# The configuration files that the modules make for every machine of the inventory, with every option's type checked. Of
-# nixpkgs this needs `lib` alone: what the modules say to the rest of NixOS is taken as it comes.
-{ nixpkgs }:
+# The node spec that the modules produce for every machine of the inventory, with `options` added to `services.hearth`. Needs only
+# the `lib` of nixpkgs: what the modules define for the rest of NixOS is not checked.
+{
+  nixpkgs,
+  options ? { },
+}:
 let
   lib = import (nixpkgs + "/lib");
 
@@ -12,9 +15,10 @@ let
   machine =
     node:
     (lib.evalModules {
-      specialArgs.pkgs = throw "the configuration files need no packages";
+      specialArgs.pkgs = throw "the node spec needs no packages";
       modules = [
         ../modules
+        { services.hearth = options; }
         {
           options = lib.genAttrs [
             "assertions"
@@ -29,6 +33,6 @@ let
           };
         }
       ];
-    }).config.services.hearth.processes;
+    }).config.services.hearth;
 in
-lib.mapAttrs (node: _: machine node) (import ../cluster.nix).nodes
+lib.mapAttrs (node: _: { inherit (machine node) spec disabledRoles; }) (import ../cluster.nix).nodes

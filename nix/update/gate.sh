@@ -20,7 +20,7 @@ end() {
 }
 
 if [ "$(readlink -f "$booted")" != "$(readlink -f "$(dirname "$profile")/system-$trial-link")" ]; then
-  echo "generation $trial did not last; this is generation $old again" >&2
+  echo "generation $trial failed; rolled back to generation $old" >&2
   nix-env --profile "$profile" --switch-generation "$old"
   "$profile/bin/switch-to-configuration" boot
   end
@@ -29,10 +29,13 @@ if [ "$(readlink -f "$booted")" != "$(readlink -f "$(dirname "$profile")/system-
   exit 1
 fi
 
+# A compute-only node may not ask Chainfire about its members.
+is_healthy() { hearth status && { [ "${HEARTH_HAS_CHAINFIRE:-yes}" != yes ] || hearth chainfire status; }; }
+
 begin=$SECONDS
-until hearth status >/dev/null 2>&1 && hearth chainfire status >/dev/null 2>&1; do
+until is_healthy >/dev/null 2>&1; do
   if [ $((SECONDS - begin)) -ge "$limit" ]; then
-    echo "the cluster is not well on generation $trial after $limit s; back to generation $old" >&2
+    echo "generation $trial is not healthy after $limit s; rolling back to generation $old" >&2
     hearth status >&2 || true
     systemctl reboot
     exit 1
@@ -41,4 +44,4 @@ until hearth status >/dev/null 2>&1 && hearth chainfire status >/dev/null 2>&1; 
 done
 end
 rm -f "$state/failed"
-echo "generation $trial stays"
+echo "generation $trial is healthy and is now the default"

@@ -13,6 +13,9 @@ refuse() {
   exit 1
 }
 
+# A compute-only node may not ask Chainfire about its members.
+has_chainfire() { [ "${HEARTH_HAS_CHAINFIRE:-yes}" = yes ]; }
+
 # The profile's link names its generation: system-42-link.
 generation() {
   local link
@@ -23,15 +26,15 @@ generation() {
 
 new=${1:-}
 [ -x "$new/bin/switch-to-configuration" ] || refuse "\`$new\` is not a NixOS system"
-[ ! -e "$state/trial" ] || refuse "a system is being tried already: generation $(cat "$state/trial")"
+[ ! -e "$state/trial" ] || refuse "an update is already in progress: generation $(cat "$state/trial")"
 # Nothing else may be missing while this machine is away.
-hearth status >/dev/null || refuse "not all of this machine's services are well; see \`hearth status\`"
-hearth chainfire status >/dev/null || refuse "a member of the store is missing; see \`hearth chainfire status\`"
+hearth status >/dev/null || refuse "some services on this machine are not ready; see \`hearth status\`"
+! has_chainfire || hearth chainfire status >/dev/null || refuse "a Chainfire member is down; see \`hearth chainfire status\`"
 
 old=$(generation)
 nix-env --profile "$profile" --set "$new"
 trial=$(generation)
-[ "$trial" != "$old" ] || refuse "this machine has that system already"
+[ "$trial" != "$old" ] || refuse "this machine already runs that system"
 mkdir -p "$state"
 echo "$old" >"$state/old"
 echo "$trial" >"$state/trial"
@@ -39,5 +42,5 @@ echo "$trial" >"$state/trial"
 # Both are kept by the firmware and go before what the boot manager's own file says.
 bootctl set-default "nixos-generation-$old.conf"
 bootctl set-oneshot "nixos-generation-$trial.conf"
-echo "trying generation $trial; generation $old comes back if the cluster is not well on it"
+echo "trying generation $trial; the machine rolls back to generation $old if it is not healthy"
 systemctl reboot

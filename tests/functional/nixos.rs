@@ -1,8 +1,8 @@
-//! The NixOS side (`nix/`): what can be said of it without NixOS. The configuration files that it makes of the inventory are
-//! those that `hearth` writes, and `hearthd` reads them; where `HEARTH_NIXPKGS` names a checkout of nixpkgs, and
-//! `HEARTH_DISKO` one of disko, the modules and the machines are evaluated, too.
+//! `nix/`, as far as it can be checked without NixOS: `hearthd` accepts the node specs that Nix derives from the inventory, and
+//! they give the same processes as the CLI's. Where `HEARTH_NIXPKGS` names a checkout of nixpkgs, and `HEARTH_DISKO` one of disko,
+//! the modules and the machines are evaluated too.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,8 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::{Cmd, Need, Output, Sandbox, program, root};
 use serde_json::{Map, Value, json};
 
-const DATA: &str = "/var/lib/hearth";
+/// The specs of all machines in the inventory `c`.
+const SPECS: &str = "builtins.mapAttrs (node: _: import ./lib/spec.nix c node) c.nodes";
 /// Names of disko's options that partitions are described with (disko's `lib/types`: disk, gpt, filesystem).
 const DISKO: &[(&str, &[&str])] = &[
     ("disk", &["type", "device", "content"]),
@@ -59,14 +60,12 @@ fn text<'a>(value: &'a Value, key: &str) -> Result<&'a str> {
         .with_context(|| format!("no `{key}` in {value}"))
 }
 
-/// `hearthd`, asked about a configuration file.
-fn hearthd(role: &str, question: &str, folder: &Path, settings: &Value) -> Result<Output> {
-    let file = folder.join(format!("{role}.toml"));
-    fs::write(&file, toml::to_string(settings)?)?;
-    Cmd::new(program("hearthd")?)
-        .words(&format!("{role} {question} --config"))
-        .arg(file)
-        .ok()
+/// `hearthd validate`, which prints the name and role of each process of a spec.
+fn validate(directory: &Path, spec: &Value) -> Result<Cmd> {
+    let file = directory.join("from-nix.toml");
+    fs::write(&file, toml::to_string(spec)?)?;
+    let validate = Cmd::new(program("hearthd")?).words("validate --node").arg(file);
+    Ok(validate.arg("--data-dir").arg(directory.join("empty")))
 }
 
 fn files(folder: &Path, ending: &str) -> Result<Vec<PathBuf>> {
@@ -137,10 +136,6 @@ fn the_inventory_is_sound() -> Result<()> {
         );
     }
     for (node, machine) in nodes {
-        for role in machine["roles"].as_array().context("no roles")? {
-            let module = format!("nix/modules/{}.nix", role.as_str().context("no name")?);
-            ensure!(root().join(&module).is_file(), "{node}: there is no {module}");
-        }
         let disk = value(&format!("import ./nodes/{node}/disko.nix"))?;
         let disk = &disk["disko"]["devices"]["disk"]["main"];
         let serial = text(machine, "diskSerial")?;
@@ -172,124 +167,125 @@ fn known_to_disko(kind: &str, value: &Value) -> Result<()> {
     Ok(())
 }
 
-/// The first machine's files are what `hearth` writes for it; all machines' files are what `hearthd` reads.
 #[test]
-fn machines_get_the_files_that_hearth_would_write() -> Result<()> {
+fn a_spec_from_nix_gives_the_same_node_as_the_cli() -> Result<()> {
     if is_left_out() {
         return Ok(());
     }
     let Some(sandbox) = Sandbox::enter(&[Need::Program("ip", "iproute2")])? else {
         return Ok(());
     };
-    let alone = value(
-        "let c = import ./cluster.nix; in { address = c.nodes.${c.first}.address; processes = \
-         import ./lib/processes.nix (c // { nodes = { ${c.first} = c.nodes.${c.first}; }; }) c.first; }",
+    let spec = value(
+        "let c = import ./cluster.nix; in import ./lib/spec.nix (c // { nodes = { ${c.first} = c.nodes.${c.first}; }; }) c.first",
     )?;
+    let (name, address) = (text(&spec, "name")?, text(&spec, "address")?);
     Cmd::new("ip")
-        .words(&format!("address add {}/32 dev lo", text(&alone, "address")?))
+        .words(&format!("address add {address}/32 dev lo"))
         .ok()?;
-    let data = sandbox.path().join("d");
-    Cmd::new(program("hearth")?)
-        .words("cluster init --address")
-        .arg(text(&alone, "address")?)
-        .arg("--data-dir")
-        .arg(&data)
-        .env("HOME", sandbox.path())
-        .ok()?;
-    let mut written = BTreeMap::new();
-    for file in files(&data.join("conf"), "toml")? {
-        let name = file
-            .file_stem()
-            .context("no name")?
-            .to_string_lossy()
-            .into_owned();
-        if name != "cluster" && name != "processes" {
-            let text = fs::read_to_string(&file)?.replace(&data.display().to_string(), DATA);
-            written.insert(name, toml::from_str::<Value>(&text)?);
+    let (data, linked) = (sandbox.path().join("d"), sandbox.path().join("linked.toml"));
+    // As packaging/first-boot does. Returns every setting of every process.
+    let create = || -> Result<String> {
+        let hearth = |words: &str| -> Result<Output> {
+            Cmd::new(program("hearth")?)
+                .words(words)
+                .arg("--data-dir")
+                .arg(&data)
+                .env("HOME", sandbox.path())
+                .ok()
+        };
+        hearth(&format!("cluster init --name {name} --address {address}"))?;
+        let processes = Cmd::new(program("hearthd")?)
+            .words("validate --node")
+            .arg(data.join("conf/node.toml"))
+            .ok()?
+            .stdout;
+        let mut settings = processes.clone();
+        for process in processes.lines().filter_map(|line| line.split(' ').next()) {
+            settings += &hearth(&format!("config show {process}"))?.stdout;
         }
-    }
-    let processes = object(&alone["processes"])?;
-    let expected: BTreeMap<String, Value> = processes
-        .iter()
-        .map(|(name, process)| (name.clone(), process["settings"].clone()))
-        .collect();
-    for (name, settings) in &written {
-        ensure!(
-            expected.get(name) == Some(settings),
-            "nix/lib/processes.nix differs from what hearth writes for {name}\nhearth: {settings:#}\nNix:    {:#}",
-            expected.get(name).unwrap_or(&Value::Null)
-        );
-    }
+        Ok(settings)
+    };
+    let by_cli = create()?;
     ensure!(
-        written.len() == expected.len(),
-        "{:?} are not written",
-        expected.keys()
+        by_cli.contains(&format!("agent-{name} agent")) && by_cli.contains("10.77.0.0/16"),
+        "{by_cli}"
     );
 
-    let all = value(
-        "let c = import ./cluster.nix; in builtins.mapAttrs (n: _: import ./lib/processes.nix c n) c.nodes",
-    )?;
-    for machine in object(&all)?.values() {
-        for process in object(machine)?.values() {
-            hearthd(
-                text(process, "role")?,
-                "--check-config",
-                sandbox.path(),
-                &process["settings"],
-            )?;
-        }
-    }
+    fs::remove_dir_all(&data)?;
+    fs::create_dir_all(data.join("conf"))?;
+    fs::write(&linked, toml::to_string(&spec)?)?;
+    std::os::unix::fs::symlink(&linked, data.join("conf/node.toml"))?;
+    let by_nix = create()?;
+    ensure!(by_nix == by_cli, "CLI:\n{by_cli}\nNix:\n{by_nix}");
+    ensure!(data.join("conf/node.toml").is_symlink(), "the link was replaced");
     Ok(())
 }
 
-/// Options are read from the sources of the configuration structs; `hearthd` itself says which keys there are.
 #[test]
-fn options_are_the_keys_that_hearthd_has() -> Result<()> {
+fn hearthd_accepts_every_kind_of_inventory() -> Result<()> {
     if is_left_out() {
         return Ok(());
     }
-    let folder = tempfile::tempdir()?;
-    let processes = value("let c = import ./cluster.nix; in import ./lib/processes.nix c c.first")?;
-    for process in object(&processes)?.values() {
-        let role = text(process, "role")?;
-        let described = value(&format!("import ./lib/structs.nix \"{role}\""))?;
-        let dumped = hearthd(role, "--dump-config", folder.path(), &process["settings"])?;
-        let dumped: Value = toml::from_str(&dumped.stdout)?;
-        described_as(&described, &dumped).with_context(|| format!("options of {role}"))?;
+    let directory = tempfile::tempdir()?;
+    let specs = value(&format!(
+        r#"let base = import ./cluster.nix; c = base // {{ nodes = base.nodes // {{
+             old = {{ address = "10.90.0.20"; roles = [ "chainfire" "aegis" "flaredb" "flashdns" "kindling" "metrics" "plasmavmc-server" "plasmavmc-agent" ]; }};
+             gpu = {{ address = "10.90.0.21"; roles = [ "compute" ]; }};
+           }}; }}; in {SPECS}"#
+    ))?;
+    let roles = |node: &str| -> Result<Vec<String>> {
+        let listed = validate(directory.path(), &specs[node])?.ok()?.stdout;
+        Ok(listed
+            .lines()
+            .filter_map(|line| Some(line.split_once(' ')?.1.to_owned()))
+            .collect())
+    };
+    let all = roles("node01")?;
+    ensure!(all.len() > 10, "{all:?}");
+    for (node, spec) in object(&specs)? {
+        ensure!(
+            !spec["peers"].to_string().contains("gpu"),
+            "{node} connects to a compute-only node"
+        );
+        ensure!(node == "gpu" || roles(node)? == all, "{node}: {:?}", roles(node));
     }
-    Ok(())
+    ensure!(roles("gpu")? == ["guard", "agent", "relay"], "{:?}", roles("gpu"));
+    let unknown = r#"(import ./lib/spec.nix { nodes.a.roles = [ "compte" ]; } "a").roles"#;
+    instantiate("--eval --strict --expr")
+        .arg(unknown)
+        .refused()?
+        .says(&["unknown role `compte`"])
+        .map(drop)
 }
 
-/// Whether a value fits the type that `structs.nix` gives its key.
-fn described_as(kind: &Value, value: &Value) -> Result<()> {
-    let fits = match (kind.as_str(), value) {
-        (Some("any"), _) => true,
-        (Some("string"), Value::String(_)) | (Some("bool"), Value::Bool(_)) => true,
-        (Some("unsigned"), Value::Number(number)) => number.is_u64(),
-        (None, Value::String(name)) => kind["oneOf"]
-            .as_array()
-            .is_some_and(|all| all.contains(&json!(name))),
-        (None, Value::Array(items)) => {
-            for item in items {
-                described_as(&kind["list"], item)?;
-            }
-            true
-        }
-        (None, Value::Object(table)) => {
-            for (key, value) in table {
-                let inner = match kind.get("map") {
-                    Some(inner) => inner,
-                    None => kind["table"][key]
-                        .get("type")
-                        .with_context(|| format!("there is no option `{key}`"))?,
-                };
-                described_as(inner, value).with_context(|| format!("`{key}`"))?;
-            }
-            true
-        }
-        _ => false,
+#[test]
+fn the_options_of_the_first_release_become_overrides() -> Result<()> {
+    if is_left_out() {
+        return Ok(());
+    }
+    let directory = tempfile::tempdir()?;
+    // `settings` is a function of the service.
+    let spec = |settings: &str| {
+        value(&format!(
+            "let s = import ./lib/services.nix; in import ./lib/spec.nix (import ./cluster.nix) \"node02\" // {{ overrides = \
+             builtins.listToAttrs (map (one: {{ name = one.role; value = s.toOverrides one (({settings}) one); }}) s.all); }}"
+        ))
     };
-    ensure!(fits, "{value} is not of the type {kind}");
+    let good = spec(
+        r#"one: { service.log_level = "debug"; } // { chainfire.chainfire.quota_bytes = 17179869184;
+           agent.agent = { labels.rack = "b"; shared_dir = null; }; }.${one.role} or { }"#,
+    )?;
+    let expected = json!({ "labels": { "rack": "b" }, "service": { "log_level": "debug" } });
+    ensure!(good["overrides"]["agent"] == expected, "{good}");
+    validate(directory.path(), &good)?.ok()?;
+    let misspelt = spec("one: { ${one.table}.no_such_key = 1; }")?;
+    validate(directory.path(), &misspelt)?
+        .refused()?
+        .says(&["no_such_key"])?;
+    ensure!(
+        spec("_: { no_such_table.key = 1; }").is_err(),
+        "an unknown table is accepted"
+    );
     Ok(())
 }
 
@@ -359,9 +355,9 @@ fn the_installer_writes_to_no_disk_but_the_right_one() -> Result<()> {
     let card = "52:54:00:90:00:02";
     for (card, disk, command_line, why) in [
         ("52:54:00:90:00:99", "right", "", "in the inventory"),
-        (card, "other", "", "there are: other"),
-        (card, "right", "quiet", "holds something"),
-        (card, "right", "hearth.wipe=node01", "holds something"),
+        (card, "other", "", "available disks: other"),
+        (card, "right", "quiet", "is not empty"),
+        (card, "right", "hearth.wipe=node01", "is not empty"),
     ] {
         let (output, calls) = installing(&folder, card, disk, command_line)?;
         output.says(&[why])?;
@@ -395,21 +391,25 @@ fn modules_and_machines_evaluate() -> Result<()> {
         test_env::unsupported("modules are not evaluated: HEARTH_NIXPKGS names no checkout of nixpkgs");
         return Ok(());
     };
-    let made = instantiate("--eval --strict --json tests/modules.nix --arg nixpkgs")
-        .arg(&nixpkgs)
-        .ok()?
-        .json()?;
-    let plain = value(
-        "let c = import ./cluster.nix; in builtins.mapAttrs (n: _: import ./lib/processes.nix c n) c.nodes",
-    )?;
-    for (node, processes) in object(&made)? {
-        for (name, process) in object(processes)? {
-            ensure!(
-                *process == plain[node][name],
-                "{node}, {name}: the modules make {process:#}"
-            );
-        }
+    let modules = |options: &str| {
+        let evaluate = instantiate("--eval --strict --json tests/modules.nix --arg nixpkgs").arg(&nixpkgs);
+        evaluate.words("--arg options").arg(options).ok()?.json()
+    };
+    let plain = value(&format!("let c = import ./cluster.nix; in {SPECS}"))?;
+    for (node, machine) in object(&modules("{ }")?)? {
+        let mut expected = json!({ "spec": plain[node], "disabledRoles": [] });
+        expected["spec"]["overrides"] = json!({});
+        ensure!(*machine == expected, "{node}: the modules produce {machine:#}");
     }
+    let changed = modules(
+        r#"{ metrics.enable = false; plasmavmc-agent.settings.agent.labels.rack = "b"; spec.overrides.agent.vcpus = 2; }"#,
+    )?;
+    let machine = &changed["node02"];
+    ensure!(
+        machine["disabledRoles"] == json!(["metrics"])
+            && machine["spec"]["overrides"] == json!({ "agent": { "labels": { "rack": "b" }, "vcpus": 2 } }),
+        "{machine:#}"
+    );
     let Some(disko) = std::env::var_os("HEARTH_DISKO").filter(|_| Path::new(&nixpkgs).join("nixos").is_dir())
     else {
         test_env::unsupported(

@@ -10,9 +10,8 @@ use hearth_tests::{Cmd, Need, Sandbox, program, root, tiny_image, wait};
 
 /// The machine's address for others.
 const ADDRESS: &str = "10.90.0.11";
-/// Each process as a unit of its own.
-const UNITS: &str = "hearth@chainfire-node01 hearth@aegis hearth@flashdns hearth@plasmavmc hearth@kindling \
-     hearth@flaredb-pd hearth@flaredb-1 hearth@flaredb-gateway hearth@metrics hearth-guard@node01 hearth-agent@node01";
+/// One instance of each template.
+const UNITS: &str = "hearth@aegis hearth-guard@packaged hearth-agent@packaged";
 
 #[test]
 fn a_packaged_machine_starts_by_itself_and_guests_outlive_its_units() -> Result<()> {
@@ -90,7 +89,7 @@ fn installed(machine: &Booted, package: &Path) -> Result<()> {
         .collect();
     let verified = machine
         .run("systemd-analyze")
-        .words("verify hearth.target hearth.service hearth-guests.service hearth-first-boot.service")
+        .words("verify hearth.target hearth.service hearth-guests.service hearth-first-boot.service hearth-units.service")
         .words(&units.join(" "))
         .ok()?;
     ensure!(verified.stderr.trim().is_empty(), "{verified}");
@@ -115,14 +114,18 @@ fn scenario(sandbox: &Sandbox, machine: &Booted) -> Result<()> {
     is_well(machine).context("after `systemctl restart hearth`")?;
     is_same(sandbox, guest)?;
 
-    machine.systemctl(&format!("start {UNITS}")).ok()?;
+    machine.systemctl("start hearth.target").ok()?;
     is_well(machine).context("each process as a unit of its own")?;
     let state = machine.systemctl("is-active hearth").run()?;
     ensure!(
         state.stdout.trim() == "inactive",
         "both kinds of units run: {state}"
     );
-    machine.systemctl("restart hearth-agent@node01").ok()?;
+    machine
+        .systemctl(&format!("is-active {UNITS}"))
+        .ok()?
+        .says(&["active\nactive\nactive"])?;
+    machine.systemctl("restart hearth-agent@packaged").ok()?;
     is_well(machine).context("after a restart of the agent")?;
     is_same(sandbox, guest)?;
     machine
@@ -144,7 +147,7 @@ fn first_boot(machine: &Booted) -> Result<()> {
     machine
         .run("tee")
         .words("/etc/hearth/machine")
-        .stdin(format!("NODE=node01\nADDRESS={ADDRESS}\nBEGIN=yes\n"))
+        .stdin(format!("NODE=packaged\nADDRESS={ADDRESS}\nBEGIN=yes\n"))
         .ok()?;
     machine.systemctl("start hearth-first-boot").limit_s(300).ok()?;
     is_well(machine)?;
