@@ -79,6 +79,8 @@ pub struct Listener {
     outside: Option<TcpListener>,
     /// The server's data directory, if plain-text clients are identified.
     data_dir: Option<PathBuf>,
+    /// Replaces the TLS configuration of the server's identity.
+    tls_config: Option<Arc<rustls::ServerConfig>>,
 }
 
 /// A port that could not be bound.
@@ -121,6 +123,7 @@ impl Listener {
             address: local,
             outside: None,
             data_dir: None,
+            tls_config: None,
         })
     }
 
@@ -143,6 +146,13 @@ impl Listener {
     #[must_use]
     pub fn identify_users(mut self, data_dir: &Path) -> Self {
         self.data_dir = Some(data_dir.to_owned());
+        self
+    }
+
+    /// Serves TLS with this configuration instead of the identity's, for a port that has other certificates too.
+    #[must_use]
+    pub fn with_tls_config(mut self, config: Arc<rustls::ServerConfig>) -> Self {
+        self.tls_config = Some(config);
         self
     }
 
@@ -207,11 +217,11 @@ pub async fn serve(
             () = tasks.stopping() => return Ok(()),
         };
         let (router, options, stop) = (router.clone(), options.clone(), tasks.clone());
-        let data_dir = listener.data_dir.clone();
+        let (data_dir, tls) = (listener.data_dir.clone(), listener.tls_config.clone());
         tasks.spawn("connection", Kind::Background, async move {
             let _slot = slot;
             // How a connection ends is the client's doing and worth no more than a debug line.
-            if let Err(error) = accept(stream, remote, router, &options, data_dir, &stop).await {
+            if let Err(error) = accept(stream, remote, router, &options, data_dir, tls, &stop).await {
                 tracing::debug!(%remote, error = %chain(error.as_ref()), "connection ended");
             }
             Ok(())
@@ -227,6 +237,7 @@ async fn accept(
     router: Router,
     options: &ServeOptions,
     data_dir: Option<PathBuf>,
+    tls_config: Option<Arc<rustls::ServerConfig>>,
     stop: &Tasks,
 ) -> Result<(), ConnectionError> {
     stream.set_nodelay(true)?;
@@ -260,7 +271,7 @@ async fn accept(
         return Err("a TLS client on a plain-text port".into());
     };
     let trusted = identity.trusted();
-    let acceptor = TlsAcceptor::from(identity.server_config(*client_auth));
+    let acceptor = TlsAcceptor::from(tls_config.unwrap_or_else(|| identity.server_config(*client_auth)));
     let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await??;
     let chain = stream
         .get_ref()
