@@ -1,0 +1,169 @@
+//! HTTP/1.1 connections to one service, with mutual TLS.
+//!
+//! HTTP/2 would make all clients share one flow-control window, so that a slow one could stall the others.
+
+use std::net::SocketAddr;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use axum::body::{Body, Bytes};
+use hearth_service::tasks::{Kind, Tasks};
+use hearth_service::tls::{Identity, peer_identity};
+use http::{Request, Response, StatusCode, header};
+use hyper::body::Incoming;
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+
+use crate::config::BackendConfig;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time limit of the proxy's own requests.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_FETCH_BYTES: usize = 16 << 20;
+/// Services close a connection after 30 idle seconds. Staying well below that avoids sending into a closing one.
+const MAX_IDLE: Duration = Duration::from_secs(15);
+const MAX_POOLED: usize = 64;
+
+/// Why a service did not respond.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BackendError {
+    /// The request was not sent.
+    #[error("cannot connect")]
+    Connect(#[from] std::io::Error),
+    /// The request was not sent.
+    #[error("the port is served by `{0}`")]
+    Identity(String),
+    /// The request may have been carried out.
+    #[error("the connection broke")]
+    Broken(#[source] Box<dyn std::error::Error + Send + Sync>),
+    #[error("no response within {FETCH_TIMEOUT:?}")]
+    Timeout,
+}
+
+#[derive(Debug)]
+pub(crate) struct Backend {
+    pub(crate) name: String,
+    address: SocketAddr,
+    identity: Identity,
+    tasks: Tasks,
+    /// Connections with the time of their last response. One whose body is still streaming is not ready.
+    pool: Mutex<Vec<(SendRequest<Body>, Instant)>>,
+}
+
+impl Backend {
+    pub(crate) fn new(config: &BackendConfig, identity: &Identity, tasks: &Tasks) -> Self {
+        Self {
+            name: config.name.clone(),
+            address: config.address,
+            identity: identity.clone(),
+            tasks: tasks.clone(),
+            pool: Mutex::default(),
+        }
+    }
+
+    /// Sends a request and returns once the response's headers have arrived.
+    pub(crate) async fn send(&self, mut request: Request<Body>) -> Result<Response<Incoming>, BackendError> {
+        loop {
+            let (mut connection, is_reused) = match self.take_idle() {
+                Some(connection) => (connection, true),
+                None => (self.connect(self.address).await?, false),
+            };
+            match connection.try_send_request(request).await {
+                Ok(response) => {
+                    self.put_back(connection);
+                    return Ok(response);
+                }
+                Err(mut error) => match error.take_message() {
+                    Some(unsent) if is_reused => request = unsent,
+                    _ => return Err(BackendError::Broken(error.into_error().into())),
+                },
+            }
+        }
+    }
+
+    /// Sends a request to the same service on another node.
+    pub(crate) async fn send_to(
+        &self,
+        address: SocketAddr,
+        request: Request<Body>,
+    ) -> Result<Response<Incoming>, BackendError> {
+        let response = self.connect(address).await?.send_request(request).await;
+        response.map_err(|error| BackendError::Broken(error.into()))
+    }
+
+    /// A GET request of the proxy's own.
+    pub(crate) async fn fetch(&self, path: &'static str) -> Result<(StatusCode, Bytes), BackendError> {
+        let mut request = Request::new(Body::empty());
+        *request.uri_mut() = http::Uri::from_static(path);
+        let host = http::HeaderValue::from_static("localhost");
+        request.headers_mut().insert(header::HOST, host);
+        let fetch = async {
+            let (head, body) = self.send(request).await?.into_parts();
+            let body = axum::body::to_bytes(Body::new(body), MAX_FETCH_BYTES).await;
+            Ok((
+                head.status,
+                body.map_err(|error| BackendError::Broken(error.into()))?,
+            ))
+        };
+        let fetched = tokio::time::timeout(FETCH_TIMEOUT, fetch).await;
+        fetched.unwrap_or(Err(BackendError::Timeout))
+    }
+
+    /// Closes idle connections, which would delay the shutdown. Busy ones finish their response first.
+    pub(crate) fn close_pool(&self) {
+        self.pool().clear();
+    }
+
+    fn pool(&self) -> MutexGuard<'_, Vec<(SendRequest<Body>, Instant)>> {
+        self.pool.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn take_idle(&self) -> Option<SendRequest<Body>> {
+        let mut pool = self.pool();
+        pool.retain(|(connection, used)| !connection.is_closed() && used.elapsed() < MAX_IDLE);
+        let index = pool.iter().rposition(|(connection, _)| connection.is_ready())?;
+        Some(pool.remove(index).0)
+    }
+
+    fn put_back(&self, connection: SendRequest<Body>) {
+        let mut pool = self.pool();
+        if pool.len() < MAX_POOLED && !self.tasks.is_stopping() {
+            pool.push((connection, Instant::now()));
+        }
+    }
+
+    async fn connect(&self, address: SocketAddr) -> Result<SendRequest<Body>, BackendError> {
+        let mut config = rustls::ClientConfig::clone(&self.identity.client_config());
+        config.alpn_protocols = vec![b"http/1.1".to_vec()];
+        let handshake = async {
+            let tcp = TcpStream::connect(address).await?;
+            tcp.set_nodelay(true)?;
+            let connector = TlsConnector::from(std::sync::Arc::new(config));
+            connector.connect(address.ip().into(), tcp).await
+        };
+        let stream = tokio::time::timeout(CONNECT_TIMEOUT, handshake).await;
+        let stream = stream.map_err(std::io::Error::from)??;
+        // Every certificate of the cluster is valid for 127.0.0.1, and users' tokens are about to be sent.
+        let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let found = leaf
+            .and_then(peer_identity)
+            .map(|peer| peer.path)
+            .unwrap_or_default();
+        if found.strip_prefix("service/") != Some(&self.name) {
+            return Err(BackendError::Identity(found));
+        }
+        let (sender, connection) = http1::handshake(TokioIo::new(stream))
+            .await
+            .map_err(std::io::Error::other)?;
+        self.tasks
+            .spawn("backend connection", Kind::Background, async move {
+                if let Err(error) = connection.with_upgrades().await {
+                    tracing::debug!(%error, %address, "backend connection ended");
+                }
+                Ok(())
+            });
+        Ok(sender)
+    }
+}

@@ -1,0 +1,90 @@
+//! The services' OpenAPI documents and the routes derived from them. They are fetched on demand, so an idle proxy does
+//! no work.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use hearth_service::tasks::{TaskError, chain};
+use serde_json::Value;
+
+use crate::backend::Backend;
+use crate::routes::Routes;
+
+/// A service may have restarted with new endpoints after this long.
+const MAX_AGE: Duration = Duration::from_secs(30);
+/// Minimum time between attempts while a document is missing.
+const RETRY: Duration = Duration::from_millis(250);
+
+#[derive(Debug, Default)]
+pub(crate) struct Catalog {
+    current: Mutex<Arc<Snapshot>>,
+    /// When the last refresh ended. Held during a refresh, so that concurrent requests share one.
+    refreshed: tokio::sync::Mutex<Option<Instant>>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Snapshot {
+    /// By backend. A document is kept while its service is down.
+    documents: Vec<Option<Arc<Value>>>,
+    pub(crate) routes: Routes,
+}
+
+impl Snapshot {
+    pub(crate) fn document(&self, backend: usize) -> Option<&Value> {
+        self.documents.get(backend)?.as_deref()
+    }
+
+    /// The first backend whose document has never been fetched.
+    pub(crate) fn missing(&self) -> Option<usize> {
+        self.documents.iter().position(Option::is_none)
+    }
+}
+
+impl Catalog {
+    pub(crate) fn current(&self) -> Arc<Snapshot> {
+        self.current
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+    }
+
+    /// The snapshot, refreshed first if it is old or incomplete.
+    pub(crate) async fn fresh(&self, backends: &[Backend]) -> Arc<Snapshot> {
+        let mut refreshed = self.refreshed.lock().await;
+        let old = self.current();
+        let max_age = if old.missing().is_some() { RETRY } else { MAX_AGE };
+        if refreshed.is_some_and(|at| at.elapsed() < max_age) {
+            return old;
+        }
+        let fetched = join_all(backends.iter().map(fetch)).await;
+        let mut new = Snapshot::default();
+        for (index, (backend, fetched)) in backends.iter().zip(fetched).enumerate() {
+            let document = fetched.map(Arc::new).or_else(|error| {
+                tracing::debug!(
+                    service = backend.name,
+                    error = chain(&*error),
+                    "no OpenAPI document"
+                );
+                old.documents.get(index).cloned().flatten().ok_or(())
+            });
+            if let Ok(document) = &document {
+                new.routes.add(index, document);
+            }
+            new.documents.push(document.ok());
+        }
+        let new = Arc::new(new);
+        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = new.clone();
+        *refreshed = Some(Instant::now());
+        new
+    }
+}
+
+async fn fetch(backend: &Backend) -> Result<Value, TaskError> {
+    let (status, body) = backend.fetch("/openapi.json").await?;
+    let document: Value = serde_json::from_slice(&body)?;
+    if !status.is_success() || !document["paths"].is_object() {
+        return Err(format!("the response ({status}) is not an OpenAPI document").into());
+    }
+    Ok(document)
+}

@@ -1,0 +1,81 @@
+//! The address of the client behind any trusted reverse proxies.
+
+use std::net::{IpAddr, SocketAddr};
+
+use hearth_service::error::{ApiError, ErrorKind};
+use http::HeaderMap;
+
+use crate::config::TrustedProxy;
+
+pub(crate) const FORWARDED_FOR: &str = "x-forwarded-for";
+
+/// The nearest hop that is not a trusted proxy. Each proxy appends the address of its peer to `X-Forwarded-For`, so
+/// the entries further left were written by the client and prove nothing.
+pub(crate) fn resolve(
+    peer: IpAddr,
+    headers: &HeaderMap,
+    trusted: &[TrustedProxy],
+) -> Result<IpAddr, ApiError> {
+    let values = headers.get_all(FORWARDED_FOR).iter().rev();
+    let mut hops = values
+        .flat_map(|value| value.as_bytes().rsplit(|byte| *byte == b','))
+        .map(<[u8]>::trim_ascii)
+        .filter(|hop| !hop.is_empty());
+    let mut client = peer.to_canonical();
+    while trusted.iter().any(|proxy| proxy.0.contains(&client)) {
+        let Some(hop) = hops.next() else { break };
+        // Falling back to the proxy's own address could satisfy a policy's address condition.
+        client = parse(&String::from_utf8_lossy(hop))?.to_canonical();
+    }
+    Ok(client)
+}
+
+/// Some load balancers add the port.
+fn parse(hop: &str) -> Result<IpAddr, ApiError> {
+    let bare = hop.trim_matches(['[', ']']).parse();
+    bare.or_else(|_| hop.parse::<SocketAddr>().map(|address| address.ip()))
+        .map_err(|_| {
+            let message = format!("`{hop:.60}` in the X-Forwarded-For header is not an IP address");
+            ApiError::new(ErrorKind::InvalidArgument, message)
+                .hint("configure the reverse proxy to append the client's address")
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(peer: &str, values: &[&str]) -> String {
+        let trusted = ["10.0.0.0/24", "192.0.2.7"].map(|text| text.to_owned().try_into().unwrap());
+        let mut headers = HeaderMap::new();
+        for value in values {
+            headers.append(FORWARDED_FOR, value.parse().unwrap());
+        }
+        resolve(peer.parse().unwrap(), &headers, &trusted)
+            .map_or_else(|error| error.message, |ip| ip.to_string())
+    }
+
+    #[test]
+    fn only_trusted_proxies_are_believed() {
+        assert_eq!(check("198.51.100.1", &["10.0.0.9"]), "198.51.100.1");
+        assert_eq!(check("198.51.100.1", &["junk"]), "198.51.100.1");
+        assert_eq!(check("10.0.0.1", &[]), "10.0.0.1");
+        assert_eq!(check("::ffff:10.0.0.1", &["198.51.100.1"]), "198.51.100.1");
+        assert_eq!(
+            check("10.0.0.1", &["junk, 198.51.100.1, 192.0.2.7"]),
+            "198.51.100.1"
+        );
+        assert_eq!(
+            check("10.0.0.1", &["203.0.113.5", "198.51.100.1:4711,"]),
+            "198.51.100.1"
+        );
+        assert_eq!(check("10.0.0.1", &["[2001:db8::1]:443"]), "2001:db8::1");
+        assert!(check("10.0.0.1", &["unknown"]).contains("not an IP address"));
+    }
+
+    #[test]
+    fn a_host_name_is_not_a_trusted_proxy() {
+        let error = TrustedProxy::try_from("proxy.example".to_owned()).unwrap_err();
+        assert!(error.contains("CIDR"), "{error}");
+    }
+}

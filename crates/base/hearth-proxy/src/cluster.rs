@@ -1,0 +1,81 @@
+//! The readiness of this node, and the addresses of all control-plane nodes.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use chainfire_client::{Client, Member};
+use futures::future::{join, join_all};
+use hearth_service::error::ErrorKind;
+use hearth_service::tasks::chain;
+
+use crate::backend::Backend;
+
+/// Bounds the work that unauthenticated health checks can cause.
+const MAX_AGE: Duration = Duration::from_millis(500);
+const QUORUM_TIMEOUT: Duration = Duration::from_millis(1500);
+
+#[derive(Debug)]
+pub(crate) struct Cluster {
+    chainfire: Option<Client>,
+    /// Held during a check, so that concurrent requests share one.
+    last: tokio::sync::Mutex<(Option<Instant>, Status)>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Status {
+    /// Why this node is not ready. Empty if it is.
+    pub(crate) problems: Vec<String>,
+    /// The control-plane nodes as last seen, without loopback addresses.
+    pub(crate) nodes: Option<BTreeSet<IpAddr>>,
+}
+
+impl Cluster {
+    pub(crate) fn new(chainfire: Option<Client>) -> Self {
+        Self {
+            chainfire,
+            last: tokio::sync::Mutex::default(),
+        }
+    }
+
+    pub(crate) async fn status(&self, backends: &[Backend]) -> Status {
+        let (checked, status) = &mut *self.last.lock().await;
+        if checked.is_some_and(|at| at.elapsed() < MAX_AGE) {
+            return status.clone();
+        }
+        let (problems, members) = join(join_all(backends.iter().map(problem)), self.members()).await;
+        status.problems = problems.into_iter().flatten().collect();
+        match members {
+            Ok(members) => status.nodes = Some(members.iter().filter_map(address).collect()),
+            // Members of the first release do not know this role. They still have a quorum.
+            Err(ErrorKind::PermissionDenied) => {}
+            Err(_) => status.problems.push("Chainfire has no quorum".to_owned()),
+        }
+        *checked = Some(Instant::now());
+        status.clone()
+    }
+
+    /// The read is linearizable, so it also proves that this node reaches a quorum.
+    async fn members(&self) -> Result<Vec<Member>, ErrorKind> {
+        let Some(chainfire) = &self.chainfire else {
+            return Ok(vec![]);
+        };
+        match tokio::time::timeout(QUORUM_TIMEOUT, Box::pin(chainfire.member_list())).await {
+            Ok(members) => members.map_err(|error| error.kind()),
+            Err(_) => Err(ErrorKind::DeadlineExceeded),
+        }
+    }
+}
+
+fn address(member: &Member) -> Option<IpAddr> {
+    let address: SocketAddr = member.client_address()?.parse().ok()?;
+    Some(address.ip()).filter(|ip| !ip.is_loopback())
+}
+
+async fn problem(backend: &Backend) -> Option<String> {
+    match backend.fetch("/readyz").await {
+        Ok((status, _)) if status.is_success() => None,
+        Ok(_) => Some(format!("{} is not ready", backend.name)),
+        Err(error) => Some(format!("{}: {}", backend.name, chain(&error))),
+    }
+}

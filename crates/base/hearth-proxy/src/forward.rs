@@ -1,0 +1,209 @@
+//! Forwarding one request to a service, including WebSocket upgrades.
+
+use std::net::IpAddr;
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::response::Response;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::server::{CLIENT_ADDRESS, REQUEST_ID, RequestId};
+use hearth_service::tasks::{Kind, TaskError, Tasks};
+use http::request::Parts;
+use http::{HeaderMap, HeaderValue, StatusCode, Uri, Version, header};
+use hyper::body::Incoming;
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::backend::{Backend, BackendError};
+use crate::client_address::FORWARDED_FOR;
+
+/// Open WebSockets. The listener's limit no longer counts a connection once it is upgraded.
+const MAX_WEBSOCKETS: usize = 4096;
+
+/// Headers that concern one connection only (RFC 9110 section 7.6.1).
+const HOP_BY_HOP: [&str; 8] = [
+    "connection",
+    "expect",
+    "keep-alive",
+    "proxy-authorization",
+    "proxy-connection",
+    "te",
+    "transfer-encoding",
+    "upgrade",
+];
+/// Claims about a request's origin. Services get one checked address instead.
+const ORIGIN_CLAIMS: [&str; 5] = [
+    "forwarded",
+    FORWARDED_FOR,
+    "x-forwarded-host",
+    "x-forwarded-proto",
+    "x-real-ip",
+];
+
+#[derive(Debug)]
+pub(crate) struct Forwarder {
+    tasks: Tasks,
+    websockets: std::sync::Arc<Semaphore>,
+}
+
+impl Forwarder {
+    pub(crate) fn new(tasks: &Tasks) -> Self {
+        Self {
+            tasks: tasks.clone(),
+            websockets: Semaphore::new(MAX_WEBSOCKETS).into(),
+        }
+    }
+
+    /// Sends `request` to `target`, a path and query of `backend`.
+    pub(crate) async fn forward(
+        &self,
+        backend: &Backend,
+        target: Uri,
+        client: IpAddr,
+        request: Request,
+    ) -> Result<Response, ApiError> {
+        let (mut head, body) = request.into_parts();
+        let protocol = head.headers.get(header::UPGRADE);
+        let is_websocket = protocol.is_some_and(|name| name.as_bytes().eq_ignore_ascii_case(b"websocket"));
+        let upgrade = head.extensions.remove::<OnUpgrade>().filter(|_| is_websocket);
+        rewrite(&mut head, target, client);
+        if let Some(upgrade) = upgrade {
+            return self.websocket(backend, head, upgrade).await;
+        }
+        let response = backend.send(Request::from_parts(head, body)).await;
+        Ok(relay(response.map_err(|error| failure(backend, error))?))
+    }
+
+    async fn websocket(
+        &self,
+        backend: &Backend,
+        mut head: Parts,
+        client: OnUpgrade,
+    ) -> Result<Response, ApiError> {
+        let permit = self.websockets.clone().try_acquire_owned().map_err(|_| {
+            let message = format!("this node already has {MAX_WEBSOCKETS} open WebSockets");
+            ApiError::new(ErrorKind::ResourceExhausted, message).hint("retry later")
+        })?;
+        set_upgrade(&mut head.headers);
+        let request = || Request::from_parts(head.clone(), Body::empty());
+        let failed = |error| failure(backend, error);
+        let mut response = backend.send(request()).await.map_err(failed)?;
+        // PlasmaVMC redirects a console to the server that the VM's node is connected to. The client may be able to
+        // reach only the cluster's public address.
+        if let Some(address) = redirect(&response) {
+            response = backend.send_to(address, request()).await.map_err(failed)?;
+        }
+        if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            return Ok(relay(response));
+        }
+        let service = hyper::upgrade::on(&mut response);
+        let tunnel = tunnel(client, service, permit, self.tasks.clone());
+        self.tasks.spawn("websocket", Kind::Background, tunnel);
+        let mut response = relay(response);
+        set_upgrade(response.headers_mut());
+        Ok(response)
+    }
+}
+
+async fn tunnel(
+    client: OnUpgrade,
+    service: OnUpgrade,
+    _permit: OwnedSemaphorePermit,
+    tasks: Tasks,
+) -> Result<(), TaskError> {
+    let copy = async {
+        let (mut client, mut service) = (TokioIo::new(client.await?), TokioIo::new(service.await?));
+        Ok::<_, TaskError>(tokio::io::copy_bidirectional(&mut client, &mut service).await?)
+    };
+    tokio::select! {
+        ended = copy => tracing::debug!(?ended, "WebSocket closed"),
+        () = tasks.stopping() => {}
+    }
+    Ok(())
+}
+
+fn redirect(response: &http::Response<Incoming>) -> Option<std::net::SocketAddr> {
+    let location = response.headers().get(header::LOCATION)?;
+    let location = Uri::try_from(location.as_bytes()).ok()?;
+    let address = location.authority()?.as_str().parse().ok();
+    address.filter(|_| response.status() == StatusCode::TEMPORARY_REDIRECT)
+}
+
+fn set_upgrade(headers: &mut HeaderMap) {
+    headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+    headers.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
+}
+
+/// Turns the client's request, HTTP/1 or HTTP/2, into the HTTP/1.1 request for the service.
+fn rewrite(head: &mut Parts, target: Uri, client: IpAddr) {
+    let headers = &mut head.headers;
+    remove_hop_by_hop(headers);
+    for name in ORIGIN_CLAIMS {
+        headers.remove(name);
+    }
+    // RFC 9113 section 8.2.3: HTTP/2 may split the cookies, HTTP/1.1 needs them in one header.
+    let cookies: Vec<&[u8]> = headers
+        .get_all(header::COOKIE)
+        .iter()
+        .map(HeaderValue::as_bytes)
+        .collect();
+    let cookie = (cookies.len() > 1).then(|| cookies.join(&b"; "[..]));
+    let replacements = [
+        (header::COOKIE, cookie),
+        (
+            header::HOST,
+            head.uri.authority().map(|host| host.as_str().into()),
+        ),
+        (
+            REQUEST_ID,
+            head.extensions.get::<RequestId>().map(|id| id.0.as_str().into()),
+        ),
+        (CLIENT_ADDRESS, Some(client.to_string().into())),
+    ];
+    for (name, value) in replacements {
+        if let Some(Ok(value)) = value.map(HeaderValue::try_from) {
+            headers.insert(name, value);
+        }
+    }
+    head.uri = target;
+    head.version = Version::HTTP_11;
+    head.extensions.clear();
+}
+
+fn remove_hop_by_hop(headers: &mut HeaderMap) {
+    let listed: Vec<HeaderValue> = headers.get_all(header::CONNECTION).iter().cloned().collect();
+    let listed = listed
+        .iter()
+        .flat_map(|value| value.to_str().unwrap_or_default().split(','));
+    for name in listed.chain(HOP_BY_HOP) {
+        headers.remove(name.trim());
+    }
+}
+
+fn relay(response: http::Response<Incoming>) -> Response {
+    let mut response = response.map(Body::new);
+    remove_hop_by_hop(response.headers_mut());
+    response
+}
+
+/// Clients may retry an `Unavailable` request on another node, so a request that was sent gets another kind.
+fn failure(backend: &Backend, error: BackendError) -> ApiError {
+    match error {
+        BackendError::Connect(_) | BackendError::Identity(_) => unavailable(&backend.name).source(error),
+        BackendError::Broken(_) | BackendError::Timeout => {
+            let message = format!("the connection to {} broke before it responded", backend.name);
+            ApiError::new(ErrorKind::DeadlineExceeded, message)
+                .hint("the request may have been carried out; check, or retry with the same idempotency key")
+                .source(error)
+        }
+    }
+}
+
+pub(crate) fn unavailable(service: &str) -> ApiError {
+    ApiError::new(
+        ErrorKind::Unavailable,
+        format!("{service} is not reachable on this node"),
+    )
+    .hint("retry, or use another node; `hearth status` on the node shows its services")
+}

@@ -1,0 +1,277 @@
+//! One OpenAPI document out of those of all services.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::{Map, Value, json};
+
+use crate::routes::{SERVICE_PREFIX, shape};
+
+/// Paths that the proxy answers itself.
+pub(crate) const OWN_PATHS: [&str; 8] = [
+    "/.well-known/hearth",
+    "/health",
+    "/healthz",
+    "/livez",
+    "/metrics",
+    "/openapi.json",
+    "/readyz",
+    "/version",
+];
+const METHODS: [&str; 8] = [
+    "get", "put", "post", "delete", "options", "head", "patch", "trace",
+];
+const COMPONENTS: &str = "#/components/";
+
+/// Components by `SECTION/NAME`.
+type Components = BTreeMap<String, Value>;
+/// New names of components, by `SECTION/NAME`.
+type Renames = BTreeMap<String, String>;
+
+/// Merges the documents of named services. Where names or paths collide, the earlier service keeps its own.
+pub(crate) fn merge(documents: &[(&str, &Value)]) -> Value {
+    let own: Value = serde_json::from_str(include_str!("openapi.json")).unwrap_or_default();
+    let mut merged = Merged::default();
+    for (service, document) in documents {
+        merged.add(service, document, &OWN_PATHS);
+    }
+    merged.add("api", &own, &[]);
+    let mut document = own;
+    document["info"]["version"] = hearth_service::VERSION.into();
+    document["paths"] = merged.paths.into();
+    document["tags"] = merged.tags.into();
+    document["components"] = json!({});
+    for (key, component) in merged.components {
+        if let Some((section, name)) = key.split_once('/') {
+            document["components"][section][name] = component;
+        }
+    }
+    document
+}
+
+#[derive(Default)]
+struct Merged {
+    paths: Map<String, Value>,
+    shapes: BTreeSet<Vec<Option<String>>>,
+    operation_ids: BTreeSet<String>,
+    components: Components,
+    tags: Vec<Value>,
+}
+
+impl Merged {
+    fn add(&mut self, service: &str, document: &Value, skipped: &[&str]) {
+        let components = components(document);
+        let renames = self.renames(service, &components);
+        for (key, component) in &components {
+            let key = renames.get(key).unwrap_or(key);
+            self.components.insert(key.clone(), renamed(component, &renames));
+        }
+        for (path, item) in entries(&document["paths"]).filter(|(path, _)| !skipped.contains(&path.as_str()))
+        {
+            let mut item = renamed(item, &renames);
+            for method in METHODS {
+                if let Some(Value::Object(operation)) = item.get_mut(method) {
+                    self.make_id_unique(service, operation);
+                    inline_security(operation, document, &renames);
+                }
+            }
+            if self.shapes.insert(shape(path)) {
+                self.paths.insert(path.clone(), item);
+            } else {
+                self.paths
+                    .insert(format!("{SERVICE_PREFIX}{service}{path}"), item);
+            }
+        }
+        for tag in document["tags"].as_array().into_iter().flatten() {
+            if !self.tags.iter().any(|known| known["name"] == tag["name"]) {
+                self.tags.push(tag.clone());
+            }
+        }
+    }
+
+    /// Equal components are shared. One that refers to a renamed component is no longer equal, hence the loop.
+    fn renames(&self, service: &str, components: &Components) -> Renames {
+        let prefix: String = service.split('-').map(capitalize).collect();
+        let mut renames = Renames::new();
+        loop {
+            let collision = components.iter().find(|(key, component)| {
+                let known = self.components.get(*key).filter(|_| !renames.contains_key(*key));
+                known.is_some_and(|known| *known != renamed(component, &renames))
+            });
+            let Some((key, _)) = collision else {
+                return renames;
+            };
+            let (section, name) = key.split_once('/').unwrap_or_default();
+            let new = unused(&format!("{section}/{prefix}{}", capitalize(name)), &|new| {
+                self.components.contains_key(new) || components.contains_key(new)
+            });
+            renames.insert(key.clone(), new);
+        }
+    }
+
+    fn make_id_unique(&mut self, service: &str, operation: &mut Map<String, Value>) {
+        let Some(Value::String(id)) = operation.get_mut("operationId") else {
+            return;
+        };
+        if self.operation_ids.contains(id) {
+            let prefixed = format!("{}_{id}", service.replace('-', "_"));
+            *id = unused(&prefixed, &|id| self.operation_ids.contains(id));
+        }
+        self.operation_ids.insert(id.clone());
+    }
+}
+
+/// A document's default security applies only to its own operations, so each gets a copy.
+fn inline_security(operation: &mut Map<String, Value>, document: &Value, renames: &Renames) {
+    let security = operation.get("security").or_else(|| document.get("security"));
+    let Some(Value::Array(requirements)) = security else {
+        return;
+    };
+    let rename = |(scheme, scopes): (&String, &Value)| {
+        let new = renames.get(&format!("securitySchemes/{scheme}"));
+        let name = new.and_then(|key| key.strip_prefix("securitySchemes/"));
+        (name.unwrap_or(scheme).to_owned(), scopes.clone())
+    };
+    let requirements = requirements
+        .iter()
+        .map(|requirement| Value::Object(entries(requirement).map(rename).collect()));
+    let requirements = requirements.collect();
+    operation.insert("security".to_owned(), requirements);
+}
+
+fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    object.as_object().into_iter().flatten()
+}
+
+fn components(document: &Value) -> Components {
+    let mut all = Components::new();
+    for (section, components) in entries(&document["components"]) {
+        all.extend(entries(components).map(|(name, value)| (format!("{section}/{name}"), value.clone())));
+    }
+    all
+}
+
+/// Rewrites every string that is a reference, because discriminator mappings have them too, not only `$ref`.
+fn renamed(value: &Value, renames: &Renames) -> Value {
+    match value {
+        Value::String(text) => match text.strip_prefix(COMPONENTS).and_then(|key| renames.get(key)) {
+            Some(key) => format!("{COMPONENTS}{key}").into(),
+            None => value.clone(),
+        },
+        Value::Array(items) => items.iter().map(|item| renamed(item, renames)).collect(),
+        Value::Object(fields) => {
+            let fields = fields
+                .iter()
+                .map(|(name, field)| (name.clone(), renamed(field, renames)));
+            Value::Object(fields.collect())
+        }
+        _ => value.clone(),
+    }
+}
+
+fn unused(wanted: &str, is_taken: &dyn Fn(&str) -> bool) -> String {
+    let (mut name, mut number) = (wanted.to_owned(), 1);
+    while is_taken(&name) {
+        number += 1;
+        name = format!("{wanted}{number}");
+    }
+    name
+}
+
+fn capitalize(word: &str) -> String {
+    let (first, rest) = word.split_at_checked(1).unwrap_or(("", word));
+    first.to_uppercase() + rest
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A value with its references replaced by their targets, to a fixed depth.
+    fn resolved(value: &Value, document: &Value, depth: u8) -> Value {
+        match value {
+            Value::String(text) if text.starts_with(COMPONENTS) => {
+                let target = document
+                    .pointer(&text[1..])
+                    .unwrap_or_else(|| panic!("{text} is missing"));
+                depth
+                    .checked_sub(1)
+                    .map_or(Value::Null, |depth| resolved(target, document, depth))
+            }
+            Value::Array(items) => items.iter().map(|item| resolved(item, document, depth)).collect(),
+            Value::Object(fields) => fields
+                .iter()
+                .map(|(name, field)| (name.clone(), resolved(field, document, depth)))
+                .collect(),
+            _ => value.clone(),
+        }
+    }
+
+    #[test]
+    fn every_committed_operation_keeps_its_meaning_under_a_unique_id() {
+        let documents = crate::routes::tests::documents();
+        let named: Vec<_> = documents
+            .iter()
+            .map(|(name, document)| (*name, document))
+            .collect();
+        let merged = merge(&named);
+        let mut ids = BTreeSet::new();
+        for (service, document) in named {
+            for (path, item) in
+                entries(&document["paths"]).filter(|(path, _)| !OWN_PATHS.contains(&path.as_str()))
+            {
+                let moved = merged["paths"].get(format!("{SERVICE_PREFIX}{service}{path}"));
+                let found = moved.unwrap_or_else(|| &merged["paths"][path]);
+                for method in METHODS.into_iter().filter(|method| item.get(method).is_some()) {
+                    assert!(
+                        ids.insert(found[method]["operationId"].as_str().unwrap()),
+                        "{path}"
+                    );
+                    for part in ["parameters", "requestBody", "responses"] {
+                        let before = resolved(&item[method][part], document, 5);
+                        assert_eq!(
+                            resolved(&found[method][part], &merged, 5),
+                            before,
+                            "{method} {path}"
+                        );
+                    }
+                }
+            }
+        }
+        assert!(ids.len() > 150, "{}", ids.len());
+        assert!(merged["paths"]["/.well-known/hearth"]["get"].is_object());
+    }
+
+    #[test]
+    fn collisions_are_renamed_and_equal_components_are_shared() {
+        let document = |key_type: &str, scheme: &str| {
+            json!({
+                "security": [{"token": []}],
+                "paths": {"/v1/keys": {"get": {"operationId": "list", "x": "#/components/schemas/AList"}}},
+                "components": {
+                    "securitySchemes": {"token": {"scheme": scheme}},
+                    "schemas": {
+                        "AList": {"items": {"$ref": "#/components/schemas/Key"}},
+                        "Error": {"type": "object"},
+                        "Key": {"type": key_type},
+                    },
+                },
+            })
+        };
+        let merged = merge(&[
+            ("a", &document("string", "bearer")),
+            ("b-c", &document("integer", "basic")),
+        ]);
+        assert_eq!(
+            merged["paths"]["/services/b-c/v1/keys"]["get"],
+            json!({"operationId": "b_c_list", "x": "#/components/schemas/BCAList", "security": [{"BCToken": []}]})
+        );
+        assert_eq!(
+            merged["paths"]["/v1/keys"]["get"]["security"],
+            json!([{"token": []}])
+        );
+        let schemas = &merged["components"]["schemas"];
+        assert_eq!(schemas["BCAList"]["items"]["$ref"], "#/components/schemas/BCKey");
+        assert_eq!(schemas["Key"]["type"], "string");
+        assert!(schemas.get("BCError").is_none());
+    }
+}

@@ -1,0 +1,126 @@
+//! Which service a path belongs to, according to the services' OpenAPI documents.
+
+use serde_json::Value;
+
+/// `/services/NAME/PATH` reaches `PATH` of that service, whichever service owns `PATH` otherwise.
+pub(crate) const SERVICE_PREFIX: &str = "/services/";
+
+/// The path templates of all services.
+#[derive(Debug, Default)]
+pub(crate) struct Routes(Vec<Route>);
+
+#[derive(Debug)]
+struct Route {
+    /// `None` is a parameter.
+    segments: Vec<Option<String>>,
+    backend: usize,
+}
+
+/// The result of a lookup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Match {
+    pub(crate) backend: usize,
+    /// Whether the path is documented, and does not just begin like one that is.
+    pub(crate) exact: bool,
+}
+
+/// A template without the names of its parameters. Templates with the same shape match the same paths.
+pub(crate) fn shape(template: &str) -> Vec<Option<String>> {
+    let segments = template.split('/').skip(1);
+    segments
+        .map(|segment| (!segment.contains('{')).then(|| segment.to_owned()))
+        .collect()
+}
+
+impl Routes {
+    /// Adds the paths of one service.
+    pub(crate) fn add(&mut self, backend: usize, document: &Value) {
+        let paths = document["paths"].as_object().into_iter().flatten();
+        self.0.extend(paths.map(|(template, _)| Route {
+            segments: shape(template),
+            backend,
+        }));
+    }
+
+    /// The service whose template shares the most leading segments with the path, so that a mistyped path gets that
+    /// service's error. A literal segment beats a parameter, and a tie goes to the earlier service.
+    pub(crate) fn find(&self, path: &str) -> Match {
+        let segments: Vec<&str> = path.split('/').skip(1).collect();
+        let ranked = self.0.iter().map(|route| {
+            let pairs = route.segments.iter().zip(&segments);
+            let shared = pairs.take_while(|(own, given)| own.as_deref().is_none_or(|own| own == **given));
+            let (count, literals) = shared.fold((0, 0), |(count, literals), (own, _)| {
+                (count + 1, literals + usize::from(own.is_some()))
+            });
+            let exact = count == segments.len() && count == route.segments.len();
+            (count, exact, literals, std::cmp::Reverse(route.backend))
+        });
+        match ranked.max() {
+            Some((1.., exact, _, backend)) => Match {
+                backend: backend.0,
+                exact,
+            },
+            _ => Match {
+                backend: 0,
+                exact: false,
+            },
+        }
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    /// The committed documents, in the order of the backends.
+    pub(crate) fn documents() -> Vec<(&'static str, Value)> {
+        let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../openapi");
+        let names = ["aegis", "plasmavmc", "flashdns", "flaredb", "kindling"];
+        assert_eq!(std::fs::read_dir(directory).unwrap().count(), names.len());
+        let read = |name| std::fs::read(format!("{directory}/{name}.json")).unwrap();
+        names
+            .map(|name| (name, serde_json::from_slice(&read(name)).unwrap()))
+            .into()
+    }
+
+    fn routes() -> Routes {
+        let mut routes = Routes::default();
+        for (index, (_, document)) in documents().iter().enumerate() {
+            routes.add(index, document);
+        }
+        routes
+    }
+
+    #[test]
+    fn no_two_services_claim_one_route() {
+        let routes = routes();
+        let mut shadowed = vec![];
+        for (backend, (name, document)) in documents().iter().enumerate() {
+            for template in document["paths"].as_object().unwrap().keys() {
+                assert!(!template.starts_with(SERVICE_PREFIX), "{template}");
+                let is_own = crate::merge::OWN_PATHS.contains(&template.as_str());
+                if !is_own && routes.find(template) != (Match { backend, exact: true }) {
+                    shadowed.push(format!("{name} {template}"));
+                }
+            }
+        }
+        // TSIG keys and API keys have had the same path since the first release. Do not add to this list.
+        assert_eq!(shadowed, ["flashdns /v1/keys", "flashdns /v1/keys/{name}"]);
+    }
+
+    #[test]
+    fn undocumented_paths_go_to_the_nearest_service() {
+        let (routes, documents) = (routes(), documents());
+        for (path, expected) in [
+            ("/", "aegis"),
+            ("/pages.css", "aegis"),
+            ("/v1/nothing", "aegis"),
+            ("/v1/projects/vms", "aegis"),
+            ("/v1/projects/p/vms/web/fly", "plasmavmc"),
+            ("/api/v1/servers/localhost/zones", "flashdns"),
+            ("/v1/databases/d/keys/a/b", "flaredb"),
+        ] {
+            assert_eq!(documents[routes.find(path).backend].0, expected, "{path}");
+        }
+    }
+}

@@ -1,0 +1,296 @@
+//! Startup, the proxy's own endpoints, and the dispatch of all other requests.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::extract::{ConnectInfo, Request, State};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use axum::{Json, Router};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::health::Health;
+use hearth_service::server::{BindError, Listener, PROXY_IDENTITY, ServeOptions, serve};
+use hearth_service::tasks::{Kind, Tasks};
+use hearth_service::tls::{ClientAuth, Identity, TlsError};
+use http::{HeaderMap, StatusCode, Uri, header};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use serde_json::{Value, json};
+
+use crate::backend::Backend;
+use crate::catalog::Catalog;
+use crate::certificate::CertificateFiles;
+use crate::client_address::{self, FORWARDED_FOR};
+use crate::cluster::{Cluster, Status};
+use crate::config::{Api, Config};
+use crate::forward::{Forwarder, unavailable};
+use crate::merge::merge;
+use crate::routes::SERVICE_PREFIX;
+use crate::tls::{PublicCertificate, server_config};
+
+/// Why the proxy cannot start.
+#[derive(Debug, thiserror::Error)]
+pub enum ServerError {
+    /// The `[api]` table is inconsistent.
+    #[error("invalid [api] table: {0}")]
+    Config(&'static str),
+    /// The cluster certificate cannot be used.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// The certificate has another identity, which services would grant to every request.
+    #[error("the certificate has the identity `{0}`; the API proxy needs one for `{PROXY_IDENTITY}`")]
+    Identity(String),
+    /// The port is in use.
+    #[error(transparent)]
+    Bind(#[from] BindError),
+    /// A Chainfire endpoint is invalid.
+    #[error(transparent)]
+    Chainfire(#[from] chainfire_client::Error),
+}
+
+struct Proxy {
+    api: Api,
+    identity: Identity,
+    public: Option<Arc<PublicCertificate>>,
+    backends: Vec<Backend>,
+    catalog: Catalog,
+    cluster: Cluster,
+    forwarder: Forwarder,
+    health: Health,
+    requests: Family<[(&'static str, String); 2], Counter>,
+}
+
+type Shared = State<Arc<Proxy>>;
+
+/// Starts the proxy in the task group and returns once it listens.
+///
+/// # Errors
+/// [`ServerError`] when it cannot start. An unusable public certificate only makes it unready, so that clients can still
+/// reach the node by its address.
+pub async fn run(config: Config, tasks: Tasks) -> Result<(), ServerError> {
+    let (identity, api) = (Identity::load(&config.tls)?, config.api);
+    if identity.own().path != PROXY_IDENTITY {
+        return Err(ServerError::Identity(identity.own().path));
+    }
+    if api.backends.is_empty() {
+        return Err(ServerError::Config("`backends` is empty"));
+    }
+    let public = public_certificate(&api)?;
+    let tls = server_config(identity.clone(), public.clone()).map_err(TlsError::Setup)?;
+    let listener = Listener::bind_with(api.listen, config.service.address).await?;
+    let connect = |endpoints| chainfire_client::Client::connect(endpoints, Some(identity.clone()));
+    let backend = |config| Backend::new(config, &identity, &tasks);
+    let proxy = Arc::new(Proxy {
+        backends: api.backends.iter().map(backend).collect(),
+        catalog: Catalog::default(),
+        cluster: Cluster::new(config.chainfire_client.as_ref().map(connect).transpose()?),
+        forwarder: Forwarder::new(&tasks),
+        health: Health::new(&config.service.name),
+        requests: Family::default(),
+        identity: identity.clone(),
+        public,
+        api,
+    });
+    proxy.health.register(|registry| {
+        let help = "Forwarded requests by service and HTTP status";
+        registry.register("api_requests", help, proxy.requests.clone());
+    });
+    let router = Router::new()
+        .route("/.well-known/hearth", get(discovery))
+        .route("/openapi.json", get(openapi))
+        .route("/healthz", get(livez))
+        .route("/livez", get(livez))
+        .route("/health", get(readyz))
+        .route("/readyz", get(readyz))
+        .route("/metrics", get(metrics))
+        .route("/version", get(version))
+        .fallback(dispatch)
+        .with_state(proxy.clone());
+    let (options, stop) = (ServeOptions::tls(identity, ClientAuth::Optional), tasks.clone());
+    tasks.spawn("port", Kind::Critical, async move {
+        serve(listener.with_tls_config(tls), router, options, stop).await?;
+        proxy.backends.iter().for_each(Backend::close_pool);
+        Ok(())
+    });
+    Ok(())
+}
+
+fn public_certificate(api: &Api) -> Result<Option<Arc<PublicCertificate>>, ServerError> {
+    match (&api.certificate, &api.key) {
+        (None, None) => Ok(None),
+        (None, Some(_)) => Err(ServerError::Config("`key` is set without `certificate`")),
+        (Some(certificate), key) => Ok(Some(Arc::new(PublicCertificate::new(CertificateFiles {
+            certificate: certificate.clone(),
+            key: key.as_ref().unwrap_or(certificate).clone(),
+            name: api.public_name.clone(),
+        })))),
+    }
+}
+
+async fn livez() -> &'static str {
+    "ok\n"
+}
+
+async fn version() -> Json<Value> {
+    Json(json!({ "service": "api", "version": hearth_service::VERSION }))
+}
+
+async fn readyz(State(proxy): Shared) -> (StatusCode, String) {
+    match proxy.status().await.problems.as_slice() {
+        [] => (StatusCode::OK, "ok\n".to_owned()),
+        problems => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            format!("not ready: {}\n", problems.join("; ")),
+        ),
+    }
+}
+
+/// For collectors on this node only, because the port may face the internet.
+async fn metrics(
+    State(proxy): Shared,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    headers: HeaderMap,
+) -> Response {
+    if !peer.ip().to_canonical().is_loopback() || headers.contains_key(FORWARDED_FOR) {
+        return no_metrics().into_response();
+    }
+    let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+    ([(header::CONTENT_TYPE, content_type)], proxy.health.metrics()).into_response()
+}
+
+fn no_metrics() -> ApiError {
+    ApiError::new(
+        ErrorKind::NotFound,
+        "metrics are not served at the cluster's address",
+    )
+    .hint("scrape each service's own port, or use `hearth metrics`")
+}
+
+async fn discovery(State(proxy): Shared) -> Result<Json<Value>, ApiError> {
+    let (status, port) = (proxy.status().await, proxy.api.listen.port());
+    let ca = tokio::fs::read_to_string(&proxy.identity.files().ca).await;
+    let mut body = json!({
+        "ready": status.problems.is_empty(),
+        "services": proxy.backends.iter().map(|backend| &backend.name).collect::<Vec<_>>(),
+        "ca": ca.map_err(|error| ApiError::internal("reading the CA certificate", error))?,
+    });
+    let default_url = proxy
+        .api
+        .public_name
+        .as_ref()
+        .map(|name| format!("https://{name}:{port}"));
+    if let Some(url) = proxy.api.public_url.clone().or(default_url) {
+        body["url"] = url.into();
+    }
+    if let Some(nodes) = status.nodes {
+        let url = |ip| format!("https://{}", SocketAddr::new(ip, port));
+        body["nodes"] = nodes.into_iter().map(url).collect();
+    }
+    Ok(Json(body))
+}
+
+/// Fails while a document is missing: a client generated from the rest would silently lack a service.
+async fn openapi(State(proxy): Shared) -> Result<Json<Value>, ApiError> {
+    let snapshot = proxy.catalog.fresh(&proxy.backends).await;
+    let mut documents = vec![];
+    for (index, backend) in proxy.backends.iter().enumerate() {
+        let document = snapshot
+            .document(index)
+            .ok_or_else(|| unavailable(&backend.name))?;
+        documents.push((backend.name.as_str(), document));
+    }
+    Ok(Json(merge(&documents)))
+}
+
+async fn dispatch(
+    State(proxy): Shared,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    let content_type = request.headers().get(header::CONTENT_TYPE);
+    let is_grpc = content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
+    let target = request
+        .uri()
+        .path_and_query()
+        .map_or("", |target| target.as_str());
+    if is_grpc || !target.starts_with('/') {
+        return Ok(StatusCode::NOT_FOUND.into_response());
+    }
+    let client = client_address::resolve(peer.ip(), request.headers(), &proxy.api.trusted_proxies)?;
+    let (index, target, unknown) = match target.strip_prefix(SERVICE_PREFIX) {
+        Some(rest) => {
+            let (name, target) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+            (proxy.backend_named(name)?, target, None)
+        }
+        None => {
+            let (index, unknown) = proxy.route(request.uri().path()).await?;
+            (index, target, unknown)
+        }
+    };
+    let (Some(backend), Ok(target)) = (proxy.backends.get(index), target.parse::<Uri>()) else {
+        return Ok(StatusCode::NOT_FOUND.into_response());
+    };
+    match target.path() {
+        "/metrics" => return Err(no_metrics()),
+        "/openapi.json" => return proxy.service_document(index, &backend.name).await,
+        _ => {}
+    }
+    let response = proxy.forwarder.forward(backend, target, client, request).await;
+    let response = response.unwrap_or_else(IntoResponse::into_response);
+    let labels = [
+        ("service", backend.name.clone()),
+        ("code", response.status().as_str().to_owned()),
+    ];
+    proxy.requests.get_or_create(&labels).inc();
+    match unknown {
+        Some(service) if response.status() == StatusCode::NOT_FOUND => Err(unavailable(service)),
+        _ => Ok(response),
+    }
+}
+
+impl Proxy {
+    async fn status(&self) -> Status {
+        let mut status = self.cluster.status(&self.backends).await;
+        status
+            .problems
+            .extend(self.public.as_ref().and_then(|public| public.problem()));
+        status
+    }
+
+    fn name(&self, backend: usize) -> &str {
+        self.backends.get(backend).map_or("", |backend| &backend.name)
+    }
+
+    fn backend_named(&self, name: &str) -> Result<usize, ApiError> {
+        let index = self.backends.iter().position(|backend| backend.name == name);
+        index.ok_or_else(|| {
+            ApiError::new(
+                ErrorKind::NotFound,
+                format!("this node has no service `{name:.60}`"),
+            )
+            .hint("`/.well-known/hearth` lists its services")
+        })
+    }
+
+    /// The backend for a path. For an undocumented path, also a service whose routes are unknown and which may own it.
+    async fn route(&self, path: &str) -> Result<(usize, Option<&str>), ApiError> {
+        let mut snapshot = self.catalog.current();
+        if snapshot.document(0).is_none() || !snapshot.routes.find(path).exact {
+            snapshot = self.catalog.fresh(&self.backends).await;
+        }
+        // The first service wins shared paths, so no route is certain without its document.
+        if snapshot.document(0).is_none() {
+            return Err(unavailable(self.name(0)));
+        }
+        let found = snapshot.routes.find(path);
+        let unknown = snapshot.missing().filter(|_| !found.exact);
+        Ok((found.backend, unknown.map(|index| self.name(index))))
+    }
+
+    async fn service_document(&self, index: usize, name: &str) -> Result<Response, ApiError> {
+        let snapshot = self.catalog.fresh(&self.backends).await;
+        let mut document = snapshot.document(index).ok_or_else(|| unavailable(name))?.clone();
+        document["servers"] = json!([{ "url": format!("{SERVICE_PREFIX}{name}") }]);
+        Ok(Json(document).into_response())
+    }
+}

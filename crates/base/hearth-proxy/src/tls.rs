@@ -1,0 +1,131 @@
+//! The certificate for each connection: the operator's for the names that it covers, otherwise the cluster's.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use hearth_service::tls::{ClientAuth, Identity, RECHECK};
+use rustls::ServerConfig;
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+
+use crate::certificate::{CertificateFiles, covers};
+
+/// The operator's certificate. Its files are read again on use, at most every [`RECHECK`].
+#[derive(Debug)]
+pub(crate) struct PublicCertificate {
+    files: CertificateFiles,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    checked: Option<Instant>,
+    current: Option<Arc<CertifiedKey>>,
+    /// Why the last load failed. Each new error is logged once.
+    error: Option<String>,
+}
+
+impl PublicCertificate {
+    pub(crate) fn new(files: CertificateFiles) -> Self {
+        let certificate = Self {
+            files,
+            state: Mutex::default(),
+        };
+        drop(certificate.state());
+        certificate
+    }
+
+    /// Why there is no certificate to serve, if no pair has loaded since the start.
+    pub(crate) fn problem(&self) -> Option<String> {
+        let state = self.state();
+        state.error.clone().filter(|_| state.current.is_none())
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        if state.checked.is_none_or(|at| at.elapsed() >= RECHECK) {
+            self.reload(&mut state);
+        }
+        state
+    }
+
+    fn reload(&self, state: &mut State) {
+        state.checked = Some(Instant::now());
+        match self.files.load() {
+            Ok(pair) => {
+                if state.current.as_ref().is_none_or(|old| old.cert != pair.cert) {
+                    tracing::info!(file = %self.files.certificate.display(), "loaded the public certificate");
+                }
+                (state.current, state.error) = (Some(Arc::new(pair)), None);
+            }
+            Err(error) => {
+                let error = error.to_string();
+                if state.error.as_ref() != Some(&error) {
+                    tracing::error!(
+                        error,
+                        "cannot load the public certificate; keeping the one in use"
+                    );
+                }
+                state.error = Some(error);
+            }
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Resolver {
+    public: Option<Arc<PublicCertificate>>,
+    identity: Identity,
+}
+
+impl ResolvesServerCert for Resolver {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        if let (Some(public), Some(name)) = (&self.public, hello.server_name())
+            && let Some(pair) = public.state().current.clone()
+            && pair.cert.first().is_some_and(|leaf| covers(leaf, name))
+        {
+            return Some(pair);
+        }
+        self.identity
+            .server_config(ClientAuth::Optional)
+            .cert_resolver
+            .resolve(hello)
+    }
+}
+
+/// No client certificate is requested: it could not be passed on, and browsers would prompt for one.
+pub(crate) fn server_config(
+    identity: Identity,
+    public: Option<Arc<PublicCertificate>>,
+) -> Result<Arc<ServerConfig>, rustls::Error> {
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let mut config = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(Resolver { public, identity }));
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    Ok(Arc::new(config))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::certificate::tests::{NAME, issue, write};
+
+    #[test]
+    fn a_renewed_pair_replaces_the_old_one_and_a_bad_pair_does_not() {
+        let directory = tempfile::tempdir().unwrap();
+        let (first, second) = (issue(NAME, 3000), issue(NAME, 3000));
+        let public = PublicCertificate::new(write(directory.path(), "", &first.1));
+        assert!(public.problem().unwrap().contains("no PEM certificate"));
+        let served_after = |certificate: &str, key: &str| {
+            write(directory.path(), certificate, key);
+            public.state.lock().unwrap().checked = Instant::now().checked_sub(RECHECK);
+            assert_eq!(public.problem(), None);
+            public.state().current.clone().unwrap().cert.clone()
+        };
+        let old = served_after(&first.0, &first.1);
+        assert_eq!(served_after(&second.0, &first.1), old);
+        assert_ne!(served_after(&second.0, &second.1), old);
+    }
+}

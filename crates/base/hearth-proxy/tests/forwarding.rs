@@ -1,0 +1,251 @@
+//! What clients and services see of the proxy.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{ConnectInfo, Request, WebSocketUpgrade};
+use axum::response::Redirect;
+use axum::routing::{any, get, put};
+use futures::{SinkExt, StreamExt};
+use hearth_service::tls::PeerIdentity;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use serde_json::{Value, json};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+
+use crate::fixture::{Fixture, free_address};
+
+/// Responds at `path` with the service's name and the target of the request.
+fn named(name: &'static str, path: &str) -> Router {
+    Router::new().route(
+        path,
+        any(move |uri: http::Uri| async move { format!("{name} {uri}") }),
+    )
+}
+
+async fn connect(fixture: &Fixture, protocol: &[u8]) -> TlsStream<TcpStream> {
+    let mut tls = rustls::ClientConfig::clone(&fixture.tls("ca.crt"));
+    tls.alpn_protocols = vec![protocol.to_vec()];
+    let tcp = TcpStream::connect(fixture.address).await.unwrap();
+    let connector = TlsConnector::from(std::sync::Arc::new(tls));
+    connector.connect(fixture.address.ip().into(), tcp).await.unwrap()
+}
+
+#[tokio::test]
+async fn routes_are_learned_from_services_that_start_later() {
+    let fixture = Fixture::new();
+    let (aegis, dns) = (free_address(), free_address());
+    fixture
+        .service("aegis", aegis, &["/v1/keys"], named("aegis", "/v1/keys"))
+        .await;
+    fixture
+        .proxy(&[("aegis", aegis), ("flashdns", dns)], json!({}))
+        .await;
+    assert_eq!(
+        fixture.get("/v1/keys?a=%2F").await,
+        (200, "aegis /v1/keys?a=%2F".into())
+    );
+    assert_eq!(fixture.get("/healthz").await.0, 200);
+    for path in [
+        "/v1/zones/z",
+        "/readyz",
+        "/openapi.json",
+        "/services/flashdns/v1/keys",
+    ] {
+        let (status, body) = fixture.get(path).await;
+        assert!(
+            status == 503 && body.contains("flashdns"),
+            "{path}: {status} {body}"
+        );
+    }
+
+    let router = named("dns", "/v1/keys").merge(named("dns", "/v1/zones/{zone}"));
+    fixture
+        .service("flashdns", dns, &["/v1/keys", "/v1/zones/{zone}"], router)
+        .await;
+    while fixture.get("/readyz").await.0 != 200 || fixture.get("/openapi.json").await.0 != 200 {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    assert_eq!(fixture.get("/v1/zones/z").await.1, "dns /v1/zones/z");
+    assert_eq!(fixture.get("/v1/keys").await.1, "aegis /v1/keys");
+    assert_eq!(
+        fixture.get("/services/flashdns/v1/keys?b").await.1,
+        "dns /v1/keys?b"
+    );
+    assert!(
+        fixture
+            .get("/openapi.json")
+            .await
+            .1
+            .contains("/services/flashdns/v1/keys")
+    );
+    let own: Value = serde_json::from_str(&fixture.get("/services/flashdns/openapi.json").await.1).unwrap();
+    assert_eq!(own["servers"][0]["url"], "/services/flashdns");
+    for path in [
+        "/v1/nothing",
+        "/services/nobody/v1/keys",
+        "/services/aegis",
+        "/services/aegis/metrics",
+    ] {
+        assert_eq!(fixture.get(path).await.0, 404, "{path}");
+    }
+    let metrics = fixture.get("/metrics").await.1;
+    assert!(
+        metrics.contains(r#"api_requests_total{service="aegis",code="200"} 2"#),
+        "{metrics}"
+    );
+
+    fixture.tasks.stop("the test is over");
+    assert!(fixture.tasks.finished(Duration::from_secs(20)).await);
+}
+
+#[tokio::test]
+async fn a_service_sees_the_clients_address_and_not_the_proxys_identity() {
+    let report = async |ConnectInfo(client): ConnectInfo<SocketAddr>, request: Request| {
+        let identity = request.extensions().get::<PeerIdentity>();
+        format!("{} {identity:?} {:?}", client.ip(), request.headers()["cookie"])
+    };
+    for (trusted, client) in [(json!([]), "127.0.0.1"), (json!(["127.0.0.0/8"]), "198.51.100.7")] {
+        let (fixture, aegis) = (Fixture::new(), free_address());
+        fixture
+            .service(
+                "aegis",
+                aegis,
+                &["/who"],
+                Router::new().route("/who", any(report)),
+            )
+            .await;
+        fixture
+            .proxy(&[("aegis", aegis)], json!({ "trusted_proxies": trusted }))
+            .await;
+        let stream = TokioIo::new(connect(&fixture, b"h2").await);
+        let (mut sender, connection) = hyper::client::conn::http2::handshake(TokioExecutor::new(), stream)
+            .await
+            .unwrap();
+        let request = |content_type| {
+            http::Request::post(fixture.url("/who"))
+                .header("content-type", content_type)
+                .header("x-hearth-client-address", "10.1.1.1")
+                .header("x-forwarded-for", "10.2.2.2, 198.51.100.7")
+                .header("cookie", "a=1")
+                .header("cookie", "b=2")
+                .body(Body::empty())
+                .unwrap()
+        };
+        let calls = async move {
+            let grpc = sender.send_request(request("application/grpc")).await.unwrap();
+            assert_eq!(grpc.headers()["grpc-status"], "12");
+            let response = sender.send_request(request("text/plain")).await.unwrap();
+            axum::body::to_bytes(Body::new(response.into_body()), 1000)
+                .await
+                .unwrap()
+        };
+        let (seen, _) = tokio::join!(calls, connection);
+        assert_eq!(seen, format!("{client} None \"a=1; b=2\""));
+    }
+}
+
+#[tokio::test]
+async fn identities_are_checked_on_both_sides() {
+    let (fixture, aegis) = (Fixture::new(), free_address());
+    let borrowed = fixture.config("kindling", &[("aegis", aegis)], json!({}));
+    let error = hearth_proxy::run(borrowed, fixture.tasks.clone())
+        .await
+        .unwrap_err();
+    assert!(
+        error.to_string().contains("needs one for `service/api`"),
+        "{error}"
+    );
+
+    fixture
+        .service("metrics", aegis, &["/a"], named("metrics", "/a"))
+        .await;
+    fixture.proxy(&[("aegis", aegis)], json!({})).await;
+    assert_eq!(fixture.get("/services/aegis/a").await.0, 503);
+    assert!(
+        fixture
+            .get("/readyz")
+            .await
+            .1
+            .contains("served by `service/metrics`")
+    );
+}
+
+/// Each chunk is sent only after the previous one has come back, so buffering in either direction would hang.
+#[tokio::test]
+async fn bodies_are_streamed_in_both_directions() {
+    let (fixture, service) = (Fixture::new(), free_address());
+    let echo = Router::new().route("/echo", put(async |body: Body| body));
+    fixture.service("plasmavmc", service, &["/echo"], echo).await;
+    fixture.proxy(&[("plasmavmc", service)], json!({})).await;
+    let (mut chunks, body) = futures::channel::mpsc::channel::<std::io::Result<Vec<u8>>>(1);
+    chunks.send(Ok(vec![0; 100_000])).await.unwrap();
+    let request = fixture.client("ca.crt").put(fixture.url("/echo"));
+    let mut response = request
+        .body(reqwest::Body::wrap_stream(body))
+        .send()
+        .await
+        .unwrap();
+    for round in 0..40 {
+        let mut echoed = vec![];
+        while echoed.len() < 100_000 {
+            echoed.extend_from_slice(&response.chunk().await.unwrap().unwrap());
+        }
+        assert!(echoed == vec![round; 100_000], "round {round}");
+        chunks.send(Ok(vec![round + 1; 100_000])).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_websocket_follows_the_service_to_another_node() {
+    let (fixture, local, remote) = (Fixture::new(), free_address(), free_address());
+    let echo = async |upgrade: WebSocketUpgrade| {
+        upgrade.on_upgrade(async |mut socket| {
+            while let Some(Ok(message)) = socket.recv().await {
+                let _ = socket.send(message).await;
+            }
+        })
+    };
+    let redirect = Redirect::temporary(&format!("https://{remote}/there"));
+    let router = Router::new()
+        .route("/here", get(echo))
+        .route("/there", get(redirect));
+    fixture
+        .service("plasmavmc", local, &["/here", "/there"], router)
+        .await;
+    fixture
+        .service("plasmavmc", remote, &[], Router::new().route("/there", get(echo)))
+        .await;
+    fixture.proxy(&[("plasmavmc", local)], json!({})).await;
+    for path in ["/here", "/there"] {
+        let url = fixture.url(path).replace("https", "wss");
+        let stream = connect(&fixture, b"http/1.1").await;
+        let (mut socket, _) = tokio_tungstenite::client_async(url, stream).await.unwrap();
+        socket.send(path.into()).await.unwrap();
+        assert_eq!(socket.next().await.unwrap().unwrap().to_text().unwrap(), path);
+    }
+}
+
+#[tokio::test]
+async fn the_public_name_gets_the_operators_certificate_and_an_address_the_clusters() {
+    let (fixture, aegis) = (Fixture::new(), free_address());
+    let issued = rcgen::generate_simple_self_signed(["cloud.example.com".to_owned()]).unwrap();
+    let file = fixture.directory.path().join("public.pem");
+    std::fs::write(&file, issued.cert.pem() + &issued.signing_key.serialize_pem()).unwrap();
+    fixture.service("aegis", aegis, &[], Router::new()).await;
+    let api = json!({"public_name": "cloud.example.com", "certificate": file});
+    fixture.proxy(&[("aegis", aegis)], api).await;
+
+    let url = format!("https://cloud.example.com:{}", fixture.address.port());
+    let request = fixture
+        .client("public.pem")
+        .get(format!("{url}/.well-known/hearth"));
+    let discovery: Value = request.send().await.unwrap().json().await.unwrap();
+    let ca = std::fs::read_to_string(fixture.directory.path().join("ca.crt")).unwrap();
+    let expected = json!({"url": url, "ready": true, "nodes": [], "services": ["aegis"], "ca": ca});
+    assert_eq!(discovery, expected);
+    assert_eq!(fixture.get("/readyz").await.0, 200);
+}
