@@ -101,7 +101,7 @@ fn bad_images(platform: &Platform, folder: &Path) -> Result<()> {
     platform
         .hearth(&format!("image import {tiny} --name wrong --sha256 {wrong}"))
         .refused()?
-        .says(&["SHA-256", &wrong, "damaged on its way"])?;
+        .says(&["SHA-256", &wrong, "corrupted in transit"])?;
     platform
         .hearth("image import /nowhere/disk.qcow2 --name wrong")
         .refused()?

@@ -97,7 +97,7 @@ fn looking(platform: &Platform) -> Result<()> {
     };
     ensure!(of("member_id").len() == 3, "{hashes}");
     ensure!(of("hash").len() == 1 && of("revision").len() == 1, "{hashes}");
-    chainfire(platform, "hash")?.says(&["all members hold the same state"])?;
+    chainfire(platform, "hash")?.says(&["all members have the same state"])?;
     ensure!(json(platform, "alarm list")? == Value::Array(vec![]));
     chainfire(platform, "alarm list").map(drop)
 }
@@ -105,7 +105,7 @@ fn looking(platform: &Platform) -> Result<()> {
 fn leadership_history_space(platform: &Platform) -> Result<()> {
     let first = leader(&json(platform, "status")?)?;
     let next = MEMBERS.iter().find(|name| **name != first).context("no other")?;
-    chainfire(platform, &format!("move-leader {next}"))?.says(&[next, "leads now"])?;
+    chainfire(platform, &format!("move-leader {next}"))?.says(&[next, "is now the leader"])?;
     wait::until_ok("the other one leads", 20, || {
         let now = leader(&json(platform, "status")?)?;
         ensure!(now == *next, "it is {now}");
@@ -117,10 +117,10 @@ fn leadership_history_space(platform: &Platform) -> Result<()> {
         NOT_FOUND,
         &["no member `nobody`", "member list"],
     )?;
-    chainfire(platform, "compact")?.says(&["is forgotten"])?;
+    chainfire(platform, "compact")?.says(&["compacted the history"])?;
     refused(platform, "compact 1", WRONG_STATE, &["compacted"])?;
     chainfire(platform, "defrag")?.says(&["nothing to do"])?;
-    chainfire(platform, "alarm disarm")?.says(&["none is raised"])?;
+    chainfire(platform, "alarm disarm")?.says(&["none is active"])?;
     // What needs stopped members says so.
     refused(platform, "recover", WRONG_STATE, &["hearth down"])?;
     platform.is_healthy(30)
@@ -186,11 +186,11 @@ fn a_fourth_member(platform: &Platform) -> Result<()> {
         platform,
         &format!("member promote {id}"),
         WRONG_STATE,
-        &["wait a little and repeat"],
+        &["retry shortly"],
     )?;
     let mut fourth = start_fourth(platform)?;
     wait::until_ok("it has caught up", 90, || {
-        chainfire(platform, "member promote chainfire-4")?.says(&["has a vote now"])?;
+        chainfire(platform, "member promote chainfire-4")?.says(&["to a voting member"])?;
         Ok(())
     })?;
     let list = json(platform, "member list")?;
@@ -203,7 +203,7 @@ fn a_fourth_member(platform: &Platform) -> Result<()> {
         Ok(())
     })?;
 
-    chainfire(platform, "member remove chainfire-4")?.says(&["removed", "of no use any more"])?;
+    chainfire(platform, "member remove chainfire-4")?.says(&["removed", "can be deleted"])?;
     wait::until_ok("its process ends by itself", 60, || {
         let ended = fourth.0.try_wait()?;
         ensure!(
@@ -225,7 +225,7 @@ fn backup(platform: &Platform) -> Result<std::path::PathBuf> {
     let folder = platform.sandbox().path();
     let file = folder.join("backup");
     let made = platform.hearth("chainfire backup").arg(&file).ok()?;
-    made.says(&["revision", "sha256", "members then"])?;
+    made.says(&["revision", "sha256", "members at backup"])?;
     ensure!(!folder.join("backup.part").exists(), "half a backup is left");
     let info = platform
         .hearth("-o json chainfire backup-status")
@@ -343,7 +343,7 @@ fn two_disks_lost(platform: &Platform) -> Result<()> {
     let before = json(platform, "status")?;
     let old_ids: BTreeSet<String> = ids(&before);
     let outputs = follow(platform, "Two of three disks are lost", "", || {
-        refused(platform, "status", UNREACHABLE, &["3 members do not answer"])?;
+        refused(platform, "status", UNREACHABLE, &["3 members are not responding"])?;
         // All data is sound still.
         refused(platform, "recover --yes", WRONG_STATE, &["majority"])?;
         for lost in ["chainfire-1", "chainfire-3"] {
@@ -386,7 +386,7 @@ fn go_back(platform: &Platform, backup: &std::path::Path) -> Result<()> {
     })?;
     outputs[2].says(&[
         "chainfire-1, chainfire-2, chainfire-3",
-        "goes on at",
+        "next revision",
         "start the members now",
     ])?;
     Ok(())

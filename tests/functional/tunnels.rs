@@ -48,12 +48,12 @@ pub(crate) fn backups(platform: &Platform, id: &str) -> Result<()> {
         let made = platform.hearth("vm backup web").arg(&folder).ok()?;
         anyhow::Ok(made.says(&[kind])?.stdout.trim().to_owned())
     };
-    let first = backup("everything")?;
-    backup("the changes since")?;
+    let first = backup("full backup")?;
+    backup("incremental backup")?;
     // One that was lost takes nothing along.
-    fs::remove_file(backup("the changes since")?)?;
+    fs::remove_file(backup("incremental backup")?)?;
     platform.hearth("vm pause web --wait").ok()?;
-    let last = backup("the changes since")?;
+    let last = backup("incremental backup")?;
     let sizes = (fs::metadata(&first)?.len(), fs::metadata(&last)?.len());
     ensure!(sizes.1 * 4 < sizes.0, "{sizes:?}");
     let node = platform.vm("web")?["node"]

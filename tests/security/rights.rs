@@ -289,6 +289,6 @@ fn trail(platform: &Platform) -> Result<()> {
     // One letter is another one.
     fs::write(&file, fs::read_to_string(&file)?.replacen("vera", "vero", 1))?;
     let found = platform.hearth("audit verify").arg(&file).refused()?;
-    ensure!(found.stderr.contains("is not whole"), "{found}");
+    ensure!(found.stderr.contains("failed verification"), "{found}");
     Ok(())
 }

@@ -1,11 +1,14 @@
-//! Which cluster is spoken to and who speaks: the file ~/.config/hearth/config.toml (or $HEARTH_CONFIG).
+//! Contexts: the cluster that commands talk to and the user's session, in ~/.config/hearth/config.toml (or $HEARTH_CONFIG).
 //!
 //! Tokens are renewed before they expire. A refresh token works once, so whoever renews holds a lock
 //! and reads the file again first: two commands at once do not end each other's session.
 
+mod discovery;
+mod endpoints;
+
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -23,6 +26,9 @@ use nix::fcntl::{Flock, FlockArg};
 use plasmavmc_client::{PlasmaClient, TokenProvider};
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::discovery::{Discovery, discover, system_trust_store};
+use self::endpoints::Endpoints;
+pub(crate) use self::endpoints::Service;
 use crate::failure::fail;
 
 const FORMAT: Format = Format::new("the context file", 1);
@@ -42,7 +48,7 @@ pub(crate) struct Contexts {
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Settings {
-    /// Base URL of Aegis.
+    /// Base URL of Aegis. If `plasmavmc` is the same, it is the cluster's API address and serves every service.
     pub(crate) aegis: String,
     /// Base URL of PlasmaVMC.
     pub(crate) plasmavmc: String,
@@ -52,7 +58,7 @@ pub(crate) struct Settings {
     /// Base URL of FlareDB's gateway; Aegis's host with port 8448 when absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) flaredb: Option<String>,
-    /// The cluster's CA certificate.
+    /// The trusted CA certificates: the cluster's, or the system's trust store.
     pub(crate) ca: PathBuf,
     /// Project that is meant when none is named.
     pub(crate) project: String,
@@ -60,17 +66,15 @@ pub(crate) struct Settings {
     pub(crate) session: Option<Session>,
 }
 
-/// Another port on the host of a base URL.
-fn beside(url: &str, port: u16) -> String {
-    format!("{}:{port}", url.rsplit_once(':').map_or(url, |(host, _)| host))
-}
-
 /// The file and the context in it that a command works with.
 #[derive(Clone)]
 pub(crate) struct Context {
     path: PathBuf,
     name: Option<String>,
+    idempotency_key: Option<String>,
     turn: Arc<tokio::sync::Mutex<()>>,
+    /// Resolved once per command.
+    endpoints: Arc<tokio::sync::Mutex<Option<Arc<Endpoints>>>>,
 }
 
 impl Context {
@@ -78,8 +82,61 @@ impl Context {
         Context {
             path: config_path(),
             name,
+            idempotency_key: None,
             turn: Arc::default(),
+            endpoints: Arc::default(),
         }
+    }
+
+    /// A context whose clients send this key with every change. Token refreshes never carry it.
+    pub(crate) fn with_idempotency_key(self, idempotency_key: Option<String>) -> Context {
+        Context {
+            idempotency_key,
+            ..self
+        }
+    }
+
+    fn keyed<C>(&self, client: C, with_key: impl FnOnce(C, &str) -> C) -> C {
+        match &self.idempotency_key {
+            Some(key) => with_key(client, key),
+            None => client,
+        }
+    }
+
+    async fn endpoints(&self, settings: &Settings) -> Result<Arc<Endpoints>> {
+        let mut cached = self.endpoints.lock().await;
+        if let Some(endpoints) = cached.as_ref().filter(|endpoints| endpoints.are_for(settings)) {
+            return Ok(endpoints.clone());
+        }
+        let endpoints = Endpoints::resolve(settings, &self.sibling_file("nodes")?).await?;
+        Ok(cached.insert(Arc::new(endpoints)).clone())
+    }
+
+    /// Stores what `hearth login` has learned about the cluster, replacing what was known.
+    pub(crate) fn save_discovery(&self, settings: &Settings, discovery: Option<&Discovery>) -> Result<()> {
+        endpoints::remember(settings, discovery, &self.sibling_file("nodes")?)
+    }
+
+    /// Aegis without a session.
+    pub(crate) async fn anonymous(&self, settings: &Settings) -> Result<AegisClient> {
+        let endpoints = self.endpoints(settings).await?;
+        Ok(AegisClient::new(
+            &endpoints.urls(settings, Service::Aegis),
+            &endpoints.ca,
+        )?)
+    }
+
+    /// Aegis with this token and the command's idempotency key.
+    pub(crate) async fn aegis_with_token(&self, token: &str) -> Result<AegisClient> {
+        let client = self.anonymous(&self.settings()?).await?.with_token(token);
+        Ok(client)
+    }
+
+    /// A service's comma-separated URLs, and the file of trusted CAs.
+    async fn target(&self, service: Service) -> Result<(String, PathBuf)> {
+        let settings = self.settings()?;
+        let endpoints = self.endpoints(&settings).await?;
+        Ok((endpoints.urls(&settings, service), endpoints.ca.clone()))
     }
 
     fn read(&self) -> Result<Contexts> {
@@ -112,7 +169,7 @@ impl Context {
             fail(
                 ErrorKind::Unauthenticated,
                 format!("there is no context `{name}` in `{}`", self.path.display()),
-                "start a cluster with `hearth up`, or sign in to one with `hearth login --url https://HOST:8443 --ca FILE`",
+                "start a cluster with `hearth up`, or sign in to one with `hearth login --url https://HOST:8440`",
             )
         })
     }
@@ -148,7 +205,7 @@ impl Context {
 
     fn lock(&self) -> Result<Flock<File>> {
         if let Some(folder) = self.path.parent() {
-            fs::create_dir_all(folder).with_context(|| format!("cannot make `{}`", folder.display()))?;
+            fs::create_dir_all(folder).with_context(|| format!("cannot create `{}`", folder.display()))?;
         }
         let path = self.path.with_added_extension("lock");
         let file = File::options().create(true).append(true).open(&path);
@@ -176,18 +233,20 @@ impl Context {
         let _lock = self.lock()?;
         let mut settings = self.settings()?;
         let Some(session) = settings.session.clone() else {
-            return Err(sign_in("nobody is signed in"));
+            return Err(sign_in("you are not signed in"));
         };
         if !session.needs_refresh(SystemTime::now()) {
             return Ok(session.access_token);
         }
         let Some(token) = session.refresh_token else {
-            return Err(sign_in("the sign-in has expired"));
+            return Err(sign_in("the session has expired"));
         };
-        let answer = anonymous(&settings)?.refresh(&token).await;
+        let answer = self.anonymous(&settings).await?.refresh(&token).await;
         let tokens = match answer {
             Ok(tokens) => tokens,
-            Err(iam_client::ClientError::OAuth { .. }) => return Err(sign_in("the sign-in has ended")),
+            Err(iam_client::ClientError::OAuth { .. }) => {
+                return Err(sign_in("the session has expired or was revoked"));
+            }
             Err(other) => return Err(other.into()),
         };
         let session = Session::new(tokens, SystemTime::now());
@@ -204,8 +263,8 @@ impl Context {
         let _turn = self.turn.lock().await;
         let _lock = self.lock()?;
         let mut settings = self.settings()?;
-        let client = anonymous(&settings)?;
-        let session = settings.session.as_mut().context("nobody is signed in")?;
+        let client = self.anonymous(&settings).await?;
+        let session = settings.session.as_mut().context("you are not signed in")?;
         let Some(refresh) = &session.refresh_token else {
             return Ok(Some(session.access_token.clone()));
         };
@@ -220,69 +279,61 @@ impl Context {
         }
     }
 
-    /// Aegis, as whoever is signed in.
+    /// Aegis, as the signed-in user.
     pub(crate) async fn aegis(&self) -> Result<AegisClient> {
-        let token = self.access_token().await?;
-        Ok(anonymous(&self.settings()?)?.with_token(&token))
+        self.aegis_with_token(&self.access_token().await?).await
     }
 
-    /// PlasmaVMC, as whoever is signed in. That somebody is, is found out here, with Aegis's own words.
+    /// PlasmaVMC, as the signed-in user.
     pub(crate) async fn plasmavmc(&self) -> Result<PlasmaClient> {
+        // Reports an ended session here, with Aegis's own error.
         self.access_token().await?;
-        let settings = self.settings()?;
-        let ca = fs::read(&settings.ca).with_context(|| {
-            format!(
-                "cannot read the cluster's CA certificate `{}`; sign in again",
-                settings.ca.display()
-            )
-        })?;
-        let tls = plasmavmc_client::tls_from_ca(&ca)?;
-        Ok(PlasmaClient::new(
-            &settings.plasmavmc,
-            tls,
-            Arc::new(Tokens(self.clone())),
-        )?)
+        let (urls, ca) = self.target(Service::PlasmaVmc).await?;
+        let tls = plasmavmc_client::tls_from_ca(endpoints::read_ca(&ca)?.as_bytes())?;
+        let client = PlasmaClient::new(&urls, tls, Arc::new(Tokens(self.clone())))?;
+        Ok(self.keyed(client, |client, key| client.with_idempotency_key(key)))
     }
 
-    /// FlashDNS, as whoever is signed in.
+    /// FlashDNS, as the signed-in user.
     pub(crate) async fn flashdns(&self) -> Result<DnsClient> {
         let token = self.access_token().await?;
-        let settings = self.settings()?;
-        let url = settings.flashdns.unwrap_or_else(|| beside(&settings.aegis, 8081));
-        Ok(DnsClient::new(&url, &settings.ca, &token)?)
+        let (urls, ca) = self.target(Service::FlashDns).await?;
+        let client = DnsClient::new(&urls, &ca, &token)?;
+        Ok(self.keyed(client, |client, key| client.with_idempotency_key(key)))
     }
 
-    /// FlareDB's gateway, as whoever is signed in.
+    /// FlareDB's gateway, as the signed-in user.
     pub(crate) async fn flaredb(&self) -> Result<GatewayClient> {
         let token = self.access_token().await?;
-        let settings = self.settings()?;
-        let url = settings
-            .flaredb
-            .unwrap_or_else(|| beside(&settings.aegis, hearth_node::roles::FLAREDB_GATEWAY.standard));
-        Ok(GatewayClient::new(&url, &settings.ca, &token)?)
+        let (urls, ca) = self.target(Service::FlareDb).await?;
+        let client = GatewayClient::new(&urls, &ca, &token)?;
+        Ok(self.keyed(client, |client, key| client.with_idempotency_key(key)))
     }
 
-    /// Kindling, as whoever is signed in: on Aegis's host.
+    /// Kindling, as the signed-in user.
     pub(crate) async fn kindling(&self) -> Result<KindlingClient> {
-        self.kindling_at(&beside(
-            &self.settings()?.aegis,
-            hearth_node::roles::KINDLING.standard,
-        ))
-        .await
+        let client = self.kindling_at(&self.target(Service::Kindling).await?.0).await?;
+        Ok(client)
     }
 
-    /// That of another machine.
+    /// Kindling on one node. Without the idempotency key, because a rolling upgrade sends the same request to each node.
     pub(crate) async fn kindling_at(&self, url: &str) -> Result<KindlingClient> {
         let token = self.access_token().await?;
-        Ok(KindlingClient::new(url, &self.settings()?.ca, Some(&token))?)
+        let (_, ca) = self.target(Service::Kindling).await?;
+        Ok(KindlingClient::new(url, &ca, Some(&token))?)
     }
 
-    /// Where the last checkpoint of this cluster's audit trail is kept: beside the configuration, one file a context.
+    /// The file with the last verified checkpoint of this cluster's audit log.
     pub(crate) fn trail_file(&self) -> Result<PathBuf> {
+        self.sibling_file("audit")
+    }
+
+    /// A file of this context, next to the context file.
+    fn sibling_file(&self, kind: &str) -> Result<PathBuf> {
         let name = self.chosen(&self.read()?);
         let plain = |c: char| if c.is_alphanumeric() { c } else { '-' };
         let name: String = name.chars().map(plain).collect();
-        Ok(self.path.with_file_name(format!("audit-{name}")))
+        Ok(self.path.with_file_name(format!("{kind}-{name}")))
     }
 
     /// The project named, or the context's.
@@ -293,14 +344,9 @@ impl Context {
                 .settings()?
                 .project
                 .parse()
-                .context("the context's project is not a name"),
+                .context("the context's project is not a valid name"),
         }
     }
-}
-
-/// Aegis without a sign-in.
-pub(crate) fn anonymous(settings: &Settings) -> Result<AegisClient> {
-    Ok(AegisClient::new(&settings.aegis, Path::new(&settings.ca))?)
 }
 
 /// Gives each request a token with life left.

@@ -40,7 +40,7 @@ struct Interrupted;
 
 impl fmt::Display for Interrupted {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("interrupted; what was asked for already goes on in the background, and the same command again is safe")
+        f.write_str("interrupted; requests already sent continue in the background, and it is safe to run the command again")
     }
 }
 
@@ -140,7 +140,9 @@ pub(crate) fn report(error: &anyhow::Error) -> ExitCode {
         (Some(hint), _) => eprintln!("hint: {}", escaped(&hint)),
         (None, Some(ErrorKind::Unauthenticated)) => eprintln!("hint: sign in with `hearth login`"),
         (None, Some(ErrorKind::Unavailable)) => {
-            eprintln!("hint: `hearth status` shows what runs; `hearth up` starts what does not");
+            eprintln!(
+                "hint: on a cluster node, `hearth status` shows the services and `hearth up` starts the stopped ones"
+            );
         }
         _ => {}
     }

@@ -108,19 +108,19 @@ pub(crate) struct Login {
     /// Use an API key, read from standard input, instead of signing in
     #[arg(long, conflicts_with = "username")]
     pub(crate) api_key_stdin: bool,
-    /// URL of Aegis, to create a context for a new cluster
-    #[arg(long, requires = "ca")]
+    /// The cluster's API address (https://NAME:8440) or Aegis's URL, to create a context
+    #[arg(long)]
     pub(crate) url: Option<String>,
-    /// URL of PlasmaVMC (default: Aegis's host, port 8444)
+    /// URL of PlasmaVMC (default: the API address, or Aegis's host with port 8444)
     #[arg(long, requires = "url")]
     pub(crate) vm_url: Option<String>,
-    /// URL of FlashDNS's API (default: Aegis's host, port 8081)
+    /// URL of FlashDNS's API (default: the API address, or Aegis's host with port 8081)
     #[arg(long, requires = "url")]
     pub(crate) dns_url: Option<String>,
-    /// URL of FlareDB's gateway (default: Aegis's host, port 8448)
+    /// URL of FlareDB's gateway (default: the API address, or Aegis's host with port 8448)
     #[arg(long, requires = "url")]
     pub(crate) db_url: Option<String>,
-    /// The cluster's CA certificate
+    /// CA certificate to trust (default: the system's trust store)
     #[arg(long, requires = "url")]
     pub(crate) ca: Option<PathBuf>,
 }

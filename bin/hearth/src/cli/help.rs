@@ -21,7 +21,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Data", &["db", "chainfire"]),
     ("Identity", &["project", "iam", "audit"]),
     ("Cluster", &["cluster", "node", "metal", "orphan", "metrics"]),
-    ("Shell", &["completion"]),
+    ("Shell", &["completion", "man"]),
 ];
 
 const ALIASES: [(&str, &str); 2] = [("list", "ls"), ("delete", "rm")];

@@ -1,7 +1,6 @@
 //! The arguments of `hearth iam`.
 
 use std::path::PathBuf;
-use std::time::SystemTime;
 
 use clap::Subcommand;
 use hearth_types::Name;
@@ -222,32 +221,14 @@ pub(crate) struct AuditList {
     #[arg(long)]
     pub(crate) request: Option<String>,
     /// Not before: 90m, 12h or 7d ago, or seconds since 1970
-    #[arg(long, value_parser = moment)]
+    #[arg(long, value_parser = super::values::moment)]
     pub(crate) since: Option<u64>,
     /// Before: as --since
-    #[arg(long, value_parser = moment)]
+    #[arg(long, value_parser = super::values::moment)]
     pub(crate) until: Option<u64>,
     /// Maximum number of entries
     #[arg(long, default_value_t = 100)]
     pub(crate) limit: usize,
-}
-
-/// A time in seconds since 1970, also as a span before now.
-fn moment(text: &str) -> Result<u64, String> {
-    let wrong = || format!("`{text}` is no time; write 90m, 12h, 7d or seconds since 1970");
-    let seconds = match text.chars().next_back() {
-        Some('m') => 60,
-        Some('h') => 3600,
-        Some('d') => 24 * 3600,
-        _ => return text.parse().map_err(|_| wrong()),
-    };
-    let count: u64 = text
-        .trim_end_matches(['m', 'h', 'd'])
-        .parse()
-        .map_err(|_| wrong())?;
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    let now = now.map_err(|_| "the clock is before 1970".to_owned())?.as_secs();
-    Ok(now.saturating_sub(count.saturating_mul(seconds)))
 }
 
 /// Where.

@@ -67,7 +67,7 @@ pub(crate) struct Global {
     /// Project to use (default: the context's)
     #[arg(long, global = true, help_heading = GLOBAL, env = "HEARTH_PROJECT")]
     pub(crate) project: Option<Name>,
-    /// Idempotency key: a VM, image, volume or network request with the same key runs once (default: random)
+    /// Idempotency key: a REST request that is repeated with the same key runs once
     #[arg(long, global = true, help_heading = GLOBAL, value_name = "KEY")]
     pub(crate) idempotency_key: Option<String>,
     /// Data directory of the cluster on this machine
@@ -163,6 +163,11 @@ pub(crate) enum Command {
     Orphan(orphan::Orphan),
     /// Print a shell completion script: `source <(hearth completion bash)`
     Completion { shell: clap_complete::Shell },
+    /// Write man pages for all commands
+    Man {
+        /// Output directory, such as /usr/local/share/man/man1
+        directory: PathBuf,
+    },
 }
 
 #[cfg(test)]

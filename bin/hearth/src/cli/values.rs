@@ -1,6 +1,9 @@
 //! Parsers of argument values: sizes, durations, labels.
 
+use hearth_service::clock;
 use plasmavmc_client::types::RestartPolicy;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
 pub(crate) fn restart_policy(text: &str) -> Result<RestartPolicy, &'static str> {
     let found = RestartPolicy::ALL
@@ -13,7 +16,7 @@ pub(crate) fn restart_policy(text: &str) -> Result<RestartPolicy, &'static str> 
 pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
     let (key, value) = text
         .split_once('=')
-        .ok_or_else(|| "give KEY=VALUE, as in rack=a".to_owned())?;
+        .ok_or_else(|| "use KEY=VALUE, for example rack=a".to_owned())?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
@@ -23,25 +26,32 @@ pub(crate) fn label_change(text: &str) -> Result<(String, Option<String>), Strin
         Some(key) => Ok((key.to_owned(), None)),
         None => pair(text)
             .map(|(key, value)| (key, Some(value)))
-            .map_err(|_| "give KEY=VALUE to set a label, KEY- to take one away".to_owned()),
+            .map_err(|_| "use KEY=VALUE to set a label, or KEY- to remove one".to_owned()),
     }
 }
 
-/// `90s`, `30m`, `1h`, `2d`.
+/// A duration in whole seconds: `90s`, `30m`, `1h 30m`, `2days`.
 pub(crate) fn seconds(text: &str) -> Result<u64, String> {
-    let wrong = || "give a time such as 30m, 1h or 2d".to_owned();
-    let (number, unit) = text
-        .split_at_checked(text.len().saturating_sub(1))
-        .ok_or_else(wrong)?;
-    let unit = match unit {
-        "s" => 1,
-        "m" => 60,
-        "h" => 3600,
-        "d" => 24 * 3600,
-        _ => return Err(wrong()),
-    };
-    let number: u64 = number.parse().map_err(|_| wrong())?;
-    number.checked_mul(unit).ok_or_else(wrong)
+    let hint = "use a duration such as 30m, 1h30m or 2d";
+    // To humantime `M` is a month, which is too easily typed for minutes.
+    if text.contains('M') {
+        return Err(format!("`M` is ambiguous; {hint}"));
+    }
+    let duration = humantime::parse_duration(text.strip_prefix('+').unwrap_or(text));
+    match duration.map_err(|error| format!("{error}; {hint}"))? {
+        duration if duration.subsec_nanos() == 0 => Ok(duration.as_secs()),
+        _ => Err(format!("fractions of a second are not supported; {hint}")),
+    }
+}
+
+/// A point in time as Unix seconds, from Unix seconds, RFC 3339, or a duration before now.
+pub(crate) fn moment(text: &str) -> Result<u64, String> {
+    let timestamp = OffsetDateTime::parse(text, &Rfc3339).ok();
+    let timestamp = timestamp.and_then(|time| u64::try_from(time.unix_timestamp()).ok());
+    let ago = || Some(clock::now_s().saturating_sub(seconds(text).ok()?));
+    text.parse().ok().or(timestamp).or_else(ago).ok_or_else(|| {
+        "use a duration before now (90m, 12h, 7d), an RFC 3339 time (2030-01-31T08:00:00Z) or Unix seconds".to_owned()
+    })
 }
 
 /// `256MiB`, `1.5GiB`, `2GB`, `2Gi`, `2G` or a number of bytes.
@@ -75,7 +85,7 @@ pub(crate) fn size(text: &str) -> Result<u64, String> {
     let scaled: u64 = Some(format!("{whole}{fraction}"))
         .filter(|_| fraction.len() <= MAX_DECIMALS && fraction.bytes().all(|b| b.is_ascii_digit()))
         .and_then(|number| number.parse().ok())
-        .ok_or_else(|| "give a size such as 256MiB or 2GiB".to_owned())?;
+        .ok_or_else(|| "use a size such as 256MiB or 2GiB".to_owned())?;
     let divisor = fraction.bytes().fold(1_u128, |divisor, _| divisor * 10);
     let bytes = (u128::from(scaled) << shift).div_ceil(divisor);
     let step = if shift > 20 { 1 << 20 } else { 1 };
@@ -132,9 +142,21 @@ mod tests {
             (seconds("90s"), seconds("1h"), seconds("2d")),
             (Ok(90), Ok(3600), Ok(172_800))
         );
-        for bad in ["", "h", "1", "1w", "-1h", "1é"] {
+        assert_eq!((seconds("1h30m"), seconds("1w")), (Ok(5400), Ok(604_800)));
+        for bad in ["", "h", "1", "1x", "-1h", "1é", "30M", "500ms"] {
             assert!(seconds(bad).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn a_moment_is_absolute_or_relative() {
+        assert_eq!(
+            (moment("3600"), moment("1970-01-01T02:00:00+01:00")),
+            (Ok(3600), Ok(3600))
+        );
+        let (before, day_ago, after) = (clock::now_s(), moment("1d").unwrap(), clock::now_s());
+        assert!((before..=after).contains(&(day_ago + 86_400)));
+        assert!(moment("2030-01-31").is_err() && moment("yesterday").is_err());
     }
 
     #[test]

@@ -32,7 +32,8 @@ const MAX_TRIES: usize = 3;
 const TOKEN_USE: Duration = Duration::from_secs(10);
 
 impl Row for AuditView {
-    const HEADER: &'static [&'static str] = &["number", "time", "who", "from", "did", "to", "detail"];
+    const HEADER: &'static [&'static str] =
+        &["number", "time", "actor", "address", "action", "target", "detail"];
     fn cells(&self) -> Vec<String> {
         let seconds = i64::try_from(self.time_ms / 1000).unwrap_or_default();
         let time = OffsetDateTime::from_unix_timestamp(seconds).ok();
@@ -42,7 +43,7 @@ impl Row for AuditView {
             &self.actor_name
         };
         let detail = if self.adopted_ms.is_some() {
-            format!("(not proven: from before the trail) {}", self.detail)
+            format!("(unverified: predates the audit log's hash tree) {}", self.detail)
         } else {
             self.detail.clone()
         };
@@ -83,7 +84,7 @@ impl Seen {
         let (key, checkpoint) = text.split_once('\n').unwrap_or_default();
         let key = key.parse().with_context(|| {
             format!(
-                "`{}` does not begin with a key; move it away to begin anew",
+                "`{}` does not start with a key; move the file away to start over",
                 path.display()
             )
         })?;
@@ -145,10 +146,10 @@ fn damaged(error: TrailError) -> anyhow::Error {
         let hint = "verify it with the newer build that wrote it";
         return fail(ErrorKind::FailedPrecondition, error.to_string(), hint);
     }
-    let hint = "export it (`hearth audit export FILE`) and keep the store as it is; docs/guides/audit.md says how to go on";
+    let hint = "export it (`hearth audit export FILE`) and leave Chainfire's data unchanged; see docs/guides/audit.md";
     fail(
         ErrorKind::DataLoss,
-        format!("the audit trail is not whole: {error}"),
+        format!("the audit log failed verification: {error}"),
         hint,
     )
 }
@@ -161,13 +162,13 @@ fn opened(key: &LogKey, notes: &[String]) -> Result<Vec<Checkpoint>> {
 fn tell(env: &Env, verified: &Verified) -> Result<()> {
     if !verified.continues {
         note(
-            "an earlier checkpoint lies before the first record that is kept: nothing is known about the time between",
+            "an earlier checkpoint is older than the first retained record, so the period between them cannot be verified",
         );
     }
     let people = [
         ("records", verified.size.to_string()),
-        ("kept from", verified.first.to_string()),
-        ("state", "whole".to_owned()),
+        ("first retained", verified.first.to_string()),
+        ("state", "verified".to_owned()),
     ];
     env.out.one(verified, &people)
 }
@@ -178,7 +179,7 @@ fn verify_file(env: &Env, path: &Path, key: Option<LogKey>, earlier: &[String]) 
         None => {
             let seen = Seen::read(&env.context.trail_file()?)?;
             let seen = seen.ok_or_else(|| {
-                let message = "the trail's key is not known here";
+                let message = "the audit log's key is not known on this computer";
                 fail(
                     ErrorKind::InvalidArgument,
                     message,
@@ -204,15 +205,15 @@ async fn verify(env: &Env, key: Option<LogKey>, mut earlier: Vec<String>) -> Res
     let expected = key.or_else(|| seen.as_ref().map(|seen| seen.key.clone()));
     if expected.is_none() {
         note(format!(
-            "the trail is seen for the first time; its key is {shown}"
+            "first verification of this audit log; its key is {shown}"
         ));
     }
     let key = expected.unwrap_or_else(|| shown.clone());
     if key != shown {
         return Err(fail(
             ErrorKind::DataLoss,
-            format!("the audit trail is signed with another key ({shown}) than {key}"),
-            format!("if the cluster was made anew, remove `{}`", path.display()),
+            format!("the audit log is signed with another key ({shown}), not with {key}"),
+            format!("if the cluster was recreated, delete `{}`", path.display()),
         ));
     }
     earlier.extend(seen.map(|seen| seen.checkpoint));
@@ -291,7 +292,7 @@ async fn export(env: &Env, path: &Path) -> Result<()> {
         .create_new(true)
         .mode(0o600)
         .open(path)
-        .with_context(|| format!("cannot make the file `{}`", path.display()))?;
+        .with_context(|| format!("cannot create `{}`", path.display()))?;
     let mut out = BufWriter::new(file);
     let header = ExportHeader::new(state.start.clone());
     writeln!(out, "{}", serde_json::to_string(&header)?)?;
@@ -302,10 +303,10 @@ async fn export(env: &Env, path: &Path) -> Result<()> {
         .await?
         .with_context(|| format!("cannot write `{}`", path.display()))?;
     write!(out, "\n{}", state.checkpoint)?;
-    let file = out.into_inner().context("cannot write the last of it")?;
+    let file = out.into_inner().context("cannot finish writing the export")?;
     file.sync_all()?;
     note(format!(
-        "wrote {} records; check them with `hearth audit verify {} --key {key}`",
+        "exported {} records; verify them with `hearth audit verify {} --key {key}`",
         signed.size - state.start.size(),
         path.display()
     ));

@@ -15,7 +15,7 @@ use serde::Serialize;
 
 use super::Env;
 use super::databases::told;
-use super::db::{age, now_s};
+use super::db::age;
 use crate::failure::fail;
 use crate::output::{Output, Progress, note};
 
@@ -55,7 +55,7 @@ impl Shown {
             self,
             &[
                 ("database", self.database.clone()),
-                ("taken", age(self.taken_s, now_s())),
+                ("taken", age(self.taken_s, hearth_service::clock::now_s())),
                 ("raw keys", self.raw_pairs.to_string()),
                 ("transactional keys", self.transactional_pairs.to_string()),
                 ("bytes", self.bytes.to_string()),
@@ -72,9 +72,9 @@ fn failed(error: BackupError) -> anyhow::Error {
         BackupError::NotEmpty(_) => fail(
             ErrorKind::FailedPrecondition,
             error.to_string(),
-            "restore into a new database: give another name",
+            "choose another name to restore into a new database",
         ),
-        BackupError::Format(_) => fail(ErrorKind::DataLoss, error.to_string(), "use a later release"),
+        BackupError::Format(_) => fail(ErrorKind::DataLoss, error.to_string(), "use a newer release"),
         BackupError::Foreign | BackupError::Cut | BackupError::Damaged => {
             fail(ErrorKind::DataLoss, error.to_string(), "use another backup")
         }
@@ -112,7 +112,7 @@ impl Part {
             return Err(fail(
                 ErrorKind::FailedPrecondition,
                 format!("another backup is being written to `{}`", path.display()),
-                "wait for its end, or give another file",
+                "wait for it to finish, or choose another file",
             ));
         }
         out.set_len(0).with_context(cannot)?;
@@ -125,12 +125,9 @@ impl Part {
 
     fn keep(mut self, file: &Path) -> Result<()> {
         let cannot = || format!("cannot rename `{}`", self.path.display());
-        std::fs::rename(&self.path, file).with_context(cannot)?;
+        hearth_service::fs::rename_durably(&self.path, file).with_context(cannot)?;
         self.kept = true;
-        let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());
-        File::open(folder.unwrap_or(Path::new(".")))
-            .and_then(|folder| folder.sync_all())
-            .with_context(|| format!("cannot sync the folder of `{}`", file.display()))
+        Ok(())
     }
 }
 
@@ -195,7 +192,7 @@ pub(crate) async fn restore(env: &Env, pd: &Pd, identity: Identity, name: &str, 
             };
             pd.create_database(&request).await.map_err(told)?;
             note(format!(
-                "made the database `{name}`, with the limits of the one in the backup"
+                "created the database `{name}` with the limits from the backup"
             ));
             pd.keyspace(name).await.map_err(told)?
         }
@@ -208,7 +205,7 @@ pub(crate) async fn restore(env: &Env, pd: &Pd, identity: Identity, name: &str, 
     };
     let found = backup.restore(&subject, progress()).await.map_err(failed)?;
     if found > 0 {
-        note(format!("{found} keys were there already"));
+        note(format!("{found} keys already existed"));
     }
     Shown::new(backup.header(), backup.totals()).show(env.out)
 }

@@ -24,7 +24,7 @@ impl Raw {
         let before = tcgetattr(std::io::stdin()).context("cannot read the terminal's settings")?;
         let mut raw = before.clone();
         cfmakeraw(&mut raw);
-        tcsetattr(std::io::stdin(), SetArg::TCSANOW, &raw).context("cannot set the terminal")?;
+        tcsetattr(std::io::stdin(), SetArg::TCSANOW, &raw).context("cannot configure the terminal")?;
         Ok(Raw(before))
     }
 }
@@ -39,7 +39,9 @@ pub(crate) async fn run(client: &PlasmaClient, project: &Name, name: &Name) -> R
     let mut console = client.console(project, name).await?;
     let terminal = std::io::stdin().is_terminal();
     if terminal {
-        note(format!("console of `{name}`; Ctrl-] leaves it"));
+        note(format!(
+            "connected to the console of `{name}`; press Ctrl-] to exit"
+        ));
     }
     let raw = if terminal { Some(Raw::enter()?) } else { None };
     let outcome = follow(&mut console, terminal).await;
@@ -73,7 +75,7 @@ async fn follow(console: &mut Console, terminal: bool) -> Result<()> {
             received = console.recv() => {
                 let Some(bytes) = received? else {
                     eprint!("\r\n");
-                    note("the console has ended");
+                    note("the console was closed");
                     return Ok(());
                 };
                 let mut out = std::io::stdout().lock();

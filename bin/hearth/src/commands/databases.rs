@@ -47,19 +47,19 @@ pub(super) fn told(error: Error) -> anyhow::Error {
         Error::Invalid(why) => fail(
             ErrorKind::InvalidArgument,
             why,
-            "`hearth db list` shows what there is",
+            "`hearth db list` shows the databases",
         ),
         Error::NoKeyspace(name) => fail(
             ErrorKind::NotFound,
             format!("there is no database `{name}`"),
-            "`hearth db list` shows them",
+            "`hearth db list` shows the databases",
         ),
         Error::Unknown(_) => fail(
             ErrorKind::DeadlineExceeded,
-            "the placement driver did not say in time what became of it",
-            "look with `hearth db list` before trying again",
+            "the placement driver did not respond in time; the outcome is unknown",
+            "check with `hearth db list` before retrying",
         ),
-        other => anyhow::Error::new(other).context("the database service does not answer"),
+        other => anyhow::Error::new(other).context("FlareDB is not responding"),
     }
 }
 
@@ -73,8 +73,8 @@ pub(crate) async fn project(env: &Env, name: Option<Name>) -> Result<Option<Proj
         .ok_or_else(|| {
             fail(
                 ErrorKind::NotFound,
-                format!("there is no project `{name}` that you may see"),
-                "`hearth iam project list` shows them",
+                format!("the project `{name}` does not exist, or you do not have access to it"),
+                "`hearth project list` shows your projects",
             )
         })?;
     Ok(Some(Project {
@@ -86,7 +86,7 @@ pub(crate) async fn project(env: &Env, name: Option<Name>) -> Result<Option<Proj
 pub(crate) async fn create(env: &Env, pd: &Pd, request: CreateRequest) -> Result<()> {
     show(env, &pd.create_database(&request).await.map_err(told)?.into())?;
     note(format!(
-        "`hearth db credentials {}` gets a certificate for its clients",
+        "`hearth db credentials {}` issues a client certificate",
         request.name
     ));
     Ok(())
@@ -143,7 +143,7 @@ pub(super) fn show(env: &Env, database: &DatabaseView) -> Result<()> {
 pub(crate) async fn delete(pd: &Pd, name: &Name) -> Result<()> {
     pd.delete_database(name.as_str()).await.map_err(told)?;
     note(format!(
-        "`{name}` is deleted: nobody reaches it any more, and its content is being removed"
+        "deleted the database `{name}`; its data is being removed"
     ));
     Ok(())
 }
@@ -163,7 +163,8 @@ pub(crate) async fn credentials(env: &Env, name: &Name, days: u32, out: &Path) -
         .await?
         .create_database_certificate(&new)
         .await?;
-    std::fs::create_dir_all(out).with_context(|| format!("cannot make the folder `{}`", out.display()))?;
+    std::fs::create_dir_all(out)
+        .with_context(|| format!("cannot create the directory `{}`", out.display()))?;
     let mut fields = vec![("address", pd.join(",")), ("keyspace", database.name)];
     for (field, file, text) in [
         ("ca", "ca.crt".to_owned(), issued.ca),

@@ -1,7 +1,7 @@
 //! The database: its stores, regions and keyspaces.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use flaredb_client::wire::own::{ChangeRequest, CreateRequest, StatusReply, StoreChange};
@@ -103,12 +103,12 @@ async fn change_store(pd: &Pd, command: DbStore) -> Result<()> {
         DbStore::Drain { store, wait } => drain(pd, &store, wait).await?,
         DbStore::Undrain { store } => {
             pd.change_store(&store, StoreChange::Undrain).await?;
-            note(format!("store {store} takes replicas again"));
+            note(format!("store {store} accepts replicas again"));
         }
         DbStore::Remove { store } => {
             pd.change_store(&store, StoreChange::Remove).await?;
             note(format!(
-                "store {store} is removed; stop its process, its data folder is of no use any more"
+                "removed store {store}; stop its process, then its data directory can be deleted"
             ));
         }
     }
@@ -121,7 +121,7 @@ async fn drain(pd: &Pd, store: &str, wait: bool) -> Result<()> {
         let left = pd.change_store(store, StoreChange::Drain).await?;
         if left == 0 {
             note(format!(
-                "store {store} is empty; `hearth db store remove {store}` forgets it"
+                "store {store} is empty; remove it with `hearth db store remove {store}`"
             ));
             return Ok(());
         }
@@ -140,14 +140,8 @@ async fn drain(pd: &Pd, store: &str, wait: bool) -> Result<()> {
             "no replica has left store {store} for {} s",
             DRAIN_PATIENCE.as_secs()
         ),
-        "the drain goes on; `hearth db status` shows what is planned, and which stores are silent",
+        "the drain continues; `hearth db status` shows planned moves and unresponsive stores",
     ))
-}
-
-/// The clock: seconds since 1970.
-pub(super) fn now_s() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(0, |since| since.as_secs())
 }
 
 /// How long ago something was.
@@ -321,14 +315,14 @@ impl Status {
             "ADDRESS",
             "ZONE",
             "STATE",
-            "HEARD",
-            "LEADS",
+            "LAST SEEN",
+            "LEADERS",
             "REQUESTS/S",
             "REPLICAS",
             "USED",
         ];
         print(table(&header, stores).trim_end())?;
-        let now_s = now_s();
+        let now_s = hearth_service::clock::now_s();
         let keyspaces = self.keyspaces.iter().map(|keyspace| {
             vec![
                 keyspace.id.to_string(),
@@ -345,9 +339,9 @@ impl Status {
             "KEYSPACE",
             "REGIONS",
             "SIZE",
-            "READABLE SINCE",
-            "COLLECTED TO",
-            "KEPT FOR",
+            "SAFE POINT",
+            "COLLECTED UP TO",
+            "HELD BY",
         ];
         print(table(&header, keyspaces).trim_end())?;
         if with_regions {
@@ -363,7 +357,7 @@ impl Status {
                     bytes(region.bytes),
                 ]
             });
-            let header = ["REGION", "FROM", "TO", "LEADER", "STORES", "KEYS", "SIZE"];
+            let header = ["REGION", "START", "END", "LEADER", "STORES", "KEYS", "SIZE"];
             print(table(&header, regions).trim_end())?;
         }
         if !self.planned.is_empty() {
@@ -379,7 +373,7 @@ impl Status {
                 self.regions.len()
             ),
             (true, false) => format!(
-                "{} regions, {led} with a leader; the map has a hole at the moment",
+                "{} regions, {led} with a leader; some key ranges currently have no region",
                 self.regions.len()
             ),
         };

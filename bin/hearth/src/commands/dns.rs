@@ -21,7 +21,7 @@ const MAX_SHOWN: usize = 4;
 const MAX_FILE_BYTES: u64 = 16 << 20;
 
 impl Row for Zone {
-    const HEADER: &'static [&'static str] = &["name", "kind", "project", "serial", "kept at"];
+    const HEADER: &'static [&'static str] = &["name", "kind", "project", "serial", "primaries"];
 
     fn cells(&self) -> Vec<String> {
         let kind = match self.kind {
@@ -65,14 +65,14 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             };
             let made = client.create_zone(&zone).await?;
             note(format!(
-                "`{}` is copied from now on; `hearth dns zones` shows how far that is",
+                "created the secondary zone `{}`; `hearth dns zones` shows its transfer status",
                 made.name
             ));
             env.out.list(&[made])
         }
         Command::Zone(DnsZone::Delete { name }) => {
             client.delete_zone(&name).await?;
-            note(format!("`{name}` is copied no longer"));
+            note(format!("deleted the secondary zone `{name}`"));
             Ok(())
         }
         Command::Export { zone, file } => {
@@ -130,7 +130,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::Sign { zone } => {
             let signed = client.sign_zone(&zone).await?;
             note(format!(
-                "signed `{zone}`; when its key-signing key is ready, `hearth dns ds {zone}` prints the DS for the zone above"
+                "signed `{zone}`; once its KSK is ready, `hearth dns ds {zone}` prints the DS record for the parent zone"
             ));
             env.out.list(&signed.keys)
         }
@@ -153,10 +153,10 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::Unsign { zone, force } => {
             client.unsign_zone(&zone, force).await?;
             note(if force {
-                format!("unsigned `{zone}`")
+                format!("disabled DNSSEC for `{zone}`")
             } else {
                 format!(
-                    "remove the DS of `{zone}` from the zone above, then run `hearth dns ds {zone} --gone`"
+                    "remove the DS record of `{zone}` from the parent zone, then run `hearth dns ds {zone} --gone`"
                 )
             });
             Ok(())
@@ -167,19 +167,21 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
 /// The DS records as lines of a zone file, or in words why there are none.
 fn show_ds(signed: &SignedZone) -> Result<()> {
     if signed.leaving {
-        note("the zone is on its way to be unsigned: the zone above shall have no DS of it");
+        note("DNSSEC is being disabled: the parent zone should have no DS record for this zone");
     } else if signed.ds.is_empty() {
         let ready = signed.keys.iter().filter_map(|key| key.ready_s).min();
         let when = ready.map_or_else(String::new, |ready_s| {
-            format!(" before {ready_s} (seconds since 1970: `date -d @{ready_s}`)")
+            format!(" before {ready_s} (Unix time: `date -d @{ready_s}`)")
         });
-        note(format!("no key is ready: the zone above shall have no DS{when}"));
+        note(format!(
+            "no KSK is ready: the parent zone should have no DS record{when}"
+        ));
     } else {
         let waits = signed.keys.iter().find(|key| key.phase == KeyPhase::Ready);
         print(&signed.ds.join("\n"))?;
         if let Some(key) = waits {
             note(format!(
-                "when the zone above has this DS and no other, run `hearth dns ds {} --seen {}`",
+                "once this is the only DS record in the parent zone, run `hearth dns ds {} --seen {}`",
                 signed.zone, key.tag
             ));
         }
@@ -188,7 +190,7 @@ fn show_ds(signed: &SignedZone) -> Result<()> {
 }
 
 impl Row for ZoneChange {
-    const HEADER: &'static [&'static str] = &["id", "when", "who", "what", "records"];
+    const HEADER: &'static [&'static str] = &["id", "time", "actor", "change", "records"];
 
     fn cells(&self) -> Vec<String> {
         let mut lines = Vec::new();
@@ -204,7 +206,7 @@ impl Row for ZoneChange {
             lines.push(format!("and {more} more"));
         }
         if !self.can_undo {
-            lines.push(format!("{} names, too many to be kept", self.names));
+            lines.push(format!("{} names (too many to record)", self.names));
         }
         let what = match &self.undoes {
             Some(undone) => format!("{} {undone}", self.what),
@@ -274,7 +276,7 @@ fn read(path: &Path) -> Result<String> {
     if bytes.len() as u64 > MAX_FILE_BYTES {
         return Err(fail(
             ErrorKind::InvalidArgument,
-            format!("`{}` is longer than 16 MiB", path.display()),
+            format!("`{}` is larger than 16 MiB", path.display()),
             "a zone holds at most 10000 names",
         ));
     }
@@ -282,7 +284,7 @@ fn read(path: &Path) -> Result<String> {
         fail(
             ErrorKind::InvalidArgument,
             format!("`{}` is not UTF-8", path.display()),
-            "write other bytes as `\\` and three digits",
+            "escape other bytes as `\\` and three digits",
         )
     })
 }
@@ -294,13 +296,13 @@ fn show(env: &Env, done: &ZoneImport) -> Result<()> {
         ("removed", done.removed.to_string()),
         ("unchanged", done.unchanged.to_string()),
         (
-            "passed over",
-            format!("{} record sets that the server makes itself", done.passed_over),
+            "skipped",
+            format!("{} record sets that the server generates", done.passed_over),
         ),
         (
             "transactions",
             match (done.dry_run, done.transactions) {
-                (true, count) => format!("{count}, none of them made"),
+                (true, count) => format!("{count}, none applied"),
                 (false, count) => count.to_string(),
             },
         ),

@@ -64,7 +64,7 @@ fn shown(event: &Event, name: impl Fn(&VmId) -> String) -> String {
                 why(&one.error)
             )
         }
-        Event::Gone(vm) => format!("vm {}  gone", name(vm)),
-        Event::Reset => "events were missed: `hearth vm list` shows how things are".to_owned(),
+        Event::Gone(vm) => format!("vm {}  deleted", name(vm)),
+        Event::Reset => "some events were missed; `hearth vm list` shows the current state".to_owned(),
     }
 }

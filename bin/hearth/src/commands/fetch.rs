@@ -43,13 +43,18 @@ impl Drop for Fetched {
 /// is compared afterwards, so that it may come over plain HTTP.
 pub(super) async fn fetch(url: &str, checked: bool) -> Result<Fetched> {
     if !(url.starts_with("https://") || (checked && url.starts_with("http://"))) {
-        let hint = "give an address that begins with https://, or http:// together with --checksum, --sha256 or --sha512";
-        let message = format!("`{url}` cannot be fetched safely");
+        let hint = "use an https:// URL, or http:// together with --checksum, --sha256 or --sha512";
+        let message = format!("`{url}` cannot be downloaded securely");
         return Err(fail(ErrorKind::InvalidArgument, message, hint));
     }
     let client = client(!checked)?;
     let path = std::env::temp_dir().join(format!("hearth-fetch-{:032x}", rand::random::<u128>()));
-    let cannot_write = || format!("cannot write `{}` (TMPDIR names another folder)", path.display());
+    let cannot_write = || {
+        format!(
+            "cannot write `{}` (set TMPDIR to use another directory)",
+            path.display()
+        )
+    };
     let mut file = OpenOptions::new()
         .write(true)
         .create_new(true)
@@ -89,7 +94,7 @@ pub(super) async fn fetch(url: &str, checked: bool) -> Result<Fetched> {
         };
         attempts = if have > before { 1 } else { attempts + 1 };
         if attempts >= MAX_ATTEMPTS {
-            return Err(broken).with_context(|| format!("cannot fetch `{url}`"));
+            return Err(broken).with_context(|| format!("cannot download `{url}`"));
         }
         tokio::time::sleep(PAUSE).await;
     }
@@ -97,7 +102,7 @@ pub(super) async fn fetch(url: &str, checked: bool) -> Result<Fetched> {
 
 /// Fetches a file of at most `max_bytes` into memory.
 pub(super) async fn fetch_small(url: &str, max_bytes: usize) -> Result<Vec<u8>> {
-    let cannot_fetch = || format!("cannot fetch `{url}`");
+    let cannot_fetch = || format!("cannot download `{url}`");
     let response = client(!url.starts_with("http://"))?.get(url).send().await;
     let mut response = accepted(url, response.with_context(cannot_fetch)?)?;
     let mut bytes = Vec::new();
@@ -105,7 +110,7 @@ pub(super) async fn fetch_small(url: &str, max_bytes: usize) -> Result<Vec<u8>> 
         bytes.extend_from_slice(&chunk);
         if bytes.len() > max_bytes {
             let message = format!("`{url}` is larger than {max_bytes} bytes");
-            return Err(fail(ErrorKind::InvalidArgument, message, "check the address"));
+            return Err(fail(ErrorKind::InvalidArgument, message, "check the URL"));
         }
     }
     Ok(bytes)
@@ -148,8 +153,8 @@ fn accepted(url: &str, response: Response) -> Result<Response> {
     };
     Err(fail(
         kind,
-        format!("the server answers `{status}` to `{url}`"),
-        "check the address",
+        format!("the server returned `{status}` for `{url}`"),
+        "check the URL",
     ))
 }
 
@@ -170,8 +175,8 @@ async fn take(
         file.write_all(&chunk)?;
         *have += chunk.len() as u64;
         progress.show(match all {
-            Some(all) => format!("fetching: {} %", have.saturating_mul(10) / all.max(1) * 10),
-            None => format!("fetching: {} MiB", *have >> 20),
+            Some(all) => format!("downloading: {} %", have.saturating_mul(10) / all.max(1) * 10),
+            None => format!("downloading: {} MiB", *have >> 20),
         });
     }
     Ok(None)

@@ -42,7 +42,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         }
         Command::Delete { name } => {
             client.delete_group(&project, &name).await?;
-            note(format!("deleted the group `{name}`"));
+            note(format!("deleted the placement group `{name}`"));
             Ok(())
         }
     }

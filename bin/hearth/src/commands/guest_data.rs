@@ -25,7 +25,7 @@ pub(super) fn ssh_keys(files: &[PathBuf]) -> Result<Vec<String>> {
             return Err(fail(
                 ErrorKind::InvalidArgument,
                 "--ssh-key takes the name of a file, not the key itself",
-                "as in --ssh-key ~/.ssh/id_ed25519.pub",
+                "for example, --ssh-key ~/.ssh/id_ed25519.pub",
             ));
         }
         let text = decode_text(&read(WHAT, file)?).map_err(|error| refused(WHAT, file, error))?;
@@ -34,7 +34,7 @@ pub(super) fn ssh_keys(files: &[PathBuf]) -> Result<Vec<String>> {
             return Err(refused(
                 WHAT,
                 file,
-                "it has no key; give a .pub file, such as ~/.ssh/id_ed25519.pub",
+                "it contains no key; use a .pub file, such as ~/.ssh/id_ed25519.pub",
             ));
         }
         for (number, key) in (1..).zip(keys) {
@@ -102,7 +102,7 @@ mod tests {
         let both = [file("a.pub", windows.as_bytes()), file("b.pub", &utf16)];
         assert_eq!(ssh_keys(&both).unwrap(), [KEY]);
         for (file, expected) in [
-            (file("empty.pub", b""), "empty.pub`: it has no key"),
+            (file("empty.pub", b""), "empty.pub`: it contains no key"),
             (
                 file("page.pub", b"\n404: Not Found"),
                 "page.pub`: line 2 is not an SSH public key",

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
+use hearth_service::clock::now_ms;
 use hearth_types::Name;
 use iam_client::wire::{
     ApiKeyView, BindingView, ClientSecret, ClientView, KeyRotation, Limit, NewApiKey, NewBinding, NewClient,
@@ -55,7 +56,7 @@ impl Row for ServiceAccountView {
 }
 
 impl Row for ClientView {
-    const HEADER: &'static [&'static str] = &["name", "public", "redirect to", "after a sign-out"];
+    const HEADER: &'static [&'static str] = &["name", "public", "redirect uris", "logout uris"];
     fn cells(&self) -> Vec<String> {
         vec![
             self.name.to_string(),
@@ -77,7 +78,7 @@ fn span(ms: u64) -> String {
 }
 
 impl Row for ApiKeyView {
-    const HEADER: &'static [&'static str] = &["id", "name", "acts as", "at most", "ends in"];
+    const HEADER: &'static [&'static str] = &["id", "name", "subject", "limited to", "expires in"];
     fn cells(&self) -> Vec<String> {
         let most = self.limit.as_ref();
         vec![
@@ -91,17 +92,12 @@ impl Row for ApiKeyView {
     }
 }
 
-fn now_ms() -> u64 {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    now.map_or(0, |now| now.as_secs() * 1000)
-}
-
 impl Row for SignInView {
-    const HEADER: &'static [&'static str] = &["id", "where", "from", "for", "ends in"];
+    const HEADER: &'static [&'static str] = &["id", "client", "address", "age", "expires in"];
     fn cells(&self) -> Vec<String> {
         let now_ms = now_ms();
         let place = match self.kind {
-            SignInKind::Browser => "a browser".to_owned(),
+            SignInKind::Browser => "browser".to_owned(),
             SignInKind::Cluster | SignInKind::Program => self.program.clone(),
         };
         vec![
@@ -115,7 +111,7 @@ impl Row for SignInView {
 }
 
 impl Row for BindingView {
-    const HEADER: &'static [&'static str] = &["id", "subject", "role", "on", "when"];
+    const HEADER: &'static [&'static str] = &["id", "subject", "role", "scope", "condition"];
     fn cells(&self) -> Vec<String> {
         vec![
             self.id.to_string(),
@@ -154,7 +150,7 @@ pub(crate) async fn run(env: &Env, command: Iam) -> Result<()> {
             if at_once {
                 env.context.forget_access_token()?;
             }
-            note("another key signs tokens; what is valid stays valid unless --at-once was given");
+            note("rotated the signing key; existing tokens stay valid unless --at-once was used");
             Ok(())
         }
         Iam::Authority(command) => super::trust::authority(env, command).await,
@@ -179,7 +175,10 @@ async fn user(env: &Env, command: User) -> Result<()> {
             let aegis = aegis_for_credentials(env).await?;
             let user = aegis.create_user(&NewUser { name, password }).await?;
             if !password_stdin {
-                note(format!("password of `{}`, shown this once: {made_up}", user.name));
+                note(format!(
+                    "password of `{}` (shown only once): {made_up}",
+                    user.name
+                ));
             }
             env.out.list(&[user])
         }
@@ -188,7 +187,7 @@ async fn user(env: &Env, command: User) -> Result<()> {
         User::ResetFactor { name } => {
             let aegis = aegis_for_credentials(env).await?;
             aegis.reset_factor(name.as_ref()).await?;
-            note(format!("`{name}` signs in with the password alone now"));
+            note(format!("removed the second factor of `{name}`"));
             Ok(())
         }
     }
@@ -303,14 +302,14 @@ async fn key(env: &Env, command: Key) -> Result<()> {
             let made = aegis_for_credentials(env).await?.create_api_key(&new).await?;
             let people = [
                 ("id", made.key.id.to_string()),
-                ("acts as", made.key.subject.clone()),
+                ("subject", made.key.subject.clone()),
                 ("key", made.secret.clone()),
             ];
             env.out.one(&made, &people)
         }
         Key::Revoke { id } => {
             aegis.revoke_api_key(&id).await?;
-            note(format!("the API key {id} is void"));
+            note(format!("revoked the API key {id}"));
             Ok(())
         }
     }
@@ -324,7 +323,7 @@ async fn session(env: &Env, command: Session) -> Result<()> {
             .list(&aegis.sign_ins(user.as_ref().map(Name::as_str)).await?),
         Session::End { id, user } => {
             aegis.end_sign_in(user.as_ref().map(Name::as_str), &id).await?;
-            note(format!("ended the sign-in {id}"));
+            note(format!("revoked the session {id}"));
             Ok(())
         }
     }
@@ -369,7 +368,7 @@ async fn client(env: &Env, command: Client) -> Result<()> {
         }
         Client::Delete { name } => {
             aegis.delete_program(name.as_ref()).await?;
-            note(format!("deleted the client `{name}`"));
+            note(format!("deleted the OAuth client `{name}`"));
             Ok(())
         }
     }
@@ -418,7 +417,7 @@ async fn binding(env: &Env, command: Binding) -> Result<()> {
         }
         Binding::Delete { id } => {
             aegis.delete_binding(&id).await?;
-            note(format!("deleted the binding {id}"));
+            note(format!("deleted the role binding {id}"));
             Ok(())
         }
     }

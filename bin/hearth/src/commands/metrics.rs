@@ -1,7 +1,5 @@
 //! The platform's metrics, as the machines' recorders have kept them in the database.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use anyhow::Result;
 use flaredb_client::{Raw, metrics as kept};
 use hearth_service::tls::Identity;
@@ -35,11 +33,11 @@ pub(crate) async fn run(env: &Env, command: Metrics) -> Result<()> {
     let Some(meaning) = names.get(&metric) else {
         return Err(fail(
             ErrorKind::NotFound,
-            format!("there are no samples of a metric `{metric}`"),
-            "`hearth metrics` lists those that there are",
+            format!("there are no samples of the metric `{metric}`"),
+            "`hearth metrics` lists the available metrics",
         ));
     };
-    let now_ms = u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis())?;
+    let now_ms = hearth_service::clock::now_ms();
     let since_ms = now_ms.saturating_sub(command.since.saturating_mul(1_000));
     // What only grows says little by itself: people see how fast.
     let grows = matches!(meaning.kind.as_str(), "counter" | "histogram");
@@ -64,7 +62,7 @@ struct Known {
 }
 
 impl Row for Known {
-    const HEADER: &'static [&'static str] = &["metric", "kind", "what it is"];
+    const HEADER: &'static [&'static str] = &["metric", "kind", "description"];
 
     fn cells(&self) -> Vec<String> {
         vec![self.name.clone(), self.kind.clone(), self.help.clone()]
@@ -84,7 +82,7 @@ struct Series {
 }
 
 impl Row for Series {
-    const HEADER: &'static [&'static str] = &["now", "least", "most", "course", "series"];
+    const HEADER: &'static [&'static str] = &["now", "min", "max", "trend", "series"];
 
     fn cells(&self) -> Vec<String> {
         let least = self.values.iter().copied().reduce(f64::min);

@@ -14,6 +14,7 @@ mod group;
 mod guest_data;
 mod iam;
 mod image;
+mod man;
 mod metal;
 mod metrics;
 mod network;
@@ -53,22 +54,21 @@ pub(crate) struct Env {
 }
 
 impl Env {
-    /// PlasmaVMC, as whoever is signed in, with this command's idempotency key.
+    /// PlasmaVMC, as the signed-in user.
     pub(crate) async fn plasmavmc(&self) -> Result<PlasmaClient> {
-        let client = self.context.plasmavmc().await?;
-        Ok(match &self.global.idempotency_key {
-            Some(key) => client.with_idempotency_key(key),
-            None => client,
-        })
+        self.context.plasmavmc().await
     }
 }
 
 pub(crate) async fn run(cli: Cli) -> Result<()> {
+    // These commands make many unrelated changes, and are safe to repeat without a key.
+    let is_setup = matches!(cli.command, Command::Up(_) | Command::Join(_));
+    let idempotency_key = cli.global.idempotency_key.clone().filter(|_| !is_setup);
     let env = Env {
         out: Output {
             format: cli.global.output,
         },
-        context: Context::new(cli.global.context.clone()),
+        context: Context::new(cli.global.context.clone()).with_idempotency_key(idempotency_key),
         global: cli.global,
     };
     let data = data_dir(&env.global);
@@ -84,9 +84,9 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
             note(format!(
                 "{} in {}; start it with `hearth up`, or each process with `hearthd ROLE --config {}/conf/NAME.toml`",
                 if new {
-                    "made a new cluster"
+                    "created a new cluster"
                 } else {
-                    "the cluster exists and is complete"
+                    "the cluster already exists"
                 },
                 layout.data.display(),
                 layout.data.display()
@@ -118,6 +118,7 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         Command::Iam(command) => iam::run(&env, command).await,
         Command::Project(command) => iam::run(&env, crate::cli::iam::Iam::Project(command)).await,
         Command::Audit(command) => audit::run(&env, command).await,
+        Command::Man { directory } => man::write(&directory),
         Command::Completion { shell } => {
             clap_complete::generate(
                 shell,
@@ -166,12 +167,12 @@ fn hide_token() -> Result<()> {
         }
     }
     let Some(token) = token else { return Ok(()) };
-    let own = std::env::current_exe().context("cannot find this program")?;
+    let own = std::env::current_exe().context("cannot find the path of this executable")?;
     let error = std::process::Command::new(own)
         .args(words)
         .env(TOKEN_VARIABLE, token)
         .exec();
-    Err(error).context("cannot start this program again without the token on its command line")
+    Err(error).context("cannot re-execute without the token on the command line")
 }
 
 /// The folder named; else /var/lib/hearth for root, and a folder of the user's own for others.

@@ -20,7 +20,7 @@ const LIST_LIMIT: usize = 20_000;
 
 impl Row for Operation {
     const HEADER: &'static [&'static str] = &[
-        "id", "kind", "vm", "volume", "state", "who", "begun", "ended", "why",
+        "id", "kind", "vm", "volume", "state", "actor", "started", "finished", "error",
     ];
 
     fn cells(&self) -> Vec<String> {
@@ -80,13 +80,13 @@ fn show(env: &Env, operation: &Operation) -> Result<()> {
                 .map(ToString::to_string)
                 .unwrap_or_default(),
         ),
-        ("who", operation.who.clone()),
+        ("actor", operation.who.clone()),
         ("state", operation.state.as_str().to_owned()),
-        ("why", operation.error.clone().unwrap_or_default()),
+        ("error", operation.error.clone().unwrap_or_default()),
         ("detail", operation.detail.clone().unwrap_or_default()),
         ("steps", steps.join(", ")),
-        ("begun", operation.created_at.clone()),
-        ("ended", operation.ended_at.clone().unwrap_or_default()),
+        ("started", operation.created_at.clone()),
+        ("finished", operation.ended_at.clone().unwrap_or_default()),
     ];
     env.out.one(operation, &people)
 }
@@ -124,8 +124,8 @@ pub(crate) async fn wait(
                 if operation.state == OperationState::Failed {
                     return Err(fail(
                         ErrorKind::FailedPrecondition,
-                        format!("`{kind}` of the {what} has failed: {why}"),
-                        format!("`hearth op show {id}` shows its steps, {look} how it stands"),
+                        format!("`{kind}` of the {what} failed: {why}"),
+                        format!("`hearth op show {id}` shows the steps, {look} the current state"),
                     ));
                 }
                 let step = operation.steps.last().map_or("", |step| step.name.as_str());
@@ -136,8 +136,8 @@ pub(crate) async fn wait(
                 } else if trouble_since.get_or_insert_with(Instant::now).elapsed() > TROUBLE_FOR {
                     return Err(fail(
                         ErrorKind::FailedPrecondition,
-                        format!("the {what} could not be made so: {why}"),
-                        format!("its node tries again; {look} shows how it stands, {give_up} gives up"),
+                        format!("the {what} did not reach the requested state: {why}"),
+                        format!("its node keeps retrying; check with {look}, or cancel with {give_up}"),
                     ));
                 }
             }
@@ -150,7 +150,7 @@ pub(crate) async fn wait(
     }
     Err(fail(
         ErrorKind::DeadlineExceeded,
-        format!("the operation {id} had not ended after {} s", limit.as_secs()),
-        format!("it goes on; `hearth op wait {id}` waits for it again"),
+        format!("the operation {id} did not finish within {} s", limit.as_secs()),
+        format!("it is still running; resume waiting with `hearth op wait {id}`"),
     ))
 }

@@ -164,7 +164,7 @@ fn placement_driver(env: &Env) -> Result<Pd> {
 async fn orphaned_databases(env: &Env) -> Result<Vec<Database>> {
     anyhow::ensure!(
         Layout::exists(&data_dir(&env.global)),
-        "they are managed on a machine of the cluster, as `hearth db create` is"
+        "manage them on a cluster node, as with `hearth db create`"
     );
     let listed = placement_driver(env)?.orphans().await?;
     if !listed.not_ready.is_empty() {
@@ -205,12 +205,12 @@ fn find<'a>(items: &'a [Item], wanted: &str) -> Result<&'a Item> {
         [] => Err(fail(
             ErrorKind::NotFound,
             format!("there is no orphan `{wanted}`"),
-            "`hearth orphan list` shows them",
+            "`hearth orphan list` shows the orphans",
         )),
         several => Err(fail(
             ErrorKind::InvalidArgument,
-            format!("{} orphans were named `{wanted}`", several.len()),
-            "give the id that `hearth orphan list` shows",
+            format!("{} orphans are named `{wanted}`", several.len()),
+            "use the ID from `hearth orphan list`",
         )),
     }
 }
@@ -219,7 +219,7 @@ async fn adopt_database(env: &Env, orphan: &Database, name: Option<Name>) -> Res
     let missing =
         |what: &str, hint: &str| fail(ErrorKind::InvalidArgument, format!("{} {what}", orphan.id), hint);
     let name = name.map(|name| name.to_string()).or_else(|| orphan.name.clone());
-    let name = name.ok_or_else(|| missing("has lost its name", "give one with `--name`"))?;
+    let name = name.ok_or_else(|| missing("has lost its name", "specify one with `--name`"))?;
     let project = match (named_project(env), &orphan.project, &orphan.project_id) {
         (Some(named), ..) => databases::project(env, Some(named)).await?,
         (None, Some(name), Some(id)) => Some(Project {
@@ -229,7 +229,7 @@ async fn adopt_database(env: &Env, orphan: &Database, name: Option<Name>) -> Res
         (None, None, Some(_)) => {
             return Err(missing(
                 "belonged to a project that no longer exists",
-                "name a project with `--project`; `hearth iam project create` makes one",
+                "specify a project with `--project`, or create one with `hearth project create`",
             ));
         }
         (None, _, None) => None,
@@ -251,7 +251,7 @@ async fn adopt_database(env: &Env, orphan: &Database, name: Option<Name>) -> Res
     };
     databases::show(env, &adopted.into())?;
     note(format!(
-        "earlier certificates do not reach it; `hearth db credentials {}` gets a new one",
+        "earlier certificates are no longer valid for it; `hearth db credentials {}` issues a new one",
         request.name
     ));
     Ok(())

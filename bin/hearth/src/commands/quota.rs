@@ -36,8 +36,8 @@ fn count(wanted: Option<Limit>, before: Option<u32>) -> Result<Option<u32>> {
         Some(Limit(Some(number))) => u32::try_from(number).map(Some).map_err(|_| {
             fail(
                 ErrorKind::InvalidArgument,
-                format!("{number} is too many"),
-                "give a smaller number, or none",
+                format!("{number} is too large"),
+                "use a smaller number, or `none`",
             )
         }),
     }
@@ -75,7 +75,7 @@ fn show(env: &Env, quota: &Quota) -> Result<()> {
             ),
         ),
         (
-            "size of volumes",
+            "volume storage",
             line(bytes(quota.volume_bytes_used), limits.volume_bytes.map(bytes)),
         ),
     ];

@@ -43,7 +43,7 @@ impl Row for GroupView {
 }
 
 impl Row for DenyView {
-    const HEADER: &'static [&'static str] = &["id", "on", "actions", "to", "except", "unless"];
+    const HEADER: &'static [&'static str] = &["id", "scope", "actions", "subjects", "except", "unless"];
     fn cells(&self) -> Vec<String> {
         let to = if self.subjects.is_empty() {
             "everybody".to_owned()
@@ -62,7 +62,7 @@ impl Row for DenyView {
 }
 
 impl Row for Difference {
-    const HEADER: &'static [&'static str] = &["subject", "action", "on", "then"];
+    const HEADER: &'static [&'static str] = &["subject", "action", "scope", "result"];
     fn cells(&self) -> Vec<String> {
         let then = if self.allowed { "allowed" } else { "denied" };
         vec![
@@ -80,7 +80,7 @@ impl Row for Difference {
 struct Item(String);
 
 impl Row for Item {
-    const HEADER: &'static [&'static str] = &["found"];
+    const HEADER: &'static [&'static str] = &["result"];
     fn cells(&self) -> Vec<String> {
         vec![self.0.clone()]
     }
@@ -107,7 +107,7 @@ fn tags(pairs: &[String]) -> Result<BTreeMap<String, String>> {
     let pair = |text: &String| {
         let (key, value) = text
             .split_once('=')
-            .ok_or_else(|| wrong(format!("`{text}` is not a tag"), "write KEY=VALUE"))?;
+            .ok_or_else(|| wrong(format!("`{text}` is not a tag"), "use KEY=VALUE"))?;
         Ok((key.to_owned(), value.to_owned()))
     };
     pairs.iter().map(pair).collect()
@@ -121,8 +121,12 @@ pub(super) fn condition(when: When) -> Result<Option<Condition>> {
             let span = text
                 .split_once('-')
                 .and_then(|(from, until)| Some((minutes(from)?, minutes(until)?)));
-            let (from, until) =
-                span.ok_or_else(|| wrong(format!("`{text}` are no hours"), "write 08:00-18:00, in UTC"))?;
+            let (from, until) = span.ok_or_else(|| {
+                wrong(
+                    format!("`{text}` is not a time range"),
+                    "use the form 08:00-18:00, in UTC",
+                )
+            })?;
             Some(Hours { from, until })
         }
     };
@@ -190,14 +194,14 @@ pub(crate) async fn run(env: &Env, command: Iam) -> Result<()> {
             let answer = aegis.check(&request).await?;
             let word = if answer.allowed { "allowed" } else { "denied" };
             let because = if answer.because.is_empty() {
-                "nothing permits it".to_owned()
+                "no role binding allows it".to_owned()
             } else {
                 answer.because.join(" ")
             };
             let people = [
-                ("answer", word.to_owned()),
-                ("because of", because),
-                ("overruled", answer.overruled.join(" ")),
+                ("decision", word.to_owned()),
+                ("reason", because),
+                ("overridden", answer.overruled.join(" ")),
             ];
             env.out.one(&answer, &people)
         }
@@ -273,13 +277,13 @@ async fn simulate(env: &Env, file: &Path) -> Result<()> {
     read.with_context(|| format!("cannot read `{}`", file.display()))?;
     let request: Simulate = serde_json::from_str(&text).map_err(|error| {
         wrong(
-            format!("the changes are not what this takes: {error}"),
-            "docs/guides/identity.md shows them",
+            format!("invalid list of changes: {error}"),
+            "see docs/guides/identity.md for the format",
         )
     })?;
     let answer = env.context.aegis().await?.simulate(&request).await?;
     if !answer.complete {
-        note("there are more differences than are shown");
+        note("more differences exist than are shown");
     }
     env.out.list(&answer.differences)
 }
@@ -365,7 +369,7 @@ async fn deny(env: &Env, command: Deny) -> Result<()> {
         }
         Deny::Delete { id } => {
             aegis.delete_deny(&id).await?;
-            note(format!("deleted the guard-rail {id}"));
+            note(format!("deleted the deny policy {id}"));
             Ok(())
         }
     }

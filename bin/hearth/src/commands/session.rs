@@ -1,4 +1,4 @@
-//! Sign-in, sign-out, who am I.
+//! `hearth login`, `logout` and `whoami`.
 
 use std::io::IsTerminal as _;
 use std::time::{Duration, Instant, SystemTime};
@@ -10,7 +10,7 @@ use iam_client::{AegisClient, DeviceWait, Session};
 
 use super::{Env, secret_from_stdin};
 use crate::cli::Login;
-use crate::context::{Settings, anonymous};
+use crate::context::{Discovery, Service, Settings, discover, system_trust_store};
 use crate::failure::fail;
 use crate::output::note;
 
@@ -18,13 +18,27 @@ use crate::output::note;
 const FRESH_S: u64 = 5 * 60;
 
 pub(crate) async fn login(env: &Env, login: Login) -> Result<()> {
-    let mut settings = settings(env, &login)?;
-    let aegis = anonymous(&settings)?;
+    let (mut settings, discovery) = match &login.url {
+        Some(url) => new_context(url, &login).await?,
+        None => (env.context.settings()?, None),
+    };
+    // What is known about the context's previous cluster stays until the sign-in has succeeded.
+    let aegis = match &login.url {
+        Some(_) => AegisClient::new(&settings.aegis, &settings.ca)?,
+        None => env.context.anonymous(&settings).await?,
+    };
+    let save = |settings: &Settings| {
+        env.context.save(settings)?;
+        match &login.url {
+            Some(_) => env.context.save_discovery(settings, discovery.as_ref()),
+            None => Ok(()),
+        }
+    };
     if login.api_key_stdin {
         let key = secret_from_stdin()?;
         let who = aegis.with_token(&key).whoami().await?;
         settings.session = Some(Session::of_api_key(key));
-        env.context.save(&settings)?;
+        save(&settings)?;
         note(format!("acting as {}", who.subject));
         return Ok(());
     }
@@ -42,33 +56,52 @@ pub(crate) async fn login(env: &Env, login: Login) -> Result<()> {
         None => device(&aegis, None).await?,
     };
     settings.session = Some(Session::new(tokens, SystemTime::now()));
-    env.context.save(&settings)?;
+    save(&settings)?;
     let who = env.context.aegis().await?.whoami().await?;
     note(format!("signed in as {}", who.subject));
     Ok(())
 }
 
-/// The context's, or those of a cluster named on the command line.
-fn settings(env: &Env, login: &Login) -> Result<Settings> {
-    let (Some(url), Some(ca)) = (&login.url, &login.ca) else {
-        return env.context.settings();
+/// The context for the cluster at `url`: its API address, or Aegis's own port.
+async fn new_context(url: &str, login: &Login) -> Result<(Settings, Option<Discovery>)> {
+    let ca = match &login.ca {
+        Some(ca) => std::path::absolute(ca).context("invalid path of the CA certificate")?,
+        None => system_trust_store()?,
     };
-    let plasmavmc = match &login.vm_url {
-        Some(url) => url.clone(),
-        None => {
-            let host = url.rsplit_once(':').map_or(url.as_str(), |(host, _)| host);
-            format!("{host}:8444")
-        }
-    };
-    Ok(Settings {
-        aegis: url.clone(),
-        plasmavmc,
-        flashdns: login.dns_url.clone(),
-        flaredb: login.db_url.clone(),
-        ca: std::path::absolute(ca).context("the path of the CA certificate")?,
+    let url = base_url(url)?;
+    let discovery = discover(&url, &ca).await?;
+    // Stored explicitly, so that the first release's CLI can use the context too.
+    let behind_api = |service: Service| discovery.as_ref().map(|_| service.behind(&url));
+    let plasmavmc = login.vm_url.clone().or_else(|| behind_api(Service::PlasmaVmc));
+    let settings = Settings {
+        plasmavmc: plasmavmc.unwrap_or_else(|| Service::PlasmaVmc.beside(&url)),
+        flashdns: login.dns_url.clone().or_else(|| behind_api(Service::FlashDns)),
+        flaredb: login.db_url.clone().or_else(|| behind_api(Service::FlareDb)),
+        aegis: url,
+        ca,
         project: "default".to_owned(),
         session: None,
-    })
+    };
+    Ok((settings, discovery))
+}
+
+fn base_url(text: &str) -> Result<String> {
+    let text = text.trim().trim_end_matches('/');
+    let url = if text.contains("://") {
+        text.to_owned()
+    } else {
+        format!("https://{text}")
+    };
+    match reqwest::Url::parse(&url) {
+        Ok(parsed) if parsed.scheme() == "https" && !url.contains([',', '?', '#']) => {
+            Ok(parsed.as_str().trim_end_matches('/').to_owned())
+        }
+        _ => Err(fail(
+            ErrorKind::InvalidArgument,
+            format!("`{text}` is not an HTTPS base URL"),
+            "use the cluster's API address, such as https://cloud.example.com:8440",
+        )),
+    }
 }
 
 fn password(login: &Login) -> Result<String> {
@@ -77,39 +110,39 @@ fn password(login: &Login) -> Result<String> {
     }
     Err(fail(
         ErrorKind::InvalidArgument,
-        "a sign-in with --username needs the password on standard input",
+        "--username requires the password on standard input",
         "add --password-stdin, as in `hearth login --username admin --password-stdin < FILE`",
     ))
 }
 
 /// Aegis, with a token that makes lasting credentials. Whoever signed in too long ago for that is asked to do it again.
 pub(crate) async fn aegis_for_credentials(env: &Env) -> Result<AegisClient> {
-    let aegis = anonymous(&env.context.settings()?)?;
     if let Some(token) = env.context.credentials_token().await? {
-        return Ok(aegis.with_token(&token));
+        return env.context.aegis_with_token(&token).await;
     }
-    let too_old = "the sign-in is too old for making credentials";
+    let too_old = "the session is too old for creating credentials";
     if !std::io::stderr().is_terminal() {
         let hint = "sign in again with `hearth login --username NAME --password-stdin < FILE` and repeat the command";
         return Err(fail(ErrorKind::Unauthenticated, too_old, hint));
     }
-    note(format!("{too_old}: do it again"));
+    note(format!("{too_old}; sign in again"));
+    let aegis = env.context.anonymous(&env.context.settings()?).await?;
     let before = env.context.aegis().await?.whoami().await?;
     let tokens = device(&aegis, Some(FRESH_S)).await?;
     let who = aegis.with_token(&tokens.access_token).whoami().await?;
     if who.id != before.id {
-        let message = format!("{} signed in, and not {}", who.subject, before.subject);
+        let message = format!("you signed in as {} instead of {}", who.subject, before.subject);
         return Err(fail(
             ErrorKind::PermissionDenied,
             message,
-            "`hearth login` changes who is signed in",
+            "use `hearth login` to switch users",
         ));
     }
     let mut settings = env.context.settings()?;
     settings.session = Some(Session::new(tokens, SystemTime::now()));
     env.context.save(&settings)?;
     let token = env.context.credentials_token().await?.context(too_old)?;
-    Ok(aegis.with_token(&token))
+    env.context.aegis_with_token(&token).await
 }
 
 /// RFC 8628: the person approves in a browser, we ask until they have.
@@ -135,16 +168,18 @@ async fn device(aegis: &AegisClient, max_age: Option<u64>) -> Result<TokenRespon
 pub(crate) async fn logout(env: &Env) -> Result<()> {
     let mut settings = env.context.settings()?;
     let Some(session) = settings.session.take() else {
-        note("nobody is signed in");
+        note("you are not signed in");
         return Ok(());
     };
     // Forgotten here first: a server that cannot be reached does not keep the user signed in.
     env.context.save(&settings)?;
     if let Some(token) = &session.refresh_token {
-        anonymous(&settings)?
+        env.context
+            .anonymous(&settings)
+            .await?
             .revoke(token)
             .await
-            .context("signed out here, but Aegis could not be told")?;
+            .context("signed out locally, but the session could not be revoked on the server")?;
     }
     note("signed out");
     Ok(())
@@ -159,7 +194,7 @@ pub(crate) async fn whoami(env: &Env) -> Result<()> {
         .collect();
     let people = [
         ("subject", who.subject.clone()),
-        ("rights", bindings.join(", ")),
+        ("roles", bindings.join(", ")),
         ("projects", who.projects.join(", ")),
     ];
     env.out.one(&who, &people)

@@ -16,7 +16,7 @@ const CATCH_UP: Duration = Duration::from_secs(120);
 const LOOK: Duration = Duration::from_secs(1);
 
 impl Row for ProviderView {
-    const HEADER: &'static [&'static str] = &["name", "issuer", "redirect address", "creates users"];
+    const HEADER: &'static [&'static str] = &["name", "issuer", "redirect uri", "creates users"];
     fn cells(&self) -> Vec<String> {
         vec![
             self.name.to_string(),
@@ -58,17 +58,17 @@ pub(super) async fn authority(env: &Env, command: Authority) -> Result<()> {
         Authority::Prepare => (
             AuthorityStep::Prepare,
             false,
-            "prepared; give programs outside the cluster what `export` prints, then `activate`",
+            "prepared the new CA; give external clients the output of `export`, then run `activate`",
         ),
         Authority::Activate(Force { force }) => (
             AuthorityStep::Activate,
             force,
-            "it signs now; give databases' clients new credentials, then `retire`",
+            "activated the new CA; issue new credentials to database clients, then run `retire`",
         ),
         Authority::Retire(Force { force }) => (
             AuthorityStep::Retire,
             force,
-            "retired; within half a minute nobody in the cluster trusts the old one",
+            "retired the old CA; the cluster stops trusting it within 30 seconds",
         ),
     };
     if step != AuthorityStep::Prepare && !force {
@@ -86,10 +86,10 @@ pub(super) async fn authority(env: &Env, command: Authority) -> Result<()> {
 async fn show(env: &Env, aegis: &AegisClient) -> Result<()> {
     let all = aegis.authorities().await?;
     let people = [
-        ("signs", all.bundle.signing.clone()),
+        ("active", all.bundle.signing.clone()),
         ("prepared", all.bundle.next.clone().unwrap_or_default()),
         ("to be retired", all.bundle.previous.clone().unwrap_or_default()),
-        ("behind", all.behind.join(", ")),
+        ("pending", all.behind.join(", ")),
     ];
     env.out.one(&all, &people)
 }

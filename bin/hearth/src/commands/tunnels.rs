@@ -13,10 +13,10 @@ use crate::output::print;
 /// One viewer: everybody on this computer can reach the port, so it is open no longer than it must be.
 pub(super) async fn vnc(client: &PlasmaClient, project: &Name, vm: &Name, port: u16) -> Result<()> {
     let mut screen = client.vnc(project, vm).await?;
-    let greeting = screen.recv().await?.context("the screen was closed")?;
+    let greeting = screen.recv().await?.context("the VNC connection was closed")?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
         .await
-        .with_context(|| format!("cannot listen on port {port}; --port names another"))?;
+        .with_context(|| format!("cannot listen on port {port}; choose another with --port"))?;
     print(&format!("vnc://{}", listener.local_addr()?))?;
     let (mut viewer, _) = listener.accept().await?;
     drop(listener);

@@ -149,8 +149,8 @@ impl Row for VmUsage {
     const HEADER: &'static [&'static str] = &[
         "month",
         "vm",
-        "on h",
-        "cpus h",
+        "running h",
+        "vcpu h",
         "memory gib h",
         "disk gib h",
         "cpu used h",
@@ -201,7 +201,7 @@ fn existing(name: &str) -> Result<Name> {
     name.parse().map_err(|error| {
         fail(
             ErrorKind::InvalidArgument,
-            format!("`{name}` cannot be a VM's name: {error}"),
+            format!("`{name}` is not a valid VM name: {error}"),
             "`hearth vm list` shows the names",
         )
     })
@@ -248,14 +248,14 @@ fn labels(pairs: Vec<(String, String)>) -> Result<Labels> {
 }
 
 impl Row for NodeExplanation {
-    const HEADER: &'static [&'static str] = &["node", "fits", "weight", "why"];
+    const HEADER: &'static [&'static str] = &["node", "fits", "score", "reason"];
 
     fn cells(&self) -> Vec<String> {
         let millionths = |weight: u64| format!("{}.{:02} %", weight / 10_000, weight / 100 % 100);
         let why = match &self.weight {
             Some(weight) => {
                 let parts = [
-                    ("room", weight.room),
+                    ("capacity", weight.room),
                     ("groups", weight.groups),
                     ("image", weight.image),
                 ];
@@ -268,7 +268,7 @@ impl Row for NodeExplanation {
             None => self.reasons.join(", "),
         };
         vec![
-            format!("{}{}", self.node, if self.current { " (is there)" } else { "" }),
+            format!("{}{}", self.node, if self.current { " (current)" } else { "" }),
             if self.fits { "yes" } else { "no" }.to_owned(),
             self.weight
                 .map_or_else(|| "-".to_owned(), |weight| millionths(weight.total)),
@@ -283,7 +283,7 @@ fn explained(env: &Env, explanation: &Explanation) -> Result<()> {
         return env.out.one(explanation, &[]);
     }
     if let Some(quota) = &explanation.quota {
-        note(format!("the quota does not allow it: {quota}"));
+        note(format!("it would exceed the quota: {quota}"));
     } else if !explanation.placeable {
         note("no node can take it");
     }
@@ -342,9 +342,9 @@ pub(crate) async fn wait_settled(
                 } else if failed_since.get_or_insert_with(Instant::now).elapsed() > FAILED_FOR {
                     return Err(fail(
                         ErrorKind::FailedPrecondition,
-                        format!("the VM `{name}` could not be made so: {why}"),
+                        format!("the VM `{name}` did not reach the requested state: {why}"),
                         format!(
-                            "its node tries again; `hearth vm show {name}` shows it, `hearth vm delete {name}` gives up"
+                            "its node keeps retrying; check with `hearth vm show {name}`, or cancel with `hearth vm delete {name}`"
                         ),
                     ));
                 }
@@ -359,7 +359,7 @@ pub(crate) async fn wait_settled(
     Err(fail(
         ErrorKind::DeadlineExceeded,
         format!("the VM `{name}` was still {last} after {} s", limit.as_secs()),
-        format!("it goes on; `hearth vm show {name}` shows it, --timeout waits longer"),
+        format!("the request is still in progress; check with `hearth vm show {name}`, or raise --timeout"),
     ))
 }
 
@@ -398,7 +398,7 @@ async fn delete(client: &PlasmaClient, project: &Name, name: &Name, wait: &Wait)
     Err(fail(
         ErrorKind::DeadlineExceeded,
         format!("the VM `{name}` was still being deleted after {} s", wait.timeout),
-        "it goes on; the same command waits for it again",
+        "the deletion continues; run the command again to resume waiting",
     ))
 }
 
@@ -408,24 +408,24 @@ fn show(env: &Env, vm: &Vm) -> Result<()> {
         ("id", vm.id.to_string()),
         ("project", vm.project.to_string()),
         ("state", state(vm)),
-        ("why", vm.state_reason.clone().unwrap_or_default()),
+        ("reason", vm.state_reason.clone().unwrap_or_default()),
         ("address", vm.address.map(|a| a.to_string()).unwrap_or_default()),
         ("dns name", vm.dns_name.clone()),
         ("node", vm.node.clone().unwrap_or_default()),
-        ("on its way to", vm.moving_to.clone().unwrap_or_default()),
+        ("migrating to", vm.moving_to.clone().unwrap_or_default()),
         ("groups", vm.groups.join(", ")),
         (
-            "when its node is lost",
+            "on node failure",
             match (vm.ha, &vm.boot_volume) {
-                (true, Some(_)) => "restarted elsewhere, with its disk",
-                (true, None) => "restarted elsewhere, from its image",
-                (false, _) => "waits for it",
+                (true, Some(_)) => "restart on another node, with its disk",
+                (true, None) => "restart on another node, from its image",
+                (false, _) => "wait for the node",
             }
             .to_owned(),
         ),
         ("restart", vm.restart.as_str().to_owned()),
-        ("rescued with", vm.rescue_image.clone().unwrap_or_default()),
-        ("boots from volume", vm.boot_volume.clone().unwrap_or_default()),
+        ("rescue image", vm.rescue_image.clone().unwrap_or_default()),
+        ("boot volume", vm.boot_volume.clone().unwrap_or_default()),
         ("volumes", vm.volumes.join(", ")),
         ("cpus", vm.vcpus.to_string()),
         ("memory", bytes(vm.memory_bytes)),

@@ -37,8 +37,7 @@ pub(super) async fn run(
     let saved = async {
         let (file, sha256) = receive(stream, &part).await?;
         let summary = seal(&chain, directory, &name, &file, &sha256)?;
-        fs::rename(&part, &path)?;
-        File::open(directory)?.sync_all()?;
+        hearth_service::fs::rename_durably(&part, &path)?;
         anyhow::Ok(format!("{}: {summary}", bytes(file.metadata()?.len())))
     };
     let saved = saved.await.inspect_err(|_| drop(fs::remove_file(&part)));
@@ -71,25 +70,25 @@ fn seal(chain: &Chain, directory: &Path, name: &str, file: &File, sha256: &str) 
     let Some(backing) = backup_chain::backing_file(file)? else {
         Chain::default().write_checksums(directory, name, sha256)?;
         return Ok(match chain.newest() {
-            None => "everything".to_owned(),
+            None => "full backup".to_owned(),
             Some(since) => format!(
-                "everything, because the node has no record of the changes after {since} (the VM was restarted, migrated or backed up elsewhere)"
+                "full backup, because the node has no record of the changes after {since} (the VM was restarted, migrated or backed up elsewhere)"
             ),
         });
     };
     anyhow::ensure!(
         chain.newest() == Some(&backing),
-        "the node sent the changes since `{backing}`, which were not asked for"
+        "the node sent an incremental backup based on `{backing}`, which was not requested"
     );
     chain.check_untouched(directory).map_err(|error| {
         fail(
             ErrorKind::Conflict,
-            format!("the earlier backups changed meanwhile: {error}"),
+            format!("the earlier backups changed during this one: {error}"),
             "run the command again; it will take a full backup",
         )
     })?;
     chain.write_checksums(directory, name, sha256)?;
-    Ok(format!("the changes since {backing}, which it needs"))
+    Ok(format!("incremental backup, which needs {backing}"))
 }
 
 /// Returns the file and its SHA-256.
@@ -101,13 +100,13 @@ async fn receive(mut stream: Console, part: &Path) -> Result<(File, String)> {
         .mode(0o600)
         .open(part)?;
     let mut digest = Sha256::new();
-    let mut next = async || stream.recv().await?.context("it was cut off");
+    let mut next = async || stream.recv().await?.context("the transfer was interrupted");
     let mut left = u64::from_be_bytes(next().await?.as_ref().try_into()?);
     while left > 0 {
         let piece = next().await?;
         left = left
             .checked_sub(piece.len() as u64)
-            .context("more came than was announced")?;
+            .context("the node sent more data than it announced")?;
         digest.update(&piece);
         file.write_all(&piece)?;
     }

@@ -16,7 +16,8 @@ use crate::output::{Progress, Row, bytes, note};
 const LIST_LIMIT: usize = 100_000;
 
 impl Row for Volume {
-    const HEADER: &'static [&'static str] = &["name", "kind", "state", "size", "class", "node", "vm", "why"];
+    const HEADER: &'static [&'static str] =
+        &["name", "kind", "state", "size", "class", "node", "vm", "reason"];
 
     fn cells(&self) -> Vec<String> {
         let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
@@ -98,7 +99,7 @@ fn existing(name: &str) -> Result<Name> {
     name.parse().map_err(|error| {
         fail(
             ErrorKind::InvalidArgument,
-            format!("`{name}` cannot be a volume's name: {error}"),
+            format!("`{name}` is not a valid volume name: {error}"),
             "`hearth volume list` shows the names",
         )
     })
@@ -128,14 +129,14 @@ fn show(env: &Env, volume: &Volume) -> Result<()> {
         ("project", volume.project.to_string()),
         ("kind", kind(volume).to_owned()),
         ("state", volume.state.as_str().to_owned()),
-        ("why", volume.state_reason.clone().unwrap_or_default()),
+        ("reason", volume.state_reason.clone().unwrap_or_default()),
         ("size", bytes(volume.size_bytes)),
         ("class", volume.class.clone()),
         ("node", volume.node.clone().unwrap_or_default()),
         ("vm", volume.vm.clone().unwrap_or_default()),
-        ("copy of", volume.source.clone().unwrap_or_default()),
+        ("source", volume.source.clone().unwrap_or_default()),
         ("image", volume.image.clone().unwrap_or_default()),
-        ("serial in the guest", volume.serial.clone()),
+        ("guest serial", volume.serial.clone()),
         ("created", volume.created_at.clone()),
     ];
     env.out.one(volume, &people)

@@ -64,13 +64,13 @@ struct Inspection {
 impl Row for Inspection {
     const HEADER: &'static [&'static str] = &[
         "member",
-        "condition",
+        "state",
         "last term",
         "last index",
         "applied",
         "revision",
         "cluster",
-        "folder",
+        "directory",
     ];
 
     fn cells(&self) -> Vec<String> {
@@ -129,13 +129,13 @@ async fn tool<T: serde::de::DeserializeOwned>(arguments: Vec<std::ffi::OsString>
     if output.status.success() {
         return serde_json::from_slice(&output.stdout).with_context(|| {
             format!(
-                "the answer of `{}` is not understood; are both of one release?",
+                "cannot parse the output of `{}`; check that hearth and hearthd are the same release",
                 program.display()
             )
         });
     }
     let Ok(Failed { error, kind }) = serde_json::from_slice(&output.stdout) else {
-        anyhow::bail!("`{}` ended with {}", program.display(), output.status);
+        anyhow::bail!("`{}` exited with {}", program.display(), output.status);
     };
     let kind = match kind.as_str() {
         "invalid_argument" => ErrorKind::InvalidArgument,
@@ -167,7 +167,7 @@ fn show(info: &BackupInfo, file: &Path, out: Output) -> Result<()> {
             ("file", file.display().to_string()),
             ("cluster", format!("{} ({:x})", info.cluster, info.cluster_id)),
             ("member", info.member.clone()),
-            ("members then", info.members.join(", ")),
+            ("members at backup", info.members.join(", ")),
             ("revision", info.revision.to_string()),
             ("compacted", members::revision_or_none(info.compacted)),
             (
@@ -212,11 +212,8 @@ pub(super) async fn backup(access: &Access, file: &Path, member: Option<&str>, o
             return Err(error.context(format!("no backup was written to `{}`", file.display())));
         }
     };
-    std::fs::rename(&part, file).with_context(|| format!("cannot rename `{}`", part.display()))?;
-    let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());
-    std::fs::File::open(folder.unwrap_or(Path::new(".")))
-        .and_then(|folder| folder.sync_all())
-        .with_context(|| format!("cannot sync the folder of `{}`", file.display()))?;
+    hearth_service::fs::rename_durably(&part, file)
+        .with_context(|| format!("cannot rename `{}`", part.display()))?;
     show(&info, file, out)
 }
 
@@ -247,8 +244,8 @@ async fn endpoint_of(access: &Access, wanted: &str) -> Result<String> {
     }
     Err(fail(
         ErrorKind::Unavailable,
-        format!("the member `{wanted}` does not answer"),
-        "leave --member out to back up any member that does",
+        format!("the member `{wanted}` is not responding"),
+        "omit --member to back up any available member",
     ))
 }
 
@@ -266,10 +263,10 @@ pub(super) async fn restore(restore: &Restore, configs: &[PathBuf], out: Output)
         &restored,
         &[
             ("restored", restored.members.join(", ")),
-            ("already there", restored.already.join(", ")),
+            ("already restored", restored.already.join(", ")),
             ("cluster id", format!("{:x}", restored.cluster_id)),
             ("from revision", restored.backup.revision.to_string()),
-            ("goes on at", restored.revision.to_string()),
+            ("next revision", restored.revision.to_string()),
         ],
     )?;
     if restored.missing.is_empty() {
@@ -300,7 +297,7 @@ fn explain(found: &[Inspection]) {
         }
         if one.interrupted {
             note(format!(
-                "{}: an interrupted `recover` or `restore` waits beside its folder",
+                "{}: an interrupted `recover` or `restore` left data next to its data directory",
                 one.member
             ));
         }
@@ -310,7 +307,7 @@ fn explain(found: &[Inspection]) {
         .filter(|one| one.condition == "sound")
         .max_by_key(|one| (one.last_term, one.last_index));
     if let Some(best) = best {
-        note(format!("the most advanced is {}", best.member));
+        note(format!("the most up-to-date member is {}", best.member));
     }
 }
 
@@ -360,21 +357,21 @@ pub(super) async fn recover(recover: &Recover, configs: &[PathBuf], out: Output)
     out.one(
         &recovered,
         &[
-            ("data of", recovered.survivor.clone().unwrap_or_default()),
+            ("source member", recovered.survivor.clone().unwrap_or_default()),
             ("entries replayed", recovered.replayed.to_string()),
             ("members", recovered.members.join(", ")),
             ("cluster id", format!("{:x}", recovered.cluster_id)),
-            ("goes on at", format!("revision {}", recovered.revision)),
+            ("next revision", format!("revision {}", recovered.revision)),
             ("old data in", kept.join(", ")),
         ],
     )?;
     if recovered.resumed {
-        note("an interrupted recovery was completed; nothing new was built");
+        note("completed an interrupted recovery; no new cluster was created");
     }
-    note("start the members now (on a machine of `hearth up`: `hearth up`)");
+    note("start the members now (with `hearth up`, if it created this node)");
     if !recovered.missing.is_empty() {
         note(format!(
-            "not in the new cluster: {}; wipe their data folders, then `hearth chainfire member add` each",
+            "not in the new cluster: {}; delete their data directories, then add each with `hearth chainfire member add`",
             recovered.missing.join(", ")
         ));
     }
@@ -385,13 +382,12 @@ fn confirmed() -> Result<bool> {
     if !std::io::stdin().is_terminal() {
         return Err(fail(
             ErrorKind::InvalidArgument,
-            "this makes a new cluster and needs a yes",
-            "give --yes, or run it on a terminal",
+            "this creates a new cluster and needs confirmation",
+            "add --yes, or run the command in a terminal",
         ));
     }
     eprint!(
-        "This makes a NEW cluster from the data above. Members that are not listed must never be started again with\n\
-         their old data. Go on? [y/N] "
+        "This creates a NEW cluster from the data above. Members that are not listed must never be started again with\ntheir old data. Continue? [y/N] "
     );
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer)?;

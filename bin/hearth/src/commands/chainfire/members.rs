@@ -22,8 +22,7 @@ struct MemberRow {
 }
 
 impl Row for MemberRow {
-    const HEADER: &'static [&'static str] =
-        &["id", "name", "peers reach it at", "clients reach it at", "vote"];
+    const HEADER: &'static [&'static str] = &["id", "name", "peer urls", "client urls", "role"];
 
     fn cells(&self) -> Vec<String> {
         vec![
@@ -63,7 +62,7 @@ pub(super) async fn find(client: &Client, wanted: &str) -> Result<Member> {
         fail(
             ErrorKind::NotFound,
             format!("there is no member `{wanted}`"),
-            "`hearth chainfire member list` shows names and ids",
+            "`hearth chainfire member list` shows names and IDs",
         )
     })
 }
@@ -74,16 +73,16 @@ fn explained<T>(result: chainfire_client::Result<T>) -> Result<T> {
         let kind = error.kind();
         let hint = match &error {
             Error::NoLeader | Error::Unavailable { .. } | Error::Timeout => {
-                "`hearth chainfire status` shows which members answer; most of them are needed"
+                "a quorum is required; `hearth chainfire status` shows which members respond"
             }
             Error::UnknownOutcome { .. } => {
-                "look whether it was done (`hearth chainfire member list`) before repeating it"
+                "check with `hearth chainfire member list` whether the change was applied before retrying"
             }
             Error::Etcd { message, .. } if message.contains("enough started members") => {
-                "start the members that are down first: the change would leave the cluster without a majority"
+                "start the stopped members first: this change would cost the cluster its quorum"
             }
             Error::Etcd { message, .. } if message.contains("in sync with leader") => {
-                "the learner has not caught up yet: wait a little and repeat"
+                "the learner has not caught up yet; retry shortly"
             }
             _ => "",
         };
@@ -97,7 +96,7 @@ pub(super) async fn add(access: &Access, out: Output, peer_url: String, learner:
     if let Some(added) = added {
         note(format!("added {:x}; start its process now", added.id));
         if learner {
-            note("once it has caught up, give it a vote: `hearth chainfire member promote`");
+            note("once it has caught up, promote it with `hearth chainfire member promote`");
         }
     }
     Ok(())
@@ -108,7 +107,7 @@ pub(super) async fn remove(access: &Access, member: &str) -> Result<()> {
     let found = find(&client, member).await?;
     explained(client.member_remove(found.id).await)?;
     note(format!(
-        "removed {:x}; its data folder is of no use any more",
+        "removed {:x}; its data directory can be deleted",
         found.id
     ));
     Ok(())
@@ -118,7 +117,7 @@ pub(super) async fn promote(access: &Access, member: &str) -> Result<()> {
     let client = access.all()?;
     let found = find(&client, member).await?;
     explained(client.member_promote(found.id).await)?;
-    note(format!("{:x} has a vote now", found.id));
+    note(format!("promoted {:x} to a voting member", found.id));
     Ok(())
 }
 
@@ -130,7 +129,7 @@ pub(super) async fn update(access: &Access, member: &str, peer_url: String) -> R
             .member_update(found.id, std::slice::from_ref(&peer_url))
             .await,
     )?;
-    note(format!("the others reach {:x} at {peer_url} now", found.id));
+    note(format!("set the peer URL of {:x} to {peer_url}", found.id));
     Ok(())
 }
 
@@ -143,15 +142,15 @@ async fn leader(access: &Access) -> Result<Client> {
     }
     Err(fail(
         ErrorKind::Unavailable,
-        "no member says that it leads",
-        "`hearth chainfire status` shows which members answer; most of them are needed",
+        "no member is the leader",
+        "a quorum is required; `hearth chainfire status` shows which members respond",
     ))
 }
 
 pub(super) async fn move_leader(access: &Access, member: &str) -> Result<()> {
     let found = find(&access.all()?, member).await?;
     explained(leader(access).await?.move_leader(found.id).await)?;
-    note(format!("{} ({:x}) leads now", found.name, found.id));
+    note(format!("{} ({:x}) is now the leader", found.name, found.id));
     Ok(())
 }
 
@@ -186,13 +185,13 @@ pub(super) async fn disarm(access: &Access) -> Result<()> {
     }
     let left = explained(client.alarms().await)?;
     if left.is_empty() {
-        note(format!("{} alarms taken back, none is raised now", alarms.len()));
+        note(format!("disarmed {} alarms; none is active", alarms.len()));
         return Ok(());
     }
     Err(fail(
         ErrorKind::FailedPrecondition,
-        format!("{} alarms are still raised", left.len()),
-        "their cause is still there: for NOSPACE, delete keys and `hearth chainfire compact`, or free the disk",
+        format!("{} alarms are still active", left.len()),
+        "their cause remains; for NOSPACE, delete keys and run `hearth chainfire compact`, or free disk space",
     ))
 }
 
@@ -204,7 +203,7 @@ pub(super) async fn compact(access: &Access, revision: Option<i64>) -> Result<()
         None => explained(client.get_at("compact", 0).await)?.revision,
     };
     explained(client.compact(revision).await)?;
-    note(format!("history before revision {revision} is forgotten"));
+    note(format!("compacted the history before revision {revision}"));
     Ok(())
 }
 
@@ -212,7 +211,7 @@ pub(super) async fn defragment(access: &Access) -> Result<()> {
     for endpoint in &access.endpoints {
         explained(access.one(endpoint)?.defragment().await)?;
     }
-    note("there is nothing to do: Chainfire gives space back by itself, without a stop");
+    note("nothing to do: Chainfire reclaims space automatically while it runs");
     Ok(())
 }
 
@@ -289,17 +288,17 @@ pub(super) async fn hash(access: &Access, out: Output) -> Result<()> {
         return Err(fail(
             ErrorKind::Conflict,
             "the members were compacted at different revisions meanwhile, so their hashes cannot be compared",
-            "repeat the command",
+            "run the command again",
         ));
     }
     let first = found.first().map(|(_, hash)| hash.hash);
     if found.iter().all(|(_, hash)| Some(hash.hash) == first) {
-        note("all members hold the same state");
+        note("all members have the same state");
         return Ok(());
     }
     Err(fail(
         ErrorKind::DataLoss,
         "the members' states differ",
-        "take backups of all of them, then replace the one that differs from the others (docs/guides/chainfire.md)",
+        "back up all members, then replace the one that differs (see docs/guides/chainfire.md)",
     ))
 }

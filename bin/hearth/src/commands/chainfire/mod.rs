@@ -107,8 +107,8 @@ fn configs(data: &Path, named: &[PathBuf]) -> Result<Vec<PathBuf>> {
     if !Layout::exists(data) {
         return Err(fail(
             ErrorKind::InvalidArgument,
-            format!("there is no cluster in the data folder `{}`", data.display()),
-            "name the member's configuration file with --config, or the folder with --data-dir",
+            format!("there is no cluster in the data directory `{}`", data.display()),
+            "specify the member's configuration file with --config, or the data directory with --data-dir",
         ));
     }
     let layout = Layout::load(data)?;

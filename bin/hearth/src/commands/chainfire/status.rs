@@ -58,13 +58,13 @@ impl Row for MemberRow {
         "term",
         "revision",
         "index",
-        "behind",
+        "lag",
         "size",
         "in use",
         "quota",
         "fsync p50/p99/max ms",
         "version",
-        "trouble",
+        "error",
     ];
 
     fn cells(&self) -> Vec<String> {
@@ -137,7 +137,7 @@ pub(super) async fn run(access: &Access, out: Output) -> Result<()> {
         rows.iter().for_each(histogram);
     }
     for (endpoint, error) in &silent {
-        note(format!("{endpoint} does not answer: {error}"));
+        note(format!("{endpoint} is not responding: {error}"));
     }
     let leaderless = rows.iter().filter(|row| row.role == "no leader").count();
     if silent.is_empty() && leaderless == 0 {
@@ -146,11 +146,10 @@ pub(super) async fn run(access: &Access, out: Output) -> Result<()> {
     Err(fail(
         ErrorKind::Unavailable,
         format!(
-            "{} members do not answer, {leaderless} know no leader",
+            "{} members are not responding, {leaderless} have no leader",
             silent.len()
         ),
-        "a majority of the members is needed: start those that stopped; when most are lost for good, `hearth \
-         chainfire recover` (docs/guides/chainfire.md)",
+        "a quorum is required: start the stopped members; if the majority is permanently lost, use `hearth chainfire recover` (see docs/guides/chainfire.md)",
     ))
 }
 
@@ -187,7 +186,7 @@ fn histogram(row: &MemberRow) {
         return;
     }
     note("");
-    note(format!("log syncs of {} since its start:", row.name));
+    note(format!("log fsync latency of {} since it started:", row.name));
     for (end, count) in classes.iter().filter(|(_, count)| *count > 0) {
         let end = end.map_or_else(|| "     more".to_owned(), |ms| format!("{ms:>8.3} ms"));
         let bar = usize::try_from((count * BAR).div_ceil(most)).unwrap_or(0);

@@ -73,8 +73,7 @@ impl Checksum {
         Err(fail(
             ErrorKind::InvalidArgument,
             format!("the file's {} is {digest}, not {}", self.algorithm, self.digest),
-            "it is another file, or it was damaged on its way; a checksum applies to the file as downloaded, before \
-             any unpacking",
+            "it is a different file, or it was corrupted in transit; a checksum applies to the file as downloaded, before unpacking",
         ))
     }
 }
@@ -191,7 +190,7 @@ fn select(text: &str, wanted: Option<Algorithm>, file_name: &str) -> Result<Chec
             return Err(format!("lists several files, but not `{file_name}`"));
         }
     }
-    let mut problem = "has no digest in it".to_owned();
+    let mut problem = "contains no digest".to_owned();
     if text.trim_start().starts_with('<') {
         "is a web page".clone_into(&mut problem);
     }

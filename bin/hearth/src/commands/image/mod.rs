@@ -169,7 +169,8 @@ impl Images {
             if let Ok(mut progress) = progress.lock() {
                 progress.show(format!("importing `{name}`: {} %", percent / 10 * 10));
                 if sent == total {
-                    progress.done("the server checks the image, and unpacks and converts it if needed");
+                    progress
+                        .done("the server is verifying the image, and will unpack and convert it if needed");
                 }
             }
         };
@@ -226,7 +227,7 @@ impl Images {
             // A mistyped project must not cost the public image.
             Err(error) if project_is_explicit && is_out_of_reach(&error) => Err(fail(
                 error.kind().unwrap_or(ErrorKind::NotFound),
-                format!("cannot look for `{name}` in project `{}`: {error}", self.project),
+                format!("cannot look up `{name}` in project `{}`: {error}", self.project),
                 "to delete the public image of that name, add --public",
             )),
             Err(error) if !is_out_of_reach(&error) => Err(error.into()),

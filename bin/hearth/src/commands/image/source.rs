@@ -94,14 +94,14 @@ fn check_other_source(args: &ImageImportArgs, exists: bool) -> Result<()> {
         return Err(fail(
             ErrorKind::NotFound,
             format!("cannot read `{source}`: no such file, and no well-known image of that name"),
-            format!("give a file, a URL, or one of {}", names.join(", ")),
+            format!("specify a file, a URL, or one of {}", names.join(", ")),
         ));
     }
     if args.mirror.is_some() {
         return Err(fail(
             ErrorKind::InvalidArgument,
             format!("--mirror applies to well-known images, and `{source}` is a file or URL"),
-            "leave out --mirror, or give a name from `hearth image catalog`",
+            "omit --mirror, or use a name from `hearth image catalog`",
         ));
     }
     Ok(())
@@ -114,7 +114,7 @@ fn parse_format(format: &str) -> Result<ImageFormat> {
         other => Err(fail(
             ErrorKind::InvalidArgument,
             format!("--format takes qcow2 or raw, not `{other}`"),
-            "leave it out: every supported format is detected from the content",
+            "omit it: every supported format is detected from the content",
         )),
     }
 }
@@ -167,7 +167,7 @@ fn default_name(file_name: &str) -> Result<ImageName> {
     name.truncate(MAX_NAME_LENGTH);
     name.trim_end_matches(['-', '.']).parse().map_err(|_| {
         let message = format!("no image name can be derived from `{file_name}`");
-        fail(ErrorKind::InvalidArgument, message, "give one with --name")
+        fail(ErrorKind::InvalidArgument, message, "specify one with --name")
     })
 }
 

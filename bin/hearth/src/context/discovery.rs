@@ -1,0 +1,124 @@
+//! Asking a cluster's API address for its control-plane nodes.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use hearth_service::tasks::chain;
+use hearth_service::tls::anonymous_client_config;
+use hearth_types::ErrorKind;
+use serde::Deserialize;
+
+use crate::failure::fail;
+
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// Long enough for a node to notice that it has no quorum.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long the context's own address is tried alone.
+const HEAD_START: Duration = Duration::from_secs(1);
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
+
+/// Where operating systems keep their trust store as one PEM file.
+const TRUST_STORES: [&str; 4] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/ca-bundle.pem",
+    "/etc/ssl/cert.pem",
+];
+
+/// The response of `/.well-known/hearth`.
+#[derive(Debug, Deserialize)]
+pub(crate) struct Discovery {
+    pub(super) ready: bool,
+    /// `None` if the node does not know them yet.
+    pub(super) nodes: Option<Vec<String>>,
+    pub(super) ca: String,
+}
+
+/// A file, because a context refers to its CAs by path and so follows updates of the store.
+pub(crate) fn system_trust_store() -> Result<PathBuf> {
+    if let Some(file) = std::env::var_os("SSL_CERT_FILE").filter(|file| !file.is_empty()) {
+        return std::path::absolute(file).context("invalid SSL_CERT_FILE");
+    }
+    let found = TRUST_STORES.iter().map(PathBuf::from).find(|path| path.is_file());
+    found.ok_or_else(|| {
+        let hint = "install the ca-certificates package, or pass the cluster's CA with --ca FILE";
+        fail(
+            ErrorKind::FailedPrecondition,
+            "this system has no trust store",
+            hint,
+        )
+    })
+}
+
+pub(super) fn client(ca: &Path) -> Result<reqwest::Client> {
+    let tls =
+        anonymous_client_config(ca).with_context(|| format!("cannot use the CA file `{}`", ca.display()))?;
+    reqwest::Client::builder()
+        .tls_backend_preconfigured(tls)
+        .redirect(reqwest::redirect::Policy::none())
+        .no_proxy()
+        .build()
+        .context("cannot set up the HTTP client")
+}
+
+/// `None` if the server is not an API proxy.
+async fn request(
+    client: &reqwest::Client,
+    url: &str,
+    timeout: Duration,
+) -> reqwest::Result<Option<Discovery>> {
+    let request = client.get(format!("{url}/.well-known/hearth")).timeout(timeout);
+    let mut response = request.send().await?;
+    if response.status().is_server_error() {
+        response.error_for_status_ref()?;
+    }
+    let mut body = vec![];
+    while let Some(chunk) = response.chunk().await?
+        && body.len() < MAX_RESPONSE_BYTES
+    {
+        body.extend_from_slice(&chunk);
+    }
+    Ok(serde_json::from_slice(&body).ok())
+}
+
+/// Asks the address given to `hearth login`. `None` if it is not an API proxy.
+pub(crate) async fn discover(url: &str, ca: &Path) -> Result<Option<Discovery>> {
+    request(&client(ca)?, url, LOGIN_TIMEOUT).await.map_err(|error| {
+        let cause = chain(&error.without_url());
+        let hint = if cause.contains("UnknownIssuer") {
+            "its certificate is not from a trusted CA; pass the cluster's CA (pki/ca.crt in a node's data directory) with --ca FILE"
+        } else if cause.contains("not valid for name") {
+            "use the cluster's public name or a node's IP address"
+        } else {
+            "check the host and the port; the API port is 8440 by default"
+        };
+        fail(ErrorKind::Unavailable, format!("cannot reach {url}: {cause}"), hint)
+    })
+}
+
+/// The first address that reports being ready, or else the earliest in the list that responds at all. Asking them
+/// concurrently means that a dead node costs a command [`HEAD_START`] once, not a connect timeout on every request.
+pub(super) async fn first_ready(client: &reqwest::Client, urls: &[&str]) -> Option<(usize, Discovery)> {
+    let probe = |(index, url): (usize, &&str)| {
+        let url = (*url).to_owned();
+        async move { Some((index, request(client, &url, PROBE_TIMEOUT).await.ok()??)) }
+    };
+    let mut waiting = urls.iter().enumerate().map(probe);
+    let mut running: FuturesUnordered<_> = waiting.next().into_iter().collect();
+    let mut unready = vec![];
+    let mut response = tokio::time::timeout(HEAD_START, running.next())
+        .await
+        .unwrap_or(Some(None));
+    while let Some(found) = response {
+        match found {
+            Some(found) if found.1.ready => return Some(found),
+            other => unready.extend(other),
+        }
+        running.extend(waiting.by_ref());
+        response = running.next().await;
+    }
+    unready.into_iter().min_by_key(|(index, _)| *index)
+}

@@ -1,0 +1,304 @@
+//! The URLs that a command tries for each service: the context's own, and those of the control-plane nodes.
+//!
+//! The nodes are cached in a file of their own, because the first release refuses unknown keys in the context file.
+
+use std::fs;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+use hearth_node::roles::{self, Port};
+use hearth_service::clock::now_s;
+use hearth_service::pki::write_private;
+use reqwest::Url;
+use serde::{Deserialize, Serialize};
+
+use super::Settings;
+use super::discovery::{self, Discovery};
+use crate::output::note;
+
+/// Seconds until a cluster whose API port never responded is asked again. It may be old, or firewalled.
+const RETRY_S: u64 = 600;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Service {
+    Aegis,
+    PlasmaVmc,
+    FlashDns,
+    FlareDb,
+    Kindling,
+}
+
+impl Service {
+    /// The service's base URL at an API address.
+    pub(crate) fn behind(self, api: &str) -> String {
+        match self {
+            // Its `/v1/keys` collides with Aegis's.
+            Self::FlashDns => format!("{api}/services/flashdns"),
+            _ => api.to_owned(),
+        }
+    }
+
+    /// The service's default port on the host of Aegis's URL.
+    pub(crate) fn beside(self, aegis: &str) -> String {
+        let port = match self {
+            Self::Aegis => return aegis.to_owned(),
+            Self::PlasmaVmc => roles::PLASMAVMC,
+            Self::FlashDns => roles::FLASHDNS_API,
+            Self::FlareDb => roles::FLAREDB_GATEWAY,
+            Self::Kindling => roles::KINDLING,
+        };
+        with_port(aegis, port)
+    }
+}
+
+fn host(url: &str) -> Option<String> {
+    Some(Url::parse(url).ok()?.host_str()?.to_owned())
+}
+
+fn with_port(url: &str, port: Port) -> String {
+    let port = port.standard;
+    host(url).map_or_else(|| url.to_owned(), |host| format!("https://{host}:{port}"))
+}
+
+impl Settings {
+    fn is_api_address(&self) -> bool {
+        self.aegis == self.plasmavmc || self.flaredb.as_ref() == Some(&self.aegis)
+    }
+
+    fn own_url(&self, service: Service) -> String {
+        let configured = match service {
+            Service::PlasmaVmc => Some(self.plasmavmc.clone()),
+            Service::FlashDns => self.flashdns.clone(),
+            Service::FlareDb => self.flaredb.clone(),
+            Service::Aegis | Service::Kindling => None,
+        };
+        match configured {
+            Some(url) => url,
+            None if self.is_api_address() => service.behind(&self.aegis),
+            None => service.beside(&self.aegis),
+        }
+    }
+
+    /// The API address on the context's host. None for a node's own context, which must keep showing that node.
+    fn api_url(&self) -> Option<String> {
+        if self.is_api_address() {
+            return Some(self.aegis.clone());
+        }
+        let host = host(&self.aegis)?;
+        let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
+        let is_local = host == "localhost" || ip.is_ok_and(|ip| ip.is_loopback());
+        (!is_local).then(|| with_port(&self.aegis, roles::API))
+    }
+}
+
+/// The cache file. It is ignored if it is damaged or belongs to another cluster.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+struct KnownNodes {
+    /// The context's `aegis` and `ca` when this was learned.
+    context: (String, PathBuf),
+    nodes: Vec<String>,
+    /// The CA of the nodes' certificates, if the context's CA file does not have it.
+    cluster_ca: Option<String>,
+    /// No discovery before this Unix time.
+    retry_at_s: u64,
+}
+
+impl KnownNodes {
+    fn new(settings: &Settings) -> Self {
+        Self {
+            context: (settings.aegis.clone(), settings.ca.clone()),
+            ..Self::default()
+        }
+    }
+
+    fn read(settings: &Settings, file: &Path) -> Self {
+        let empty = Self::new(settings);
+        let stored = fs::read(file)
+            .ok()
+            .and_then(|bytes| serde_json::from_slice::<Self>(&bytes).ok());
+        stored
+            .filter(|stored| stored.context == empty.context)
+            .unwrap_or(empty)
+    }
+
+    fn write(&self, file: &Path) -> Result<()> {
+        Ok(write_private(file, &serde_json::to_vec_pretty(self)?)?)
+    }
+
+    fn learn(&mut self, discovery: &Discovery) {
+        if let Some(nodes) = &discovery.nodes {
+            let is_usable = |url: &&String| url.starts_with("https://") && !url.contains(',');
+            self.nodes = nodes.iter().filter(is_usable).cloned().collect();
+        }
+        // Follows a CA rotation. A context that names the cluster's CA itself trusts only that file.
+        if let Some(ca) = &mut self.cluster_ca {
+            ca.clone_from(&discovery.ca);
+        }
+        self.retry_at_s = 0;
+    }
+
+    /// The file with all CAs to trust, rewritten when one of its sources has changed.
+    fn trusted_cas(&self, file: &Path) -> Result<PathBuf> {
+        let Some(cluster_ca) = &self.cluster_ca else {
+            return Ok(self.context.1.clone());
+        };
+        let bundle = format!("{}\n{cluster_ca}", read_ca(&self.context.1)?);
+        let path = file.with_added_extension("pem");
+        if !fs::read_to_string(&path).is_ok_and(|old| old == bundle) {
+            write_private(&path, bundle.as_bytes())?;
+        }
+        Ok(path)
+    }
+}
+
+pub(super) fn read_ca(path: &Path) -> Result<String> {
+    let bytes = fs::read(path)
+        .with_context(|| format!("cannot read the CA file `{}`; sign in again", path.display()))?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Replaces the cache after `hearth login --url`. The discovery came over a verified connection, so its CA is trusted.
+pub(super) fn remember(settings: &Settings, discovery: Option<&Discovery>, file: &Path) -> Result<()> {
+    let mut known = KnownNodes::new(settings);
+    if let Some(discovery) = discovery {
+        let compact = |pem: &str| pem.split_whitespace().collect::<String>();
+        if !compact(&read_ca(&settings.ca)?).contains(&compact(&discovery.ca)) {
+            known.cluster_ca = Some(String::new());
+        }
+        known.learn(discovery);
+    }
+    known.write(file)
+}
+
+#[derive(Debug)]
+pub(super) struct Endpoints {
+    context: (String, PathBuf),
+    /// The node to try before the context's own address.
+    preferred: Option<String>,
+    /// The nodes to try after it.
+    others: Vec<String>,
+    pub(super) ca: PathBuf,
+}
+
+impl Endpoints {
+    /// Finds a node that is ready, and updates the cache `file` from its response.
+    pub(super) async fn resolve(settings: &Settings, file: &Path) -> Result<Self> {
+        let stored = KnownNodes::read(settings, file);
+        let (mut known, mut preferred, api) = (stored.clone(), None, settings.api_url());
+        if let Some(api) = api.as_deref().filter(|_| now_s() >= stored.retry_at_s) {
+            let nodes = stored
+                .nodes
+                .iter()
+                .map(String::as_str)
+                .filter(|node| *node != api);
+            let urls: Vec<&str> = [api].into_iter().chain(nodes).collect();
+            let client = discovery::client(&stored.trusted_cas(file)?)?;
+            match discovery::first_ready(&client, &urls).await {
+                Some((index, discovery)) => {
+                    known.learn(&discovery);
+                    preferred = urls.get(index).filter(|_| index > 0).map(|url| (*url).to_owned());
+                }
+                None if stored.nodes.is_empty() && !settings.is_api_address() => {
+                    known.retry_at_s = now_s() + RETRY_S
+                }
+                None => {}
+            }
+            if let Some(node) = &preferred {
+                note(format!("{api} is unavailable; using {node}"));
+            }
+        }
+        if known != stored {
+            // The configuration directory may be read-only; the command works without the cache.
+            let _ = known.write(file);
+        }
+        let ca = known.trusted_cas(file)?;
+        known
+            .nodes
+            .retain(|node| Some(node) != preferred.as_ref() && Some(node) != api.as_ref());
+        Ok(Self {
+            context: known.context,
+            others: known.nodes,
+            preferred,
+            ca,
+        })
+    }
+
+    pub(super) fn are_for(&self, settings: &Settings) -> bool {
+        self.context.0 == settings.aegis && self.context.1 == settings.ca
+    }
+
+    /// The service's base URLs, comma-separated, in the order in which to try them.
+    pub(super) fn urls(&self, settings: &Settings, service: Service) -> String {
+        let behind = |node: &String| service.behind(node);
+        let mut urls: Vec<String> = self.preferred.iter().map(behind).collect();
+        urls.push(settings.own_url(service));
+        urls.extend(self.others.iter().map(behind));
+        urls.join(",")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn settings(aegis: &str, plasmavmc: &str, ca: &Path) -> Settings {
+        Settings {
+            aegis: aegis.to_owned(),
+            plasmavmc: plasmavmc.to_owned(),
+            flashdns: None,
+            flaredb: None,
+            ca: ca.to_owned(),
+            project: "default".to_owned(),
+            session: None,
+        }
+    }
+
+    #[test]
+    fn contexts_of_either_kind_have_a_url_for_each_service() {
+        let ca = Path::new("ca.crt");
+        let old = settings("https://[fd00::1]:8443", "https://[fd00::1]:8444", ca);
+        assert_eq!(old.api_url().unwrap(), "https://[fd00::1]:8440");
+        let new = settings("https://cloud.example", "https://cloud.example", ca);
+        assert_eq!(new.own_url(Service::Kindling), "https://cloud.example");
+        assert_eq!(
+            settings("https://127.0.0.1:8443", "https://127.0.0.1:8444", ca).api_url(),
+            None
+        );
+        let endpoints = Endpoints {
+            context: Default::default(),
+            preferred: Some("https://b".to_owned()),
+            others: vec!["https://c".to_owned()],
+            ca: ca.to_owned(),
+        };
+        assert_eq!(
+            endpoints.urls(&old, Service::FlashDns),
+            "https://b/services/flashdns,https://[fd00::1]:8081,https://c/services/flashdns"
+        );
+    }
+
+    #[test]
+    fn the_cluster_ca_is_added_only_where_it_is_missing_and_only_for_its_cluster() {
+        let directory = tempfile::tempdir().unwrap();
+        let (ca, file) = (directory.path().join("ca.crt"), directory.path().join("nodes-x"));
+        let own = settings("https://a", "https://a", &ca);
+        let discovery = |ca: &str| Discovery {
+            ready: true,
+            nodes: Some(vec!["https://n".to_owned(), "http://plain".to_owned()]),
+            ca: ca.to_owned(),
+        };
+        for (given, trusted) in [("ONE\r\n", "ONE\r\n"), ("PUBLIC", "PUBLIC\nTWO\n")] {
+            fs::write(&ca, given).unwrap();
+            remember(&own, Some(&discovery("ONE\n")), &file).unwrap();
+            let mut known = KnownNodes::read(&own, &file);
+            assert_eq!(known.nodes, ["https://n"]);
+            known.learn(&discovery("TWO\n"));
+            assert_eq!(read_ca(&known.trusted_cas(&file).unwrap()).unwrap(), trusted);
+        }
+        let other = settings("https://b", "https://b", &ca);
+        assert_eq!(KnownNodes::read(&other, &file), KnownNodes::new(&other));
+        fs::write(&file, "{").unwrap();
+        assert_eq!(KnownNodes::read(&own, &file), KnownNodes::new(&own));
+    }
+}
