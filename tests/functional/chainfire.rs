@@ -381,7 +381,7 @@ fn go_back(platform: &Platform, backup: &std::path::Path) -> Result<()> {
             platform,
             &words,
             WRONG_STATE,
-            &["not empty", "move the folder away"],
+            &["not empty", "move the directory away"],
         )
     })?;
     outputs[2].says(&[

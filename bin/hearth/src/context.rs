@@ -129,7 +129,7 @@ impl Context {
     /// Aegis with this token and the command's idempotency key.
     pub(crate) async fn aegis_with_token(&self, token: &str) -> Result<AegisClient> {
         let client = self.anonymous(&self.settings()?).await?.with_token(token);
-        Ok(client)
+        Ok(self.keyed(client, |client, key| client.with_idempotency_key(key)))
     }
 
     /// A service's comma-separated URLs, and the file of trusted CAs.

@@ -35,6 +35,9 @@ pub(crate) enum Iam {
     /// Manage and rotate the cluster's CA
     #[command(subcommand, visible_alias = "ca")]
     Authority(Authority),
+    /// Manage the issuer URLs whose tokens the cluster accepts
+    #[command(subcommand)]
+    Issuer(Issuer),
     /// Manage external identity providers (OpenID Connect)
     #[command(subcommand)]
     Provider(Provider),
@@ -116,6 +119,22 @@ pub(crate) enum Iam {
         role: String,
         #[command(flatten)]
         place: Place,
+    },
+}
+
+#[derive(Subcommand)]
+pub(crate) enum Issuer {
+    /// List accepted issuers
+    List,
+    /// Accept a former issuer for 90 days from now
+    Add {
+        /// Issuer URL, such as `https://10.0.0.1:8443`
+        url: String,
+    },
+    /// Stop accepting a former issuer
+    Delete {
+        /// Issuer URL
+        url: String,
     },
 }
 

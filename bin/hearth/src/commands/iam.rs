@@ -154,6 +154,7 @@ pub(crate) async fn run(env: &Env, command: Iam) -> Result<()> {
             Ok(())
         }
         Iam::Authority(command) => super::trust::authority(env, command).await,
+        Iam::Issuer(command) => super::trust::issuer(env, command).await,
         Iam::Provider(command) => super::trust::provider(env, command).await,
         Iam::Link(command) => super::trust::link(env, command).await,
         Iam::Audit(list) => super::audit::list(env, *list).await,

@@ -256,6 +256,7 @@ pub(crate) async fn run(env: &Env, command: Iam) -> Result<()> {
         | Iam::Role(_)
         | Iam::Key(_)
         | Iam::Authority(_)
+        | Iam::Issuer(_)
         | Iam::Provider(_)
         | Iam::Link(_)
         | Iam::RotateSigningKey { .. }

@@ -8,7 +8,7 @@ use iam_client::wire::{self, AuthorityChange, AuthorityStep, NewProvider, Provid
 
 use super::session::aegis_for_credentials;
 use super::{Env, secret_from_stdin};
-use crate::cli::iam::{Authority, Force, Link, Linked, Provider};
+use crate::cli::iam::{Authority, Force, Issuer, Link, Linked, Provider};
 use crate::output::{Progress, Row, note, print};
 
 /// How long a step waits for processes that are behind.
@@ -23,6 +23,18 @@ impl Row for ProviderView {
             self.issuer.clone(),
             self.redirect_uri.clone().unwrap_or_default(),
             self.creates_users.to_string(),
+        ]
+    }
+}
+
+impl Row for wire::IssuerView {
+    const HEADER: &'static [&'static str] = &["url", "current", "expires"];
+    fn cells(&self) -> Vec<String> {
+        let expires = hearth_service::clock::rfc3339(Duration::from_secs(self.expires_s));
+        vec![
+            self.url.clone(),
+            self.current.to_string(),
+            expires.filter(|_| !self.current).unwrap_or_default(),
         ]
     }
 }
@@ -105,6 +117,21 @@ async fn wait_for_all(env: &Env) -> Result<()> {
         tokio::time::sleep(LOOK).await;
     }
     Ok(())
+}
+
+pub(super) async fn issuer(env: &Env, command: Issuer) -> Result<()> {
+    match command {
+        Issuer::List => env.out.list(&env.context.aegis().await?.issuers().await?),
+        Issuer::Add { url } => {
+            let added = aegis_for_credentials(env).await?.add_issuer(&url).await?;
+            env.out.list(&[added])
+        }
+        Issuer::Delete { url } => {
+            env.context.aegis().await?.delete_issuer(&url).await?;
+            note(format!("deleted issuer {url}"));
+            Ok(())
+        }
+    }
 }
 
 pub(super) async fn provider(env: &Env, command: Provider) -> Result<()> {
