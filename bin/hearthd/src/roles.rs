@@ -20,6 +20,7 @@ pub(crate) fn dispatch(job: Job<'_>) -> Result<()> {
         "guard" => job.run(GUARD, plasmavmc_guard::run),
         "agent" => job.run(AGENT, plasmavmc_agent::run),
         "relay" => job.run(STATELESS, kindling_server::relay::run),
+        "api" => job.run(STATELESS, hearth_proxy::run),
         other => bail!("this build has no server for the role `{other}`"),
     }
 }

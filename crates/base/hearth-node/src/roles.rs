@@ -367,6 +367,33 @@ pub static ROLES: &[Role] = &[
         settings: relay,
         ..SERVICE
     },
+    Role {
+        name: "api",
+        about: "Run the API proxy, which serves all REST APIs on one port",
+        table: "api",
+        identity: "service/api",
+        sets: &[
+            RoleSet::ControlPlane,
+            RoleSet::Dns,
+            RoleSet::Database,
+            RoleSet::Identity,
+        ],
+        // A single-service install needs it only as the issuer's address.
+        when: |spec| {
+            spec.roles.contains(&RoleSet::ControlPlane)
+                || spec.public.name.is_some()
+                || spec.public.url.is_some()
+        },
+        stage: 5,
+        ports: &[API],
+        public: true,
+        store: StoreAccess::Prefixes {
+            write: &[],
+            read: &[],
+        },
+        settings: api,
+        ..SERVICE
+    },
 ];
 
 /// The role of this name.
@@ -543,6 +570,28 @@ fn relay(layout: &Layout, process: &Process) -> Value {
         "kindling_port": layout.port(KINDLING),
         // Where the supervisor expects them on every node.
         "releases": layout.state("kindling").join("releases"),
+    })
+}
+
+fn api(layout: &Layout, process: &Process) -> Value {
+    // Aegis is first, because the first backend gets the sign-in pages' static files.
+    let services = ["aegis", "plasmavmc", "flashdns", "flaredb-gateway", "kindling"];
+    let backends = services.into_iter().filter_map(|name| {
+        let running = layout
+            .processes()
+            .into_iter()
+            .find(|other| other.role.name == name)?;
+        Some(json!({ "name": name, "address": running.listen(0)? }))
+    });
+    let public = &layout.spec.public;
+    json!({
+        "listen": process.listen(0),
+        "public_name": public.name,
+        "public_url": layout.public_url(),
+        "certificate": public.certificate,
+        "key": public.key,
+        "trusted_proxies": public.trusted_proxies,
+        "backends": backends.collect::<Vec<_>>(),
     })
 }
 
