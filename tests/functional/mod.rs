@@ -1,5 +1,6 @@
 //! Features, used as the documentation describes them.
 
+pub(crate) mod address;
 pub(crate) mod bad_input;
 pub(crate) mod baseline;
 pub(crate) mod chainfire;

@@ -1,0 +1,213 @@
+//! A laptop and an OIDC client know only the cluster's name, and keep working when the first machine dies.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::machines::{Machine, Machines};
+use hearth_tests::{Cmd, Need, Output, wait};
+use serde_json::{Value, json};
+
+use super::machines::token;
+
+const NAME: &str = "cloud.example.com";
+const URL: &str = "https://cloud.example.com:8440";
+/// Debian's, which has the packaged authlib.
+const PYTHON: &str = "/usr/bin/python3";
+
+#[test]
+fn clients_outlive_the_first_machine_through_the_cluster_name() -> Result<()> {
+    let needs = [Need::Program("openssl", "openssl"), Need::Program("curl", "curl")];
+    if Cmd::new(PYTHON)
+        .arg("-c")
+        .arg("import authlib, requests")
+        .ok()
+        .is_err()
+    {
+        test_env::skip("authlib is not installed (apt install python3-authlib python3-requests)");
+        return Ok(());
+    }
+    Machines::scenario(4, &needs, |machines| {
+        let nodes = [machines.get(1)?, machines.get(2)?, machines.get(3)?];
+        let laptop = Laptop::new(machines, &nodes)?;
+        start_cluster(machines.path(), &nodes).context("a cluster with a public certificate")?;
+        let password = nodes[0].password()?;
+        sign_in(&laptop, nodes[0], &password).context("signing in")?;
+        let secret = repeat_changes(&laptop).context("idempotency keys")?;
+        let mut oidc = json!({"issuer": URL, "secret": secret, "password": password});
+        oidc["refresh_token"] = laptop.oidc(&oidc)?["refresh_token"].clone();
+
+        nodes[0].cut_power(machines)?;
+        wait::until_ok("the others have a quorum", 90, || {
+            laptop.curl("/readyz").map(drop)
+        })?;
+        laptop.done("project create after")?;
+        for command in [
+            "project list",
+            "vm list",
+            "dns key list",
+            "db list",
+            "node token create",
+        ] {
+            laptop.done(command)?;
+        }
+        let seen = laptop.oidc(&oidc).context("the OIDC client")?;
+        ensure!(seen["user"] == "admin" && seen["refreshed"] == true, "{seen}");
+
+        // Without help from DNS, the CLI moves to the nodes that it has learned.
+        laptop.resolve_to(&nodes[..1])?;
+        for context in ["name", "old"] {
+            let projects = laptop.done(&format!("--context {context} project list"))?;
+            projects.says(&["after", "is unavailable; using https://10.90.0."])?;
+            laptop
+                .done(&format!("--context {context} dns key list"))?
+                .says(&["tsig"])?;
+        }
+        Ok(())
+    })
+}
+
+fn start_cluster(directory: &Path, nodes: &[&Machine; 3]) -> Result<()> {
+    let openssl = |words: &str| Cmd::new("openssl").dir(directory).words(words).ok();
+    openssl(
+        "req -x509 -newkey rsa:2048 -noenc -keyout trust.key -out trust.pem -subj /CN=public-ca -addext keyUsage=keyCertSign",
+    )?;
+    openssl(&format!(
+        "req -x509 -newkey rsa:2048 -noenc -keyout public.key -out public.pem -subj /CN={NAME} -CA trust.pem -CAkey trust.key \
+         -addext subjectAltName=DNS:{NAME} -addext basicConstraints=CA:FALSE"
+    ))?;
+    let [first, others @ ..] = nodes;
+    let address = &first.address;
+    first
+        .hearth(&format!(
+            "up --no-first-vm --address {address} --public-name {NAME}"
+        ))
+        .ok()?;
+    for node in others {
+        node.hearth(&format!("join {address} --token {}", token(first, "")?))
+            .ok()?;
+    }
+    let path = directory.display();
+    for node in nodes {
+        let settings = format!("public.certificate {path}/public.pem public.key {path}/public.key");
+        node.hearth(&format!("config set {settings} --restart")).ok()?;
+    }
+    wait::until_ok("all three members vote", 60, || {
+        let members = first.hearth("-o json chainfire member list").ok()?.json()?;
+        let members = members.as_array().context("no members")?;
+        ensure!(
+            members.len() == 3 && members.iter().all(|member| member["learner"] == false),
+            "{members:?}"
+        );
+        Ok(())
+    })
+}
+
+/// Creates the contexts `name`, from the cluster's name alone, and `old`, from Aegis's port of the first node.
+fn sign_in(laptop: &Laptop, first: &Machine, password: &str) -> Result<()> {
+    let login = |words: &str| {
+        let command = laptop.hearth(&format!("login --username admin --password-stdin {words}"));
+        command.stdin(password)
+    };
+    wait::until_ok("the name signs users in", 60, || {
+        login(&format!("--context name --url {URL}")).ok().map(drop)
+    })?;
+    let old = format!("--context old --url https://{}:8443", first.address);
+    login(&old).refused()?.says(&["not from a trusted CA", "--ca"])?;
+    login(&format!(
+        "{old} --ca {}",
+        first.data().join("pki/ca.crt").display()
+    ))
+    .ok()?;
+    let paths = &laptop.curl("/openapi.json")?.json()?["paths"];
+    for path in [
+        "/v1/whoami",
+        "/v1/nodes",
+        "/v1/zones",
+        "/v1/databases",
+        "/v1/machines",
+    ] {
+        ensure!(paths[path].is_object(), "the merged document lacks {path}");
+    }
+    Ok(())
+}
+
+/// Each command would fail the second time without its key. Returns the secret of the OAuth client `wiki`.
+fn repeat_changes(laptop: &Laptop) -> Result<Value> {
+    for (key, command) in [
+        "project create before",
+        "dns key create tsig",
+        "network create lan --subnet 10.5.0.0/24",
+    ]
+    .iter()
+    .enumerate()
+    {
+        for _ in 0..2 {
+            laptop.done(&format!("--idempotency-key key-{key} {command}"))?;
+        }
+    }
+    let client = laptop.done("-o json iam client create wiki --redirect-uri https://wiki.example/cb")?;
+    Ok(client.json()?["client_secret"].clone())
+}
+
+/// A machine outside the cluster, whose trust store has the public CA only.
+struct Laptop<'a> {
+    machine: &'a Machine,
+    hosts: PathBuf,
+    trust: PathBuf,
+}
+
+impl<'a> Laptop<'a> {
+    fn new(machines: &'a Machines, nodes: &[&Machine]) -> Result<Self> {
+        let laptop = Self {
+            machine: machines.get(4)?,
+            hosts: machines.path().join("hosts"),
+            trust: machines.path().join("trust.pem"),
+        };
+        laptop.resolve_to(nodes)?;
+        let mount = laptop.machine.run("mount").arg("--bind");
+        mount.arg(&laptop.hosts).arg("/etc/hosts").ok()?;
+        Ok(laptop)
+    }
+
+    fn resolve_to(&self, nodes: &[&Machine]) -> Result<()> {
+        let lines: Vec<String> = nodes
+            .iter()
+            .map(|node| format!("{} {NAME}\n", node.address))
+            .collect();
+        Ok(fs::write(&self.hosts, lines.concat())?)
+    }
+
+    fn hearth(&self, words: &str) -> Cmd {
+        self.machine.hearth(words).env("SSL_CERT_FILE", &self.trust)
+    }
+
+    /// Retries while the cluster reports being unavailable, as it may during an election.
+    fn done(&self, words: &str) -> Result<Output> {
+        let output = wait::until(&format!("a result of `hearth {words}`"), 90, || {
+            let output = self.hearth(words).run()?;
+            ensure!(!matches!(output.code, Some(10 | 11)), "{output}");
+            Ok(Some(output))
+        })?;
+        ensure!(output.code == Some(0), "{output}");
+        Ok(output)
+    }
+
+    fn curl(&self, path: &str) -> Result<Output> {
+        let curl = self
+            .machine
+            .run("curl")
+            .words("--silent --fail-with-body --noproxy * --cacert");
+        curl.arg(&self.trust).arg(format!("{URL}{path}")).ok()
+    }
+
+    fn oidc(&self, input: &Value) -> Result<Value> {
+        let python = self
+            .machine
+            .run(PYTHON)
+            .arg("-c")
+            .arg(include_str!("oidc_client.py"));
+        let python = python.env("REQUESTS_CA_BUNDLE", &self.trust).env("no_proxy", "*");
+        python.stdin(input.to_string()).ok()?.json()
+    }
+}
