@@ -313,7 +313,7 @@ impl Context {
     /// Kindling, as the signed-in user.
     pub(crate) async fn kindling(&self) -> Result<KindlingClient> {
         let client = self.kindling_at(&self.target(Service::Kindling).await?.0).await?;
-        Ok(client)
+        Ok(self.keyed(client, |client, key| client.with_idempotency_key(key)))
     }
 
     /// Kindling on one node. Without the idempotency key, because a rolling upgrade sends the same request to each node.

@@ -102,11 +102,11 @@ pub(crate) async fn discover(url: &str, ca: &Path) -> Result<Option<Discovery>> 
 /// The first address that reports being ready, or else the earliest in the list that responds at all. Asking them
 /// concurrently means that a dead node costs a command [`HEAD_START`] once, not a connect timeout on every request.
 pub(super) async fn first_ready(client: &reqwest::Client, urls: &[&str]) -> Option<(usize, Discovery)> {
-    let probe = |(index, url): (usize, &&str)| {
-        let url = (*url).to_owned();
-        async move { Some((index, request(client, &url, PROBE_TIMEOUT).await.ok()??)) }
-    };
-    let mut waiting = urls.iter().enumerate().map(probe);
+    let mut probes = vec![];
+    for (index, url) in urls.iter().enumerate() {
+        probes.push(async move { Some((index, request(client, url, PROBE_TIMEOUT).await.ok()??)) });
+    }
+    let mut waiting = probes.into_iter();
     let mut running: FuturesUnordered<_> = waiting.next().into_iter().collect();
     let mut unready = vec![];
     let mut response = tokio::time::timeout(HEAD_START, running.next())
