@@ -45,6 +45,8 @@ install -m 644 "$here/README.md" "$here/CHANGELOG.md" "$root/usr/share/doc/heart
 install -D -m 644 -t "$root/usr/share/doc/hearth/guides" "$here"/docs/guides/*.md
 install -d "$root/usr/share/bash-completion/completions"
 "$own/bin/hearth" completion bash >"$root/usr/share/bash-completion/completions/hearth"
+"$own/bin/hearth" man "$root/usr/share/man/man1"
+gzip -9n "$root"/usr/share/man/man1/*.1
 
 # The C library that the programs were built with, at least.
 glibc=$(objdump -T "$own/bin/hearth" "$own/bin/hearthd" | sed -n 's/.*GLIBC_\([0-9.]*\).*/\1/p' | sort -Vu | tail -1)
