@@ -17,6 +17,7 @@ pub(crate) mod package;
 pub(crate) mod rack;
 pub(crate) mod rescue;
 pub(crate) mod restore;
+pub(crate) mod single_service;
 pub(crate) mod tunnels;
 pub(crate) mod upgrade;
 pub(crate) mod volumes;

@@ -1,0 +1,91 @@
+//! `hearth up --only dns`, and `hearth config` on that running node.
+
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::{Cmd, Need, Platform, wait};
+
+const ZONE: &str = "default.hearth.internal";
+
+#[test]
+fn a_dns_only_node_serves_a_zone_and_is_reconfigured_live() -> Result<()> {
+    Platform::scenario(&[Need::Program("dig", "bind9-dnsutils")], |platform| {
+        let summary = platform.up_command("--only dns --name ns1").ok()?;
+        summary.says(&["127.0.0.1:5300", "hearth dns zones"])?;
+        ensure!(!summary.stdout.contains("virtual machines"), "{summary}");
+        ensure!(services(platform)? == ["chainfire-1", "aegis", "flashdns"]);
+        let doctor = platform.hearth("doctor").run()?;
+        ensure!(
+            doctor.stdout.contains("ports") && !doctor.stdout.contains("kvm"),
+            "{doctor}"
+        );
+        let zone = platform.hearth(&format!("dns export {ZONE}")).ok()?.stdout;
+        let zone = format!("{zone}\nwww.{ZONE}. 60 IN A 192.0.2.7\n");
+        platform
+            .hearth(&format!("dns import {ZONE} -"))
+            .stdin(zone)
+            .ok()?;
+        resolves(5300)?;
+        refused_changes(platform).context("invalid changes")?;
+
+        let aegis = platform.pid("aegis")?;
+        platform
+            .hearth("config set flashdns.listen_dns 127.0.0.1:5353 --restart")
+            .ok()?;
+        resolves(5353)?;
+        ensure!(platform.pid("aegis")? == aegis, "Aegis was restarted too");
+        platform
+            .hearth("config unset flashdns.listen_dns")
+            .ok()?
+            .says(&["must be restarted", "flashdns"])?;
+
+        platform
+            .hearth("config apply")
+            .ok()?
+            .says(&["restarting flashdns"])?;
+        resolves(5300)?;
+
+        platform.hearth("config set roles identity --restart").ok()?;
+        wait::until("FlashDNS stops", 30, || {
+            Ok(platform.pid("flashdns").err().map(drop))
+        })?;
+        ensure!(services(platform)? == ["chainfire-1", "aegis"]);
+        platform.hearth("config set roles dns --restart").ok()?;
+        resolves(5300)
+    })
+}
+
+fn refused_changes(platform: &Platform) -> Result<()> {
+    let spec = || fs::read(platform.data().join("conf/node.toml"));
+    let before = spec()?;
+    for (command, reason) in [
+        ("config set flashdns.udp_thraeds 2", "unknown field `udp_thraeds`"),
+        (
+            "config set aegis.audit_keep_days 7 flashdns.udp_threads many",
+            "udp_threads",
+        ),
+        ("config set domain other.internal", "cannot be changed"),
+        ("config set roles compute", "needs a control plane"),
+        ("config unset flashdns.udp_threads", "is not set"),
+        ("up --only store", "hearth config set roles store"),
+    ] {
+        platform.hearth(command).refused()?.says(&[reason])?;
+        ensure!(spec()? == before, "`{command}` changed the spec");
+    }
+    platform.hearth("config validate").ok().map(drop)
+}
+
+fn services(platform: &Platform) -> Result<Vec<String>> {
+    let status = platform.json("status")?;
+    let rows = status.as_array().into_iter().flatten();
+    Ok(rows
+        .filter_map(|row| Some(row["name"].as_str()?.to_owned()))
+        .collect())
+}
+
+fn resolves(port: u16) -> Result<()> {
+    wait::until_ok("the record resolves", 30, || {
+        let dig = Cmd::new("dig").words(&format!("+short +time=1 @127.0.0.1 -p {port} www.{ZONE}"));
+        dig.ok()?.says(&["192.0.2.7"]).map(drop)
+    })
+}
