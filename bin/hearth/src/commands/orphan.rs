@@ -240,7 +240,7 @@ async fn adopt_database(env: &Env, orphan: &Database, name: Option<Name>) -> Res
         project,
     };
     let adopted = match placement_driver(env)?.adopt_orphan(&request).await {
-        Err(flaredb_client::Error::Invalid(why)) if why.ends_with("already") => {
+        Err(flaredb_client::Error::Invalid(why)) if why.ends_with("already exists") => {
             return Err(fail(
                 ErrorKind::AlreadyExists,
                 why,

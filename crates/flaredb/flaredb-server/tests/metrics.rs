@@ -34,7 +34,7 @@ async fn metrics_are_kept_where_nobody_else_reaches_them() {
     samples(&raw, 0).await;
     let names = metrics::names(&raw).await.unwrap();
     assert_eq!(names[METRIC].kind, "gauge");
-    assert!(names[METRIC].help.starts_with("Regions"), "{names:?}");
+    assert!(names[METRIC].help.starts_with("Hibernating regions"), "{names:?}");
 
     // Without the driver it goes on, and keeps again when there is one.
     cluster.pd.kill();

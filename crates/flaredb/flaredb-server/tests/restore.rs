@@ -139,7 +139,7 @@ async fn nothing_is_reused_and_newer_databases_become_orphans() {
     };
     let taken = pd.adopt_orphan(&adopt("payroll")).await;
     assert!(
-        matches!(&taken, Err(Error::Invalid(why)) if why.ends_with("already")),
+        matches!(&taken, Err(Error::Invalid(why)) if why.ends_with("already exists")),
         "{taken:?}"
     );
     let adopted = pd.adopt_orphan(&adopt("payroll-old")).await.unwrap();
