@@ -24,8 +24,9 @@ const POLL: Duration = Duration::from_millis(500);
 
 struct Machine {
     node: Name,
-    /// Its Kindling. A compute-only node has none, and is reached through that of any control-plane node.
-    url: Option<String>,
+    /// Its Kindling, or for a compute-only node that of the first control-plane node.
+    url: String,
+    compute_only: bool,
 }
 
 #[derive(Serialize)]
@@ -59,21 +60,29 @@ impl Machine {
     async fn all(env: &Env) -> Result<Vec<Machine>> {
         let mut all = env.context.kindling().await?.machine_details().await?;
         all.sort_by_key(|machine| machine.compute_only);
+        let first = all.iter().find_map(|machine| machine.address);
         let joined = all.into_iter().filter_map(|machine| {
-            let address = SocketAddr::new(machine.address?, hearth_node::roles::KINDLING.standard);
+            let own = machine.address?;
+            let host = if machine.compute_only { first? } else { own };
             Some(Machine {
                 node: machine.node,
-                url: (!machine.compute_only).then(|| format!("https://{address}")),
+                url: format!(
+                    "https://{}",
+                    SocketAddr::new(host, hearth_node::roles::KINDLING.standard)
+                ),
+                compute_only: machine.compute_only,
             })
         });
         Ok(joined.collect())
     }
 
     async fn kindling(&self, env: &Env) -> Result<KindlingClient> {
-        match &self.url {
-            Some(url) => env.context.kindling_at(url).await,
-            None => Ok(env.context.kindling().await?.for_node(&self.node)),
-        }
+        let client = env.context.kindling_at(&self.url).await?;
+        Ok(if self.compute_only {
+            client.for_node(&self.node)
+        } else {
+            client
+        })
     }
 
     async fn releases(&self, env: &Env) -> Result<Releases> {
@@ -156,7 +165,7 @@ async fn gate(env: &Env, machines: &[Machine], next: &Machine) -> Result<()> {
     let are_healthy = async || {
         for machine in machines
             .iter()
-            .filter(|machine| machine.url.is_some() || machine.node == next.node)
+            .filter(|machine| !machine.compute_only || machine.node == next.node)
         {
             let unready = machine.releases(env).await?.unready;
             ensure!(
