@@ -39,6 +39,10 @@ pub(super) fn complete(document: &mut Value) {
         "type": "mutualTLS",
         "description": "A certificate from the cluster's CA. Accepted only on Aegis's own port.",
     });
+    let mut condition = Value::Null;
+    extract_condition(document, &mut condition);
+    condition["type"] = "object".into();
+    document["components"]["schemas"]["Condition"] = condition;
     let jwk = iam_authn::token::PublicKey {
         kid: String::new(),
         x: String::new(),
@@ -60,6 +64,20 @@ pub(super) fn complete(document: &mut Value) {
         if let Some((_, errors)) = PROTOCOLS.iter().find(|(prefix, _)| path.starts_with(prefix)) {
             entries(methods).for_each(|(_, operation)| add_errors(&mut operation["responses"], *errors));
         }
+    }
+}
+
+/// Replaces each inline copy of a condition's schema with a reference: client generators need one named type.
+fn extract_condition(value: &mut Value, condition: &mut Value) {
+    if value.pointer("/properties/not_tags").is_some() {
+        let reference = json!({"oneOf": [{"type": "null"}, {"$ref": "#/components/schemas/Condition"}]});
+        *condition = std::mem::replace(value, reference);
+    } else if let Value::Array(items) = value {
+        items
+            .iter_mut()
+            .for_each(|item| extract_condition(item, condition));
+    } else {
+        entries(value).for_each(|(_, inner)| extract_condition(inner, condition));
     }
 }
 
