@@ -68,7 +68,13 @@ struct Documents<'a> {
 impl Documents<'_> {
     fn operation(&self, at: &str, old: &Value, new: &Value) -> Vec<String> {
         let mut breaks = vec![];
-        if old["operationId"] != new["operationId"] {
+        // An id that several operations shared made the document invalid, and may be corrected.
+        let operations = entries(&self.old["paths"]).flat_map(|(_, methods)| entries(methods));
+        let is_unique = operations
+            .filter(|(_, other)| other["operationId"] == old["operationId"])
+            .count()
+            == 1;
+        if is_unique && old["operationId"] != new["operationId"] {
             breaks.push(format!("{at}: operation id {} is gone", old["operationId"]));
         }
         for parameter in items(&old["parameters"]) {
@@ -77,7 +83,7 @@ impl Documents<'_> {
                 Some(current) => {
                     breaks.extend(self.schema(
                         &at,
-                        &parameter["schema"],
+                        &without_null(&parameter["schema"]),
                         &current["schema"],
                         Direction::Request,
                         &[],
@@ -114,8 +120,14 @@ impl Documents<'_> {
         for (media_type, content) in entries(&old["content"]) {
             match &new["content"][media_type] {
                 Value::Null => breaks.push(format!("{at} as {media_type} is gone")),
+                // Raw bytes are the same on the wire, whatever schema describes them.
+                _ if media_type == "application/octet-stream" => {}
                 current => {
-                    breaks.extend(self.schema(at, &content["schema"], &current["schema"], direction, &[]))
+                    let old = match direction {
+                        Direction::Request => without_null(&content["schema"]),
+                        Direction::Response => content["schema"].clone(),
+                    };
+                    breaks.extend(self.schema(at, &old, &current["schema"], direction, &[]));
                 }
             }
         }
@@ -149,6 +161,15 @@ impl Documents<'_> {
             return variants
                 .flat_map(|variant| self.schema(at, variant, new, direction, open))
                 .collect();
+        }
+        if new["oneOf"].is_array() && old["type"].is_array() {
+            // Each of the old types needs a variant.
+            let only = |kind: &Value| {
+                let mut schema = if kind == "null" { Value::Null } else { old.clone() };
+                schema["type"] = kind.clone();
+                self.schema(at, &schema, new, direction, open)
+            };
+            return items(&old["type"]).flat_map(only).collect();
         }
         if new["oneOf"].is_array() {
             let each = items(&new["oneOf"]).map(|variant| self.schema(at, old, variant, direction, open));
@@ -196,6 +217,17 @@ fn constraints(at: &str, old: &Value, new: &Value, direction: Direction) -> Vec<
         breaks.extend(missing(&old["enum"], &new["enum"]).map(|value| format!("{at} value {value} is gone")));
     }
     breaks
+}
+
+/// At the top of a parameter or a request body, `null` only meant "optional": no server accepted it as a value.
+fn without_null(schema: &Value) -> Value {
+    let mut schema = schema.clone();
+    for keyword in ["type", "oneOf"] {
+        if let Some(Value::Array(choices)) = schema.get_mut(keyword) {
+            choices.retain(|choice| choice != "null" && choice["type"] != "null");
+        }
+    }
+    schema
 }
 
 fn same_parameter<'a>(operation: &'a Value, like: &Value) -> Option<&'a Value> {

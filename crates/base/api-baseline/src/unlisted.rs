@@ -14,7 +14,10 @@ use crate::rust_api::{arguments, is_test, parse, text};
 
 /// The name of each baseline file, with the sources that it describes.
 pub const AREAS: [(&str, &[&str]); 5] = [
-    ("cli-json", &["bin/hearth/src"]),
+    (
+        "cli-json",
+        &["bin/hearth/src", "crates/base/hearth-node/src/cluster_file.rs"],
+    ),
     (
         "powerdns",
         &[
