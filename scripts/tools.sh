@@ -21,6 +21,22 @@ install_tool() {
   esac
 }
 
+# The OpenAPI tools share one Python environment, whose own `python3` stays off PATH.
+install_openapi_tools() {
+  local requirements=tests/compat/openapi/requirements.txt prefix
+  prefix=$TOOLS/openapi-$(sha256sum <"$requirements" | cut -c 1-12)
+  if [ ! -x "$prefix/bin/schemathesis" ]; then
+    echo "installing the OpenAPI tools into $prefix" >&2
+    rm -rf "$prefix"
+    if python3 -m venv "$prefix/venv" && "$prefix/venv/bin/pip" install --quiet --no-compile --requirement "$requirements"; then
+      mkdir "$prefix/bin" && ln -s ../venv/bin/schemathesis "$prefix/bin/"
+    else
+      echo "warning: the OpenAPI tools could not be installed; they need Python 3.11 with venv" >&2
+    fi
+  fi
+  PATH=$prefix/bin:$PATH
+}
+
 # Installs what is missing and puts it on PATH. A check whose tool is missing is skipped by name, or fails.
 install_tools() {
   local tool name version prefix
@@ -35,4 +51,5 @@ install_tools() {
     fi
     PATH=$prefix/bin:$PATH
   done
+  install_openapi_tools
 }

@@ -13,6 +13,7 @@ pub(crate) mod main_job;
 pub(crate) mod metal;
 pub(crate) mod nixos;
 pub(crate) mod old_data;
+pub(crate) mod openapi;
 pub(crate) mod package;
 pub(crate) mod rack;
 pub(crate) mod rescue;

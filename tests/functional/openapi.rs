@@ -1,0 +1,151 @@
+//! The served OpenAPI documents, as a validator, a client generator and a fuzzer read them.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::{Cmd, Platform, root};
+
+const URL: &str = "https://127.0.0.1:8440";
+const CHECKS: &str = "not_a_server_error,status_code_conformance,content_type_conformance,\
+    response_headers_conformance,response_schema_conformance";
+
+#[test]
+fn foreign_tools_validate_generate_from_and_fuzz_the_served_document() -> Result<()> {
+    let Some(tools) = tools() else {
+        test_env::skip("schemathesis is not on PATH; ./test installs it");
+        return Ok(());
+    };
+    Platform::scenario(&[], |platform| {
+        // With an address, Kindling runs too.
+        Cmd::new("ip").words("address add 10.90.0.1/24 dev lo").ok()?;
+        platform.up("--nodes 1 --no-first-vm --address 10.90.0.1")?;
+        let run = Run {
+            platform,
+            tools,
+            token: access_token(platform)?,
+        };
+        run.validate().context("validating")?;
+        run.use_generated_client().context("using a generated client")?;
+        run.fuzz().context("fuzzing")
+    })
+}
+
+/// The `bin` directory of the Python environment that scripts/tools.sh has made.
+fn tools() -> Option<PathBuf> {
+    let path = std::env::var_os("PATH")?;
+    let program = std::env::split_paths(&path)
+        .find_map(|directory| directory.join("schemathesis").canonicalize().ok())?;
+    program.parent().map(Path::to_owned)
+}
+
+fn access_token(platform: &Platform) -> Result<String> {
+    let context = fs::read_to_string(platform.sandbox().path().join("root.toml"))?;
+    let token = context
+        .lines()
+        .find_map(|line| line.strip_prefix("access_token = "));
+    Ok(token.context("no token")?.trim_matches('"').to_owned())
+}
+
+struct Run<'a> {
+    platform: &'a Platform,
+    tools: PathBuf,
+    token: String,
+}
+
+impl Run<'_> {
+    fn tool(&self, name: &str) -> Cmd {
+        Cmd::new(self.tools.join(name))
+            .dir(self.platform.sandbox().path())
+            .limit_s(test_env::size(540, 7200))
+    }
+
+    fn ca(&self) -> PathBuf {
+        self.platform.data().join("pki/ca.crt")
+    }
+
+    fn curl(&self, path: &str) -> Cmd {
+        Cmd::new("curl")
+            .words("--silent --show-error --fail --cacert")
+            .arg(self.ca())
+            .arg(format!("{URL}{path}"))
+    }
+
+    /// The merged document holds every operation of the five committed ones, and all six are valid.
+    fn validate(&self) -> Result<()> {
+        let merged = self.curl("/openapi.json").ok()?.json()?;
+        fs::write(
+            self.platform.sandbox().path().join("openapi.json"),
+            merged.to_string(),
+        )?;
+        let mut validator = self.tool("openapi-spec-validator").arg("openapi.json");
+        for service in api_baseline::openapi::SERVICES {
+            let file = root().join(format!("openapi/{service}.json"));
+            let committed: serde_json::Value = serde_json::from_slice(&fs::read(&file)?)?;
+            for path in committed["paths"].as_object().context("no paths")?.keys() {
+                // Of two services with the same path, one is served under its own prefix.
+                let served = [path.clone(), format!("/services/{service}{path}")];
+                ensure!(
+                    served.iter().any(|path| merged["paths"].get(path).is_some()),
+                    "{service}'s `{path}` is not served"
+                );
+            }
+            validator = validator.arg(file);
+        }
+        validator.ok().map(drop)
+    }
+
+    fn use_generated_client(&self) -> Result<()> {
+        // Formatting the generated code takes longer than everything else.
+        fs::write(
+            self.platform.sandbox().path().join("generator.yaml"),
+            "post_hooks: []\ncontent_type_overrides: {text/dns: application/octet-stream}\n",
+        )?;
+        self.tool("openapi-python-client")
+            .words("generate --path openapi.json --config generator.yaml --meta none --output-path hearth_client")
+            .arg("--fail-on-warning")
+            .ok()?;
+        let created = self
+            .tool("python")
+            .arg(root().join("tests/compat/openapi/create_vm.py"))
+            .arg(URL)
+            .arg(self.ca())
+            .arg(self.platform.image())
+            .env("PYTHONPATH", self.platform.sandbox().path())
+            .env("TOKEN", &self.token)
+            .ok()?;
+        self.platform.settled("generated", "running", 120)?;
+        created.says(&[self.platform.vm("generated")?["id"].as_str().context("no id")?])?;
+        self.platform
+            .hearth("vm stop generated --force --wait")
+            .ok()
+            .map(drop)
+    }
+
+    fn fuzz(&self) -> Result<()> {
+        self.tool("schemathesis")
+            .arg("--config-file")
+            .arg(root().join("tests/compat/openapi/schemathesis.toml"))
+            .words(&format!(
+                "run openapi.json --url {URL} --checks {CHECKS} --phases fuzzing"
+            ))
+            .words(&format!(
+                "--max-examples {} --seed 1 --no-shrink",
+                test_env::size(3, 100)
+            ))
+            .words("--generation-database none --generation-with-security-parameters false")
+            .words("--suppress-health-check all --max-redirects 0 --request-timeout 60 --tls-verify")
+            .arg(self.ca())
+            .arg("--header")
+            .arg(format!("Authorization: Bearer {}", self.token))
+            .ok()?;
+        // With a token that had stopped working, the run would have seen nothing but 401.
+        let bearer = format!("Authorization: Bearer {}", self.token);
+        self.curl("/v1/users")
+            .arg("--header")
+            .arg(bearer)
+            .ok()?
+            .says(&["admin"])
+            .map(drop)
+    }
+}
