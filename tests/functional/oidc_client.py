@@ -17,11 +17,12 @@ CALLBACK = "https://wiki.example/cb"
 
 
 class Page(HTMLParser):
-    """A page's form, or the URL that it refreshes to."""
+    """A page's first form, or the URL that it refreshes to."""
 
     def __init__(self, text: str) -> None:
         super().__init__()
         self.action = ""
+        self.forms = 0
         self.refresh = ""
         self.fields: dict[str, str] = {}
         self.feed(text)
@@ -29,8 +30,9 @@ class Page(HTMLParser):
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
         values = {name: value or "" for name, value in attrs}
         if tag == "form":
-            self.action = values["action"]
-        elif tag == "input":
+            self.forms += 1
+            self.action = self.action or values["action"]
+        elif tag == "input" and self.forms == 1:
             self.fields[values["name"]] = values.get("value", "")
         elif tag == "meta" and values.get("http-equiv") == "refresh":
             self.refresh = values["content"].split("url=", 1)[1]

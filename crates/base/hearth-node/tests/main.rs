@@ -291,12 +291,11 @@ fn role_sets_bring_what_they_need_under_any_name() {
             "roles = ['database']",
             "chainfire-1 aegis flaredb-pd flaredb-1 flaredb-gateway",
         ),
-        (
-            &format!("roles = ['compute']\n{joined}"),
-            "guard-lab agent-lab relay",
-        ),
+        (&format!("roles = ['compute']\n{joined}"), "guard-lab agent-lab"),
     ] {
-        assert_eq!(names(&layout(&format!("name = 'lab'\n{text}"))), expected);
+        let layout = layout(&format!("name = 'lab'\n{text}"));
+        assert_eq!(names(&layout), expected);
+        assert_eq!(layout.spec.runs("relay"), text.contains("compute"), "{text}");
     }
     assert_eq!(
         layout("name = 'lab'\nlocal_nodes = 2").spec.node_names(),
