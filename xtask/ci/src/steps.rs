@@ -64,11 +64,8 @@ pub(crate) fn all(options: &Options, target: &Path) -> Vec<Step> {
         limit,
     };
     let path = |name: &str| quoted(&target.join(name).to_string_lossy());
-    let (profile, xtask) = if full {
-        ("test-full", path("test-full/xtask"))
-    } else {
-        ("dev", path("debug/xtask"))
-    };
+    let profile = if full { "test-full" } else { "test-standard" };
+    let xtask = path(&format!("{profile}/xtask"));
     // Programs and tests are built together, so that cargo resolves features once. nextest is then given the list of
     // binaries and runs no cargo, which leaves the build directory's lock to the lints.
     let (binaries, metadata) = (path("ci/binaries.json"), path("ci/metadata.json"));
@@ -101,12 +98,12 @@ pub(crate) fn all(options: &Options, target: &Path) -> Vec<Step> {
         kind: Kind::Tests(Path::new("target/nextest").join(level.name()).join("junit.xml")),
         ..step("test", Lane::Tests, &test)
     });
-    let clippy = "cargo clippy --locked --workspace --all-targets -- -D warnings";
-    steps.push(step("clippy", Lane::Background, clippy));
+    // In the build's profile, which saves running the build scripts again.
+    let clippy =
+        format!("cargo clippy --locked --workspace --all-targets --profile {profile} -- -D warnings");
+    steps.push(step("clippy", Lane::Background, &clippy));
     if level >= Level::Standard {
-        let doc = "RUSTDOCFLAGS='-D warnings' cargo doc --locked --workspace --no-deps";
         let deny = "cargo deny --locked --log-level error check bans licenses sources";
-        steps.push(step("doc", Lane::Background, doc));
         steps.push(step("deny", Lane::Background, deny));
         steps.push(step("lint", Lane::Background, "scripts/lint"));
         steps.extend(SIMULATIONS.map(|(name, system, standard, many)| {
@@ -122,6 +119,10 @@ pub(crate) fn all(options: &Options, target: &Path) -> Vec<Step> {
         }));
     }
     if full {
+        let doc = format!(
+            "RUSTDOCFLAGS='-D warnings' cargo doc --locked --workspace --no-deps --profile {profile}"
+        );
+        steps.push(step("doc", Lane::Background, &doc));
         steps.push(step("advisories", Lane::Background, "scripts/check-advisories"));
         steps.push(step("attacks", Lane::Background, &format!("{xtask} attacks")));
         steps.push(step("mutants", Lane::Background, &format!("{xtask} mutants")));
@@ -168,12 +169,12 @@ mod tests {
     /// A step that is taken out of a level shows up here.
     #[test]
     fn each_level_has_its_steps() {
-        let checks = "test clippy doc deny lint sim sim-chainfire sim-flaredb sim-stores sim-fence";
+        let checks = "test clippy deny lint sim sim-chainfire sim-flaredb sim-stores sim-fence";
         assert_eq!(names(&steps(Level::Quick)), "fmt build tidy test clippy");
         assert_eq!(names(&steps(Level::Standard)), format!("fmt build tidy {checks}"));
         assert_eq!(
             names(&steps(Level::Full)),
-            format!("fmt build tidy baseline {checks} advisories attacks mutants")
+            format!("fmt build tidy baseline {checks} doc advisories attacks mutants")
         );
     }
 

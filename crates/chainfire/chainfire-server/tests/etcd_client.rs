@@ -31,6 +31,9 @@ const THEIR_ADDRESS: &str = "localhost:2379";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_whole_tour() {
+    if test_env::requires_full("building the etcd-client crate") {
+        return;
+    }
     let Some(program) = build() else {
         println!(
             "SKIPPED: the etcd-client crate needs protoc (apt-get install protobuf-compiler libprotobuf-dev)"
