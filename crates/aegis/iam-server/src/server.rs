@@ -12,7 +12,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::health::{self, Health};
 use hearth_service::pki::{Authority, write_private};
 use hearth_service::server::{BindError, Listener, ServeOptions, serve};
-use hearth_service::tasks::{Kind, Tasks, chain};
+use hearth_service::tasks::{Kind, RoleFuture, Tasks, chain};
 use hearth_service::tls::{ClientAuth, Identity, TlsError};
 use iam_authn::token::MAX_LIFETIME_S;
 use iam_client::{Authorizer, AuthorizerConfig, StartError, certs};
@@ -126,59 +126,61 @@ fn settings(config: &Config, identity: &Identity) -> Result<Settings, RunError> 
 ///
 /// # Errors
 /// [`RunError`] names the file, the port or the part that is missing.
-pub async fn run(config: Config, tasks: Tasks) -> Result<(), RunError> {
-    let identity = Identity::load(&config.tls)?;
-    let settings = settings(&config, &identity)?;
-    let listener = Listener::bind_with(config.aegis.listen, config.service.address).await?;
-    let secrets = Secrets {
-        sealer: Arc::new(Sealer::load(&config.aegis.seal_key_file)?),
-        ca_cert: read(&config.tls.ca)?,
-        // Needed at the very first start only: the setup says so if they are missing then.
-        ca_key: std::fs::read_to_string(&config.aegis.ca_key).ok(),
-        bootstrap_token: std::fs::read_to_string(&config.aegis.bootstrap_token_file).ok(),
-    };
-    let client = chainfire_client::Client::connect(&config.chainfire_client, Some(identity.clone()))?;
-    let issuer = AuthorizerConfig::new(&settings.public_url, &settings.domain).of_aegis();
-    let authorizer = Authorizer::start(client.clone(), issuer, &tasks).await?;
-    let callers = authorizer.clone();
-    let requests = RequestStore::new(&client, REQUESTS, &tasks, move |parts| {
-        callers.caller_scope(parts)
-    })
-    .sealed(secrets.sealer.request_key().as_ref());
-    let store = Store::Chainfire(ChainfireStore::new(client, secrets.sealer.clone()));
-    let aegis = open(store, authorizer, settings, &secrets, &tasks).await?;
-    let in_files = secrets
-        .ca_key
-        .as_ref()
-        .and_then(|key| Authority::load(&secrets.ca_cert, key).ok());
-    let mut witness = Witness::new(&config.service.data_dir, in_files);
-    drop(secrets);
-    let previous_issuer = config
-        .aegis
-        .previous_public_url
-        .as_deref()
-        .map(|url| url.trim_end_matches('/'));
-    tend_first(&aegis, &mut witness, previous_issuer, &tasks).await?;
+pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
+    Box::pin(async move {
+        let identity = Identity::load(&config.tls)?;
+        let settings = settings(&config, &identity)?;
+        let listener = Listener::bind_with(config.aegis.listen, config.service.address).await?;
+        let secrets = Secrets {
+            sealer: Arc::new(Sealer::load(&config.aegis.seal_key_file)?),
+            ca_cert: read(&config.tls.ca)?,
+            // Needed at the very first start only: the setup says so if they are missing then.
+            ca_key: std::fs::read_to_string(&config.aegis.ca_key).ok(),
+            bootstrap_token: std::fs::read_to_string(&config.aegis.bootstrap_token_file).ok(),
+        };
+        let client = chainfire_client::Client::connect(&config.chainfire_client, Some(identity.clone()))?;
+        let issuer = AuthorizerConfig::new(&settings.public_url, &settings.domain).of_aegis();
+        let authorizer = Authorizer::start(client.clone(), issuer, &tasks).await?;
+        let callers = authorizer.clone();
+        let requests = RequestStore::new(&client, REQUESTS, &tasks, move |parts| {
+            callers.caller_scope(parts)
+        })
+        .sealed(secrets.sealer.request_key().as_ref());
+        let store = Store::Chainfire(ChainfireStore::new(client, secrets.sealer.clone()));
+        let aegis = open(store, authorizer, settings, &secrets, &tasks).await?;
+        let in_files = secrets
+            .ca_key
+            .as_ref()
+            .and_then(|key| Authority::load(&secrets.ca_cert, key).ok());
+        let mut witness = Witness::new(&config.service.data_dir, in_files);
+        drop(secrets);
+        let previous_issuer = config
+            .aegis
+            .previous_public_url
+            .as_deref()
+            .map(|url| url.trim_end_matches('/'));
+        tend_first(&aegis, &mut witness, previous_issuer, &tasks).await?;
 
-    let health = Health::new(&config.service.name);
-    health.register(|registry| aegis.metrics().register(registry));
-    watch_readiness(&aegis, &health, &tasks);
-    sweep_forever(&aegis, &tasks);
-    tend_forever(&aegis, witness, config.aegis.ca_key.clone(), &tasks);
-    // Aegis renews its own certificate as every service does, at itself.
-    let url = itself(config.aegis.listen);
-    certs::spawn_renewer(identity.clone(), &config.service.name, &url, &tasks);
-    if let Some(operator) = operator(&config) {
-        certs::spawn_renewer(operator, "shell", &url, &tasks);
-    }
-    let router = api::router(aegis, requests, health::router(health));
-    let options = ServeOptions::tls(identity, ClientAuth::Optional);
-    let stop = tasks.clone();
-    tracing::info!(address = %listener.local_addr(), "aegis is listening");
-    tasks.spawn("aegis-http", Kind::Critical, async move {
-        Ok(serve(listener, router, options, stop).await?)
-    });
-    Ok(())
+        let health = Health::new(&config.service.name);
+        health.register(|registry| aegis.metrics().register(registry));
+        watch_readiness(&aegis, &health, &tasks);
+        sweep_forever(&aegis, &tasks);
+        tend_forever(&aegis, witness, config.aegis.ca_key.clone(), &tasks);
+        // Aegis renews its own certificate as every service does, at itself.
+        let url = itself(config.aegis.listen);
+        certs::spawn_renewer(identity.clone(), &config.service.name, &url, &tasks);
+        if let Some(operator) = operator(&config) {
+            certs::spawn_renewer(operator, "shell", &url, &tasks);
+        }
+        let router = api::router(aegis, requests, health::router(health));
+        let options = ServeOptions::tls(identity, ClientAuth::Optional);
+        let stop = tasks.clone();
+        tracing::info!(address = %listener.local_addr(), "aegis is listening");
+        tasks.spawn("aegis-http", Kind::Critical, async move {
+            Ok(serve(listener, router, options, stop).await?)
+        });
+        Ok(())
+    })
 }
 
 /// This server's own address: the public one may be another replica's, which need not live.

@@ -10,7 +10,7 @@ use axum::{Json, Router};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::health::Health;
 use hearth_service::server::{BindError, Listener, PROXY_IDENTITY, ServeOptions, serve};
-use hearth_service::tasks::{Kind, Tasks};
+use hearth_service::tasks::{Kind, RoleFuture, Tasks};
 use hearth_service::tls::{ClientAuth, Identity, TlsError};
 use http::{HeaderMap, StatusCode, Uri, header};
 use prometheus_client::metrics::counter::Counter;
@@ -67,52 +67,54 @@ type Shared = State<Arc<Proxy>>;
 /// # Errors
 /// [`ServerError`] when it cannot start. An unusable public certificate only makes it unready, so that clients can still
 /// reach the node by its address.
-pub async fn run(config: Config, tasks: Tasks) -> Result<(), ServerError> {
-    let (identity, api) = (Identity::load(&config.tls)?, config.api);
-    if identity.own().path != PROXY_IDENTITY {
-        return Err(ServerError::Identity(identity.own().path));
-    }
-    if api.backends.is_empty() {
-        return Err(ServerError::Config("`backends` is empty"));
-    }
-    let public = public_certificate(&api)?;
-    let tls = server_config(identity.clone(), public.clone()).map_err(TlsError::Setup)?;
-    let listener = Listener::bind_with(api.listen, config.service.address).await?;
-    let connect = |endpoints| chainfire_client::Client::connect(endpoints, Some(identity.clone()));
-    let backend = |config| Backend::new(config, &identity, &tasks);
-    let proxy = Arc::new(Proxy {
-        backends: api.backends.iter().map(backend).collect(),
-        catalog: Catalog::default(),
-        cluster: Cluster::new(config.chainfire_client.as_ref().map(connect).transpose()?),
-        forwarder: Forwarder::new(&tasks),
-        health: Health::new(&config.service.name),
-        requests: Family::default(),
-        identity: identity.clone(),
-        public,
-        api,
-    });
-    proxy.health.register(|registry| {
-        let help = "Forwarded requests by service and HTTP status";
-        registry.register("api_requests", help, proxy.requests.clone());
-    });
-    let router = Router::new()
-        .route("/.well-known/hearth", get(discovery))
-        .route("/openapi.json", get(openapi))
-        .route("/healthz", get(livez))
-        .route("/livez", get(livez))
-        .route("/health", get(readyz))
-        .route("/readyz", get(readyz))
-        .route("/metrics", get(metrics))
-        .route("/version", get(version))
-        .fallback(dispatch)
-        .with_state(proxy.clone());
-    let (options, stop) = (ServeOptions::tls(identity, ClientAuth::Optional), tasks.clone());
-    tasks.spawn("port", Kind::Critical, async move {
-        serve(listener.with_tls_config(tls), router, options, stop).await?;
-        proxy.backends.iter().for_each(Backend::close_pool);
+pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
+    Box::pin(async move {
+        let (identity, api) = (Identity::load(&config.tls)?, config.api);
+        if identity.own().path != PROXY_IDENTITY {
+            return Err(ServerError::Identity(identity.own().path));
+        }
+        if api.backends.is_empty() {
+            return Err(ServerError::Config("`backends` is empty"));
+        }
+        let public = public_certificate(&api)?;
+        let tls = server_config(identity.clone(), public.clone()).map_err(TlsError::Setup)?;
+        let listener = Listener::bind_with(api.listen, config.service.address).await?;
+        let connect = |endpoints| chainfire_client::Client::connect(endpoints, Some(identity.clone()));
+        let backend = |config| Backend::new(config, &identity, &tasks);
+        let proxy = Arc::new(Proxy {
+            backends: api.backends.iter().map(backend).collect(),
+            catalog: Catalog::default(),
+            cluster: Cluster::new(config.chainfire_client.as_ref().map(connect).transpose()?),
+            forwarder: Forwarder::new(&tasks),
+            health: Health::new(&config.service.name),
+            requests: Family::default(),
+            identity: identity.clone(),
+            public,
+            api,
+        });
+        proxy.health.register(|registry| {
+            let help = "Forwarded requests by service and HTTP status";
+            registry.register("api_requests", help, proxy.requests.clone());
+        });
+        let router = Router::new()
+            .route("/.well-known/hearth", get(discovery))
+            .route("/openapi.json", get(openapi))
+            .route("/healthz", get(livez))
+            .route("/livez", get(livez))
+            .route("/health", get(readyz))
+            .route("/readyz", get(readyz))
+            .route("/metrics", get(metrics))
+            .route("/version", get(version))
+            .fallback(dispatch)
+            .with_state(proxy.clone());
+        let (options, stop) = (ServeOptions::tls(identity, ClientAuth::Optional), tasks.clone());
+        tasks.spawn("port", Kind::Critical, async move {
+            serve(listener.with_tls_config(tls), router, options, stop).await?;
+            proxy.backends.iter().for_each(Backend::close_pool);
+            Ok(())
+        });
         Ok(())
-    });
-    Ok(())
+    })
 }
 
 fn public_certificate(api: &Api) -> Result<Option<Arc<PublicCertificate>>, ServerError> {

@@ -24,6 +24,10 @@ use tokio_util::task::TaskTracker;
 /// What a task may fail with.
 pub type TaskError = Box<dyn Error + Send + Sync>;
 
+/// What a role's `run` returns. An `async fn` would be compiled again in every program and test that calls it, with all
+/// the tasks that it spawns; a boxed future is compiled once, in the role's crate.
+pub type RoleFuture<E> = std::pin::Pin<Box<dyn Future<Output = Result<(), E>> + Send>>;
+
 /// What the end of a task means.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -45,7 +49,7 @@ pub enum TaskFailure {
         source: TaskError,
     },
     /// It returned although it should run until the stop.
-    #[error("`{0}` ended although nobody had asked it to")]
+    #[error("`{0}` ended unexpectedly")]
     Ended(&'static str),
     /// It panicked; the message is in the log.
     #[error("`{0}` panicked")]

@@ -14,7 +14,7 @@ use chainfire_client::wire::{
 use hearth_service::{
     health::{self, Health},
     server::{Listener, ServeOptions, serve},
-    tasks::{Kind, Tasks},
+    tasks::{Kind, RoleFuture, Tasks},
     tls::{ClientAuth, Identity},
 };
 use raft_host::{DefaultFileSystem, FileSystem, GroupConfig, HostConfig, HostHandle, Transport};
@@ -72,8 +72,8 @@ const MAX_PEERS: usize = 64;
 ///
 /// # Errors
 /// [`ServerError`] when it cannot start. What goes wrong later is the failure of a critical task of the group.
-pub async fn run(config: Config, tasks: Tasks) -> Result<(), ServerError> {
-    run_on(config, tasks, Arc::new(DefaultFileSystem)).await
+pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
+    Box::pin(async move { run_on(config, tasks, Arc::new(DefaultFileSystem)).await })
 }
 
 /// The same, with the Raft log on a file system that is given: tests make it slow, or fail.

@@ -7,7 +7,7 @@ use flaredb_client::gateway::IDENTITY;
 use flaredb_client::{DEFAULT, Pd, Raw};
 use hearth_service::health::{self, Health};
 use hearth_service::server::{BindError, Listener, ServeOptions, serve};
-use hearth_service::tasks::{Kind, Tasks};
+use hearth_service::tasks::{Kind, RoleFuture, Tasks};
 use hearth_service::tls::{ClientAuth, Identity, TlsError};
 use iam_client::{Authorizer, AuthorizerConfig, StartError};
 
@@ -43,26 +43,28 @@ pub enum ServerError {
 ///
 /// # Errors
 /// [`ServerError`] when it cannot start.
-pub async fn run(config: Config, tasks: Tasks) -> Result<(), ServerError> {
-    let (identity, own) = (Identity::load(&config.tls)?, &config.flaredb_gateway);
-    if identity.own().path != IDENTITY {
-        return Err(ServerError::Identity(identity.own().path));
-    }
-    let port = Listener::bind_with(own.listen, config.service.address).await?;
-    let pd = Pd::connect(&own.pd, Some(identity.clone()))?;
-    let chainfire = Client::connect(&config.chainfire_client, Some(identity.clone()))?;
-    let rights = AuthorizerConfig::new(&own.aegis_url, &own.domain);
-    let app = App {
-        authorizer: Authorizer::start(chainfire.clone(), rights, &tasks).await?,
-        catalog: Arc::new(Catalog::new(Raw::new(pd, Some(identity.clone()), DEFAULT))),
-        public_pd: config.public_pd().into(),
-    };
-    let health = Health::new(&config.service.name);
-    health.ready();
-    let router = http::router(app, &chainfire, &tasks, health::router(health));
-    let (options, stop) = (ServeOptions::tls(identity, ClientAuth::Optional), tasks.clone());
-    tasks.spawn("port", Kind::Critical, async move {
-        Ok(serve(port, router, options, stop).await?)
-    });
-    Ok(())
+pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
+    Box::pin(async move {
+        let (identity, own) = (Identity::load(&config.tls)?, &config.flaredb_gateway);
+        if identity.own().path != IDENTITY {
+            return Err(ServerError::Identity(identity.own().path));
+        }
+        let port = Listener::bind_with(own.listen, config.service.address).await?;
+        let pd = Pd::connect(&own.pd, Some(identity.clone()))?;
+        let chainfire = Client::connect(&config.chainfire_client, Some(identity.clone()))?;
+        let rights = AuthorizerConfig::new(&own.aegis_url, &own.domain);
+        let app = App {
+            authorizer: Authorizer::start(chainfire.clone(), rights, &tasks).await?,
+            catalog: Arc::new(Catalog::new(Raw::new(pd, Some(identity.clone()), DEFAULT))),
+            public_pd: config.public_pd().into(),
+        };
+        let health = Health::new(&config.service.name);
+        health.ready();
+        let router = http::router(app, &chainfire, &tasks, health::router(health));
+        let (options, stop) = (ServeOptions::tls(identity, ClientAuth::Optional), tasks.clone());
+        tasks.spawn("port", Kind::Critical, async move {
+            Ok(serve(port, router, options, stop).await?)
+        });
+        Ok(())
+    })
 }

@@ -3,7 +3,7 @@
 use hearth_service::client::AddressError;
 use hearth_service::health::{self, Health};
 use hearth_service::server::{BindError, Listener, ServeOptions, serve};
-use hearth_service::tasks::{Kind, Tasks};
+use hearth_service::tasks::{Kind, RoleFuture, Tasks};
 use hearth_service::tls::{ClientAuth, Identity, TlsError};
 
 use crate::config::Config;
@@ -36,25 +36,27 @@ pub enum ServerError {
 ///
 /// # Errors
 /// [`ServerError`] when it cannot start.
-pub async fn run(config: Config, tasks: Tasks) -> Result<(), ServerError> {
-    let identity = Identity::load(&config.tls)?;
-    let found = identity.own().path;
-    if found != IDENTITY {
-        return Err(ServerError::Identity { found });
-    }
-    let port = Listener::bind(config.metrics.listen).await?;
-    let recorder = Recorder::new(&config, identity.clone())?;
-    let stop = tasks.clone();
-    tasks.spawn("recorder", Kind::Critical, async move {
-        recorder.run(&stop).await;
+pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
+    Box::pin(async move {
+        let identity = Identity::load(&config.tls)?;
+        let found = identity.own().path;
+        if found != IDENTITY {
+            return Err(ServerError::Identity { found });
+        }
+        let port = Listener::bind(config.metrics.listen).await?;
+        let recorder = Recorder::new(&config, identity.clone())?;
+        let stop = tasks.clone();
+        tasks.spawn("recorder", Kind::Critical, async move {
+            recorder.run(&stop).await;
+            Ok(())
+        });
+        let health = Health::new(&config.service.name);
+        health.ready();
+        let options = ServeOptions::tls(identity, ClientAuth::Required);
+        let stop = tasks.clone();
+        tasks.spawn("port", Kind::Critical, async move {
+            Ok(serve(port, health::router(health), options, stop).await?)
+        });
         Ok(())
-    });
-    let health = Health::new(&config.service.name);
-    health.ready();
-    let options = ServeOptions::tls(identity, ClientAuth::Required);
-    let stop = tasks.clone();
-    tasks.spawn("port", Kind::Critical, async move {
-        Ok(serve(port, health::router(health), options, stop).await?)
-    });
-    Ok(())
+    })
 }

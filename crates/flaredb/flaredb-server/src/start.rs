@@ -12,7 +12,7 @@ use flaredb_client::wire::tikvpb::tikv_server::TikvServer;
 use flaredb_client::{Fates, Pd};
 use hearth_service::health::{self, Health};
 use hearth_service::server::{BindError, Listener, ServeOptions, serve};
-use hearth_service::tasks::{Kind, Tasks};
+use hearth_service::tasks::{Kind, RoleFuture, Tasks};
 use hearth_service::tls::{ClientAuth, Identity, TlsError};
 use kv_engine::{Engine, EngineConfig};
 use raft_host::{DefaultFileSystem, HostConfig, HostHandle, OpenError};
@@ -104,114 +104,116 @@ impl From<StorageError> for ServerError {
 ///
 /// # Errors
 /// [`ServerError`] when it cannot start. What goes wrong later is the failure of a critical task of the group.
-pub async fn run(config: Config, tasks: Tasks) -> Result<(), ServerError> {
-    let identity = Identity::load(&config.tls)?;
-    let found = identity.own().path;
-    if found != STORE_IDENTITY {
-        return Err(ServerError::Identity { found });
-    }
-    let port = Listener::bind_with(config.flaredb.listen, config.service.address).await?;
-    let dir = config.service.data_dir.clone();
-    let folder = |path: PathBuf| move |source| ServerError::Folder { path, source };
-    let mut file = identity::load(&dir, rand::random()).map_err(folder(dir.join("store")))?;
-    let pd = Pd::connect(&config.flaredb.pd, Some(identity.clone()))?;
-    let mut join = JoinRequest {
-        name: config.flaredb.store.clone(),
-        disk: file.disk,
-        address: config.flaredb.address(config.service.address),
-        store: file.store,
-        zone: config.flaredb.zone.clone(),
-    };
-    let addresses = Addresses::default();
-    if file.store == 0 {
-        let Some(reply) = enlist(&pd, &join, &tasks).await? else {
-            return Ok(());
+pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
+    Box::pin(async move {
+        let identity = Identity::load(&config.tls)?;
+        let found = identity.own().path;
+        if found != STORE_IDENTITY {
+            return Err(ServerError::Identity { found });
+        }
+        let port = Listener::bind_with(config.flaredb.listen, config.service.address).await?;
+        let dir = config.service.data_dir.clone();
+        let folder = |path: PathBuf| move |source| ServerError::Folder { path, source };
+        let mut file = identity::load(&dir, rand::random()).map_err(folder(dir.join("store")))?;
+        let pd = Pd::connect(&config.flaredb.pd, Some(identity.clone()))?;
+        let mut join = JoinRequest {
+            name: config.flaredb.store.clone(),
+            disk: file.disk,
+            address: config.flaredb.address(config.service.address),
+            store: file.store,
+            zone: config.flaredb.zone.clone(),
         };
-        (file.store, file.cluster) = (reply.store, reply.cluster);
-        identity::save(&dir, &file).map_err(folder(dir.join("store")))?;
-        join.store = file.store;
-    }
-    let (outbox, ends) = Outbox::new(addresses.clone());
-    let opened = open(&config, &file, outbox, &addresses).await?;
-    let rules = Rules::load(&dir, &config.flaredb.access).map_err(folder(dir.join("rules")))?;
-    let store = Store::new(Inner {
-        id: file.store,
-        tables: opened.tables,
-        shared: opened.shared,
-        raft: opened.raft,
-        rules,
-        pd: pd.clone(),
-        fates: Fates::new(pd.clone(), Some(identity.clone())),
-        metrics: Metrics::default(),
-        waiters: Waiters::default(),
-        checked: AtomicU64::new(0),
-    });
-    let own = Sender {
-        cluster: file.cluster,
-        store: file.store,
-    };
-    let health = Health::new(&config.service.name);
-    store.metrics.register(&health);
-    // Raft, the way to the others and the port last until leadership is handed over.
-    let foundation = tasks.foundation();
-    supervise(&foundation, &store, &health);
-    let router = Router {
-        own,
-        identity: identity.clone(),
-        addresses: addresses.clone(),
-        raft: store.raft.clone(),
-        tasks: foundation.clone(),
-    };
-    let groups = Groups {
-        store: store.clone(),
-        addresses: addresses.clone(),
-        pd: pd.clone(),
-        running: opened.running,
-        standing: BTreeMap::new(),
-        looked: 0,
-        looked_asleep: 0,
-    };
-    let merger = Merger::new(store.clone(), identity.clone(), addresses.clone());
-    let heart = Heart {
-        store: store.clone(),
-        pd: pd.clone(),
-        addresses,
-        identity: identity.clone(),
-        join,
-        cluster: file.cluster,
-        data_dir: dir,
-        region_max_bytes: config.flaredb.region_max_bytes,
-        region_max_keys: config.flaredb.region_max_keys,
-    };
-    let stop = tasks.clone();
-    tasks.spawn(
-        "merge",
-        Kind::Critical,
-        async move { Ok(merger.run(stop).await?) },
-    );
-    work(&tasks, router, groups, heart, ends);
-    let limits = Limits {
-        bytes: config.flaredb.region_max_bytes,
-        keys: config.flaredb.region_max_keys,
-        requests: config.flaredb.region_max_rps,
-        period: Duration::from_millis(config.flaredb.split_check_ms.max(100)),
-    };
-    let (splitter, stop) = (store.clone(), tasks.clone());
-    tasks.spawn("split", Kind::Critical, async move {
-        Ok(split::run(splitter, pd, limits, stop).await?)
-    });
-    let (sweeper, stop) = (store.clone(), tasks.clone());
-    let period = Duration::from_millis(config.flaredb.sweep_ms.max(1_000));
-    tasks.spawn("sweep", Kind::Critical, async move {
-        Ok(sweep::run(sweeper, period, stop).await?)
-    });
-    serve_in(&foundation, port, &config, identity, store, own, health).await;
-    tracing::info!(
-        store = file.store,
-        name = config.flaredb.store,
-        "FlareDB store started"
-    );
-    Ok(())
+        let addresses = Addresses::default();
+        if file.store == 0 {
+            let Some(reply) = enlist(&pd, &join, &tasks).await? else {
+                return Ok(());
+            };
+            (file.store, file.cluster) = (reply.store, reply.cluster);
+            identity::save(&dir, &file).map_err(folder(dir.join("store")))?;
+            join.store = file.store;
+        }
+        let (outbox, ends) = Outbox::new(addresses.clone());
+        let opened = open(&config, &file, outbox, &addresses).await?;
+        let rules = Rules::load(&dir, &config.flaredb.access).map_err(folder(dir.join("rules")))?;
+        let store = Store::new(Inner {
+            id: file.store,
+            tables: opened.tables,
+            shared: opened.shared,
+            raft: opened.raft,
+            rules,
+            pd: pd.clone(),
+            fates: Fates::new(pd.clone(), Some(identity.clone())),
+            metrics: Metrics::default(),
+            waiters: Waiters::default(),
+            checked: AtomicU64::new(0),
+        });
+        let own = Sender {
+            cluster: file.cluster,
+            store: file.store,
+        };
+        let health = Health::new(&config.service.name);
+        store.metrics.register(&health);
+        // Raft, the way to the others and the port last until leadership is handed over.
+        let foundation = tasks.foundation();
+        supervise(&foundation, &store, &health);
+        let router = Router {
+            own,
+            identity: identity.clone(),
+            addresses: addresses.clone(),
+            raft: store.raft.clone(),
+            tasks: foundation.clone(),
+        };
+        let groups = Groups {
+            store: store.clone(),
+            addresses: addresses.clone(),
+            pd: pd.clone(),
+            running: opened.running,
+            standing: BTreeMap::new(),
+            looked: 0,
+            looked_asleep: 0,
+        };
+        let merger = Merger::new(store.clone(), identity.clone(), addresses.clone());
+        let heart = Heart {
+            store: store.clone(),
+            pd: pd.clone(),
+            addresses,
+            identity: identity.clone(),
+            join,
+            cluster: file.cluster,
+            data_dir: dir,
+            region_max_bytes: config.flaredb.region_max_bytes,
+            region_max_keys: config.flaredb.region_max_keys,
+        };
+        let stop = tasks.clone();
+        tasks.spawn(
+            "merge",
+            Kind::Critical,
+            async move { Ok(merger.run(stop).await?) },
+        );
+        work(&tasks, router, groups, heart, ends);
+        let limits = Limits {
+            bytes: config.flaredb.region_max_bytes,
+            keys: config.flaredb.region_max_keys,
+            requests: config.flaredb.region_max_rps,
+            period: Duration::from_millis(config.flaredb.split_check_ms.max(100)),
+        };
+        let (splitter, stop) = (store.clone(), tasks.clone());
+        tasks.spawn("split", Kind::Critical, async move {
+            Ok(split::run(splitter, pd, limits, stop).await?)
+        });
+        let (sweeper, stop) = (store.clone(), tasks.clone());
+        let period = Duration::from_millis(config.flaredb.sweep_ms.max(1_000));
+        tasks.spawn("sweep", Kind::Critical, async move {
+            Ok(sweep::run(sweeper, period, stop).await?)
+        });
+        serve_in(&foundation, port, &config, identity, store, own, health).await;
+        tracing::info!(
+            store = file.store,
+            name = config.flaredb.store,
+            "FlareDB store started"
+        );
+        Ok(())
+    })
 }
 
 /// Asks the placement driver for a number until there is one; `None`: the process stops meanwhile.

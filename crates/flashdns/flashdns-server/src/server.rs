@@ -9,7 +9,7 @@ use hearth_service::{
     SyncArc,
     health::{self, Health},
     server::{BindError, Listener, ServeOptions, serve},
-    tasks::{Kind, TaskError, Tasks, chain},
+    tasks::{Kind, RoleFuture, TaskError, Tasks, chain},
     tls::{ClientAuth, Identity, TlsError},
 };
 use iam_client::{Authorizer, AuthorizerConfig};
@@ -451,10 +451,12 @@ async fn bind_both(
 ///
 /// # Errors
 /// [`StartError`] when it cannot start; later failures end the task group.
-pub async fn run(config: Config, tasks: Tasks) -> Result<(), StartError> {
-    let server = Server::bind(&config).await?;
-    tracing::info!(dns = ?server.dns_addresses(), api = %server.api_address(), "listening");
-    server.start(&tasks, None);
-    tasks.stopping().await;
-    Ok(())
+pub fn run(config: Config, tasks: Tasks) -> RoleFuture<StartError> {
+    Box::pin(async move {
+        let server = Server::bind(&config).await?;
+        tracing::info!(dns = ?server.dns_addresses(), api = %server.api_address(), "listening");
+        server.start(&tasks, None);
+        tasks.stopping().await;
+        Ok(())
+    })
 }

@@ -10,7 +10,7 @@ use hearth_service::error::ApiError;
 use hearth_service::health::{self, Health};
 use hearth_service::machines::refused_file;
 use hearth_service::server::{BindError, Listener, ServeOptions, serve};
-use hearth_service::tasks::{Kind, Tasks};
+use hearth_service::tasks::{Kind, RoleFuture, Tasks};
 use hearth_service::tls::{ClientAuth, Identity, TlsError};
 use hearth_types::Name;
 use iam_client::{Authorizer, AuthorizerConfig, StartError};
@@ -61,76 +61,78 @@ pub enum RunError {
 ///
 /// # Errors
 /// [`RunError`] when it cannot start.
-pub async fn run(config: Config, tasks: Tasks) -> Result<(), RunError> {
-    let listener = Listener::bind_with(config.kindling.listen, config.service.address).await?;
-    let identity = Identity::load(&config.tls)?;
-    let machine = identity.names().machine().map(str::to_owned);
-    let (machine, address) = machine.zip(config.service.address).ok_or(RunError::Alone)?;
+pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
+    Box::pin(async move {
+        let listener = Listener::bind_with(config.kindling.listen, config.service.address).await?;
+        let identity = Identity::load(&config.tls)?;
+        let machine = identity.names().machine().map(str::to_owned);
+        let (machine, address) = machine.zip(config.service.address).ok_or(RunError::Alone)?;
 
-    let netboot = match &config.kindling.netboot {
-        Some(netboot) => Some(Entrance::bind(netboot.listen).await?),
-        None => None,
-    };
-
-    let client = Client::connect(&config.chainfire_client, Some(identity.clone()))?;
-    let rights = AuthorizerConfig::new(&config.kindling.aegis_url, &config.kindling.domain);
-    let authorizer = Authorizer::start(client.clone(), rights, &tasks).await?;
-    let store = Store::new(&client);
-    // Responses carry join tokens.
-    let seal_key = std::fs::read(&config.kindling.seal_key_file).map_err(RunError::SealKey)?;
-    let callers = authorizer.clone();
-    let requests = RequestStore::new(&client, REQUESTS, &tasks, move |parts| {
-        callers.caller_scope(parts)
-    })
-    .sealed(&seal_key);
-    let layout = config
-        .kindling
-        .node_dir
-        .as_deref()
-        .map(Layout::load)
-        .transpose()?;
-    let roles = layout.map(|layout| Roles::of(&layout.spec.roles));
-    let health = Health::new(&config.service.name);
-
-    let (stop, node) = (tasks.clone(), config.kindling.node.clone());
-    let (own, file, ready) = (store.clone(), refused_file(&config.tls.ca), health.clone());
-    let roster = config.service.data_dir.join(crate::roster::FILE);
-    tasks.spawn("machines", Kind::Background, async move {
-        let work = async {
-            register(&own, &node, machine, address, roles).await;
-            refused::run(own.clone(), file, roster, ready).await;
+        let netboot = match &config.kindling.netboot {
+            Some(netboot) => Some(Entrance::bind(netboot.listen).await?),
+            None => None,
         };
-        tokio::select! {
-            () = work => {}
-            () = stop.stopping() => {}
-        }
-        Ok(())
-    });
 
-    let app = App::new(Inner {
-        store,
-        authorizer,
-        identity: identity.clone(),
-        address: SocketAddr::new(address, config.kindling.listen.port()),
-        config: config.kindling,
-        releases: config.service.data_dir.join(kindling_client::release::FOLDER),
-        hellos: Pace::default(),
-    });
-    if let Some(entrance) = netboot {
-        let (app, stop) = (app.clone(), tasks.clone());
-        tasks.spawn("netboot", Kind::Critical, async move {
-            entrance.serve(app, stop).await;
+        let client = Client::connect(&config.chainfire_client, Some(identity.clone()))?;
+        let rights = AuthorizerConfig::new(&config.kindling.aegis_url, &config.kindling.domain);
+        let authorizer = Authorizer::start(client.clone(), rights, &tasks).await?;
+        let store = Store::new(&client);
+        // Responses carry join tokens.
+        let seal_key = std::fs::read(&config.kindling.seal_key_file).map_err(RunError::SealKey)?;
+        let callers = authorizer.clone();
+        let requests = RequestStore::new(&client, REQUESTS, &tasks, move |parts| {
+            callers.caller_scope(parts)
+        })
+        .sealed(&seal_key);
+        let layout = config
+            .kindling
+            .node_dir
+            .as_deref()
+            .map(Layout::load)
+            .transpose()?;
+        let roles = layout.map(|layout| Roles::of(&layout.spec.roles));
+        let health = Health::new(&config.service.name);
+
+        let (stop, node) = (tasks.clone(), config.kindling.node.clone());
+        let (own, file, ready) = (store.clone(), refused_file(&config.tls.ca), health.clone());
+        let roster = config.service.data_dir.join(crate::roster::FILE);
+        tasks.spawn("machines", Kind::Background, async move {
+            let work = async {
+                register(&own, &node, machine, address, roles).await;
+                refused::run(own.clone(), file, roster, ready).await;
+            };
+            tokio::select! {
+                () = work => {}
+                () = stop.stopping() => {}
+            }
             Ok(())
         });
-    }
-    let router = http::router(app, requests, health::router(health));
-    let options = ServeOptions::tls(identity, ClientAuth::Optional);
-    let stop = tasks.clone();
-    tracing::info!(address = %listener.local_addr(), "listening");
-    tasks.spawn("kindling-http", Kind::Critical, async move {
-        Ok(serve(listener, router, options, stop).await?)
-    });
-    Ok(())
+
+        let app = App::new(Inner {
+            store,
+            authorizer,
+            identity: identity.clone(),
+            address: SocketAddr::new(address, config.kindling.listen.port()),
+            config: config.kindling,
+            releases: config.service.data_dir.join(kindling_client::release::FOLDER),
+            hellos: Pace::default(),
+        });
+        if let Some(entrance) = netboot {
+            let (app, stop) = (app.clone(), tasks.clone());
+            tasks.spawn("netboot", Kind::Critical, async move {
+                entrance.serve(app, stop).await;
+                Ok(())
+            });
+        }
+        let router = http::router(app, requests, health::router(health));
+        let options = ServeOptions::tls(identity, ClientAuth::Optional);
+        let stop = tasks.clone();
+        tracing::info!(address = %listener.local_addr(), "listening");
+        tasks.spawn("kindling-http", Kind::Critical, async move {
+            Ok(serve(listener, router, options, stop).await?)
+        });
+        Ok(())
+    })
 }
 
 /// Writes the record of the first machine, which needed no token, and keeps the roles in this machine's record current.

@@ -61,7 +61,7 @@ use std::sync::Arc;
 use hearth_service::fail_points::FailPoints;
 use hearth_service::health::{self, Health};
 use hearth_service::server::{BindError, DRAIN, Listener, ServeOptions, serve};
-use hearth_service::tasks::{Kind, Tasks};
+use hearth_service::tasks::{Kind, RoleFuture, Tasks};
 use hearth_service::tls::{Identity, TlsError};
 use plasmavmc_hypervisor::{Host, HypervisorError, HypervisorRegistry};
 
@@ -133,70 +133,72 @@ fn start_error<E: std::error::Error + Send + Sync + 'static>(
 ///
 /// # Errors
 /// [`AgentError`] when it cannot start; later failures end the group through `tasks`.
-pub async fn run(config: Config, tasks: Tasks) -> Result<(), AgentError> {
-    if config.agent.hubs.is_empty() {
-        return Err(AgentError::NoHubs);
-    }
-    if config.agent.all_resolvers().is_empty() {
-        return Err(AgentError::NoResolvers);
-    }
-    let identity = Identity::load(&config.tls)?;
-    let (found, node_name) = (identity.own().path, config.agent.node.to_string());
-    if found != format!("node/{node_name}") {
-        return Err(AgentError::WrongIdentity {
-            found,
-            node: node_name,
-        });
-    }
-    let data_dir = config.service.data_dir.clone();
-    let in_data_dir = |source| AgentError::DataDir {
-        path: data_dir.clone(),
-        source,
-    };
-    fs::create_dir_all(&data_dir).map_err(in_data_dir)?;
-    let data_dir = data_dir.canonicalize().map_err(in_data_dir)?;
-    let _lock = lock(&data_dir)?;
-    let control = control::bind(&data_dir).map_err(in_data_dir)?;
-
-    let (current, incarnation) = (
-        CurrentHub::new(&config.agent.hubs, &identity),
-        uuid::Uuid::now_v7().to_string(),
-    );
-    let (node, health) = open_node(&config, &data_dir, &identity, &current, &tasks).await?;
-    if let Some(address) = config.agent.metrics_listen {
-        let listener = Listener::bind(address).await?;
-        let options = ServeOptions {
-            tls: None,
-            plaintext_loopback: true,
-            common_names: false,
-            max_connections: MAX_METRICS_CONNECTIONS,
-            drain: DRAIN,
+pub fn run(config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
+    Box::pin(async move {
+        if config.agent.hubs.is_empty() {
+            return Err(AgentError::NoHubs);
+        }
+        if config.agent.all_resolvers().is_empty() {
+            return Err(AgentError::NoResolvers);
+        }
+        let identity = Identity::load(&config.tls)?;
+        let (found, node_name) = (identity.own().path, config.agent.node.to_string());
+        if found != format!("node/{node_name}") {
+            return Err(AgentError::WrongIdentity {
+                found,
+                node: node_name,
+            });
+        }
+        let data_dir = config.service.data_dir.clone();
+        let in_data_dir = |source| AgentError::DataDir {
+            path: data_dir.clone(),
+            source,
         };
-        let (router, group) = (health::router(health.clone()), tasks.clone());
-        tasks.spawn("metrics", Kind::Background, async move {
-            Ok(serve(listener, router, options, group).await?)
+        fs::create_dir_all(&data_dir).map_err(in_data_dir)?;
+        let data_dir = data_dir.canonicalize().map_err(in_data_dir)?;
+        let _lock = lock(&data_dir)?;
+        let control = control::bind(&data_dir).map_err(in_data_dir)?;
+
+        let (current, incarnation) = (
+            CurrentHub::new(&config.agent.hubs, &identity),
+            uuid::Uuid::now_v7().to_string(),
+        );
+        let (node, health) = open_node(&config, &data_dir, &identity, &current, &tasks).await?;
+        if let Some(address) = config.agent.metrics_listen {
+            let listener = Listener::bind(address).await?;
+            let options = ServeOptions {
+                tls: None,
+                plaintext_loopback: true,
+                common_names: false,
+                max_connections: MAX_METRICS_CONNECTIONS,
+                drain: DRAIN,
+            };
+            let (router, group) = (health::router(health.clone()), tasks.clone());
+            tasks.spawn("metrics", Kind::Background, async move {
+                Ok(serve(listener, router, options, group).await?)
+            });
+        }
+        let chainfire = chainfire_client::Client::connect(&config.chainfire_client, Some(identity.clone()))?;
+        let session = session::hold(chainfire, node_name, incarnation.clone(), tasks.clone());
+        tasks.spawn("node lease", Kind::Critical, async move {
+            session.await;
+            Ok(())
         });
-    }
-    let chainfire = chainfire_client::Client::connect(&config.chainfire_client, Some(identity.clone()))?;
-    let session = session::hold(chainfire, node_name, incarnation.clone(), tasks.clone());
-    tasks.spawn("node lease", Kind::Critical, async move {
-        session.await;
+        let serving = control::serve(control, node.clone());
+        tasks.spawn(
+            "control socket",
+            Kind::Critical,
+            async move { Ok(serving.await?) },
+        );
+        let stream = hub::keep_connected(node, Some(identity), current, incarnation);
+        tasks.spawn("hub stream", Kind::Critical, async move {
+            stream.await;
+            Ok(())
+        });
+        health.ready();
+        tasks.stopping().await;
         Ok(())
-    });
-    let serving = control::serve(control, node.clone());
-    tasks.spawn(
-        "control socket",
-        Kind::Critical,
-        async move { Ok(serving.await?) },
-    );
-    let stream = hub::keep_connected(node, Some(identity), current, incarnation);
-    tasks.spawn("hub stream", Kind::Critical, async move {
-        stream.await;
-        Ok(())
-    });
-    health.ready();
-    tasks.stopping().await;
-    Ok(())
+    })
 }
 
 /// One agent per data folder: two would each think that the guests are theirs.

@@ -31,7 +31,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use hearth_service::tasks::{Kind, Tasks};
+use hearth_service::tasks::{Kind, RoleFuture, Tasks};
 use hearth_service::tls::{Identity, TlsError};
 
 pub use config::{Config, GuardConfig};
@@ -78,59 +78,61 @@ pub enum GuardError {
 ///
 /// # Errors
 /// [`GuardError`] when it cannot start; later failures end the group through `tasks`.
-pub async fn run(config: Config, tasks: Tasks) -> Result<(), GuardError> {
-    let identity = Identity::load(&config.tls)?;
-    let (found, node) = (identity.own().path, config.guard.node.to_string());
-    if found != format!("node/{node}") {
-        return Err(GuardError::WrongIdentity { found, node });
-    }
-    let data_dir = config.service.data_dir.clone();
-    let in_data_dir = |source| GuardError::DataDir {
-        path: data_dir.clone(),
-        source,
-    };
-    fs::create_dir_all(&data_dir).map_err(in_data_dir)?;
-    let _lock = lock(&data_dir)?;
-    let memory = memory::lock();
-    tracing::info!(memory, "guard of node {node}");
-    let socket = status::bind(&data_dir).map_err(in_data_dir)?;
-    let shared = Arc::new(Shared::open(&data_dir));
-
-    let enforcer = enforcer::start(shared.clone(), config.guard.agent_data_dir.clone());
-    let ended = enforcer.map_err(GuardError::Thread)?;
-    let stopping = tasks.clone();
-    tasks.spawn("enforcer", Kind::Critical, async move {
-        tokio::select! {
-            _ = ended => Err(GuardError::EnforcerEnded.into()),
-            () = stopping.stopping() => Ok(()),
+pub fn run(config: Config, tasks: Tasks) -> RoleFuture<GuardError> {
+    Box::pin(async move {
+        let identity = Identity::load(&config.tls)?;
+        let (found, node) = (identity.own().path, config.guard.node.to_string());
+        if found != format!("node/{node}") {
+            return Err(GuardError::WrongIdentity { found, node });
         }
-    });
-    let chainfire = chainfire_client::Client::connect(&config.chainfire_client, Some(identity.clone()))?;
-    let holder = lease::Holder::new(chainfire.clone(), shared.clone(), &config.guard);
-    let stopping = tasks.clone();
-    tasks.spawn("lease", Kind::Critical, async move {
-        tokio::select! { () = holder.hold() => {}, () = stopping.stopping() => {} }
+        let data_dir = config.service.data_dir.clone();
+        let in_data_dir = |source| GuardError::DataDir {
+            path: data_dir.clone(),
+            source,
+        };
+        fs::create_dir_all(&data_dir).map_err(in_data_dir)?;
+        let _lock = lock(&data_dir)?;
+        let memory = memory::lock();
+        tracing::info!(memory, "guard of node {node}");
+        let socket = status::bind(&data_dir).map_err(in_data_dir)?;
+        let shared = Arc::new(Shared::open(&data_dir));
+
+        let enforcer = enforcer::start(shared.clone(), config.guard.agent_data_dir.clone());
+        let ended = enforcer.map_err(GuardError::Thread)?;
+        let stopping = tasks.clone();
+        tasks.spawn("enforcer", Kind::Critical, async move {
+            tokio::select! {
+                _ = ended => Err(GuardError::EnforcerEnded.into()),
+                () = stopping.stopping() => Ok(()),
+            }
+        });
+        let chainfire = chainfire_client::Client::connect(&config.chainfire_client, Some(identity.clone()))?;
+        let holder = lease::Holder::new(chainfire.clone(), shared.clone(), &config.guard);
+        let stopping = tasks.clone();
+        tasks.spawn("lease", Kind::Critical, async move {
+            tokio::select! { () = holder.hold() => {}, () = stopping.stopping() => {} }
+            Ok(())
+        });
+        let (stopping, following) = (tasks.clone(), rounds::follow_members(chainfire, shared.clone()));
+        tasks.spawn("members", Kind::Critical, async move {
+            tokio::select! { () = following => {}, () = stopping.stopping() => {} }
+            Ok(())
+        });
+        let (stopping, asking) = (tasks.clone(), rounds::ask(identity, shared.clone()));
+        tasks.spawn("rounds", Kind::Critical, async move {
+            tokio::select! { () = asking => {}, () = stopping.stopping() => {} }
+            Ok(())
+        });
+        let (stopping, writing) = (tasks.clone(), shared::keep_file(shared.clone(), data_dir.clone()));
+        tasks.spawn("state file", Kind::Critical, async move {
+            tokio::select! { () = writing => {}, () = stopping.stopping() => {} }
+            Ok(())
+        });
+        let serving = status::serve(socket, shared, node, memory, tasks.clone());
+        tasks.spawn("status", Kind::Critical, async move { Ok(serving.await?) });
+        tasks.stopping().await;
         Ok(())
-    });
-    let (stopping, following) = (tasks.clone(), rounds::follow_members(chainfire, shared.clone()));
-    tasks.spawn("members", Kind::Critical, async move {
-        tokio::select! { () = following => {}, () = stopping.stopping() => {} }
-        Ok(())
-    });
-    let (stopping, asking) = (tasks.clone(), rounds::ask(identity, shared.clone()));
-    tasks.spawn("rounds", Kind::Critical, async move {
-        tokio::select! { () = asking => {}, () = stopping.stopping() => {} }
-        Ok(())
-    });
-    let (stopping, writing) = (tasks.clone(), shared::keep_file(shared.clone(), data_dir.clone()));
-    tasks.spawn("state file", Kind::Critical, async move {
-        tokio::select! { () = writing => {}, () = stopping.stopping() => {} }
-        Ok(())
-    });
-    let serving = status::serve(socket, shared, node, memory, tasks.clone());
-    tasks.spawn("status", Kind::Critical, async move { Ok(serving.await?) });
-    tasks.stopping().await;
-    Ok(())
+    })
 }
 
 /// One guard per node: two would each hold the lease for the other.

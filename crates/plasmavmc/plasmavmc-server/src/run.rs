@@ -7,7 +7,7 @@ use chainfire_client::Client;
 use hearth_service::fail_points::FailPoints;
 use hearth_service::health::Health;
 use hearth_service::server::{BindError, Listener, ServeOptions};
-use hearth_service::tasks::{Kind, Tasks};
+use hearth_service::tasks::{Kind, RoleFuture, Tasks};
 use hearth_service::tls::{ClientAuth, Identity, TlsError};
 use iam_client::{Authorizer, AuthorizerConfig, StartError};
 
@@ -76,26 +76,28 @@ pub struct Parts {
 ///
 /// # Errors
 /// [`RunError`] when it cannot start.
-pub async fn run(config: Config, tasks: Tasks) -> Result<(), RunError> {
-    // The port first: a taken one is said before anything else begins.
-    let listener = Listener::bind_with(config.plasmavmc.listen, config.service.address).await?;
-    let identity = Identity::load(&config.tls)?;
-    let chainfire = Client::connect(&config.chainfire_client, Some(identity.clone()))?;
-    let rights = AuthorizerConfig::new(&config.plasmavmc.aegis_url, &config.plasmavmc.domain);
-    let authorizer = Authorizer::start(chainfire.clone(), rights, &tasks).await?;
-    let fail_points = FailPoints::below(&config.service.data_dir);
-    let parts = Parts {
-        name: config.service.name,
-        data_dir: config.service.data_dir,
-        identity,
-        chainfire,
-        authorizer,
-        config: config.plasmavmc,
-        address: config.service.address,
-        own_aegis: config.service.renew_certificate_at,
-        fail_points,
-    };
-    serve(parts, listener, tasks).await
+pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
+    Box::pin(async move {
+        // The port first: a taken one is said before anything else begins.
+        let listener = Listener::bind_with(config.plasmavmc.listen, config.service.address).await?;
+        let identity = Identity::load(&config.tls)?;
+        let chainfire = Client::connect(&config.chainfire_client, Some(identity.clone()))?;
+        let rights = AuthorizerConfig::new(&config.plasmavmc.aegis_url, &config.plasmavmc.domain);
+        let authorizer = Authorizer::start(chainfire.clone(), rights, &tasks).await?;
+        let fail_points = FailPoints::below(&config.service.data_dir);
+        let parts = Parts {
+            name: config.service.name,
+            data_dir: config.service.data_dir,
+            identity,
+            chainfire,
+            authorizer,
+            config: config.plasmavmc,
+            address: config.service.address,
+            own_aegis: config.service.renew_certificate_at,
+            fail_points,
+        };
+        serve(parts, listener, tasks).await
+    })
 }
 
 /// Serves on a listener that is bound already, until `tasks` stop.

@@ -23,7 +23,7 @@ use hearth_service::health::{self, Health};
 use hearth_service::machines::refused_file;
 use hearth_service::rest::RestError;
 use hearth_service::server::{BindError, Listener, ServeOptions, serve};
-use hearth_service::tasks::{Kind, Tasks, chain};
+use hearth_service::tasks::{Kind, RoleFuture, Tasks, chain};
 use hearth_service::tls::{ClientAuth, Identity, TlsError};
 use kindling_client::KindlingClient;
 use serde::{Deserialize, Serialize};
@@ -87,49 +87,51 @@ pub enum RelayError {
 ///
 /// # Errors
 /// [`RelayError`] when it cannot start.
-pub async fn run(config: Config, tasks: Tasks) -> Result<(), RelayError> {
-    let Config { service, tls, relay } = config;
-    let listener = Listener::bind_with(relay.listen, service.address).await?;
-    let identity = Identity::load(&tls)?;
+pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RelayError> {
+    Box::pin(async move {
+        let Config { service, tls, relay } = config;
+        let listener = Listener::bind_with(relay.listen, service.address).await?;
+        let identity = Identity::load(&tls)?;
 
-    let state = service.data_dir.join(CONTROL_PLANE_FILE);
-    let mut known = remembered(&state)?;
-    known.extend(relay.control_plane);
-    known.sort_unstable();
-    known.dedup();
-    let control_plane = Arc::new(ControlPlane::default());
-    control_plane.set(known);
-    for port in relay.forward_ports {
-        let address = SocketAddr::new(relay.listen.ip(), port);
-        let listener = TcpListener::bind(address)
-            .await
-            .map_err(|source| BindError { address, source })?;
-        spawn(
-            &tasks,
-            "forward",
-            forward::serve(listener, port, control_plane.clone()),
-        );
-    }
+        let state = service.data_dir.join(CONTROL_PLANE_FILE);
+        let mut known = remembered(&state)?;
+        known.extend(relay.control_plane);
+        known.sort_unstable();
+        known.dedup();
+        let control_plane = Arc::new(ControlPlane::default());
+        control_plane.set(known);
+        for port in relay.forward_ports {
+            let address = SocketAddr::new(relay.listen.ip(), port);
+            let listener = TcpListener::bind(address)
+                .await
+                .map_err(|source| BindError { address, source })?;
+            spawn(
+                &tasks,
+                "forward",
+                forward::serve(listener, port, control_plane.clone()),
+            );
+        }
 
-    let health = Health::new(&service.name);
-    let router = releases::router(relay.releases).merge(health::router(health.clone()));
-    let follower = Follower {
-        url: format!(
-            "https://{}",
-            SocketAddr::new(relay.listen.ip(), relay.kindling_port)
-        ),
-        identity: identity.clone(),
-        control_plane,
-        state,
-    };
-    spawn(&tasks, "membership", follower.run(health));
+        let health = Health::new(&service.name);
+        let router = releases::router(relay.releases).merge(health::router(health.clone()));
+        let follower = Follower {
+            url: format!(
+                "https://{}",
+                SocketAddr::new(relay.listen.ip(), relay.kindling_port)
+            ),
+            identity: identity.clone(),
+            control_plane,
+            state,
+        };
+        spawn(&tasks, "membership", follower.run(health));
 
-    tracing::info!(address = %listener.local_addr(), "listening");
-    let (options, stop) = (ServeOptions::tls(identity, ClientAuth::Optional), tasks.clone());
-    tasks.spawn("relay-http", Kind::Critical, async move {
-        Ok(serve(listener, router, options, stop).await?)
-    });
-    Ok(())
+        tracing::info!(address = %listener.local_addr(), "listening");
+        let (options, stop) = (ServeOptions::tls(identity, ClientAuth::Optional), tasks.clone());
+        tasks.spawn("relay-http", Kind::Critical, async move {
+            Ok(serve(listener, router, options, stop).await?)
+        });
+        Ok(())
+    })
 }
 
 fn spawn(tasks: &Tasks, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
