@@ -266,10 +266,7 @@ async fn servers_that_write_at_the_same_time_make_one_trail() {
     };
     let rights = server.aegis.authorizer().clone();
     let second = iam_server::app::Aegis::open(memory(&server), rights, common::settings(), &secrets);
-    let routers = [
-        server.router.clone(),
-        common::router(&second.await.unwrap()),
-    ];
+    let routers = [server.router.clone(), common::router(&second.await.unwrap())];
     let before = server.store.list_numbers().await;
     let begun = Instant::now();
     let mut set = tokio::task::JoinSet::new();

@@ -17,19 +17,19 @@ pub const FORMAT: Format = Format::new("the configuration file", 1);
 pub struct ServiceConfig {
     /// Name of the process, for example `chainfire-1`; it labels logs and metrics.
     pub name: String,
-    /// Folder for everything the process keeps. Made at start when it is missing.
+    /// Data directory of the process. Created at start if it is missing.
     pub data_dir: PathBuf,
     /// Log filter in `tracing`'s syntax, for example `info` or `info,raft=warn`.
     #[serde(default = "default_log_level")]
     pub log_level: String,
-    /// Seconds that running work gets to end after a stop was asked for.
+    /// Seconds that running work gets to finish at shutdown.
     #[serde(default = "default_grace_s")]
     pub shutdown_grace_s: u64,
-    /// Where the process has its certificate renewed: Aegis's URL. Without it the certificate ends one day.
+    /// URL of Aegis, or a comma-separated list, for renewing the certificate. Without it the certificate expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub renew_certificate_at: Option<String>,
-    /// Address by which other machines reach the process: its TLS ports are opened there too. Without it they are open
-    /// where the service's own table says, and nowhere else.
+    /// Address at which other machines reach the process. Its TLS ports are opened there too. Without it, only the
+    /// listen addresses in the role's own table are opened.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<IpAddr>,
 }
@@ -38,11 +38,11 @@ pub struct ServiceConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TlsConfig {
-    /// Certificates of the authorities that peers are verified against.
+    /// CA certificates that peers are verified against.
     pub ca: PathBuf,
-    /// Our own certificate, leaf first.
+    /// The process's certificate chain, leaf first.
     pub cert: PathBuf,
-    /// Our private key (PKCS#8).
+    /// Its private key (PKCS#8).
     pub key: PathBuf,
 }
 

@@ -34,10 +34,10 @@ pub enum PkiError {
         source: rcgen::Error,
     },
     /// The key is that of another authority.
-    #[error("the authority's key belongs to none of its certificates")]
+    #[error("the CA's key matches none of its certificates")]
     ForeignKey,
-    /// A name that cannot stand in a certificate.
-    #[error("`{0}` cannot stand in a certificate")]
+    /// A name that is not allowed in a certificate.
+    #[error("`{0}` is not allowed in a certificate")]
     Name(String),
     /// The clock is outside what certificates can say.
     #[error("the clock is outside the years that certificates can express; set the date of this machine")]
@@ -110,7 +110,7 @@ impl Authority {
     /// Makes a new root for a trust domain, with a new ECDSA P-256 key.
     ///
     /// # Errors
-    /// [`PkiError`] when the domain cannot stand in a certificate or the clock is absurd.
+    /// [`PkiError`] when the domain is not allowed in a certificate or the clock is absurd.
     pub fn create(trust_domain: &str, now: SystemTime) -> Result<Self, PkiError> {
         let key = KeyPair::generate().map_err(certificate("make a key"))?;
         let mut params = CertificateParams::default();
@@ -177,7 +177,7 @@ impl Authority {
     /// Signs a leaf for a key made here.
     ///
     /// # Errors
-    /// [`PkiError`] when a name cannot stand in a certificate.
+    /// [`PkiError`] when a name is not allowed in a certificate.
     pub fn issue(&self, request: &LeafRequest, now: SystemTime) -> Result<Issued, PkiError> {
         let key = KeyPair::generate().map_err(certificate("make a key"))?;
         let params = leaf(request, now)?;
@@ -269,7 +269,7 @@ fn leaf(request: &LeafRequest, now: SystemTime) -> Result<CertificateParams, Pki
 /// A new private key and a signing request for it, both PEM: what a service sends to have its certificate renewed.
 ///
 /// # Errors
-/// [`PkiError`] when `path` cannot stand in a certificate.
+/// [`PkiError`] when `path` is not allowed in a certificate.
 pub fn signing_request(path: &str) -> Result<(String, String), PkiError> {
     let key = KeyPair::generate().map_err(certificate("make a key"))?;
     let mut params = CertificateParams::default();

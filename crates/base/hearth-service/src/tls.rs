@@ -55,7 +55,7 @@ pub enum ClientAuth {
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A PEM file is missing or malformed.
-    #[error("cannot read `{path}`; `hearth cluster init` makes it")]
+    #[error("cannot read `{path}`; `hearth cluster init` creates it")]
     File {
         /// The file.
         path: PathBuf,
@@ -216,7 +216,7 @@ impl Identity {
         }
         match Loaded::read(&self.0.files) {
             Ok(loaded) => {
-                tracing::info!(cert = %self.0.files.cert.display(), "the certificate was read again");
+                tracing::info!(cert = %self.0.files.cert.display(), "reloaded the certificate");
                 self.0.loaded.store(Arc::new(loaded));
                 checked.1 = times;
             }

@@ -16,7 +16,7 @@ pub struct PageToken(String);
 
 /// A text that no server has given out as a page token.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the page token is not one that this server gave out; start again without it")]
+#[error("invalid page token; request the first page without one")]
 pub struct PageTokenError;
 
 impl PageToken {

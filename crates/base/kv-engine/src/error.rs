@@ -13,7 +13,7 @@ pub enum EngineError {
     },
     /// Checksums or structure are wrong.
     #[error(
-        "the database in `{path}` is damaged: {what}; delete this folder and let the member be rebuilt by its \
+        "the database in `{path}` is damaged: {what}; delete this directory and let the member be rebuilt by its \
          peers, or restore a backup"
     )]
     Damaged {
@@ -35,7 +35,7 @@ pub enum EngineError {
     /// Reading or writing failed. After an error of a write or sync nothing more can be written until the engine
     /// is opened anew.
     #[error(
-        "the database in `{path}` cannot be read or written: {what}; see to free space, permissions and the disk"
+        "the database in `{path}` cannot be read or written: {what}; check the free space, the permissions and the disk"
     )]
     Io {
         /// The folder.
@@ -44,7 +44,7 @@ pub enum EngineError {
         what: String,
     },
     /// A keyspace name that is not allowed.
-    #[error("`{0}` is no name of a keyspace: 1 to 64 of a-z, 0-9, _ and - are allowed")]
+    #[error("`{0}` is not a valid keyspace name; use 1 to 64 of a-z, 0-9, _ and -")]
     Name(String),
     /// The keyspace was not opened on this engine.
     #[error("keyspace `{0}` is not open")]

@@ -50,7 +50,7 @@ pub(crate) fn clear(path: &Path) -> Result<(), EngineError> {
             what: format!("it has keyspaces, but its file `{MARKER}` is missing or empty"),
         });
     }
-    tracing::info!(path = %path.display(), "a database that was never finished is made anew");
+    tracing::info!(path = %path.display(), "recreating an incompletely created database");
     for name in [FIRST_JOURNAL, MARKER] {
         match fs::remove_file(path.join(name)) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(failed(error)),

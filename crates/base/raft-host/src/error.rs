@@ -15,13 +15,13 @@ pub enum ProposeError {
     },
     /// Certainly not applied, now or later (another entry took its place, or the leader refused it). May be
     /// repeated.
-    #[error("the proposal was dropped and will not be applied; repeat it")]
+    #[error("the proposal was dropped and will not be applied; retry it")]
     Dropped,
     /// Nobody can tell whether it was or will be applied. Look at the state before repeating.
     #[error("the outcome of the proposal is unknown: it may have been, or may yet be, applied")]
     Unknown,
     /// Too many proposals wait. Not applied; repeat later.
-    #[error("too many proposals are waiting; repeat later")]
+    #[error("too many proposals are waiting; retry later")]
     Busy,
     /// Larger than `HostConfig::max_proposal_bytes`. Not applied.
     #[error("the proposal has {bytes} bytes, the limit is {limit}")]
@@ -49,7 +49,7 @@ pub enum ReadError {
         leader: Option<NodeId>,
     },
     /// Too many requests wait.
-    #[error("too many requests are waiting; repeat later")]
+    #[error("too many requests are waiting; retry later")]
     Busy,
     /// This host runs no such group.
     #[error("group {0} does not run here")]
@@ -69,7 +69,7 @@ pub enum ConfChangeError {
         leader: Option<NodeId>,
     },
     /// Another change has not been applied yet. Repeat when it is.
-    #[error("another membership change is under way; repeat when it is done")]
+    #[error("another membership change is in progress; retry when it has finished")]
     Pending,
     /// A leader does not remove itself: transfer leadership first.
     #[error("the leader cannot remove itself; transfer leadership first")]
@@ -78,7 +78,7 @@ pub enum ConfChangeError {
     #[error("the membership change is not possible: {0}")]
     Invalid(String),
     /// Certainly not made.
-    #[error("the membership change was dropped; repeat it")]
+    #[error("the membership change was dropped; retry it")]
     Dropped,
     /// Nobody can tell; look at the membership before repeating.
     #[error("the outcome of the membership change is unknown")]
@@ -130,7 +130,9 @@ pub enum OpenError {
         what: String,
     },
     /// The log or its folder could not be read or written.
-    #[error("the raft log in `{dir}` cannot be opened: {what}; see to permissions, free space and the disk")]
+    #[error(
+        "the raft log in `{dir}` cannot be opened: {what}; check the permissions, the free space and the disk"
+    )]
     Io {
         /// The log's folder.
         dir: PathBuf,

@@ -44,7 +44,7 @@ pub enum OfflineError {
     #[error(transparent)]
     Apply(#[from] Fatal),
     /// It has nothing of the group.
-    #[error("the raft log knows nothing of group {0}")]
+    #[error("the raft log has no group {0}")]
     NoGroup(GroupId),
     /// An entry cannot be applied: the library holds it back.
     #[error("entry {next} of {last} cannot be applied without a majority")]

@@ -244,7 +244,7 @@ impl HostHandle {
         let (tx, rx) = oneshot::channel();
         self.send(Request::Add(Box::new(group), tx)).map_err(|full| {
             if full {
-                OpenError::Config("too many requests are waiting; repeat later".to_owned())
+                OpenError::Config("too many requests are waiting; retry later".to_owned())
             } else {
                 stopped()
             }

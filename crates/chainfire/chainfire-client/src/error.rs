@@ -22,7 +22,7 @@ pub enum Error {
     #[error("chainfire has no leader at the moment; it needs a majority of its members")]
     NoLeader,
     /// No endpoint could be reached, or all refused. Nothing was applied.
-    #[error("no chainfire endpoint answers: {detail}")]
+    #[error("no chainfire endpoint responds: {detail}")]
     Unavailable {
         /// What the last endpoint tried said.
         detail: String,
@@ -34,10 +34,10 @@ pub enum Error {
     #[error("chainfire refuses this identity access to the key: permission denied")]
     PermissionDenied,
     /// The lease does not exist (any more).
-    #[error("the lease does not exist (any more)")]
+    #[error("the lease does not exist or has expired")]
     LeaseNotFound,
     /// A read got no answer before its deadline.
-    #[error("chainfire did not answer within the deadline")]
+    #[error("the request to chainfire timed out")]
     Timeout,
     /// A write was sent and its answer was lost: it may or may not have been applied. Read before repeating it.
     #[error("the outcome of the write is unknown: {detail}")]

@@ -45,10 +45,10 @@ pub struct AgentConfig {
     pub node: Name,
     /// `host:port` of each control-plane replica; any one of them will do.
     pub hubs: Vec<String>,
-    /// How guests are connected.
+    /// Network mode of guests.
     #[serde(default)]
     pub network: NetworkPreference,
-    /// What guests run on.
+    /// QEMU's accelerator.
     #[serde(default)]
     pub accelerator: Preference,
     /// Hypervisors beside QEMU, by name, each with settings that only its backend reads.
@@ -64,13 +64,14 @@ pub struct AgentConfig {
     /// Virtual CPUs that may be given to guests; 0: as many as the machine has.
     #[serde(default)]
     pub vcpus: u32,
-    /// Memory that may be given to guests, in MiB; 0: the machine's less [`MEMORY_RESERVE_MIB`].
+    /// Memory available to guests, in MiB. 0: the machine's memory less 1024 MiB.
     #[serde(default)]
     pub memory_mib: u64,
     /// The tiny image, whose kernel `accelerator = "auto"` tries KVM with.
     #[serde(default)]
     pub probe_image: Option<PathBuf>,
-    /// Folder of the verdict on KVM; agents of one machine may share it. Default: the data folder.
+    /// Directory for the result of the KVM test, which the agents of one machine may share. Default: the data
+    /// directory.
     #[serde(default)]
     pub verdict_dir: Option<PathBuf>,
     /// Images that no guest uses are removed, oldest first, while the cache is larger than this.
@@ -86,14 +87,14 @@ pub struct AgentConfig {
     /// services too, which is why the default is no.
     #[serde(default)]
     pub user_outbound: bool,
-    /// Data folder of the node's guard. Without one no guest that may be restarted elsewhere is started here.
+    /// Data directory of the node's guard. Without it, no HA guest starts on this node.
     #[serde(default)]
     pub guard_dir: Option<PathBuf>,
     /// The directory of shared volumes: every node sees the same one. It is used while it bears the mark
     /// `.hearth-shared`. Its file system must keep locks of files between nodes (NFS 4, a cluster file system).
     #[serde(default)]
     pub shared_dir: Option<PathBuf>,
-    /// The link to the cluster's other machines, for guests; none where this machine is alone.
+    /// The network link to the other machines, which carries guest traffic. Unset on a single machine.
     #[serde(default)]
     pub lan: Option<LanConfig>,
     /// Where this node listens while a guest comes from another one; a port of 0 is any. None: any port of the machine's

@@ -27,6 +27,6 @@ pub struct Config {
 pub struct GuardConfig {
     /// Name of the node; the certificate must be this node's.
     pub node: Name,
-    /// Data folder of the node's agent, where the records of its machines are.
+    /// Data directory of the node's agent, which holds the records of its VMs.
     pub agent_data_dir: PathBuf,
 }

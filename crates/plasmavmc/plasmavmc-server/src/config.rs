@@ -39,10 +39,10 @@ pub struct PlasmaConfig {
     /// Loopback address of the FlashDNS server on this host, for the guests of nodes that have none.
     #[serde(default = "default_resolver")]
     pub resolver: SocketAddr,
-    /// Virtual CPUs that may be claimed per hundred that a node has.
+    /// CPU overcommit: the vCPUs that can be allocated, as a percentage of a node's CPUs.
     #[serde(default = "default_vcpu_percent")]
     pub vcpu_percent: u32,
-    /// Disk that may be claimed per hundred bytes that a node has; disks are sparse.
+    /// Disk overcommit: the space that can be allocated, as a percentage of a node's. Disks are sparse.
     #[serde(default = "default_disk_percent")]
     pub disk_percent: u32,
     /// Whether VMs are spread over nodes or packed onto few.
@@ -60,13 +60,13 @@ pub struct PlasmaConfig {
     /// Seconds between two sweeps of the background reconciler, at least 1.
     #[serde(default = "default_sweep_s")]
     pub sweep_s: u64,
-    /// Seconds for which a request under an idempotency key is remembered, so that its repetition is answered alike.
+    /// Seconds for which the response to a request with an idempotency key is retained.
     #[serde(default = "default_request_memory_s")]
     pub request_memory_s: u64,
-    /// Seconds for which an operation is remembered after its end.
+    /// Seconds for which a finished operation is retained.
     #[serde(default = "default_operation_memory_s")]
     pub operation_memory_s: u64,
-    /// Seconds after which an operation that is not done has failed; what was asked for is still being tried.
+    /// Seconds after which an unfinished operation is marked as failed. The change itself is still retried.
     #[serde(default = "default_operation_limit_s")]
     pub operation_limit_s: u64,
 }
