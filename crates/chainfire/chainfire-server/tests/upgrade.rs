@@ -252,7 +252,10 @@ async fn members_are_updated_one_by_one_without_a_lost_write() {
     }
     // The newest release's rules come into force, and its members agree.
     eventually("the level is raised", async || {
-        cluster.logs().contains("raised the cluster's feature level")
+        // The baseline release has raised it already, in its own words, if it has the same level.
+        let logs = cluster.logs();
+        logs.contains("raised the cluster's feature level")
+            || logs.contains("all members understand this: the cluster's level is raised")
     })
     .await;
     written.stop.store(true, Ordering::SeqCst);
