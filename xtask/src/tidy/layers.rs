@@ -36,6 +36,7 @@ const TABLE: &[(&str, Layer, &str)] = &[
     ("raft-host", Layer::Frame, ""),
     ("hearth-service", Layer::Frame, ""),
     ("hearth-node", Layer::Frame, ""),
+    ("hearth-backup", Layer::Frame, ""),
     ("api-baseline", Layer::Frame, ""),
     ("test-env", Layer::Frame, ""),
     ("testkit", Layer::Frame, ""),
