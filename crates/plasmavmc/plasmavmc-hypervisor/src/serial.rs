@@ -3,7 +3,7 @@
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::fd::AsRawFd;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{UnixListener, UnixStream};
@@ -22,6 +22,11 @@ const OLD_LOG: &str = "console.log.old";
 pub trait ConsoleStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ConsoleStream for T {}
+
+/// Where the socket `name` of the VM in `folder` is.
+pub(crate) fn socket_path(folder: &Path, name: &str) -> PathBuf {
+    folder.join(name)
+}
 
 /// Connects to a socket in `folder`, however long the folder's path is.
 pub(crate) async fn connect(folder: &Path, name: &str) -> io::Result<UnixStream> {

@@ -14,15 +14,13 @@ mod migration;
 mod mirror;
 pub mod probe;
 mod qmp;
+mod sandbox;
 pub mod volume_file;
 mod volumes;
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 
 use futures::future::BoxFuture;
-use tokio::process::Command;
 
 use crate::folders::{Folders, Found, launch, remove_file, wait_for_socket};
 use crate::intent::Intent;
@@ -30,9 +28,10 @@ use crate::{
     Accelerator, Adopted, Awaiting, Boot, Capabilities, ConsoleStream, Hypervisor, HypervisorError,
     Inventory, Machine, MachineId, MachineSpec, Portrait, host_boot_id, process,
 };
-use command::{Board, CONSOLE, DISK, MONITOR, PID, RESCUE_DISK, SCREEN};
+use command::{Board, CONSOLE, DISK, Launch, MONITOR, PID, RESCUE_DISK, SCREEN};
 use machine::KvmMachine;
 use migration::Guise;
+use sandbox::Sandbox;
 
 const MICROVM: &str = "microvm";
 const PROGRAM: &str = "qemu-system-x86_64";
@@ -87,15 +86,14 @@ impl KvmBackend {
             None => Board::Q35(None),
         };
         let folder = self.folders.make_for_start(&spec.id)?;
-        let args = command::arguments(spec, self.accelerator.kind, &folder, board)?;
-        Ok(Box::new(self.launch_machine(spec, &folder, &args).await?))
+        Ok(Box::new(self.launch_machine(spec, &folder, board).await?))
     }
 
     async fn launch_machine(
         &self,
         spec: &MachineSpec,
         folder: &Path,
-        args: &[String],
+        board: Board<'_>,
     ) -> Result<KvmMachine, HypervisorError> {
         if spec.boot_volume.is_none() {
             disk::ensure_overlay(&spec.disk, &folder.join(DISK)).await?;
@@ -106,9 +104,11 @@ impl KvmBackend {
         if let Some(rescue) = &spec.rescue {
             disk::ensure_overlay(rescue, &folder.join(RESCUE_DISK)).await?;
         }
+        let sandbox = Sandbox::prepare(folder)?;
+        let qemu = Launch::build(spec, self.accelerator.kind, folder, board)?;
         let mut intent = Intent::new(spec.clone(), self.accelerator.kind.as_str(), host_boot_id());
         intent.write(folder)?;
-        let launched = spawn(folder, args, &mut intent).await;
+        let launched = spawn(&sandbox, &qemu, &mut intent).await;
         if launched.is_err() {
             self.folders.clear_failed_start(folder, intent).await;
         }
@@ -130,8 +130,9 @@ impl KvmBackend {
         let guise = Guise::read(portrait)?;
         let spec = &guise.fitted(spec)?;
         let folder = self.folders.make_for_start(&spec.id)?;
-        let args = command::arguments(spec, self.accelerator.kind, &folder, Board::Q35(Some(&guise)))?;
-        let mut machine = self.launch_machine(spec, &folder, &args).await?;
+        let mut machine = self
+            .launch_machine(spec, &folder, Board::Q35(Some(&guise)))
+            .await?;
         match machine.listen_for_guest().await {
             Ok(stream) => Ok((Box::new(machine), stream)),
             Err(error) => {
@@ -174,20 +175,17 @@ impl KvmBackend {
     }
 }
 
-async fn spawn(folder: &Path, args: &[String], intent: &mut Intent) -> Result<KvmMachine, HypervisorError> {
+async fn spawn(
+    sandbox: &Sandbox,
+    qemu: &Launch<'_>,
+    intent: &mut Intent,
+) -> Result<KvmMachine, HypervisorError> {
+    let folder = qemu.folder;
     let errors = folder.join(ERRORS);
-    let stderr = File::create(&errors).map_err(HypervisorError::io("make", &errors))?;
-    let mut command = Command::new("setsid");
-    command
-        .arg(PROGRAM)
-        .args(args)
-        .current_dir(folder)
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(stderr);
+    let command = sandbox.command(PROGRAM, &qemu.args, &qemu.grants, &errors)?;
     launch(command, PROGRAM, (folder, &errors), intent, async |intent| {
         // QEMU opens its monitor last but one.
-        wait_for_socket(&folder.join(MONITOR)).await?;
+        wait_for_socket(&crate::serial::socket_path(folder, MONITOR)).await?;
         KvmMachine::connect(folder.to_owned(), intent).await
     })
     .await

@@ -1,0 +1,70 @@
+//! The machine type, its PCIe root ports and its display.
+
+use super::{Board, Launch, SCREEN};
+use crate::kvm::migration::Guise;
+use crate::kvm::sandbox::Access;
+use crate::{AcceleratorKind, Boot, HypervisorError};
+
+/// Root ports of the machine; what is not used at start is free for hot-plug.
+pub(super) const ROOT_PORTS: usize = 16;
+
+pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
+    match launch.board {
+        Board::Q35(incoming) => {
+            add_q35(launch, incoming);
+            Ok(())
+        }
+        Board::Microvm(boot) => add_microvm(launch, boot),
+    }
+}
+
+fn add_q35(launch: &mut Launch<'_>, incoming: Option<&Guise>) {
+    let name = incoming.map_or("q35", |source| source.board.as_str());
+    launch.add(&["-machine", &format!("{name},vmport=off")]);
+    launch.add(&["-boot", "strict=on"]);
+    for port in 0..ROOT_PORTS + usize::from(launch.spec.rescue.is_some()) {
+        let device = format!(
+            "pcie-root-port,id=rp{port},bus=pcie.0,chassis={},slot={port}",
+            port + 1
+        );
+        launch.add(&["-device", &device]);
+    }
+    if incoming.is_none_or(|source| source.screen) {
+        launch.add(&["-device", "VGA,vgamem_mb=8", "-vnc", &format!("unix:{SCREEN}")]);
+    }
+    if incoming.is_some() {
+        launch.add(&["-incoming", "defer", "-S"]);
+    }
+}
+
+fn add_microvm(launch: &mut Launch<'_>, boot: &Boot) -> Result<(), HypervisorError> {
+    let mut line = boot.command_line(launch.spec);
+    if launch.accelerator == AcceleratorKind::Tcg {
+        // Without kvm-clock there is no timer on this board to measure the TSC by, and Linux hangs. TCG's is the host's.
+        line = format!("tsc_early_khz={} tsc=reliable {line}", host_tsc_khz()?);
+    }
+    launch.add(&["-machine", "microvm,acpi=on,pcie=on,rtc=on"]);
+    let kernel = launch.file(&boot.kernel, Access::Read)?;
+    launch.add(&["-kernel", &kernel, "-append", &line]);
+    if let Some(initrd) = &boot.initrd {
+        let initrd = launch.file(initrd, Access::Read)?;
+        launch.add(&["-initrd", &initrd]);
+    }
+    Ok(())
+}
+
+/// On x86, Linux computes its "bogomips" as twice the frequency of the TSC.
+fn host_tsc_khz() -> Result<u64, HypervisorError> {
+    let text =
+        std::fs::read_to_string("/proc/cpuinfo").map_err(HypervisorError::io("read", "/proc/cpuinfo"))?;
+    let value = text
+        .lines()
+        .find_map(|line| line.strip_prefix("bogomips")?.split_once(':'));
+    let hundredths = value.and_then(|(_, value)| value.trim().replace('.', "").parse::<u64>().ok());
+    hundredths
+        .map(|value| value * 5)
+        .ok_or_else(|| HypervisorError::Unsupported {
+            hypervisor: "microvm",
+            what: "run without KVM on this processor; use `kvm`".to_owned(),
+        })
+}

@@ -1,0 +1,16 @@
+//! The serial console and the QMP monitor.
+
+use super::{CONSOLE, Launch, MONITOR, escape};
+use crate::HypervisorError;
+use crate::kvm::sandbox::Access;
+use crate::serial::CONSOLE_LOG;
+
+pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
+    // logappend opens the log for appending: it can be cut short from outside while it is written.
+    let log = escape(&launch.file(&launch.folder.join(CONSOLE_LOG), Access::Create)?);
+    let console = format!("socket,id=console,path={CONSOLE},server=on,wait=off,logfile={log},logappend=on");
+    launch.add(&["-chardev", &console, "-serial", "chardev:console"]);
+    let monitor = format!("socket,id=monitor,path={MONITOR},server=on,wait=off");
+    launch.add(&["-chardev", &monitor, "-mon", "chardev=monitor,mode=control"]);
+    Ok(())
+}

@@ -1,0 +1,224 @@
+//! The command line of QEMU, one module per kind of device.
+//!
+//! The target of a live migration must create the same devices at the same PCI addresses as the source. QEMU assigns
+//! free slots in command-line order, so a new device on `pcie.0` needs a fixed `addr` (0x14 to 0x1e are free) and must
+//! be left out for an incoming guest that was started without it.
+
+mod board;
+mod console;
+mod cpu;
+mod disks;
+mod net;
+mod resources;
+mod seed;
+
+use std::path::Path;
+
+use serde_json::Value;
+
+use super::migration::Guise;
+use super::sandbox::{Access, Grant};
+use crate::{AcceleratorKind, Boot, HypervisorError, MachineSpec};
+
+/// File names in a machine's folder.
+pub(crate) const DISK: &str = "disk.qcow2";
+pub(crate) const RESCUE_DISK: &str = "rescue.qcow2";
+pub(crate) const PID: &str = "qemu.pid";
+pub(crate) const MONITOR: &str = "qmp.sock";
+pub(crate) const CONSOLE: &str = "console.sock";
+pub(crate) const SCREEN: &str = "vnc.sock";
+/// The block node of the overlay.
+pub(super) const ROOT: &str = "root";
+
+/// The machine type.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Board<'a> {
+    /// With firmware, a screen and ports for hot-plug. With a guise it waits for a guest from another host.
+    Q35(Option<&'a Guise>),
+    /// With none of these; the kernel is the host's.
+    Microvm(&'a Boot),
+}
+
+impl Board<'_> {
+    /// Where the device of that place is plugged in.
+    fn bus(self, port: usize) -> String {
+        match self {
+            Self::Q35(_) => format!("rp{port}"),
+            Self::Microvm(_) => "pcie.0".to_owned(),
+        }
+    }
+}
+
+/// A QEMU command line and the host files that it refers to.
+///
+/// Sockets are named relative to QEMU's working directory, because the path of a Unix socket has at most 107 bytes.
+#[derive(Debug)]
+pub(super) struct Launch<'a> {
+    pub(super) spec: &'a MachineSpec,
+    pub(super) accelerator: AcceleratorKind,
+    pub(super) folder: &'a Path,
+    pub(super) board: Board<'a>,
+    pub(super) args: Vec<String>,
+    pub(super) grants: Vec<Grant>,
+}
+
+impl<'a> Launch<'a> {
+    /// The command line that starts `spec` in `folder`.
+    pub(super) fn build(
+        spec: &'a MachineSpec,
+        accelerator: AcceleratorKind,
+        folder: &'a Path,
+        board: Board<'a>,
+    ) -> Result<Self, HypervisorError> {
+        let mut launch = Self {
+            spec,
+            accelerator,
+            folder,
+            board,
+            args: Vec::new(),
+            grants: Vec::new(),
+        };
+        launch.add_process()?;
+        cpu::add(&mut launch);
+        resources::add(&mut launch);
+        board::add(&mut launch)?;
+        disks::add_root(&mut launch)?;
+        seed::add(&mut launch)?;
+        net::add(&mut launch);
+        launch.add_rng();
+        disks::add_volumes(&mut launch)?;
+        console::add(&mut launch)?;
+        Ok(launch)
+    }
+
+    pub(super) fn add(&mut self, words: &[&str]) {
+        self.args.extend(words.iter().map(|word| (*word).to_owned()));
+    }
+
+    /// Gives QEMU access to a host file and returns the name by which QEMU opens it.
+    pub(super) fn file(&mut self, path: &Path, access: Access) -> Result<String, HypervisorError> {
+        self.grants.push(Grant::new(path, access));
+        utf8(path).map(str::to_owned)
+    }
+
+    /// Adds a block graph and gives QEMU access to every file in it. As JSON, so that no character of a path has a meaning.
+    pub(super) fn blockdev(&mut self, node: &Value) {
+        self.grants.extend(Grant::for_blockdev(node));
+        self.add(&["-blockdev", &node.to_string()]);
+    }
+
+    fn add_process(&mut self) -> Result<(), HypervisorError> {
+        let spec = self.spec;
+        self.add(&["-name", &format!("guest={},debug-threads=on", escape(&spec.name))]);
+        if spec.id.as_str().len() == 36 {
+            self.add(&["-uuid", spec.id.as_str()]);
+        }
+        if let Some(source) = spec.seed_source() {
+            self.add(&["-smbios", &format!("type=1,serial={}", escape(&source))]);
+        }
+        self.add(&["-nodefaults", "-no-user-config", "-display", "none"]);
+        let pid_file = self.file(&self.folder.join(PID), Access::Create)?;
+        self.add(&["-pidfile", &pid_file]);
+        self.add(&[
+            "-sandbox",
+            "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny",
+        ]);
+        // A guest that switches off stays as a process until its owner has seen it: so a clean end and a
+        // crash can be told apart even by an agent that was not there.
+        self.add(&["-action", "shutdown=pause,reboot=reset"]);
+        Ok(())
+    }
+
+    fn add_rng(&mut self) {
+        self.add(&["-object", "rng-random,id=rng0,filename=/dev/urandom"]);
+        self.add(&[
+            "-device",
+            &format!("virtio-rng-pci,rng=rng0,bus={}", self.board.bus(3)),
+        ]);
+    }
+}
+
+pub(super) fn utf8(path: &Path) -> Result<&str, HypervisorError> {
+    path.to_str()
+        .ok_or_else(|| HypervisorError::Invalid(format!("path `{}` is not UTF-8", path.display())))
+}
+
+/// A comma separates QEMU's options; doubled it stands for itself.
+pub(super) fn escape(value: &str) -> String {
+    value.replace(',', ",,")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{DiskSpec, Forward, ImageFormat, MachineId, NetBackend, NicSpec};
+
+    fn arguments(spec: &MachineSpec, accelerator: AcceleratorKind, board: Board<'_>) -> Vec<String> {
+        let launch = Launch::build(spec, accelerator, Path::new("/v/a"), board);
+        launch.unwrap().args
+    }
+
+    #[test]
+    fn a_comma_in_a_name_stays_in_the_name() {
+        let spec = MachineSpec {
+            id: MachineId::try_from("a".to_owned()).unwrap(),
+            epoch: 1,
+            generation: 1,
+            name: "x,debug-threads=off".to_owned(),
+            vcpus: 1,
+            memory_mib: 64,
+            disk: DiskSpec {
+                image: "/i".into(),
+                format: ImageFormat::Raw,
+                size_bytes: 0,
+            },
+            seed: None,
+            seed_url: Some("http://192.0.2.1/a,b/".to_owned()),
+            nic: Some(NicSpec {
+                mac: "02:00:00:00:00:01".to_owned(),
+                backend: NetBackend::User {
+                    forwards: vec![Forward {
+                        host: "127.77.0.5:22".parse().unwrap(),
+                        guest_port: 22,
+                    }],
+                    outbound: false,
+                },
+            }),
+            movable: false,
+            volumes: Vec::new(),
+            boot_volume: None,
+            rescue: None,
+        };
+        let args = arguments(&spec, AcceleratorKind::Tcg, Board::Q35(None));
+        assert!(args.contains(&"guest=x,,debug-threads=off,debug-threads=on".to_owned()));
+        assert!(args.contains(&"user,id=net0,restrict=on,hostfwd=tcp:127.77.0.5:22-:22".to_owned()));
+        assert!(args.contains(&"type=1,serial=ds=nocloud;dsmode=net;s=http://192.0.2.1/a,,b/".to_owned()));
+        assert!(args.iter().any(|a| a.contains("tb-size=128")));
+        assert_eq!(
+            args.iter().filter(|a| a.starts_with("pcie-root-port")).count(),
+            16
+        );
+
+        let seed_devices = |spec: &MachineSpec, board| {
+            let args = arguments(spec, AcceleratorKind::Kvm, board);
+            let count = |driver| {
+                args.iter()
+                    .filter(|a| a.contains(driver) && a.contains("seed"))
+                    .count()
+            };
+            (count("scsi-cd"), count("virtio-blk-pci"))
+        };
+        let boot = Boot {
+            kernel: "/k".into(),
+            initrd: None,
+            args: String::new(),
+        };
+        assert_eq!(seed_devices(&spec, Board::Q35(None)), (0, 0));
+        let mut spec = spec;
+        spec.seed = Some("/seed.iso".into());
+        assert_eq!(seed_devices(&spec, Board::Q35(None)), (1, 0));
+        assert_eq!(seed_devices(&spec, Board::Microvm(&boot)), (0, 1));
+        spec.seed_url = None;
+        assert_eq!(seed_devices(&spec, Board::Q35(None)), (0, 1));
+    }
+}

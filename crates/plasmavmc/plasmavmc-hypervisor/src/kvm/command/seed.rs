@@ -1,0 +1,29 @@
+//! The NoCloud drive.
+
+use serde_json::json;
+
+use super::{Board, Launch, utf8};
+use crate::HypervisorError;
+
+pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
+    let (spec, board) = (launch.spec, launch.board);
+    let Some(seed) = &spec.seed else { return Ok(()) };
+    launch.blockdev(&json!({
+        "driver": "raw", "node-name": "seed", "read-only": true,
+        "file": { "driver": "file", "filename": utf8(seed)? },
+    }));
+    if spec.has_seed_cdrom() && matches!(board, Board::Q35(_)) {
+        // SCSI and not the board's SATA controller, for which Debian's cloud kernel has no driver.
+        launch.add(&[
+            "-device",
+            &format!("virtio-scsi-pci,id=seed-scsi,bus={}", board.bus(1)),
+            "-device",
+            "scsi-cd,bus=seed-scsi.0,drive=seed",
+        ]);
+    } else {
+        // As JSON like the root disk, which it must follow: QEMU makes such devices after all others.
+        let disk = json!({ "driver": "virtio-blk-pci", "drive": "seed", "bus": board.bus(1) });
+        launch.add(&["-device", &disk.to_string()]);
+    }
+    Ok(())
+}
