@@ -7,6 +7,7 @@ use hearth_types::Name;
 use plasmavmc_client::types::RestartPolicy;
 
 use super::values::{pair, restart_policy, size};
+use super::vm_settings::SettingsArgs;
 
 #[derive(Subcommand)]
 pub(crate) enum Vm {
@@ -208,6 +209,8 @@ pub(crate) struct VmCreate {
     /// Hypervisor: kvm (default), or another that `hearth node show` lists, such as microvm or firecracker
     #[arg(long)]
     pub(crate) hypervisor: Option<String>,
+    #[command(flatten)]
+    pub(crate) settings: SettingsArgs,
     /// Dry run: explain, node by node, where the VM could be placed
     #[arg(long, conflicts_with = "wait")]
     pub(crate) explain: bool,

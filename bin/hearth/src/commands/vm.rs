@@ -6,13 +6,14 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use hearth_types::{ErrorKind, Labels, Name};
 use plasmavmc_client::PlasmaClient;
+use plasmavmc_client::settings::{VmConfig, VmDetails};
 use plasmavmc_client::types::{
     Explanation, NodeExplanation, Vm, VmCreate, VmMigrate, VmRescue, VmSecurityGroups, VmState, VmStop,
     VmUsage,
 };
 
 use super::{Env, console, guest_data, op, tunnels, vm_backup};
-use crate::cli::{Vm as Command, VmCreate as CreateArgs, Wait};
+use crate::cli::{Vm as Command, VmCreate as CreateArgs, Wait, vm_settings};
 use crate::failure::fail;
 use crate::output::{Format, Progress, Row, bytes, note};
 
@@ -43,6 +44,14 @@ impl Row for Vm {
     }
 }
 
+impl Row for VmDetails {
+    const HEADER: &'static [&'static str] = Vm::HEADER;
+
+    fn cells(&self) -> Vec<String> {
+        self.vm.cells()
+    }
+}
+
 /// A guest that stands still runs, but not for people.
 fn state(vm: &Vm) -> String {
     if vm.paused {
@@ -59,8 +68,8 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let project = env.context.project(env.global.project.as_ref())?;
     match command {
         Command::Create(args) => create(env, &client, &project, *args).await,
-        Command::List => env.out.list(&client.all_vms(&project, LIST_LIMIT).await?),
-        Command::Show { name } => show(env, &client.get_vm(&project, &existing(&name)?).await?),
+        Command::List => env.out.list(&client.all_vm_details(&project, LIST_LIMIT).await?),
+        Command::Show { name } => show(env, &client.get_vm_details(&project, &existing(&name)?).await?),
         Command::Usage { month } => usage(env, client.vm_usage(&project).await?, month.as_deref()),
         Command::Start { name, wait } => {
             let name = existing(&name)?;
@@ -139,7 +148,8 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
                 env,
                 &client
                     .set_vm_security_groups(&project, &existing(&name)?, &groups)
-                    .await?,
+                    .await?
+                    .into(),
             )
         }
     }
@@ -197,7 +207,7 @@ fn usage(env: &Env, all: Vec<VmUsage>, month: Option<&str>) -> Result<()> {
 }
 
 /// A name that no VM can have is a VM that does not exist; saying why helps more.
-fn existing(name: &str) -> Result<Name> {
+pub(super) fn existing(name: &str) -> Result<Name> {
     name.parse().map_err(|error| {
         fail(
             ErrorKind::InvalidArgument,
@@ -208,7 +218,8 @@ fn existing(name: &str) -> Result<Name> {
 }
 
 async fn create(env: &Env, client: &PlasmaClient, project: &Name, args: CreateArgs) -> Result<()> {
-    let mut request = VmCreate::new(args.name, args.image.unwrap_or_default());
+    let mut request = VmConfig::from(VmCreate::new(args.name, args.image.unwrap_or_default()));
+    args.settings.apply(&mut request.settings)?;
     request.boot_volume = args.boot_volume;
     request.volume_class = args.volume_class;
     request.vcpus = args.cpus;
@@ -230,13 +241,13 @@ async fn create(env: &Env, client: &PlasmaClient, project: &Name, args: CreateAr
     request.restart = args.restart;
     request.hypervisor = args.hypervisor.unwrap_or_default();
     if args.explain {
-        return explained(env, &client.explain_creation(project, &request).await?);
+        return explained(env, &client.explain_config(project, &request).await?);
     }
-    let vm = client.create_vm(project, &request, None).await?;
+    let vm = client.create_vm_from(project, &request).await?;
     settle(env, client, vm, &args.wait).await
 }
 
-fn labels(pairs: Vec<(String, String)>) -> Result<Labels> {
+pub(super) fn labels(pairs: Vec<(String, String)>) -> Result<Labels> {
     let pairs: BTreeMap<String, String> = pairs.into_iter().collect();
     Labels::try_from(pairs).map_err(|error| {
         fail(
@@ -294,7 +305,13 @@ fn explained(env: &Env, explanation: &Explanation) -> Result<()> {
 }
 
 /// Waits when asked to, then shows the VM.
-async fn settle(env: &Env, client: &PlasmaClient, vm: Vm, wait: &Wait) -> Result<()> {
+pub(super) async fn settle(
+    env: &Env,
+    client: &PlasmaClient,
+    vm: impl Into<VmDetails>,
+    wait: &Wait,
+) -> Result<()> {
+    let vm = vm.into();
     if !wait.wait {
         return show(env, &vm);
     }
@@ -306,10 +323,12 @@ async fn settle(env: &Env, client: &PlasmaClient, vm: Vm, wait: &Wait) -> Result
             if let Some(detail) = &done.detail {
                 note(detail);
             }
-            client.get_vm(&vm.project, &vm.name).await?
+            client.get_vm_details(&vm.project, &vm.name).await?
         }
         // A server of before there were operations.
-        None => wait_settled(client, &vm.project, &vm.name, limit, &mut progress).await?,
+        None => wait_settled(client, &vm.project, &vm.name, limit, &mut progress)
+            .await?
+            .into(),
     };
     drop(progress);
     show(env, &vm)
@@ -402,8 +421,8 @@ async fn delete(client: &PlasmaClient, project: &Name, name: &Name, wait: &Wait)
     ))
 }
 
-fn show(env: &Env, vm: &Vm) -> Result<()> {
-    let people = [
+pub(super) fn show(env: &Env, vm: &VmDetails) -> Result<()> {
+    let mut people = vec![
         ("name", vm.name.to_string()),
         ("id", vm.id.to_string()),
         ("project", vm.project.to_string()),
@@ -436,5 +455,6 @@ fn show(env: &Env, vm: &Vm) -> Result<()> {
         ("created", vm.created_at.clone()),
         ("started", vm.started_at.clone().unwrap_or_default()),
     ];
+    people.extend(vm_settings::rows(&vm.settings));
     env.out.one(vm, &people)
 }

@@ -40,6 +40,7 @@ mod rest_placement;
 mod rest_security;
 mod rest_volumes;
 mod security_types;
+pub mod settings;
 pub mod types;
 mod usage_types;
 mod volume_types;

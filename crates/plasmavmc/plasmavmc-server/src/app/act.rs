@@ -2,7 +2,8 @@
 
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
-use plasmavmc_client::types::{Vm, VmRescue};
+use plasmavmc_client::settings::VmDetails;
+use plasmavmc_client::types::VmRescue;
 use plasmavmc_core::{Desired, Hypervisor, OperationKind, Phase};
 
 use super::create::usable_image;
@@ -24,7 +25,7 @@ pub(crate) async fn pause(
     project: &str,
     vm: &str,
     key: &RequestKey,
-) -> Result<Vm, ApiError> {
+) -> Result<VmDetails, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.stop", project)?;
     let once = Once::new(scope.store, Some(scope.project.id), key, "pause_vm", &vm)?;
     let can = agent_can(&scope, vm, PAUSE).await?;
@@ -59,7 +60,7 @@ pub(crate) async fn resume(
     project: &str,
     vm: &str,
     key: &RequestKey,
-) -> Result<Vm, ApiError> {
+) -> Result<VmDetails, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.start", project)?;
     let once = Once::new(scope.store, Some(scope.project.id), key, "resume_vm", &vm)?;
     let request = Request {
@@ -89,7 +90,7 @@ pub(crate) async fn reset(
     project: &str,
     vm: &str,
     key: &RequestKey,
-) -> Result<Vm, ApiError> {
+) -> Result<VmDetails, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.stop", project)?;
     let once = Once::new(scope.store, Some(scope.project.id), key, "reset_vm", &vm)?;
     if let Some(earlier) = once.earlier().await? {
@@ -132,7 +133,7 @@ pub(crate) async fn rescue(
     vm: &str,
     how: Option<&VmRescue>,
     key: &RequestKey,
-) -> Result<Vm, ApiError> {
+) -> Result<VmDetails, ApiError> {
     // Not the right to start and stop: whoever chooses what boots can read the disk.
     let scope = app.in_project(ctx, "vmc.vm.create", project)?;
     let once = Once::new(scope.store, Some(scope.project.id), key, "rescue_vm", &(vm, how))?;

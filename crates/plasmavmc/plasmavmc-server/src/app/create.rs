@@ -7,7 +7,8 @@ use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VmId};
 use iam_client::OpContext;
-use plasmavmc_client::types::{RestartPolicy, Vm, VmCreate};
+use plasmavmc_client::settings::{VmConfig, VmDetails};
+use plasmavmc_client::types::RestartPolicy;
 use plasmavmc_core::{
     Decision, Desired, InvalidRequest, Network, NetworkMode, OperationKind, Pick, Placement, RawRequest,
     VmRequest, validate,
@@ -17,13 +18,14 @@ use super::group::missing as missing_group;
 use super::once::{Once, RequestKey, other_request, sha256_of};
 use super::root::Root;
 use super::vm::{DEFAULT_STOP_TIMEOUT_S, invalid, now_ms};
-use super::{App, Scope, network, operation, security, wire};
+use super::{App, Scope, network, operation, security, settings, wire};
 use crate::store::Stored;
 use crate::store::node::NodeSnapshot;
 use crate::store::operation::beginning;
 use crate::store::quota::Basis;
 use crate::store::records::{ImageRecord, ImageUse, Placed, VERSION, VmRecord, Wishes};
 use crate::store::vm::{Created, Creation, VmView};
+use crate::store::vm_config::required_features;
 
 /// Addresses tried blindly before the list of those taken is read.
 const BLIND_ADDRESSES: u32 = 4;
@@ -44,9 +46,9 @@ pub(crate) async fn create(
     app: &App,
     ctx: &OpContext,
     project: &str,
-    request: &VmCreate,
+    request: &VmConfig,
     key: &RequestKey,
-) -> Result<Vm, ApiError> {
+) -> Result<VmDetails, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.create", project)?;
     let once = Once::new(scope.store, Some(scope.project.id), key, "create_vm", request)?;
     if let Some(earlier) = once.earlier().await? {
@@ -95,7 +97,7 @@ pub(crate) async fn create(
 struct Placing<'a> {
     app: &'a App,
     scope: &'a Scope<'a>,
-    request: &'a VmCreate,
+    request: &'a VmConfig,
     valid: &'a VmRequest,
     security_groups: &'a BTreeSet<Name>,
     once: &'a Once<'a>,
@@ -107,7 +109,7 @@ struct Placing<'a> {
 
 impl Placing<'_> {
     /// Decides and writes, again and again while others are faster.
-    async fn run(&mut self, mut root: Root) -> Result<Vm, ApiError> {
+    async fn run(&mut self, mut root: Root) -> Result<VmDetails, ApiError> {
         let (app, scope) = (self.app, self.scope);
         let mut retry = Retry::new();
         for attempt in 0_u32.. {
@@ -128,7 +130,13 @@ impl Placing<'_> {
                 )
             })?;
             security::all_present(scope, self.security_groups).await?;
-            let wanted = root.placement(wishes(scope, self.valid, &root.image.sha256, &basis)?);
+            let wanted = root.placement(wishes(
+                scope,
+                self.request,
+                self.valid,
+                &root.image.sha256,
+                &basis,
+            )?);
             let wanted = security::placement(wanted, self.security_groups);
             let network = network::asked(scope, self.request.network.as_deref()).await?;
             let (network, stays) = network.unzip();
@@ -242,7 +250,7 @@ impl Placing<'_> {
 }
 
 /// The request, checked.
-pub(crate) fn validated(app: &App, request: &VmCreate, root: &Root) -> Result<VmRequest, ApiError> {
+pub(crate) fn validated(app: &App, request: &VmConfig, root: &Root) -> Result<VmRequest, ApiError> {
     let restart = request.restart.unwrap_or_default();
     if request.ha && restart == RestartPolicy::Never {
         return Err(
@@ -252,6 +260,7 @@ pub(crate) fn validated(app: &App, request: &VmCreate, root: &Root) -> Result<Vm
     }
     let mut valid = validate(&raw_request(request, root.least_bytes), &app.config().limits())
         .map_err(|error| refused(&error))?;
+    settings::validate(&request.settings, &valid)?;
     if restart != RestartPolicy::default() {
         valid
             .features
@@ -263,6 +272,7 @@ pub(crate) fn validated(app: &App, request: &VmCreate, root: &Root) -> Result<Vm
 /// What is asked of the scheduler.
 pub(crate) fn wishes(
     scope: &Scope<'_>,
+    request: &VmConfig,
     valid: &VmRequest,
     image_sha256: &str,
     basis: &Basis,
@@ -279,11 +289,13 @@ pub(crate) fn wishes(
             None => return Err(missing_group(name.as_str(), &scope.project.name)),
         }
     }
-    Ok(Placement {
+    let mut placement = Placement {
         image: Some(image_sha256.to_owned()),
         groups,
         ..Placement::from(valid)
-    })
+    };
+    placement.features.extend(required_features(&request.settings));
+    Ok(placement)
 }
 
 /// An address of a project's network, or of the one that all projects share on such nodes.
@@ -317,8 +329,8 @@ async fn created_by_an_older_server(
     app: &App,
     scope: &Scope<'_>,
     key: &RequestKey,
-    request: &VmCreate,
-) -> Result<Option<Vm>, ApiError> {
+    request: &VmConfig,
+) -> Result<Option<VmDetails>, ApiError> {
     let Some(key) = key.as_deref() else {
         return Ok(None);
     };
@@ -346,7 +358,7 @@ pub(crate) async fn usable_image(scope: &Scope<'_>, name: &str) -> Result<Stored
     Ok(image)
 }
 
-fn raw_request(request: &VmCreate, image_disk_bytes: u64) -> RawRequest {
+fn raw_request(request: &VmConfig, image_disk_bytes: u64) -> RawRequest {
     RawRequest {
         name: request.name.clone(),
         vcpus: request.vcpus,
@@ -368,7 +380,7 @@ fn raw_request(request: &VmCreate, image_disk_bytes: u64) -> RawRequest {
 fn new_record(
     scope: &Scope<'_>,
     id: VmId,
-    request: &VmCreate,
+    request: &VmConfig,
     valid: &VmRequest,
     image: &ImageUse,
     placed: Placed,
@@ -417,6 +429,7 @@ fn new_record(
         volumes: Vec::new(),
         migration: None,
         spent_epoch: 0,
+        settings: request.settings.clone(),
     }
 }
 

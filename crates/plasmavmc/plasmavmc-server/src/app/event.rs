@@ -148,7 +148,7 @@ async fn events(
     }
     for vm in &change.vms {
         events.push(match store.vm(*id, *vm).await? {
-            Some(view) => Event::Vm(Box::new(wire::vm(&view, domain))),
+            Some(view) => Event::Vm(Box::new(wire::vm(&view, domain).vm)),
             None => Event::Gone(*vm),
         });
     }

@@ -3,7 +3,8 @@
 use hearth_service::error::ApiError;
 use hearth_types::{Name, VmId};
 use iam_client::OpContext;
-use plasmavmc_client::types::{Explanation, NodeExplanation, VmCreate, WeightShown};
+use plasmavmc_client::settings::VmConfig;
+use plasmavmc_client::types::{Explanation, NodeExplanation, WeightShown};
 use plasmavmc_core::{NodeVerdict, OverQuota, Placement, StorageClass, Verdict};
 
 use super::create::{validated, wishes};
@@ -13,6 +14,7 @@ use super::{App, Scope, network, security};
 use crate::store::network::NETWORKS;
 use crate::store::node::{BOOT_VOLUMES, volume_feature};
 use crate::store::records::VmRecord;
+use crate::store::vm_config::required_features;
 use crate::takeover;
 
 /// What would become of a creation now. Nothing is changed.
@@ -20,7 +22,7 @@ pub(crate) async fn creation(
     app: &App,
     ctx: &OpContext,
     project: &str,
-    request: &VmCreate,
+    request: &VmConfig,
 ) -> Result<Explanation, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.create", project)?;
     let root = Root::find(&scope, request).await?;
@@ -28,7 +30,7 @@ pub(crate) async fn creation(
     let basis = scope.store.basis(scope.project.id, &valid.groups).await?;
     let security_groups = security::names(&request.security_groups)?;
     security::all_present(&scope, &security_groups).await?;
-    let wanted = root.placement(wishes(&scope, &valid, &root.image.sha256, &basis)?);
+    let wanted = root.placement(wishes(&scope, request, &valid, &root.image.sha256, &basis)?);
     let wanted = security::placement(wanted, &security_groups);
     let network = network::asked(&scope, request.network.as_deref()).await?;
     let wanted = network::placement(wanted, network.as_ref().map(|(network, _)| network));
@@ -84,6 +86,7 @@ pub(crate) fn placement_of(record: &VmRecord) -> Placement {
                     .as_ref()
                     .map(|_| crate::store::node::RESCUE.to_owned()),
             )
+            .chain(required_features(&record.settings))
             .chain(wishes.features.iter().cloned())
             .collect(),
         image: Some(record.image.sha256.clone()),

@@ -4,7 +4,8 @@ use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
-use plasmavmc_client::types::{Vm, VmMigrate};
+use plasmavmc_client::settings::VmDetails;
+use plasmavmc_client::types::VmMigrate;
 use plasmavmc_core::{
     Decision, Desired, Hypervisor, Migration, NetworkMode, OperationKind, Phase, Placement, StorageClass,
 };
@@ -31,7 +32,7 @@ pub(crate) async fn migrate(
     vm: &str,
     request: &VmMigrate,
     key: &RequestKey,
-) -> Result<Vm, ApiError> {
+) -> Result<VmDetails, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.start", project)?;
     let what = (vm, request);
     let once = Once::new(scope.store, Some(scope.project.id), key, "migrate_vm", &what)?;

@@ -16,6 +16,7 @@ pub(crate) mod orphan;
 pub(crate) mod quota;
 mod root;
 pub(crate) mod security;
+pub(crate) mod settings;
 pub(crate) mod usage;
 pub(crate) mod vm;
 pub(crate) mod volume;

@@ -124,7 +124,7 @@ pub(crate) async fn vms(app: &App, ctx: &OpContext, node: &str) -> Result<NodeVm
     app.nodes().refresh(store).await?;
     let mut items = Vec::new();
     for view in store.vms_on(&source.name).await? {
-        let vm = wire::vm(&view, &app.config().domain);
+        let vm = wire::vm(&view, &app.config().domain).vm;
         let stays = match &vm.moving_to {
             Some(_) => None,
             None => mover.obstacle(&view, &source).await?,

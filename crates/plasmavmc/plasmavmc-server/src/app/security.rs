@@ -6,8 +6,9 @@ use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
+use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::types::{
-    SecurityGroup, SecurityGroupCreate, SecurityGroupList, SecurityRule as Wire, SecurityRulesChange, Vm,
+    SecurityGroup, SecurityGroupCreate, SecurityGroupList, SecurityRule as Wire, SecurityRulesChange,
     VmSecurityGroups,
 };
 use plasmavmc_core::{
@@ -370,7 +371,7 @@ pub(crate) async fn set_groups(
     vm: &str,
     request: &VmSecurityGroups,
     key: &RequestKey,
-) -> Result<Vm, ApiError> {
+) -> Result<VmDetails, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.update", project)?;
     let once = Once::new(
         scope.store,

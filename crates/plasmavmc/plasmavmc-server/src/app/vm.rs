@@ -5,11 +5,12 @@ use hearth_api::Pagination;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, PageToken};
 use iam_client::OpContext;
-use plasmavmc_client::types::{Vm, VmList, VmStop};
+use plasmavmc_client::settings::VmDetails;
+use plasmavmc_client::types::VmStop;
 use plasmavmc_core::{Desired, OperationKind, Phase};
 
 use super::once::{Once, RequestKey};
-use super::{App, Scope, operation, wire};
+use super::{App, Scope, operation, settings, wire};
 use crate::store::operation::{beginning, replacing};
 use crate::store::power::{BootFrom, Wanted};
 use crate::store::vm::VmView;
@@ -47,7 +48,7 @@ pub(crate) async fn find(scope: &Scope<'_>, vm: &str) -> Result<VmView, ApiError
         .ok_or_else(missing)
 }
 
-pub(crate) async fn get(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<Vm, ApiError> {
+pub(crate) async fn get(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<VmDetails, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.get", project)?;
     Ok(wire::vm(&find(&scope, vm).await?, &app.config().domain))
 }
@@ -57,7 +58,7 @@ pub(crate) async fn list(
     ctx: &OpContext,
     project: &str,
     page: &Pagination,
-) -> Result<VmList, ApiError> {
+) -> Result<(Vec<VmDetails>, Option<PageToken>), ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.list", project)?;
     let (after, size) = (page.after(), page.limit.unwrap_or(DEFAULT_PAGE));
     let (views, next) = scope.store.vms_page(scope.project.id, after, size).await?;
@@ -66,10 +67,7 @@ pub(crate) async fn list(
         .iter()
         .map(|view| wire::vm(view, &app.config().domain))
         .collect();
-    Ok(VmList {
-        items,
-        next_page_token,
-    })
+    Ok((items, next_page_token))
 }
 
 pub(crate) async fn start(
@@ -78,7 +76,7 @@ pub(crate) async fn start(
     project: &str,
     vm: &str,
     key: &RequestKey,
-) -> Result<Vm, ApiError> {
+) -> Result<VmDetails, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.start", project)?;
     let once = Once::new(scope.store, Some(scope.project.id), key, "start_vm", &vm)?;
     let request = Request {
@@ -107,7 +105,7 @@ pub(crate) async fn stop(
     vm: &str,
     how: VmStop,
     key: &RequestKey,
-) -> Result<Vm, ApiError> {
+) -> Result<VmDetails, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.stop", project)?;
     let once = Once::new(scope.store, Some(scope.project.id), key, "stop_vm", &(vm, how))?;
     let stop_timeout_s = how.timeout_s.unwrap_or(DEFAULT_STOP_TIMEOUT_S);
@@ -145,7 +143,7 @@ pub(crate) async fn delete(
     project: &str,
     vm: &str,
     key: &RequestKey,
-) -> Result<Vm, ApiError> {
+) -> Result<VmDetails, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.delete", project)?;
     let once = Once::new(scope.store, Some(scope.project.id), key, "delete_vm", &vm)?;
     let request = Request {
@@ -159,6 +157,7 @@ pub(crate) async fn delete(
     request
         .change(|view| {
             let record = &view.record.value;
+            settings::check_unprotected(record)?;
             let wanted = Wanted::power(record, Desired::Deleted, true);
             Ok((record.desired != Desired::Deleted).then_some(wanted))
         })
@@ -181,7 +180,7 @@ impl Request<'_> {
     pub(super) async fn change<'w>(
         &self,
         decide: impl Fn(&VmView) -> Result<Option<Wanted<'w>>, ApiError>,
-    ) -> Result<Vm, ApiError> {
+    ) -> Result<VmDetails, ApiError> {
         let mut retry = Retry::new();
         while retry.attempt().await.is_ok() {
             if let Some(earlier) = self.once.earlier().await? {
@@ -216,7 +215,7 @@ impl Request<'_> {
     }
 
     /// Writes what is wanted from now on; the operation that is open ends thereby. `None`: read again.
-    async fn write(&self, before: &VmView, wanted: Wanted<'_>) -> Result<Option<Vm>, ApiError> {
+    async fn write(&self, before: &VmView, wanted: Wanted<'_>) -> Result<Option<VmDetails>, ApiError> {
         if before.record.value.desired == Desired::Deleted {
             return Err(ApiError::new(
                 ErrorKind::FailedPrecondition,
@@ -243,7 +242,7 @@ impl Request<'_> {
 
     /// The VM is wanted as it is asked for already. That is the business of its open operation, or else of one that
     /// begins where the VM is. `None`: read again.
-    async fn write_operation(&self, before: &VmView) -> Result<Option<Vm>, ApiError> {
+    async fn write_operation(&self, before: &VmView) -> Result<Option<VmDetails>, ApiError> {
         let (store, now) = (self.scope.store, now_ms());
         let record = &before.record;
         let domain = &self.app.config().domain;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use hearth_service::clock;
 use hearth_types::{Name, VmId};
+use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::types::{
     Group, GroupMember, GroupRule, Image, MonthUsage, Network, Node, NodeState, Operation,
     OperationState as Progress, OperationStep, Power, SecurityGroup, SecurityRule, Vm, VmState, VmUsage,
@@ -34,7 +35,13 @@ pub(crate) fn rfc3339(unix_ms: i64) -> String {
         .unwrap_or_default()
 }
 
-pub(crate) fn vm(view: &VmView, domain: &str) -> Vm {
+pub(crate) fn vm(view: &VmView, domain: &str) -> VmDetails {
+    let mut details = VmDetails::from(basic_vm(view, domain));
+    details.settings = view.record.value.settings.clone();
+    details
+}
+
+fn basic_vm(view: &VmView, domain: &str) -> Vm {
     let record = &view.record.value;
     let seen = view
         .observed

@@ -2,8 +2,10 @@
 //! fields that the client's structs do not have.
 
 use hearth_api::NAME_PATTERN;
+use plasmavmc_client::settings::VmDetails;
 use plasmavmc_core::{Limits, MAX_RULES, MAX_SECURITY_GROUPS, MAX_VOLUME_BYTES, MIN_VOLUME_BYTES};
 use serde_json::{Value, json};
+use utoipa::{PartialSchema, ToSchema};
 
 use super::vm_create::USER_DATA_BASE64;
 use crate::app::vm::MAX_STOP_TIMEOUT_S;
@@ -13,6 +15,7 @@ const MIB: u64 = 1 << 20;
 
 pub(super) fn complete(document: &mut Value) {
     let schemas = &mut document["components"]["schemas"];
+    add_vm_details(schemas);
     for (schema, field, keywords) in constraints() {
         merge(&mut schemas[schema]["properties"][field], keywords);
     }
@@ -32,6 +35,20 @@ pub(super) fn complete(document: &mut Value) {
             complete_body(content);
         }
     }
+}
+
+/// The fields of [`VmDetails`] belong to the schema `Vm`, and its `settings` to `VmCreate` as well.
+fn add_vm_details(schemas: &mut Value) {
+    let mut referenced = Vec::new();
+    VmDetails::schemas(&mut referenced);
+    for (name, schema) in referenced {
+        if schemas.get(&name).is_none() {
+            schemas[name] = json!(schema);
+        }
+    }
+    let own = json!(VmDetails::schema())["allOf"][1]["properties"].take();
+    schemas["VmCreate"]["properties"]["settings"] = own["settings"].clone();
+    merge(&mut schemas["Vm"]["properties"], own);
 }
 
 fn constraints() -> Vec<(&'static str, &'static str, Value)> {

@@ -5,6 +5,7 @@ use axum::http::StatusCode;
 use hearth_api::{Json, ListQuery, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
+use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::types::{
     SecurityGroup, SecurityGroupCreate, SecurityGroupList, SecurityRulesChange, Vm, VmSecurityGroups,
 };
@@ -125,7 +126,7 @@ pub(super) async fn set_groups(
     Path((project, vm)): Path<(String, String)>,
     key: RequestKey,
     Json(request): Json<VmSecurityGroups>,
-) -> Result<Json<Vm>, ApiError> {
+) -> Result<Json<VmDetails>, ApiError> {
     security::set_groups(&app, &ctx, &project, &vm, &request, &key)
         .await
         .map(Json)

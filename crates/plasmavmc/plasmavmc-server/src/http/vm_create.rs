@@ -1,14 +1,17 @@
-//! The body of a request to create a VM: a [`VmCreate`], which may give its user data as `user_data_base64`.
+//! The body of a request to create a VM: a [`VmCreate`], which may have `settings` and give its user data as
+//! `user_data_base64`.
 //!
-//! That field is not a member of the struct, so that programs that build a `VmCreate` literally keep compiling.
+//! Those fields are not members of the struct, so that programs that build a `VmCreate` literally keep compiling.
 
 use axum::extract::{FromRequest, Request};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hearth_api::Json;
 use hearth_service::error::ApiError;
+use plasmavmc_client::settings::{VmConfig, VmSettings};
 use plasmavmc_client::types::VmCreate;
 use plasmavmc_core::{InvalidRequest, UserData};
+use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use crate::app::App;
@@ -18,7 +21,7 @@ use crate::app::vm::invalid;
 pub(super) const USER_DATA_BASE64: &str = "user_data_base64";
 
 /// The request, with its user data in `user_data` whichever way it came.
-pub(super) struct VmCreateBody(pub(super) VmCreate);
+pub(super) struct VmCreateBody(pub(super) VmConfig);
 
 impl FromRequest<App> for VmCreateBody {
     type Rejection = ApiError;
@@ -28,14 +31,11 @@ impl FromRequest<App> for VmCreateBody {
         let encoded = fields
             .remove(USER_DATA_BASE64)
             .filter(|value| !value.is_null() && value != "");
-        // Through text again, because that reader names the field that is wrong.
-        let axum::Json(mut create) = axum::Json::<VmCreate>::from_bytes(
-            Value::Object(fields).to_string().as_bytes(),
-        )
-        .map_err(|why| {
-            invalid(format!("invalid request body: {:.500}", why.body_text()))
-                .hint("`GET /openapi.json` describes the API")
-        })?;
+        let settings = fields.remove("settings");
+        let mut create = VmConfig::from(parse::<VmCreate>("request body", &Value::Object(fields))?);
+        if let Some(settings) = settings {
+            create.settings = parse::<VmSettings>("`settings`", &settings)?;
+        }
         let Some(encoded) = encoded else {
             return Ok(Self(create));
         };
@@ -62,4 +62,13 @@ impl FromRequest<App> for VmCreateBody {
             .into_stored();
         Ok(Self(create))
     }
+}
+
+/// Goes through text again, because that reader names the field that is wrong.
+fn parse<T: DeserializeOwned>(what: &str, value: &Value) -> Result<T, ApiError> {
+    let parsed = axum::Json::<T>::from_bytes(value.to_string().as_bytes());
+    parsed.map(|axum::Json(parsed)| parsed).map_err(|why| {
+        invalid(format!("invalid {what}: {:.500}", why.body_text()))
+            .hint("`GET /openapi.json` describes the API")
+    })
 }

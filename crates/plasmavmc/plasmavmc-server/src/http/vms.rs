@@ -5,10 +5,11 @@ use axum::http::StatusCode;
 use hearth_api::{Json, ListQuery, OptionalJson, PageSizeAlias, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
+use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::types::{Vm, VmCreate, VmList, VmMigrate, VmRescue, VmStop, VmUsageList};
 
 use super::idempotency::KeyHeader;
-use super::response::{Tagged, etag};
+use super::response::{Page, Tagged, etag};
 use super::vm_create::VmCreateBody;
 use crate::app::once::RequestKey;
 use crate::app::{App, act, create, migrate, usage, vm};
@@ -31,7 +32,7 @@ pub(super) async fn create(
     Path(project): Path<String>,
     key: RequestKey,
     VmCreateBody(request): VmCreateBody,
-) -> Result<(StatusCode, Json<Vm>), ApiError> {
+) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let vm = create::create(&app, &ctx, &project, &request, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
@@ -49,8 +50,12 @@ pub(super) async fn list(
     State(app): State<App>,
     Path(project): Path<String>,
     ListQuery { page, .. }: ListQuery,
-) -> Result<Json<VmList>, ApiError> {
-    vm::list(&app, &ctx, &project, &page).await.map(Json)
+) -> Result<Json<Page<VmDetails>>, ApiError> {
+    let (items, next_page_token) = vm::list(&app, &ctx, &project, &page).await?;
+    Ok(Json(Page {
+        items,
+        next_page_token,
+    }))
 }
 
 /// Get VM
@@ -65,7 +70,7 @@ pub(super) async fn get(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
-) -> Result<Tagged<Vm>, ApiError> {
+) -> Result<Tagged<VmDetails>, ApiError> {
     let vm = vm::get(&app, &ctx, &project, &vm).await?;
     Ok((
         etag(&(vm.id, vm.generation, &vm.security_groups, &vm.volumes)),
@@ -86,7 +91,7 @@ pub(super) async fn delete(
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
     key: RequestKey,
-) -> Result<(StatusCode, Json<Vm>), ApiError> {
+) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     Ok((
         StatusCode::ACCEPTED,
         Json(vm::delete(&app, &ctx, &project, &vm, &key).await?),
@@ -106,7 +111,7 @@ pub(super) async fn start(
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
     key: RequestKey,
-) -> Result<(StatusCode, Json<Vm>), ApiError> {
+) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     Ok((
         StatusCode::ACCEPTED,
         Json(vm::start(&app, &ctx, &project, &vm, &key).await?),
@@ -128,7 +133,7 @@ pub(super) async fn stop(
     Path((project, vm)): Path<(String, String)>,
     key: RequestKey,
     OptionalJson(how): OptionalJson<VmStop>,
-) -> Result<(StatusCode, Json<Vm>), ApiError> {
+) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     Ok((
         StatusCode::ACCEPTED,
         Json(vm::stop(&app, &ctx, &project, &vm, how, &key).await?),
@@ -148,7 +153,7 @@ pub(super) async fn reset(
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
     key: RequestKey,
-) -> Result<(StatusCode, Json<Vm>), ApiError> {
+) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     Ok((
         StatusCode::ACCEPTED,
         Json(act::reset(&app, &ctx, &project, &vm, &key).await?),
@@ -170,7 +175,7 @@ pub(super) async fn migrate(
     Path((project, vm)): Path<(String, String)>,
     key: RequestKey,
     OptionalJson(how): OptionalJson<VmMigrate>,
-) -> Result<(StatusCode, Json<Vm>), ApiError> {
+) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     Ok((
         StatusCode::ACCEPTED,
         Json(migrate::migrate(&app, &ctx, &project, &vm, &how, &key).await?),
@@ -190,7 +195,7 @@ pub(super) async fn pause(
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
     key: RequestKey,
-) -> Result<(StatusCode, Json<Vm>), ApiError> {
+) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     Ok((
         StatusCode::ACCEPTED,
         Json(act::pause(&app, &ctx, &project, &vm, &key).await?),
@@ -210,7 +215,7 @@ pub(super) async fn resume(
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
     key: RequestKey,
-) -> Result<(StatusCode, Json<Vm>), ApiError> {
+) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     Ok((
         StatusCode::ACCEPTED,
         Json(act::resume(&app, &ctx, &project, &vm, &key).await?),
@@ -249,7 +254,7 @@ pub(super) async fn rescue(
     Path((project, vm)): Path<(String, String)>,
     key: RequestKey,
     Json(how): Json<VmRescue>,
-) -> Result<(StatusCode, Json<Vm>), ApiError> {
+) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let vm = act::rescue(&app, &ctx, &project, &vm, Some(&how), &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }
@@ -267,7 +272,7 @@ pub(super) async fn unrescue(
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
     key: RequestKey,
-) -> Result<(StatusCode, Json<Vm>), ApiError> {
+) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let vm = act::rescue(&app, &ctx, &project, &vm, None, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }

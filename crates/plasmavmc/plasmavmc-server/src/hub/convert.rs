@@ -255,6 +255,7 @@ fn spec(vm: &VmRecord, config: &PlasmaConfig) -> VmSpec {
         restart: restart.into(),
         rescue: vm.rescue.as_ref().map(image),
         security_groups: groups_of(vm),
+        settings_json: vm.settings.to_wire(),
         hypervisor: vm.hypervisor.as_str().to_owned(),
         volumes: vm
             .volumes

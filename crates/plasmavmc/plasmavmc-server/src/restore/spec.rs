@@ -112,6 +112,7 @@ pub(super) fn vm_record(held: &Assignment, node: &Name) -> Option<VmRecord> {
         volumes: boot.chain(others).collect::<Option<_>>()?,
         migration: None,
         spent_epoch: spent_epoch(held),
+        settings: spec.settings().ok()?,
     })
 }
 

@@ -21,6 +21,7 @@ pub(crate) mod sweep;
 pub(crate) mod takeover;
 pub(crate) mod usage;
 pub(crate) mod vm;
+pub(crate) mod vm_config;
 pub(crate) mod volume;
 pub(crate) mod volume_sweep;
 
@@ -31,11 +32,11 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::fail_points::FailPoints;
 use hearth_service::format::{Format, VersionError};
 use hearth_types::{ProjectId, VmId};
-use records::{Record, VERSION};
+use records::{NEWEST_VERSION, Record, VERSION};
 
 use crate::turns::Turns;
 
-const FORMAT: Format = Format::new("the PlasmaVMC record", VERSION);
+const FORMAT: Format = Format::new("the PlasmaVMC record", NEWEST_VERSION);
 
 /// Why the store could not do it.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -197,12 +198,25 @@ pub(crate) fn decode<T: Record>(kv: &KeyValue) -> Result<Stored<T>, StoreError> 
 
 /// Writes a record.
 pub(crate) fn encode<T: Record>(key: &str, value: &T) -> Result<Op, StoreError> {
-    assert!(value.version() <= VERSION, "a build reads what it writes");
-    let bytes = serde_json::to_vec(value).map_err(|error| StoreError::Damaged {
+    let version = value.version();
+    assert!(version <= NEWEST_VERSION, "a build reads what it writes");
+    let bytes = if version > VERSION {
+        serde_json::to_value(value).map(|fields| with_version(fields, version))
+    } else {
+        serde_json::to_vec(value)
+    };
+    let bytes = bytes.map_err(|error| StoreError::Damaged {
         key: key.to_owned(),
         why: error.to_string(),
     })?;
     Ok(Op::put(key, bytes))
+}
+
+fn with_version(mut fields: serde_json::Value, version: u32) -> Vec<u8> {
+    if let Some(fields) = fields.as_object_mut() {
+        fields.insert("version".to_owned(), version.into());
+    }
+    fields.to_string().into_bytes()
 }
 
 /// The guard that a key is as it was read; revision 0: it does not exist.

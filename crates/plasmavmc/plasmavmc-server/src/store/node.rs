@@ -6,10 +6,8 @@ use chainfire_client::{KeyValue, Op, Retry, Txn};
 use hearth_types::Name;
 use plasmavmc_core::{Hypervisor, NodeView, StorageClass};
 
-use super::network::NETWORKS;
 use super::records::{AllocRecord, NodeRecord, VERSION};
 use super::requests::Along;
-use super::security::SECURITY_GROUPS;
 use super::vm::READ_BATCH;
 use super::volume_sweep::VOLUMES;
 use super::{Store, StoreError, Stored, decode, encode, keys, pairs, unchanged};
@@ -49,27 +47,14 @@ impl NodeSnapshot {
 }
 
 impl NodeSnapshot {
-    /// What it can do beside running guests: its accelerator, and `volumes:CLASS`.
+    /// What it can do beside running guests: its agent's features, its accelerator, and `volumes:CLASS`.
     fn features(&self) -> BTreeSet<String> {
         let info = &self.info.value;
         let keeps = info.features.contains(VOLUMES);
         let classes = info.storage_classes.iter().filter(|_| keeps);
-        let named = [
-            BOOT_VOLUMES,
-            DISK_MIRROR,
-            MIGRATION,
-            NETWORKS,
-            RESCUE,
-            RESTART_POLICY,
-            SECURITY_GROUPS,
-        ];
-        let said = info
-            .features
-            .iter()
-            .filter(|feature| named.contains(&feature.as_str()));
         classes
             .map(|class| volume_feature(*class))
-            .chain(said.cloned())
+            .chain(info.features.iter().cloned())
             .chain([info.accelerator.clone()])
             .collect()
     }

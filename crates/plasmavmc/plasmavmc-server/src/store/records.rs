@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 
 use hearth_types::{ImageId, Labels, Name, ProjectId, VmId, VolumeId};
 use plasmavmc_client::images::ImageName;
+use plasmavmc_client::settings::VmSettings;
 use plasmavmc_client::types::{ImageFormat, RestartPolicy};
 use plasmavmc_core::Reading;
 use plasmavmc_core::{
@@ -17,11 +18,18 @@ use uuid::Uuid;
 
 use super::operation::OperationRef;
 
-/// The version that this build writes.
+/// The version of a record that every build reads.
 pub(crate) const VERSION: u32 = 1;
+/// The version of a record that an older build would misread, and the newest that this build reads.
+pub(crate) const NEWEST_VERSION: u32 = 2;
+
+const fn base_version() -> u32 {
+    VERSION
+}
 
 /// A record that knows its version.
 pub(crate) trait Record: Serialize + DeserializeOwned {
+    /// The version that it is written with. One above [`VERSION`] replaces its field `version`.
     fn version(&self) -> u32;
 }
 
@@ -70,6 +78,8 @@ pub(crate) struct Placed {
 /// What is wanted of a VM. Written by the API only.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VmRecord {
+    /// Always [`VERSION`]; see [`Self::required_version`].
+    #[serde(skip_deserializing, default = "base_version")]
     pub(crate) version: u32,
     pub(crate) id: VmId,
     pub(crate) project_id: ProjectId,
@@ -136,6 +146,8 @@ pub(crate) struct VmRecord {
     /// Epoch of the last migration that was given up; 0: none.
     #[serde(default)]
     pub(crate) spent_epoch: u64,
+    #[serde(default, skip_serializing_if = "VmSettings::is_default")]
+    pub(crate) settings: VmSettings,
 }
 
 /// A migration under way.
@@ -292,7 +304,7 @@ pub(crate) struct Wishes {
 
 impl Record for VmRecord {
     fn version(&self) -> u32 {
-        self.version
+        self.required_version()
     }
 }
 
