@@ -9,7 +9,7 @@ readonly FAT_MIB=64 ROOT_MIB=1400   # the root partition is the last one, so tha
 
 # What Debian's own cloud images have, as far as it is about the cloud.
 readonly PACKAGES=(linux-image-cloud-amd64 systemd-sysv systemd-resolved dbus netplan.io cloud-init cloud-guest-utils fdisk
-  openssh-server sudo iproute2 ca-certificates)
+  openssh-server sudo iproute2 ca-certificates qemu-guest-agent util-linux-extra)
 readonly LEFT_OUT=(/usr/share/{man,info,doc,locale,lintian,bug}/'*')
 
 # shellcheck source=images/debian.sh
