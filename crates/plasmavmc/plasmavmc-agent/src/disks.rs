@@ -40,7 +40,7 @@ async fn copy_volume(node: &Node, volume: &Volume) -> Result<(), VmError> {
     Ok(volume_file::put(&copying.part, &copying.file)?)
 }
 
-/// Prepares the root disk: an overlay over the image, or the claimed boot volume.
+/// Prepares the root disk: an overlay over the image, an empty disk, or the claimed boot volume.
 pub(crate) async fn root_disk(node: &Node, spec: &VmSpec) -> Result<(DiskSpec, Option<Ready>), VmError> {
     if let Some(volume) = &spec.boot_volume {
         let ready = volume_ready(node, volume).await?;
@@ -51,11 +51,11 @@ pub(crate) async fn root_disk(node: &Node, spec: &VmSpec) -> Result<(DiskSpec, O
         };
         return Ok((disk, Some(ready)));
     }
-    let image = spec
-        .image
-        .as_ref()
-        .ok_or_else(|| VmError::Spec("the specification has no image".into()))?;
-    Ok((overlay(node, image, spec.disk_bytes).await?, None))
+    match &spec.image {
+        Some(image) => Ok((overlay(node, image, spec.disk_bytes).await?, None)),
+        None if spec.disk_bytes > 0 => Ok((DiskSpec::empty(spec.disk_bytes), None)),
+        None => Err(VmError::Spec("the specification has no image".into())),
+    }
 }
 
 /// Prepares the disk to boot from in rescue mode.

@@ -27,7 +27,7 @@ const PROTOCOL: u32 = 1;
 /// What it can do on a routed network.
 const WHERE_ROUTED: [&str; 2] = ["security_groups", "networks"];
 /// What this agent can do beyond the first protocol.
-const FEATURES: [&str; 10] = [
+const FEATURES: &[&str] = &[
     "pause",
     "resets",
     "volumes",
@@ -37,6 +37,7 @@ const FEATURES: [&str; 10] = [
     "disk_mirror",
     "tunnels",
     "rescue",
+    "empty_disk",
     "restart_policy",
 ];
 /// How often the node's status is sent.
@@ -192,7 +193,8 @@ impl Session<'_> {
             protocol_max: PROTOCOL,
             status: Some(self.node.status()),
             features: FEATURES
-                .into_iter()
+                .iter()
+                .copied()
                 .chain(
                     WHERE_ROUTED
                         .into_iter()

@@ -421,7 +421,7 @@ impl Hypervisor for FakeHypervisor {
     ) -> BoxFuture<'a, Result<Box<dyn Machine>, HypervisorError>> {
         Box::pin(async move {
             spec.validate()?;
-            if !spec.disk.image.is_file() {
+            if spec.disk.base().is_some_and(|image| !image.is_file()) {
                 let error = io::Error::from(io::ErrorKind::NotFound);
                 return Err(HypervisorError::io("open", &spec.disk.image)(error));
             }

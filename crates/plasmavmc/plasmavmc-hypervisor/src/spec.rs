@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::net::SocketAddrV4;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
@@ -81,12 +81,30 @@ impl ImageFormat {
 /// The root disk: an overlay over a base image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskSpec {
-    /// The base image; absolute, only read.
+    /// The base image; absolute, only read. Empty for a disk without one.
     pub image: PathBuf,
     /// Its format.
     pub format: ImageFormat,
     /// Size of the overlay in bytes; 0 takes the image's virtual size.
     pub size_bytes: u64,
+}
+
+impl DiskSpec {
+    /// A disk of zeros, without a base image.
+    #[must_use]
+    pub fn empty(size_bytes: u64) -> Self {
+        Self {
+            image: PathBuf::new(),
+            format: ImageFormat::Raw,
+            size_bytes,
+        }
+    }
+
+    /// The base image, if the disk has one.
+    #[must_use]
+    pub fn base(&self) -> Option<&Path> {
+        Some(self.image.as_path()).filter(|image| !image.as_os_str().is_empty())
+    }
 }
 
 /// Name of a volume: a UUID in its usual form.
@@ -299,7 +317,7 @@ impl MachineSpec {
                 self.memory_mib
             ));
         }
-        if !self.disk.image.is_absolute() {
+        if self.disk.base().is_some_and(|image| !image.is_absolute()) {
             return invalid(format!(
                 "image path `{}` is not absolute",
                 self.disk.image.display()

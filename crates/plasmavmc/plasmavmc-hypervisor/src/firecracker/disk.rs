@@ -4,7 +4,7 @@ use std::fs::{self, File, OpenOptions};
 use std::path::Path;
 use std::time::Duration;
 
-use crate::kvm::disk::{MAX_VIRTUAL_BYTES, inspect, qemu_img};
+use crate::kvm::disk::{MAX_VIRTUAL_BYTES, initial_size, qemu_img};
 use crate::{DiskSpec, HypervisorError};
 
 /// Longest time for copying an image.
@@ -15,7 +15,7 @@ pub(super) async fn ensure(disk: &DiskSpec, target: &Path) -> Result<(), Hypervi
     if target.exists() {
         return Ok(());
     }
-    let size = disk.size_bytes.max(inspect(&disk.image, disk.format).await?);
+    let size = initial_size(disk).await?;
     if size > MAX_VIRTUAL_BYTES {
         return Err(HypervisorError::Invalid(format!(
             "disk size {size} is above 2 TiB"
@@ -25,8 +25,12 @@ pub(super) async fn ensure(disk: &DiskSpec, target: &Path) -> Result<(), Hypervi
     let words = ["convert", "-q", "-O", "raw", "-f", disk.format.as_str(), "--"];
     let mut args: Vec<&std::ffi::OsStr> = words.iter().map(|w| w.as_ref()).collect();
     args.extend([disk.image.as_os_str(), part.as_os_str()]);
-    let made = match qemu_img(&args, COPY_LIMIT).await {
-        Ok(_) => OpenOptions::new()
+    let copied = match disk.base() {
+        Some(_) => qemu_img(&args, COPY_LIMIT).await.map(drop),
+        None => fs::write(&part, []).map_err(HypervisorError::io("make", &part)),
+    };
+    let made = match copied {
+        Ok(()) => OpenOptions::new()
             .write(true)
             .open(&part)
             .and_then(|f| {

@@ -83,13 +83,20 @@ pub async fn inspect(image: &Path, format: ImageFormat) -> Result<u64, Hyperviso
     Ok(size)
 }
 
-/// Makes `target` as a qcow2 overlay of the image unless it exists. Whole or not at all.
+/// The size that a new disk gets: the requested one, and at least that of its base image.
+pub(crate) async fn initial_size(disk: &DiskSpec) -> Result<u64, HypervisorError> {
+    match disk.base() {
+        Some(image) => Ok(disk.size_bytes.max(inspect(image, disk.format).await?)),
+        None => Ok(disk.size_bytes),
+    }
+}
+
+/// Makes `target` as a qcow2 overlay of the image, or as an empty disk, unless it exists. Whole or not at all.
 pub(crate) async fn ensure_overlay(disk: &DiskSpec, target: &Path) -> Result<(), HypervisorError> {
     if target.exists() {
         return Ok(());
     }
-    let virtual_size = inspect(&disk.image, disk.format).await?;
-    let size = disk.size_bytes.max(virtual_size);
+    let size = initial_size(disk).await?;
     if size > MAX_VIRTUAL_BYTES {
         return Err(HypervisorError::Invalid(format!(
             "disk size {size} is above 2 TiB"
@@ -97,9 +104,13 @@ pub(crate) async fn ensure_overlay(disk: &DiskSpec, target: &Path) -> Result<(),
     }
     let part = target.with_extension("part");
     let size = size.to_string();
-    let words = ["create", "-q", "-f", "qcow2", "-F", disk.format.as_str(), "-b"];
+    let words = ["create", "-q", "-f", "qcow2"];
     let mut args: Vec<&std::ffi::OsStr> = words.iter().map(|w| w.as_ref()).collect();
-    args.extend([disk.image.as_os_str(), part.as_os_str(), size.as_ref()]);
+    if let Some(image) = disk.base() {
+        args.extend(["-F", disk.format.as_str(), "-b"].map(std::ffi::OsStr::new));
+        args.push(image.as_os_str());
+    }
+    args.extend([part.as_os_str(), size.as_ref()]);
     let made = match qemu_img(&args, LIMIT).await {
         Ok(_) => std::fs::File::open(&part)
             .and_then(|f| f.sync_all())

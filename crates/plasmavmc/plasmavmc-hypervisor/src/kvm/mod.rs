@@ -15,6 +15,7 @@ mod mirror;
 pub mod probe;
 mod qmp;
 mod sandbox;
+pub mod state_files;
 pub mod volume_file;
 mod volumes;
 

@@ -134,7 +134,7 @@ impl Placing<'_> {
                 scope,
                 self.request,
                 self.valid,
-                &root.image.sha256,
+                root.image.as_ref(),
                 &basis,
             )?);
             let wanted = security::placement(wanted, self.security_groups);
@@ -150,7 +150,7 @@ impl Placing<'_> {
             }
             let subnet = network.as_ref().map(|network| network.subnet);
             let address = choose_address(app, subnet, decision.network_mode, &self.taken)?;
-            let mut vm = self.record(&root.image, &node.name, decision.network_mode, address);
+            let mut vm = self.record(root.image.as_ref(), &node.name, decision.network_mode, address);
             vm.resources = resources;
             vm.security_groups.clone_from(self.security_groups);
             vm.network = network;
@@ -234,7 +234,7 @@ impl Placing<'_> {
 
     fn record(
         &self,
-        image: &ImageUse,
+        image: Option<&ImageUse>,
         node: &Name,
         network_mode: NetworkMode,
         address: Ipv4Addr,
@@ -274,7 +274,7 @@ pub(crate) fn wishes(
     scope: &Scope<'_>,
     request: &VmConfig,
     valid: &VmRequest,
-    image_sha256: &str,
+    image: Option<&ImageUse>,
     basis: &Basis,
 ) -> Result<Placement, ApiError> {
     let mut groups = Vec::with_capacity(basis.groups.len());
@@ -290,7 +290,7 @@ pub(crate) fn wishes(
         }
     }
     let mut placement = Placement {
-        image: Some(image_sha256.to_owned()),
+        image: image.map(|image| image.sha256.clone()),
         groups,
         ..Placement::from(valid)
     };
@@ -382,7 +382,7 @@ fn new_record(
     id: VmId,
     request: &VmConfig,
     valid: &VmRequest,
-    image: &ImageUse,
+    image: Option<&ImageUse>,
     placed: Placed,
 ) -> VmRecord {
     VmRecord {
@@ -391,7 +391,7 @@ fn new_record(
         project_id: scope.project.id,
         project: scope.project.name.clone(),
         name: valid.name.clone(),
-        image: image.clone(),
+        image: image.cloned(),
         resources: valid.resources,
         labels: request.labels.clone(),
         ssh_keys: valid.ssh_keys.clone(),

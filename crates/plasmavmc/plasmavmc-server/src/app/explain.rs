@@ -14,7 +14,7 @@ use super::{App, Scope, network, security};
 use crate::store::network::NETWORKS;
 use crate::store::node::{BOOT_VOLUMES, volume_feature};
 use crate::store::records::VmRecord;
-use crate::store::vm_config::required_features;
+use crate::store::vm_config::{EMPTY_DISK, required_features};
 use crate::takeover;
 
 /// What would become of a creation now. Nothing is changed.
@@ -30,7 +30,7 @@ pub(crate) async fn creation(
     let basis = scope.store.basis(scope.project.id, &valid.groups).await?;
     let security_groups = security::names(&request.security_groups)?;
     security::all_present(&scope, &security_groups).await?;
-    let wanted = root.placement(wishes(&scope, request, &valid, &root.image.sha256, &basis)?);
+    let wanted = root.placement(wishes(&scope, request, &valid, root.image.as_ref(), &basis)?);
     let wanted = security::placement(wanted, &security_groups);
     let network = network::asked(&scope, request.network.as_deref()).await?;
     let wanted = network::placement(wanted, network.as_ref().map(|(network, _)| network));
@@ -86,10 +86,11 @@ pub(crate) fn placement_of(record: &VmRecord) -> Placement {
                     .as_ref()
                     .map(|_| crate::store::node::RESCUE.to_owned()),
             )
+            .chain((record.image.is_none() && record.boot_volume().is_none()).then(|| EMPTY_DISK.to_owned()))
             .chain(required_features(&record.settings))
             .chain(wishes.features.iter().cloned())
             .collect(),
-        image: Some(record.image.sha256.clone()),
+        image: record.image.as_ref().map(|image| image.sha256.clone()),
         // Where its local volumes are, it is, too.
         node: record
             .volumes

@@ -1,5 +1,5 @@
-//! What a new VM boots from: a disk of its own over an image, on its node; a shared volume of its own, made from the image;
-//! or a volume that is there.
+//! What a new VM boots from: a disk on its node or a shared volume of its own, either made from an image or empty; or an
+//! existing volume.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_client::types::VmCreate;
@@ -16,13 +16,15 @@ use crate::store::node::{BOOT_VOLUMES, volume_feature};
 use crate::store::quota::Basis;
 use crate::store::records::{ImageUse, VERSION, VmRecord, VolumeRecord};
 use crate::store::requests::Along;
+use crate::store::vm_config::EMPTY_DISK;
 use crate::store::volume::Born;
 use crate::store::{Stored, unchanged};
 
 /// What a VM is to boot from, as it was read.
 #[derive(Debug)]
 pub(crate) struct Root {
-    pub(crate) image: ImageUse,
+    /// `None`: the disk begins empty.
+    pub(crate) image: Option<ImageUse>,
     /// The least that the disk has.
     pub(crate) least_bytes: u64,
     /// The image must stay as it is.
@@ -53,6 +55,9 @@ impl Root {
                     .hint("use `shared`, or omit the class for a disk on the VM's node"));
             }
         };
+        if request.image.is_empty() {
+            return Self::empty(request, kind);
+        }
         let image = usable_image(scope, &request.image).await?;
         Ok(Self {
             least_bytes: image.value.virtual_size_bytes,
@@ -60,7 +65,26 @@ impl Root {
                 guards: vec![unchanged(&image.value.key(), image.revision)],
                 writes: Vec::new(),
             },
-            image: ImageUse::from(&image.value),
+            image: Some(ImageUse::from(&image.value)),
+            kind,
+        })
+    }
+
+    fn empty(request: &VmCreate, kind: Kind) -> Result<Self, ApiError> {
+        if request.disk_bytes == 0 {
+            return Err(
+                invalid("a VM needs an image, a boot volume, or the size of an empty root disk")
+                    .hint("name an image from `hearth image list`, or give a size such as `--disk 20GiB`"),
+            );
+        }
+        if request.disk_bytes < 1 << 20 || !request.disk_bytes.is_multiple_of(512) {
+            let message = format!("an empty root disk cannot have {} bytes", request.disk_bytes);
+            return Err(invalid(message).hint("give at least 1 MiB, in a multiple of 512 bytes"));
+        }
+        Ok(Self {
+            image: None,
+            least_bytes: 0,
+            guard: Along::default(),
             kind,
         })
     }
@@ -73,12 +97,7 @@ impl Root {
             .hint("omit either those or the boot volume"));
         }
         let volume = find(scope, name).await?;
-        let image = volume.value.image.clone().ok_or_else(|| {
-            invalid(format!(
-                "volume `{name}` is not bootable because it was not created from an image"
-            ))
-            .hint("create one with `hearth volume create NAME --image IMAGE`")
-        })?;
+        let image = volume.value.image.clone();
         if request.ha && volume.value.volume.class == StorageClass::Local {
             return Err(refused(&VolumeRefused::HoldsTheVm));
         }
@@ -105,6 +124,9 @@ impl Root {
             wanted
                 .features
                 .extend([volume_feature(class), BOOT_VOLUMES.to_owned()]);
+        }
+        if self.image.is_none() && self.class().is_none() {
+            wanted.features.insert(EMPTY_DISK.to_owned());
         }
         if let Kind::Volume(volume) = &self.kind {
             wanted.node.clone_from(&volume.value.volume.node);
@@ -162,7 +184,7 @@ impl Root {
                 project: vm.project.clone(),
                 name: vm.name.clone(),
                 volume,
-                image: Some(self.image.clone()),
+                image: self.image.clone(),
                 source: None,
                 created_at_ms: now_ms(),
                 operation: None,

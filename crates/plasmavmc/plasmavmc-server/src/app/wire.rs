@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hearth_service::clock;
-use hearth_types::{Name, VmId};
+use hearth_types::{ImageId, Name, VmId};
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::types::{
     Group, GroupMember, GroupRule, Image, MonthUsage, Network, Node, NodeState, Operation,
@@ -23,6 +23,9 @@ use crate::store::records::{
 };
 use crate::store::usage::UsageRecord;
 use crate::store::vm::VmView;
+
+/// The `image_id` of a VM without an image; the field is required.
+const NO_IMAGE: ImageId = ImageId::from_uuid(uuid::Uuid::nil());
 
 /// The serial number of a volume's disk has room for the rest of its id: 20 characters.
 const SERIAL_SKIPS: usize = 16;
@@ -55,8 +58,8 @@ fn basic_vm(view: &VmView, domain: &str) -> Vm {
         name: record.name.clone(),
         project: record.project.clone(),
         project_id: record.project_id,
-        image: record.image.display_name(),
-        image_id: record.image.id,
+        image: record.image_name(),
+        image_id: record.image.as_ref().map_or(NO_IMAGE, |image| image.id),
         vcpus: record.resources.vcpus,
         memory_bytes: record.resources.memory_bytes,
         disk_bytes: record

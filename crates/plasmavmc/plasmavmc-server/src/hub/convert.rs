@@ -245,7 +245,7 @@ fn spec(vm: &VmRecord, config: &PlasmaConfig) -> VmSpec {
         hostname: vm.name.to_string(),
         vcpus: vm.resources.vcpus,
         memory_bytes: vm.resources.memory_bytes,
-        image: Some(image(&vm.image)),
+        image: vm.image.as_ref().map(image),
         disk_bytes: vm.resources.disk_bytes,
         nic: Some(nic(vm, config)),
         ssh_keys: vm.ssh_keys.clone(),

@@ -229,12 +229,15 @@ impl<'a> Plan<'a> {
 
     /// Registers an image that is newer than the backup as a private image of the project, so that every server keeps a copy again.
     async fn recover_image(&mut self, vm: &mut VmRecord, files: &ImageFiles) -> Result<(), ApiError> {
+        let Some(image) = vm.image.clone() else {
+            return Ok(());
+        };
         let images = self.store.images().await?;
-        if let Some(known) = images.iter().find(|known| known.value.id == vm.image.id) {
-            vm.image = ImageUse::from(&known.value);
+        if let Some(known) = images.iter().find(|known| known.value.id == image.id) {
+            vm.image = Some(ImageUse::from(&known.value));
             return Ok(());
         }
-        let (image, project) = (&vm.image, Some(self.project_id));
+        let project = Some(self.project_id);
         let name_is_free = self.store.image_by_name(project, &image.name).await?.is_none();
         // A boot volume is a copy, which needs no image. Otherwise the node's cache has the file for as long as the VM is there.
         if vm.boot_volume().is_some() || !name_is_free || !files.path(&image.sha256).exists() {
@@ -426,7 +429,7 @@ impl<'a> Plan<'a> {
                 leaving: false,
                 plugged: false,
             };
-            record.image = record.image.or_else(|| held.boot.then(|| vm.image.clone()));
+            record.image = record.image.or_else(|| vm.image.clone().filter(|_| held.boot));
             record
         };
         let known = self.store.volume(self.project_id, held.id).await?;

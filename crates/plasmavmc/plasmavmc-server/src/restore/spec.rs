@@ -55,7 +55,10 @@ pub(super) fn vm_record(held: &Assignment, node: &Name) -> Option<VmRecord> {
         project_id: project_id.unwrap_or(NO_PROJECT),
         project: spec.project.parse().ok()?,
         name: spec.name.parse().ok()?,
-        image: image(spec.image.as_ref()?)?,
+        image: match &spec.image {
+            None => None,
+            Some(base) => Some(image(base)?),
+        },
         resources: Resources {
             vcpus: spec.vcpus,
             memory_bytes: spec.memory_bytes,

@@ -159,8 +159,8 @@ impl Store {
             .map_err(while_doing("listing VMs"))?;
         for kv in &listing.kvs {
             let vm: Stored<VmRecord> = decode(kv)?;
-            if vm.value.image.id == image || vm.value.rescue.as_ref().is_some_and(|rescue| rescue.id == image)
-            {
+            let mut used = vm.value.image.iter().chain(&vm.value.rescue);
+            if used.any(|used| used.id == image) {
                 return Ok(Some(vm.value));
             }
         }

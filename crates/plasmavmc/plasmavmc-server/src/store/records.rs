@@ -85,7 +85,9 @@ pub(crate) struct VmRecord {
     pub(crate) project_id: ProjectId,
     pub(crate) project: Name,
     pub(crate) name: Name,
-    pub(crate) image: ImageUse,
+    /// `None`: the root disk began empty.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) image: Option<ImageUse>,
     pub(crate) resources: Resources,
     pub(crate) labels: Labels,
     pub(crate) ssh_keys: Vec<String>,

@@ -6,7 +6,7 @@ use plasmavmc_client::settings::{VmConfig, VmSettings};
 use plasmavmc_client::types::VmCreate;
 use plasmavmc_core::Desired;
 
-use super::records::{NEWEST_VERSION, VERSION, VmRecord};
+use super::records::{ImageUse, NEWEST_VERSION, VERSION, VmRecord};
 
 /// The features that a node's agent must report to run a VM with these settings.
 pub(crate) fn required_features(settings: &VmSettings) -> BTreeSet<String> {
@@ -16,10 +16,21 @@ pub(crate) fn required_features(settings: &VmSettings) -> BTreeSet<String> {
     needed.map(|(_, feature)| feature.to_owned()).collect()
 }
 
+/// The agent can make a root disk without an image.
+pub(crate) const EMPTY_DISK: &str = "empty_disk";
+
 impl VmRecord {
+    /// The name of its image; empty if it has none.
+    pub(crate) fn image_name(&self) -> String {
+        self.image
+            .as_ref()
+            .map(ImageUse::display_name)
+            .unwrap_or_default()
+    }
+
     /// The version that the record is written with: the newest only if an older server would drop or misread a part of it.
     pub(crate) fn required_version(&self) -> u32 {
-        let newer = [!self.settings.is_default()];
+        let newer = [!self.settings.is_default(), self.image.is_none()];
         if newer.contains(&true) {
             NEWEST_VERSION
         } else {
@@ -51,7 +62,7 @@ impl VmRecord {
             ha: self.ha,
             restart: Some(self.restart),
             start: self.desired == Desired::Running,
-            ..VmCreate::new(self.name.to_string(), self.image.display_name())
+            ..VmCreate::new(self.name.to_string(), self.image_name())
         };
         match self.boot_volume() {
             Some(volume) if volume.own => {

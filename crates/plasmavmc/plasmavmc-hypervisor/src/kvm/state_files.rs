@@ -1,0 +1,151 @@
+//! Firmware state of a VM: UEFI variables and the TPM's persistent state.
+//!
+//! Snapshots, backups and offline moves carry these as opaque named files. A live migration carries their contents in its own
+//! stream. A file exists once the VM has started with the device that it belongs to.
+
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use crate::HypervisorError;
+use crate::folders::remove_file;
+use crate::intent::write_durably;
+
+/// Largest state file.
+pub const MAX_BYTES: usize = 4 << 20;
+
+/// UEFI variables without Secure Boot.
+pub(super) const UEFI_VARS: &str = "efivars.fd";
+/// UEFI variables with Secure Boot. A store of its own, because one without enrolled keys would not enforce anything.
+pub(super) const SECURE_BOOT_VARS: &str = "efivars-secure.fd";
+/// swtpm's directory, and the file that it keeps there.
+pub(super) const TPM_DIRECTORY: &str = "tpm";
+const TPM_STATE: &str = "tpm2-00.permall";
+
+/// The names are stored in backups and never change.
+const NAMES: [&str; 3] = [UEFI_VARS, SECURE_BOOT_VARS, TPM_STATE];
+
+/// A state file that exists.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StateFile {
+    /// Its name in snapshots and backups: a plain file name.
+    pub name: &'static str,
+    /// Where it is.
+    pub path: PathBuf,
+}
+
+fn parent(vm_directory: &Path, name: &str) -> PathBuf {
+    if name == TPM_STATE {
+        vm_directory.join(TPM_DIRECTORY)
+    } else {
+        vm_directory.to_owned()
+    }
+}
+
+/// The state files in a VM's directory.
+#[must_use]
+pub fn list(vm_directory: &Path) -> Vec<StateFile> {
+    let file = |name| StateFile {
+        name,
+        path: parent(vm_directory, name).join(name),
+    };
+    // The VM's user can write to the TPM's directory, so a link there is not followed.
+    let exists = |file: &StateFile| fs::symlink_metadata(&file.path).is_ok_and(|found| found.is_file());
+    NAMES.into_iter().map(file).filter(exists).collect()
+}
+
+/// Names and contents of the state files. For a running VM they are crash-consistent, like its disks.
+///
+/// # Errors
+/// When a file cannot be read or is larger than [`MAX_BYTES`].
+pub fn read(vm_directory: &Path) -> Result<Vec<(&'static str, Vec<u8>)>, HypervisorError> {
+    let one = |file: StateFile| {
+        let bytes = read_limited(&file.path).map_err(HypervisorError::io("read", &file.path))?;
+        Ok((file.name, bytes))
+    };
+    list(vm_directory).into_iter().map(one).collect()
+}
+
+fn open(path: &Path) -> io::Result<File> {
+    use std::os::unix::fs::OpenOptionsExt;
+    let flags = nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK;
+    File::options().read(true).custom_flags(flags).open(path)
+}
+
+fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    io::Read::read_to_end(&mut io::Read::take(open(path)?, MAX_BYTES as u64 + 1), &mut bytes)?;
+    if bytes.len() > MAX_BYTES {
+        return Err(io::ErrorKind::FileTooLarge.into());
+    }
+    Ok(bytes)
+}
+
+/// Replaces a state file of a stopped VM, atomically and durably.
+///
+/// # Errors
+/// [`HypervisorError::Invalid`] for an unknown name or more than [`MAX_BYTES`]; when the file cannot be written.
+pub fn write(vm_directory: &Path, name: &str, bytes: &[u8]) -> Result<(), HypervisorError> {
+    if !NAMES.contains(&name) || bytes.len() > MAX_BYTES {
+        return Err(HypervisorError::Invalid(format!(
+            "firmware state file `{}` of {} bytes is unknown to this version or too large",
+            name.escape_debug(),
+            bytes.len()
+        )));
+    }
+    let directory = parent(vm_directory, name);
+    let written = DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&directory)
+        // Whatever the VM's user left under the temporary name is removed, not written through.
+        .map(|()| drop(fs::remove_file(directory.join(format!("{name}.part")))))
+        .and_then(|()| write_durably(&directory, name, bytes))
+        .and_then(|()| File::open(vm_directory)?.sync_all());
+    written.map_err(HypervisorError::io("write", directory.join(name)))
+}
+
+/// Removes the state files of a stopped VM; its next start begins with factory settings.
+///
+/// # Errors
+/// When a file cannot be removed.
+pub fn clear(vm_directory: &Path) -> Result<(), HypervisorError> {
+    list(vm_directory)
+        .iter()
+        .try_for_each(|file| remove_file(&file.path))?;
+    sync(vm_directory).map_err(HypervisorError::io("sync", vm_directory))
+}
+
+/// Makes the state durable; swtpm never syncs its file.
+pub(super) fn sync(vm_directory: &Path) -> io::Result<()> {
+    let files = list(vm_directory).into_iter().map(|file| file.path);
+    for path in files.chain([vm_directory.join(TPM_DIRECTORY), vm_directory.to_owned()]) {
+        match open(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            file => file?.sync_all()?,
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn state_files_round_trip_and_unknown_names_are_refused() {
+        let directory = tempfile::tempdir().unwrap();
+        let vm = directory.path();
+        write(vm, TPM_STATE, b"tpm").unwrap();
+        write(vm, UEFI_VARS, b"vars").unwrap();
+        assert!(vm.join("tpm/tpm2-00.permall").is_file());
+        let expected = [(UEFI_VARS, b"vars".to_vec()), (TPM_STATE, b"tpm".to_vec())];
+        assert_eq!(read(vm).unwrap(), expected);
+        for name in ["../efivars.fd", "disk.qcow2", ""] {
+            assert!(write(vm, name, b"x").is_err(), "{name}");
+        }
+        clear(vm).unwrap();
+        assert_eq!(list(vm), []);
+    }
+}
