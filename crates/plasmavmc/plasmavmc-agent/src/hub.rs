@@ -299,6 +299,7 @@ impl Session<'_> {
                     tracing::warn!(error = %chain(&error), "cannot apply all security groups; retrying");
                 }
             }
+            hub_message::Kind::OpenTransfer(_) => tracing::warn!("this agent does not transfer disks"),
             hub_message::Kind::OpenConsole(open) => {
                 self.spawn_side(side, "console viewer", |side| view(side, open));
             }

@@ -429,6 +429,7 @@ fn new_record(
         volumes: Vec::new(),
         migration: None,
         spent_epoch: 0,
+        hold: None,
         settings: request.settings.clone(),
     }
 }

@@ -223,6 +223,9 @@ impl Request<'_> {
             )
             .hint("create a new one after the deletion has finished"));
         }
+        if wanted.desired == Desired::Running {
+            before.record.value.check_not_held()?;
+        }
         let (store, now) = (self.scope.store, now_ms());
         let mut after = before.clone();
         after.record.value = wanted.of(&before.record.value);

@@ -10,8 +10,11 @@ mod holdings;
 mod identity;
 mod service;
 mod session;
+mod transfer;
 
 pub(crate) use console::carry;
+pub(crate) use convert::volume_task;
+pub(crate) use transfer::Pipe;
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -23,6 +26,7 @@ use hearth_service::tasks::Tasks;
 use hearth_types::Name;
 use iam_client::Authorizer;
 use plasmavmc_client::agent::agent_hub_server::AgentHubServer;
+use plasmavmc_client::agent::disk_transfer_server::DiskTransferServer;
 use plasmavmc_client::agent::dns_relay_server::DnsRelayServer;
 use plasmavmc_client::agent::node_holdings_server::NodeHoldingsServer;
 use plasmavmc_client::agent::{Action, ActionResult, HubMessage, Reset, action, hub_message};
@@ -68,6 +72,7 @@ struct Inner {
     tasks: Tasks,
     sessions: Mutex<HashMap<Name, Connected>>,
     consoles: Mutex<HashMap<String, console::Waiting>>,
+    transfers: Mutex<HashMap<String, transfer::Waiting>>,
     acts: Mutex<HashMap<String, oneshot::Sender<ActionResult>>>,
 }
 
@@ -125,6 +130,7 @@ impl Hub {
             tasks,
             sessions: Mutex::default(),
             consoles: Mutex::default(),
+            transfers: Mutex::default(),
             acts: Mutex::default(),
         }))
     }
@@ -138,9 +144,12 @@ impl Hub {
             .max_decoding_message_size(MAX_HOLDINGS_BYTES);
         let dns =
             DnsRelayServer::new(service::Service(self.clone())).max_decoding_message_size(MAX_DNS_BYTES);
+        let transfers = DiskTransferServer::new(service::Service(self.clone()))
+            .max_decoding_message_size(MAX_MESSAGE_BYTES);
         tonic::service::Routes::new(service)
             .add_service(dns)
             .add_service(holdings)
+            .add_service(transfers)
             .into_axum_router()
     }
 

@@ -21,10 +21,10 @@ use super::{Hub, TO_AGENT_QUEUE, console, session};
 /// The service as tonic wants it.
 pub(super) struct Service(pub(super) Hub);
 
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+pub(super) type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// Who calls, from the certificate.
-fn actor_of<T>(hub: &Hub, request: &Request<T>) -> Result<Actor, Status> {
+pub(super) fn actor_of<T>(hub: &Hub, request: &Request<T>) -> Result<Actor, Status> {
     let missing = || {
         ApiError::new(ErrorKind::Unauthenticated, "a node certificate is required")
             .hint("connect with the certificate of an agent (`node/NAME`)")

@@ -115,6 +115,7 @@ pub(super) fn vm_record(held: &Assignment, node: &Name) -> Option<VmRecord> {
         volumes: boot.chain(others).collect::<Option<_>>()?,
         migration: None,
         spent_epoch: spent_epoch(held),
+        hold: None,
         settings: spec.settings().ok()?,
     })
 }

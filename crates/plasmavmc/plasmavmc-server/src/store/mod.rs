@@ -4,6 +4,8 @@
 //! unknown (the connection broke) is answered by reading, never by hoping.
 
 pub(crate) mod changes;
+#[allow(dead_code, reason = "for backups")]
+pub(crate) mod hold;
 mod hubs;
 pub(crate) mod image;
 pub(crate) mod keys;

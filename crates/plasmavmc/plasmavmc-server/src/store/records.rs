@@ -148,6 +148,9 @@ pub(crate) struct VmRecord {
     /// Epoch of the last migration that was given up; 0: none.
     #[serde(default)]
     pub(crate) spent_epoch: u64,
+    /// Its disks are being replaced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) hold: Option<super::hold::Hold>,
     #[serde(default, skip_serializing_if = "VmSettings::is_default")]
     pub(crate) settings: VmSettings,
 }

@@ -30,7 +30,11 @@ impl VmRecord {
 
     /// The version that the record is written with: the newest only if an older server would drop or misread a part of it.
     pub(crate) fn required_version(&self) -> u32 {
-        let newer = [!self.settings.is_default(), self.image.is_none()];
+        let newer = [
+            self.hold.is_some(),
+            !self.settings.is_default(),
+            self.image.is_none(),
+        ];
         if newer.contains(&true) {
             NEWEST_VERSION
         } else {

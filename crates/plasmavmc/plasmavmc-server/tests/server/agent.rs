@@ -65,6 +65,8 @@ pub(crate) struct Memory {
     waiting: Vec<VolumeTask>,
     /// Volumes that were made as copies, and of which.
     pub(crate) copied: BTreeMap<String, String>,
+    /// What exports read and imports write.
+    pub(crate) disks: crate::agent_disks::Disks,
     /// The security groups that the node knows.
     pub(crate) firewall: BTreeMap<String, SecurityGroup>,
     /// How what was done late is told.
@@ -356,6 +358,7 @@ impl Talk {
             hub_message::Kind::FullSync(_) => "full sync",
             hub_message::Kind::Delta(_) => "delta",
             hub_message::Kind::Action(_) => "action",
+            hub_message::Kind::OpenTransfer(_) => "open transfer",
             hub_message::Kind::OpenConsole(_) => "open console",
             hub_message::Kind::VolumeWork(_) => "volume work",
             hub_message::Kind::Firewall(_) => "firewall",
@@ -393,6 +396,14 @@ impl Talk {
                 self.say(agent_message::Kind::ActionResult(result)).await;
             }
             hub_message::Kind::OpenConsole(open) => self.console(open),
+            hub_message::Kind::OpenTransfer(id) => {
+                let transfer = crate::agent_disks::serve(self.hub.clone(), self.memory.clone(), id);
+                self.tasks
+                    .spawn("simulated transfer", Kind::Background, async move {
+                        transfer.await;
+                        Ok(())
+                    });
+            }
             hub_message::Kind::Firewall(told) => {
                 let mut memory = self.memory.lock().unwrap();
                 if told.full {

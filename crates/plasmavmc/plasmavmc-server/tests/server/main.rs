@@ -9,6 +9,7 @@
 
 mod acts;
 mod agent;
+mod agent_disks;
 mod boot_volumes;
 mod conventions;
 mod crash;

@@ -1,0 +1,135 @@
+//! The simulated agent's side of disk transfers, on disks in memory.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use plasmavmc_client::agent::disk_transfer_client::DiskTransferClient;
+use plasmavmc_client::agent::transfer_extent::Content;
+use plasmavmc_client::agent::transfer_frame::Kind as Frame;
+use plasmavmc_client::agent::transfer_item::Kind;
+use plasmavmc_client::agent::{
+    TransferExtent, TransferFrame, TransferItem, TransferReady, TransferRequest, VmState,
+};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
+
+use crate::agent::Memory;
+
+const CHUNK: usize = 4 << 20;
+
+/// The contents of disks and state files, by `VM_ID/root`, `VM_ID/state/NAME` or `VOLUME_ID`. An unknown disk is 1 MiB
+/// of zeros. Exports are never incremental.
+pub(crate) type Disks = BTreeMap<String, Vec<u8>>;
+
+fn key(request: &TransferRequest, kind: &Kind) -> String {
+    match kind {
+        Kind::Root(_) => format!("{}/root", request.vm_id),
+        Kind::StateFile(name) => format!("{}/state/{name}", request.vm_id),
+        Kind::VolumeId(id) => id.clone(),
+    }
+}
+
+fn exported_kinds(memory: &Memory, request: &TransferRequest) -> Vec<Kind> {
+    if let Some(volume) = &request.volume {
+        return vec![Kind::VolumeId(volume.volume_id.clone())];
+    }
+    if !request.items.is_empty() {
+        return request
+            .items
+            .iter()
+            .filter_map(|item| item.kind.clone())
+            .collect();
+    }
+    let spec = memory.guests[&request.vm_id].assignment.spec.clone().unwrap();
+    let volumes = spec
+        .volumes
+        .into_iter()
+        .map(|volume| Kind::VolumeId(volume.volume_id));
+    let prefix = key(request, &Kind::StateFile(String::new()));
+    let state = memory.disks.keys().filter_map(|key| key.strip_prefix(&prefix));
+    let state = state.map(|name| Kind::StateFile(name.to_owned()));
+    std::iter::once(Kind::Root(true))
+        .chain(volumes)
+        .chain(state)
+        .collect()
+}
+
+fn export(memory: &Memory, request: &TransferRequest) -> Vec<Frame> {
+    let guest = memory.guests.get(&request.vm_id);
+    let mut ready = TransferReady {
+        running: guest.is_some_and(|guest| guest.state == VmState::Running),
+        ..TransferReady::default()
+    };
+    let mut frames = Vec::new();
+    for (item, kind) in (0..).zip(exported_kinds(memory, request)) {
+        let bytes = memory.disks.get(&key(request, &kind)).cloned();
+        let bytes = bytes.unwrap_or_else(|| vec![0; 1 << 20]);
+        for (offset, chunk) in (0..).step_by(CHUNK).zip(bytes.chunks(CHUNK)) {
+            let content = Some(if chunk == vec![0; chunk.len()] {
+                Content::ZeroBytes(chunk.len() as u64)
+            } else {
+                Content::Data(chunk.to_vec())
+            });
+            frames.push(Frame::Extent(TransferExtent {
+                item,
+                offset,
+                content,
+            }));
+        }
+        ready.items.push(TransferItem {
+            kind: Some(kind),
+            size_bytes: bytes.len() as u64,
+            incremental: false,
+        });
+    }
+    frames.insert(0, Frame::Ready(ready));
+    frames.push(Frame::Done(true));
+    frames
+}
+
+/// Serves one transfer; `None` if the server hung up.
+pub(crate) async fn serve(hub: Channel, memory: Arc<Mutex<Memory>>, id: String) -> Option<()> {
+    let (out, queue) = mpsc::channel(2);
+    let send = |frame| out.send(TransferFrame { kind: Some(frame) });
+    send(Frame::Attach(id)).await.ok()?;
+    let mut client = DiskTransferClient::new(hub).max_decoding_message_size(2 * CHUNK);
+    let mut inbound = client.attach(ReceiverStream::new(queue)).await.ok()?.into_inner();
+    match inbound.message().await.ok()??.kind? {
+        Frame::Export(request) => {
+            let frames = export(&memory.lock().unwrap(), &request);
+            for frame in frames {
+                send(frame).await.ok()?;
+            }
+        }
+        Frame::Import(request) => {
+            let blank = |item: &TransferItem| vec![0; usize::try_from(item.size_bytes).unwrap()];
+            let mut staged: Vec<_> = request.items.iter().map(blank).collect();
+            send(Frame::Ready(TransferReady::default())).await.ok()?;
+            loop {
+                match inbound.message().await.ok()??.kind? {
+                    Frame::Extent(TransferExtent {
+                        item,
+                        offset,
+                        content: Some(Content::Data(data)),
+                    }) => {
+                        assert_eq!(offset % (64 << 10), 0, "a misaligned extent");
+                        let offset = usize::try_from(offset).unwrap();
+                        staged[item as usize][offset..offset + data.len()].copy_from_slice(&data);
+                    }
+                    Frame::Commit(_) => break,
+                    other => panic!("unexpected in an import: {other:?}"),
+                }
+            }
+            let keys = request
+                .items
+                .iter()
+                .map(|item| key(&request, item.kind.as_ref().unwrap()));
+            memory.lock().unwrap().disks.extend(keys.zip(staged));
+            send(Frame::Done(true)).await.ok()?;
+        }
+        other => panic!("unexpected as a request: {other:?}"),
+    }
+    drop(out);
+    inbound.message().await.ok().map(drop)
+}
