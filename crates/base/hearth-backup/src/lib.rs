@@ -1,1 +1,37 @@
-//! Backup repositories.
+//! Backup repositories: deduplicated, compressed and encrypted backups in a directory or an S3 bucket.
+//!
+//! It does not know VMs, projects or schedules. A backup is a set of named sparse files with the caller's metadata, in a
+//! namespace. Namespaces share no data.
+//!
+//! Entry points: [`Repository`], [`BackupWriter`] and [`FileWriter`].
+//!
+//! ```text
+//! repository.json         format version, repository id, the master key sealed under the passphrase
+//! backups/NAMESPACE/ID    a backup's manifest
+//! chunks/NAMESPACE/AB/ID  4 MiB of a file, or of a file's index; the id is a keyed hash of the contents
+//! locks/NAMESPACE/NAME    keeps garbage collection and writers apart
+//! damaged/NAMESPACE/ID    chunks that verification has set aside
+//! ```
+//!
+//! Invariants: the manifest is written last, so a backup exists whole or not at all; every backup lists all of its
+//! chunks, so any other backup can be deleted; every object is authenticated together with its name.
+
+mod chunk;
+mod crypto;
+mod error;
+mod key_file;
+mod lock;
+mod maintenance;
+mod manifest;
+mod repository;
+mod store;
+mod writer;
+
+pub use chunk::CHUNK_BYTES;
+pub use crypto::Sealer;
+pub use error::BackupError;
+pub use maintenance::{Collected, Verification};
+pub use manifest::{BackupFile, Listing, Manifest};
+pub use repository::Repository;
+pub use store::{Location, S3Location};
+pub use writer::{BackupWriter, FileWriter};

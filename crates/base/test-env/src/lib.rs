@@ -1,8 +1,8 @@
-//! What tests need from their environment: free ports, the test level, and a way to report a skip.
+//! What tests need from their environment: free ports, the test level, a way to report a skip, and an S3 server.
 //!
 //! It does not know any service, and only tests and benchmarks depend on it.
 //!
-//! Entry points: [`free_port`], [`keep_port`], [`size`], [`requires_full`], [`skip`], [`unsupported`].
+//! Entry points: [`free_port`], [`keep_port`], [`size`], [`requires_full`], [`skip`], [`unsupported`], [`S3Server`].
 //!
 //! Invariants:
 //! - no two port leases at one time are of the same port, and a lease leaves nothing behind;
@@ -10,6 +10,8 @@
 
 mod level;
 mod ports;
+mod s3;
 
 pub use level::{Level, requires_full, size, skip, unsupported};
 pub use ports::{PortLease, free_port, keep_port};
+pub use s3::S3Server;

@@ -1,0 +1,185 @@
+//! Locks that keep garbage collection and writers of one namespace apart, also between clusters.
+//!
+//! A holder writes its lock and then lists the others, so of two that conflict at least one sees the other. That needs
+//! read-after-write consistency from the store and no conditional writes. A lock expires unless it is refreshed; its
+//! holder stops trusting it long before, which leaves room for clock skew and slow requests.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use hearth_service::clock::now_ms;
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+
+use crate::Repository;
+use crate::crypto::random;
+use crate::error::{BackupError, Result};
+
+const REFRESH_PERIOD: Duration = Duration::from_secs(30);
+const TRUSTED_MS: u64 = 5 * 60_000;
+const EXPIRES_MS: u64 = 15 * 60_000;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct LockRecord {
+    exclusive: bool,
+    holder: String,
+    /// Tells a restarted holder that the locks of its predecessor are dead.
+    process: String,
+    refreshed_at_ms: u64,
+}
+
+impl LockRecord {
+    fn is_dead(&self, seen_by: &Self) -> bool {
+        let predecessor = self.holder == seen_by.holder && self.process != seen_by.process;
+        predecessor || seen_by.refreshed_at_ms.saturating_sub(self.refreshed_at_ms) > EXPIRES_MS
+    }
+}
+
+/// A held lock. Dropping it releases it in the background.
+#[derive(Debug)]
+pub(crate) struct Lock {
+    refreshed_at_ms: Arc<AtomicU64>,
+    stop: oneshot::Sender<()>,
+    refresher: JoinHandle<()>,
+}
+
+impl Lock {
+    pub(crate) async fn acquire(repository: &Repository, namespace: &str, exclusive: bool) -> Result<Self> {
+        static PROCESS: OnceLock<String> = OnceLock::new();
+        let name = hex::encode(random::<16>()?);
+        let object = format!("locks/{namespace}/{name}");
+        let record = LockRecord {
+            exclusive,
+            holder: repository.holder().to_owned(),
+            process: PROCESS.get_or_init(|| name).clone(),
+            refreshed_at_ms: now_ms(),
+        };
+        write(repository, &object, &record).await?;
+        let refreshed_at_ms = Arc::new(AtomicU64::new(record.refreshed_at_ms));
+        let (stop, stopped) = oneshot::channel();
+        let refresh = refresh(
+            repository.clone(),
+            object.clone(),
+            record.clone(),
+            refreshed_at_ms.clone(),
+            stopped,
+        );
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "it ends with the lock, and must outlive a cancelled holder to release it"
+        )]
+        let refresher = tokio::spawn(refresh);
+        let lock = Self {
+            refreshed_at_ms,
+            stop,
+            refresher,
+        };
+        match check_others(repository, namespace, &object, &record).await {
+            Ok(()) => Ok(lock),
+            Err(error) => {
+                lock.release().await;
+                Err(error)
+            }
+        }
+    }
+
+    /// Call before each step that relies on the lock.
+    pub(crate) fn check(&self) -> Result<()> {
+        let trusted = now_ms().saturating_sub(self.refreshed_at_ms.load(Ordering::Relaxed)) <= TRUSTED_MS;
+        trusted.then_some(()).ok_or(BackupError::LockLost)
+    }
+
+    pub(crate) async fn release(self) {
+        drop(self.stop);
+        // A lock that cannot be removed expires.
+        let _ = self.refresher.await;
+    }
+}
+
+async fn write(repository: &Repository, object: &str, record: &LockRecord) -> Result<()> {
+    let json = serde_json::to_vec(record).map_err(BackupError::internal)?;
+    repository
+        .store()
+        .put(object, repository.key().seal(object, json)?)
+        .await
+}
+
+async fn refresh(
+    repository: Repository,
+    object: String,
+    mut record: LockRecord,
+    refreshed_at_ms: Arc<AtomicU64>,
+    mut stopped: oneshot::Receiver<()>,
+) {
+    while tokio::time::timeout(REFRESH_PERIOD, &mut stopped).await.is_err() {
+        record.refreshed_at_ms = now_ms();
+        // After a gap, somebody may have treated the lock as expired: it is never trusted again.
+        if write(&repository, &object, &record).await.is_ok()
+            && now_ms().saturating_sub(refreshed_at_ms.load(Ordering::Relaxed)) <= TRUSTED_MS
+        {
+            refreshed_at_ms.store(record.refreshed_at_ms, Ordering::Relaxed);
+        }
+    }
+    let _ = repository.store().delete(&object).await;
+}
+
+async fn check_others(
+    repository: &Repository,
+    namespace: &str,
+    own_name: &str,
+    own: &LockRecord,
+) -> Result<()> {
+    let store = repository.store();
+    for object in store.list(&format!("locks/{namespace}/")).await? {
+        if object.name == own_name || object.is_temporary() {
+            continue;
+        }
+        let Some(sealed) = store.get(&object.name).await? else {
+            continue;
+        };
+        let json = repository.key().open(&object.name, sealed).unwrap_or_default();
+        let other: LockRecord = serde_json::from_slice(&json).map_err(|_| {
+            BackupError::damaged(
+                &object.name,
+                "is not a lock; delete it while no backup is running",
+            )
+        })?;
+        if other.is_dead(own) {
+            store.delete(&object.name).await?;
+        } else if other.exclusive || own.exclusive {
+            let activity = if other.exclusive {
+                "garbage collection"
+            } else {
+                "a backup"
+            };
+            return Err(BackupError::Locked(format!("{activity} on {}", other.holder)));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record(holder: &str, process: &str, refreshed_at_ms: u64) -> LockRecord {
+        LockRecord {
+            exclusive: false,
+            holder: holder.to_owned(),
+            process: process.to_owned(),
+            refreshed_at_ms,
+        }
+    }
+
+    #[test]
+    fn a_lock_is_dead_when_expired_or_left_by_a_predecessor() {
+        let own = record("a", "new", EXPIRES_MS + 1);
+        assert!(record("b", "other", 0).is_dead(&own));
+        assert!(record("a", "old", EXPIRES_MS).is_dead(&own));
+        assert!(!record("b", "other", 1).is_dead(&own));
+        assert!(!record("a", "new", 1).is_dead(&own));
+        assert!(!record("b", "other", 2 * EXPIRES_MS).is_dead(&own));
+    }
+}

@@ -1,0 +1,176 @@
+//! Verification and garbage collection.
+
+use std::collections::{BTreeSet, HashSet};
+
+use futures::stream::{self, StreamExt, TryStreamExt};
+
+use crate::chunk::{self, ChunkId, PARALLEL_CHUNKS};
+use crate::error::{BackupError, Result};
+use crate::lock::Lock;
+use crate::manifest::{self, BackupFile, check_name};
+use crate::{Manifest, Repository};
+
+/// Objects that garbage collection deletes at once.
+const PARALLEL_DELETES: usize = 8;
+/// Problems that a verification describes.
+const MAX_PROBLEMS: usize = 20;
+
+/// The result of reading a whole backup.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Verification {
+    /// Distinct chunks that were read.
+    pub chunks: u64,
+    /// Those that are missing or damaged.
+    pub damaged_chunks: u64,
+    /// What is wrong with the first of them. Empty if the backup is intact.
+    pub problems: Vec<String>,
+}
+
+/// What garbage collection has removed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Collected {
+    /// Chunks and temporary files.
+    pub objects: u64,
+    /// Their size.
+    pub bytes: u64,
+}
+
+impl Repository {
+    /// Reads, decrypts and checks every chunk of a backup.
+    ///
+    /// A damaged chunk is moved to `damaged/`, so that no later backup builds on it and the next one that has its
+    /// contents stores it again.
+    pub async fn verify(&self, backup: &Manifest) -> Result<Verification> {
+        self.check().await?;
+        let mut report = Verification::default();
+        for file in &backup.files {
+            let before = report.damaged_chunks;
+            let index_chunks = file.index.iter().map(|chunk| chunk.id).collect();
+            self.verify_chunks(&backup.namespace, file, index_chunks, &mut report)
+                .await?;
+            if report.damaged_chunks == before {
+                let index = self.read_index(&backup.namespace, file).await?;
+                let data_chunks = index.values().map(|chunk| chunk.id).collect();
+                self.verify_chunks(&backup.namespace, file, data_chunks, &mut report)
+                    .await?;
+            }
+        }
+        Ok(report)
+    }
+
+    async fn verify_chunks(
+        &self,
+        namespace: &str,
+        file: &BackupFile,
+        ids: BTreeSet<ChunkId>,
+        report: &mut Verification,
+    ) -> Result<()> {
+        let mut results = stream::iter(ids)
+            .map(|id| self.verify_chunk(namespace, id))
+            .buffered(PARALLEL_CHUNKS);
+        while let Some(result) = results.next().await {
+            report.chunks += 1;
+            match result {
+                Err(error @ BackupError::Damaged { .. }) => {
+                    report.damaged_chunks += 1;
+                    if report.problems.len() < MAX_PROBLEMS {
+                        report.problems.push(format!("{}: {error}", file.name));
+                    }
+                }
+                other => other?,
+            }
+        }
+        Ok(())
+    }
+
+    async fn verify_chunk(&self, namespace: &str, id: ChunkId) -> Result<()> {
+        let mut result = self.read_chunk(namespace, id).await;
+        if matches!(result, Err(BackupError::Damaged { .. })) {
+            // Other backups share the chunk: one bad transfer must not take it from them.
+            result = self.read_chunk(namespace, id).await;
+        }
+        if matches!(result, Err(BackupError::Damaged { .. })) {
+            // Best effort, because the repository may be read-only.
+            let _ = self.set_aside(namespace, id).await;
+        }
+        result.map(drop)
+    }
+
+    async fn set_aside(&self, namespace: &str, id: ChunkId) -> Result<()> {
+        let object = chunk::object_name(namespace, &id);
+        if let Some(bytes) = self.store().get(&object).await? {
+            let copy = format!("damaged/{namespace}/{}", hex::encode(id));
+            self.store().put(&copy, bytes).await?;
+            self.store().delete(&object).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes the chunks of a namespace that no backup needs, and what interrupted writers have left.
+    ///
+    /// Fails with [`BackupError::Locked`] while a backup is being written. It removes nothing while any backup is
+    /// unreadable, since that backup's chunks are unknown.
+    pub async fn collect_garbage(&self, namespace: &str) -> Result<Collected> {
+        check_name("namespace", namespace)?;
+        self.check().await?;
+        let lock = Lock::acquire(self, namespace, true).await?;
+        let collected = self.sweep(namespace, &lock).await;
+        lock.release().await;
+        collected
+    }
+
+    async fn needed_chunks(&self, namespace: &str) -> Result<HashSet<ChunkId>> {
+        let listing = self.list(namespace).await?;
+        if let Some((_, error)) = listing.unreadable.into_iter().next() {
+            return Err(error);
+        }
+        let mut needed = HashSet::new();
+        for backup in &listing.backups {
+            for file in &backup.files {
+                let index = self
+                    .read_index(namespace, file)
+                    .await
+                    .map_err(|error| match error {
+                        BackupError::Damaged { .. } => BackupError::damaged(
+                            &backup.object_name(),
+                            "has a damaged index; delete that backup to free space again",
+                        ),
+                        other => other,
+                    })?;
+                needed.extend(file.index.iter().chain(index.values()).map(|chunk| chunk.id));
+            }
+        }
+        Ok(needed)
+    }
+
+    async fn sweep(&self, namespace: &str, lock: &Lock) -> Result<Collected> {
+        let needed = self.needed_chunks(namespace).await?;
+        let mut garbage = Vec::new();
+        for kind in ["chunks", "damaged"] {
+            let objects = self.store().list(&format!("{kind}/{namespace}/")).await?;
+            garbage.extend(objects.into_iter().filter(|object| {
+                object.is_temporary() || chunk::id_of(&object.name).is_some_and(|id| !needed.contains(&id))
+            }));
+        }
+        for prefix in [
+            manifest::object_name(namespace, ""),
+            format!("locks/{namespace}/"),
+        ] {
+            let objects = self.store().list(&prefix).await?;
+            garbage.extend(objects.into_iter().filter(|object| object.is_temporary()));
+        }
+        let collected = Collected {
+            objects: garbage.len() as u64,
+            bytes: garbage.iter().map(|object| object.size_bytes).sum(),
+        };
+        stream::iter(garbage)
+            .map(|object| async move {
+                lock.check()?;
+                self.store().delete(&object.name).await
+            })
+            .buffer_unordered(PARALLEL_DELETES)
+            .try_collect::<()>()
+            .await?;
+        Ok(collected)
+    }
+}

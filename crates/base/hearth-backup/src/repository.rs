@@ -1,0 +1,244 @@
+//! Opening a repository, and reading from it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::stream::{self, BoxStream, StreamExt};
+use serde_json::Value;
+
+use crate::chunk::{CHUNK_BYTES, PARALLEL_CHUNKS};
+use crate::crypto::{MasterKey, random};
+use crate::error::{BackupError, Result, blocking};
+use crate::key_file::{KEY_FILE, KeyFile};
+use crate::lock::Lock;
+use crate::manifest::{self, Listing, Manifest, check_name};
+use crate::store::{Location, Store};
+
+/// Manifests that a listing reads at once.
+const PARALLEL_MANIFESTS: usize = 16;
+
+/// An open repository. Clones are cheap; opening is not, because it stretches the passphrase.
+///
+/// Every method fails with a [`BackupError`].
+#[derive(Clone, Debug)]
+pub struct Repository(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    store: Store,
+    id: String,
+    key: MasterKey,
+    holder: String,
+}
+
+impl Repository {
+    /// Opens an existing repository.
+    ///
+    /// `holder` names this server in locks. It must be the same after a restart, which then frees its old locks at once,
+    /// and no other running process may use it.
+    pub async fn open(location: &Location, passphrase: &str, holder: &str) -> Result<Self> {
+        let store = Store::new(location)?;
+        let location = location.to_string();
+        let Some(bytes) = store.get(KEY_FILE).await? else {
+            return Err(BackupError::NoRepository(location));
+        };
+        let passphrase = passphrase.to_owned();
+        let (key, id) = blocking(move || {
+            let file = KeyFile::decode(&bytes, &location)?;
+            Ok((file.unlock(&passphrase, &location)?, file.id))
+        })
+        .await?;
+        Ok(Self(Arc::new(Inner {
+            store,
+            id,
+            key,
+            holder: holder.to_owned(),
+        })))
+    }
+
+    /// Opens the repository at `location`, after creating it, and its directory or bucket, if there is none.
+    pub async fn open_or_create(location: &Location, passphrase: &str, holder: &str) -> Result<Self> {
+        match Self::open(location, passphrase, holder).await {
+            Err(BackupError::NoRepository(_)) => {}
+            opened => return opened,
+        }
+        let (id, key) = (hex::encode(random::<16>()?), MasterKey(random()?));
+        let key_file = encode_key_file(&id, &key, passphrase).await?;
+        let store = Store::new(location)?;
+        store.create(key_file.clone()).await?;
+        if store.get(KEY_FILE).await? != Some(key_file) {
+            // Somebody else has created it at the same time.
+            return Self::open(location, passphrase, holder).await;
+        }
+        Ok(Self(Arc::new(Inner {
+            store,
+            id,
+            key,
+            holder: holder.to_owned(),
+        })))
+    }
+
+    /// A random id that tells repositories apart, whatever their location.
+    #[must_use]
+    pub fn id(&self) -> &str {
+        &self.0.id
+    }
+
+    pub(crate) fn store(&self) -> &Store {
+        &self.0.store
+    }
+
+    pub(crate) fn key(&self) -> &MasterKey {
+        &self.0.key
+    }
+
+    pub(crate) fn holder(&self) -> &str {
+        &self.0.holder
+    }
+
+    /// Checks that the location is reachable and still holds this repository.
+    pub async fn check(&self) -> Result<()> {
+        let location = self.store().to_string();
+        match self.store().get(KEY_FILE).await? {
+            Some(bytes) if KeyFile::decode(&bytes, &location)?.id == self.id() => Ok(()),
+            _ => Err(BackupError::NoRepository(location)),
+        }
+    }
+
+    /// Seals the master key under another passphrase. The data keeps its keys.
+    pub async fn change_passphrase(&self, passphrase: &str) -> Result<()> {
+        let key_file = encode_key_file(self.id(), self.key(), passphrase).await?;
+        self.check().await?;
+        self.store().put(KEY_FILE, key_file).await
+    }
+
+    /// The namespaces that hold backups or chunks, sorted.
+    pub async fn namespaces(&self) -> Result<Vec<String>> {
+        self.check().await?;
+        let mut names = BTreeSet::new();
+        for prefix in ["backups/", "chunks/"] {
+            names.extend(self.store().directories(prefix).await?);
+        }
+        names.retain(|name| check_name("namespace", name).is_ok());
+        Ok(names.into_iter().collect())
+    }
+
+    /// The ids of a namespace's backups, sorted. This reads no manifest.
+    pub async fn ids(&self, namespace: &str) -> Result<Vec<String>> {
+        check_name("namespace", namespace)?;
+        self.check().await?;
+        let prefix = manifest::object_name(namespace, "");
+        let objects = self.store().list(&prefix).await?;
+        let mut ids: Vec<String> = objects
+            .iter()
+            .filter_map(|object| object.name.strip_prefix(&prefix))
+            .filter(|id| check_name("backup id", id).is_ok())
+            .map(str::to_owned)
+            .collect();
+        ids.sort();
+        Ok(ids)
+    }
+
+    /// The backups of a namespace.
+    pub async fn list(&self, namespace: &str) -> Result<Listing> {
+        let mut manifests = stream::iter(self.ids(namespace).await?)
+            .map(|id| async move {
+                let manifest = self.manifest(namespace, &id).await;
+                (id, manifest)
+            })
+            .buffered(PARALLEL_MANIFESTS);
+        let mut listing = Listing::default();
+        while let Some((id, manifest)) = manifests.next().await {
+            match manifest {
+                Ok(manifest) => listing.backups.push(manifest),
+                Err(BackupError::NotFound(_)) => {}
+                Err(error @ (BackupError::Damaged { .. } | BackupError::Version(_))) => {
+                    listing.unreadable.push((id, error));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(listing)
+    }
+
+    /// One backup.
+    pub async fn manifest(&self, namespace: &str, id: &str) -> Result<Manifest> {
+        let object = checked_object_name(namespace, id)?;
+        match self.store().get(&object).await? {
+            Some(sealed) => Manifest::open(self.key(), &object, sealed),
+            None => {
+                self.check().await?;
+                Err(BackupError::NotFound(id.to_owned()))
+            }
+        }
+    }
+
+    /// Replaces a backup's metadata. The caller must not delete the backup at the same time.
+    pub async fn set_metadata(&self, namespace: &str, id: &str, metadata: Value) -> Result<Manifest> {
+        check_name("namespace", namespace)?;
+        let lock = Lock::acquire(self, namespace, false).await?;
+        let written = async {
+            let manifest = Manifest {
+                metadata,
+                ..self.manifest(namespace, id).await?
+            };
+            self.write_manifest(&manifest, &lock).await?;
+            Ok(manifest)
+        };
+        let written = written.await;
+        lock.release().await;
+        written
+    }
+
+    pub(crate) async fn write_manifest(&self, manifest: &Manifest, lock: &Lock) -> Result<()> {
+        lock.check()?;
+        self.store()
+            .put(&manifest.object_name(), manifest.seal(self.key())?)
+            .await
+    }
+
+    /// Deletes a backup, if it exists. [`Repository::collect_garbage`] frees its space.
+    pub async fn delete(&self, namespace: &str, id: &str) -> Result<()> {
+        let object = checked_object_name(namespace, id)?;
+        self.check().await?;
+        self.store().delete(&object).await
+    }
+
+    /// The verified contents of a file, as offsets and data in ascending order. What lies between them is zeroes.
+    pub async fn read(
+        &self,
+        backup: &Manifest,
+        file: &str,
+    ) -> Result<BoxStream<'static, Result<(u64, Bytes)>>> {
+        let Some(file) = backup.file(file) else {
+            return Err(BackupError::Invalid(format!(
+                "backup `{}` has no file `{file}`",
+                backup.id
+            )));
+        };
+        let index = self.read_index(&backup.namespace, file).await?;
+        let (repository, namespace, size_bytes) = (self.clone(), backup.namespace.clone(), file.size_bytes);
+        let chunks = stream::iter(index).map(move |(number, chunk)| {
+            let (repository, namespace) = (repository.clone(), namespace.clone());
+            async move {
+                let offset = u64::from(number) * CHUNK_BYTES as u64;
+                let mut data = repository.read_chunk(&namespace, chunk.id).await?;
+                data.truncate(usize::try_from(size_bytes.saturating_sub(offset)).unwrap_or(usize::MAX));
+                Ok((offset, Bytes::from(data)))
+            }
+        });
+        Ok(chunks.buffered(PARALLEL_CHUNKS).boxed())
+    }
+}
+
+pub(crate) fn checked_object_name(namespace: &str, id: &str) -> Result<String> {
+    check_name("namespace", namespace)?;
+    check_name("backup id", id)?;
+    Ok(manifest::object_name(namespace, id))
+}
+
+async fn encode_key_file(id: &str, key: &MasterKey, passphrase: &str) -> Result<Vec<u8>> {
+    let (id, key, passphrase) = (id.to_owned(), key.clone(), passphrase.to_owned());
+    blocking(move || KeyFile::encode(id, &key, &passphrase)).await
+}

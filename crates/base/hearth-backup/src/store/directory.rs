@@ -1,0 +1,175 @@
+//! Objects as files in a directory.
+
+use std::fmt;
+use std::fs::{self, DirBuilder, File, Metadata, OpenOptions};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use hearth_service::fs::rename_durably;
+
+use super::{MAX_OBJECT_BYTES, Object, TEMPORARY_SUFFIX, too_large};
+use crate::crypto::random;
+use crate::error::{BackupError, Result, blocking};
+use crate::key_file::KEY_FILE;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Directory(PathBuf);
+
+impl fmt::Display for Directory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "`{}`", self.0.display())
+    }
+}
+
+fn failed(action: &str, path: &Path) -> impl FnOnce(io::Error) -> BackupError {
+    move |error| BackupError::Unavailable(format!("cannot {action} `{}`: {error}", path.display()))
+}
+
+fn optional<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+/// Creates a directory and its parents, each of them durably.
+fn create_directories(path: &Path) -> io::Result<()> {
+    let Some(parent) = path.parent().filter(|_| !path.is_dir()) else {
+        return Ok(());
+    };
+    create_directories(parent)?;
+    match DirBuilder::new().mode(0o700).create(path) {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
+        _ => File::open(parent)?.sync_all(),
+    }
+}
+
+fn write(path: &Path, contents: &[u8]) -> Result<()> {
+    // The name is unique, because two writers may store the same chunk at once.
+    let temporary = path.with_extension(hex::encode(random::<8>()?) + TEMPORARY_SUFFIX);
+    let written = (|| {
+        path.parent().map_or(Ok(()), create_directories)?;
+        let mut file = OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&temporary)?;
+        file.write_all(contents)?;
+        file.sync_all()?;
+        rename_durably(&temporary, path)
+    })();
+    if written.is_err() {
+        let _ = fs::remove_file(&temporary);
+    }
+    written.map_err(failed("write", path))
+}
+
+impl Directory {
+    pub(super) fn new(path: &Path) -> Result<Self> {
+        if !path.is_absolute() {
+            return Err(BackupError::Invalid(format!(
+                "the backup directory `{}` is relative; give an absolute path",
+                path.display()
+            )));
+        }
+        Ok(Self(path.to_owned()))
+    }
+
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        name: &str,
+        work: impl FnOnce(&Self, &str) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let (directory, name) = (self.clone(), name.to_owned());
+        blocking(move || work(&directory, &name)).await
+    }
+
+    pub(super) fn create(&self, key_file: &[u8]) -> Result<()> {
+        let path = self.0.join(KEY_FILE);
+        if path.exists() {
+            Ok(())
+        } else {
+            write(&path, key_file)
+        }
+    }
+
+    pub(super) fn get(&self, name: &str) -> Result<Option<Vec<u8>>> {
+        let path = self.0.join(name);
+        let Some(file) = optional(File::open(&path)).map_err(failed("read", &path))? else {
+            return Ok(None);
+        };
+        let mut contents = Vec::new();
+        file.take(MAX_OBJECT_BYTES + 1)
+            .read_to_end(&mut contents)
+            .map_err(failed("read", &path))?;
+        if contents.len() as u64 > MAX_OBJECT_BYTES {
+            return Err(too_large(name));
+        }
+        Ok(Some(contents))
+    }
+
+    pub(super) fn put(&self, name: &str, contents: &[u8]) -> Result<()> {
+        // An empty mount point must not be filled in place of the file system that belongs there.
+        if !self.0.join(KEY_FILE).exists() {
+            return Err(BackupError::NoRepository(self.to_string()));
+        }
+        write(&self.0.join(name), contents)
+    }
+
+    /// Durable, so that a deleted backup cannot come back after its chunks were collected.
+    pub(super) fn delete(&self, name: &str) -> Result<()> {
+        let path = self.0.join(name);
+        let removed = optional(fs::remove_file(&path)).map_err(failed("delete", &path))?;
+        match path
+            .parent()
+            .filter(|_| removed.is_some() && name.starts_with("backups/"))
+        {
+            Some(parent) => File::open(parent)
+                .and_then(|parent| parent.sync_all())
+                .map_err(failed("sync", parent)),
+            None => Ok(()),
+        }
+    }
+
+    fn entries(&self, prefix: &str) -> Result<Vec<(String, Metadata)>> {
+        let path = self.0.join(prefix);
+        let read = || {
+            let mut entries = Vec::new();
+            for entry in optional(fs::read_dir(&path))?.into_iter().flatten() {
+                let entry = entry?;
+                // A temporary file may have been renamed since the directory was read.
+                if let (Ok(name), Some(metadata)) =
+                    (entry.file_name().into_string(), optional(entry.metadata())?)
+                {
+                    entries.push((name, metadata));
+                }
+            }
+            Ok(entries)
+        };
+        read().map_err(failed("list", &path))
+    }
+
+    pub(super) fn list(&self, prefix: &str) -> Result<Vec<Object>> {
+        let mut objects = Vec::new();
+        for (name, metadata) in self.entries(prefix)? {
+            if metadata.is_dir() {
+                objects.extend(self.list(&format!("{prefix}{name}/"))?);
+            } else {
+                objects.push(Object {
+                    name: format!("{prefix}{name}"),
+                    size_bytes: metadata.len(),
+                });
+            }
+        }
+        Ok(objects)
+    }
+
+    pub(super) fn directories(&self, prefix: &str) -> Result<Vec<String>> {
+        let entries = self.entries(prefix)?.into_iter();
+        Ok(entries
+            .filter(|(_, metadata)| metadata.is_dir())
+            .map(|(name, _)| name)
+            .collect())
+    }
+}

@@ -1,0 +1,141 @@
+//! Where a repository's objects are kept. An object appears whole or not at all, and is durable once written.
+
+mod directory;
+mod s3;
+
+use std::fmt;
+use std::path::PathBuf;
+
+use self::directory::Directory;
+use self::s3::S3;
+pub use self::s3::S3Location;
+use crate::error::{BackupError, Result, blocking};
+use crate::key_file::KEY_FILE;
+
+/// The largest object that is read. Chunks are just over 4 MiB at most, and manifests are smaller.
+const MAX_OBJECT_BYTES: u64 = 16 << 20;
+const TEMPORARY_SUFFIX: &str = ".tmp";
+
+/// Where a repository is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Location {
+    /// A directory, by its absolute path.
+    Directory(PathBuf),
+    /// A bucket of an S3-compatible server.
+    S3(S3Location),
+}
+
+impl fmt::Display for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Directory(path) => write!(f, "`{}`", path.display()),
+            Self::S3(location) => location.fmt(f),
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Object {
+    pub(crate) name: String,
+    pub(crate) size_bytes: u64,
+}
+
+impl Object {
+    /// Whether it is a write in progress, or what an interrupted one has left.
+    pub(crate) fn is_temporary(&self) -> bool {
+        self.name.ends_with(TEMPORARY_SUFFIX)
+    }
+}
+
+#[derive(Debug)]
+pub(crate) enum Store {
+    Directory(Directory),
+    S3(Box<S3>),
+}
+
+impl fmt::Display for Store {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Directory(directory) => directory.fmt(f),
+            Self::S3(s3) => s3.location().fmt(f),
+        }
+    }
+}
+
+fn too_large(name: &str) -> BackupError {
+    BackupError::damaged(name, "is too large")
+}
+
+impl Store {
+    pub(crate) fn new(location: &Location) -> Result<Self> {
+        Ok(match location {
+            Location::Directory(path) => Self::Directory(Directory::new(path)?),
+            Location::S3(location) => Self::S3(Box::new(S3::new(location)?)),
+        })
+    }
+
+    /// Makes the directory or bucket, and writes the key file unless there is one.
+    pub(crate) async fn create(&self, key_file: Vec<u8>) -> Result<()> {
+        if let Self::S3(s3) = self {
+            s3.ensure_bucket().await?;
+        }
+        if !self.list("backups/").await?.is_empty() {
+            return Err(BackupError::damaged(
+                KEY_FILE,
+                "is missing, and the backups there cannot be read without it; put it back or choose another location",
+            ));
+        }
+        match self {
+            Self::Directory(directory) => {
+                let directory = directory.clone();
+                blocking(move || directory.create(&key_file)).await
+            }
+            Self::S3(s3) => s3.put(KEY_FILE, key_file, true).await,
+        }
+    }
+
+    pub(crate) async fn get(&self, name: &str) -> Result<Option<Vec<u8>>> {
+        match self {
+            Self::Directory(directory) => directory.run(name, Directory::get).await,
+            Self::S3(s3) => s3.get(name).await,
+        }
+    }
+
+    pub(crate) async fn put(&self, name: &str, contents: Vec<u8>) -> Result<()> {
+        if contents.len() as u64 > MAX_OBJECT_BYTES {
+            return Err(BackupError::Invalid(format!("`{name}` is larger than 16 MiB")));
+        }
+        match self {
+            Self::Directory(directory) => {
+                directory
+                    .run(name, move |this, name| this.put(name, &contents))
+                    .await
+            }
+            Self::S3(s3) => s3.put(name, contents, false).await,
+        }
+    }
+
+    /// Succeeds if the object does not exist.
+    pub(crate) async fn delete(&self, name: &str) -> Result<()> {
+        match self {
+            Self::Directory(directory) => directory.run(name, Directory::delete).await,
+            Self::S3(s3) => s3.delete(name).await,
+        }
+    }
+
+    /// All objects below a prefix that ends with `/`.
+    pub(crate) async fn list(&self, prefix: &str) -> Result<Vec<Object>> {
+        match self {
+            Self::Directory(directory) => directory.run(prefix, Directory::list).await,
+            Self::S3(s3) => Ok(s3.list(prefix, false).await?.0),
+        }
+    }
+
+    /// The names of the directories directly below a prefix that ends with `/`.
+    pub(crate) async fn directories(&self, prefix: &str) -> Result<Vec<String>> {
+        match self {
+            Self::Directory(directory) => directory.run(prefix, Directory::directories).await,
+            Self::S3(s3) => Ok(s3.list(prefix, true).await?.1),
+        }
+    }
+}

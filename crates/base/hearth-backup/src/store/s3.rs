@@ -1,0 +1,373 @@
+//! Objects in a bucket of an S3-compatible server.
+
+use std::error::Error;
+use std::fmt;
+use std::time::Duration;
+
+use bytes::Bytes;
+use reqwest::header::IF_NONE_MATCH;
+use reqwest::{Client, RequestBuilder, StatusCode};
+use rusty_s3::actions::ListObjectsV2;
+use rusty_s3::{Bucket, Credentials, S3Action, UrlStyle};
+use url::Url;
+
+use super::{MAX_OBJECT_BYTES, Object, too_large};
+use crate::error::{BackupError, Result};
+
+const DEFAULT_REGION: &str = "us-east-1";
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Enough for a chunk at 300 kbit/s.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+const SIGNATURE_VALIDITY: Duration = Duration::from_secs(15 * 60);
+const RETRY_DELAYS_MS: [u64; 3] = [200, 1000, 3000];
+
+/// A bucket, and the credentials for it.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct S3Location {
+    /// The server's URL, such as `https://s3.eu-central-1.amazonaws.com`.
+    pub endpoint: String,
+    /// The bucket.
+    pub bucket: String,
+    /// The directory in the bucket; may be empty.
+    pub prefix: String,
+    /// The region; empty means `us-east-1`.
+    pub region: String,
+    /// The access key id.
+    pub access_key: String,
+    /// The secret access key.
+    pub secret_key: String,
+    /// CA certificates in PEM, to trust instead of the system's.
+    pub ca_certificate: Option<String>,
+}
+
+impl fmt::Display for S3Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let path = format!("{}/{}", self.bucket, self.prefix.trim_matches('/'));
+        write!(
+            f,
+            "`{}/{}`",
+            self.endpoint.trim_end_matches('/'),
+            path.trim_end_matches('/')
+        )
+    }
+}
+
+impl fmt::Debug for S3Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "S3Location({self})")
+    }
+}
+
+impl S3Location {
+    fn bucket(&self) -> Result<Bucket> {
+        let invalid = |reason: &str| BackupError::Invalid(format!("invalid S3 location: {reason}"));
+        let endpoint = Url::parse(&self.endpoint)
+            .ok()
+            .filter(|url| {
+                matches!(url.scheme(), "http" | "https")
+                    && url.username().is_empty()
+                    && url.password().is_none()
+                    && url.query().is_none()
+            })
+            .ok_or_else(|| {
+                invalid("the endpoint must be a URL such as `https://s3.example.org`, without credentials")
+            })?;
+        let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+        if !(3..=63).contains(&self.bucket.len()) || !self.bucket.chars().all(plain) {
+            return Err(invalid(
+                "a bucket name has 3 to 63 letters, digits, `-`, `_` and `.`; give a path as the prefix",
+            ));
+        }
+        if self
+            .prefix
+            .trim_matches('/')
+            .split_terminator('/')
+            .any(|part| matches!(part, "" | "." | ".."))
+        {
+            return Err(invalid("the prefix must not contain `//`, `.` or `..`"));
+        }
+        // AWS prefers the bucket in the host name, where its certificate allows no dot. Other servers expect the path.
+        let aws = endpoint
+            .host_str()
+            .is_some_and(|host| host.ends_with(".amazonaws.com"));
+        let style = if aws && !self.bucket.contains('.') {
+            UrlStyle::VirtualHost
+        } else {
+            UrlStyle::Path
+        };
+        let region = if self.region.is_empty() {
+            DEFAULT_REGION
+        } else {
+            &self.region
+        };
+        Bucket::new(endpoint, style, self.bucket.clone(), region.to_owned())
+            .map_err(|error| invalid(&error.to_string()))
+    }
+
+    fn client(&self) -> Result<Client> {
+        // Fails only if a provider is installed already.
+        let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
+        let mut builder = Client::builder()
+            .redirect(reqwest::redirect::Policy::none())
+            .connect_timeout(CONNECT_TIMEOUT)
+            .timeout(REQUEST_TIMEOUT);
+        if let Some(pem) = &self.ca_certificate {
+            let certificates = reqwest::Certificate::from_pem_bundle(pem.as_bytes()).unwrap_or_default();
+            if certificates.is_empty() {
+                return Err(BackupError::Invalid(
+                    "the S3 server's CA file holds no certificate; give it in PEM form".to_owned(),
+                ));
+            }
+            builder = builder.tls_certs_only(certificates);
+        } else if self.endpoint.starts_with("http:") {
+            // Loading the system's certificates fails on a host that has none.
+            builder = builder.tls_certs_only([]);
+        }
+        builder.build().map_err(|error| {
+            BackupError::Invalid(format!("cannot set up the S3 client: {}", describe(error)))
+        })
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct S3 {
+    location: S3Location,
+    bucket: Bucket,
+    credentials: Credentials,
+    /// Empty, or ending with `/`.
+    prefix: String,
+    client: Client,
+}
+
+struct Response {
+    status: StatusCode,
+    body: Vec<u8>,
+}
+
+impl Response {
+    /// An element of an S3 error document.
+    fn error_field(&self, element: &str) -> Option<&str> {
+        let (_, rest) = str::from_utf8(&self.body)
+            .ok()?
+            .split_once(&format!("<{element}>"))?;
+        rest.split('<').next()
+    }
+}
+
+/// The error with its causes, and without the URL, whose query holds a signature.
+fn describe(error: reqwest::Error) -> String {
+    let error = error.without_url();
+    let causes = std::iter::successors(Some(&error as &dyn Error), |error| (*error).source());
+    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+}
+
+async fn send_once(request: RequestBuilder) -> reqwest::Result<Response> {
+    let mut response = request.send().await?;
+    let mut body = Vec::new();
+    while body.len() as u64 <= MAX_OBJECT_BYTES
+        && let Some(part) = response.chunk().await?
+    {
+        body.extend_from_slice(&part);
+    }
+    Ok(Response {
+        status: response.status(),
+        body,
+    })
+}
+
+fn is_transient(status: StatusCode) -> bool {
+    status.is_server_error()
+        || matches!(
+            status,
+            StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT
+        )
+}
+
+impl S3 {
+    pub(super) fn new(location: &S3Location) -> Result<Self> {
+        let prefix = location.prefix.trim_matches('/');
+        Ok(Self {
+            location: location.clone(),
+            bucket: location.bucket()?,
+            credentials: Credentials::new(&location.access_key, &location.secret_key),
+            prefix: if prefix.is_empty() {
+                String::new()
+            } else {
+                format!("{prefix}/")
+            },
+            client: location.client()?,
+        })
+    }
+
+    pub(super) fn location(&self) -> &S3Location {
+        &self.location
+    }
+
+    fn key(&self, name: &str) -> String {
+        format!("{}{name}", self.prefix)
+    }
+
+    /// Every request that is sent is idempotent.
+    async fn send(&self, request: &(dyn Fn() -> RequestBuilder + Sync)) -> Result<Response> {
+        let mut delays = RETRY_DELAYS_MS.iter();
+        loop {
+            let result = send_once(request()).await;
+            let retry = result
+                .as_ref()
+                .map_or(true, |response| is_transient(response.status));
+            match delays.next().filter(|_| retry) {
+                Some(delay) => tokio::time::sleep(Duration::from_millis(*delay)).await,
+                None => {
+                    return result.map_err(|error| {
+                        BackupError::Unavailable(format!(
+                            "cannot reach {}: {}",
+                            self.location,
+                            describe(error)
+                        ))
+                    });
+                }
+            }
+        }
+    }
+
+    fn expect_success(&self, action: &str, name: &str, response: Response) -> Result<Vec<u8>> {
+        if response.status.is_success() {
+            return Ok(response.body);
+        }
+        let code = response.error_field("Code").unwrap_or_default();
+        let advice = match code {
+            "InvalidAccessKeyId" | "SignatureDoesNotMatch" => "; check the access key and the secret key",
+            "AccessDenied" => "; check the key's permissions on the bucket, and this host's clock",
+            "AuthorizationQueryParametersError" | "PermanentRedirect" => {
+                "; check the region and the endpoint"
+            }
+            "" => "; check that the endpoint is an S3 server",
+            _ => "",
+        };
+        let message = format!(
+            "cannot {action} `{name}` at {}: HTTP {} {:.60}{advice}",
+            self.location,
+            response.status.as_u16(),
+            code.escape_debug().to_string(),
+        );
+        Err(if is_transient(response.status) {
+            BackupError::Unavailable(message)
+        } else {
+            BackupError::Refused(message)
+        })
+    }
+
+    pub(super) async fn ensure_bucket(&self) -> Result<()> {
+        let url = self
+            .bucket
+            .head_bucket(Some(&self.credentials))
+            .sign(SIGNATURE_VALIDITY);
+        if self.send(&|| self.client.head(url.clone())).await?.status != StatusCode::NOT_FOUND {
+            return Ok(());
+        }
+        let url = self
+            .bucket
+            .create_bucket(&self.credentials)
+            .sign(SIGNATURE_VALIDITY);
+        let response = self.send(&|| self.client.put(url.clone()).body("")).await?;
+        self.expect_success("create the bucket", &self.location.bucket, response)
+            .map(drop)
+    }
+
+    pub(super) async fn get(&self, name: &str) -> Result<Option<Vec<u8>>> {
+        let url = self
+            .bucket
+            .get_object(Some(&self.credentials), &self.key(name))
+            .sign(SIGNATURE_VALIDITY);
+        let response = self.send(&|| self.client.get(url.clone())).await?;
+        if response.status == StatusCode::NOT_FOUND {
+            return Ok(None);
+        }
+        if response.body.len() as u64 > MAX_OBJECT_BYTES {
+            return Err(too_large(name));
+        }
+        self.expect_success("read", name, response).map(Some)
+    }
+
+    /// With `keep_existing`, an object of that name is left as it is, on servers that support conditional writes.
+    pub(super) async fn put(&self, name: &str, contents: Vec<u8>, keep_existing: bool) -> Result<()> {
+        let url = self
+            .bucket
+            .put_object(Some(&self.credentials), &self.key(name))
+            .sign(SIGNATURE_VALIDITY);
+        let contents = Bytes::from(contents);
+        let request = || self.client.put(url.clone()).body(contents.clone());
+        if keep_existing {
+            let response = self.send(&|| request().header(IF_NONE_MATCH, "*")).await?;
+            match response.status {
+                StatusCode::PRECONDITION_FAILED => return Ok(()),
+                StatusCode::NOT_IMPLEMENTED => {}
+                _ => return self.expect_success("write", name, response).map(drop),
+            }
+        }
+        let response = self.send(&request).await?;
+        self.expect_success("write", name, response).map(drop)
+    }
+
+    pub(super) async fn delete(&self, name: &str) -> Result<()> {
+        let url = self
+            .bucket
+            .delete_object(Some(&self.credentials), &self.key(name))
+            .sign(SIGNATURE_VALIDITY);
+        let response = self.send(&|| self.client.delete(url.clone())).await?;
+        if response.status == StatusCode::NOT_FOUND {
+            return Ok(());
+        }
+        self.expect_success("delete", name, response).map(drop)
+    }
+
+    /// The objects below `prefix`; if `shallow`, only those directly below it, and the directories there.
+    pub(super) async fn list(&self, prefix: &str, shallow: bool) -> Result<(Vec<Object>, Vec<String>)> {
+        let full_prefix = self.key(prefix);
+        let (mut objects, mut directories, mut token) = (Vec::new(), Vec::new(), None::<String>);
+        loop {
+            let mut action = self.bucket.list_objects_v2(Some(&self.credentials));
+            action.with_prefix(full_prefix.as_str());
+            if shallow {
+                action.with_delimiter("/");
+            }
+            if let Some(token) = token.clone() {
+                action.with_continuation_token(token);
+            }
+            let url = action.sign(SIGNATURE_VALIDITY);
+            let response = self.send(&|| self.client.get(url.clone())).await?;
+            let body = self.expect_success("list", prefix, response)?;
+            let unreadable = |reason: &dyn fmt::Display| {
+                BackupError::Refused(format!(
+                    "cannot list `{prefix}` at {}: unexpected response: {reason}",
+                    self.location
+                ))
+            };
+            let page = ListObjectsV2::parse_response(&String::from_utf8_lossy(&body))
+                .map_err(|error| unreadable(&error))?;
+            for object in page.contents {
+                // Skipping it could hide a backup from garbage collection.
+                let name = object
+                    .key
+                    .strip_prefix(&self.prefix)
+                    .filter(|name| name.starts_with(prefix));
+                objects.push(Object {
+                    name: name
+                        .ok_or_else(|| unreadable(&"a key outside the prefix"))?
+                        .to_owned(),
+                    size_bytes: object.size.unwrap_or_default(),
+                });
+            }
+            let names = page
+                .common_prefixes
+                .iter()
+                .filter_map(|entry| entry.prefix.strip_prefix(&full_prefix));
+            directories.extend(names.map(|name| name.trim_end_matches('/').to_owned()));
+            match page.next_continuation_token.filter(|next| !next.is_empty()) {
+                None => return Ok((objects, directories)),
+                next if next == token => return Err(unreadable(&"the same page twice")),
+                next => token = next,
+            }
+        }
+    }
+}

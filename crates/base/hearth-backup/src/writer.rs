@@ -1,0 +1,356 @@
+//! Writing a backup.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use serde_json::Value;
+use tokio::task::JoinSet;
+
+use crate::Repository;
+use crate::chunk::{self, CHUNK_BYTES, ChunkId, ChunkRef, Index, PARALLEL_CHUNKS, ZSTD_LEVEL};
+use crate::crypto::SEAL_OVERHEAD;
+use crate::error::{BackupError, Result, blocking};
+use crate::lock::Lock;
+use crate::manifest::{self, BackupFile, Manifest};
+use crate::repository::checked_object_name;
+
+const CHUNK: u64 = CHUNK_BYTES as u64;
+const MAX_FILE_BYTES: u64 = CHUNK * u32::MAX as u64;
+
+/// What a writer knows about the chunks of its namespace.
+#[derive(Debug, Default)]
+struct Known {
+    /// Stored sizes, from the listing and from this writer's uploads.
+    sizes: HashMap<ChunkId, u64>,
+    /// Chunks whose stored size is known to be right.
+    intact: HashSet<ChunkId>,
+    added_bytes: u64,
+}
+
+#[derive(Debug)]
+struct Uploader {
+    repository: Repository,
+    namespace: String,
+    known: Mutex<Known>,
+}
+
+impl Uploader {
+    fn known(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the chunk, with its sealed bytes unless the repository has them.
+    fn prepare(&self, contents: &[u8]) -> Result<(ChunkRef, Option<Vec<u8>>)> {
+        let key = self.repository.key();
+        let id = key.hash(&self.namespace, contents);
+        let chunk = |size: u64| {
+            let stored_bytes = u32::try_from(size).map_err(BackupError::internal)?;
+            Ok::<_, BackupError>(ChunkRef { id, stored_bytes })
+        };
+        let (stored, intact) = {
+            let known = self.known();
+            (known.sizes.get(&id).copied(), known.intact.contains(&id))
+        };
+        if let (Some(size), true) = (stored, intact) {
+            return Ok((chunk(size)?, None));
+        }
+        let compressed = zstd::bulk::compress(contents, ZSTD_LEVEL).map_err(BackupError::internal)?;
+        let size = (compressed.len() + SEAL_OVERHEAD) as u64;
+        let mut known = self.known();
+        // Taken as stored from here on: if the upload fails, so does the backup.
+        let stored = known.sizes.insert(id, size);
+        known.intact.insert(id);
+        if stored == Some(size) {
+            return Ok((chunk(size)?, None));
+        }
+        known.added_bytes += size;
+        drop(known);
+        let sealed = key.seal(&chunk::object_name(&self.namespace, &id), compressed)?;
+        Ok((chunk(size)?, Some(sealed)))
+    }
+
+    async fn upload(self: Arc<Self>, contents: Vec<u8>) -> Result<ChunkRef> {
+        let uploader = self.clone();
+        let (chunk, sealed) = blocking(move || uploader.prepare(&contents)).await?;
+        if let Some(sealed) = sealed {
+            let object = chunk::object_name(&self.namespace, &chunk.id);
+            self.repository.store().put(&object, sealed).await?;
+        }
+        Ok(chunk)
+    }
+}
+
+/// A backup in progress. Until [`BackupWriter::commit`], it leaves only chunks that garbage collection removes.
+#[derive(Debug)]
+pub struct BackupWriter {
+    uploader: Arc<Uploader>,
+    lock: Lock,
+    id: String,
+    files: Vec<BackupFile>,
+    /// A file was begun and not finished, so some chunks that are taken as stored may be missing.
+    incomplete: bool,
+}
+
+impl Repository {
+    /// Begins a backup. After a failure or a crash, begin it again with the same id; chunks that were uploaded are reused.
+    pub async fn begin(&self, namespace: &str, id: &str) -> Result<BackupWriter> {
+        let object = checked_object_name(namespace, id)?;
+        self.check().await?;
+        if self.store().get(&object).await?.is_some() {
+            return Err(BackupError::AlreadyExists(id.to_owned()));
+        }
+        let lock = Lock::acquire(self, namespace, false).await?;
+        let known = Known {
+            sizes: self.list_chunks(namespace).await?,
+            ..Known::default()
+        };
+        Ok(BackupWriter {
+            uploader: Arc::new(Uploader {
+                repository: self.clone(),
+                namespace: namespace.to_owned(),
+                known: Mutex::new(known),
+            }),
+            lock,
+            id: id.to_owned(),
+            files: Vec::new(),
+            incomplete: false,
+        })
+    }
+}
+
+impl BackupWriter {
+    /// Checks that every chunk of an earlier backup is present with the right size. Call it before asking a disk for only
+    /// its changes: on [`BackupError::Damaged`], take a full backup, which also repairs the chunks that it still needs.
+    pub async fn check_base(&self, base: &Manifest) -> Result<()> {
+        for file in &base.files {
+            self.base_index(file).await?;
+        }
+        Ok(())
+    }
+
+    async fn base_index(&self, base: &BackupFile) -> Result<Index> {
+        let Uploader {
+            repository,
+            namespace,
+            ..
+        } = &*self.uploader;
+        let index = repository.read_index(namespace, base).await?;
+        let mut known = self.uploader.known();
+        for chunk in index.values() {
+            if known.sizes.get(&chunk.id) != Some(&chunk.stored_bytes.into()) {
+                let object = chunk::object_name(namespace, &chunk.id);
+                return Err(BackupError::damaged(&object, "is missing or truncated"));
+            }
+            known.intact.insert(chunk.id);
+        }
+        Ok(index)
+    }
+
+    /// Begins a file. What is not written to it is zeroes, or with a `base`, what that file of an earlier backup holds.
+    pub async fn file(
+        &mut self,
+        name: &str,
+        size_bytes: u64,
+        base: Option<&BackupFile>,
+    ) -> Result<FileWriter<'_>> {
+        self.expect_complete()?;
+        let invalid = |reason: &str| Err(BackupError::Invalid(format!("cannot back up `{name}`: {reason}")));
+        if self.files.iter().any(|file| file.name == name) {
+            return invalid("the backup already has a file of that name");
+        }
+        if size_bytes > MAX_FILE_BYTES {
+            return invalid("it is larger than 16 PiB");
+        }
+        let index = match base {
+            Some(base) if base.size_bytes > size_bytes => return invalid("it is smaller than its base"),
+            Some(base) => self.base_index(base).await?,
+            None => Index::new(),
+        };
+        self.incomplete = true;
+        Ok(FileWriter {
+            backup: self,
+            name: name.to_owned(),
+            size_bytes,
+            index,
+            position: 0,
+            open: None,
+            uploads: JoinSet::new(),
+            failed: false,
+        })
+    }
+
+    fn expect_complete(&self) -> Result<()> {
+        if self.incomplete {
+            return Err(BackupError::Invalid(
+                "a file of the backup is incomplete; begin the backup again".to_owned(),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Makes the backup exist, durably.
+    pub async fn commit(self, metadata: Value) -> Result<Manifest> {
+        self.expect_complete()?;
+        let manifest = Manifest {
+            version: manifest::VERSION,
+            namespace: self.uploader.namespace.clone(),
+            id: self.id,
+            metadata,
+            files: self.files,
+            added_bytes: self.uploader.known().added_bytes,
+        };
+        let written = self
+            .uploader
+            .repository
+            .write_manifest(&manifest, &self.lock)
+            .await;
+        self.lock.release().await;
+        written.map(|()| manifest)
+    }
+
+    /// Gives the backup up. Dropping does the same, without waiting for the lock's release.
+    pub async fn abort(self) {
+        self.lock.release().await;
+    }
+}
+
+/// A file in progress. Ranges have any size and alignment, and come in ascending order.
+#[derive(Debug)]
+pub struct FileWriter<'a> {
+    backup: &'a mut BackupWriter,
+    name: String,
+    size_bytes: u64,
+    index: Index,
+    position: u64,
+    /// The chunk that is being filled, by number.
+    open: Option<(u32, Vec<u8>)>,
+    uploads: JoinSet<Result<(u32, ChunkRef)>>,
+    /// A call has failed or was cancelled.
+    failed: bool,
+}
+
+impl FileWriter<'_> {
+    /// Writes data at an offset.
+    pub async fn write(&mut self, offset: u64, data: &[u8]) -> Result<()> {
+        self.fill(offset, data.len() as u64, Some(data)).await
+    }
+
+    /// Writes zeroes. This is needed only over a base.
+    pub async fn zero(&mut self, offset: u64, length: u64) -> Result<()> {
+        self.fill(offset, length, None).await
+    }
+
+    async fn fill(&mut self, offset: u64, length: u64, mut data: Option<&[u8]>) -> Result<()> {
+        self.expect_sound()?;
+        self.failed = true;
+        let end = offset.saturating_add(length);
+        if offset < self.position || end > self.size_bytes {
+            return Err(BackupError::Invalid(format!(
+                "cannot back up `{}`: the range {offset}..{end} is out of order or beyond its size",
+                self.name
+            )));
+        }
+        self.position = offset;
+        while self.position < end {
+            let number = u32::try_from(self.position / CHUNK).map_err(BackupError::internal)?;
+            let start = (self.position % CHUNK) as usize;
+            let count = (end - self.position).min(CHUNK - start as u64) as usize;
+            self.position += count as u64;
+            if self.open.as_ref().is_some_and(|(open, _)| *open != number) {
+                self.flush().await?;
+            }
+            if count == CHUNK_BYTES {
+                self.index.remove(&number);
+            }
+            if data.is_none() && self.open.is_none() && !self.index.contains_key(&number) {
+                continue;
+            }
+            let range = &mut self.buffer(number).await?[start..start + count];
+            match &mut data {
+                Some(rest) => {
+                    range.copy_from_slice(&rest[..count]);
+                    *rest = &rest[count..];
+                }
+                None => range.fill(0),
+            }
+        }
+        self.failed = false;
+        Ok(())
+    }
+
+    async fn buffer(&mut self, number: u32) -> Result<&mut Vec<u8>> {
+        let open = match self.open.take() {
+            Some(open) => open,
+            None => {
+                let mut buffer = vec![0; CHUNK_BYTES];
+                if let Some(chunk) = self.index.remove(&number) {
+                    let Uploader {
+                        repository,
+                        namespace,
+                        ..
+                    } = &*self.backup.uploader;
+                    let base = repository.read_chunk(namespace, chunk.id).await?;
+                    buffer[..base.len()].copy_from_slice(&base);
+                }
+                (number, buffer)
+            }
+        };
+        Ok(&mut self.open.insert(open).1)
+    }
+
+    async fn flush(&mut self) -> Result<()> {
+        let Some((number, mut contents)) = self.open.take() else {
+            return Ok(());
+        };
+        contents.truncate(chunk::used_length(&contents));
+        if contents.is_empty() {
+            return Ok(());
+        }
+        self.backup.lock.check()?;
+        self.wait_for_uploads(PARALLEL_CHUNKS - 1).await?;
+        let uploader = self.backup.uploader.clone();
+        self.uploads
+            .spawn(async move { Ok((number, uploader.upload(contents).await?)) });
+        Ok(())
+    }
+
+    async fn wait_for_uploads(&mut self, remaining: usize) -> Result<()> {
+        while self.uploads.len() > remaining
+            && let Some(upload) = self.uploads.join_next().await
+        {
+            let (number, chunk) = upload.map_err(BackupError::internal)??;
+            self.index.insert(number, chunk);
+        }
+        Ok(())
+    }
+
+    fn expect_sound(&self) -> Result<()> {
+        if self.failed {
+            return self.backup.expect_complete();
+        }
+        Ok(())
+    }
+
+    /// Waits for the uploads and adds the file to the backup.
+    pub async fn finish(mut self) -> Result<()> {
+        self.expect_sound()?;
+        self.flush().await?;
+        self.wait_for_uploads(0).await?;
+        let mut index = Vec::new();
+        for part in chunk::encode_index(&self.index).chunks(CHUNK_BYTES) {
+            index.push(self.backup.uploader.clone().upload(part.to_vec()).await?);
+        }
+        self.backup.files.push(BackupFile {
+            name: self.name,
+            size_bytes: self.size_bytes,
+            stored_bytes: self
+                .index
+                .values()
+                .map(|chunk| u64::from(chunk.stored_bytes))
+                .sum(),
+            index,
+        });
+        self.backup.incomplete = false;
+        Ok(())
+    }
+}

@@ -1,0 +1,100 @@
+//! Damage is found, named, and never built on.
+
+use std::fs;
+use std::path::Path;
+
+use hearth_backup::{BackupError, Location, Repository};
+
+use crate::support::{MIB, PASSPHRASE, PROJECT, back_up, files, in_directory, noise, restore};
+
+fn flip_a_bit(path: &Path) {
+    let mut bytes = fs::read(path).unwrap();
+    bytes[20] ^= 1;
+    fs::write(path, bytes).unwrap();
+}
+
+#[tokio::test]
+async fn a_missing_or_truncated_chunk_is_no_base_and_a_full_backup_repairs_it() {
+    let (directory, repository) = in_directory().await;
+    let disk = noise(1, MIB);
+    let first = back_up(&repository, "first", &disk).await;
+    let chunk = files(directory.path()).remove(0);
+    type Damage = fn(&Path);
+    let damages: [(&str, Damage); 2] = [
+        ("removed", |path| fs::remove_file(path).unwrap()),
+        ("truncated", |path| fs::write(path, b"short").unwrap()),
+    ];
+    for (id, damage) in damages {
+        damage(&chunk);
+        let backup = repository.begin(PROJECT, id).await.unwrap();
+        let error = backup.check_base(&first).await.unwrap_err().to_string();
+        assert!(error.contains("is missing or truncated"), "{error}");
+        backup.abort().await;
+        back_up(&repository, id, &disk).await;
+        assert!(restore(&repository, "first").await == disk);
+    }
+}
+
+#[tokio::test]
+async fn verification_finds_a_flipped_bit_and_the_next_backup_repairs_it() {
+    let (directory, repository) = in_directory().await;
+    let disk = noise(1, MIB);
+    let first = back_up(&repository, "first", &disk).await;
+    flip_a_bit(&files(directory.path())[0]);
+    let report = repository.verify(&first).await.unwrap();
+    assert_eq!((report.chunks, report.damaged_chunks), (2, 1));
+    assert!(
+        report.problems[0].contains("is truncated or modified"),
+        "{report:?}"
+    );
+    back_up(&repository, "second", &disk).await;
+    assert_eq!(repository.verify(&first).await.unwrap().damaged_chunks, 0);
+}
+
+#[tokio::test]
+async fn an_unreadable_manifest_is_listed_and_keeps_all_chunks() {
+    let (directory, repository) = in_directory().await;
+    back_up(&repository, "a", b"one").await;
+    back_up(&repository, "b", b"two").await;
+    let backups = directory.path().join("backups").join(PROJECT);
+    // A manifest is bound to its name.
+    fs::copy(backups.join("a"), backups.join("b")).unwrap();
+    let listing = repository.list(PROJECT).await.unwrap();
+    assert_eq!(
+        (listing.backups[0].id.as_str(), listing.unreadable[0].0.as_str()),
+        ("a", "b")
+    );
+    assert!(matches!(
+        repository.collect_garbage(PROJECT).await,
+        Err(BackupError::Damaged { .. })
+    ));
+    repository.delete(PROJECT, "b").await.unwrap();
+    assert_eq!(repository.collect_garbage(PROJECT).await.unwrap().objects, 2);
+    assert_eq!(restore(&repository, "a").await, b"one");
+}
+
+#[tokio::test]
+async fn a_repository_that_is_gone_or_newer_is_not_taken_for_an_empty_one() {
+    let (directory, repository) = in_directory().await;
+    back_up(&repository, "a", b"one").await;
+    let (key_file, location) = (
+        directory.path().join("repository.json"),
+        Location::Directory(directory.path().to_owned()),
+    );
+    let text = fs::read_to_string(&key_file).unwrap();
+    fs::write(&key_file, text.replace("\"version\": 1", "\"version\": 2")).unwrap();
+    let newer = Repository::open_or_create(&location, PASSPHRASE, "test").await;
+    assert!(matches!(newer, Err(BackupError::Version(_))));
+    fs::remove_file(&key_file).unwrap();
+    assert!(matches!(
+        repository.list(PROJECT).await,
+        Err(BackupError::NoRepository(_))
+    ));
+    assert!(matches!(
+        repository.begin(PROJECT, "b").await,
+        Err(BackupError::NoRepository(_))
+    ));
+    let keyless = Repository::open_or_create(&location, PASSPHRASE, "test").await;
+    assert!(matches!(keyless, Err(BackupError::Damaged { .. })));
+    assert!(!key_file.exists());
+}

@@ -1,0 +1,7 @@
+//! Repositories in a directory and on a real S3 server.
+#![expect(clippy::unwrap_used, reason = "tests")]
+
+mod damage;
+mod round_trip;
+mod s3;
+mod support;

@@ -1,0 +1,160 @@
+//! What is written comes back.
+
+use hearth_backup::{BackupError, CHUNK_BYTES, Location, Manifest, Repository, Sealer};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use serde_json::json;
+
+use crate::support::{MIB, PASSPHRASE, PROJECT, back_up, files, in_directory, noise, restore};
+
+/// Incremental backups of a growing disk, deleted in random order, against copies in memory.
+pub(crate) async fn random_history(repository: &Repository, seed: u64, rounds: u64) {
+    let mut rng = StdRng::seed_from_u64(seed);
+    let mut disk = vec![0; 2 * CHUNK_BYTES + 512];
+    let mut kept: Vec<(String, Vec<u8>)> = Vec::new();
+    let mut base: Option<Manifest> = None;
+    for round in 0..rounds {
+        disk.extend_from_slice(&vec![0; rng.random_range(0..2) * (MIB + 512)]);
+        let mut backup = repository.begin(PROJECT, &format!("b{round}")).await.unwrap();
+        let base_file = base.as_ref().and_then(|base| base.file("disk"));
+        let mut file = backup.file("disk", disk.len() as u64, base_file).await.unwrap();
+        let mut offset = 0;
+        loop {
+            offset += [0, 1, 70_000, CHUNK_BYTES - offset % CHUNK_BYTES][rng.random_range(0..4)];
+            if offset >= disk.len() {
+                break;
+            }
+            let length = [1, 4097, MIB, CHUNK_BYTES][rng.random_range(0..4)].min(disk.len() - offset);
+            let data = if rng.random_bool(0.4) {
+                file.zero(offset as u64, length as u64).await.unwrap();
+                vec![0; length]
+            } else {
+                let data = noise(rng.random(), length);
+                file.write(offset as u64, &data).await.unwrap();
+                data
+            };
+            disk[offset..offset + length].copy_from_slice(&data);
+            offset += length;
+        }
+        file.finish().await.unwrap();
+        base = Some(backup.commit(json!(round)).await.unwrap());
+        if kept.len() > 1 {
+            let (id, _) = kept.remove(rng.random_range(0..kept.len()));
+            repository.delete(PROJECT, &id).await.unwrap();
+            repository.collect_garbage(PROJECT).await.unwrap();
+        }
+        kept.push((format!("b{round}"), disk.clone()));
+        for (id, expected) in &kept {
+            assert!(
+                restore(repository, id).await == *expected,
+                "seed {seed}, round {round}: {id} differs"
+            );
+        }
+    }
+    assert_eq!(repository.namespaces().await.unwrap(), [PROJECT]);
+    let listing = repository.list(PROJECT).await.unwrap();
+    assert_eq!(listing.backups.len(), kept.len());
+    for backup in listing.backups {
+        assert_eq!(repository.verify(&backup).await.unwrap().problems, [""; 0]);
+        repository.delete(PROJECT, &backup.id).await.unwrap();
+    }
+    assert!(repository.collect_garbage(PROJECT).await.unwrap().objects > 0);
+    assert_eq!(repository.collect_garbage(PROJECT).await.unwrap().objects, 0);
+}
+
+#[tokio::test]
+async fn incremental_backups_restore_whichever_others_are_deleted() {
+    let (directory, repository) = in_directory().await;
+    for seed in 0..test_env::size(2, 30) {
+        random_history(&repository, seed, 6).await;
+        assert_eq!(
+            files(directory.path()),
+            [directory.path().join("repository.json")]
+        );
+    }
+}
+
+#[tokio::test]
+async fn data_is_deduplicated_compressed_and_encrypted() {
+    let (directory, repository) = in_directory().await;
+    let mut disk = [
+        noise(1, CHUNK_BYTES),
+        vec![0; 2 * CHUNK_BYTES],
+        noise(1, CHUNK_BYTES),
+    ]
+    .concat();
+    let first = back_up(&repository, "first", &disk).await;
+    assert!((64 << 10..128 << 10).contains(&first.added_bytes), "{first:?}");
+    assert_eq!(back_up(&repository, "same", &disk).await.added_bytes, 0);
+    disk[CHUNK_BYTES..][..11].copy_from_slice(b"secret-data");
+    assert!((1..1024).contains(&back_up(&repository, "changed", &disk).await.added_bytes));
+    for path in files(directory.path()) {
+        let text = String::from_utf8_lossy(&std::fs::read(&path).unwrap()).into_owned();
+        assert!(
+            !text.contains("secret-") && !text.contains(PASSPHRASE),
+            "{path:?}"
+        );
+    }
+    assert!(repository.list("other").await.unwrap().backups.is_empty());
+    let again = repository.begin(PROJECT, "first").await;
+    assert!(matches!(again, Err(BackupError::AlreadyExists(_))));
+    for name in ["", "..", "../project", "a/b", "a.tmp"] {
+        assert!(
+            matches!(repository.list(name).await, Err(BackupError::Invalid(_))),
+            "{name}"
+        );
+        assert!(
+            matches!(
+                repository.delete(PROJECT, name).await,
+                Err(BackupError::Invalid(_))
+            ),
+            "{name}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn only_the_current_passphrase_opens_the_repository() {
+    let (directory, repository) = in_directory().await;
+    back_up(&repository, "b", b"contents").await;
+    repository.change_passphrase("another one").await.unwrap();
+    let location = Location::Directory(directory.path().to_owned());
+    let old = Repository::open_or_create(&location, PASSPHRASE, "elsewhere").await;
+    assert!(matches!(old, Err(BackupError::WrongPassphrase(_))));
+    let opened = Repository::open(&location, "another one", "elsewhere")
+        .await
+        .unwrap();
+    assert_eq!(opened.id(), repository.id());
+    assert_eq!(restore(&opened, "b").await, b"contents");
+}
+
+#[tokio::test]
+async fn garbage_collection_waits_for_writers_and_removes_what_they_leave() {
+    let (directory, repository) = in_directory().await;
+    let mut backup = repository.begin(PROJECT, "b").await.unwrap();
+    let mut file = backup.file("disk", 100, None).await.unwrap();
+    file.write(0, b"data").await.unwrap();
+    file.finish().await.unwrap();
+    assert!(matches!(
+        repository.collect_garbage(PROJECT).await,
+        Err(BackupError::Locked(_))
+    ));
+    let mut file = backup.file("second", 100, None).await.unwrap();
+    assert!(file.write(99, b"too long").await.is_err());
+    assert!(file.finish().await.is_err());
+    assert!(backup.commit(json!(null)).await.is_err());
+    // The lock is released in the background.
+    while !files(&directory.path().join("locks")).is_empty() {
+        tokio::task::yield_now().await;
+    }
+    assert_eq!(repository.collect_garbage(PROJECT).await.unwrap().objects, 2);
+    assert_eq!(files(directory.path()).len(), 1);
+}
+
+#[test]
+fn a_sealed_secret_opens_only_with_its_key_and_name() {
+    let sealed = Sealer::new(b"key").seal("target", b"secret").unwrap();
+    assert_eq!(Sealer::new(b"key").open("target", &sealed).unwrap(), b"secret");
+    assert_eq!(Sealer::new(b"key").open("other", &sealed), None);
+    assert_eq!(Sealer::new(b"other").open("target", &sealed), None);
+}

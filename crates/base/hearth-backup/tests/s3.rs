@@ -1,0 +1,75 @@
+//! The same on SeaweedFS.
+
+use hearth_backup::{BackupError, Location, Repository, S3Location};
+use test_env::S3Server;
+
+use crate::round_trip::random_history;
+use crate::support::{PASSPHRASE, PROJECT};
+
+#[tokio::test]
+async fn a_real_s3_server_holds_a_repository() {
+    let directory = tempfile::tempdir().unwrap();
+    let Some(server) = S3Server::start(directory.path()).unwrap() else {
+        return;
+    };
+    let location = S3Location {
+        endpoint: server.endpoint(),
+        bucket: "backups".to_owned(),
+        prefix: "/site ö+1/hearth/".to_owned(),
+        access_key: S3Server::ACCESS_KEY.to_owned(),
+        secret_key: S3Server::SECRET_KEY.to_owned(),
+        ..S3Location::default()
+    };
+    let open = async |location: S3Location| {
+        Repository::open_or_create(&Location::S3(location), PASSPHRASE, "test").await
+    };
+    let repository = open(location.clone()).await.unwrap();
+    random_history(&repository, 1, 4).await;
+
+    // More objects than one page of a listing holds.
+    let count = test_env::size(3, 1100_u64);
+    let mut backup = repository.begin(PROJECT, "many").await.unwrap();
+    let mut file = backup.file("disk", count << 22, None).await.unwrap();
+    for number in 0..count {
+        file.write(number << 22, &(number + 1).to_be_bytes())
+            .await
+            .unwrap();
+    }
+    file.finish().await.unwrap();
+    backup.abort().await;
+    assert_eq!(
+        repository.collect_garbage(PROJECT).await.unwrap().objects,
+        count + 1
+    );
+
+    let wrong_key = S3Location {
+        secret_key: "wrong-secret".to_owned(),
+        ..location.clone()
+    };
+    let refused = open(wrong_key).await.unwrap_err().to_string();
+    assert!(
+        refused.contains("check the access key") && !refused.contains("wrong-secret"),
+        "{refused}"
+    );
+    for endpoint in [
+        "s3.example.org",
+        "ftp://127.0.0.1",
+        "http://user:secret@127.0.0.1",
+    ] {
+        let location = S3Location {
+            endpoint: endpoint.to_owned(),
+            ..location.clone()
+        };
+        assert!(
+            matches!(open(location).await, Err(BackupError::Invalid(_))),
+            "{endpoint}"
+        );
+    }
+
+    drop(server);
+    let unreachable = repository.check().await.unwrap_err();
+    assert!(
+        unreachable.is_transient() && !unreachable.to_string().contains("Signature"),
+        "{unreachable}"
+    );
+}

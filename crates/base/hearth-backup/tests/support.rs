@@ -1,0 +1,69 @@
+//! Shared by the tests.
+
+use std::path::{Path, PathBuf};
+
+use futures::StreamExt;
+use hearth_backup::{Location, Manifest, Repository};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use serde_json::json;
+use tempfile::TempDir;
+
+pub(crate) const PASSPHRASE: &str = "correct horse";
+pub(crate) const PROJECT: &str = "project";
+pub(crate) const MIB: usize = 1 << 20;
+
+pub(crate) async fn in_directory() -> (TempDir, Repository) {
+    let directory = tempfile::tempdir().unwrap();
+    let location = Location::Directory(directory.path().to_owned());
+    (
+        directory,
+        Repository::open_or_create(&location, PASSPHRASE, "test")
+            .await
+            .unwrap(),
+    )
+}
+
+/// Data that does not compress within a block of 64 KiB.
+pub(crate) fn noise(seed: u64, length: usize) -> Vec<u8> {
+    let mut block = vec![0; 64 << 10];
+    StdRng::seed_from_u64(seed).fill_bytes(&mut block);
+    let mut data = block.repeat(length.div_ceil(block.len()));
+    data.truncate(length);
+    data
+}
+
+/// A full backup with the one file `disk`.
+pub(crate) async fn back_up(repository: &Repository, id: &str, disk: &[u8]) -> Manifest {
+    let mut backup = repository.begin(PROJECT, id).await.unwrap();
+    let mut file = backup.file("disk", disk.len() as u64, None).await.unwrap();
+    file.write(0, disk).await.unwrap();
+    file.finish().await.unwrap();
+    backup.commit(json!({ "vm": "secret-name" })).await.unwrap()
+}
+
+pub(crate) async fn restore(repository: &Repository, id: &str) -> Vec<u8> {
+    let manifest = repository.manifest(PROJECT, id).await.unwrap();
+    let mut disk = vec![0; manifest.file("disk").unwrap().size_bytes as usize];
+    let mut extents = repository.read(&manifest, "disk").await.unwrap();
+    while let Some(extent) = extents.next().await {
+        let (offset, data) = extent.unwrap();
+        disk[offset as usize..][..data.len()].copy_from_slice(&data);
+    }
+    disk
+}
+
+/// All files below a directory, the largest first.
+pub(crate) fn files(directory: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(directory).into_iter().flatten() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            found.extend(files(&path));
+        } else {
+            found.push(path);
+        }
+    }
+    found.sort_by_key(|path| std::cmp::Reverse(path.metadata().unwrap().len()));
+    found
+}

@@ -1,0 +1,128 @@
+//! A real S3 server on loopback: SeaweedFS.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use crate::{PortLease, free_port, skip};
+
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+const PORT_OPTIONS: [&str; 8] = [
+    "s3.port",
+    "s3.port.grpc",
+    "master.port",
+    "master.port.grpc",
+    "volume.port",
+    "volume.port.grpc",
+    "filer.port",
+    "filer.port.grpc",
+];
+
+/// A running server without buckets. Dropping it kills it.
+#[derive(Debug)]
+pub struct S3Server {
+    process: Child,
+    ports: Vec<PortLease>,
+}
+
+impl S3Server {
+    /// The access key of its only user.
+    pub const ACCESS_KEY: &str = "test-access-key";
+    /// That user's secret key.
+    pub const SECRET_KEY: &str = "test/secret+key";
+
+    /// Starts a server whose data is in `directory`. Reports a skip and returns `None` if `weed` is not installed.
+    ///
+    /// # Errors
+    /// When it does not start.
+    pub fn start(directory: &Path) -> io::Result<Option<Self>> {
+        fs::create_dir_all(directory)?;
+        let (access_key, secret_key) = (Self::ACCESS_KEY, Self::SECRET_KEY);
+        fs::write(
+            directory.join("s3.json"),
+            format!(
+                r#"{{"identities": [{{"name": "test", "actions": ["Admin", "Read", "Write", "List"],
+                "credentials": [{{"accessKey": "{access_key}", "secretKey": "{secret_key}"}}]}}]}}"#
+            ),
+        )?;
+        let ports = PORT_OPTIONS
+            .iter()
+            .map(|_| free_port())
+            .collect::<io::Result<Vec<_>>>()?;
+        let log = directory.join("weed.log");
+        let spawned = Command::new("weed")
+            .args([
+                "-logtostderr",
+                "server",
+                "-s3",
+                "-s3.config=s3.json",
+                "-s3.port.iceberg=0",
+                "-dir=.",
+            ])
+            .args([
+                "-ip=127.0.0.1",
+                "-master.telemetry=false",
+                "-master.electionTimeout=1s",
+            ])
+            .args([
+                "-master.volumeSizeLimitMB=1024",
+                "-volume.max=32",
+                "-volume.minFreeSpace=100MiB",
+            ])
+            .args(["-filer.localSocket=filer.sock", "-s3.localSocket=s3.sock"])
+            .args(
+                PORT_OPTIONS
+                    .iter()
+                    .zip(&ports)
+                    .map(|(name, port)| format!("-{name}={}", port.port())),
+            )
+            .current_dir(directory)
+            .env("TMPDIR", directory)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(File::create(&log)?)
+            .spawn();
+        let mut server = match spawned {
+            Ok(process) => Self { process, ports },
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                skip("SeaweedFS (`weed`) is not installed; ./test installs it where micromamba is available");
+                return Ok(None);
+            }
+            Err(error) => return Err(error),
+        };
+        let deadline = Instant::now() + START_TIMEOUT;
+        while server.probe().is_err() {
+            if server.process.try_wait()?.is_some() || Instant::now() > deadline {
+                return Err(io::Error::other(format!(
+                    "SeaweedFS did not start:\n{}",
+                    fs::read_to_string(log)?
+                )));
+            }
+            std::thread::sleep(Duration::from_millis(100));
+        }
+        Ok(Some(server))
+    }
+
+    /// Its URL.
+    #[must_use]
+    pub fn endpoint(&self) -> String {
+        format!("http://127.0.0.1:{}", self.ports[0].port())
+    }
+
+    fn probe(&self) -> io::Result<()> {
+        let mut stream = TcpStream::connect(("127.0.0.1", self.ports[0].port()))?;
+        stream.set_read_timeout(Some(Duration::from_secs(5)))?;
+        stream.write_all(b"GET /healthz HTTP/1.0\r\n\r\n")?;
+        stream.read_exact(&mut [0; 12])
+    }
+}
+
+impl Drop for S3Server {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
