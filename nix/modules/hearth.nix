@@ -105,6 +105,7 @@ in
     boot.kernelModules = [
       "kvm-amd"
       "kvm-intel"
+      "vhost_net"
       "tun"
     ];
 
