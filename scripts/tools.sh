@@ -2,12 +2,13 @@
 # shellcheck shell=bash
 
 readonly TOOLS=${XDG_CACHE_HOME:-$HOME/.cache}/hearth/tools
-readonly VERSIONS=(cargo-nextest=0.9.132 cargo-deny=0.19.0 ruff=0.16.9 go=1.26.3)
+readonly VERSIONS=(cargo-nextest=0.9.132 cargo-deny=0.19.0 ruff=0.16.9 go=1.26.3 weed=4.18)
 
 # install_tool NAME VERSION PREFIX : conda-forge's build where micromamba is at hand, else from the tool's own registry.
 install_tool() {
   local package=$1
   [ "$1" != go ] || package=go-nocgo
+  [ "$1" != weed ] || package=seaweedfs
   if command -v micromamba >/dev/null && micromamba create --quiet --yes --prefix "$3" -c conda-forge "$package=$2" >&2; then
     return 0
   fi
