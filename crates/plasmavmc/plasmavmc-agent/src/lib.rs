@@ -31,6 +31,8 @@ mod control;
 mod disks;
 mod error;
 mod fencing;
+#[allow(dead_code, reason = "snapshots and exports are being added")]
+mod guest;
 mod holdings;
 mod hub;
 mod hub_client;

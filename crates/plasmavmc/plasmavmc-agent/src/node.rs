@@ -33,6 +33,7 @@ pub(crate) struct Node {
     pub(crate) fail_points: FailPoints,
     pub(crate) volumes: Volumes,
     pub(crate) vms: VmTable,
+    pub(crate) guests: crate::guest::Guests,
     /// The node's certificate.
     pub(crate) identity: Option<Identity>,
     /// Serializes backups: each needs local disk space until it has been downloaded.
@@ -84,6 +85,7 @@ impl Node {
             observations: Observations::new(),
             tasks,
             backups: tokio::sync::Mutex::default(),
+            guests: crate::guest::Guests::default(),
             vms: VmTable::new(journal, entries),
         })
     }

@@ -15,6 +15,8 @@
 //! Level-triggered: each step compares the desired with the actual state and does the next thing. The process may die at
 //! any point; [`Hypervisor::adopt`] recovers the actual state.
 
+#[allow(dead_code, reason = "snapshots and exports are being added")]
+mod guest;
 mod hotplug;
 mod migration;
 mod peer;
@@ -88,6 +90,7 @@ pub(crate) struct VmTask {
     crashed: bool,
     progress: Progress,
     hotplug: Hotplug,
+    guest_link: guest::GuestLink,
     machine: Option<Box<dyn Machine>>,
     adopted: bool,
     stopping: Option<Stopping>,
@@ -123,6 +126,7 @@ impl VmTask {
             crashed: false,
             progress: entry.progress,
             hotplug: Hotplug::default(),
+            guest_link: guest::GuestLink::default(),
             machine: None,
             adopted: false,
             stopping: None,
@@ -145,6 +149,7 @@ impl VmTask {
                 Ok(Next::Again) => continue,
                 Ok(Next::Wait(until)) => until,
                 Ok(Next::Gone) => {
+                    self.forget_guest();
                     self.report(&wanted, VmState::Gone, String::new());
                     if self.node.vms.retire(&self.id, &mut self.desired) {
                         return;
@@ -154,6 +159,7 @@ impl VmTask {
                 }
                 Err(error) => self.record_failure(&wanted, &error),
             };
+            let wait = self.watch_guest(wait).await;
             tokio::select! {
                 changed = self.desired.changed() => {
                     if changed.is_err() {
@@ -683,7 +689,7 @@ impl VmTask {
             observed_generation: wanted.generation,
             seq: 0,
             state: state.into(),
-            reason,
+            reason: self.guest_link.reason(state, reason),
             pid: info.map_or(0, |i| i.pid),
             started_at_unix_ms: info.map_or(0, |i| i.started_at_unix_ms),
             accelerator: info.map_or_else(String::new, |i| i.accelerator.clone()),

@@ -226,6 +226,14 @@ pub trait Machine: Send + Sync + fmt::Debug {
     /// When a log cannot be read or cut.
     fn trim_logs(&self) -> io::Result<()>;
 
+    /// Observes the guest. This involves only the hypervisor and never waits for the guest.
+    ///
+    /// # Errors
+    /// When the monitor does not answer.
+    fn probe_guest(&mut self) -> BoxFuture<'_, Result<crate::GuestProbe, HypervisorError>> {
+        Box::pin(async { Ok(crate::GuestProbe::default()) })
+    }
+
     /// The volumes that the process has open.
     ///
     /// # Errors

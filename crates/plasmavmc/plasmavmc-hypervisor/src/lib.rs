@@ -25,6 +25,8 @@ mod error;
 pub mod fake;
 pub mod firecracker;
 mod folders;
+mod guest_agent;
+mod guest_probe;
 mod hypervisor;
 mod intent;
 pub mod kvm;
@@ -37,6 +39,8 @@ mod spec;
 pub use boot::Boot;
 pub use error::HypervisorError;
 pub use firecracker::FirecrackerBackend;
+pub use guest_agent::{ExecOutput, ExecSpec, GuestAgent, GuestAgentError, GuestInterface, GuestOs};
+pub use guest_probe::{AgentChannel, BootProgress, DiskCounters, GuestProbe};
 pub use hypervisor::{
     Adopted, Awaiting, BackupSpec, Capabilities, Hypervisor, Inventory, Machine, MachineInfo, Passage,
     Portrait, RunState,

@@ -42,6 +42,7 @@ pub(super) struct KvmMachine {
     process: ProcessIdentity,
     info: MachineInfo,
     qmp: Qmp,
+    pub(super) watch: super::guest::GuestWatch,
     /// While the firmware of a fresh machine runs: until when at the latest, and the console log's length then.
     firmware: Option<(Instant, u64)>,
     /// Filled when this owner has seen the guest switch itself off.
@@ -75,11 +76,15 @@ impl KvmMachine {
             process: run.process,
             info,
             qmp,
+            watch: super::guest::GuestWatch::default(),
             firmware: None,
             ended: None,
             backup: None,
         };
         machine.note_firmware(FIRMWARE_LIMIT.saturating_sub(age));
+        if let Some((_, console_length)) = machine.firmware {
+            machine.watch.begin_boot(console_length);
+        }
         Ok(machine)
     }
 
@@ -117,6 +122,7 @@ impl KvmMachine {
         }
         self.expect_guest("be reset").await?;
         self.command("system_reset").await?;
+        self.watch.begin_boot(self.log_length());
         self.note_firmware(FIRMWARE_LIMIT);
         Ok(())
     }
@@ -245,6 +251,7 @@ impl Machine for KvmMachine {
         Box::pin(async {
             self.expect_guest("be resumed").await?;
             self.command("cont").await?;
+            self.watch.resumes += 1;
             if self.firmware.is_some() {
                 // It may have been reset while it stood still: its firmware begins now.
                 self.note_firmware(FIRMWARE_LIMIT);
@@ -259,6 +266,10 @@ impl Machine for KvmMachine {
 
     fn end(&mut self) -> BoxFuture<'_, Result<Ended, HypervisorError>> {
         Box::pin(self.end_process())
+    }
+
+    fn probe_guest(&mut self) -> BoxFuture<'_, Result<crate::GuestProbe, HypervisorError>> {
+        Box::pin(self.probe())
     }
 
     fn disks(&mut self) -> BoxFuture<'_, Result<Vec<PluggedDisk>, HypervisorError>> {

@@ -49,6 +49,9 @@ pub(super) struct Guise {
     /// It has a NoCloud CD-ROM; guests that an earlier version has started have none.
     #[serde(default)]
     seed_cdrom: bool,
+    /// It has a guest agent channel; guests that an earlier version has started have none.
+    #[serde(default)]
+    pub(super) guest_agent: bool,
 }
 
 impl Portrait {
@@ -126,6 +129,7 @@ impl KvmMachine {
         let guise = Guise {
             board: board.trim_end_matches("-machine").to_owned(),
             disks,
+            guest_agent: self.has_agent_channel().await?,
             screen: self.ask("query-vnc", json!({})).await?["enabled"] == true,
             seed_cdrom: self.spec().has_seed_cdrom(),
         };

@@ -5,9 +5,11 @@
 //! whoever started it. (Its own `-daemonize` cannot be used: it forks after the sandbox is up.)
 
 mod backup;
+mod boot_log;
 mod command;
 mod copies;
 pub mod disk;
+mod guest;
 mod jobs;
 mod machine;
 mod migration;

@@ -8,6 +8,7 @@ mod board;
 mod console;
 mod cpu;
 mod disks;
+mod guest;
 mod net;
 mod resources;
 mod seed;
@@ -87,6 +88,7 @@ impl<'a> Launch<'a> {
         net::add(&mut launch);
         launch.add_rng();
         disks::add_volumes(&mut launch)?;
+        guest::add(&mut launch);
         console::add(&mut launch)?;
         Ok(launch)
     }

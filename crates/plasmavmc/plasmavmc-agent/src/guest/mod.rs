@@ -1,0 +1,199 @@
+//! The running guests of this node, as seen through their guest agents.
+//!
+//! A VM's task only publishes what the hypervisor observes. Everything that waits for a guest runs in other tasks, so a
+//! hung or malicious guest agent cannot delay the reconciliation of its VM.
+
+mod freeze;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use hearth_service::tasks::{Kind, Tasks};
+use plasmavmc_hypervisor::{AgentChannel, GuestAgent, GuestAgentError, GuestProbe, MachineId};
+use tokio::sync::{MappedMutexGuard, Notify};
+use tokio_util::sync::CancellationToken;
+
+use freeze::FreezeState;
+pub(crate) use freeze::{Consistency, Freeze};
+
+/// How often pending work is checked or retried.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a request waits for its turn, and how often it checks whether a frozen guest has been thawed.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
+const FROZEN_POLL: Duration = Duration::from_millis(100);
+
+/// Why a guest cannot serve a request.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum GuestError {
+    #[error("the VM is not running")]
+    NotRunning,
+    #[error("the VM is paused")]
+    Paused,
+    #[error("the VM has no guest agent channel")]
+    NoChannel,
+    #[error("the guest agent is not running")]
+    NoAgent,
+    #[error("the guest agent is busy")]
+    Busy,
+    #[error(transparent)]
+    Agent(#[from] GuestAgentError),
+}
+
+/// The running guests, by VM.
+#[derive(Debug, Default)]
+pub(crate) struct Guests(Mutex<BTreeMap<MachineId, Arc<Guest>>>);
+
+/// One hypervisor process.
+#[derive(Debug)]
+pub(crate) struct Guest {
+    pub(crate) id: MachineId,
+    pub(crate) pid: u32,
+    state: Mutex<State>,
+    agent: tokio::sync::Mutex<Option<GuestAgent>>,
+    /// Wakes the maintenance task.
+    wake: Notify,
+    ended: CancellationToken,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    probe: GuestProbe,
+    freeze: FreezeState,
+    /// The guest was paused, and its clock has not been set since.
+    clock_is_behind: bool,
+}
+
+type Agent<'a> = MappedMutexGuard<'a, GuestAgent>;
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Guests {
+    /// Registers a running guest and starts its maintenance task.
+    pub(crate) fn add(&self, id: &MachineId, pid: u32, tasks: &Tasks) -> Arc<Guest> {
+        let guest = Arc::new(Guest {
+            id: id.clone(),
+            pid,
+            state: Mutex::default(),
+            agent: tokio::sync::Mutex::default(),
+            wake: Notify::new(),
+            ended: CancellationToken::new(),
+        });
+        lock(&self.0).insert(id.clone(), guest.clone());
+        let (maintained, stopping) = (guest.clone(), tasks.clone());
+        tasks.spawn("guest agent", Kind::Background, async move {
+            tokio::select! {
+                () = maintained.maintain() => {}
+                () = maintained.ended.cancelled() => {}
+                () = stopping.stopping() => {}
+            }
+            Ok(())
+        });
+        guest
+    }
+
+    /// Unregisters a guest whose process has ended.
+    pub(crate) fn remove(&self, id: &MachineId) {
+        if let Some(guest) = lock(&self.0).remove(id) {
+            guest.ended.cancel();
+        }
+    }
+
+    pub(crate) fn get(&self, id: &MachineId) -> Result<Arc<Guest>, GuestError> {
+        lock(&self.0).get(id).cloned().ok_or(GuestError::NotRunning)
+    }
+}
+
+impl Guest {
+    pub(crate) fn probe(&self) -> GuestProbe {
+        lock(&self.state).probe.clone()
+    }
+
+    /// Takes a new observation from the VM's task.
+    pub(crate) fn update(&self, probe: GuestProbe) {
+        let mut state = lock(&self.state);
+        let last = std::mem::replace(&mut state.probe, probe.clone());
+        // A guest that is booting reads the hardware clock by itself.
+        state.clock_is_behind = matches!(probe.channel, AgentChannel::Open(_))
+            && (state.clock_is_behind || probe.resumes != last.resumes);
+        if state.clock_is_behind || (probe.running, &probe.channel) != (last.running, &last.channel) {
+            self.wake.notify_one();
+        }
+    }
+
+    /// Fails at once if the guest agent cannot respond.
+    fn channel(&self) -> Result<std::path::PathBuf, GuestError> {
+        let probe = self.probe();
+        match probe.channel {
+            _ if self.ended.is_cancelled() => Err(GuestError::NotRunning),
+            AgentChannel::Absent => Err(GuestError::NoChannel),
+            _ if !probe.running => Err(GuestError::Paused),
+            AgentChannel::Closed => Err(GuestError::NoAgent),
+            AgentChannel::Open(directory) => Ok(directory),
+        }
+    }
+
+    /// Exclusive use of the guest agent, frozen or not.
+    async fn lock_agent(&self) -> Result<Agent<'_>, GuestError> {
+        let directory = self.channel()?;
+        let slot = tokio::time::timeout(QUEUE_TIMEOUT, self.agent.lock()).await;
+        Ok(tokio::sync::MutexGuard::map(
+            slot.map_err(|_| GuestError::Busy)?,
+            |slot| slot.get_or_insert_with(|| GuestAgent::new(directory)),
+        ))
+    }
+
+    /// Exclusive use of the guest agent while the guest is thawed: a frozen one rejects most commands.
+    async fn agent(&self) -> Result<Agent<'_>, GuestError> {
+        let deadline = tokio::time::Instant::now() + QUEUE_TIMEOUT;
+        loop {
+            let mut agent = self.lock_agent().await?;
+            if self.thaw_if_due(&mut agent).await? {
+                return Ok(agent);
+            }
+            drop(agent);
+            if tokio::time::Instant::now() > deadline {
+                return Err(GuestError::Busy);
+            }
+            tokio::time::sleep(FROZEN_POLL).await;
+        }
+    }
+
+    /// Thaws the guest and sets its clock whenever that is due.
+    async fn maintain(&self) {
+        loop {
+            if self.channel().is_err() || !self.has_pending_work() {
+                self.wake.notified().await;
+            } else if let Err(error) = self.do_pending_work().await {
+                tracing::debug!(vm = %self.id, %error, "guest agent maintenance failed; retrying");
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            } else {
+                let _woken = tokio::time::timeout(RETRY_INTERVAL, self.wake.notified()).await;
+            }
+        }
+    }
+
+    fn has_pending_work(&self) -> bool {
+        let state = lock(&self.state);
+        state.clock_is_behind || state.freeze != FreezeState::Thawed
+    }
+
+    async fn do_pending_work(&self) -> Result<(), GuestError> {
+        let mut agent = self.lock_agent().await?;
+        if self.thaw_if_due(&mut agent).await? && std::mem::take(&mut lock(&self.state).clock_is_behind) {
+            match agent.set_clock().await {
+                Ok(()) => tracing::info!(vm = %self.id, "set the guest's clock"),
+                Err(GuestAgentError::Rejected(why)) => {
+                    tracing::info!(vm = %self.id, why, "the guest agent cannot set the clock");
+                }
+                Err(error) => {
+                    lock(&self.state).clock_is_behind = true;
+                    return Err(error.into());
+                }
+            }
+        }
+        Ok(())
+    }
+}

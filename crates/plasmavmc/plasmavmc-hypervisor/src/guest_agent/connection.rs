@@ -1,0 +1,106 @@
+//! The guest agent's wire protocol: one line of JSON for each request and reply.
+//!
+//! The channel is a serial line, so both ends may hold remains of an earlier connection. The byte 0xFF, which JSON cannot
+//! contain, resets the guest's parser and precedes the reply to `guest-sync-delimited`.
+
+use std::hash::{BuildHasher, RandomState};
+use std::io;
+use std::path::Path;
+
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::UnixStream;
+use tokio::sync::Semaphore;
+
+use super::{GuestAgentError, MAX_REPLY_BYTES, SOCKET};
+
+const DELIMITER: u8 = 0xff;
+const BUFFER_BYTES: usize = 32 << 10;
+/// The most that is discarded while synchronizing: more than the longest reply.
+const MAX_STALE_BYTES: usize = 64 << 20;
+const MAX_SYNC_REPLY_BYTES: usize = 256;
+
+/// Limits the memory that all guests of a node together can make it allocate for large replies.
+static LARGE_REPLIES: Semaphore = Semaphore::const_new(4);
+
+#[derive(Debug)]
+pub(super) struct Connection(BufReader<UnixStream>);
+
+impl Connection {
+    /// Connects and synchronizes. No command is sent to a guest that has not responded, where it could run much later.
+    pub(super) async fn open(directory: &Path) -> Result<Self, GuestAgentError> {
+        let stream = crate::serial::connect(directory, SOCKET).await?;
+        let mut connection = Self(BufReader::with_capacity(BUFFER_BYTES, stream));
+        let id = RandomState::new().hash_one(()) >> 33;
+        connection.0.write_all(&[DELIMITER]).await?;
+        let request = json!({ "execute": "guest-sync-delimited", "arguments": { "id": id } });
+        connection.send(&request).await?;
+        let mut budget = MAX_STALE_BYTES;
+        loop {
+            connection.skip_to_delimiter(&mut budget).await?;
+            let line = connection.read_line(MAX_SYNC_REPLY_BYTES).await?;
+            // An earlier reply may have been cut short, so that ours follows on the same line.
+            let last = line.rsplit(|byte| *byte == DELIMITER).next().unwrap_or_default();
+            if serde_json::from_slice::<Value>(last).is_ok_and(|reply| reply["return"] == id) {
+                return Ok(connection);
+            }
+        }
+    }
+
+    pub(super) async fn exchange(
+        &mut self,
+        request: &Value,
+        max_bytes: usize,
+    ) -> Result<Vec<u8>, GuestAgentError> {
+        self.send(request).await?;
+        self.read_line(max_bytes).await
+    }
+
+    async fn send(&mut self, request: &Value) -> io::Result<()> {
+        self.0.write_all((request.to_string() + "\n").as_bytes()).await
+    }
+
+    async fn fill(&mut self) -> io::Result<&[u8]> {
+        match self.0.fill_buf().await? {
+            [] => Err(io::ErrorKind::UnexpectedEof.into()),
+            bytes => Ok(bytes),
+        }
+    }
+
+    async fn skip_to_delimiter(&mut self, budget: &mut usize) -> Result<(), GuestAgentError> {
+        loop {
+            let bytes = self.fill().await?;
+            let end = bytes.iter().position(|byte| *byte == DELIMITER);
+            let count = end.map_or(bytes.len(), |at| at + 1);
+            self.0.consume(count);
+            let endless = || GuestAgentError::InvalidReply("it does not synchronize".to_owned());
+            *budget = budget
+                .checked_sub(count + MAX_SYNC_REPLY_BYTES)
+                .ok_or_else(endless)?;
+            if end.is_some() {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn read_line(&mut self, max_bytes: usize) -> Result<Vec<u8>, GuestAgentError> {
+        let (mut line, mut permit) = (Vec::new(), None);
+        loop {
+            let bytes = self.fill().await?;
+            let end = bytes.iter().position(|byte| *byte == b'\n');
+            let count = end.map_or(bytes.len(), |at| at + 1);
+            if line.len() + count > max_bytes {
+                let why = format!("it is longer than {max_bytes} bytes");
+                return Err(GuestAgentError::InvalidReply(why));
+            }
+            line.extend_from_slice(&bytes[..count]);
+            self.0.consume(count);
+            if end.is_some() {
+                return Ok(line);
+            }
+            if line.len() > MAX_REPLY_BYTES && permit.is_none() {
+                permit = LARGE_REPLIES.acquire().await.ok();
+            }
+        }
+    }
+}

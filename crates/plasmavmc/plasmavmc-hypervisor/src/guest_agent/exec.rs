@@ -1,0 +1,144 @@
+//! Running commands in the guest.
+
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde_json::json;
+
+use super::{COMMAND_TIMEOUT, GuestAgent, GuestAgentError, decode, encode};
+
+/// The guest agent captures up to 16 MiB of each output stream and sends both at once, in Base64.
+const MAX_STATUS_BYTES: usize = 44 << 20;
+const STATUS_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Kills process `$1` and its descendants. The guest agent has no command for that. On Linux it first checks that the
+/// process is still the guest agent's child, because the id may have been reused.
+const KILL_SCRIPT: &str = r#"
+tree() { kill -STOP "$1"; for child in $(cat /proc/"$1"/task/*/children); do tree "$child"; done; kill -KILL "$1"; }
+[ -e /proc/self/status ] && ! grep -q "^PPid:.$PPID\$" "/proc/$1/status" || tree "$1"
+"#;
+
+/// A command to run in the guest.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ExecSpec<'a> {
+    /// The program, which is looked up in the guest agent's `PATH`.
+    pub program: &'a str,
+    /// Its arguments.
+    pub args: &'a [String],
+    /// Its whole environment as `NAME=VALUE`. Empty: that of the guest agent.
+    pub env: &'a [String],
+    /// Its standard input.
+    pub stdin: &'a [u8],
+}
+
+/// The result of a command that has exited.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ExecOutput {
+    /// The exit code, unless a signal ended it.
+    pub exit_code: Option<i64>,
+    /// The signal, or on Windows the exception code.
+    pub signal: Option<i64>,
+    /// Its standard output.
+    pub stdout: Vec<u8>,
+    /// Its standard error.
+    pub stderr: Vec<u8>,
+    /// The guest agent dropped the end of an output stream.
+    pub truncated: bool,
+}
+
+impl GuestAgent {
+    /// Starts a command and returns its process id.
+    ///
+    /// # Errors
+    /// [`GuestAgentError::Rejected`] if the program cannot be started.
+    pub async fn exec(&mut self, spec: ExecSpec<'_>) -> Result<u32, GuestAgentError> {
+        #[derive(Deserialize)]
+        struct Reply {
+            pid: u32,
+        }
+        let mut arguments = json!({ "path": spec.program, "arg": spec.args, "capture-output": true });
+        if !spec.env.is_empty() {
+            arguments["env"] = spec.env.into();
+        }
+        if !spec.stdin.is_empty() {
+            arguments["input-data"] = encode(spec.stdin).into();
+        }
+        Ok(self.call::<Reply>("guest-exec", arguments).await?.pid)
+    }
+
+    /// The result of a command, once it has exited and its output is closed. The guest returns it only once.
+    ///
+    /// # Errors
+    /// [`GuestAgentError::Rejected`] if the guest agent does not know the process.
+    pub async fn exec_status(&mut self, pid: u32) -> Result<Option<ExecOutput>, GuestAgentError> {
+        #[derive(Default, Deserialize)]
+        #[serde(default, rename_all = "kebab-case")]
+        struct Reply {
+            exited: bool,
+            exitcode: Option<i64>,
+            signal: Option<i64>,
+            out_data: String,
+            err_data: String,
+            out_truncated: bool,
+            err_truncated: bool,
+        }
+        let limits = (STATUS_TIMEOUT, MAX_STATUS_BYTES);
+        let reply: Reply = self
+            .call_within("guest-exec-status", json!({ "pid": pid }), limits)
+            .await?;
+        if !reply.exited {
+            return Ok(None);
+        }
+        Ok(Some(ExecOutput {
+            exit_code: reply.exitcode,
+            signal: reply.signal,
+            stdout: decode(&reply.out_data)?,
+            stderr: decode(&reply.err_data)?,
+            truncated: reply.out_truncated || reply.err_truncated,
+        }))
+    }
+
+    /// Kills a command that [`Self::exec`] started, with its descendants.
+    ///
+    /// # Errors
+    /// [`GuestAgentError`].
+    pub async fn kill(&mut self, pid: u32) -> Result<(), GuestAgentError> {
+        let pid = pid.to_string();
+        let killed = if self.is_windows().await? {
+            self.run("taskkill", &["/F", "/T", "/PID", &pid]).await
+        } else {
+            self.run("sh", &["-c", KILL_SCRIPT, "sh", &pid]).await
+        };
+        killed.map(drop)
+    }
+
+    /// Runs a short command to completion.
+    pub(super) async fn run(&mut self, program: &str, args: &[&str]) -> Result<ExecOutput, GuestAgentError> {
+        let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
+        let spec = ExecSpec {
+            program,
+            args: &args,
+            ..ExecSpec::default()
+        };
+        let run = async {
+            let pid = self.exec(spec).await?;
+            loop {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                if let Some(output) = self.exec_status(pid).await? {
+                    return Ok(output);
+                }
+            }
+        };
+        let result = tokio::time::timeout(COMMAND_TIMEOUT, run).await;
+        result.unwrap_or(Err(GuestAgentError::Timeout))
+    }
+
+    pub(super) async fn is_windows(&mut self) -> Result<bool, GuestAgentError> {
+        match self.os().await {
+            Ok(os) => Ok(os.id == "mswindows"),
+            Err(GuestAgentError::Rejected(_)) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+}

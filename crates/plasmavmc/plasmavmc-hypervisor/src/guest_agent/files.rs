@@ -1,0 +1,113 @@
+//! Reading and writing files in the guest.
+//!
+//! Each chunk opens and closes the file, so an abandoned transfer leaks no handle, and any chunk can be repeated.
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::json;
+
+use super::{COMMAND_TIMEOUT, GuestAgent, GuestAgentError, decode, encode, truncate};
+
+/// Creates file `$1` with mode `$2` unless it exists. The guest agent would create it writable for everyone.
+const CREATE_SCRIPT: &str = r#"[ -e "$1" ] || { umask 077 && : >"$1" && chmod -- "$2" "$1"; }"#;
+/// Room for the JSON around a chunk.
+const ENVELOPE_BYTES: usize = 1024;
+
+impl GuestAgent {
+    /// Reads `length` bytes at `offset`, or fewer at the end of the file.
+    ///
+    /// # Errors
+    /// [`GuestAgentError::Rejected`] if the file cannot be read.
+    pub async fn read_file(
+        &mut self,
+        path: &str,
+        offset: u64,
+        length: usize,
+    ) -> Result<Vec<u8>, GuestAgentError> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "kebab-case")]
+        struct Reply {
+            buf_b64: String,
+        }
+        let handle = self.open(path, "rb", offset).await?;
+        let limits = (COMMAND_TIMEOUT, length.div_ceil(3) * 4 + ENVELOPE_BYTES);
+        let arguments = json!({ "handle": handle, "count": length });
+        let read = self
+            .call_within::<Reply>("guest-file-read", arguments, limits)
+            .await;
+        let data = decode(&self.close(handle, read).await?.buf_b64)?;
+        if data.len() > length {
+            let why = "it has more data than was requested";
+            return Err(GuestAgentError::InvalidReply(why.to_owned()));
+        }
+        Ok(data)
+    }
+
+    /// Writes at `offset`. At offset 0 the file is truncated first, or created with `mode`.
+    ///
+    /// # Errors
+    /// [`GuestAgentError::Rejected`] if the file cannot be written.
+    pub async fn write_file(
+        &mut self,
+        path: &str,
+        offset: u64,
+        data: &[u8],
+        mode: u32,
+    ) -> Result<(), GuestAgentError> {
+        #[derive(Deserialize)]
+        struct Reply {
+            count: usize,
+        }
+        if offset == 0 && !self.is_windows().await? {
+            let mode = format!("{mode:o}");
+            let created = self.run("sh", &["-c", CREATE_SCRIPT, "sh", path, &mode]).await?;
+            if created.exit_code != Some(0) {
+                let why = String::from_utf8_lossy(&created.stderr);
+                return Err(GuestAgentError::Rejected(truncate(why.trim())));
+            }
+        }
+        let handle = self
+            .open(path, if offset == 0 { "wb" } else { "r+b" }, offset)
+            .await?;
+        let written = if data.is_empty() {
+            Ok(0)
+        } else {
+            let arguments = json!({ "handle": handle, "buf-b64": encode(data) });
+            let reply = self.call::<Reply>("guest-file-write", arguments).await;
+            reply.map(|reply| reply.count)
+        };
+        if self.close(handle, written).await? != data.len() {
+            let why = "the file was written only in part; the guest's disk may be full";
+            return Err(GuestAgentError::Rejected(why.to_owned()));
+        }
+        Ok(())
+    }
+
+    async fn open(&mut self, path: &str, mode: &str, offset: u64) -> Result<i64, GuestAgentError> {
+        let handle = self
+            .call("guest-file-open", json!({ "path": path, "mode": mode }))
+            .await?;
+        if offset > 0 {
+            let arguments = json!({ "handle": handle, "offset": offset, "whence": "set" });
+            if let Err(error) = self.call::<IgnoredAny>("guest-file-seek", arguments).await {
+                return self.close(handle, Err(error)).await;
+            }
+        }
+        Ok(handle)
+    }
+
+    /// Closes a file after an operation. Closing flushes, so its error counts too.
+    async fn close<T>(
+        &mut self,
+        handle: i64,
+        result: Result<T, GuestAgentError>,
+    ) -> Result<T, GuestAgentError> {
+        if matches!(result, Err(GuestAgentError::Timeout)) {
+            return result;
+        }
+        let closed = self
+            .call::<IgnoredAny>("guest-file-close", json!({ "handle": handle }))
+            .await;
+        result.and_then(|value| closed.map(|_| value))
+    }
+}

@@ -1,0 +1,281 @@
+//! A client of the QEMU guest agent (`qemu-ga-ref(7)`).
+//!
+//! The guest is untrusted: every command has a timeout, every reply a size limit, and text from the guest is truncated.
+//! All futures are cancel-safe: an interrupted command closes the connection, and the next one resynchronizes.
+
+mod connection;
+mod exec;
+mod files;
+#[cfg(test)]
+mod tests;
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::{Value, json};
+
+use connection::Connection;
+pub use exec::{ExecOutput, ExecSpec};
+
+/// The socket of the channel, in the VM's directory.
+pub(crate) const SOCKET: &str = "qga.sock";
+
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
+/// Freezing flushes the guest's page cache and runs its hooks.
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Size limit of a reply that carries no file contents or command output.
+const MAX_REPLY_BYTES: usize = 1 << 20;
+const MAX_TEXT_CHARS: usize = 256;
+const MAX_INTERFACES: usize = 64;
+const MAX_ADDRESSES: usize = 32;
+
+/// Why a guest agent command failed.
+#[derive(Debug, thiserror::Error)]
+pub enum GuestAgentError {
+    /// The channel is broken, usually because the VM has stopped.
+    #[error("the connection to the guest agent failed: {0}")]
+    Io(#[from] std::io::Error),
+    /// The command may still run in the guest.
+    #[error("the guest agent did not respond in time")]
+    Timeout,
+    /// The reply is malformed or too large.
+    #[error("the guest agent sent an invalid reply: {0}")]
+    InvalidReply(String),
+    /// The guest agent reported an error, or has the command disabled.
+    #[error("{0}")]
+    Rejected(String),
+}
+
+/// The guest's operating system. Fields that the guest does not report are empty.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "kebab-case")]
+pub struct GuestOs {
+    /// `ID` of `os-release(5)`, or `mswindows`.
+    pub id: String,
+    /// The name and version for display.
+    pub pretty_name: String,
+    /// The kernel's release.
+    pub kernel_release: String,
+}
+
+/// A network interface of the guest.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GuestInterface {
+    /// Its name in the guest.
+    pub name: String,
+    /// Its MAC address, or empty.
+    pub mac: String,
+    /// Its addresses with their prefix lengths, without loopback addresses.
+    pub addresses: Vec<(IpAddr, u8)>,
+}
+
+/// The guest agent of one VM. QEMU serves one connection at a time, so there must be one client for each VM.
+#[derive(Debug)]
+pub struct GuestAgent {
+    directory: PathBuf,
+    connection: Option<Connection>,
+}
+
+impl GuestAgent {
+    /// A client for the VM in `directory`. It connects on first use.
+    #[must_use]
+    pub const fn new(directory: PathBuf) -> Self {
+        Self {
+            directory,
+            connection: None,
+        }
+    }
+
+    /// Checks that the guest agent responds.
+    ///
+    /// # Errors
+    /// [`GuestAgentError`], as for every command.
+    pub async fn ping(&mut self) -> Result<(), GuestAgentError> {
+        self.call::<IgnoredAny>("guest-ping", json!({})).await.map(drop)
+    }
+
+    /// The guest's operating system.
+    ///
+    /// # Errors
+    /// [`GuestAgentError`].
+    pub async fn os(&mut self) -> Result<GuestOs, GuestAgentError> {
+        let os: GuestOs = self.call("guest-get-osinfo", json!({})).await?;
+        Ok(GuestOs {
+            id: truncate(&os.id),
+            pretty_name: truncate(&os.pretty_name),
+            kernel_release: truncate(&os.kernel_release),
+        })
+    }
+
+    /// The guest's host name.
+    ///
+    /// # Errors
+    /// [`GuestAgentError`].
+    pub async fn hostname(&mut self) -> Result<String, GuestAgentError> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "kebab-case")]
+        struct Reply {
+            host_name: String,
+        }
+        let reply: Reply = self.call("guest-get-host-name", json!({})).await?;
+        Ok(truncate(&reply.host_name))
+    }
+
+    /// The interfaces that have an address other than loopback.
+    ///
+    /// # Errors
+    /// [`GuestAgentError`].
+    pub async fn interfaces(&mut self) -> Result<Vec<GuestInterface>, GuestAgentError> {
+        #[derive(Default, Deserialize)]
+        #[serde(default, rename_all = "kebab-case")]
+        struct Interface {
+            name: String,
+            hardware_address: String,
+            ip_addresses: Vec<Address>,
+        }
+        #[derive(Deserialize)]
+        #[serde(rename_all = "kebab-case")]
+        struct Address {
+            ip_address: String,
+            prefix: i64,
+        }
+        let parse = |address: &Address| {
+            // Windows appends the zone to link-local addresses.
+            let ip: IpAddr = address.ip_address.split('%').next()?.parse().ok()?;
+            let bits = if ip.is_ipv4() { 32 } else { 128 };
+            let prefix = u8::try_from(address.prefix).map_or(bits, |prefix| prefix.min(bits));
+            (!ip.is_loopback()).then_some((ip, prefix))
+        };
+        let reply: Vec<Interface> = self.call("guest-network-get-interfaces", json!({})).await?;
+        let interfaces = reply.iter().map(|interface| GuestInterface {
+            name: truncate(&interface.name),
+            mac: truncate(&interface.hardware_address),
+            addresses: Vec::from_iter(
+                interface
+                    .ip_addresses
+                    .iter()
+                    .filter_map(parse)
+                    .take(MAX_ADDRESSES),
+            ),
+        });
+        let configured = interfaces.filter(|interface| !interface.addresses.is_empty());
+        Ok(configured.take(MAX_INTERFACES).collect())
+    }
+
+    /// Flushes and freezes the guest's file systems. Returns their number.
+    ///
+    /// # Errors
+    /// [`GuestAgentError`]. After a timeout the guest may still freeze.
+    pub async fn freeze(&mut self) -> Result<u32, GuestAgentError> {
+        let limits = (FREEZE_TIMEOUT, MAX_REPLY_BYTES);
+        self.call_within("guest-fsfreeze-freeze", json!({}), limits).await
+    }
+
+    /// Thaws the file systems if the guest agent froze them. Returns their number.
+    ///
+    /// # Errors
+    /// [`GuestAgentError`].
+    pub async fn thaw(&mut self) -> Result<u32, GuestAgentError> {
+        // An unconditional thaw would run the guest's hooks and undo a freeze by the guest's administrator.
+        if self.call::<String>("guest-fsfreeze-status", json!({})).await? != "frozen" {
+            return Ok(0);
+        }
+        self.call("guest-fsfreeze-thaw", json!({})).await
+    }
+
+    /// Sets the guest's clock to the host's.
+    ///
+    /// # Errors
+    /// [`GuestAgentError`].
+    pub async fn set_clock(&mut self) -> Result<(), GuestAgentError> {
+        // First, so that the time does not age while the connection is set up.
+        self.ping().await?;
+        let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let time = i64::try_from(now.as_nanos()).unwrap_or(i64::MAX);
+        self.call::<IgnoredAny>("guest-set-time", json!({ "time": time }))
+            .await
+            .map(drop)
+    }
+
+    async fn call<T: DeserializeOwned>(
+        &mut self,
+        command: &str,
+        arguments: Value,
+    ) -> Result<T, GuestAgentError> {
+        self.call_within(command, arguments, (COMMAND_TIMEOUT, MAX_REPLY_BYTES))
+            .await
+    }
+
+    async fn call_within<T: DeserializeOwned>(
+        &mut self,
+        command: &str,
+        arguments: Value,
+        (timeout, max_bytes): (Duration, usize),
+    ) -> Result<T, GuestAgentError> {
+        // Into a typed value: a tree of arbitrary JSON could take 30 times the reply's size.
+        #[derive(Deserialize)]
+        struct Reply<T> {
+            r#return: Option<T>,
+            error: Option<Failure>,
+        }
+        #[derive(Deserialize)]
+        struct Failure {
+            desc: String,
+        }
+        let request = json!({ "execute": command, "arguments": arguments });
+        let line = self.exchange(&request, timeout, max_bytes).await?;
+        let invalid = |why: &str| GuestAgentError::InvalidReply(truncate(why));
+        match serde_json::from_slice::<Reply<T>>(&line) {
+            Ok(Reply {
+                r#return: Some(value),
+                ..
+            }) => Ok(value),
+            Ok(Reply {
+                error: Some(failure), ..
+            }) => Err(GuestAgentError::Rejected(truncate(&failure.desc))),
+            other => {
+                self.connection = None;
+                Err(other.map_or_else(
+                    |error| invalid(&error.to_string()),
+                    |_| invalid("it has no result"),
+                ))
+            }
+        }
+    }
+
+    async fn exchange(
+        &mut self,
+        request: &Value,
+        timeout: Duration,
+        max_bytes: usize,
+    ) -> Result<Vec<u8>, GuestAgentError> {
+        let exchange = async {
+            let mut connection = match self.connection.take() {
+                Some(connection) => connection,
+                None => Connection::open(&self.directory).await?,
+            };
+            let line = connection.exchange(request, max_bytes).await?;
+            // Kept open: a guest agent without a host connection polls for one, which costs the guest CPU time.
+            self.connection = Some(connection);
+            Ok(line)
+        };
+        let result = tokio::time::timeout(timeout, exchange).await;
+        result.unwrap_or(Err(GuestAgentError::Timeout))
+    }
+}
+
+fn truncate(text: &str) -> String {
+    text.chars().take(MAX_TEXT_CHARS).collect()
+}
+
+fn decode(base64: &str) -> Result<Vec<u8>, GuestAgentError> {
+    base64::Engine::decode(&base64::engine::general_purpose::STANDARD, base64)
+        .map_err(|error| GuestAgentError::InvalidReply(error.to_string()))
+}
+
+fn encode(bytes: &[u8]) -> String {
+    base64::Engine::encode(&base64::engine::general_purpose::STANDARD, bytes)
+}

@@ -1,0 +1,93 @@
+//! The client against a scripted guest agent. `tests/guest_agent.rs` runs it against the real one.
+
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+
+use super::*;
+
+/// Runs `test` against a guest that sends `stale` on each connection, synchronizes, and responds with `replies` in turn.
+async fn with_guest(stale: &[u8], replies: &[&[u8]], test: impl AsyncFnOnce(GuestAgent)) {
+    let directory = tempfile::tempdir().unwrap();
+    let listener = crate::serial::listen(directory.path(), SOCKET).unwrap();
+    let guest = async {
+        let mut replies = replies.iter();
+        loop {
+            let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+            let _ = stream.write_all(stale).await;
+            let mut line = Vec::new();
+            while let Ok(1..) = stream.read_until(b'\n', &mut line).await {
+                let reply = match line.strip_prefix(b"\xff") {
+                    Some(sync) => {
+                        let id = &serde_json::from_slice::<Value>(sync).unwrap()["arguments"]["id"];
+                        [b"\xff", format!("{{\"return\": {id}}}\n").as_bytes()].concat()
+                    }
+                    None => replies.next().unwrap().to_vec(),
+                };
+                let _ = stream.write_all(&reply).await;
+                line.clear();
+            }
+        }
+    };
+    tokio::select! {
+        () = guest => {}
+        () = test(GuestAgent::new(directory.path().to_owned())) => {}
+    }
+}
+
+const HOSTNAME: &[u8] = b"{\"return\": {\"host-name\": \"web\"}}\n";
+
+#[tokio::test]
+async fn remains_of_an_earlier_connection_are_skipped() {
+    let stale = b"me\": \"old\"}}\n\xff{\"return\": 1}\n{\"error\": {\"desc\": \"JSON\"}}\n\xff{\"ret";
+    with_guest(stale, &[HOSTNAME], async |mut agent| {
+        assert_eq!(agent.hostname().await.unwrap(), "web");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn invalid_replies_fail_one_command_only() {
+    let endless = vec![b'['; 2 * MAX_REPLY_BYTES];
+    for reply in [&endless[..], b"junk\n", b"{}\n", b"{\"return\": 7}\nsurplus\n"] {
+        with_guest(b"", &[reply, HOSTNAME], async |mut agent| {
+            let error = agent.hostname().await.unwrap_err();
+            assert!(matches!(error, GuestAgentError::InvalidReply(_)), "{error}");
+            assert_eq!(agent.hostname().await.unwrap(), "web");
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn an_unfinished_reply_times_out() {
+    with_guest(b"", &[HOSTNAME, b"{\"return\"", HOSTNAME], async |mut agent| {
+        agent.hostname().await.unwrap();
+        let limits = (Duration::from_millis(50), MAX_REPLY_BYTES);
+        let error = agent
+            .call_within::<IgnoredAny>("guest-ping", json!({}), limits)
+            .await;
+        assert!(matches!(error, Err(GuestAgentError::Timeout)));
+        assert_eq!(agent.hostname().await.unwrap(), "web");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn reported_values_are_bounded_and_parsed() {
+    let address = |ip: &str, prefix: i64| json!({ "ip-address": ip, "prefix": prefix });
+    let addresses = [
+        address("127.0.0.1", 8),
+        address("fe80::1%12", -1),
+        address("10.0.0.2", 99),
+        address("nonsense", 8),
+    ];
+    let interface = json!({ "name": "e".repeat(1000), "ip-addresses": addresses });
+    let reply = json!({ "return": vec![interface; 200] }).to_string() + "\n";
+    with_guest(b"", &[reply.as_bytes()], async |mut agent| {
+        let interfaces = agent.interfaces().await.unwrap();
+        assert_eq!(interfaces.len(), MAX_INTERFACES);
+        assert_eq!(interfaces[0].name.len(), MAX_TEXT_CHARS);
+        let expected = [("fe80::1".parse().unwrap(), 128), ([10, 0, 0, 2].into(), 32)];
+        assert_eq!(interfaces[0].addresses, expected);
+    })
+    .await;
+}

@@ -1,0 +1,102 @@
+//! Reads from the firmware's messages whether it found something to boot.
+
+use crate::BootProgress;
+
+pub(super) const NO_BIOS_DEVICE: &str =
+    "no bootable device: the BIOS found no boot loader on any disk or CD-ROM";
+pub(super) const UEFI_ONLY_DISK: &str =
+    "no bootable device: the disk has no BIOS boot code and needs UEFI firmware";
+const NO_UEFI_DEVICE: &str = "no bootable device: the UEFI firmware found no boot loader that it may start";
+
+/// The progress after `log`, which is SeaBIOS's debug output. `None` if it says nothing about that.
+pub(super) fn seabios(log: &str) -> Option<BootProgress> {
+    log.lines().rev().find_map(|line| match line {
+        _ if line.starts_with("No bootable device") => Some(BootProgress::Failed(NO_BIOS_DEVICE)),
+        // `Booting from Hard Disk...` is an attempt; `Booting from 0000:7c00` is the jump into the boot sector.
+        _ if line.starts_with("Booting from ") && line.contains(':') => Some(BootProgress::Started),
+        _ if line.starts_with("SeaBIOS (version") || line.starts_with("enter handle_18") => {
+            Some(BootProgress::Firmware)
+        }
+        _ => None,
+    })
+}
+
+/// The progress after `log`, which is the serial console of a guest with OVMF.
+pub(super) fn ovmf(log: &str) -> Option<BootProgress> {
+    log.lines().rev().find_map(|line| {
+        let (_, message) = line.split_once("BdsDxe: ")?;
+        let starting = message.starts_with("starting ");
+        // Applications in the firmware volume are the shell and the setup menu, which come last in the boot order.
+        if message.starts_with("No bootable option") || starting && message.contains(" from Fv(") {
+            return Some(BootProgress::Failed(NO_UEFI_DEVICE));
+        }
+        Some(if starting {
+            BootProgress::Started
+        } else {
+            BootProgress::Firmware
+        })
+    })
+}
+
+/// Whether `dump`, the output of the monitor's `xp /512xb`, shows a GPT's protective MBR without boot code. A BIOS jumps
+/// into it and hangs.
+pub(super) fn is_uefi_only_boot_sector(dump: &str) -> bool {
+    const BOOT_CODE_BYTES: usize = 440;
+    const FIRST_PARTITION_TYPE_AT: usize = 450;
+    let sector: Vec<u8> = dump
+        .split_whitespace()
+        .filter_map(|word| u8::from_str_radix(word.strip_prefix("0x")?, 16).ok())
+        .collect();
+    sector.len() == 512
+        && sector.ends_with(b"\x55\xaa")
+        && sector[FIRST_PARTITION_TYPE_AT] == 0xee
+        && sector[..BOOT_CODE_BYTES].iter().all(|byte| *byte == 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_message_of_seabios_counts() {
+        let banner = "SeaBIOS (version 1.16.2-debian-1.16.2-1)\nBooting from Hard Disk...\n";
+        let failed = "Boot failed: not a bootable disk\n\nenter handle_18:\n  NULL\nNo bootable device.\n";
+        assert_eq!(seabios("unimplemented handle_15XX\n"), None);
+        assert_eq!(seabios(banner), Some(BootProgress::Firmware));
+        assert_eq!(
+            seabios(&[banner, failed].concat()),
+            Some(BootProgress::Failed(NO_BIOS_DEVICE))
+        );
+        let rebooted = [failed, banner, "Booting from 0000:7c00\n"].concat();
+        assert_eq!(seabios(&rebooted), Some(BootProgress::Started));
+    }
+
+    #[test]
+    fn the_last_message_of_ovmf_counts() {
+        let missing = "\x1b[01;01HBdsDxe: failed to load Boot0001 \"UEFI Misc Device\" from PciRoot(0x0): Not Found\r\n";
+        let shell =
+            "BdsDxe: starting Boot0002 \"EFI Internal Shell\" from Fv(7CB8BDC9)/FvFile(7C04A583)\r\nShell> ";
+        let disk = "BdsDxe: starting Boot0001 \"UEFI Misc Device\" from PciRoot(0x0)/Pci(0x2,0x0)\r\n";
+        let failed = Some(BootProgress::Failed(NO_UEFI_DEVICE));
+        assert_eq!(ovmf("login: "), None);
+        assert_eq!(ovmf(missing), Some(BootProgress::Firmware));
+        assert_eq!(ovmf(&[missing, shell].concat()), failed);
+        assert_eq!(
+            ovmf("BdsDxe: No bootable option or device was found.\r\n"),
+            failed
+        );
+        assert_eq!(ovmf(&[shell, "\n", disk].concat()), Some(BootProgress::Started));
+    }
+
+    #[test]
+    fn a_protective_mbr_with_boot_code_is_bootable() {
+        let dump =
+            |sector: &[u8]| String::from_iter(sector.iter().map(|byte| format!("7c00: {byte:#04x}\r\n")));
+        let mut sector = [0; 512];
+        assert!(!is_uefi_only_boot_sector(&dump(&sector)));
+        (sector[450], sector[510], sector[511]) = (0xee, 0x55, 0xaa);
+        assert!(is_uefi_only_boot_sector(&dump(&sector)));
+        sector[0] = 0xeb;
+        assert!(!is_uefi_only_boot_sector(&dump(&sector)));
+    }
+}

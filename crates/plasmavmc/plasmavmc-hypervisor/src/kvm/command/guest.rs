@@ -1,0 +1,21 @@
+//! The guest agent channel, and the port that SeaBIOS logs to.
+
+use super::{Board, Launch};
+use crate::guest_agent::SOCKET;
+use crate::kvm::guest::{AGENT_CHARDEV, BIOS_CHARDEV, FIRMWARE_LOG_BYTES};
+
+pub(super) fn add(launch: &mut Launch<'_>) {
+    if matches!(launch.board, Board::Q35(Some(source)) if !source.guest_agent) {
+        return;
+    }
+    let socket = format!("socket,id={AGENT_CHARDEV},path={SOCKET},server=on,wait=off");
+    let bus = "virtio-serial-pci,id=serial-bus,bus=pcie.0,addr=0x1c,max_ports=2,disable-legacy=on";
+    let port = format!("virtserialport,bus=serial-bus.0,chardev={AGENT_CHARDEV},name=org.qemu.guest_agent.0");
+    launch.add(&["-chardev", &socket, "-device", bus, "-device", &port]);
+    if matches!(launch.board, Board::Q35(_)) {
+        // A ring buffer, because the guest can write to the port without limit.
+        let log = format!("ringbuf,id={BIOS_CHARDEV},size={FIRMWARE_LOG_BYTES}");
+        let port = format!("isa-debugcon,iobase=0x402,chardev={BIOS_CHARDEV}");
+        launch.add(&["-chardev", &log, "-device", &port]);
+    }
+}

@@ -1,0 +1,194 @@
+//! Observes a guest through QEMU's monitor: its agent channel, its firmware's progress and its disk I/O.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+
+use super::boot_log;
+use super::machine::KvmMachine;
+use crate::serial::{self, CONSOLE_LOG};
+use crate::{AgentChannel, BootProgress, DiskCounters, GuestProbe, HypervisorError};
+
+/// The ids of the character devices.
+pub(super) const AGENT_CHARDEV: &str = "qga";
+pub(super) const BIOS_CHARDEV: &str = "bioslog";
+/// How much of the firmware's output is kept and read. A power of two.
+pub(super) const FIRMWARE_LOG_BYTES: usize = 16 << 10;
+/// A firmware that says nothing conclusive for this long is one whose messages are not understood.
+const FIRMWARE_TIMEOUT: Duration = Duration::from_secs(180);
+/// Reading the BIOS log empties it. A failure is written back in this form, for the next agent process to find.
+const FAILED_EARLIER: [(&str, &str); 2] = [
+    ("[no device]\n", boot_log::NO_BIOS_DEVICE),
+    ("[UEFI only]\n", boot_log::UEFI_ONLY_DISK),
+];
+
+/// What is remembered between two probes.
+#[derive(Debug, Default)]
+pub(super) struct GuestWatch {
+    pub(super) resumes: u64,
+    boot: BootProgress,
+    booting_since: Option<Instant>,
+    is_bios: bool,
+    /// The unfinished last line of the BIOS log.
+    partial_line: String,
+    /// The length of the console log when this boot began, and when it was last read.
+    console_start: u64,
+    console_read: u64,
+    /// Bytes read, bytes written, reads and writes: of each device at the last probe, and in total.
+    by_device: BTreeMap<String, [u64; 4]>,
+    total: [u64; 4],
+}
+
+impl GuestWatch {
+    /// The firmware starts now, and the console log has this length.
+    pub(super) fn begin_boot(&mut self, console_length: u64) {
+        self.boot = BootProgress::Firmware;
+        self.booting_since = Some(Instant::now());
+        (self.console_start, self.console_read) = (console_length, console_length);
+    }
+
+    /// Adds up increases, so that the totals do not fall when a disk is detached.
+    fn count_disks(&mut self, devices: &Value) -> DiskCounters {
+        let before = std::mem::take(&mut self.by_device);
+        for device in devices.as_array().into_iter().flatten() {
+            let Some(name) = device["qdev"].as_str() else {
+                continue;
+            };
+            let now = ["rd_bytes", "wr_bytes", "rd_operations", "wr_operations"]
+                .map(|key| device["stats"][key].as_u64().unwrap_or(0));
+            let last = before.get(name).copied().unwrap_or_default();
+            for ((total, now), last) in self.total.iter_mut().zip(now).zip(last) {
+                *total += now.checked_sub(last).unwrap_or(now);
+            }
+            self.by_device.insert(name.to_owned(), now);
+        }
+        let [read_bytes, written_bytes, reads, writes] = self.total;
+        DiskCounters {
+            read_bytes,
+            written_bytes,
+            reads,
+            writes,
+        }
+    }
+}
+
+/// Whether the guest has a character device open; `None` if there is no such device.
+fn is_open(chardevs: &Value, id: &str) -> Option<bool> {
+    let chardev = chardevs
+        .as_array()?
+        .iter()
+        .find(|chardev| chardev["label"] == id)?;
+    Some(chardev["frontend-open"] == true)
+}
+
+impl KvmMachine {
+    pub(super) async fn has_agent_channel(&mut self) -> Result<bool, HypervisorError> {
+        let chardevs = self.ask("query-chardev", json!({})).await?;
+        Ok(is_open(&chardevs, AGENT_CHARDEV).is_some())
+    }
+
+    pub(super) async fn probe(&mut self) -> Result<GuestProbe, HypervisorError> {
+        let status = self.ask("query-status", json!({})).await?;
+        let chardevs = self.ask("query-chardev", json!({})).await?;
+        let disks = self.ask("query-blockstats", json!({})).await?;
+        let channel = match is_open(&chardevs, AGENT_CHARDEV) {
+            None => AgentChannel::Absent,
+            Some(false) => AgentChannel::Closed,
+            Some(true) => AgentChannel::Open(self.folder().to_owned()),
+        };
+        let has_firmware = is_open(&chardevs, BIOS_CHARDEV).is_some();
+        if has_firmware {
+            self.read_bios_log().await?;
+            self.read_uefi_log();
+        }
+        if self.watch.boot == BootProgress::Firmware {
+            let since = self.watch.booting_since.get_or_insert_with(Instant::now);
+            let overdue = since.elapsed() > FIRMWARE_TIMEOUT;
+            // A guest that migrates here has booted elsewhere.
+            let migrated = !self.watch.is_bios
+                && self.watch.console_read == self.watch.console_start
+                && (status["status"] == "inmigrate"
+                    || self.ask("query-migrate", json!({})).await?["status"].is_string());
+            if overdue || migrated || !has_firmware {
+                self.watch.boot = BootProgress::Unknown;
+            }
+        } else {
+            self.watch.booting_since = None;
+        }
+        if matches!(channel, AgentChannel::Open(_)) {
+            self.watch.boot = BootProgress::Started;
+        }
+        Ok(GuestProbe {
+            running: status["running"] == true,
+            resumes: self.watch.resumes,
+            channel,
+            boot: self.watch.boot,
+            disks: Some(self.watch.count_disks(&disks)),
+        })
+    }
+
+    async fn read_bios_log(&mut self) -> Result<(), HypervisorError> {
+        let read = json!({ "device": BIOS_CHARDEV, "size": FIRMWARE_LOG_BYTES });
+        let output = self.ask("ringbuf-read", read).await?;
+        let mut log = std::mem::take(&mut self.watch.partial_line) + output.as_str().unwrap_or_default();
+        let partial_line = log.split_off(log.rfind('\n').map_or(0, |at| at + 1));
+        self.watch.partial_line = partial_line.chars().take(80).collect();
+        let earlier = FAILED_EARLIER.iter().find(|(token, _)| log.contains(token));
+        let earlier = earlier.filter(|_| self.watch.boot == BootProgress::Unknown);
+        let progress = boot_log::seabios(&log).or(earlier.map(|(_, why)| BootProgress::Failed(why)));
+        if let Some(mut progress) = progress {
+            if progress == BootProgress::Started {
+                let dump = json!({ "command-line": "xp /512xb 0x7c00" });
+                let dump = self.ask("human-monitor-command", dump).await.unwrap_or_default();
+                if boot_log::is_uefi_only_boot_sector(dump.as_str().unwrap_or_default()) {
+                    progress = BootProgress::Failed(boot_log::UEFI_ONLY_DISK);
+                }
+            }
+            (self.watch.boot, self.watch.is_bios) = (progress, true);
+        }
+        let boot = self.watch.boot;
+        if let Some((token, _)) = FAILED_EARLIER
+            .iter()
+            .find(|(_, why)| boot == BootProgress::Failed(why))
+        {
+            self.ask("ringbuf-write", json!({ "device": BIOS_CHARDEV, "data": token }))
+                .await?;
+        }
+        Ok(())
+    }
+
+    fn read_uefi_log(&mut self) {
+        let path = self.folder().join(CONSOLE_LOG);
+        let watch = &mut self.watch;
+        let length = std::fs::metadata(&path).map_or(0, |file| file.len());
+        if watch.is_bios || length == watch.console_read {
+            return;
+        }
+        if length < watch.console_read {
+            // The log was truncated.
+            watch.console_start = 0;
+        }
+        watch.console_read = length;
+        let of_this_boot = usize::try_from(length - watch.console_start).unwrap_or(usize::MAX);
+        let log = serial::tail(&path, of_this_boot.min(4 * FIRMWARE_LOG_BYTES)).unwrap_or_default();
+        let log = String::from_utf8_lossy(&log);
+        let whole_lines = log.rsplit_once('\n').map_or("", |(lines, _)| lines);
+        watch.boot = boot_log::ovmf(whole_lines).unwrap_or(watch.boot);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disk_totals_survive_a_detached_disk() {
+        let disk = |name: &str, bytes: u64| json!({ "qdev": name, "stats": { "rd_bytes": bytes } });
+        let mut watch = GuestWatch::default();
+        let mut read = |disks: Value| watch.count_disks(&disks).read_bytes;
+        assert_eq!(read(json!([disk("root", 10), disk("data", 100)])), 110);
+        assert_eq!(read(json!([disk("root", 15)])), 115);
+        assert_eq!(read(json!([disk("root", 15), disk("data", 1)])), 116);
+    }
+}
