@@ -281,6 +281,11 @@ pub trait Machine: Send + Sync + fmt::Debug {
         Box::pin(async { Err(no_hot_plug()) })
     }
 
+    /// Snapshots and merges of the guest's disks, where the backend has them.
+    fn layers(&mut self) -> Option<&mut dyn crate::kvm::layers::LiveLayers> {
+        None
+    }
+
     /// Draws the machine as it is now, for the host that is to take its guest over.
     ///
     /// # Errors
@@ -429,6 +434,10 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
     /// # Errors
     /// When the folders cannot be read.
     fn inventory(&self) -> Result<Inventory, HypervisorError>;
+    /// A machine's root disk, whether it exists or not, where the backend's disks can have snapshots.
+    fn root_disk(&self, _: &MachineId) -> Option<crate::kvm::layers::LayeredDisk> {
+        None
+    }
     /// Ends what still runs of a machine and removes every file of it.
     ///
     /// # Errors

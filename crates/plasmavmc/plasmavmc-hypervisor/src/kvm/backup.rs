@@ -8,11 +8,9 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use super::command::ROOT;
 use super::disk::qemu_img;
 use super::machine::KvmMachine;
 use super::volume_file;
-use super::volumes::node_name;
 use crate::folders::remove_file;
 use crate::{BackupSpec, HypervisorError};
 
@@ -56,11 +54,9 @@ impl KvmMachine {
         }
         self.clear_backup().await?;
         let boot = self.spec().boot_volume.as_ref().map(|volume| &volume.id);
-        let disk = spec
-            .volume
-            .as_ref()
-            .or(boot)
-            .map_or_else(|| ROOT.to_owned(), node_name);
+        let volume = spec.volume.as_ref().or(boot).cloned();
+        self.cancel_merges().await?;
+        let disk = self.active_name(volume.as_ref()).await?;
         let node = self.node(&disk).await?.unwrap_or_default();
         let size_bytes = node["image"]["virtual-size"].as_u64();
         let size_bytes = size_bytes

@@ -31,11 +31,13 @@ impl KvmMachine {
             .to_str()
             .ok_or_else(|| HypervisorError::Invalid(format!("path `{}` is not UTF-8", to.display())))?;
         self.clear_job(&job_name(id), &target_name(id)).await?;
+        self.cancel_merges().await?;
         let disks = self.open_disks().await?;
         let disk = disks
             .iter()
             .find(|disk| disk.id == *id)
             .ok_or_else(|| HypervisorError::Monitor(format!("volume {id} is not open in this machine")))?;
+        let source = self.active_name(Some(id)).await?;
         volume_file::empty(to, disk.size_bytes).await?;
         let target = json!({
             "driver": "qcow2", "node-name": target_name(id),
@@ -43,7 +45,7 @@ impl KvmMachine {
         });
         self.ask("blockdev-add", target).await?;
         let backup = json!({
-            "job-id": job_name(id), "device": node_name(id), "target": target_name(id), "sync": "full",
+            "job-id": job_name(id), "device": source, "target": target_name(id), "sync": "full",
             "auto-dismiss": false,
         });
         let begun = self.ask("blockdev-backup", backup).await;

@@ -296,6 +296,10 @@ impl Machine for KvmMachine {
         Box::pin(self.copy_is_whole(id))
     }
 
+    fn layers(&mut self) -> Option<&mut dyn super::layers::LiveLayers> {
+        Some(self)
+    }
+
     fn portrait(&mut self) -> BoxFuture<'_, Result<Portrait, HypervisorError>> {
         Box::pin(self.draw())
     }

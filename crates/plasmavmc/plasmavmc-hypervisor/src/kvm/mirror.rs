@@ -51,9 +51,10 @@ impl KvmMachine {
 
     /// Returns when the other host has caught up once. The caller sets the limit.
     pub(super) async fn begin_mirror(&mut self) -> Result<(), HypervisorError> {
+        let source = self.active_name(None).await?;
         let target = json!({ "driver": "nbd", "node-name": MIRROR, "export": ROOT, "server": { "type": "unix", "path": OUT } });
         self.ask("blockdev-add", target).await?;
-        let job = json!({ "job-id": MIRROR, "device": ROOT, "target": MIRROR, "sync": "top", "auto-dismiss": false });
+        let job = json!({ "job-id": MIRROR, "device": source, "target": MIRROR, "sync": "top", "auto-dismiss": false });
         self.ask("blockdev-mirror", job).await?;
         let (mut copied, mut since) = (Value::Null, Instant::now());
         loop {

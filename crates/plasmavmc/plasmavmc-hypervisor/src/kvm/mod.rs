@@ -11,6 +11,7 @@ mod copies;
 pub mod disk;
 mod guest;
 mod jobs;
+pub mod layers;
 mod machine;
 mod migration;
 mod mirror;
@@ -246,6 +247,13 @@ impl Hypervisor for KvmBackend {
         Box::pin(async {
             let stream = crate::serial::connect(&self.folder(id), SCREEN).await?;
             Ok(Box::new(stream) as Box<dyn ConsoleStream>)
+        })
+    }
+
+    fn root_disk(&self, id: &MachineId) -> Option<layers::LayeredDisk> {
+        Some(layers::LayeredDisk {
+            volume: None,
+            active: self.folder(id).join(DISK),
         })
     }
 

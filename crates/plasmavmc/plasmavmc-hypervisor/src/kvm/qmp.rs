@@ -16,8 +16,8 @@ use crate::HypervisorError;
 
 /// Events kept while nobody reads them.
 const MAX_EVENTS: usize = 64;
-/// Longest line accepted; answers of the commands used here are a few hundred bytes.
-const MAX_LINE: usize = 1 << 20;
+/// Longest line accepted; the list of block nodes is megabytes long when many disks have many layers.
+const MAX_LINE: usize = 32 << 20;
 
 /// A connection to a monitor.
 #[derive(Debug)]

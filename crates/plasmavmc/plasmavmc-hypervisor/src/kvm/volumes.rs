@@ -3,8 +3,11 @@
 //! Each step finds what earlier ones have left: a node without a device (the end of the owner between the two), a
 //! device that the guest has not let go of yet.
 
+use std::cmp::Reverse;
+
 use serde_json::{Value, json};
 
+use super::layers;
 use super::machine::KvmMachine;
 use crate::{DiskId, HypervisorError, PluggedDisk, VolumeDisk};
 
@@ -46,12 +49,8 @@ fn device_name(id: &DiskId) -> String {
     node_name(id).replacen('v', "d", 1)
 }
 
-pub(super) fn blockdev(name: &str, path: &str) -> Value {
-    json!({
-        "driver": "qcow2", "node-name": name, "discard": "unmap",
-        // Open for reading only while the guest is here but does not write: before it has come, and after it has gone.
-        "file": { "driver": "file", "filename": path, "locking": "on", "auto-read-only": true },
-    })
+pub(super) fn blockdev(volume: &VolumeDisk) -> Result<Value, HypervisorError> {
+    layers::blockdev(&node_name(&volume.id), &volume.path, None)
 }
 
 pub(super) fn device(id: &DiskId, port: &str) -> Value {
@@ -74,11 +73,20 @@ impl KvmMachine {
             .ask("query-named-block-nodes", json!({ "flat": true }))
             .await?;
         let nodes = nodes.as_array().into_iter().flatten().filter_map(|node| {
-            let id = volume_of(node.get("node-name")?.as_str()?, 'v')?;
+            let name = node.get("node-name")?.as_str()?;
+            let disk = name.get(..NAME_CHARS)?;
             let size = node.pointer("/image/virtual-size").and_then(Value::as_u64);
-            Some((id, size.unwrap_or(0)))
+            Some((
+                volume_of(disk, 'v')?,
+                Reverse(layers::counter(name, disk)?),
+                size.unwrap_or(0),
+            ))
         });
-        let nodes = nodes.collect();
+        // A volume has a node for each snapshot; the newest is the active one.
+        let mut nodes: Vec<_> = nodes.collect();
+        nodes.sort();
+        nodes.dedup_by(|later, first| later.0 == first.0);
+        let nodes = nodes.into_iter().map(|(id, _, size)| (id, size)).collect();
         let devices = self
             .ask("qom-list", json!({ "path": "/machine/peripheral" }))
             .await?;
@@ -118,16 +126,13 @@ impl KvmMachine {
 
     pub(super) async fn plug_disk(&mut self, disk: &VolumeDisk) -> Result<(), HypervisorError> {
         self.expect_guest("attach a disk").await?;
-        let path = disk.path.to_str().ok_or_else(|| {
-            HypervisorError::Invalid(format!("path `{}` is not UTF-8", disk.path.display()))
-        })?;
         let seen = self.seen().await?;
         if seen.devices.contains(&disk.id) {
             return Ok(());
         }
         let name = node_name(&disk.id);
         if !seen.nodes.iter().any(|(id, _)| *id == disk.id) {
-            self.ask("blockdev-add", blockdev(&name, path)).await?;
+            self.ask("blockdev-add", blockdev(disk)?).await?;
         }
         let plugged = match self.free_port().await {
             Ok(port) => self.ask("device_add", device(&disk.id, &port)).await.map(drop),
@@ -148,18 +153,20 @@ impl KvmMachine {
                 asked => asked.map(drop),
             };
         }
-        if seen.nodes.iter().any(|(known, _)| known == id) {
-            let closed = self.ask("blockdev-del", json!({ "node-name": node_name(id) }));
-            return match closed.await {
-                Err(HypervisorError::Monitor(why)) if why.contains(STILL_HELD) => Ok(()),
-                closed => closed.map(drop),
-            };
+        for node in self.nodes_of(Some(id)).await? {
+            match self
+                .ask("blockdev-del", json!({ "node-name": node["node-name"] }))
+                .await
+            {
+                Err(HypervisorError::Monitor(why)) if why.contains(STILL_HELD) => break,
+                closed => drop(closed?),
+            }
         }
         Ok(())
     }
 
     pub(super) async fn grow_disk(&mut self, id: &DiskId, size_bytes: u64) -> Result<(), HypervisorError> {
-        let resize = json!({ "node-name": node_name(id), "size": size_bytes });
+        let resize = json!({ "node-name": self.active_name(Some(id)).await?, "size": size_bytes });
         self.ask("block_resize", resize).await.map(drop)
     }
 }

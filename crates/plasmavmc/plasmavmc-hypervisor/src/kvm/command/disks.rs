@@ -5,9 +5,9 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use super::board::ROOT_PORTS;
-use super::{Board, DISK, Launch, RESCUE_DISK, ROOT, utf8};
-use crate::HypervisorError;
-use crate::kvm::volumes;
+use super::{Board, DISK, Launch, RESCUE_DISK, ROOT};
+use crate::kvm::{layers, volumes};
+use crate::{DiskSpec, HypervisorError};
 
 /// The first root port that is free for volumes: those before it are the root disk's, the seed's, the network card's and
 /// the random numbers'.
@@ -18,17 +18,14 @@ pub(super) fn add_root(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     let (spec, board) = (launch.spec, launch.board);
     let port = board.bus(if spec.rescue.is_some() { ROOT_PORTS } else { 0 });
     let (node, mut device) = match &spec.boot_volume {
-        Some(volume) => (
-            volumes::blockdev(&volumes::node_name(&volume.id), utf8(&volume.path)?),
-            volumes::device(&volume.id, &port),
-        ),
+        Some(volume) => (volumes::blockdev(volume)?, volumes::device(&volume.id, &port)),
         None => (
-            overlay(ROOT, &launch.folder.join(DISK))?,
+            overlay(ROOT, &launch.folder.join(DISK), &spec.disk)?,
             json!({ "driver": "virtio-blk-pci", "drive": ROOT, "bus": port }),
         ),
     };
-    if spec.rescue.is_some() {
-        launch.blockdev(&overlay("rescue", &launch.folder.join(RESCUE_DISK))?);
+    if let Some(rescue) = &spec.rescue {
+        launch.blockdev(&overlay("rescue", &launch.folder.join(RESCUE_DISK), rescue)?);
         launch.add(&["-device", "virtio-blk-pci,drive=rescue,bus=rp0,bootindex=0"]);
         device["serial"] = "rescued".into();
     } else if matches!(board, Board::Q35(_)) {
@@ -42,8 +39,7 @@ pub(super) fn add_root(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
 
 pub(super) fn add_volumes(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     for (index, volume) in launch.spec.volumes.iter().enumerate() {
-        let name = volumes::node_name(&volume.id);
-        launch.blockdev(&volumes::blockdev(&name, utf8(&volume.path)?));
+        launch.blockdev(&volumes::blockdev(volume)?);
         let port = match launch.board {
             Board::Q35(Some(source)) => source.port_of(&volume.id)?.to_owned(),
             board => board.bus(VOLUME_PORT + index),
@@ -53,9 +49,6 @@ pub(super) fn add_volumes(launch: &mut Launch<'_>) -> Result<(), HypervisorError
     Ok(())
 }
 
-fn overlay(name: &str, path: &Path) -> Result<Value, HypervisorError> {
-    Ok(json!({
-        "driver": "qcow2", "node-name": name,
-        "file": { "driver": "file", "filename": utf8(path)? },
-    }))
+fn overlay(name: &str, path: &Path, disk: &DiskSpec) -> Result<Value, HypervisorError> {
+    layers::blockdev(name, path, disk.base().map(|image| (image, disk.format)))
 }

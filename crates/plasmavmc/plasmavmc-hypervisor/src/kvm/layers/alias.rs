@@ -1,0 +1,60 @@
+//! The names by which QEMU opens layers.
+//!
+//! QEMU reopens a file by name whenever it becomes read-only or writable, and layers are renamed while it runs. So it is given
+//! `inode-N`, a symbolic link that follows the inode through renames.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::os::unix::fs::{MetadataExt, symlink};
+use std::path::{Path, PathBuf};
+
+use super::LayeredDisk;
+use super::directory::names;
+use crate::HypervisorError;
+use crate::folders::remove_file;
+
+pub(super) const PREFIX: &str = "inode-";
+
+/// The alias of a file, created if necessary.
+pub(super) fn of(file: &Path) -> Result<PathBuf, HypervisorError> {
+    let create = || -> io::Result<PathBuf> {
+        let alias = file.with_file_name(format!("{PREFIX}{}", fs::metadata(file)?.ino()));
+        let target = Path::new(file.file_name().unwrap_or_default());
+        if fs::read_link(&alias).is_ok_and(|current| current == target) {
+            return Ok(alias);
+        }
+        let part = alias.with_extension("part");
+        // Left by a crash, if it exists.
+        let _ = fs::remove_file(&part);
+        symlink(target, &part)?;
+        fs::rename(&part, &alias).map(|()| alias)
+    };
+    create().map_err(HypervisorError::io("link to", file))
+}
+
+impl LayeredDisk {
+    /// Points each alias at its inode's present name, and removes those whose file is gone.
+    pub(super) fn repair_aliases(&self) -> Result<(), HypervisorError> {
+        let mut files = BTreeMap::new();
+        // The active layer last: it wins over a second link that an interrupted snapshot left.
+        for path in self
+            .layers()?
+            .iter()
+            .map(|layer| self.path(layer))
+            .chain([self.active.clone()])
+        {
+            let inode = fs::metadata(&path)
+                .map_err(HypervisorError::io("read", &path))?
+                .ino();
+            files.insert(format!("{PREFIX}{inode}"), path);
+        }
+        for name in names(self.dir())?.iter().filter(|name| name.starts_with(PREFIX)) {
+            match files.get(name) {
+                Some(file) => drop(of(file)?),
+                None => remove_file(&self.dir().join(name))?,
+            }
+        }
+        Ok(())
+    }
+}

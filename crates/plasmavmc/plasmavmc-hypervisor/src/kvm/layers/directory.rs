@@ -1,0 +1,335 @@
+//! The file operations on a layered disk. The caller owns the disk: it is the VM's task, with the volume claimed.
+
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use serde::{Deserialize, Serialize};
+
+use super::header::{Backing, Header};
+use super::pin::SNAPSHOTS;
+use super::tree::Frozen;
+use super::{Chain, LayerName, MAX_DEPTH, Step, Tree};
+use crate::folders::remove_file;
+use crate::kvm::disk::{ensure_overlay, qemu_img};
+use crate::kvm::volume_file;
+use crate::{DiskId, DiskSpec, HypervisorError, ImageFormat};
+
+/// Time limit of what touches only headers.
+const HEADER_LIMIT: Duration = Duration::from_secs(60);
+const MERGE_LIMIT: Duration = Duration::from_secs(24 * 3600);
+
+/// A root disk or a file volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LayeredDisk {
+    /// The volume; `None` for the root disk.
+    pub volume: Option<DiskId>,
+    /// The active layer. The other files are beside it.
+    pub active: PathBuf,
+}
+
+impl LayeredDisk {
+    /// The directory of its files.
+    #[must_use]
+    pub fn dir(&self) -> &Path {
+        self.active.parent().unwrap_or(Path::new("/"))
+    }
+
+    pub(super) fn path(&self, layer: &LayerName) -> PathBuf {
+        self.active.with_file_name(layer.as_str())
+    }
+
+    pub(super) fn sync(&self) -> Result<(), HypervisorError> {
+        File::open(self.dir())
+            .and_then(|dir| dir.sync_all())
+            .map_err(HypervisorError::io("sync", self.dir()))
+    }
+
+    pub(super) fn layers(&self) -> Result<Vec<LayerName>, HypervisorError> {
+        Ok(names(self.dir())?
+            .iter()
+            .filter_map(|name| LayerName::parse(name))
+            .collect())
+    }
+
+    /// Reads the tree from the headers and pins.
+    ///
+    /// # Errors
+    /// When a layer or pin is unreadable. Nothing may be freed then.
+    pub fn tree(&self) -> Result<Tree, HypervisorError> {
+        let (layers, mut tree) = (self.layers()?, Tree::default());
+        if layers.is_empty() {
+            return Ok(tree);
+        }
+        let parent = |path: &Path| match Header::read(path)?.backing {
+            Backing::Layer(name) => Ok::<_, HypervisorError>(Some(name)),
+            Backing::None | Backing::Image { .. } => Ok(None),
+        };
+        let mut pinned = BTreeSet::new();
+        for snapshot in self.snapshots()? {
+            pinned.extend(self.pinned(&snapshot)?.map(|pin| pin.layer));
+        }
+        tree.head = parent(&self.active)?;
+        for name in layers {
+            let path = self.path(&name);
+            let links = fs::metadata(&path)
+                .map_err(HypervisorError::io("read", &path))?
+                .nlink();
+            let layer = Frozen {
+                parent: parent(&path)?,
+                pinned: pinned.contains(&name),
+                shared: links > 1,
+            };
+            tree.frozen.insert(name, layer);
+        }
+        Ok(tree)
+    }
+
+    /// Creates a root disk, and the VM's directory, unless they exist.
+    ///
+    /// # Errors
+    /// When the image cannot be used, or the file system refuses.
+    pub async fn create_root(&self, disk: &DiskSpec) -> Result<(), HypervisorError> {
+        self.create_dir()?;
+        ensure_overlay(disk, &self.active).await
+    }
+
+    /// Creates [`Self::dir`] durably, for its owner only.
+    ///
+    /// # Errors
+    /// When the file system refuses.
+    pub fn create_dir(&self) -> Result<(), HypervisorError> {
+        let created = fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(self.dir());
+        created
+            .and_then(|()| File::open(self.dir().join(".."))?.sync_all())
+            .map_err(HypervisorError::io("create", self.dir()))
+    }
+
+    /// An unused name for the next frozen layer.
+    pub(super) fn next_layer(&self) -> Result<LayerName, HypervisorError> {
+        if Chain::read(&self.active)?.frozen.len() >= MAX_DEPTH {
+            return Err(HypervisorError::Invalid(format!(
+                "the disk has {MAX_DEPTH} layers, which are still being merged; try again later"
+            )));
+        }
+        let mut number = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default()
+            .as_nanos();
+        while self.path(&LayerName::new(number)).exists() {
+            number += 1;
+        }
+        Ok(LayerName::new(number))
+    }
+
+    /// Freezes the active layer of a disk that nobody has open, and returns its new name.
+    ///
+    /// # Errors
+    /// When somebody has it open, or the file system refuses.
+    pub async fn freeze(&self) -> Result<LayerName, HypervisorError> {
+        self.expect_closed().await?;
+        self.flush().await?;
+        let layer = self.next_layer()?;
+        self.rotate(&layer, Header::read(&self.active)?.size_bytes)
+            .await?;
+        Ok(layer)
+    }
+
+    /// Writes the active layer's cached data to storage.
+    ///
+    /// # Errors
+    /// When the file system refuses.
+    pub async fn flush(&self) -> Result<(), HypervisorError> {
+        let flushed = async { tokio::fs::File::open(&self.active).await?.sync_data().await };
+        flushed.await.map_err(HypervisorError::io("sync", &self.active))
+    }
+
+    /// `qemu-img` is refused by the lock of a process that writes the disk.
+    async fn expect_closed(&self) -> Result<(), HypervisorError> {
+        volume_file::size(&self.active).await.map(drop)
+    }
+
+    /// Renames the active layer to `layer` and puts an empty one on top. The disk is never without an active layer.
+    pub(super) async fn rotate(&self, layer: &LayerName, size_bytes: u64) -> Result<(), HypervisorError> {
+        let frozen = self.path(layer);
+        fs::hard_link(&self.active, &frozen).map_err(HypervisorError::io("link", &frozen))?;
+        self.sync()?;
+        super::alias::of(&frozen)?;
+        self.create_active(layer, size_bytes).await
+    }
+
+    /// Replaces the active layer by an empty one over `parent`, atomically.
+    ///
+    /// # Errors
+    /// When the file cannot be created.
+    pub async fn create_active(&self, parent: &LayerName, size_bytes: u64) -> Result<(), HypervisorError> {
+        let (part, size) = (self.active.with_extension("part"), size_bytes.to_string());
+        remove_file(&part)?;
+        let words = [
+            "create",
+            "-q",
+            "-u",
+            "-f",
+            "qcow2",
+            "-F",
+            "qcow2",
+            "-b",
+            parent.as_str(),
+        ]
+        .map(OsStr::new);
+        let created = qemu_img(
+            &[&words[..], &[part.as_os_str(), size.as_ref()]].concat(),
+            HEADER_LIMIT,
+        )
+        .await;
+        let created = created.and_then(|_| volume_file::put(&part, &self.active));
+        if created.is_err() {
+            // The first error is the one that matters.
+            let _ = fs::remove_file(&part);
+        }
+        created
+    }
+
+    /// Discards what was written since `layer` was frozen. The disk keeps its size.
+    ///
+    /// # Errors
+    /// When somebody has it open, or the layer is missing.
+    pub async fn roll_back(&self, layer: &LayerName) -> Result<(), HypervisorError> {
+        let then = Chain::read(&self.path(layer))?.size_bytes;
+        // A damaged active layer is a reason to roll back, and no obstacle.
+        let now = Header::read(&self.active).map_or(0, |header| header.size_bytes);
+        if let Err(error) = self.expect_closed().await
+            && error.to_string().contains("Is another process using the image")
+        {
+            return Err(error);
+        }
+        self.create_active(layer, then.max(now)).await?;
+        self.repair_aliases()
+    }
+
+    /// Makes this disk, which no guest has used, a linked clone of a layer of `source` on the same file system.
+    ///
+    /// # Errors
+    /// When a layer is missing or cannot be linked.
+    pub async fn clone_from(&self, source: &Self, layer: &LayerName) -> Result<(), HypervisorError> {
+        let chain = Chain::read(&source.path(layer))?;
+        self.create_dir()?;
+        remove_file(&self.active)?;
+        for stale in self.layers()? {
+            remove_file(&self.path(&stale))?;
+        }
+        for name in chain.frozen.iter().chain([layer]) {
+            let link = self.path(name);
+            fs::hard_link(source.path(name), &link).map_err(HypervisorError::io("link", &link))?;
+        }
+        self.sync()?;
+        self.create_active(layer, chain.size_bytes).await
+    }
+
+    /// Carries out a step on layers that no QEMU has open. Dropping the future interrupts it safely.
+    ///
+    /// # Errors
+    /// When `qemu-img` or the file system refuses.
+    pub async fn apply(&self, step: &Step) -> Result<(), HypervisorError> {
+        let (parent, child) = match step {
+            Step::Remove(layer) => {
+                remove_file(&self.path(layer))?;
+                return self.sync().and_then(|()| self.repair_aliases());
+            }
+            Step::Flatten => {
+                return rebase(&self.active, &self.base()?, &["-t", "writeback"], MERGE_LIMIT).await;
+            }
+            Step::Commit { parent, child } => (parent, self.path(child)),
+            Step::MergeActive(parent) => (parent, self.active.clone()),
+        };
+        // `-d` leaves the child intact, so it hides a partly written parent. The default cache mode never syncs.
+        let words = ["commit", "-q", "-d", "-t", "writeback", "-f", "qcow2", "--"].map(OsStr::new);
+        qemu_img(&[&words[..], &[child.as_os_str()]].concat(), MERGE_LIMIT).await?;
+        volume_file::put(&self.path(parent), &child)?;
+        self.repair_aliases()
+    }
+
+    /// What lies below the lowest layer of the active chain.
+    pub(super) fn base(&self) -> Result<Backing, HypervisorError> {
+        let lowest = Chain::read(&self.active)?.frozen.pop();
+        let lowest = lowest.map_or_else(|| self.active.clone(), |layer| self.path(&layer));
+        Ok(Header::read(&lowest)?.backing)
+    }
+
+    /// The frozen layers and the snapshots' files, relative to [`Self::dir`]: what must be copied, besides the active layer,
+    /// to move the disk to another node.
+    ///
+    /// # Errors
+    /// When a directory cannot be listed.
+    pub fn frozen_files(&self) -> Result<Vec<PathBuf>, HypervisorError> {
+        let mut files: Vec<PathBuf> = self.layers()?.iter().map(|name| name.as_str().into()).collect();
+        for snapshot in self.snapshots()? {
+            let dir = Path::new(SNAPSHOTS).join(snapshot.as_str());
+            files.extend(
+                names(&self.snapshot_dir(&snapshot))?
+                    .iter()
+                    .map(|name| dir.join(name)),
+            );
+        }
+        Ok(files)
+    }
+
+    /// Points layers that were copied from another node at this node's copy of the image.
+    ///
+    /// # Errors
+    /// When a layer is damaged or cannot be written.
+    pub async fn adopt_copied(&self, image: &Path, format: ImageFormat) -> Result<(), HypervisorError> {
+        let wanted = Backing::Image {
+            path: image.to_owned(),
+            format,
+        };
+        let layers = self.layers()?.into_iter().map(|layer| self.path(&layer));
+        for path in layers.chain(self.active.exists().then(|| self.active.clone())) {
+            let backing = Header::read(&path)?.backing;
+            if matches!(backing, Backing::Image { .. }) && backing != wanted {
+                rebase(&path, &wanted, &["-u", "-t", "writeback"], HEADER_LIMIT).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn rebase(
+    layer: &Path,
+    onto: &Backing,
+    flags: &[&str],
+    limit: Duration,
+) -> Result<(), HypervisorError> {
+    let mut args: Vec<&OsStr> = ["rebase", "-q", "-f", "qcow2"]
+        .iter()
+        .chain(flags)
+        .map(OsStr::new)
+        .collect();
+    match onto.file_and_format() {
+        Some((file, format)) => args.extend([
+            "-F".as_ref(),
+            format.as_str().as_ref(),
+            "-b".as_ref(),
+            file.as_os_str(),
+        ]),
+        None => args.extend(["-b", ""].map(OsStr::new)),
+    }
+    args.push(layer.as_os_str());
+    qemu_img(&args, limit).await.map(drop)
+}
+
+/// The names in a directory; none if it does not exist.
+pub(super) fn names(dir: &Path) -> Result<Vec<String>, HypervisorError> {
+    let name = |entry: io::Result<fs::DirEntry>| Ok(entry?.file_name().to_string_lossy().into_owned());
+    match fs::read_dir(dir).and_then(|entries| entries.map(name).collect()) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        listed => listed.map_err(HypervisorError::io("list", dir)),
+    }
+}

@@ -1,0 +1,136 @@
+//! Reads the size and backing file from a qcow2 header (QEMU's `docs/interop/qcow2`). `qemu-img` would be refused while a
+//! guest has the file open.
+
+use std::fs::File;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use super::LayerName;
+use crate::{HypervisorError, ImageFormat};
+
+/// The header, its extensions and the backing file's name lie in the first cluster.
+const CLUSTER_BYTES: u64 = 64 << 10;
+const BACKING_FORMAT_EXTENSION: u64 = 0xe279_2aca;
+const EXTERNAL_DATA_FILE: u64 = 1 << 2;
+
+/// What lies below a layer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Backing {
+    None,
+    Layer(LayerName),
+    Image { path: PathBuf, format: ImageFormat },
+}
+
+impl Backing {
+    /// The file name and format as a header has them.
+    pub(super) fn file_and_format(&self) -> Option<(&Path, ImageFormat)> {
+        match self {
+            Self::None => None,
+            Self::Layer(name) => Some((Path::new(name.as_str()), ImageFormat::Qcow2)),
+            Self::Image { path, format } => Some((path, *format)),
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Header {
+    pub(super) size_bytes: u64,
+    pub(super) backing: Backing,
+}
+
+impl Header {
+    pub(super) fn read(path: &Path) -> Result<Self, HypervisorError> {
+        let mut bytes = Vec::new();
+        File::open(path)
+            .and_then(|file| file.take(CLUSTER_BYTES).read_to_end(&mut bytes))
+            .map_err(HypervisorError::io("read", path))?;
+        parse(&bytes).ok_or_else(|| damaged(path, "it has no valid qcow2 header of a disk layer"))
+    }
+}
+
+pub(super) fn damaged(path: &Path, reason: &str) -> HypervisorError {
+    HypervisorError::BadImage {
+        path: path.to_owned(),
+        reason: reason.to_owned(),
+    }
+}
+
+fn parse(bytes: &[u8]) -> Option<Header> {
+    let slice = |at: u64, length: u64| {
+        bytes.get(usize::try_from(at).ok()?..usize::try_from(at.checked_add(length)?).ok()?)
+    };
+    let number = |at, length| {
+        Some(
+            slice(at, length)?
+                .iter()
+                .fold(0, |all, byte| all << 8 | u64::from(*byte)),
+        )
+    };
+    if !bytes.starts_with(b"QFI\xfb") {
+        return None;
+    }
+    let mut extension = match number(4, 4)? {
+        2 => 72,
+        3 if number(72, 8)? & EXTERNAL_DATA_FILE == 0 => number(100, 4)?,
+        _ => return None,
+    };
+    let size_bytes = number(24, 8)?;
+    let name = match number(8, 8)? {
+        0 => "",
+        at => str::from_utf8(slice(at, number(16, 4)?)?).ok()?,
+    };
+    let backing = if name.is_empty() {
+        Backing::None
+    } else if name.starts_with('/') {
+        let format = loop {
+            let length = number(extension + 4, 4)?;
+            match number(extension, 4)? {
+                0 => return None,
+                BACKING_FORMAT_EXTENSION => break slice(extension + 8, length)?,
+                _ => extension += 8 + length.next_multiple_of(8),
+            }
+        };
+        let known = [ImageFormat::Qcow2, ImageFormat::Raw];
+        Backing::Image {
+            path: name.into(),
+            format: known
+                .into_iter()
+                .find(|known| known.as_str().as_bytes() == format)?,
+        }
+    } else {
+        Backing::Layer(LayerName::parse(name)?)
+    };
+    Some(Header { size_bytes, backing })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn header(backing: &str) -> Vec<u8> {
+        let mut bytes = vec![0; 128];
+        bytes[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");
+        bytes[15] = 128;
+        bytes[19] = u8::try_from(backing.len()).unwrap();
+        bytes[103] = 104;
+        bytes[104..115].copy_from_slice(b"\xe2\x79\x2a\xca\0\0\0\x03raw");
+        bytes.extend(backing.as_bytes());
+        bytes
+    }
+
+    #[test]
+    fn a_backing_file_is_a_layer_of_the_same_directory_or_an_image() {
+        let backing = |name| parse(&header(name)).map(|header| header.backing);
+        assert!(matches!(backing("layer-0a.qcow2"), Some(Backing::Layer(_))));
+        let image = Backing::Image {
+            path: "/images/a".into(),
+            format: ImageFormat::Raw,
+        };
+        assert_eq!(backing("/images/a"), Some(image));
+        for other in ["../layer-0a.qcow2", "layer-/x.qcow2", "disk.qcow2", "json:{}"] {
+            assert_eq!(backing(other), None, "{other}");
+        }
+        let whole = header("/images/a");
+        assert!((0..whole.len()).all(|length| parse(&whole[..length]).is_none()));
+    }
+}

@@ -1,0 +1,79 @@
+//! Layered disks: the files behind snapshots and linked clones, for root disks and file volumes alike.
+//!
+//! ```text
+//!   DIR/disk.qcow2              the active layer, the only one that the guest writes
+//!   DIR/layer-ID.qcow2          a frozen layer; clones have hard links to it
+//!   DIR/snapshots/SNAPSHOT/     a pin, which keeps one frozen layer; and the VM's state files
+//!   DIR/inode-N                 a symbolic link by which QEMU opens a layer
+//!
+//!   image <── layer-a <── layer-b (pinned) <── disk.qcow2
+//!                 ^────── layer-c (pinned)
+//! ```
+//!
+//! Invariants:
+//! * The qcow2 headers are the only record of the tree. They name their parents relatively, so every layer opens with `qemu-img`.
+//! * After every single file operation, each pinned layer and the active layer read as they should. An interrupted
+//!   step leaves only unpinned layers, which [`Tree::next_step`] removes or merges.
+//! * A layer with more than one hard link is never written.
+
+mod alias;
+mod directory;
+mod graph;
+mod header;
+mod live;
+mod merge;
+mod pin;
+mod tree;
+
+use std::path::{Path, PathBuf};
+
+use crate::HypervisorError;
+pub use directory::LayeredDisk;
+pub use graph::blockdev;
+pub(super) use graph::counter;
+use header::{Backing, Header};
+pub use live::LiveLayers;
+pub use pin::Pin;
+pub use tree::{LayerName, MAX_DEPTH, Step, Tree};
+
+/// The files that a disk is read from.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Chain {
+    /// The frozen layers below the top layer, nearest first.
+    pub frozen: Vec<LayerName>,
+    /// The base image, as the lowest layer names it.
+    pub image: Option<PathBuf>,
+    /// The virtual size of the top layer.
+    pub size_bytes: u64,
+}
+
+impl Chain {
+    /// Reads the chain below a layer. Works while QEMU has the files open.
+    ///
+    /// # Errors
+    /// When a layer is missing or damaged.
+    pub fn read(top: &Path) -> Result<Self, HypervisorError> {
+        let mut header = Header::read(top)?;
+        let mut chain = Self {
+            frozen: Vec::new(),
+            image: None,
+            size_bytes: header.size_bytes,
+        };
+        loop {
+            match header.backing {
+                Backing::None => return Ok(chain),
+                Backing::Image { path, .. } => {
+                    chain.image = Some(path);
+                    return Ok(chain);
+                }
+                Backing::Layer(name) if chain.frozen.contains(&name) => {
+                    return Err(header::damaged(top, "its backing chain is a cycle"));
+                }
+                Backing::Layer(name) => {
+                    header = Header::read(&top.with_file_name(name.as_str()))?;
+                    chain.frozen.push(name);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! Pins: the record, in a disk's own directory, that a snapshot needs a layer. They stay with a shared volume when its VM
+//! moves, and only an explicit deletion removes them.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use super::{LayerName, LayeredDisk};
+use crate::folders::{remove_file, remove_folder};
+use crate::intent::write_durably;
+use crate::{DiskId, HypervisorError, MachineId};
+
+pub(super) const SNAPSHOTS: &str = "snapshots";
+const PIN: &str = "pin.json";
+const VERSION: u32 = 1;
+
+/// What a disk knows of one snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pin {
+    version: u32,
+    /// The layer that has the disk's contents.
+    pub layer: LayerName,
+    /// The VM that the snapshot belongs to.
+    pub vm: MachineId,
+}
+
+impl Pin {
+    /// A pin in the current format.
+    #[must_use]
+    pub const fn new(layer: LayerName, vm: MachineId) -> Self {
+        Self {
+            version: VERSION,
+            layer,
+            vm,
+        }
+    }
+}
+
+impl LayeredDisk {
+    /// The directory of a snapshot. Files put there are deleted with the snapshot.
+    #[must_use]
+    pub fn snapshot_dir(&self, snapshot: &DiskId) -> PathBuf {
+        self.dir().join(SNAPSHOTS).join(snapshot.as_str())
+    }
+
+    /// Creates [`Self::snapshot_dir`] durably.
+    ///
+    /// # Errors
+    /// When the file system refuses.
+    pub fn create_snapshot_dir(&self, snapshot: &DiskId) -> Result<PathBuf, HypervisorError> {
+        let dir = self.snapshot_dir(snapshot);
+        self.create_dir()?;
+        fs::create_dir_all(&dir)
+            .and_then(|()| File::open(self.dir().join(SNAPSHOTS))?.sync_all())
+            .map_err(HypervisorError::io("create", &dir))?;
+        self.sync().map(|()| dir)
+    }
+
+    /// Records a snapshot durably, replacing an earlier pin of it.
+    ///
+    /// # Errors
+    /// When the file system refuses.
+    pub fn pin(&self, snapshot: &DiskId, pin: &Pin) -> Result<(), HypervisorError> {
+        let dir = self.create_snapshot_dir(snapshot)?;
+        serde_json::to_vec(pin)
+            .map_err(io::Error::other)
+            .and_then(|bytes| write_durably(&dir, PIN, &bytes))
+            .map_err(HypervisorError::io("write", dir.join(PIN)))
+    }
+
+    /// The pin of a snapshot, if this disk has it.
+    ///
+    /// # Errors
+    /// When it is unreadable or in a newer format.
+    pub fn pinned(&self, snapshot: &DiskId) -> Result<Option<Pin>, HypervisorError> {
+        let path = self.snapshot_dir(snapshot).join(PIN);
+        let read = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<Pin>(&bytes)?));
+        match read {
+            Ok(pin) if pin.version > VERSION => {
+                Err(HypervisorError::io("read", path)(io::Error::other(format!(
+                    "it has format version {}, but this build of Hearth reads only up to version {VERSION}",
+                    pin.version
+                ))))
+            }
+            Ok(pin) => Ok(Some(pin)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(HypervisorError::io("read", path)(error)),
+        }
+    }
+
+    /// Deletes a snapshot's pin and files. Its layer is freed by later steps.
+    ///
+    /// # Errors
+    /// When the file system refuses.
+    pub fn unpin(&self, snapshot: &DiskId) -> Result<(), HypervisorError> {
+        let (dir, all) = (self.snapshot_dir(snapshot), self.dir().join(SNAPSHOTS));
+        if !dir.exists() {
+            return Ok(());
+        }
+        remove_file(&dir.join(PIN))?;
+        remove_folder(&dir)?;
+        // A pin that came back after a power cut would name a layer that has been merged since.
+        File::open(&all)
+            .and_then(|all| all.sync_all())
+            .map_err(HypervisorError::io("sync", &all))?;
+        // Fails while other snapshots remain.
+        let _ = fs::remove_dir(all);
+        Ok(())
+    }
+
+    /// The files in a snapshot's directory.
+    ///
+    /// # Errors
+    /// When the directory cannot be listed.
+    pub fn snapshot_files(&self, snapshot: &DiskId) -> Result<Vec<PathBuf>, HypervisorError> {
+        let dir = self.snapshot_dir(snapshot);
+        let names = super::directory::names(&dir)?;
+        let whole = names.iter().filter(|name| !name.ends_with(".part"));
+        Ok(whole.map(|name| dir.join(name)).collect())
+    }
+
+    /// The snapshots that have a directory here, complete or not.
+    ///
+    /// # Errors
+    /// When the directory cannot be listed.
+    pub fn snapshots(&self) -> Result<Vec<DiskId>, HypervisorError> {
+        let names = super::directory::names(&self.dir().join(SNAPSHOTS))?;
+        Ok(names
+            .into_iter()
+            .filter_map(|name| name.try_into().ok())
+            .collect())
+    }
+}

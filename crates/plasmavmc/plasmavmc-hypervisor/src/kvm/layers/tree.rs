@@ -1,0 +1,131 @@
+//! The tree of a disk's layers, and the next step that frees space in it. No I/O.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// Most frozen layers below an active layer. A snapshot that would exceed it is refused.
+pub const MAX_DEPTH: usize = 48;
+/// Beyond this depth the active layer gets its own copy of the data. Only layers shared with clones lead here, because
+/// they cannot be merged.
+const FLATTEN_DEPTH: usize = 40;
+
+/// The file name of a frozen layer.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String")]
+pub struct LayerName(String);
+
+impl LayerName {
+    pub(super) fn new(number: u128) -> Self {
+        Self(format!("layer-{number:x}.qcow2"))
+    }
+
+    /// `None` unless the text is the name of a layer.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        let id = text.strip_prefix("layer-")?.strip_suffix(".qcow2")?;
+        let valid = (1..=32).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+        valid.then(|| Self(text.to_owned()))
+    }
+
+    /// The file name.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl TryFrom<String> for LayerName {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        Self::parse(&text).ok_or_else(|| format!("invalid layer name `{text}`"))
+    }
+}
+
+impl fmt::Display for LayerName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Frozen {
+    pub(super) parent: Option<LayerName>,
+    /// A snapshot needs its contents.
+    pub(super) pinned: bool,
+    /// Another disk has a hard link to it.
+    pub(super) shared: bool,
+}
+
+/// The layers of one disk.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Tree {
+    pub(super) frozen: BTreeMap<LayerName, Frozen>,
+    /// The parent of the active layer.
+    pub(super) head: Option<LayerName>,
+}
+
+/// One change that frees space or shortens the chain. None changes what a snapshot or the guest reads.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Step {
+    /// Unlink a layer that nothing depends on.
+    Remove(LayerName),
+    /// Write `child` into `parent`, which then takes the child's name.
+    Commit {
+        /// An unpinned layer.
+        parent: LayerName,
+        /// Its only child, which is frozen too.
+        child: LayerName,
+    },
+    /// Merge the active layer with its unpinned parent.
+    MergeActive(LayerName),
+    /// Copy the data of all frozen layers into the active layer.
+    Flatten,
+}
+
+impl Tree {
+    /// The frozen layers that the active layer reads from, nearest first.
+    #[must_use]
+    pub fn chain(&self) -> Vec<&LayerName> {
+        std::iter::successors(self.head.as_ref(), |name| self.frozen.get(*name)?.parent.as_ref())
+            .take(self.frozen.len())
+            .collect()
+    }
+
+    /// What to do next; `None` when nothing more can be freed.
+    #[must_use]
+    pub fn next_step(&self) -> Option<Step> {
+        let mut merge = None;
+        for (name, layer) in self.frozen.iter().filter(|(_, layer)| !layer.pinned) {
+            let children: Vec<_> = self.children(name).collect();
+            match (children.as_slice(), self.head.as_ref() == Some(name)) {
+                ([], false) => return Some(Step::Remove(name.clone())),
+                _ if layer.shared => {}
+                // Last, because it costs the most while the guest runs.
+                ([], true) => merge = merge.or_else(|| Some(Step::MergeActive(name.clone()))),
+                // QEMU also rewrites the header of the layer above the child.
+                ([(child, frozen)], false)
+                    if !frozen.shared && self.children(child).all(|(_, above)| !above.shared) =>
+                {
+                    merge = Some(Step::Commit {
+                        parent: name.clone(),
+                        child: (*child).clone(),
+                    });
+                }
+                _ => {}
+            }
+        }
+        merge.or_else(|| (self.chain().len() > FLATTEN_DEPTH).then_some(Step::Flatten))
+    }
+
+    fn children<'a>(&'a self, name: &'a LayerName) -> impl Iterator<Item = (&'a LayerName, &'a Frozen)> {
+        let all = self.frozen.iter();
+        all.filter(move |(_, layer)| layer.parent.as_ref() == Some(name))
+    }
+}
+
+#[cfg(test)]
+#[path = "tree_tests.rs"]
+mod tests;

@@ -1,0 +1,194 @@
+//! Random snapshots, rollbacks, clones and deletions on an in-memory file system, compared with plain copies of the disks.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use super::*;
+
+const BLOCKS: usize = 8;
+const MAX_SNAPSHOTS: usize = 32;
+type Contents = [u64; BLOCKS];
+
+/// An inode. `Rc` counts its hard links.
+#[derive(Default)]
+struct File {
+    parent: Option<LayerName>,
+    blocks: BTreeMap<usize, u64>,
+}
+
+#[derive(Default)]
+struct Disk {
+    active: File,
+    layers: BTreeMap<LayerName, Rc<RefCell<File>>>,
+    /// The model: what each snapshot and the guest must read.
+    snapshots: Vec<(LayerName, Contents)>,
+    expected: Contents,
+}
+
+impl Disk {
+    fn read(&self, file: &File) -> Contents {
+        let below = file.parent.as_ref();
+        let mut contents = below.map_or([0; BLOCKS], |name| self.read(&self.layers[name].borrow()));
+        for (block, value) in &file.blocks {
+            contents[*block] = *value;
+        }
+        contents
+    }
+
+    fn tree(&self) -> Tree {
+        let frozen = self.layers.iter().map(|(name, file)| {
+            let layer = Frozen {
+                parent: file.borrow().parent.clone(),
+                pinned: self.snapshots.iter().any(|(pinned, _)| pinned == name),
+                shared: Rc::strong_count(file) > 1,
+            };
+            (name.clone(), layer)
+        });
+        Tree {
+            frozen: frozen.collect(),
+            head: self.active.parent.clone(),
+        }
+    }
+
+    fn freeze(&mut self, number: u64) -> LayerName {
+        let name = LayerName::new(number.into());
+        let frozen = std::mem::take(&mut self.active);
+        self.layers.insert(name.clone(), Rc::new(RefCell::new(frozen)));
+        self.active.parent = Some(name.clone());
+        name
+    }
+
+    fn linked_clone(&self, layer: &LayerName, expected: Contents) -> Self {
+        let chain = std::iter::successors(Some(layer.clone()), |name| {
+            self.layers[name].borrow().parent.clone()
+        });
+        let mut clone = Self {
+            layers: chain
+                .map(|name| (name.clone(), self.layers[&name].clone()))
+                .collect(),
+            expected,
+            ..Self::default()
+        };
+        clone.active.parent = Some(layer.clone());
+        clone
+    }
+
+    /// `interrupted`: the data is written, and the process dies before the step completes.
+    fn apply(&mut self, step: Step, interrupted: bool) {
+        match step {
+            Step::Remove(name) => drop(self.layers.remove(&name)),
+            Step::Commit { parent, child } => {
+                let blocks = self.layers[&child].borrow().blocks.clone();
+                self.layers[&parent].borrow_mut().blocks.extend(blocks);
+                if !interrupted {
+                    let merged = self.layers.remove(&parent).unwrap();
+                    self.layers.insert(child, merged);
+                }
+            }
+            Step::MergeActive(parent) => {
+                self.layers[&parent]
+                    .borrow_mut()
+                    .blocks
+                    .extend(&self.active.blocks);
+                if !interrupted {
+                    self.active = self.layers.remove(&parent).unwrap().take();
+                }
+            }
+            Step::Flatten => {
+                self.active.blocks = self.read(&self.active).into_iter().enumerate().collect();
+                if !interrupted {
+                    self.active.parent = None;
+                }
+            }
+        }
+    }
+
+    fn check(&self, seed: u64) {
+        assert_eq!(self.read(&self.active), self.expected, "seed {seed}");
+        for (name, expected) in &self.snapshots {
+            assert_eq!(self.read(&self.layers[name].borrow()), *expected, "seed {seed}");
+        }
+    }
+
+    /// Returns how often it was flattened.
+    fn collect(&mut self) -> usize {
+        let mut flattened = 0;
+        for _ in 0..=2 * self.layers.len() {
+            let Some(step) = self.tree().next_step() else {
+                assert!(self.tree().chain().len() <= FLATTEN_DEPTH);
+                return flattened;
+            };
+            flattened += usize::from(step == Step::Flatten);
+            self.apply(step, false);
+        }
+        panic!("the steps do not end");
+    }
+}
+
+fn run(seed: u64) -> usize {
+    let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
+    let mut random = move |below: usize| {
+        state ^= state << 13;
+        state ^= state >> 7;
+        state ^= state << 17;
+        usize::try_from(state >> 33).unwrap() % below
+    };
+    // Every fourth run keeps cloning one disk, which is what deepens a chain.
+    let template = seed.is_multiple_of(4);
+    let (mut disks, mut flattened) = (vec![Disk::default()], 0);
+    for number in 1..250 {
+        let index = if template { 0 } else { random(disks.len()) };
+        let disk = &mut disks[index];
+        let block = random(BLOCKS);
+        disk.active.blocks.insert(block, number);
+        disk.expected[block] = number;
+        let chosen = (!disk.snapshots.is_empty()).then(|| random(disk.snapshots.len()));
+        match (random(9), chosen) {
+            (0..=2, _) if disk.snapshots.len() < MAX_SNAPSHOTS => {
+                let name = disk.freeze(number);
+                disk.snapshots.push((name, disk.expected));
+            }
+            (3, Some(at)) if !template => {
+                let (name, contents) = disk.snapshots[at].clone();
+                disk.active = File {
+                    parent: Some(name),
+                    ..File::default()
+                };
+                disk.expected = contents;
+            }
+            (4 | 5, Some(at)) => drop(disk.snapshots.remove(at)),
+            (6, Some(at)) => {
+                let clone = disk.linked_clone(&disk.snapshots[at].0, disk.snapshots[at].1);
+                disks.push(clone);
+            }
+            (7, _) => {
+                let name = disk.freeze(number);
+                let clone = disk.linked_clone(&name, disk.expected);
+                disks.push(clone);
+            }
+            _ => {}
+        }
+        if disks.len() > 5 {
+            disks.remove(random(4) + usize::from(template));
+        }
+        let index = index.min(disks.len() - 1);
+        match (random(3), disks[index].tree().next_step()) {
+            (0, Some(step)) => disks[index].apply(step, true),
+            _ => flattened += disks[index].collect(),
+        }
+        disks.iter().for_each(|disk| disk.check(seed));
+    }
+    // Without snapshots and clones, a single file remains.
+    disks.truncate(1);
+    disks[0].snapshots.clear();
+    disks[0].collect();
+    disks[0].check(seed);
+    assert!(disks[0].layers.is_empty(), "seed {seed}");
+    flattened
+}
+
+#[test]
+fn every_snapshot_and_clone_keeps_its_contents_and_nothing_leaks() {
+    let flattened: usize = (0..16).map(run).sum();
+    assert!(flattened > 0, "no run reached the depth limit");
+}
