@@ -18,6 +18,7 @@ pub(crate) mod quota;
 pub(crate) mod values;
 pub(crate) mod vm;
 pub(crate) mod vm_settings;
+pub(crate) mod vm_update;
 pub(crate) mod volume;
 
 use std::path::PathBuf;

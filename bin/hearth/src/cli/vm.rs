@@ -8,6 +8,7 @@ use plasmavmc_client::types::RestartPolicy;
 
 use super::values::{pair, restart_policy, size};
 use super::vm_settings::SettingsArgs;
+use super::vm_update::VmUpdateArgs;
 
 #[derive(Subcommand)]
 pub(crate) enum Vm {
@@ -17,6 +18,8 @@ pub(crate) enum Vm {
     List,
     /// Show a VM
     Show { name: String },
+    /// Change a VM. What a running guest cannot take at once is pending until its next reboot
+    Update(Box<VmUpdateArgs>),
     /// Show the project's resource usage by month
     Usage {
         /// Only this month, such as 2026-12
@@ -41,13 +44,23 @@ pub(crate) enum Vm {
         #[command(flatten)]
         wait: Wait,
     },
+    /// Shut down a VM and start it again, with its pending changes
+    #[command(visible_alias = "restart")]
+    Reboot {
+        name: String,
+        /// Seconds to wait for the guest before powering off, 1 to 3600
+        #[arg(long)]
+        grace: Option<u32>,
+        #[command(flatten)]
+        wait: Wait,
+    },
     /// Hard-reset a VM
     Reset {
         name: String,
         #[command(flatten)]
         wait: Wait,
     },
-    /// Live-migrate a VM. The root disk is copied; attached volumes must be shared
+    /// Move a VM to another node, live if it is running. The root disk is copied; attached volumes must be shared
     Migrate {
         name: String,
         /// Target node (default: chosen by the scheduler)

@@ -9,11 +9,19 @@ pub(crate) struct SettingsArgs {
     /// Refuse to delete the VM until this is turned off
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     deletion_protection: Option<bool>,
+    /// Most CPUs that the running guest can get by hot-plug (default: four times --cpus)
+    #[arg(long, value_name = "N")]
+    max_cpus: Option<u32>,
+    /// Most memory that the running guest can get by hot-plug (default: four times --memory, from 1GiB on)
+    #[arg(long, value_name = "SIZE", value_parser = super::values::size)]
+    max_memory: Option<u64>,
 }
 
 impl SettingsArgs {
     /// Changes the settings whose options were given.
     pub(crate) fn apply(&self, settings: &mut VmSettings) -> Result<()> {
+        settings.max_vcpus = self.max_cpus.or(settings.max_vcpus);
+        settings.max_memory_bytes = self.max_memory.or(settings.max_memory_bytes);
         if let Some(protected) = self.deletion_protection {
             settings.deletion_protection = protected;
         }
@@ -24,5 +32,18 @@ impl SettingsArgs {
 /// The rows of `hearth vm show`. Empty values are not printed.
 pub(crate) fn rows(settings: &VmSettings) -> Vec<(&'static str, String)> {
     let on = |on: bool| if on { "on" } else { "" }.to_owned();
-    vec![("deletion protection", on(settings.deletion_protection))]
+    vec![
+        ("deletion protection", on(settings.deletion_protection)),
+        (
+            "max cpus",
+            settings.max_vcpus.map(|max| max.to_string()).unwrap_or_default(),
+        ),
+        (
+            "max memory",
+            settings
+                .max_memory_bytes
+                .map(crate::output::bytes)
+                .unwrap_or_default(),
+        ),
+    ]
 }

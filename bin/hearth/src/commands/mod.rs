@@ -30,6 +30,7 @@ mod tunnels;
 mod upgrade;
 pub(crate) mod vm;
 mod vm_backup;
+mod vm_update;
 mod volume;
 
 use std::ffi::OsString;

@@ -11,6 +11,7 @@ use plasmavmc_client::types::{
     Explanation, NodeExplanation, Vm, VmCreate, VmMigrate, VmRescue, VmSecurityGroups, VmState, VmStop,
     VmUsage,
 };
+use plasmavmc_client::update::VmReboot;
 
 use super::{Env, console, guest_data, op, tunnels, vm_backup};
 use crate::cli::{Vm as Command, VmCreate as CreateArgs, Wait, vm_settings};
@@ -93,6 +94,13 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
                     },
                 )
                 .await?;
+            settle(env, &client, vm, &wait).await
+        }
+        Command::Update(args) => super::vm_update::run(env, &client, &project, *args).await,
+        Command::Reboot { name, grace, wait } => {
+            let mut how = VmReboot::default();
+            how.timeout_s = grace;
+            let vm = client.reboot_vm(&project, &existing(&name)?, &how).await?;
             settle(env, &client, vm, &wait).await
         }
         Command::Reset { name, wait } => {
@@ -247,7 +255,7 @@ async fn create(env: &Env, client: &PlasmaClient, project: &Name, args: CreateAr
     settle(env, client, vm, &args.wait).await
 }
 
-pub(super) fn labels(pairs: Vec<(String, String)>) -> Result<Labels> {
+fn labels(pairs: Vec<(String, String)>) -> Result<Labels> {
     let pairs: BTreeMap<String, String> = pairs.into_iter().collect();
     Labels::try_from(pairs).map_err(|error| {
         fail(
@@ -456,5 +464,6 @@ pub(super) fn show(env: &Env, vm: &VmDetails) -> Result<()> {
         ("started", vm.started_at.clone().unwrap_or_default()),
     ];
     people.extend(vm_settings::rows(&vm.settings));
+    people.extend(super::vm_update::rows(vm));
     env.out.one(vm, &people)
 }

@@ -698,6 +698,7 @@ impl VmTask {
             volumes,
             volumes_known,
             passage: self.passage(wanted),
+            running: None,
             meter: self.meter.map(|(meter, _)| meter),
         }
     }

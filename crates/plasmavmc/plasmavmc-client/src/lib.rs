@@ -42,6 +42,7 @@ mod rest_volumes;
 mod security_types;
 pub mod settings;
 pub mod types;
+pub mod update;
 mod usage_types;
 mod volume_types;
 

@@ -24,6 +24,15 @@ pub struct VmSettings {
     /// Refuse to delete the VM until this is turned off.
     #[serde(default, skip_serializing_if = "is_default")]
     pub deletion_protection: bool,
+    /// Most vCPUs that the running guest can get by hot-plug. Default: four times those it starts with, at most 64.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schema(minimum = 1, maximum = 64)]
+    pub max_vcpus: Option<u32>,
+    /// Most memory in bytes that the running guest can get by hot-plug. Default: four times what it starts with, at most
+    /// 256 GiB; a guest that starts with less than 1 GiB gets none.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schema(maximum = 549_755_813_888_u64)]
+    pub max_memory_bytes: Option<u64>,
 }
 
 /// The fields of [`VmSettings`] whose changes take effect without a restart.

@@ -93,6 +93,12 @@ impl Account {
         self.on = on;
     }
 
+    /// Brings the account up to date and takes its months out, as when the VM changes its size.
+    pub fn close(&mut self, now_ms: i64) -> BTreeMap<String, Taken> {
+        self.advance(now_ms, self.on);
+        std::mem::take(&mut self.months)
+    }
+
     /// Adds what the counters show since they were read last, to the month that the account has come to. They are a node's word:
     /// whatever they say, a sum ends at the highest number.
     pub fn read(&mut self, reading: Reading) {

@@ -233,6 +233,14 @@ impl Alloc {
         Ok(())
     }
 
+    /// Changes the amount of a VM's claim, if it has one. [`crate::Policy::shortage`] tells whether that fits.
+    pub fn resize(&mut self, vm: VmId, amount: Resources) {
+        if let Some(claim) = self.claims.get_mut(&vm) {
+            (claim.vcpus, claim.memory_bytes, claim.disk_bytes) =
+                (amount.vcpus, amount.memory_bytes, amount.disk_bytes);
+        }
+    }
+
     /// Notes what a VM has in fact, whether or not there is room.
     pub fn restore(&mut self, vm: VmId, amount: Resources) {
         self.claims.entry(vm).or_insert(Claim {

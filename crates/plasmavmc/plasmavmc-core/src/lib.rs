@@ -20,6 +20,7 @@ mod migration;
 mod operation;
 mod quota;
 mod request;
+mod resize;
 mod schedule;
 mod ssh_keys;
 mod text;

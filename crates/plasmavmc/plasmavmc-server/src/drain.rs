@@ -1,4 +1,4 @@
-//! Drains nodes: on the replica that holds the election, the running VMs of every node that is to be empty go to other nodes,
+//! Drains nodes: on the replica that holds the election, the VMs of every node that is to be empty go to other nodes,
 //! a few at a time.
 //!
 //! It remembers nothing. What cannot go now is looked at again, so room that comes later is used.
@@ -8,7 +8,7 @@ use std::time::Duration;
 use chainfire_client::Leadership;
 use hearth_service::error::ApiError;
 use hearth_service::tasks::chain;
-use plasmavmc_core::Phase;
+use plasmavmc_core::{Desired, Phase};
 
 use crate::app::migrate::Mover;
 use crate::app::vm::now_ms;
@@ -52,8 +52,9 @@ async fn drain(mover: &Mover<'_>, node: &NodeSnapshot, leadership: &Leadership) 
         if free == 0 {
             break;
         }
-        // What is just being started goes when it runs, and nobody's request is cut short.
-        if view.phase() != Phase::Running
+        // What is being started or stopped goes afterwards, and nobody's request is cut short.
+        let runs = view.phase() == Phase::Running && view.record.value.desired == Desired::Running;
+        if !(runs || view.is_off())
             || view.record.value.migration.is_some()
             || mover.store.open_operation(&view.record.value).await?.is_some()
             || mover.obstacle(&view, node).await?.is_some()

@@ -152,7 +152,7 @@ impl Watch<'_> {
             let mut alloc = to.alloc.value.clone();
             if alloc
                 .alloc
-                .claim(record.id, record.resources, decision.room)
+                .claim(record.id, record.claim(), decision.room)
                 .is_err()
             {
                 continue;

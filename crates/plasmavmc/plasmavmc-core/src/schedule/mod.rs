@@ -82,7 +82,7 @@ impl Policy {
     }
 
     /// What may be claimed in one cell. The reserve is the node's: it is not taken off each cell.
-    fn cell_room(&self, cell: Cell) -> Resources {
+    pub(crate) fn cell_room(&self, cell: Cell) -> Resources {
         self.scaled(Resources {
             vcpus: cell.vcpus,
             memory_bytes: cell.memory_bytes,

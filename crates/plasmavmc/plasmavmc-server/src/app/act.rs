@@ -1,14 +1,15 @@
-//! What is done to a VM: pause, resume, reset, rescue. Its node makes it so, as everything that is wanted of a VM.
+//! What is done to a VM: pause, resume, reset, reboot, rescue. Its node makes it so, as everything that is wanted of a VM.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::types::VmRescue;
+use plasmavmc_client::update::VmReboot;
 use plasmavmc_core::{Desired, Hypervisor, OperationKind, Phase};
 
 use super::create::usable_image;
 use super::once::{Once, RequestKey};
-use super::vm::{Request, find, runs};
+use super::vm::{Request, find, runs, stop_timeout};
 use super::{App, Scope, wire};
 use crate::store::node::RESCUE;
 use crate::store::power::{BootFrom, Wanted};
@@ -120,6 +121,41 @@ pub(crate) async fn reset(
             Ok(Some(Wanted {
                 resets: 1,
                 ..Wanted::now(&view.record.value)
+            }))
+        })
+        .await
+}
+
+/// Shuts a guest down and starts it again, in a new process and so with its pending changes.
+pub(crate) async fn reboot(
+    app: &App,
+    ctx: &OpContext,
+    project: &str,
+    vm: &str,
+    how: VmReboot,
+    key: &RequestKey,
+) -> Result<VmDetails, ApiError> {
+    let scope = app.in_project(ctx, "vmc.vm.stop", project)?;
+    let once = Once::new(scope.store, Some(scope.project.id), key, "reboot_vm", &(vm, how))?;
+    let stop_timeout_s = stop_timeout(how.timeout_s)?;
+    // Restarting a guest of an earlier generation came with rescue mode.
+    let can = agent_can(&scope, vm, RESCUE).await?;
+    let request = Request {
+        app,
+        ctx,
+        scope: &scope,
+        once: &once,
+        kind: OperationKind::Reset,
+        vm,
+    };
+    request
+        .change(|view| {
+            is_on(view, vm)?;
+            can_or_refuse(can, view, "reboot")?;
+            Ok(Some(Wanted {
+                boot: Some(BootFrom::Same),
+                stop_timeout_s,
+                ..Wanted::power(&view.record.value, Desired::Running, false)
             }))
         })
         .await

@@ -252,12 +252,7 @@ impl Placing<'_> {
 /// The request, checked.
 pub(crate) fn validated(app: &App, request: &VmConfig, root: &Root) -> Result<VmRequest, ApiError> {
     let restart = request.restart.unwrap_or_default();
-    if request.ha && restart == RestartPolicy::Never {
-        return Err(
-            invalid("a VM with the restart policy `never` cannot be highly available")
-                .hint("omit one of the two options"),
-        );
-    }
+    check_restart_policy(request.ha, restart)?;
     let mut valid = validate(&raw_request(request, root.least_bytes), &app.config().limits())
         .map_err(|error| refused(&error))?;
     settings::validate(&request.settings, &valid)?;
@@ -267,6 +262,16 @@ pub(crate) fn validated(app: &App, request: &VmConfig, root: &Root) -> Result<Vm
             .insert(crate::store::node::RESTART_POLICY.to_owned());
     }
     Ok(valid)
+}
+
+pub(super) fn check_restart_policy(ha: bool, restart: RestartPolicy) -> Result<(), ApiError> {
+    if ha && restart == RestartPolicy::Never {
+        return Err(
+            invalid("a VM with the restart policy `never` cannot be highly available")
+                .hint("omit one of the two options"),
+        );
+    }
+    Ok(())
 }
 
 /// What is asked of the scheduler.
@@ -318,7 +323,7 @@ fn choose_address(
     })
 }
 
-fn name_taken(name: &Name, project: &Name, holder: VmId) -> ApiError {
+pub(super) fn name_taken(name: &Name, project: &Name, holder: VmId) -> ApiError {
     let message = format!("VM `{name}` already exists in project `{project}` ({holder})");
     ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another name, or delete that VM first")
 }
@@ -358,7 +363,7 @@ pub(crate) async fn usable_image(scope: &Scope<'_>, name: &str) -> Result<Stored
     Ok(image)
 }
 
-fn raw_request(request: &VmConfig, image_disk_bytes: u64) -> RawRequest {
+pub(super) fn raw_request(request: &VmConfig, image_disk_bytes: u64) -> RawRequest {
     RawRequest {
         name: request.name.clone(),
         vcpus: request.vcpus,
@@ -429,6 +434,7 @@ fn new_record(
         volumes: Vec::new(),
         migration: None,
         spent_epoch: 0,
+        updates: Default::default(),
         hold: None,
         settings: request.settings.clone(),
     }

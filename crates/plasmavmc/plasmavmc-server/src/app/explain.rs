@@ -14,6 +14,7 @@ use super::{App, Scope, network, security};
 use crate::store::network::NETWORKS;
 use crate::store::node::{BOOT_VOLUMES, volume_feature};
 use crate::store::records::VmRecord;
+use crate::store::update::VM_UPDATE;
 use crate::store::vm_config::{EMPTY_DISK, required_features};
 use crate::takeover;
 
@@ -67,7 +68,7 @@ pub(crate) async fn vm(app: &App, ctx: &OpContext, project: &str, vm: &str) -> R
 pub(crate) fn placement_of(record: &VmRecord) -> Placement {
     let wishes = &record.wishes;
     Placement {
-        resources: record.resources,
+        resources: record.claim(),
         one_cell: wishes.one_cell,
         node_selector: wishes.node_selector.clone(),
         network_mode: wishes.network_mode,
@@ -88,6 +89,7 @@ pub(crate) fn placement_of(record: &VmRecord) -> Placement {
             )
             .chain((record.image.is_none() && record.boot_volume().is_none()).then(|| EMPTY_DISK.to_owned()))
             .chain(required_features(&record.settings))
+            .chain((record.updates.guest_data_revision > 0).then(|| VM_UPDATE.to_owned()))
             .chain(wishes.features.iter().cloned())
             .collect(),
         image: record.image.as_ref().map(|image| image.sha256.clone()),

@@ -1,4 +1,6 @@
-//! A running VM goes to another node: which one, and why not.
+//! Migrating a VM, live or stopped: to which node, and why not.
+
+use std::collections::BTreeSet;
 
 use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -13,18 +15,23 @@ use plasmavmc_core::{
 use super::explain::placement_of;
 use super::once::{Once, RequestKey};
 use super::vm::{find, invalid, now_ms, runs};
-use super::{App, Scope, operation, wire};
+use super::{App, Scope, operation, pending, wire};
 use crate::nodes::NodeBook;
 use crate::store::migration::Departure;
 use crate::store::node::{DISK_MIRROR, MIGRATION, NodeSnapshot};
 use crate::store::operation::{PassageAim, beginning, replacing};
 use crate::store::quota::Basis;
-use crate::store::records::{MigrationRecord, VmRecord};
+use crate::store::records::MigrationRecord;
 use crate::store::requests::Along;
+use crate::store::update::VM_UPDATE;
 use crate::store::vm::VmView;
+use crate::store::vm_config::required_features;
 use crate::store::{Store, keys, unchanged};
 
-/// Lets a running VM go on on another node.
+/// The agent sends and receives the files of a stopped VM.
+const OFFLINE_MIGRATION: &str = "offline_migration";
+
+/// Moves a VM to another node: live if it runs.
 pub(crate) async fn migrate(
     app: &App,
     ctx: &OpContext,
@@ -89,26 +96,37 @@ fn is_underway(view: &VmView, vm: &str, wish: Option<&Name>) -> Result<bool, Api
     }
 }
 
-/// The VM's node, if the VM can leave it while it runs.
+/// The VM's node, if the VM can leave it now.
 async fn can_go(scope: &Scope<'_>, view: &VmView, vm: &str) -> Result<NodeSnapshot, ApiError> {
     let record = &view.record.value;
-    if record.desired != Desired::Running {
+    let offline = view.is_off() && record.desired != Desired::Deleted;
+    if record.desired != Desired::Running && !offline {
         return Err(refused(
-            format!("VM `{vm}` is stopped or stopping"),
-            "only running VMs can be live-migrated; start it first",
+            format!("VM `{vm}` is stopping or being deleted"),
+            "a VM can be migrated while it runs, or once it has stopped",
         ));
     }
     let source = scope.store.node(&record.placed.node).await?;
-    if let Some((why, hint)) = source.as_ref().and_then(|source| hindrance(record, source)) {
-        let message = format!("VM `{vm}` cannot be live-migrated: {why}");
+    if let Some((why, hint)) = source.as_ref().and_then(|source| hindrance(view, source)) {
+        let how = if offline { "moved" } else { "live-migrated" };
+        let message = format!("VM `{vm}` cannot be {how}: {why}");
         return Err(refused(message, hint));
     }
-    runs(view, vm)?;
+    if !(offline && view.node_alive) {
+        runs(view, vm)?;
+    }
     source.ok_or_else(|| refused(format!("node {} is unknown", record.placed.node), "try again"))
 }
 
 /// What binds a VM to its node, and what would help.
-fn hindrance(vm: &VmRecord, source: &NodeSnapshot) -> Option<(String, &'static str)> {
+fn hindrance(view: &VmView, source: &NodeSnapshot) -> Option<(String, &'static str)> {
+    let vm = &view.record.value;
+    if vm.hold.is_some() {
+        return Some((
+            "its disks are being replaced".to_owned(),
+            "wait for that to finish",
+        ));
+    }
     let local = vm
         .volumes
         .iter()
@@ -116,6 +134,18 @@ fn hindrance(vm: &VmRecord, source: &NodeSnapshot) -> Option<(String, &'static s
     if let Some(volume) = local {
         let why = format!("its volume `{}` is local to its node", volume.name);
         return Some((why, "detach the volume, or use volumes of class `shared`"));
+    }
+    if view.is_off() {
+        if !matches!(vm.hypervisor.as_str(), "kvm" | "microvm") {
+            let why = format!("the disks of {} cannot be moved", vm.hypervisor.as_str());
+            return Some((why, "use the hypervisor `kvm`"));
+        }
+        let why = format!(
+            "it is stopped, and the agent of node {} is too old to move it",
+            source.name
+        );
+        let too_old = !source.info.value.features.contains(OFFLINE_MIGRATION);
+        return too_old.then_some((why, "upgrade the agent; its guests keep running"));
     }
     if vm.boot_volume().is_none() && !source.info.value.features.contains(DISK_MIRROR) {
         return Some((
@@ -148,6 +178,20 @@ fn hindrance(vm: &VmRecord, source: &NodeSnapshot) -> Option<(String, &'static s
     None
 }
 
+/// What the target of a live migration needs to recreate the guest as it runs.
+fn live_features(view: &VmView, source: &NodeSnapshot) -> BTreeSet<String> {
+    let mut features = required_features(&view.effective_settings());
+    // What its CPU can do, it must be able to do there.
+    features.extend([MIGRATION.to_owned(), source.info.value.accelerator.clone()]);
+    if view.record.value.boot_volume().is_none() {
+        features.insert(DISK_MIRROR.to_owned());
+    }
+    if view.running().is_some_and(|running| running.hotplug) || !pending::changes(view).is_empty() {
+        features.insert(VM_UPDATE.to_owned());
+    }
+    features
+}
+
 /// Whoever moves VMs.
 pub(crate) struct Mover<'a> {
     pub(crate) store: &'a Store,
@@ -169,11 +213,11 @@ impl Mover<'_> {
         let record = &before.record.value;
         let basis = store.basis(record.project_id, &record.groups).await?;
         self.nodes.refresh(store).await?;
-        let (decision, to) = self.elsewhere(record, source, &basis, wish)?;
+        let (decision, to) = self.elsewhere(before, source, &basis, wish)?;
         let mut alloc = to.alloc.value.clone();
         if alloc
             .alloc
-            .claim(record.id, record.resources, decision.room)
+            .claim(record.id, record.claim(), decision.room)
             .is_err()
         {
             return Ok(None);
@@ -181,6 +225,11 @@ impl Mover<'_> {
         let mut after = before.clone();
         let vm = &mut after.record.value;
         let mut begun = operation::begin_by(self.who, OperationKind::Migrate, vm, now);
+        let offline = before.is_off();
+        if offline {
+            // Also where the guest has shut itself down.
+            begun.goal.desired = Desired::Stopped;
+        }
         let epoch = record.next_epoch();
         begun.passage = Some(PassageAim {
             from: record.placed.node.clone(),
@@ -191,6 +240,7 @@ impl Mover<'_> {
         vm.migration = Some(MigrationRecord {
             to: to.name.clone(),
             operation: begun.id,
+            offline,
             way: Migration {
                 to: to.name.to_string(),
                 epoch,
@@ -218,14 +268,15 @@ impl Mover<'_> {
         Ok(begun.then_some(after))
     }
 
-    /// A node that can take the VM as it runs.
+    /// A node that can take the VM as it is.
     fn elsewhere(
         &self,
-        record: &VmRecord,
+        view: &VmView,
         source: &NodeSnapshot,
         basis: &Basis,
         wish: Option<&Name>,
     ) -> Result<(Decision, NodeSnapshot), ApiError> {
+        let record = &view.record.value;
         let from = &record.placed.node;
         if wish == Some(from) {
             return Err(refused(
@@ -244,12 +295,11 @@ impl Mover<'_> {
             architecture: Some(source.info.value.architecture.clone()),
             ..placement_of(record)
         };
-        // What its CPU can do, it must be able to do there.
-        let same = [MIGRATION.to_owned(), source.info.value.accelerator.clone()];
-        wanted.features.extend(same);
-        wanted
-            .features
-            .extend(record.boot_volume().is_none().then(|| DISK_MIRROR.to_owned()));
+        if view.is_off() {
+            wanted.features.insert(OFFLINE_MIGRATION.to_owned());
+        } else {
+            wanted.features.extend(live_features(view, source));
+        }
         let found = self.nodes.decide_elsewhere(&wanted, from, wish, rand::random());
         found.map_err(|none| {
             let message = match wish {
@@ -269,22 +319,24 @@ impl Mover<'_> {
         source: &NodeSnapshot,
     ) -> Result<Option<String>, ApiError> {
         let record = &view.record.value;
-        if let Some((why, hint)) = hindrance(record, source) {
+        if let Some((why, hint)) = hindrance(view, source) {
             return Ok(Some(format!("{why}; {hint}")));
         }
-        if record.desired != Desired::Running || matches!(view.phase(), Phase::Stopped | Phase::Gone) {
-            return Ok(Some("it is stopped; only running VMs are migrated".to_owned()));
+        if record.desired == Desired::Deleted || view.phase() == Phase::Gone {
+            return Ok(Some(
+                "it is being deleted, or no longer exists on its node".to_owned(),
+            ));
         }
         if view.phase() == Phase::Failed {
             return Ok(Some(
-                "it fails to start; only running VMs are migrated".to_owned(),
+                "it fails to start; stop it so that it can be moved".to_owned(),
             ));
         }
         if !view.node_alive {
             return Ok(Some("its node is unreachable".to_owned()));
         }
         let basis = self.store.basis(record.project_id, &record.groups).await?;
-        let found = self.elsewhere(record, source, &basis, None);
+        let found = self.elsewhere(view, source, &basis, None);
         Ok(found.err().map(|error| error.message))
     }
 }

@@ -27,6 +27,7 @@ pub(crate) fn begin_by(who: &str, kind: OperationKind, vm: &mut VmRecord, now_ms
         version: VERSION,
         id,
         kind,
+        shown_as: None,
         project_id: vm.project_id,
         vm: vm.id,
         vm_name: vm.name.clone(),
@@ -65,6 +66,7 @@ pub(crate) fn begin_on_volume(
         version: VERSION,
         id,
         kind,
+        shown_as: None,
         project_id: record.project_id,
         vm: vm.map_or_else(|| VmId::from_uuid(Uuid::nil()), |vm| vm.id),
         vm_name: vm.map_or_else(|| record.name.clone(), |vm| vm.name.clone()),
@@ -97,7 +99,7 @@ pub(crate) fn begin_on_volume(
 pub(crate) fn superseded(by: &OperationRecord) -> String {
     format!(
         "superseded by `{}` from {} (operation {})",
-        by.kind.as_str(),
+        by.kind_name(),
         by.who,
         by.id
     )

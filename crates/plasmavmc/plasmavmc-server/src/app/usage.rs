@@ -20,7 +20,10 @@ pub(crate) async fn list(
     let (found, next) = scope.store.usage_page(scope.project.id, after, size).await?;
     let now_ms = now_ms();
     Ok(VmUsageList {
-        items: found.iter().map(|one| wire::usage(&one.value, now_ms)).collect(),
+        items: found
+            .iter()
+            .flat_map(|one| wire::usage(&one.value, now_ms))
+            .collect(),
         next_page_token: next.and_then(|last| PageToken::after(&last.to_string()).ok()),
     })
 }

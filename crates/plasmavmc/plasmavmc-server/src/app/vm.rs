@@ -108,13 +108,7 @@ pub(crate) async fn stop(
 ) -> Result<VmDetails, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.stop", project)?;
     let once = Once::new(scope.store, Some(scope.project.id), key, "stop_vm", &(vm, how))?;
-    let stop_timeout_s = how.timeout_s.unwrap_or(DEFAULT_STOP_TIMEOUT_S);
-    if !(1..=MAX_STOP_TIMEOUT_S).contains(&stop_timeout_s) {
-        return Err(
-            invalid(format!("invalid stop timeout of {stop_timeout_s} seconds"))
-                .hint("use 1 to 3600 seconds, or force the stop to power off immediately"),
-        );
-    }
+    let stop_timeout_s = stop_timeout(how.timeout_s)?;
     let request = Request {
         app,
         ctx,
@@ -134,6 +128,15 @@ pub(crate) async fn stop(
             Ok((!stops_already).then_some(wanted))
         })
         .await
+}
+
+pub(super) fn stop_timeout(timeout_s: Option<u32>) -> Result<u32, ApiError> {
+    let timeout_s = timeout_s.unwrap_or(DEFAULT_STOP_TIMEOUT_S);
+    if !(1..=MAX_STOP_TIMEOUT_S).contains(&timeout_s) {
+        return Err(invalid(format!("invalid stop timeout of {timeout_s} seconds"))
+            .hint("use 1 to 3600 seconds, or force the stop to power off immediately"));
+    }
+    Ok(timeout_s)
 }
 
 /// Asks for deletion. It is done when the node has reported that nothing is left.
@@ -188,10 +191,10 @@ impl Request<'_> {
             }
             let before = find(self.scope, self.vm).await?;
             let wanted = decide(&before)?;
-            if wanted.is_some_and(|wanted| wanted.desired != Desired::Running || wanted.boot.is_some())
-                && before.record.value.migration.is_some()
+            if let (Some(wanted), Some(moving)) = (wanted, &before.record.value.migration)
+                && (moving.offline || wanted.desired != Desired::Running || wanted.boot.is_some())
             {
-                // Only what runs can go on running elsewhere.
+                // A migration needs the guest to keep running, or to stay off.
                 let why = format!("superseded by `{}`", self.kind.as_str());
                 let store = self.scope.store;
                 store
@@ -229,7 +232,10 @@ impl Request<'_> {
         let (store, now) = (self.scope.store, now_ms());
         let mut after = before.clone();
         after.record.value = wanted.of(&before.record.value);
-        let begun = operation::begin(self.ctx, self.kind, &mut after.record.value, now);
+        let mut begun = operation::begin(self.ctx, self.kind, &mut after.record.value, now);
+        if matches!(wanted.boot, Some(BootFrom::Same)) {
+            begun = begun.shown_as("reboot");
+        }
         let answer = wire::vm(&after, &self.app.config().domain);
         let mut along = self.once.along(&answer)?.and(beginning(&begun)?);
         if let Some(open) = store.open_operation(&before.record.value).await? {

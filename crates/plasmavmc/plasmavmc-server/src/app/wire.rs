@@ -12,7 +12,7 @@ use plasmavmc_client::types::{
     Volume, VolumeState,
 };
 use plasmavmc_core::{
-    DEFAULT_GROUP, Desired, Holder, NetworkMode, OperationState, Phase, Shown, Taken, shown_state,
+    DEFAULT_GROUP, Desired, Holder, NetworkMode, OperationState, Phase, Resources, Shown, Taken, shown_state,
 };
 
 use crate::store::node::NodeSnapshot;
@@ -41,6 +41,16 @@ pub(crate) fn rfc3339(unix_ms: i64) -> String {
 pub(crate) fn vm(view: &VmView, domain: &str) -> VmDetails {
     let mut details = VmDetails::from(basic_vm(view, domain));
     details.settings = view.record.value.settings.clone();
+    details.pending = super::pending::changes(view);
+    if let Some(running) = view.running().filter(|running| !running.error.is_empty()) {
+        let reason = || {
+            format!(
+                "a change could not be applied while the guest runs: {}",
+                running.error
+            )
+        };
+        details.vm.state_reason.get_or_insert_with(reason);
+    }
     details
 }
 
@@ -150,7 +160,7 @@ fn reason(shown: Shown, seen: Option<&ObservedRecord>, node: &str, alive: bool) 
 pub(crate) fn operation(record: &OperationRecord, project: &Name) -> Operation {
     Operation {
         id: record.id.to_string(),
-        kind: record.kind.as_str().to_owned(),
+        kind: record.kind_name().to_owned(),
         project: project.clone(),
         vm: record.vm_name.clone(),
         vm_id: record.vm,
@@ -177,7 +187,8 @@ pub(crate) fn operation(record: &OperationRecord, project: &Name) -> Operation {
     }
 }
 
-pub(crate) fn usage(record: &UsageRecord, now_ms: i64) -> VmUsage {
+/// One entry for each size that the VM has had.
+pub(crate) fn usage(record: &UsageRecord, now_ms: i64) -> Vec<VmUsage> {
     let months = match record.gone_at_ms {
         Some(_) => record.account.months.clone(),
         None => record.account.months_at(now_ms),
@@ -190,15 +201,17 @@ pub(crate) fn usage(record: &UsageRecord, now_ms: i64) -> VmUsage {
         received_bytes: taken.received_bytes,
         sent_bytes: taken.sent_bytes,
     };
-    VmUsage {
+    let entry = |(resources, months): (Resources, BTreeMap<String, Taken>)| VmUsage {
         id: record.vm,
         name: record.name.clone(),
-        vcpus: record.resources.vcpus,
-        memory_bytes: record.resources.memory_bytes,
-        disk_bytes: record.resources.disk_bytes,
+        vcpus: resources.vcpus,
+        memory_bytes: resources.memory_bytes,
+        disk_bytes: resources.disk_bytes,
         gone_at: record.gone_at_ms.map(rfc3339),
         months: months.into_iter().map(month).collect(),
-    }
+    };
+    let earlier = record.earlier.iter().cloned();
+    earlier.chain([(record.resources, months)]).map(entry).collect()
 }
 
 pub(crate) fn volume(record: &VolumeRecord, vms: &BTreeMap<VmId, Name>) -> Volume {

@@ -13,6 +13,7 @@ mod projects;
 mod response;
 mod security;
 mod vm_create;
+mod vm_update;
 mod vms;
 mod volumes;
 
@@ -33,7 +34,8 @@ const FRAME_PREFIX: &str = "/plasmavmc/v1/api/";
 fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
         .routes(routes!(vms::create, vms::list))
-        .routes(routes!(vms::get, vms::delete))
+        .routes(routes!(vms::get, vm_update::update, vms::delete))
+        .routes(routes!(vm_update::reboot))
         .routes(routes!(vms::usage))
         .routes(routes!(vms::start))
         .routes(routes!(vms::stop))

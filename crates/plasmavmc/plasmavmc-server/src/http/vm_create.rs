@@ -36,32 +36,39 @@ impl FromRequest<App> for VmCreateBody {
         if let Some(settings) = settings {
             create.settings = parse::<VmSettings>("`settings`", &settings)?;
         }
-        let Some(encoded) = encoded else {
-            return Ok(Self(create));
-        };
-        if !create.user_data.is_empty() {
-            return Err(
-                invalid(format!("both `user_data` and `{USER_DATA_BASE64}` are given"))
-                    .hint("give one of them"),
-            );
+        if let Some(encoded) = encoded {
+            create.user_data = decode_user_data(app, encoded.as_str(), !create.user_data.is_empty())?;
         }
-        // base64(1) wraps its lines.
-        let bytes = encoded
-            .as_str()
-            .and_then(|text| {
-                STANDARD
-                    .decode(text.split_ascii_whitespace().collect::<String>())
-                    .ok()
-            })
-            .ok_or_else(|| {
-                invalid(format!("`{USER_DATA_BASE64}` is not valid Base64"))
-                    .hint("encode the file with `base64 FILE`")
-            })?;
-        create.user_data = UserData::from_bytes(&bytes, app.config().limits().max_user_data_bytes)
-            .map_err(|error| refused(&InvalidRequest::UserData(error)))?
-            .into_stored();
         Ok(Self(create))
     }
+}
+
+/// The stored form of `user_data_base64`. `also_plain`: the request has `user_data` too.
+pub(super) fn decode_user_data(
+    app: &App,
+    encoded: Option<&str>,
+    also_plain: bool,
+) -> Result<String, ApiError> {
+    if also_plain {
+        return Err(
+            invalid(format!("both `user_data` and `{USER_DATA_BASE64}` are given")).hint("give one of them"),
+        );
+    }
+    // base64(1) wraps its lines.
+    let bytes = encoded
+        .and_then(|text| {
+            STANDARD
+                .decode(text.split_ascii_whitespace().collect::<String>())
+                .ok()
+        })
+        .ok_or_else(|| {
+            invalid(format!("`{USER_DATA_BASE64}` is not valid Base64"))
+                .hint("encode the file with `base64 FILE`")
+        })?;
+    let user_data = UserData::from_bytes(&bytes, app.config().limits().max_user_data_bytes);
+    Ok(user_data
+        .map_err(|error| refused(&InvalidRequest::UserData(error)))?
+        .into_stored())
 }
 
 /// Goes through text again, because that reader names the field that is wrong.

@@ -160,9 +160,9 @@ pub(super) async fn reset(
     ))
 }
 
-/// Live-migrate VM
+/// Migrate VM
 ///
-/// Moves a running VM to another node. The root disk is copied; attached volumes must be shared.
+/// Moves a VM to another node, live if it is running. The root disk and its snapshots are copied; attached volumes must be shared.
 #[utoipa::path(
     post, path = "/v1/projects/{project}/vms/{vm}/migrate", operation_id = "migrate_vm", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), KeyHeader),
@@ -224,7 +224,7 @@ pub(super) async fn resume(
 
 /// List resource usage
 ///
-/// Monthly usage of the project's VMs, including deleted ones.
+/// Monthly usage of the project's VMs, including deleted ones. A VM that was resized has one item for each size.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/usage", operation_id = "list_usage", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), Pagination, PageSizeAlias),

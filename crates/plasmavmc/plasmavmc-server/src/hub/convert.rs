@@ -120,6 +120,7 @@ pub(crate) fn observed_record(seen: &agent::Observed, reporter: &str) -> Result<
             received_bytes: meter.received_bytes,
             sent_bytes: meter.sent_bytes,
         }),
+        running: seen.running.as_ref().map(Into::into),
         accepted_at_ms: now_ms(),
     })
 }
@@ -149,8 +150,10 @@ pub(crate) fn assignment(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> A
             epoch: moving.way.epoch,
             node: moving.to.to_string(),
             address: moving.way.address.clone().unwrap_or_default(),
+            offline: moving.offline,
         }),
-        migrate_in: arriving.map(|_| MigrateIn {
+        migrate_in: arriving.map(|moving| MigrateIn {
+            offline: moving.offline,
             node: vm.placed.node.to_string(),
         }),
         spent_epoch: vm.spent_epoch,
@@ -255,6 +258,7 @@ fn spec(vm: &VmRecord, config: &PlasmaConfig) -> VmSpec {
         restart: restart.into(),
         rescue: vm.rescue.as_ref().map(image),
         security_groups: groups_of(vm),
+        guest_data_revision: vm.updates.guest_data_revision,
         settings_json: vm.settings.to_wire(),
         hypervisor: vm.hypervisor.as_str().to_owned(),
         volumes: vm

@@ -6,7 +6,7 @@
 use chainfire_client::{Op, Retry};
 use hearth_types::Name;
 use plasmavmc_client::agent::{Assignment, HeldVolume, Power};
-use plasmavmc_core::{Desired, Holder, StorageClass, Volume};
+use plasmavmc_core::{Desired, Holder, Resources, StorageClass, Volume};
 
 use super::spec::{power_generation, spent_epoch};
 use crate::store::migration::{evicted, regrouped};
@@ -48,6 +48,17 @@ fn vm_after(record: &VmRecord, node: &Name, held: &Assignment) -> Option<VmRecor
     } else {
         after.generation
     };
+    if let Some(spec) = &held.spec {
+        // A disk cannot shrink, and another instance id would make cloud-init run again.
+        after.resources.disk_bytes = record.resources.disk_bytes.max(spec.disk_bytes);
+        after.updates.guest_data_revision = spec.guest_data_revision;
+        after.updates.ha_unconfirmed |= record.ha && !spec.movable;
+        after.keep_charged(record.claim().each_max(Resources {
+            vcpus: spec.vcpus,
+            memory_bytes: spec.memory_bytes,
+            disk_bytes: 0,
+        }));
+    }
     Some(after)
 }
 
@@ -92,7 +103,9 @@ impl Store {
                 return Ok(());
             };
             let along = if stored.value.placed.node == *node {
-                Along::default()
+                let claim = after.claim();
+                self.claiming(node, |alloc| alloc.resize(record.id, claim))
+                    .await?
             } else {
                 self.relocating(&stored.value, &mut after).await?
             };
@@ -110,7 +123,7 @@ impl Store {
         let basis = self.basis(before.project_id, &before.groups).await?;
         let mut along = regrouped(before, &basis, &to)?;
         along = along.and(
-            self.claiming(&to, |alloc| alloc.restore(before.id, before.resources))
+            self.claiming(&to, |alloc| alloc.restore(before.id, after.claim()))
                 .await?,
         );
         along.writes.extend([

@@ -9,6 +9,7 @@ use plasmavmc_core::{DEFAULT_GROUP, Desired, Hypervisor, NetworkMode, Resources}
 use uuid::Uuid;
 
 use crate::store::records::{ImageUse, Placed, VERSION, VmNetwork, VmRecord, VmVolume, Wishes};
+use crate::store::update::UpdateState;
 
 /// Stands in for the project of an orphan whose project is not known, and of orphans that are being deleted.
 pub(super) const NO_PROJECT: ProjectId = ProjectId::from_uuid(Uuid::nil());
@@ -116,6 +117,10 @@ pub(super) fn vm_record(held: &Assignment, node: &Name) -> Option<VmRecord> {
         migration: None,
         spent_epoch: spent_epoch(held),
         hold: None,
+        updates: UpdateState {
+            guest_data_revision: spec.guest_data_revision,
+            ..UpdateState::default()
+        },
         settings: spec.settings().ok()?,
     })
 }

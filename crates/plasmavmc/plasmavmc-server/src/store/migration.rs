@@ -170,7 +170,7 @@ impl Store {
         let (sent, left) = (report.sent_bytes >> 20, report.left_bytes >> 20);
         let operation = self.operation_of(vm, moving, |operation| {
             operation.step("sending", now_ms);
-            operation.detail = Some(format!("{sent} MiB of memory sent, {left} MiB remaining"));
+            operation.detail = Some(format!("{sent} MiB sent, {left} MiB remaining"));
         });
         let operation = operation.await?;
         let txn = Txn::new().when(operation.guards).then(operation.writes);

@@ -21,6 +21,7 @@ pub(crate) mod requests;
 pub(crate) mod security;
 pub(crate) mod sweep;
 pub(crate) mod takeover;
+pub(crate) mod update;
 pub(crate) mod usage;
 pub(crate) mod vm;
 pub(crate) mod vm_config;

@@ -2,7 +2,6 @@
 
 use chainfire_client::{Op, Retry, Txn};
 use hearth_types::{Name, ProjectId, VmId};
-use plasmavmc_client::names::{DEFAULT_TTL_S, PublishedName};
 use plasmavmc_core::{Publication, Refused, Report, Tracked, accept};
 
 use super::records::{AssignRecord, ObservedRecord, VmRecord};
@@ -52,6 +51,9 @@ impl Store {
                 Ok(effects) => effects,
                 Err(refused) => return Ok(Observed::Refused(refused)),
             };
+            if self.settle_update(&record, seen).await? {
+                continue;
+            }
             let done = if effects.release {
                 self.release_vm(&record, None, seen.meter, seen.accepted_at_ms)
                     .await?
@@ -84,22 +86,9 @@ impl Store {
         if no_news && volumes.writes.is_empty() {
             return Ok(true);
         }
-        let name = PublishedName {
-            project: record.project.clone(),
-            name: record.name.clone(),
-            vm: record.id,
-            addresses: vec![record.placed.address.into()],
-            ttl_s: DEFAULT_TTL_S,
-            network: record.network_number().unwrap_or(0),
-        };
+        let name = record.published_name();
         let name_op = match publication {
-            Publication::Put => Op::put(
-                name.key(),
-                name.value().map_err(|error| StoreError::Damaged {
-                    key: name.key(),
-                    why: error.to_string(),
-                })?,
-            ),
+            Publication::Put => super::update::publish(&name)?,
             Publication::Delete => Op::delete(name.key()),
         };
         let operation = self.advancing(record, seen, seen.accepted_at_ms).await?;

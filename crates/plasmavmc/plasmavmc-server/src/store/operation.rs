@@ -35,6 +35,9 @@ pub(crate) struct OperationRecord {
     pub(crate) version: u32,
     pub(crate) id: Uuid,
     pub(crate) kind: OperationKind,
+    /// What users see instead of `kind`, for kinds that older servers could not read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) shown_as: Option<String>,
     pub(crate) project_id: ProjectId,
     pub(crate) vm: VmId,
     pub(crate) vm_name: Name,
@@ -94,6 +97,17 @@ impl Record for OperationRecord {
 }
 
 impl OperationRecord {
+    /// Sets the kind that users see.
+    pub(crate) fn shown_as(mut self, name: &str) -> Self {
+        self.shown_as = Some(name.to_owned());
+        self
+    }
+
+    /// The kind that users see.
+    pub(crate) fn kind_name(&self) -> &str {
+        self.shown_as.as_deref().unwrap_or(self.kind.as_str())
+    }
+
     /// True until it has ended.
     pub(crate) const fn is_open(&self) -> bool {
         !self.state.is_over()
@@ -147,7 +161,7 @@ impl OperationRecord {
             }
             Progress::Done => {
                 if let Some(aim) = &self.passage {
-                    next.detail = Some(aim.arrived(seen.stood_ms));
+                    next.detail = Some(aim.arrived(self.goal.desired, seen.stood_ms));
                 }
                 next = next.end(None, now_ms);
             }
@@ -178,7 +192,10 @@ impl OperationRecord {
 
 impl PassageAim {
     /// What it has come to, once the guest goes on; `stood_ms`: how long it had stood still there.
-    fn arrived(&self, stood_ms: u64) -> String {
+    fn arrived(&self, desired: Desired, stood_ms: u64) -> String {
+        if desired == Desired::Stopped {
+            return format!("moved from {} to {}", self.from, self.to);
+        }
         let all_ms = self.stood_ms + stood_ms;
         format!(
             "migrated from {} to {} with {all_ms} ms of downtime",

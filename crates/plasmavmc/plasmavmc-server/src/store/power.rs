@@ -24,6 +24,8 @@ pub(crate) struct Wanted<'a> {
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum BootFrom<'a> {
+    /// What it has booted from: a reboot.
+    Same,
     OwnDisk,
     Rescue(&'a Stored<ImageRecord>),
 }
@@ -114,7 +116,7 @@ impl Wanted<'_> {
             generation,
             power_generation,
             rescue: match self.boot {
-                None => vm.rescue.clone(),
+                None | Some(BootFrom::Same) => vm.rescue.clone(),
                 Some(BootFrom::OwnDisk) => None,
                 Some(BootFrom::Rescue(image)) => Some((&image.value).into()),
             },

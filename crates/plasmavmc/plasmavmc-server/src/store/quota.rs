@@ -106,7 +106,7 @@ impl Store {
             .map_err(while_doing("counting a project's volumes"))?;
         let mut used = Usage::default();
         for kv in &vms.kvs {
-            used = used.with(decode::<VmRecord>(kv)?.value.resources);
+            used = used.with(decode::<VmRecord>(kv)?.value.claim());
         }
         for kv in &volumes.kvs {
             used = used.with_volume(decode::<VolumeRecord>(kv)?.value.volume.size_bytes);

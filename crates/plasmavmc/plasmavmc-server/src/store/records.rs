@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::operation::OperationRef;
+use super::update::{RunningRecord, UpdateState};
 
 /// The version of a record that every build reads.
 pub(crate) const VERSION: u32 = 1;
@@ -153,6 +154,8 @@ pub(crate) struct VmRecord {
     pub(crate) hold: Option<super::hold::Hold>,
     #[serde(default, skip_serializing_if = "VmSettings::is_default")]
     pub(crate) settings: VmSettings,
+    #[serde(default, skip_serializing_if = "UpdateState::is_default")]
+    pub(crate) updates: UpdateState,
 }
 
 /// A migration under way.
@@ -162,6 +165,9 @@ pub(crate) struct MigrationRecord {
     /// Identifier of its operation.
     pub(crate) operation: Uuid,
     pub(crate) way: Migration,
+    /// The VM is stopped, and its files are copied.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub(crate) offline: bool,
 }
 
 impl VmRecord {
@@ -339,6 +345,8 @@ pub(crate) struct ObservedRecord {
     /// What the counters of its last process have shown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) meter: Option<Reading>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) running: Option<RunningRecord>,
     /// When it was accepted, by this server's clock: for people and for noticing what is stuck.
     pub(crate) accepted_at_ms: i64,
 }

@@ -21,6 +21,8 @@ use super::{Store, StoreError, Stored, decode, encode, keys, node, power, unchan
 const MAX_DOUBLINGS: u64 = 6;
 /// Longest time for a migration; agents give up earlier.
 const MIGRATION_MS: i64 = 40 * 60_000;
+/// The same for a stopped VM: 2 TiB at 50 MiB/s.
+const OFFLINE_MIGRATION_MS: i64 = 12 * 60 * 60_000;
 
 /// Everything at about one time: leftovers can be told from it.
 #[derive(Debug)]
@@ -56,7 +58,7 @@ pub(crate) struct Swept {
 }
 
 /// The nodes that a VM has a claim on.
-fn places(vm: &VmRecord) -> impl Iterator<Item = &Name> {
+pub(super) fn places(vm: &VmRecord) -> impl Iterator<Item = &Name> {
     std::iter::once(&vm.placed.node).chain(vm.migration.as_ref().map(|moving| &moving.to))
 }
 
@@ -305,11 +307,19 @@ impl Picture {
             return Some(format!("node {node} became unreachable"));
         }
         // Only a running guest is sent; until then room is kept for it elsewhere.
-        if matches!(self.phase_of(vm), Phase::Stopped | Phase::Failed | Phase::Gone) {
+        if !moving.offline && matches!(self.phase_of(vm), Phase::Stopped | Phase::Failed | Phase::Gone) {
             return Some("the guest is no longer running".to_owned());
         }
-        let late = now_ms - moving.way.begun_at_ms > MIGRATION_MS;
-        late.then(|| format!("timed out after {} minutes", MIGRATION_MS / 60_000))
+        if matches!(self.phase_of(vm), Phase::Failed | Phase::Gone) {
+            return Some("the VM has failed on its node".to_owned());
+        }
+        let limit_ms = if moving.offline {
+            OFFLINE_MIGRATION_MS
+        } else {
+            MIGRATION_MS
+        };
+        let late = now_ms - moving.way.begun_at_ms > limit_ms;
+        late.then(|| format!("timed out after {} minutes", limit_ms / 60_000))
     }
 
     /// Projects whose use does not look as it stands written. The picture is of several moments: those that are named
@@ -322,7 +332,7 @@ impl Picture {
             .collect();
         for vm in &self.vms {
             let used = counted.entry(vm.value.project_id).or_default();
-            *used = used.with(vm.value.resources);
+            *used = used.with(vm.value.claim());
         }
         for volume in &self.volumes.volumes {
             let used = counted.entry(volume.value.project_id).or_default();

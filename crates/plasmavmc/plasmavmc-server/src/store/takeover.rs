@@ -44,7 +44,11 @@ pub(crate) struct Move<'a> {
 pub(crate) fn candidate(vm: &VmRecord) -> Candidate {
     Candidate {
         desired: vm.desired,
-        restart: if vm.ha { Restart::Elsewhere } else { Restart::Never },
+        restart: if vm.is_movable() {
+            Restart::Elsewhere
+        } else {
+            Restart::Never
+        },
         storage: if vm.ha
             && vm
                 .volumes
@@ -128,7 +132,7 @@ impl Store {
     /// The VMs of a node that may be restarted elsewhere.
     pub(crate) async fn movable_on(&self, node: &Name) -> Result<Vec<VmView>, StoreError> {
         let mut found = self.vms_on(node).await?;
-        found.retain(|view| view.record.value.ha);
+        found.retain(|view| view.record.value.is_movable());
         Ok(found)
     }
 

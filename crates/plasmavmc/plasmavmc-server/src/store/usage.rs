@@ -1,11 +1,13 @@
 //! What VMs have taken. Written in the transactions that accept what nodes say of them and that free them, so that nothing is counted
 //! twice or left out, whoever dies.
 
+use std::collections::BTreeMap;
+
 use hearth_types::{Name, ProjectId, VmId};
-use plasmavmc_core::{Account, Phase, Reading, Resources};
+use plasmavmc_core::{Account, Phase, Reading, Resources, Taken};
 use serde::{Deserialize, Serialize};
 
-use super::records::{ObservedRecord, Record, VERSION, VmRecord};
+use super::records::{NEWEST_VERSION, ObservedRecord, Record, VERSION, VmRecord};
 use super::requests::Along;
 use super::{Store, StoreError, Stored, encode, keys, unchanged};
 
@@ -17,6 +19,9 @@ pub(crate) struct UsageRecord {
     pub(crate) name: Name,
     pub(crate) resources: Resources,
     pub(crate) account: Account,
+    /// What it has taken at earlier sizes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) earlier: Vec<(Resources, BTreeMap<String, Taken>)>,
     /// When the VM was gone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) gone_at_ms: Option<i64>,
@@ -24,7 +29,29 @@ pub(crate) struct UsageRecord {
 
 impl Record for UsageRecord {
     fn version(&self) -> u32 {
-        self.version
+        if self.earlier.is_empty() {
+            self.version
+        } else {
+            NEWEST_VERSION
+        }
+    }
+}
+
+/// Most sizes that a VM's account keeps apart; the oldest is dropped.
+const MAX_SIZES: usize = 100;
+
+impl UsageRecord {
+    /// Goes on at another size. Time at a size that the VM has had before is added to that size's months.
+    fn resize(&mut self, resources: Resources, now_ms: i64) {
+        let months = self.account.close(now_ms);
+        self.earlier.push((self.resources, months));
+        self.resources = resources;
+        if let Some(known) = self.earlier.iter().position(|(size, _)| *size == resources) {
+            self.account.months = self.earlier.remove(known).1;
+        }
+        if self.earlier.len() > MAX_SIZES {
+            self.earlier.remove(0);
+        }
     }
 }
 
@@ -49,6 +76,25 @@ impl Store {
             usage.account.advance(seen.accepted_at_ms, is_on(seen));
             if let Some(reading) = seen.meter {
                 usage.account.read(reading);
+            }
+        })
+        .await
+    }
+
+    /// What goes into the transaction that changes a VM's name or what it is charged for.
+    pub(crate) async fn metered_change(
+        &self,
+        before: &VmRecord,
+        after: &VmRecord,
+        now_ms: i64,
+    ) -> Result<Along, StoreError> {
+        if (&before.name, before.claim()) == (&after.name, after.claim()) {
+            return Ok(Along::default());
+        }
+        self.charged(before, |usage| {
+            usage.name = after.name.clone();
+            if usage.resources != after.claim() {
+                usage.resize(after.claim(), now_ms);
             }
         })
         .await
@@ -84,7 +130,8 @@ impl Store {
                 version: VERSION,
                 vm: vm.id,
                 name: vm.name.clone(),
-                resources: vm.resources,
+                resources: vm.claim(),
+                earlier: Vec::new(),
                 account: Account::new(vm.created_at_ms),
                 gone_at_ms: None,
             },

@@ -248,7 +248,7 @@ impl Store {
         if let Some(key) = &record.idempotency_key {
             freed.push(Op::delete(keys::idempotency(record.project_id, key)));
         }
-        let used = basis.quota.value.used.without(record.resources);
+        let used = basis.quota.value.used.without(record.claim());
         freed.extend(basis_writes(record.project_id, &basis, used, |members| {
             members.remove(&record.id);
         })?);

@@ -10,8 +10,10 @@ use super::records::{ImageUse, NEWEST_VERSION, VERSION, VmRecord};
 
 /// The features that a node's agent must report to run a VM with these settings.
 pub(crate) fn required_features(settings: &VmSettings) -> BTreeSet<String> {
-    let needs: [(bool, &str); 0] = [];
-    let _ = settings;
+    let needs = [(
+        settings.max_vcpus.is_some() || settings.max_memory_bytes.is_some(),
+        super::update::VM_UPDATE,
+    )];
     let needed = needs.into_iter().filter(|(needed, _)| *needed);
     needed.map(|(_, feature)| feature.to_owned()).collect()
 }
@@ -31,6 +33,8 @@ impl VmRecord {
     /// The version that the record is written with: the newest only if an older server would drop or misread a part of it.
     pub(crate) fn required_version(&self) -> u32 {
         let newer = [
+            !self.updates.is_default(),
+            self.migration.as_ref().is_some_and(|moving| moving.offline),
             self.hold.is_some(),
             !self.settings.is_default(),
             self.image.is_none(),
@@ -44,7 +48,6 @@ impl VmRecord {
 
     /// The request that creates a VM like this one. A root volume of its own becomes a new one; other volumes are not part
     /// of it, except that `boot_volume` names a volume that it boots from and does not own.
-    #[allow(dead_code, reason = "for clones and backups")]
     pub(crate) fn config(&self) -> VmConfig {
         let names = |names: &BTreeSet<hearth_types::Name>| names.iter().map(ToString::to_string).collect();
         let mut vm = VmCreate {

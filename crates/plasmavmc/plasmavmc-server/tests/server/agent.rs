@@ -11,8 +11,8 @@ use hearth_service::tls::Identity;
 use plasmavmc_client::agent::agent_hub_client::AgentHubClient;
 use plasmavmc_client::agent::{
     ActionResult, AgentMessage, Assignment, ConsoleChunk, FetchImageRequest, Hello, HubMessage, Inventory,
-    Meter, NodeStatus, Observed, OpenConsole, Passage, Power, SecurityGroup, VmState, Volume, VolumeSeen,
-    VolumeTask, VolumeWorkResult, agent_message, hub_message,
+    Meter, NodeStatus, Observed, OpenConsole, Passage, Power, RunningConfig, SecurityGroup, VmState, Volume,
+    VolumeSeen, VolumeTask, VolumeWorkResult, agent_message, hub_message,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -33,6 +33,10 @@ pub(crate) struct Guest {
     pub(crate) kept: Vec<Volume>,
     /// Its way between two nodes.
     pub(crate) way: Way,
+    /// What it runs with. Only vCPUs, the disk and `movable` change without a restart.
+    running: RunningConfig,
+    /// The generation in which it was started.
+    booted: u64,
     /// What its node did about that.
     mood: Mood,
 }
@@ -340,6 +344,9 @@ impl Talk {
             volumes: volumes(guest, state),
             volumes_known: matches!(state, VmState::Running | VmState::Stopped),
             passage: passage(guest),
+            running: (state == VmState::Running
+                && self.features.iter().any(|feature| feature == "vm_update"))
+            .then(|| guest.running.clone()),
             meter: match state {
                 VmState::Running | VmState::Stopped => Some(METER),
                 VmState::Gone => Some(Meter {
@@ -445,6 +452,8 @@ impl Talk {
                 paused: false,
                 kept: Vec::new(),
                 way: Way::Here,
+                running: RunningConfig::default(),
+                booted: assignment.generation,
                 mood: Mood::Willing,
             };
             let memory = &mut *memory;
@@ -473,6 +482,22 @@ impl Talk {
                 guest.resets = guest.resets.max(assignment.resets);
             }
             guest.paused = assignment.paused;
+            if guest.state == VmState::Running && guest.booted < assignment.boot_generation {
+                guest.state = VmState::Stopping;
+            }
+            let spec = assignment.spec.clone().unwrap_or_default();
+            if guest.state != VmState::Running {
+                guest.booted = assignment.generation;
+                guest.running = RunningConfig {
+                    memory_bytes: spec.memory_bytes,
+                    settings_json: spec.settings_json,
+                    name: spec.name,
+                    guest_data_revision: spec.guest_data_revision,
+                    ..RunningConfig::default()
+                };
+            }
+            guest.running.vcpus = guest.running.vcpus.max(spec.vcpus);
+            (guest.running.disk_bytes, guest.running.movable) = (spec.disk_bytes, spec.movable);
             guest.state
         };
         let power = Power::try_from(assignment.power).unwrap();
@@ -543,7 +568,9 @@ fn way(guest: &Guest, told: &Assignment, mood: Mood) -> Way {
         // Only the word that it was given up wakes it.
         (Way::Handed(epoch), _) if told.epoch < epoch && told.spent_epoch < epoch => Way::Handed(epoch),
         _ if told.migrate_in.is_some() => Way::Coming(told.epoch),
-        (_, Some(out)) if mood == Mood::Willing && guest.state == VmState::Running => Way::Handed(out.epoch),
+        (_, Some(out)) if mood == Mood::Willing && (out.offline || guest.state == VmState::Running) => {
+            Way::Handed(out.epoch)
+        }
         _ => Way::Here,
     }
 }

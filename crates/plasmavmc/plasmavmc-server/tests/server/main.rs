@@ -34,5 +34,6 @@ mod rights;
 mod scale;
 mod security;
 mod takeover;
+mod update;
 mod volume_crash;
 mod volumes;

@@ -38,14 +38,14 @@ fn to(node: &str) -> VmMigrate {
     }
 }
 
-async fn nodes(client: &PlasmaClient, count: usize) {
+pub(crate) async fn nodes(client: &PlasmaClient, count: usize) {
     until("the nodes register", async || {
         (client.list_nodes().await.unwrap().items.len() == count).then_some(())
     })
     .await;
 }
 
-async fn ended(client: &PlasmaClient, project: &Name, vm: &Vm) -> Operation {
+pub(crate) async fn ended(client: &PlasmaClient, project: &Name, vm: &Vm) -> Operation {
     let id = vm.operation.as_ref().unwrap();
     until("the operation ends", async || {
         let operation = client.get_operation(project, id).await.unwrap();
@@ -254,7 +254,7 @@ async fn what_comes_between_leaves_the_vm_where_it_was() {
         .migrate_vm(&project, &web.name, &VmMigrate::default())
         .await
         .unwrap_err();
-    assert!(refused.to_string().contains("only running VMs"), "{refused}");
+    assert!(refused.to_string().contains("too old to move it"), "{refused}");
     client.start_vm(&project, &web.name).await.unwrap();
     settled(&client, &project, "web").await;
 

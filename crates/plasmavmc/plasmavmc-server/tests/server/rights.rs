@@ -22,7 +22,7 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         "create_volume" => ("", Some(r#"{"name": "X", "size_bytes": 1048576}"#)),
         "attach_volume" => ("", Some(r#"{"vm": "ghost"}"#)),
         "resize_volume" => ("", Some(r#"{"size_bytes": 1048576}"#)),
-        "set_quota" | "update_node" | "adopt_orphan" => ("", Some("{}")),
+        "update_vm" | "set_quota" | "update_node" | "adopt_orphan" => ("", Some("{}")),
         "rescue_vm" => ("", Some(r#"{"image": "none"}"#)),
         "create_vm" => ("", Some(r#"{"name": "x", "image": "none"}"#)),
         "import_image" | "import_project_image" => (
@@ -38,6 +38,7 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         | "start_vm"
         | "stop_vm"
         | "reset_vm"
+        | "reboot_vm"
         | "pause_vm"
         | "migrate_vm"
         | "resume_vm"
@@ -231,11 +232,13 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         create_vm        401         401         403         400         400         404-project 400
         get_vm           401         401         404-vm      404-vm      404-vm      404-project 404-vm
         delete_vm        401         401         403         404-vm      404-vm      404-project 404-vm
+        update_vm        401         401         403         404-vm      404-vm      404-project 404-vm
         back_up_vm       401         401         403         404-vm      404-vm      404-project 404-vm
         open_console     401         401         403         404-vm      404-vm      404-project 404-vm
         explain_vm       401         401         403         404-vm      404-vm      404-project 404-vm
         migrate_vm       401         401         403         404-vm      404-vm      404-project 404-vm
         pause_vm         401         401         403         404-vm      404-vm      404-project 404-vm
+        reboot_vm        401         401         403         404-vm      404-vm      404-project 404-vm
         rescue_vm        401         401         403         400         400         404-project 400
         reset_vm         401         401         403         404-vm      404-vm      404-project 404-vm
         resume_vm        401         401         403         404-vm      404-vm      404-project 404-vm

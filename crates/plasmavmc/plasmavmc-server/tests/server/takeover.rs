@@ -14,7 +14,7 @@ use crate::lifecycle::settled;
 const TAKES: Duration = Duration::from_secs(90);
 
 /// As a guard does; its lease.
-async fn guard(cluster: &Cluster, node: &str) -> i64 {
+pub(crate) async fn guard(cluster: &Cluster, node: &str) -> i64 {
     let record = GuardRecord {
         version: 1,
         node: node.to_owned(),

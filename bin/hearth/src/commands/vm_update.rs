@@ -1,0 +1,84 @@
+//! `hearth vm update`, and how pending changes are shown.
+
+use anyhow::Result;
+use hearth_types::{ErrorKind, Name};
+use plasmavmc_client::PlasmaClient;
+use plasmavmc_client::settings::{PendingChange, VmDetails};
+use plasmavmc_client::update::VmUpdate;
+use serde_json::Value;
+
+use super::vm::{existing, settle};
+use super::{Env, guest_data};
+use crate::cli::vm_update::VmUpdateArgs;
+use crate::failure::fail;
+use crate::output::bytes;
+
+pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: VmUpdateArgs) -> Result<()> {
+    let name = existing(&args.vm)?;
+    let mut update = VmUpdate::default();
+    update.name = args.name;
+    update.vcpus = args.cpus;
+    update.memory_bytes = args.memory;
+    update.disk_bytes = args.disk;
+    update.restart = args.restart;
+    update.ha = args.ha;
+    update
+        .labels
+        .extend(args.remove_label.into_iter().map(|key| (key, None)));
+    for (key, value) in args.label {
+        if update.labels.insert(key.clone(), Some(value)) == Some(None) {
+            let message = format!("the label `{key}` is both set and removed");
+            return Err(fail(
+                ErrorKind::InvalidArgument,
+                message,
+                "omit one of the two options",
+            ));
+        }
+    }
+    if args.clear_ssh_keys || !args.ssh_key.is_empty() {
+        update.ssh_keys = Some(guest_data::ssh_keys(&args.ssh_key)?);
+    }
+    update.user_data = match &args.user_data {
+        Some(file) => Some(guest_data::user_data(file)?),
+        None => args.clear_user_data.then(String::new),
+    };
+    let current = client.get_vm_details(project, &name).await?.settings;
+    let mut desired = current.clone();
+    args.settings.apply(&mut desired)?;
+    update.settings = current.patch_to(&desired);
+    let vm = client.update_vm(project, &name, &update, None).await?;
+    settle(env, client, vm, &args.wait).await
+}
+
+/// The rows of `hearth vm show`. Empty values are not printed.
+pub(super) fn rows(vm: &VmDetails) -> [(&'static str, String); 2] {
+    let labels = std::collections::BTreeMap::from(vm.labels.clone());
+    let labels: Vec<String> = labels
+        .iter()
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect();
+    let pending: Vec<String> = vm.pending.iter().map(describe).collect();
+    // Until the node has seen a change, it may still apply it live.
+    let heading = if vm.observed_generation < vm.generation {
+        "pending"
+    } else {
+        "pending reboot"
+    };
+    [("labels", labels.join(", ")), (heading, pending.join(", "))]
+}
+
+fn describe(change: &PendingChange) -> String {
+    let field = change.field.rsplit('.').next().unwrap_or_default();
+    if field == "guest_data" {
+        return "SSH keys and user data".to_owned();
+    }
+    let size = field.strip_suffix("_bytes");
+    let text = |value: &Value| match (value, value.as_u64().filter(|_| size.is_some())) {
+        (_, Some(size)) => bytes(size),
+        (Value::Null, _) => "default".to_owned(),
+        (Value::String(text), _) => text.clone(),
+        (other, _) => other.to_string(),
+    };
+    let name = size.unwrap_or(field).replace("vcpus", "cpus").replace('_', " ");
+    format!("{name} {} -> {}", text(&change.current), text(&change.desired))
+}

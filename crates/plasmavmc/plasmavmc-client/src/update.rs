@@ -1,0 +1,223 @@
+//! Changing and rebooting a VM.
+
+use std::collections::BTreeMap;
+
+use hearth_types::Name;
+use reqwest::Method;
+use reqwest::header::{ETAG, IF_MATCH};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use utoipa::ToSchema;
+
+use crate::settings::{VmDetails, VmSettings};
+use crate::types::RestartPolicy;
+use crate::{ClientError, PlasmaClient};
+
+/// Changes to a VM. What is omitted stays as it is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct VmUpdate {
+    /// New name. The DNS record and the host name follow it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// Virtual CPUs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vcpus: Option<u32>,
+    /// Memory in bytes: a multiple of 1 MiB.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_bytes: Option<u64>,
+    /// Size of the root disk in bytes: a multiple of 1 MiB. A disk cannot shrink.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_bytes: Option<u64>,
+    /// Labels to set; `null` removes one. Other labels are kept.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, Option<String>>,
+    /// SSH public keys, which replace all present ones.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ssh_keys: Option<Vec<String>>,
+    /// cloud-init user data; empty removes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user_data: Option<String>,
+    /// A user data file in Base64, instead of `user_data`. It may be compressed with gzip.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user_data_base64: Option<String>,
+    /// Restart policy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restart: Option<RestartPolicy>,
+    /// High availability.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ha: Option<bool>,
+    /// A JSON merge patch (RFC 7396) of the VM's `settings`; `null` restores a default.
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
+    #[schema(value_type = Object)]
+    pub settings: Map<String, Value>,
+}
+
+/// Parameters for rebooting a VM.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct VmReboot {
+    /// Seconds to wait for the shutdown before powering off, 1 to 3600. Default: 60.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeout_s: Option<u32>,
+}
+
+impl VmSettings {
+    /// The merge patch that turns these settings into `desired`.
+    #[must_use]
+    pub fn patch_to(&self, desired: &Self) -> Map<String, Value> {
+        difference(&self.to_map(), &desired.to_map())
+    }
+
+    /// These settings with a merge patch applied.
+    ///
+    /// # Errors
+    /// An unknown setting, or an invalid value.
+    pub fn patched(&self, patch: &Map<String, Value>) -> Result<Self, serde_json::Error> {
+        let mut fields = self.to_map();
+        merge(&mut fields, patch);
+        // A misspelt name must not pass just because its value is `null`.
+        for name in patch.keys().filter(|name| !fields.contains_key(*name)) {
+            let alone = Value::Object(Map::from_iter([(name.clone(), Value::Null)]));
+            if let Err(error) = serde_json::from_value::<Self>(alone)
+                && error.to_string().starts_with("unknown field")
+            {
+                return Err(error);
+            }
+        }
+        serde_json::from_value(Value::Object(fields))
+    }
+}
+
+fn difference(from: &Map<String, Value>, to: &Map<String, Value>) -> Map<String, Value> {
+    let removed = from.keys().filter(|name| !to.contains_key(*name));
+    let mut patch: Map<_, _> = removed.map(|name| (name.clone(), Value::Null)).collect();
+    for (name, value) in to {
+        let change = match (from.get(name), value) {
+            (Some(old), new) if old == new => continue,
+            (Some(Value::Object(old)), Value::Object(new)) => Value::Object(difference(old, new)),
+            _ => value.clone(),
+        };
+        patch.insert(name.clone(), change);
+    }
+    patch
+}
+
+/// RFC 7396 section 2.
+fn merge(target: &mut Map<String, Value>, patch: &Map<String, Value>) {
+    for (name, change) in patch {
+        let merged = match (target.remove(name), change) {
+            (_, Value::Null) => continue,
+            (old, Value::Object(inner)) => {
+                let mut fields = match old {
+                    Some(Value::Object(fields)) => fields,
+                    _ => Map::new(),
+                };
+                merge(&mut fields, inner);
+                Value::Object(fields)
+            }
+            _ => change.clone(),
+        };
+        target.insert(name.clone(), merged);
+    }
+}
+
+impl PlasmaClient {
+    /// Changes a VM. With `if_match`, an ETag from [`Self::get_vm_with_etag`], it fails if the VM has changed since.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn update_vm(
+        &self,
+        project: &Name,
+        vm: &Name,
+        update: &VmUpdate,
+        if_match: Option<&str>,
+    ) -> Result<VmDetails, ClientError> {
+        let path = format!("/v1/projects/{project}/vms/{vm}");
+        let mut request = self.rest.request(Method::PATCH, &path).json(update);
+        if let Some(etag) = if_match {
+            request = request.header(IF_MATCH, etag);
+        }
+        self.change("changing a VM", request).await
+    }
+
+    /// A VM and its ETag.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn get_vm_with_etag(
+        &self,
+        project: &Name,
+        vm: &Name,
+    ) -> Result<(VmDetails, String), ClientError> {
+        let unreadable = |source| ClientError::Answer {
+            what: "reading a VM",
+            source,
+        };
+        let path = format!("/v1/projects/{project}/vms/{vm}");
+        let response = self.send(self.rest.request(Method::GET, &path)).await?;
+        let etag = response.headers().get(ETAG).and_then(|etag| etag.to_str().ok());
+        let etag = etag
+            .ok_or_else(|| unreadable("it has no ETag".into()))?
+            .to_owned();
+        let details = response.json().await.map_err(|error| unreadable(error.into()))?;
+        Ok((details, etag))
+    }
+
+    /// Shuts a VM down and starts it again, with its pending changes.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn reboot_vm(
+        &self,
+        project: &Name,
+        vm: &Name,
+        how: &VmReboot,
+    ) -> Result<VmDetails, ClientError> {
+        let path = format!("/v1/projects/{project}/vms/{vm}/reboot");
+        self.change("rebooting a VM", self.rest.request(Method::POST, &path).json(how))
+            .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn object(value: &Value) -> Map<String, Value> {
+        value.as_object().unwrap().clone()
+    }
+
+    #[test]
+    fn a_difference_is_the_merge_patch_between_two_objects() {
+        let from = object(&json!({"a": 1, "b": {"c": 2, "d": 3}, "e": [1], "same": 0}));
+        let to = object(&json!({"b": {"c": 4}, "e": [2], "f": {"g": 5}, "same": 0}));
+        let patch = difference(&from, &to);
+        let expected = json!({"a": null, "b": {"c": 4, "d": null}, "e": [2], "f": {"g": 5}});
+        assert_eq!(patch, object(&expected));
+        let mut patched = from;
+        merge(&mut patched, &patch);
+        assert_eq!(patched, to);
+    }
+
+    #[test]
+    fn null_restores_a_default_and_unknown_names_are_refused() {
+        let patch = |settings: &VmSettings, patch| settings.patched(&object(&patch));
+        let protected = patch(&VmSettings::default(), json!({"deletion_protection": true})).unwrap();
+        assert!(protected.deletion_protection);
+        assert!(
+            patch(&protected, json!({"deletion_protection": null}))
+                .unwrap()
+                .is_default()
+        );
+        for value in [json!(null), json!(false)] {
+            let error = patch(&protected, json!({"delete_protection": value})).unwrap_err();
+            assert!(error.to_string().contains("`delete_protection`"), "{error}");
+        }
+    }
+}

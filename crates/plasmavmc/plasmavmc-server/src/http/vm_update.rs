@@ -1,0 +1,60 @@
+//! Changing and rebooting a VM.
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use hearth_api::{Json, OptionalJson, Path};
+use hearth_service::error::ApiError;
+use iam_client::OpContext;
+use plasmavmc_client::settings::VmDetails;
+use plasmavmc_client::types::Vm;
+use plasmavmc_client::update::{VmReboot, VmUpdate};
+
+use super::idempotency::KeyHeader;
+use super::vm_create::decode_user_data;
+use crate::app::once::RequestKey;
+use crate::app::{App, act, update};
+
+/// Update VM
+///
+/// Changes the given fields. A running guest gets more vCPUs, memory and disk at once where its hypervisor can add them.
+/// Once the VM's `operation` has ended, `pending` lists what takes effect only at the next reboot or start.
+#[utoipa::path(
+    patch, path = "/v1/projects/{project}/vms/{vm}", operation_id = "update_vm", tag = "vms",
+    params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), KeyHeader),
+    request_body = VmUpdate,
+    responses((status = 202, description = "Accepted", body = Vm))
+)]
+pub(super) async fn update(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path((project, vm)): Path<(String, String)>,
+    key: RequestKey,
+    Json(mut request): Json<VmUpdate>,
+) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
+    if let Some(encoded) = request.user_data_base64.take() {
+        let also_plain = request.user_data.is_some();
+        request.user_data = Some(decode_user_data(&app, Some(&encoded), also_plain)?);
+    }
+    let vm = update::update(&app, &ctx, (&project, &vm), &request, &key).await?;
+    Ok((StatusCode::ACCEPTED, Json(vm)))
+}
+
+/// Reboot VM
+///
+/// Shuts the guest down, powers it off after a timeout, and starts it again with its pending changes.
+#[utoipa::path(
+    post, path = "/v1/projects/{project}/vms/{vm}/reboot", operation_id = "reboot_vm", tag = "vms",
+    params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), KeyHeader),
+    request_body = Option<VmReboot>,
+    responses((status = 202, description = "Accepted", body = Vm))
+)]
+pub(super) async fn reboot(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path((project, vm)): Path<(String, String)>,
+    key: RequestKey,
+    OptionalJson(how): OptionalJson<VmReboot>,
+) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
+    let vm = act::reboot(&app, &ctx, &project, &vm, how, &key).await?;
+    Ok((StatusCode::ACCEPTED, Json(vm)))
+}
