@@ -1,7 +1,7 @@
-//! What the first sectors of a disk say: its partitions, its file system, and whether a BIOS can boot it.
+//! What the first sectors of a disk say: its partitions, its file system, and which firmware can boot it.
 
-use crate::ImportError;
 use crate::bytes::{SECTOR, array, be32, be64, has, is_zero, le32, le64};
+use crate::{ImportError, Kind};
 
 /// Enough for a GPT with 128 entries and for the superblock of Btrfs.
 pub(crate) const HEAD_BYTES: u64 = 128 << 10;
@@ -25,7 +25,20 @@ pub(crate) fn has_boot_signature(head: &[u8]) -> bool {
     has(head, 510, b"\x55\xaa")
 }
 
-pub(crate) fn is_iso(head: &[u8]) -> bool {
+/// ISO 9660, or UDF without it (ECMA-167, part 2).
+pub(crate) fn is_optical(head: &[u8]) -> bool {
+    is_iso(head) || has(head, ISO_DESCRIPTOR_AT + 1, b"BEA01")
+}
+
+pub(crate) fn kind(head: &[u8]) -> Kind {
+    match (is_optical(head), has_boot_signature(head)) {
+        (true, true) => Kind::HybridIso,
+        (true, false) => Kind::Iso,
+        (false, _) => Kind::Disk,
+    }
+}
+
+fn is_iso(head: &[u8]) -> bool {
     has(head, ISO_DESCRIPTOR_AT + 1, b"CD001")
 }
 
@@ -151,23 +164,18 @@ pub(crate) fn warning(head: &[u8], size: u64) -> Option<String> {
             "the disk has {size} bytes, but its {structure} needs {needed}: it was probably made from a truncated file"
         ));
     }
-    let has_boot_code =
-        has_boot_signature(head) && head.get(..BOOT_CODE_BYTES).is_some_and(|code| !is_zero(code));
-    let has_efi = partitions(head).iter().any(|partition| partition.is_efi_system);
-    let warning = match (has_boot_code, is_iso(head)) {
-        (true, false) => return None,
-        (true, true) => {
-            "this is a hybrid ISO image: VMs have no CD drive, so it boots as the VM's own disk, and an installer \
-             needs an attached volume to install to"
-        }
-        (false, _) if has_efi => {
-            "the disk has an EFI system partition but no BIOS boot code: QEMU VMs start with a BIOS, not UEFI, and will \
-             not boot from it; use the publisher's BIOS or hybrid image"
-        }
-        (false, _) => {
-            "the disk has no BIOS boot code, so a QEMU VM will not boot from it; it can serve as a volume, or as a root \
-             file system under Firecracker"
-        }
-    };
-    Some(warning.to_owned())
+    (!is_optical(head) && !has_boot_code(head) && !needs_uefi(head)).then(|| {
+        "the disk has no BIOS boot code and no EFI system partition, so a QEMU VM will not boot from it; it can serve as a \
+         volume, or as a root file system under Firecracker"
+            .to_owned()
+    })
+}
+
+fn has_boot_code(head: &[u8]) -> bool {
+    has_boot_signature(head) && head.get(..BOOT_CODE_BYTES).is_some_and(|code| !is_zero(code))
+}
+
+/// Whether the disk has an EFI system partition and nothing for a BIOS to run.
+pub(crate) fn needs_uefi(head: &[u8]) -> bool {
+    !has_boot_code(head) && partitions(head).iter().any(|partition| partition.is_efi_system)
 }

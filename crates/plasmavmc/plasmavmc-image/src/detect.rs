@@ -68,8 +68,8 @@ impl Packing {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Content {
     Disk(DiskFormat),
-    /// A CD image with a boot sector, which also works as a disk.
-    HybridIso,
+    /// A CD or DVD image.
+    Iso,
     Packed(Packing),
     /// Not recognisable as a disk, but taken as one when the uploader declares it raw.
     Data(Description),
@@ -87,7 +87,7 @@ impl Content {
     pub(crate) const fn description(self) -> &'static str {
         match self {
             Self::Disk(format) => format.name(),
-            Self::HybridIso => "an ISO 9660 CD image",
+            Self::Iso => "an ISO 9660 CD image",
             Self::Packed(packing) => packing.name(),
             Self::Data(description) | Self::Other(description) => description.what,
         }
@@ -101,14 +101,12 @@ impl Content {
     }
 }
 
-const WRONG_FILE: &str = "import a qcow2, raw, vmdk, vhd, vhdx, vdi, qed or ova file, packed or not";
+const WRONG_FILE: &str = "import a qcow2, raw, vmdk, vhd, vhdx, vdi, qed, ova or iso file, packed or not";
 const DOWNLOAD: &str =
     "a download probably failed, or saved a web page in place of the image; check the address";
 const UNPACK: &str = "unpack it yourself and import the disk in it";
 const CONVERT: &str = "convert it with `qemu-img convert -O qcow2 OLD NEW` and import the result";
 const DECLARE_RAW: &str = "if it really is the content of a disk, import it with `--format raw`";
-const NO_CD_DRIVE: &str = "VMs have no CD drive, and this image cannot boot as a disk: import the publisher's cloud \
-                           image instead, or use `--format raw` to make a data volume of it";
 
 const fn other(what: &'static str, hint: &'static str) -> Content {
     Content::Other(Description { what, hint })
@@ -210,9 +208,8 @@ pub(crate) fn detect(file: &File) -> io::Result<Content> {
         return Ok(Content::Disk(DiskFormat::Vhd));
     }
     Ok(
-        match (contents::is_iso(&head), contents::has_boot_signature(&head)) {
-            (true, true) => Content::HybridIso,
-            (true, false) => data("an ISO 9660 CD image", NO_CD_DRIVE),
+        match (contents::is_optical(&head), contents::has_boot_signature(&head)) {
+            (true, _) => Content::Iso,
             (false, true) => Content::Disk(DiskFormat::Raw),
             (false, false) => text(&head).unwrap_or_else(|| binary(&head)),
         },

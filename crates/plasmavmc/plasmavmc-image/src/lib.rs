@@ -7,14 +7,15 @@
 //! Entry points: [`prepare`], with [`Options`], giving [`Prepared`] or an [`ImportError`].
 //!
 //! ```text
-//! upload -> unpack.rs (gzip, xz, zstd, bzip2; archive.rs: tar, OVA, zip) -> one disk
-//!        -> qcow2.rs, foreign.rs (headers, references) -> convert.rs (qemu-img in sandbox.rs) -> contents.rs
+//! upload -> unpack.rs (gzip, xz, zstd, bzip2; archive.rs: tar, zip; appliance.rs, ovf.rs: OVA) -> disks
+//!        -> qcow2.rs, foreign.rs (headers, references) -> convert.rs (qemu-img in sandbox.rs) -> contents.rs, iso.rs
 //! ```
 //!
 //! Invariants: a file name never decides a format, and names inside archives never become paths; no file that an image
 //! refers to is opened; files are created only in [`Options::work_dir`]; a self-contained qcow2 or raw upload is kept
 //! byte for byte.
 
+mod appliance;
 mod archive;
 mod bytes;
 mod contents;
@@ -22,7 +23,9 @@ mod convert;
 mod detect;
 mod error;
 mod foreign;
+mod iso;
 mod job;
+mod ovf;
 mod qcow2;
 mod sandbox;
 mod unpack;
@@ -35,6 +38,7 @@ use std::time::Duration;
 use bytes::SECTOR;
 use detect::{Content, DiskFormat};
 pub use error::ImportError;
+pub use iso::is_iso_file;
 use job::Job;
 use unpack::Unpacked;
 
@@ -71,6 +75,43 @@ pub struct Options<'a> {
     pub cancelled: &'a AtomicBool,
 }
 
+/// What an image can be used as.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// A disk.
+    Disk,
+    /// A CD or DVD.
+    Iso,
+    /// A CD or DVD with a boot sector, which also works as a disk.
+    HybridIso,
+}
+
+/// What a VM needs to run an image, by its contents or its OVF descriptor.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Requirements {
+    /// Virtual CPUs.
+    pub vcpus: Option<u32>,
+    /// Memory.
+    pub memory_bytes: Option<u64>,
+    /// UEFI firmware.
+    pub uefi: bool,
+    /// Secure Boot.
+    pub secure_boot: bool,
+    /// A TPM.
+    pub tpm: bool,
+    /// The guest is Windows.
+    pub windows: bool,
+}
+
+/// A further disk of an appliance.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DataDisk {
+    /// One with contents.
+    Image(Prepared),
+    /// An empty one of so many bytes.
+    Empty(u64),
+}
+
 /// A usable disk image. Its file is not synced yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Prepared {
@@ -82,8 +123,14 @@ pub struct Prepared {
     pub virtual_size_bytes: u64,
     /// What the upload was, outermost first, such as `["xz", "tar", "raw"]`.
     pub layers: Vec<&'static str>,
-    /// What the uploader should know, such as that the disk boots only with UEFI.
+    /// What the uploader should know, such as that the disk cannot boot.
     pub warnings: Vec<String>,
+    /// What it can be used as.
+    pub kind: Kind,
+    /// What a VM needs to run it.
+    pub requirements: Requirements,
+    /// The further disks of an appliance.
+    pub data_disks: Vec<DataDisk>,
 }
 
 /// Makes a usable disk image of `upload`, which must lie in the work directory and may be removed on the way.
@@ -92,36 +139,68 @@ pub struct Prepared {
 /// [`ImportError`] says what the file is instead, or which limit it exceeds.
 pub fn prepare(upload: &Path, options: &Options<'_>) -> Result<Prepared, ImportError> {
     let job = Job::new(options);
+    let mut root = unpack::unpack(&job, upload.to_owned(), 0)?;
+    let appliance = root.appliance.take().unwrap_or_default();
+    let mut prepared = prepare_disk(&job, root, options.declared)?;
+    prepared.requirements = Requirements {
+        uefi: prepared.requirements.uefi || appliance.requirements.uefi,
+        ..appliance.requirements
+    };
+    for disk in appliance.data_disks {
+        prepared.data_disks.push(match disk {
+            appliance::Member::File(file) => DataDisk::Image(prepare_disk(&job, file, None)?),
+            appliance::Member::Empty(size) => job.check_disk_size(size).map(|()| DataDisk::Empty(size))?,
+        });
+    }
+    Ok(prepared)
+}
+
+fn prepare_disk(
+    job: &Job<'_>,
+    disk: Unpacked,
+    declared: Option<StoredFormat>,
+) -> Result<Prepared, ImportError> {
     let Unpacked {
         path,
         content,
         mut layers,
         mut warnings,
-    } = unpack::unpack(&job, upload.to_owned(), 0)?;
-    let format = disk_format(content, options.declared, &layers)?;
+        ..
+    } = disk;
+    let format = disk_format(content, declared, &layers)?;
+    let (mut kind, mut uefi) = (Kind::Disk, false);
     let file = File::open(&path)?;
     let virtual_size_bytes = match format {
         DiskFormat::Qcow2 => qcow2::check(&file)?,
         DiskFormat::Raw => file.metadata()?.len().next_multiple_of(SECTOR),
         _ => {
             foreign::check(&file, format)?;
-            convert::check(&job, &path, format)?
+            convert::check(job, &path, format)?
         }
     };
     job.check_disk_size(virtual_size_bytes)?;
     if format == DiskFormat::Raw {
         let head = bytes::read_at(&file, 0, contents::HEAD_BYTES)?;
         warnings.extend(contents::check_raw(&head, virtual_size_bytes)?);
+        kind = contents::kind(&head);
+        uefi = match kind {
+            Kind::Disk => contents::needs_uefi(&head),
+            Kind::Iso | Kind::HybridIso => iso::needs_uefi(&file)?,
+        };
     }
     let (path, stored) = match format {
         DiskFormat::Qcow2 => (path, StoredFormat::Qcow2),
         DiskFormat::Raw if layers.is_empty() => (path, StoredFormat::Raw),
         // An unpacked raw disk is mostly zeros, which would otherwise travel to every server and node.
-        _ => (convert::to_qcow2(&job, &path, format)?, StoredFormat::Qcow2),
+        _ => (convert::to_qcow2(job, &path, format)?, StoredFormat::Qcow2),
     };
     if format != DiskFormat::Raw {
-        match convert::qcow2_head(&job, &path) {
-            Ok(head) => warnings.extend(contents::warning(&head, virtual_size_bytes)),
+        match convert::qcow2_head(job, &path) {
+            Ok(head) => {
+                warnings.extend(contents::warning(&head, virtual_size_bytes));
+                uefi = contents::needs_uefi(&head);
+                kind = contents::kind(&head);
+            }
             // A server that cannot run qemu-img still takes qcow2; only the advice about booting is missing.
             Err(
                 ImportError::MissingProgram { .. } | ImportError::Io(_) | ImportError::FileTooLarge { .. },
@@ -136,6 +215,12 @@ pub fn prepare(upload: &Path, options: &Options<'_>) -> Result<Prepared, ImportE
         virtual_size_bytes,
         layers,
         warnings,
+        kind,
+        requirements: Requirements {
+            uefi,
+            ..Requirements::default()
+        },
+        data_disks: Vec::new(),
     })
 }
 
@@ -158,7 +243,7 @@ fn disk_format(
         (other, Some(StoredFormat::Qcow2)) => Err(mismatch("qcow2", other.description())),
         // Older clients declare everything but qcow2 as raw, so a recognised format wins over that.
         (Content::Disk(format), _) => Ok(format),
-        (Content::HybridIso, _) => Ok(DiskFormat::Raw),
+        (Content::Iso, _) => Ok(DiskFormat::Raw),
         (Content::Data(_), Some(StoredFormat::Raw)) => Ok(DiskFormat::Raw),
         (other, _) => Err(ImportError::NotADisk {
             subject,

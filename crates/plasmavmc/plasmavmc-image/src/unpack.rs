@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use ruzstd::decoding::StreamingDecoder;
 use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
 
+use crate::appliance::{self, Appliance};
 use crate::archive::{self, Member};
 use crate::bytes::is_zero;
 use crate::detect::{Content, Packing, detect};
@@ -27,6 +28,8 @@ pub(crate) struct Unpacked {
     /// What was removed, outermost first.
     pub(crate) layers: Vec<&'static str>,
     pub(crate) warnings: Vec<String>,
+    /// The rest of the OVA that it is the root disk of.
+    pub(crate) appliance: Option<Appliance>,
 }
 
 /// Unpacks the file at `path`, and removes it if it was packed.
@@ -39,6 +42,7 @@ pub(crate) fn unpack(job: &Job<'_>, path: PathBuf, depth: usize) -> Result<Unpac
             content,
             layers: Vec::new(),
             warnings: Vec::new(),
+            appliance: None,
         });
     };
     // Its space is free again as soon as it has been read and closed.
@@ -55,8 +59,8 @@ pub(crate) fn unpack(job: &Job<'_>, path: PathBuf, depth: usize) -> Result<Unpac
         Packing::Xz => stream(xz, source),
         Packing::Zstd => stream(zstd, source),
         Packing::Bzip2 => stream(bzip2, source),
-        Packing::Tar => only_disk(job, archive::tar(job, source, depth)?, depth),
-        Packing::Zip => only_disk(job, archive::zip(job, source, depth)?, depth),
+        Packing::Tar => root_disk(job, archive::tar(job, source, depth)?, depth),
+        Packing::Zip => root_disk(job, archive::zip(job, source, depth)?, depth),
     }?;
     inner.layers.insert(0, packing.name());
     Ok(inner)
@@ -126,35 +130,27 @@ fn zstd(mut source: BufReader<File>, output: &mut Output<'_>) -> Result<(), Impo
     Ok(())
 }
 
-/// The one disk among an archive's members. Descriptors, manifests and the like are skipped.
-fn only_disk(job: &Job<'_>, members: Vec<Member>, depth: usize) -> Result<Unpacked, ImportError> {
+/// The root disk of an appliance, or else the one disk among an archive's members.
+fn root_disk(job: &Job<'_>, members: Vec<Member>, depth: usize) -> Result<Unpacked, ImportError> {
     let mut files = Vec::new();
     for member in members {
         files.push((member.name, unpack(job, member.path, depth + 1)?));
     }
-    let is_disk = |file: &Unpacked| matches!(file.content, Content::Disk(_));
-    let has_disk = files.iter().any(|(_, file)| is_disk(file));
-    let (alone, declared_raw) = (files.len() == 1, job.options.declared == Some(StoredFormat::Raw));
-    let (mut disks, skipped): (Vec<_>, Vec<_>) =
-        files.into_iter().partition(|(_, file)| match file.content {
-            // An appliance may carry a CD image beside its disk.
-            Content::HybridIso => !has_disk,
-            Content::Data(_) => alone && declared_raw,
-            _ => is_disk(file),
-        });
-    if disks.len() > 1 {
-        let message = format!("the archive holds {} disks: {}", disks.len(), describe(&disks));
-        return Err(ImportError::Archive(message));
-    }
-    let Some((_, mut disk)) = disks.pop() else {
-        return Err(ImportError::Archive(if skipped.is_empty() {
-            "the archive holds no files".to_owned()
-        } else {
-            format!("the archive holds no disk image, only {}", describe(&skipped))
-        }));
+    let described = appliance::descriptor(&files)?;
+    let mut disk = match described.map(|descriptor| appliance::assemble(descriptor?, &mut files)) {
+        Some(Ok(disk)) => disk,
+        None => only_disk(job, &mut files)?,
+        Some(Err(why)) => {
+            let problem = format!("the OVF descriptor cannot be used, because {why}");
+            let disk = only_disk(job, &mut files);
+            let mut disk = disk.map_err(|error| ImportError::Archive(format!("{problem}; {error}")))?;
+            disk.warnings
+                .push(format!("{problem}; only the disk was imported"));
+            disk
+        }
     };
     let mut notable = Vec::new();
-    for (name, file) in skipped {
+    for (name, file) in files {
         if fs::metadata(&file.path)?.len() >= NOTABLE_MEMBER_BYTES {
             notable.push((name, file));
         }
@@ -163,6 +159,32 @@ fn only_disk(job: &Job<'_>, members: Vec<Member>, depth: usize) -> Result<Unpack
         disk.warnings
             .push(format!("not imported from the archive: {}", describe(&notable)));
     }
+    Ok(disk)
+}
+
+/// Takes the one disk out of `files`. Manifests and the like stay.
+fn only_disk(job: &Job<'_>, files: &mut Vec<(String, Unpacked)>) -> Result<Unpacked, ImportError> {
+    let is_disk = |file: &Unpacked| matches!(file.content, Content::Disk(_));
+    let has_disk = files.iter().any(|(_, file)| is_disk(file));
+    let (alone, declared_raw) = (files.len() == 1, job.options.declared == Some(StoredFormat::Raw));
+    let (mut disks, skipped): (Vec<_>, Vec<_>) = files.drain(..).partition(|(_, file)| match file.content {
+        // An appliance may carry a CD image beside its disk.
+        Content::Iso => !has_disk,
+        Content::Data(_) => alone && declared_raw,
+        _ => is_disk(file),
+    });
+    if disks.len() > 1 {
+        let message = format!("the archive holds {} disks: {}", disks.len(), describe(&disks));
+        return Err(ImportError::Archive(message));
+    }
+    let Some((_, disk)) = disks.pop() else {
+        return Err(ImportError::Archive(if skipped.is_empty() {
+            "the archive holds no files".to_owned()
+        } else {
+            format!("the archive holds no disk image, only {}", describe(&skipped))
+        }));
+    };
+    *files = skipped;
     Ok(disk)
 }
 

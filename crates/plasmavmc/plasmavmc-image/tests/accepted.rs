@@ -141,11 +141,17 @@ fn disks_that_will_not_boot_come_with_a_warning() {
         b"\x28\x73\x2a\xc1\x1f\xf8\xd2\x11\xba\x4b\x00\xa0\xc9\x3e\xc9\x3b",
     );
     fixture.patch("uefi", 1024 + 40, &8000_u64.to_le_bytes());
-    warns("cp uefi out", "not UEFI");
-    warns("qemu-img convert -O qcow2 uefi out", "not UEFI");
+    for script in ["cp uefi out", "qemu-img convert -O qcow2 uefi out"] {
+        let prepared = fixture.import(script).unwrap();
+        assert!(
+            prepared.requirements.uefi && prepared.warnings.is_empty(),
+            "{prepared:?}"
+        );
+    }
     fixture.assert_rejected("head -c 3000000 uefi > out", "its partition table needs 4096512");
     fixture.patch("uefi", 0, b"\xeb\x63\x90");
-    assert_eq!(fixture.import("cp uefi out").unwrap().warnings, [""; 0]);
+    let both = fixture.import("cp uefi out").unwrap();
+    assert!(!both.requirements.uefi && both.warnings.is_empty(), "{both:?}");
 
     fixture.sh("truncate -s 4M ext4; PATH=$PATH:/usr/sbin mkfs.ext4 -q ext4");
     warns("cp ext4 out", "no BIOS boot code");
@@ -161,10 +167,4 @@ fn disks_that_will_not_boot_come_with_a_warning() {
         "head -c 2000000 /dev/zero > blank; tar -cf out disk.raw blank",
         "not imported from the archive: `blank`",
     );
-
-    fixture.sh("genisoimage -quiet -o cd.iso disk.raw");
-    fixture.assert_rejected("cp cd.iso out", "an ISO 9660 CD image");
-    fixture.sh("dd if=disk.raw of=cd.iso count=1 conv=notrunc");
-    warns("cp cd.iso out", "hybrid ISO");
-    fixture.assert_rejected("head -c 3000000 cd.iso > out", "its ISO 9660 file system needs");
 }

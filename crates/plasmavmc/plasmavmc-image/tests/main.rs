@@ -2,5 +2,6 @@
 #![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests")]
 
 mod accepted;
+mod appliances;
 mod rejected;
 mod support;

@@ -1,0 +1,49 @@
+//! CD and DVD images, and the firmware that they boot with (El Torito 1.0; UEFI specification, section 13.3.2.1).
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+
+use crate::bytes::{has, le32, read_at};
+use crate::contents;
+
+const SECTOR: u64 = 2048;
+const BOOT_RECORD_AT: u64 = 17 * SECTOR;
+const ENTRY_BYTES: usize = 32;
+/// The first bytes of the validation entry and of section headers. The second byte of each is the platform.
+const HEADERS: [u8; 3] = [0x01, 0x90, 0x91];
+const PLATFORM_EFI: u8 = 0xef;
+
+/// Whether a raw file is a CD or DVD image.
+#[must_use]
+pub fn is_iso_file(path: &Path) -> bool {
+    let head = File::open(path).and_then(|file| read_at(&file, 0, contents::HEAD_BYTES));
+    head.is_ok_and(|head| contents::is_optical(&head))
+}
+
+/// Whether the image has boot entries for UEFI and none for a BIOS.
+pub(crate) fn needs_uefi(file: &File) -> io::Result<bool> {
+    let record = read_at(file, BOOT_RECORD_AT, SECTOR)?;
+    let Some(sector) = le32(&record, 0x47).filter(|_| has(&record, 0, b"\0CD001\x01EL TORITO")) else {
+        return Ok(false);
+    };
+    let catalog = read_at(file, sector * SECTOR, SECTOR)?;
+    let entries = catalog.as_chunks::<ENTRY_BYTES>().0;
+    // Some programs leave the platform at its default. A UEFI boot image is a FAT file system, and a BIOS's is code.
+    let (mut platform, mut found) = (0, false);
+    for entry in entries {
+        match *entry {
+            [header, id, ..] if HEADERS.contains(&header) => platform = id,
+            [0x88, emulation, ..] => {
+                let image = read_at(file, le32(entry, 8).unwrap_or(0) * SECTOR, 512)?;
+                let is_fat = emulation == 0 && (has(&image, 54, b"FAT") || has(&image, 82, b"FAT32"));
+                if platform != PLATFORM_EFI && !is_fat {
+                    return Ok(false);
+                }
+                found = true;
+            }
+            _ => {}
+        }
+    }
+    Ok(found)
+}

@@ -1,0 +1,151 @@
+//! CD images and OVA appliances.
+
+use std::fs;
+
+use plasmavmc_image::{DataDisk, Kind, Requirements};
+
+use crate::support::{DISK_BYTES, Fixture};
+
+/// As VMware writes it, with two deployment options, and the files in another order than the disks.
+const VMWARE: &str = r#"<?xml version="1.0" encoding="UTF-8"?>
+<Envelope xmlns="http://schemas.dmtf.org/ovf/envelope/1" xmlns:ovf="http://schemas.dmtf.org/ovf/envelope/1"
+    xmlns:rasd="urn:rasd" xmlns:vmw="http://www.vmware.com/schema/ovf">
+  <References><File ovf:id="f2" ovf:href="my%20data.vmdk"/><File ovf:id="f1" ovf:href="root.vmdk"/></References>
+  <DiskSection>
+    <Disk ovf:diskId="d2" ovf:fileRef="f2"/><Disk ovf:diskId="d1" ovf:fileRef="f1"/>
+    <Disk ovf:diskId="d3" ovf:capacity="16" ovf:capacityAllocationUnits="byte * 2^20"/>
+  </DiskSection>
+  <DeploymentOptionSection>
+    <Configuration ovf:id="large"/><Configuration ovf:id="small" ovf:default="true"/>
+  </DeploymentOptionSection>
+  <VirtualSystem ovf:id="vm">
+    <OperatingSystemSection ovf:id="1" vmw:osType="windows9_64Guest"/>
+    <VirtualHardwareSection>
+      <Item ovf:configuration="small"><rasd:ResourceType>3</rasd:ResourceType><rasd:VirtualQuantity>2</rasd:VirtualQuantity></Item>
+      <Item ovf:configuration="large"><rasd:ResourceType>3</rasd:ResourceType><rasd:VirtualQuantity>8</rasd:VirtualQuantity></Item>
+      <Item><rasd:AllocationUnits>byte * 2^20</rasd:AllocationUnits><rasd:ResourceType>4</rasd:ResourceType>
+        <rasd:VirtualQuantity>3072</rasd:VirtualQuantity></Item>
+      <Item><rasd:HostResource>ovf:/disk/d1</rasd:HostResource><rasd:ResourceType>17</rasd:ResourceType></Item>
+      <Item><rasd:HostResource>ovf:/disk/d2</rasd:HostResource><rasd:ResourceType>17</rasd:ResourceType></Item>
+      <Item><rasd:HostResource>ovf:/disk/d3</rasd:HostResource><rasd:ResourceType>17</rasd:ResourceType></Item>
+      <Item><rasd:ResourceSubType>vmware.vtpm</rasd:ResourceSubType><rasd:ResourceType>1</rasd:ResourceType></Item>
+      <vmw:Config vmw:key="firmware" vmw:value="efi"/>
+      <vmw:Config vmw:key="bootOptions.efiSecureBootEnabled" vmw:value="true"/>
+    </VirtualHardwareSection>
+  </VirtualSystem>
+</Envelope>"#;
+
+const VIRTUALBOX: &str = r#"<Envelope xmlns:ovf="urn:ovf" xmlns:rasd="urn:rasd" xmlns:sasd="urn:sasd" xmlns:vbox="urn:vbox">
+  <References><File ovf:id="f1" ovf:href="root.vmdk"/></References>
+  <DiskSection><Disk ovf:diskId="d1" ovf:fileRef="f1"/></DiskSection>
+  <VirtualSystem>
+    <OperatingSystemSection><Description>Debian_64</Description></OperatingSystemSection>
+    <VirtualHardwareSection>
+      <Item><rasd:AllocationUnits>MegaBytes</rasd:AllocationUnits><rasd:ResourceType>4</rasd:ResourceType>
+        <rasd:VirtualQuantity>512</rasd:VirtualQuantity></Item>
+      <StorageItem><sasd:HostResource>/disk/d1</sasd:HostResource><sasd:ResourceType>17</sasd:ResourceType></StorageItem>
+    </VirtualHardwareSection>
+    <vbox:Machine><Hardware><Firmware type="EFI"/></Hardware></vbox:Machine>
+  </VirtualSystem>
+</Envelope>"#;
+
+const ONE_DISK: &str = "tar -cf out vm.ovf root.vmdk";
+const TWO_DISKS: &str = "tar -cf out vm.ovf 'my data.vmdk' root.vmdk";
+
+fn with_disks() -> Fixture {
+    let fixture = Fixture::new();
+    fixture.sh(
+        "qemu-img convert -O vmdk -o subformat=streamOptimized disk.raw root.vmdk
+         qemu-img create -q -f vmdk 'my data.vmdk' 8M",
+    );
+    fixture
+}
+
+#[test]
+fn an_ova_gives_its_settings_and_all_of_its_disks() {
+    let fixture = with_disks();
+    let utf16 = "\u{feff}".encode_utf16().chain(VMWARE.encode_utf16());
+    for bytes in [
+        VMWARE.into(),
+        format!("\u{feff}{}", VMWARE.replace('\n', "\r\n")).into(),
+        utf16.flat_map(u16::to_le_bytes).collect::<Vec<u8>>(),
+    ] {
+        fs::write(fixture.path("vm.ovf"), bytes).unwrap();
+        let prepared = fixture.assert_same_disk(TWO_DISKS);
+        let expected = Requirements {
+            vcpus: Some(2),
+            memory_bytes: Some(3 << 30),
+            uefi: true,
+            secure_boot: true,
+            tpm: true,
+            windows: true,
+        };
+        assert_eq!((prepared.requirements, prepared.warnings), (expected, vec![]));
+        let [DataDisk::Image(data), DataDisk::Empty(empty)] = &prepared.data_disks[..] else {
+            panic!("{:?}", prepared.data_disks);
+        };
+        assert_eq!((data.virtual_size_bytes, *empty), (8 << 20, 16 << 20));
+    }
+
+    fs::write(fixture.path("vm.ovf"), VIRTUALBOX).unwrap();
+    let expected = Requirements {
+        memory_bytes: Some(512 << 20),
+        uefi: true,
+        ..Requirements::default()
+    };
+    assert_eq!(fixture.assert_same_disk(ONE_DISK).requirements, expected);
+}
+
+#[test]
+fn an_unusable_descriptor_is_a_warning_with_one_disk_and_an_error_with_more() {
+    let fixture = with_disks();
+    let nested = format!("<Envelope><VirtualSystem>{}", "<a b='/>'>".repeat(50_000));
+    for (text, why) in [
+        (VMWARE.replace("</Envelope>", ""), "not valid XML"),
+        (
+            VMWARE.replace("my%20data", "gone"),
+            "`gone.vmdk` is not in the archive",
+        ),
+        (
+            VMWARE.replace("3072", "lots"),
+            "`lots` in `byte * 2^20` is not a size",
+        ),
+        (
+            VMWARE.replace("</Envelope>", "<VirtualSystem/></Envelope>"),
+            "describes 2 VMs",
+        ),
+        (nested, "nested more than"),
+    ] {
+        fs::write(fixture.path("vm.ovf"), text).unwrap();
+        let prepared = fixture.import(ONE_DISK).unwrap();
+        assert_eq!(prepared.virtual_size_bytes, DISK_BYTES);
+        assert!(prepared.warnings.concat().contains(why), "{prepared:?}");
+        fixture.assert_rejected(TWO_DISKS, why);
+    }
+}
+
+#[test]
+fn cd_images_are_recognised_with_their_firmware() {
+    let fixture = Fixture::new();
+    fixture.sh(
+        "mkdir cd; cp disk.raw cd/; head -c 2048 disk.raw > cd/bios.img; mformat -C -f 1440 -i cd/efi.img ::",
+    );
+    let (bios, efi) = ("-b bios.img -no-emul-boot", "-e efi.img -no-emul-boot");
+    for (options, uefi) in [
+        (String::new(), false),
+        (bios.to_owned(), false),
+        (efi.to_owned(), true),
+        (format!("-udf {bios} -eltorito-alt-boot {efi}"), false),
+    ] {
+        fixture.sh(&format!("genisoimage -quiet {options} -o cd.iso cd"));
+        for script in ["cp cd.iso out", "gzip -1 < cd.iso > out"] {
+            let prepared = fixture.import(script).unwrap();
+            let found = (prepared.kind, prepared.requirements.uefi, prepared.warnings);
+            assert_eq!(found, (Kind::Iso, uefi, vec![]), "{options}: {script}");
+        }
+    }
+    fixture.assert_rejected("head -c 3000000 cd.iso > out", "its ISO 9660 file system needs");
+    fixture.sh("dd if=disk.raw of=cd.iso count=1 conv=notrunc");
+    assert_eq!(fixture.import("cp cd.iso out").unwrap().kind, Kind::HybridIso);
+    assert_eq!(fixture.import("cp disk.raw out").unwrap().kind, Kind::Disk);
+}
