@@ -134,7 +134,7 @@ impl Volumes {
     pub(crate) fn disk(&self, volume: &Volume) -> Result<VolumeDisk, VolumeError> {
         let id = DiskId::try_from(volume.volume_id.clone())?;
         let path = self.root(&volume.class)?.join(id.as_str()).join(DISK);
-        Ok(VolumeDisk { id, path })
+        Ok(VolumeDisk { id, path, rbd: None })
     }
 
     /// Claims a volume in its epoch.
@@ -214,7 +214,7 @@ impl Volumes {
             size_bytes = volume.size_bytes;
         }
         Ok(Ready {
-            disk: VolumeDisk { id, path },
+            disk: VolumeDisk { id, path, rbd: None },
             size_bytes,
             _claimed: claimed,
         })

@@ -241,6 +241,13 @@ pub trait Machine: Send + Sync + fmt::Debug {
     fn disks(&mut self) -> BoxFuture<'_, Result<Vec<PluggedDisk>, HypervisorError>> {
         Box::pin(async { Ok(Vec::new()) })
     }
+    /// The first half of [`Machine::plug`]: opens a volume without giving it to the guest.
+    ///
+    /// # Errors
+    /// As [`Machine::plug`].
+    fn open_volume<'a>(&'a mut self, _: &'a VolumeDisk) -> BoxFuture<'a, Result<(), HypervisorError>> {
+        Box::pin(async { Err(no_hot_plug()) })
+    }
     /// Gives the guest a volume. Harmless when it has it already.
     ///
     /// # Errors

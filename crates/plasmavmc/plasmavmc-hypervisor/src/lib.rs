@@ -32,6 +32,7 @@ mod intent;
 pub mod kvm;
 mod movable;
 mod process;
+pub mod rbd;
 mod registry;
 mod serial;
 mod spec;

@@ -178,13 +178,16 @@ impl fmt::Display for DiskId {
     }
 }
 
-/// A volume of a machine: a qcow2 file that is there.
+/// A volume of a machine: an existing qcow2 file or RBD image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeDisk {
     /// Which.
     pub id: DiskId,
     /// Its file; absolute.
     pub path: PathBuf,
+    /// The image that has the data. `path` then names no file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rbd: Option<crate::rbd::RbdImage>,
 }
 
 /// A volume that a running machine has open.

@@ -105,6 +105,7 @@ async fn a_volume_comes_grows_goes_and_another_guest_reads_it() {
     let disk = VolumeDisk {
         id: id.clone(),
         path: dir.path().join("volume.qcow2"),
+        rbd: None,
     };
     volume_file::make(&disk.path, 16 * MIB, None).await.unwrap();
 
@@ -141,6 +142,7 @@ async fn a_volume_comes_grows_goes_and_another_guest_reads_it() {
     let copy = VolumeDisk {
         id: DiskId::try_from("0199c2f2-7d3c-7a53-9b7e-000000000002".to_owned()).unwrap(),
         path: dir.path().join("copy.qcow2"),
+        rbd: None,
     };
     a.machine.copy(&id, &copy.path).await.unwrap();
     a.run(&format!(

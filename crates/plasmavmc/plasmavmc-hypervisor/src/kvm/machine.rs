@@ -276,6 +276,10 @@ impl Machine for KvmMachine {
         Box::pin(self.open_disks())
     }
 
+    fn open_volume<'a>(&'a mut self, disk: &'a VolumeDisk) -> BoxFuture<'a, Result<(), HypervisorError>> {
+        Box::pin(self.add_node(disk))
+    }
+
     fn plug<'a>(&'a mut self, disk: &'a VolumeDisk) -> BoxFuture<'a, Result<(), HypervisorError>> {
         Box::pin(self.plug_disk(disk))
     }

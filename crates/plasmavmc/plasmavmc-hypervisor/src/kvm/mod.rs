@@ -90,6 +90,7 @@ impl KvmBackend {
             None => Board::Q35(None),
         };
         let folder = self.folders.make_for_start(&spec.id)?;
+        let _key = crate::rbd::EraseKey(folder.clone());
         Ok(Box::new(self.launch_machine(spec, &folder, board).await?))
     }
 
@@ -134,6 +135,7 @@ impl KvmBackend {
         let guise = Guise::read(portrait)?;
         let spec = &guise.fitted(spec)?;
         let folder = self.folders.make_for_start(&spec.id)?;
+        let _key = crate::rbd::EraseKey(folder.clone());
         let mut machine = self
             .launch_machine(spec, &folder, Board::Q35(Some(&guise)))
             .await?;

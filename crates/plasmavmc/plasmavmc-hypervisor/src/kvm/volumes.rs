@@ -4,11 +4,13 @@
 //! device that the guest has not let go of yet.
 
 use std::cmp::Reverse;
+use std::path::Path;
 
 use serde_json::{Value, json};
 
 use super::layers;
 use super::machine::KvmMachine;
+use crate::rbd::EraseKey;
 use crate::{DiskId, HypervisorError, PluggedDisk, VolumeDisk};
 
 /// A node's name has at most 31 characters and begins with a letter: a UUID in base 32 and a letter.
@@ -49,7 +51,11 @@ fn device_name(id: &DiskId) -> String {
     node_name(id).replacen('v', "d", 1)
 }
 
-pub(super) fn blockdev(volume: &VolumeDisk) -> Result<Value, HypervisorError> {
+/// The block graph of a volume, for the QEMU of the VM in `folder`.
+pub(super) fn blockdev(volume: &VolumeDisk, folder: &Path) -> Result<Value, HypervisorError> {
+    if let Some(image) = &volume.rbd {
+        return image.guest_blockdev(&node_name(&volume.id), folder);
+    }
     layers::blockdev(&node_name(&volume.id), &volume.path, None)
 }
 
@@ -124,6 +130,12 @@ impl KvmMachine {
         free.ok_or_else(|| HypervisorError::Monitor("the guest has no free port for another disk".to_owned()))
     }
 
+    pub(super) async fn add_node(&mut self, disk: &VolumeDisk) -> Result<(), HypervisorError> {
+        let _key = EraseKey(self.folder().to_owned());
+        let node = blockdev(disk, self.folder())?;
+        self.ask("blockdev-add", node).await.map(drop)
+    }
+
     pub(super) async fn plug_disk(&mut self, disk: &VolumeDisk) -> Result<(), HypervisorError> {
         self.expect_guest("attach a disk").await?;
         let seen = self.seen().await?;
@@ -132,7 +144,7 @@ impl KvmMachine {
         }
         let name = node_name(&disk.id);
         if !seen.nodes.iter().any(|(id, _)| *id == disk.id) {
-            self.ask("blockdev-add", blockdev(disk)?).await?;
+            self.add_node(disk).await?;
         }
         let plugged = match self.free_port().await {
             Ok(port) => self.ask("device_add", device(&disk.id, &port)).await.map(drop),

@@ -18,7 +18,10 @@ pub(super) fn add_root(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     let (spec, board) = (launch.spec, launch.board);
     let port = board.bus(if spec.rescue.is_some() { ROOT_PORTS } else { 0 });
     let (node, mut device) = match &spec.boot_volume {
-        Some(volume) => (volumes::blockdev(volume)?, volumes::device(&volume.id, &port)),
+        Some(volume) => (
+            volumes::blockdev(volume, launch.folder)?,
+            volumes::device(&volume.id, &port),
+        ),
         None => (
             overlay(ROOT, &launch.folder.join(DISK), &spec.disk)?,
             json!({ "driver": "virtio-blk-pci", "drive": ROOT, "bus": port }),
@@ -38,8 +41,13 @@ pub(super) fn add_root(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
 }
 
 pub(super) fn add_volumes(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
+    let mut all = launch.spec.boot_volume.iter().chain(&launch.spec.volumes);
+    if all.any(|volume| volume.rbd.is_some()) {
+        // The agent resumes the guest once it has confirmed that no later holder has claimed an image meanwhile.
+        launch.add(&["-S"]);
+    }
     for (index, volume) in launch.spec.volumes.iter().enumerate() {
-        launch.blockdev(&volumes::blockdev(volume)?);
+        launch.blockdev(&volumes::blockdev(volume, launch.folder)?);
         let port = match launch.board {
             Board::Q35(Some(source)) => source.port_of(&volume.id)?.to_owned(),
             board => board.bus(VOLUME_PORT + index),

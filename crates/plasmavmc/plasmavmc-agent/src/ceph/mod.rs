@@ -1,0 +1,202 @@
+//! Volumes of the class `rbd`: which node may open them, and the fencing of earlier holders.
+//!
+//! ```text
+//!   claim ──> fence ──> QEMU opens the image, without a running guest ──> confirm ──> the guest may write
+//! ```
+//!
+//! RBD's exclusive lock is cooperative: it passes to any client that asks. So a new holder blocklists the clients of earlier ones, and
+//! `confirm` catches a holder that was overtaken between its claim and its open. Either it sees the later claim there, or the later
+//! holder sees its client record.
+
+mod owners;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use hearth_service::tasks::chain;
+use plasmavmc_client::agent::{HeldVolume, VmSpec, Volume};
+use plasmavmc_core::StorageClass;
+use plasmavmc_core::fence::{OpenRefused, Owner};
+use plasmavmc_hypervisor::rbd::{CephConfig, RbdImage, RbdPool};
+use plasmavmc_hypervisor::{DiskId, HypervisorError};
+
+use owners::Record;
+
+/// The storage class, as the agent protocol names it.
+pub(crate) const CLASS: &str = StorageClass::Rbd.as_str();
+const PROBE_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Why an RBD volume cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CephError {
+    #[error(transparent)]
+    Refused(#[from] OpenRefused),
+    #[error(transparent)]
+    Command(#[from] HypervisorError),
+    #[error("the RBD image `{0}` does not exist; check that all agents use the same Ceph cluster, pool and namespace")]
+    Missing(String),
+    #[error("the volume has an owner record in a newer format (`{0}`); upgrade this agent")]
+    NewerRecord(String),
+}
+
+/// This node's access to Ceph.
+#[derive(Debug)]
+pub(crate) struct Ceph {
+    pool: RbdPool,
+    node: String,
+    /// The error of the last probe.
+    outage: Mutex<Option<String>>,
+}
+
+/// The RBD volumes of a VM.
+pub(crate) fn volumes_of(spec: Option<&VmSpec>) -> Vec<&Volume> {
+    let all = spec.into_iter().flat_map(|spec| spec.boot_volume.iter().chain(&spec.volumes));
+    all.filter(|volume| volume.class == CLASS).collect()
+}
+
+impl Ceph {
+    pub(crate) fn new(config: CephConfig, node: String, data_dir: &Path) -> Self {
+        Self {
+            pool: RbdPool::new(config, data_dir),
+            node,
+            outage: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn image(&self, volume_id: &str) -> Result<RbdImage, HypervisorError> {
+        Ok(self.pool.image(&DiskId::try_from(volume_id.to_owned())?))
+    }
+
+    /// Why Ceph cannot be used, as of the last probe.
+    pub(crate) fn outage(&self) -> Option<String> {
+        self.outage.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Probes Ceph for ever. A guest's I/O only stalls when Ceph is down, so nothing else would tell why.
+    pub(crate) async fn monitor(&self) {
+        loop {
+            let outage = self.pool.probe().await.err().map(|error| chain(&error));
+            match (&outage, self.outage()) {
+                (Some(error), None) => tracing::error!(error, "cannot use Ceph"),
+                (None, Some(_)) => tracing::info!("Ceph is usable again"),
+                _ => {}
+            }
+            *self.outage.lock().unwrap_or_else(PoisonError::into_inner) = outage;
+            tokio::time::sleep(PROBE_INTERVAL).await;
+        }
+    }
+
+    fn record(&self, volume: &Volume, client: Option<String>) -> Record {
+        Record {
+            volume: volume.volume_id.clone(),
+            owner: Owner {
+                epoch: volume.epoch,
+                node: self.node.clone(),
+            },
+            client,
+        }
+    }
+
+    /// The volume's owner records, unless they show that this node's epoch is stale.
+    async fn checked_records(&self, volume: &Volume) -> Result<Vec<Record>, CephError> {
+        let lines = self.pool.owner_records().await?.into_iter();
+        let records = lines
+            .filter(|line| line.starts_with(&volume.volume_id))
+            .map(|line| Record::parse(&line).ok_or(CephError::NewerRecord(line)))
+            .collect::<Result<Vec<_>, _>>()?;
+        owners::check(&records, &self.record(volume, None).owner)?;
+        Ok(records)
+    }
+
+    /// Records this node as the holder in the volume's epoch. Affects no client.
+    pub(crate) async fn claim(&self, volume: &Volume) -> Result<(), CephError> {
+        let claim = self.record(volume, None);
+        if !self.checked_records(volume).await?.contains(&claim) {
+            self.pool.add_owner_record(&claim.to_string()).await?;
+            self.checked_records(volume).await?;
+        }
+        Ok(())
+    }
+
+    /// Blocklists every client of a claimed volume. No guest of this node may have it open.
+    pub(crate) async fn fence(&self, volume: &Volume) -> Result<(), CephError> {
+        // Watchers first: if the epoch is still current afterwards, none of them is a later holder's.
+        let mut clients = BTreeSet::from_iter(self.image(&volume.volume_id)?.watchers().await?);
+        let records = self.checked_records(volume).await?;
+        let claim = self.record(volume, None);
+        clients.extend(owners::foreign_clients(&records, &claim.owner));
+        let obsolete = records.iter().filter(|record| **record != claim);
+        self.evict(volume, &clients, obsolete.collect()).await
+    }
+
+    /// Blocklists the source of a live migration, and records the client of the guest that has arrived.
+    pub(crate) async fn take_over(&self, volume: &Volume) -> Result<(), CephError> {
+        let records = self.checked_records(volume).await?;
+        let us = self.record(volume, None).owner;
+        let clients = owners::foreign_clients(&records, &us);
+        let obsolete = records.iter().filter(|record| record.owner != us);
+        self.evict(volume, &clients, obsolete.collect()).await?;
+        self.confirm(volume).await
+    }
+
+    async fn evict(
+        &self,
+        volume: &Volume,
+        clients: &BTreeSet<String>,
+        obsolete: Vec<&Record>,
+    ) -> Result<(), CephError> {
+        for client in clients {
+            tracing::info!(volume = volume.volume_id, client, "blocklisting an earlier Ceph client");
+            self.pool.blocklist(client).await?;
+        }
+        for record in obsolete {
+            self.pool.remove_owner_record(&record.to_string()).await?;
+        }
+        Ok(())
+    }
+
+    /// Records the client that has just opened the volume. It may write only if this succeeds.
+    pub(crate) async fn confirm(&self, volume: &Volume) -> Result<(), CephError> {
+        let watchers = self.image(&volume.volume_id)?.watchers().await?;
+        // A stale holder must not record a later holder's client as its own.
+        self.checked_records(volume).await?;
+        for watcher in watchers {
+            let record = self.record(volume, Some(watcher));
+            self.pool.add_owner_record(&record.to_string()).await?;
+        }
+        self.checked_records(volume).await.map(drop)
+    }
+
+    /// Removes a claimed volume. Its record goes last, so that a stale holder is refused for as long as there is data.
+    pub(crate) async fn remove(&self, volume: &Volume) -> Result<(), CephError> {
+        self.fence(volume).await?;
+        self.image(&volume.volume_id)?.remove(volume.epoch).await?;
+        let claim = self.record(volume, None).to_string();
+        Ok(self.pool.remove_owner_record(&claim).await?)
+    }
+
+    /// The latest claim of every volume.
+    pub(crate) async fn owners(&self) -> Result<BTreeMap<String, Owner>, CephError> {
+        let lines = self.pool.owner_records().await?;
+        let records = lines.iter().filter_map(|line| Record::parse(line));
+        Ok(records.map(|record| (record.volume, record.owner)).collect())
+    }
+
+    /// Every volume in the pool, for the recovery after a restore of Chainfire.
+    pub(crate) async fn inventory(&self) -> Result<Vec<HeldVolume>, CephError> {
+        let owners = self.owners().await?;
+        let held = self.pool.volumes().await?.into_iter().map(|(id, size_bytes)| {
+            let owner = owners.get(id.as_str());
+            HeldVolume {
+                volume_id: id.into(),
+                class: CLASS.to_owned(),
+                size_bytes,
+                epoch: owner.map_or(0, |owner| owner.epoch),
+                opened_by: owner.map(|owner| owner.node.clone()).unwrap_or_default(),
+            }
+        });
+        Ok(held.collect())
+    }
+}

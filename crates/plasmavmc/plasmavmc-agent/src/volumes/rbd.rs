@@ -1,0 +1,131 @@
+//! Creates, copies and removes volumes of the class `rbd`.
+//!
+//! Such a volume has a directory on each node that uses it, like any other, but only for the lock and for temporary files.
+
+use std::fs::{self, File};
+use std::path::Path;
+
+use nix::fcntl::{Flock, FlockArg};
+use plasmavmc_client::agent::Volume;
+use plasmavmc_hypervisor::ImageFormat;
+use plasmavmc_hypervisor::kvm::volume_file;
+
+use super::{Copying, LOCK, Ready, VolumeError, Volumes};
+use crate::ceph::{CLASS, Ceph, CephError};
+
+/// The snapshot of the source from which `copy` is made.
+fn copy_snapshot(copy: &Volume) -> String {
+    format!("copy-{}", copy.volume_id)
+}
+
+impl Volumes {
+    /// `None` for the classes that are files.
+    pub(crate) fn ceph_for(&self, class: &str) -> Result<Option<&Ceph>, VolumeError> {
+        match &self.ceph {
+            _ if class != CLASS => Ok(None),
+            Some(ceph) => Ok(Some(ceph)),
+            None => Err(VolumeError::Class(class.to_owned())),
+        }
+    }
+
+    pub(super) async fn ready_rbd(
+        &self,
+        ceph: &Ceph,
+        volume: &Volume,
+        contents: Option<(&Path, ImageFormat)>,
+    ) -> Result<Ready, VolumeError> {
+        let claimed = self.claim(volume).await?;
+        let image = ceph.image(&volume.volume_id)?;
+        let size_bytes = match image.size().await? {
+            Some(size_bytes) => size_bytes,
+            // An empty replacement would look like lost data.
+            None if volume.exists => return Err(CephError::Missing(image.spec()).into()),
+            None => {
+                image.create(volume.size_bytes, contents, volume.epoch).await?;
+                volume.size_bytes
+            }
+        };
+        self.fail_points.reach("agent.volume.made").await;
+        ceph.fence(volume).await?;
+        if size_bytes < volume.size_bytes {
+            image.grow(volume.size_bytes).await?;
+            self.fail_points.reach("agent.volume.grown").await;
+        }
+        Ok(Ready {
+            disk: self.disk(volume)?,
+            size_bytes: size_bytes.max(volume.size_bytes),
+            _claimed: claimed,
+        })
+    }
+
+    /// Copies a volume if that needs no help from the source's VM: a clone within Ceph, an export from it, or a copy that is
+    /// complete already. Otherwise returns `false`.
+    pub(crate) async fn copy_rbd(&self, volume: &Volume, copying: &Copying) -> Result<bool, VolumeError> {
+        let target = self.disk(volume)?.rbd;
+        let exists = match &target {
+            Some(target) => target.size().await?.is_some(),
+            None => false,
+        };
+        let Some(ceph) = self.ceph_for(&volume.source_class)? else {
+            return Ok(exists);
+        };
+        let (source, snapshot) = (ceph.image(&volume.source_id)?, copy_snapshot(volume));
+        if !exists {
+            source.create_snapshot(&snapshot).await?;
+            match &target {
+                Some(target) => target.create_clone(&source, &snapshot, volume.epoch).await?,
+                None => source.export(&snapshot, &copying.part).await?,
+            }
+            self.fail_points.reach("agent.volume.copied").await;
+        }
+        source.remove_snapshot(&snapshot).await?;
+        if target.is_none() {
+            volume_file::put(&copying.part, &copying.file)?;
+        }
+        Ok(true)
+    }
+
+    /// Makes the file `copying.part` the contents of the new volume.
+    pub(crate) async fn finish_copy(&self, volume: &Volume, copying: &Copying) -> Result<(), VolumeError> {
+        let Some(target) = self.disk(volume)?.rbd else {
+            return Ok(volume_file::put(&copying.part, &copying.file)?);
+        };
+        // The source may have grown since the copy was requested.
+        let copied_bytes = volume_file::size(&copying.part).await?.unwrap_or(0);
+        let contents = Some((copying.part.as_path(), ImageFormat::Qcow2));
+        let size_bytes = volume.size_bytes.max(copied_bytes);
+        target.create(size_bytes, contents, volume.epoch).await?;
+        fs::remove_file(&copying.part).map_err(VolumeError::io("remove", &copying.part))
+    }
+
+    /// Removes what a volume has in Ceph: its image, and the snapshot that an unfinished copy has left on its source.
+    pub(super) async fn remove_rbd(&self, volume: &Volume) -> Result<(), VolumeError> {
+        if let Some(ceph) = self.ceph.as_ref().filter(|_| volume.source_class == CLASS) {
+            let source = ceph.image(&volume.source_id)?;
+            source.remove_snapshot(&copy_snapshot(volume)).await?;
+        }
+        let Some(ceph) = self.ceph_for(&volume.class)? else {
+            return Ok(());
+        };
+        let claimed = self.claim(volume).await?;
+        ceph.remove(volume).await?;
+        self.fail_points.reach("agent.volume.removing").await;
+        fs::remove_dir_all(&claimed.folder).map_err(VolumeError::io("remove", &claimed.folder))
+    }
+
+    /// Removes the directories of volumes that another node has deleted.
+    pub(crate) async fn prune_rbd(&self, ceph: &Ceph) -> Result<(), VolumeError> {
+        // Listed first: each of these is then either locked, or has had its owner record written.
+        let directories: Vec<_> = fs::read_dir(self.root(CLASS)?).into_iter().flatten().flatten().collect();
+        let owners = ceph.owners().await?;
+        for directory in directories {
+            let path = directory.path();
+            let lock = File::open(path.join(LOCK)).ok();
+            let lock = lock.and_then(|file| Flock::lock(file, FlockArg::LockExclusiveNonblock).ok());
+            if lock.is_some() && !owners.contains_key(&*directory.file_name().to_string_lossy()) {
+                fs::remove_dir_all(&path).map_err(VolumeError::io("remove", &path))?;
+            }
+        }
+        Ok(())
+    }
+}

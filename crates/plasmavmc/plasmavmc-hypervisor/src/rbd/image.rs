@@ -1,0 +1,271 @@
+//! One RBD image: its contents, snapshots and clients.
+//!
+//! Every function fails when Ceph cannot be reached or refuses.
+
+use std::ffi::OsStr;
+use std::path::Path;
+use std::time::Duration;
+
+use nix::errno::Errno;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::RbdPool;
+use super::config::is_plain;
+use super::pool::TIMEOUT;
+use crate::kvm::disk::qemu_img;
+use crate::{HypervisorError, ImageFormat};
+
+/// Timeout of commands whose duration depends on the image's size.
+const DATA_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
+/// Stated, so that the cluster's defaults cannot drop the exclusive lock.
+const FEATURES: [&str; 2] = [
+    "--image-feature",
+    "layering,exclusive-lock,object-map,fast-diff,deep-flatten",
+];
+
+/// An RBD image, which may not exist. Its contents are a raw disk.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RbdImage {
+    pool: Box<RbdPool>,
+    name: String,
+}
+
+#[derive(Deserialize)]
+struct Info {
+    size: u64,
+}
+
+#[derive(Deserialize)]
+struct Snapshot {
+    name: String,
+}
+
+#[derive(Deserialize)]
+struct Status {
+    watchers: Vec<Watcher>,
+}
+
+#[derive(Deserialize)]
+struct Watcher {
+    address: String,
+}
+
+impl RbdImage {
+    pub(super) fn new(pool: &RbdPool, name: String) -> Self {
+        Self {
+            pool: Box::new(pool.clone()),
+            name,
+        }
+    }
+
+    /// The pool that it is in.
+    #[must_use]
+    pub fn pool(&self) -> &RbdPool {
+        &self.pool
+    }
+
+    /// `POOL[/NAMESPACE]/IMAGE`, as the `rbd` command takes it.
+    #[must_use]
+    pub fn spec(&self) -> String {
+        format!("{}/{}", self.pool.spec(), self.name)
+    }
+
+    fn snapshot_spec(&self, snapshot: &str) -> Result<String, HypervisorError> {
+        if !is_plain(snapshot) {
+            return Err(HypervisorError::Invalid(format!("snapshot name `{snapshot}`")));
+        }
+        Ok(format!("{}@{snapshot}", self.spec()))
+    }
+
+    async fn rbd(&self, args: &[&str], expected: Option<Errno>) -> Result<(), HypervisorError> {
+        self.pool.run("rbd", args, expected, TIMEOUT).await.map(drop)
+    }
+
+    /// Call it only after a quick command has shown that Ceph responds.
+    async fn slow_rbd(&self, args: &[&str], expected: Option<Errno>) -> Result<(), HypervisorError> {
+        let args = [args, &["--no-progress"]].concat();
+        self.pool
+            .run("rbd", &args, expected, DATA_TIMEOUT)
+            .await
+            .map(drop)
+    }
+
+    /// The size in bytes; `None` if the image does not exist.
+    pub async fn size(&self) -> Result<Option<u64>, HypervisorError> {
+        let args = ["info", &self.spec()];
+        let info: Option<Info> = self.pool.query(&args, Some(Errno::ENOENT), TIMEOUT).await?;
+        Ok(info.map(|info| info.size))
+    }
+
+    /// Enlarges the image to at least `size_bytes`.
+    pub async fn grow(&self, size_bytes: u64) -> Result<(), HypervisorError> {
+        if self.size().await?.is_some_and(|size| size >= size_bytes) {
+            return Ok(());
+        }
+        let size = format!("{size_bytes}B");
+        self.slow_rbd(&["resize", &self.spec(), "--size", &size], None)
+            .await
+    }
+
+    /// Creates the image unless it exists: empty, or from a disk image that is not larger than `size_bytes`.
+    pub async fn create(
+        &self,
+        size_bytes: u64,
+        contents: Option<(&Path, ImageFormat)>,
+        epoch: u64,
+    ) -> Result<(), HypervisorError> {
+        let Some(part) = self.begin_creation(epoch).await? else {
+            return Ok(());
+        };
+        let (spec, size) = (part.spec(), format!("{size_bytes}B"));
+        let create = [&["create", &spec, "--size", &size], &FEATURES[..]].concat();
+        self.rbd(&create, None).await?;
+        if let Some((file, format)) = contents {
+            let target = part.uri(None)?;
+            let options = ["convert", "-q", "-n", "--target-is-zero", "-W", "-O", "raw", "-f"];
+            let mut args = options.map(OsStr::new).to_vec();
+            args.extend([format.as_str(), "--"].map(OsStr::new));
+            args.extend([file.as_os_str(), OsStr::new(&target)]);
+            qemu_img(&args, DATA_TIMEOUT).await?;
+        }
+        self.rbd(&["rename", &spec, &self.spec()], None).await
+    }
+
+    /// Creates the image, unless it exists, as a copy-on-write clone of a snapshot. Snapshot and source may be removed afterwards.
+    pub async fn create_clone(
+        &self,
+        source: &Self,
+        snapshot: &str,
+        epoch: u64,
+    ) -> Result<(), HypervisorError> {
+        let Some(part) = self.begin_creation(epoch).await? else {
+            return Ok(());
+        };
+        let (from, to) = (source.snapshot_spec(snapshot)?, part.spec());
+        // Format 2 needs no protected snapshot.
+        let clone = ["clone", &from, &to, "--rbd-default-clone-format", "2"];
+        self.rbd(&[&clone[..], &FEATURES].concat(), None).await?;
+        self.rbd(&["rename", &to, &self.spec()], None).await
+    }
+
+    /// The temporary image to fill; `None` if this one exists. Its name has the epoch, so that a stale holder cannot write to it.
+    async fn begin_creation(&self, epoch: u64) -> Result<Option<Self>, HypervisorError> {
+        if self.size().await?.is_some() {
+            return Ok(None);
+        }
+        self.remove_parts(epoch).await?;
+        Ok(Some(Self::new(&self.pool, format!("{}.part{epoch}", self.name))))
+    }
+
+    /// Removes what interrupted creations up to `epoch` have left.
+    async fn remove_parts(&self, epoch: u64) -> Result<(), HypervisorError> {
+        let prefix = format!("{}.part", self.name);
+        for name in self.pool.names().await? {
+            let created_in = name.strip_prefix(&prefix).and_then(|epoch| epoch.parse().ok());
+            if created_in.is_some_and(|created_in: u64| created_in <= epoch) {
+                let part = Self::new(&self.pool, name);
+                for watcher in part.watchers().await? {
+                    self.pool.blocklist(&watcher).await?;
+                }
+                part.remove_image().await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the image and its snapshots. If it has clones, Ceph keeps it in the trash until the last of them is removed.
+    pub async fn remove(&self, epoch: u64) -> Result<(), HypervisorError> {
+        self.remove_parts(epoch).await?;
+        self.slow_rbd(&["snap", "purge", &self.spec()], Some(Errno::ENOENT))
+            .await?;
+        self.remove_image().await
+    }
+
+    async fn remove_image(&self) -> Result<(), HypervisorError> {
+        let args = ["rm", &self.spec(), "--rbd-move-parent-to-trash-on-remove", "true"];
+        self.slow_rbd(&args, Some(Errno::ENOENT)).await
+    }
+
+    /// Takes a crash-consistent snapshot, unless one of that name exists. A guest may be writing.
+    pub async fn create_snapshot(&self, name: &str) -> Result<(), HypervisorError> {
+        let args = ["snap", "create", &self.snapshot_spec(name)?];
+        self.rbd(&args, Some(Errno::EEXIST)).await
+    }
+
+    /// Removes a snapshot, if it exists. Its clones keep their data.
+    pub async fn remove_snapshot(&self, name: &str) -> Result<(), HypervisorError> {
+        if !self.snapshots().await?.iter().any(|known| known == name) {
+            return Ok(());
+        }
+        let args = ["snap", "rm", &self.snapshot_spec(name)?];
+        self.slow_rbd(&args, Some(Errno::ENOENT)).await
+    }
+
+    /// The names of the snapshots, oldest first.
+    pub async fn snapshots(&self) -> Result<Vec<String>, HypervisorError> {
+        let args = ["snap", "ls", &self.spec()];
+        let all: Option<Vec<Snapshot>> = self.pool.query(&args, Some(Errno::ENOENT), TIMEOUT).await?;
+        Ok(all.into_iter().flatten().map(|snapshot| snapshot.name).collect())
+    }
+
+    /// Restores the contents and the size of a snapshot. No guest may have the image open.
+    pub async fn rollback(&self, snapshot: &str) -> Result<(), HypervisorError> {
+        self.size().await?;
+        let args = ["snap", "rollback", &self.snapshot_spec(snapshot)?];
+        self.slow_rbd(&args, None).await
+    }
+
+    /// Copies a snapshot into a new qcow2 file.
+    pub async fn export(&self, snapshot: &str, file: &Path) -> Result<(), HypervisorError> {
+        let source = self.uri(Some(snapshot))?;
+        let options = ["convert", "-q", "-f", "raw", "-O", "qcow2", "--", &source];
+        let args = [&options.map(OsStr::new)[..], &[file.as_os_str()]].concat();
+        qemu_img(&args, DATA_TIMEOUT).await.map(drop)
+    }
+
+    /// The addresses of the clients that have the image open. One that has been silent for 30 s is not among them.
+    pub async fn watchers(&self) -> Result<Vec<String>, HypervisorError> {
+        let args = ["status", &self.spec()];
+        let status: Option<Status> = self.pool.query(&args, Some(Errno::ENOENT), TIMEOUT).await?;
+        let watchers = status.into_iter().flat_map(|status| status.watchers);
+        Ok(watchers.map(|watcher| watcher.address).collect())
+    }
+
+    /// The file name by which `qemu-img` and `qemu-nbd` open the image or a snapshot of it, with the format `raw`.
+    pub fn uri(&self, snapshot: Option<&str>) -> Result<String, HypervisorError> {
+        let file = self.options(self.pool.client_config()?, snapshot);
+        Ok(format!("json:{}", json!({ "driver": "raw", "file": file })))
+    }
+
+    /// The block node for a program that runs as the agent.
+    pub fn blockdev(&self, node_name: &str, snapshot: Option<&str>) -> Result<Value, HypervisorError> {
+        let mut node = self.options(self.pool.client_config()?, snapshot);
+        node["node-name"] = node_name.into();
+        node["read-only"] = snapshot.is_some().into();
+        Ok(node)
+    }
+
+    /// The block node for the QEMU of the VM in `directory`. Hold a [`super::EraseKey`] until QEMU has opened it.
+    pub(crate) fn guest_blockdev(&self, node_name: &str, directory: &Path) -> Result<Value, HypervisorError> {
+        let mut node = self.options(&self.pool.config.write_guest_config(directory)?, None);
+        node["node-name"] = node_name.into();
+        node["discard"] = "unmap".into();
+        Ok(node)
+    }
+
+    fn options(&self, config_file: &Path, snapshot: Option<&str>) -> Value {
+        let config = &self.pool.config;
+        let mut options = json!({
+            "driver": "rbd", "pool": config.pool, "image": self.name, "user": config.user,
+            "conf": config_file.to_string_lossy(),
+        });
+        if let Some(namespace) = &config.namespace {
+            options["namespace"] = namespace.as_str().into();
+        }
+        if let Some(snapshot) = snapshot {
+            options["snapshot"] = snapshot.into();
+        }
+        options
+    }
+}

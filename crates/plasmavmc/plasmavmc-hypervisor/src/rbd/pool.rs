@@ -1,0 +1,226 @@
+//! A Ceph pool, and the commands that are run against it.
+//!
+//! Every command fails when Ceph cannot be reached or refuses.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use nix::errno::Errno;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::process::Command;
+
+use super::config::write_private;
+use super::{CephConfig, RbdImage};
+use crate::{DiskId, HypervisorError};
+
+/// Timeout of commands that only touch metadata. Without it they wait for ever while an OSD is down.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
+const LIST_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a fenced client stays blocklisted. Ceph's default, one hour, is shorter than a host may be cut off.
+const BLOCKLIST_SECONDS: u32 = 30 * 24 * 3600;
+/// Images without this prefix are never touched.
+const PREFIX: &str = "hearth-";
+/// The object whose omap keys are the owner records. Image metadata would not do: changing it needs the exclusive lock, and so the
+/// cooperation of the very client that is to be fenced.
+const OWNERS: &str = "hearth_owners";
+
+#[derive(Deserialize)]
+struct Listed {
+    image: String,
+    snapshot: Option<String>,
+    size: u64,
+}
+
+/// The pool and namespace that hold a cluster's volumes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RbdPool {
+    pub(super) config: CephConfig,
+    /// The generated configuration of programs that run as the agent.
+    client_config: PathBuf,
+}
+
+impl RbdPool {
+    /// Keeps its generated client configuration in `directory`, which only the agent may read. Does not contact Ceph.
+    #[must_use]
+    pub fn new(config: CephConfig, directory: &Path) -> Self {
+        Self {
+            config,
+            client_config: directory.join("ceph.conf"),
+        }
+    }
+
+    /// The image of a volume, whether or not it exists.
+    #[must_use]
+    pub fn image(&self, id: &DiskId) -> RbdImage {
+        RbdImage::new(self, format!("{PREFIX}{id}"))
+    }
+
+    /// The volumes that have an image, with its size in bytes. Opens every image.
+    pub async fn volumes(&self) -> Result<Vec<(DiskId, u64)>, HypervisorError> {
+        let args = ["ls", "--long", &self.spec()];
+        let rows: Option<Vec<Listed>> = self.query(&args, None, LIST_TIMEOUT).await?;
+        let images = rows.into_iter().flatten().filter(|row| row.snapshot.is_none());
+        let id = |row: &Listed| DiskId::try_from(row.image.strip_prefix(PREFIX)?.to_owned()).ok();
+        Ok(images.filter_map(|row| Some((id(&row)?, row.size))).collect())
+    }
+
+    /// The owner records of all volumes, sorted. Each is one line.
+    pub async fn owner_records(&self) -> Result<Vec<String>, HypervisorError> {
+        let output = self.rados(&["listomapkeys", OWNERS], Some(Errno::ENOENT)).await?;
+        Ok(String::from_utf8_lossy(&output)
+            .lines()
+            .map(str::to_owned)
+            .collect())
+    }
+
+    /// Adds an owner record durably.
+    pub async fn add_owner_record(&self, record: &str) -> Result<(), HypervisorError> {
+        self.rados(&["setomapval", OWNERS, record, "1"], None)
+            .await
+            .map(drop)
+    }
+
+    /// Removes an owner record, if it exists.
+    pub async fn remove_owner_record(&self, record: &str) -> Result<(), HypervisorError> {
+        self.rados(&["rmomapkey", OWNERS, record], None).await.map(drop)
+    }
+
+    /// Succeeds if a monitor and one of the pool's OSDs respond.
+    pub async fn probe(&self) -> Result<(), HypervisorError> {
+        self.rados(&["stat", OWNERS], Some(Errno::ENOENT)).await.map(drop)
+    }
+
+    async fn rados(&self, args: &[&str], expected: Option<Errno>) -> Result<Vec<u8>, HypervisorError> {
+        let mut all = vec!["--pool", &self.config.pool];
+        if let Some(namespace) = &self.config.namespace {
+            all.extend(["--namespace", namespace]);
+        }
+        all.extend(args);
+        self.run("rados", &all, expected, TIMEOUT).await
+    }
+
+    /// Cuts a client off from every OSD.
+    pub async fn blocklist(&self, address: &str) -> Result<(), HypervisorError> {
+        let seconds = BLOCKLIST_SECONDS.to_string();
+        let args = ["osd", "blocklist", "add", address, &seconds];
+        self.run("ceph", &args, None, TIMEOUT).await.map(drop)
+    }
+
+    pub(super) async fn names(&self) -> Result<Vec<String>, HypervisorError> {
+        Ok(self
+            .query(&["ls", &self.spec()], None, TIMEOUT)
+            .await?
+            .unwrap_or_default())
+    }
+
+    /// `POOL` or `POOL/NAMESPACE`.
+    pub(super) fn spec(&self) -> String {
+        match &self.config.namespace {
+            Some(namespace) => format!("{}/{namespace}", self.config.pool),
+            None => self.config.pool.clone(),
+        }
+    }
+
+    /// Brings the generated configuration up to date and returns its path.
+    pub(super) fn client_config(&self) -> Result<&Path, HypervisorError> {
+        // Concurrent commands share the temporary file.
+        static WRITING: Mutex<()> = Mutex::new(());
+        let (path, text) = (&self.client_config, self.config.render()?);
+        let _writing = WRITING.lock();
+        if fs::read_to_string(path).ok().as_ref() != Some(&text) {
+            let part = path.with_extension("part");
+            let written = write_private(&part, &text).and_then(|()| fs::rename(&part, path));
+            written.map_err(HypervisorError::io("write", path))?;
+        }
+        Ok(path)
+    }
+
+    /// Runs `rbd` and parses its JSON output. `None`: it printed nothing, or failed with the `expected` error.
+    pub(super) async fn query<T: DeserializeOwned>(
+        &self,
+        args: &[&str],
+        expected: Option<Errno>,
+        timeout: Duration,
+    ) -> Result<Option<T>, HypervisorError> {
+        let args = [args, &["--format", "json"]].concat();
+        let output = self.run("rbd", &args, expected, timeout).await?;
+        if output.trim_ascii().is_empty() {
+            return Ok(None);
+        }
+        serde_json::from_slice(&output).map_err(|error| HypervisorError::Program {
+            program: "rbd",
+            message: format!("unexpected output: {error}"),
+        })
+    }
+
+    /// Runs a Ceph command and returns its output. The `expected` error gives an empty output.
+    pub(super) async fn run(
+        &self,
+        program: &'static str,
+        args: &[&str],
+        expected: Option<Errno>,
+        timeout: Duration,
+    ) -> Result<Vec<u8>, HypervisorError> {
+        let failed = |message| HypervisorError::Program { program, message };
+        let unreachable = |why: &str| {
+            failed(format!(
+                "Ceph pool `{}` is unreachable: {why}; check `ceph status` and the agent's `ceph` settings",
+                self.spec()
+            ))
+        };
+        let mut command = Command::new(program);
+        command.arg("--conf").arg(self.client_config()?);
+        command.args(["--id", &self.config.user]).args(args);
+        command.env_remove("CEPH_ARGS").env_remove("CEPH_KEYRING");
+        command.stdin(Stdio::null()).kill_on_drop(true);
+        let output = tokio::time::timeout(timeout, command.output())
+            .await
+            .map_err(|_| unreachable(&format!("no response within {} s", timeout.as_secs())))?
+            .map_err(|error| {
+                failed(format!(
+                    "cannot start it ({error}); install the package ceph-common"
+                ))
+            })?;
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        // `rbd` also exits with ENOENT when the pool or the namespace is missing, which must not pass for a missing image.
+        let no_pool = stderr.contains("error opening pool") || stderr.contains("rbd: namespace '");
+        let errno = match program {
+            "rbd" => output.status.code(),
+            _ => errno_in(&stderr),
+        };
+        match errno.map(Errno::from_raw) {
+            _ if output.status.success() => Ok(output.stdout),
+            Some(Errno::ETIMEDOUT) => Err(unreachable("no monitor responds")),
+            Some(Errno::EACCES | Errno::EPERM) => Err(failed(format!(
+                "Ceph denies `client.{}` access to pool `{}`; check its key and capabilities",
+                self.config.user,
+                self.spec()
+            ))),
+            code if code.is_some() && code == expected && !no_pool => Ok(Vec::new()),
+            _ => Err(failed(summary(&stderr))),
+        }
+    }
+}
+
+/// The command's own messages, without the library's log lines, which start with a date.
+fn summary(stderr: &str) -> String {
+    let own = stderr.lines().map(str::trim);
+    let own: Vec<_> = own
+        .filter(|line| line.starts_with(|c: char| !c.is_ascii_digit()))
+        .collect();
+    if own.is_empty() {
+        return stderr.lines().next_back().unwrap_or("it was killed").to_owned();
+    }
+    own.join("; ")
+}
+
+/// The error number in a message of `rados` ("...: (2) No such file or directory") or `ceph` ("[errno 13] ..."), which exit with 1.
+fn errno_in(stderr: &str) -> Option<i32> {
+    let last = stderr.trim_end().lines().next_back()?;
+    let (_, rest) = last.rsplit_once(": (").or_else(|| last.split_once("[errno "))?;
+    rest.split([')', ']']).next()?.parse().ok()
+}
