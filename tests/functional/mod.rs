@@ -21,4 +21,5 @@ pub(crate) mod restore;
 pub(crate) mod single_service;
 pub(crate) mod tunnels;
 pub(crate) mod upgrade;
+pub(crate) mod vm_update;
 pub(crate) mod volumes;

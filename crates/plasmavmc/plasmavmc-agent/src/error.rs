@@ -60,6 +60,18 @@ pub(crate) enum MigrationError {
     Aborted(String),
     #[error("cancelled by another request for the VM")]
     Cancelled,
+    #[error("cannot {action} `{}`", .path.display())]
+    File {
+        action: &'static str,
+        path: std::path::PathBuf,
+        source: io::Error,
+    },
+    #[error(
+        "the other node runs an older version of Hearth that cannot take the VM's snapshots; upgrade that node first"
+    )]
+    NoFileTransfer,
+    #[error("the VM is running or about to start")]
+    NotStopped,
     #[error("the guest was lost after it had arrived")]
     Lost,
 }

@@ -39,6 +39,8 @@ const FEATURES: &[&str] = &[
     "rescue",
     "empty_disk",
     "restart_policy",
+    "vm_update",
+    "offline_migration",
 ];
 /// How often the node's status is sent.
 const STATUS_EVERY: Duration = Duration::from_secs(10);

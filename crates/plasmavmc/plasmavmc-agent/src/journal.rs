@@ -4,6 +4,7 @@
 //! One small file per VM, replaced atomically and synced before anything is done about it.
 
 mod progress;
+mod running;
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -19,6 +20,7 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use progress::{Incoming, Progress, TransferStats};
+pub(crate) use running::Running;
 
 /// Version of the files' format; newer ones are refused.
 const FORMAT: u32 = 1;
@@ -213,6 +215,7 @@ mod tests {
             guest_off: Some((4, 8)),
             gone: false,
             progress: Progress {
+                running: None,
                 resets: 2,
                 pending_reset: Some((3, 4711)),
                 paused_by_agent: true,

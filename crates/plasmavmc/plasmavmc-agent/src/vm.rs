@@ -10,11 +10,12 @@
 //!  assignment with `delete`: from any state, by force --> GONE, the task ends
 //! ```
 //!
-//! `power` has pause and reset, `hotplug` volumes, `migration` and `transfer` live migration.
+//! `power` has pause and reset, `hotplug` volumes, `update` other live changes, `migration` and `transfer` migration.
 //!
 //! Level-triggered: each step compares the desired with the actual state and does the next thing. The process may die at
 //! any point; [`Hypervisor::adopt`] recovers the actual state.
 
+mod disk_files;
 #[allow(dead_code, reason = "snapshots and exports are being added")]
 mod guest;
 mod hotplug;
@@ -22,6 +23,7 @@ mod migration;
 mod peer;
 mod power;
 mod transfer;
+mod update;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +41,7 @@ use crate::command::{Command, StopOutcome};
 use crate::console::{Console, HISTORY_BYTES};
 use crate::disks;
 use crate::error::VmError;
-use crate::journal::Progress;
+use crate::journal::{Progress, Running};
 use crate::net::Attachment;
 use crate::node::Node;
 use crate::vm_table::Mailbox;
@@ -90,6 +92,7 @@ pub(crate) struct VmTask {
     crashed: bool,
     progress: Progress,
     hotplug: Hotplug,
+    live_changes: update::LiveChanges,
     guest_link: guest::GuestLink,
     machine: Option<Box<dyn Machine>>,
     adopted: bool,
@@ -126,6 +129,7 @@ impl VmTask {
             crashed: false,
             progress: entry.progress,
             hotplug: Hotplug::default(),
+            live_changes: Default::default(),
             guest_link: guest::GuestLink::default(),
             machine: None,
             adopted: false,
@@ -200,11 +204,14 @@ impl VmTask {
             }
         }
         let on = wanted.power() == Power::On && self.hold.is_none();
+        if let Some(out) = self.pending_migration(wanted).filter(|out| out.offline) {
+            return self.migrate_out(wanted, out, &*hypervisor).await;
+        }
         match (on, self.machine.is_some()) {
             (true, true) if self.is_outdated(wanted) => self.stop(wanted).await,
             (true, true) => {
                 if let Some(out) = self.pending_migration(wanted) {
-                    return self.migrate_out(wanted, out).await;
+                    return self.migrate_out(wanted, out, &*hypervisor).await;
                 }
                 self.keep_running(wanted, hypervisor.capabilities().reset_in_place)
                     .await
@@ -274,6 +281,9 @@ impl VmTask {
                 }
                 tracing::info!(vm = %self.id, pid = machine.info().pid, "adopted a running guest");
                 if let Some(spec) = wanted.spec.as_ref().filter(|_| !wanted.delete) {
+                    if self.progress.running.is_none() {
+                        self.save_running(Running::inherited(spec))?;
+                    }
                     let guest = self.guest(wanted)?;
                     self.node
                         .network
@@ -355,6 +365,7 @@ impl VmTask {
                 .await?;
         }
         self.reset_when_due(wanted, in_place).await?;
+        self.apply_live_changes(wanted).await?;
         let Some(machine) = self.machine.as_mut() else {
             return Ok(Next::Again);
         };
@@ -482,6 +493,7 @@ impl VmTask {
             ..machine_spec((&self.id, wanted, spec), all_disks, attachment)
         };
         self.hotplug.invalidate();
+        self.save_running(Running::started(spec))?;
         let started = hypervisor.start(&machine_spec).await;
         // Release the volume locks, which the guest holds by now.
         drop((boot, volumes));
@@ -698,7 +710,7 @@ impl VmTask {
             volumes,
             volumes_known,
             passage: self.passage(wanted),
-            running: None,
+            running: self.running_config(),
             meter: self.meter.map(|(meter, _)| meter),
         }
     }
@@ -735,6 +747,7 @@ fn machine_spec(
         name: spec.name.clone(),
         vcpus: spec.vcpus,
         memory_mib: spec.memory_bytes >> 20,
+        hotplug: update::hotplug_limits(spec),
         disk,
         seed: attachment.seed,
         seed_url: attachment.seed_url,

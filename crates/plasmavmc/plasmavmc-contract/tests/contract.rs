@@ -27,6 +27,7 @@ fn spec(name: &str, image: &Path, format: ImageFormat) -> MachineSpec {
         name: name.to_owned(),
         vcpus: 1,
         memory_mib: 192,
+        hotplug: Default::default(),
         disk: DiskSpec {
             image: image.to_owned(),
             format,

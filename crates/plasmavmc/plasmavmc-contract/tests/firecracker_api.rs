@@ -92,6 +92,7 @@ fn backend_s_requests(dir: &Path) -> Vec<Request> {
         name: "api-test".to_owned(),
         vcpus: 2,
         memory_mib: 128,
+        hotplug: Default::default(),
         disk: DiskSpec {
             image: "/image".into(),
             format: ImageFormat::Raw,

@@ -293,6 +293,28 @@ pub trait Machine: Send + Sync + fmt::Debug {
         None
     }
 
+    /// What the guest has now, where the backend can change that.
+    ///
+    /// # Errors
+    /// When the monitor does not answer.
+    fn size(&mut self) -> BoxFuture<'_, Result<Option<crate::MachineSize>, HypervisorError>> {
+        Box::pin(async { Ok(None) })
+    }
+    /// Adds vCPUs, memory and root disk space as far as the backend and [`MachineSpec::hotplug`] allow. Nothing is taken away.
+    ///
+    /// # Errors
+    /// When something that should fit cannot be added.
+    fn resize(&mut self, _: crate::MachineSize) -> BoxFuture<'_, Result<(), HypervisorError>> {
+        Box::pin(async { Ok(()) })
+    }
+    /// Changes [`MachineSpec::movable`] durably. False if the backend takes that only at a start.
+    ///
+    /// # Errors
+    /// When the record cannot be written.
+    fn set_movable(&mut self, _: bool) -> Result<bool, HypervisorError> {
+        Ok(false)
+    }
+
     /// Draws the machine as it is now, for the host that is to take its guest over.
     ///
     /// # Errors

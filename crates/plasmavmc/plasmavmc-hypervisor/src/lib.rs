@@ -35,6 +35,7 @@ mod process;
 pub mod rbd;
 mod registry;
 mod serial;
+mod size;
 mod spec;
 
 pub use boot::Boot;
@@ -53,6 +54,7 @@ pub use movable::{MovableMachine, movable_machines};
 pub use process::{ProcessIdentity, cpu_time_ms, host_boot_id};
 pub use registry::{Host, HypervisorRegistry};
 pub use serial::ConsoleStream;
+pub use size::{HotplugLimits, MachineSize};
 pub use spec::{
     DiskId, DiskSpec, Forward, ImageFormat, MachineId, MachineSpec, NetBackend, NicSpec, PluggedDisk,
     VolumeDisk,

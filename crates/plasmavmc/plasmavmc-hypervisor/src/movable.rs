@@ -93,6 +93,7 @@ mod tests {
             name: name.to_owned(),
             vcpus: 1,
             memory_mib: 64,
+            hotplug: Default::default(),
             disk: DiskSpec {
                 image: "/i".into(),
                 format: ImageFormat::Raw,

@@ -253,6 +253,9 @@ pub struct MachineSpec {
     pub vcpus: u32,
     /// Memory in MiB, at least 32.
     pub memory_mib: u64,
+    /// How far it can grow while it runs.
+    #[serde(default)]
+    pub hotplug: crate::HotplugLimits,
     /// Root disk.
     pub disk: DiskSpec,
     /// Read-only drive with a NoCloud seed, if any.

@@ -39,6 +39,7 @@ fn spec(image: &Path, host: Ipv4Addr) -> MachineSpec {
         name: "qemu-test".to_owned(),
         vcpus: 1,
         memory_mib: 192,
+        hotplug: Default::default(),
         disk: DiskSpec {
             image: image.to_owned(),
             format: ImageFormat::Qcow2,

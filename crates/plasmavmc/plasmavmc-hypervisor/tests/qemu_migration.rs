@@ -50,6 +50,7 @@ fn spec(dir: &Path, epoch: u64, volumes: &[VolumeDisk]) -> MachineSpec {
         name: "wanderer".to_owned(),
         vcpus: 1,
         memory_mib: 128,
+        hotplug: Default::default(),
         disk: DiskSpec {
             image: boot.path.clone(),
             format: ImageFormat::Qcow2,

@@ -24,6 +24,7 @@ fn spec(name: &str, image: &Path, volumes: Vec<VolumeDisk>) -> MachineSpec {
         name: name.to_owned(),
         vcpus: 1,
         memory_mib: 128,
+        hotplug: Default::default(),
         disk: DiskSpec {
             image: image.to_owned(),
             format: ImageFormat::Qcow2,

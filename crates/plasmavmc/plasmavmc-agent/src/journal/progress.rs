@@ -22,6 +22,9 @@ pub(crate) struct Progress {
     /// The guest migrated to this node, or is about to.
     #[serde(rename = "came", skip_serializing_if = "Option::is_none")]
     pub(crate) incoming: Option<Incoming>,
+    /// What the guest runs with.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) running: Option<super::Running>,
 }
 
 /// An incoming migration.

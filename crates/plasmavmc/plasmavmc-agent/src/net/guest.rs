@@ -28,6 +28,8 @@ pub(crate) struct Guest {
     pub(crate) id: MachineId,
     /// The VM's id.
     pub(crate) instance: MachineId,
+    /// How often its keys or user data were changed.
+    pub(crate) revision: u32,
     /// The guest is still migrating here, so no traffic is routed to it.
     pub(crate) standby: bool,
     /// The MAC address that its gateway must have; `None` for any.
@@ -88,6 +90,7 @@ impl Guest {
         Ok(Self {
             id: id.clone(),
             instance: id.clone(),
+            revision: spec.guest_data_revision,
             standby: false,
             gateway_mac: None,
             hostname: spec.hostname.clone(),
@@ -106,6 +109,14 @@ impl Guest {
             search_domain: nic.search_domain.clone(),
             network: u16::try_from(nic.network).map_err(|_| invalid("network", &nic.network.to_string()))?,
         })
+    }
+
+    /// cloud-init applies keys and user data once per instance id, so the id changes with them.
+    pub(super) fn instance_id(&self) -> String {
+        match self.revision {
+            0 => self.instance.to_string(),
+            revision => format!("{}-{revision}", self.instance),
+        }
     }
 
     /// Its subnet: network address and prefix length.
@@ -144,6 +155,7 @@ pub(crate) mod tests {
             project: "default".into(),
             id: MachineId::try_from(id.to_owned()).unwrap(),
             instance: MachineId::try_from(id.to_owned()).unwrap(),
+            revision: 0,
             standby: false,
             gateway_mac: None,
             hostname: "web".to_owned(),

@@ -106,7 +106,7 @@ fn ec2(guest: &Guest) -> Files {
     let mut values = vec![
         ("ami-launch-index".to_owned(), "0".to_owned()),
         ("hostname".to_owned(), guest.hostname.clone()),
-        ("instance-id".to_owned(), guest.instance.to_string()),
+        ("instance-id".to_owned(), guest.instance_id()),
         ("local-hostname".to_owned(), guest.hostname.clone()),
         ("local-ipv4".to_owned(), address.clone()),
         ("mac".to_owned(), mac.clone()),
@@ -135,7 +135,7 @@ fn openstack(guest: &Guest) -> Files {
         .zip(&guest.ssh_keys)
         .map(|(index, key)| (format!("key-{index}"), key.trim()));
     let meta_data = json!({
-        "uuid": guest.instance.as_str(),
+        "uuid": guest.instance_id(),
         "name": guest.hostname,
         "hostname": guest.hostname,
         "launch_index": 0,

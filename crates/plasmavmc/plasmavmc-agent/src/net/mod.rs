@@ -127,6 +127,16 @@ impl Network {
         }
     }
 
+    /// Serves a running guest its changed name, keys and user data. Its NoCloud drive is rewritten at its next start.
+    pub(crate) async fn update_metadata(&self, guest: &Guest, groups: &[String]) -> Result<(), NetError> {
+        match self {
+            Self::Routed(routed) if routed.has_other_metadata(guest).await => {
+                routed.attach(guest, groups).await.map(drop)
+            }
+            Self::Routed(_) | Self::User(_) => Ok(()),
+        }
+    }
+
     /// Puts a guest that runs into other security groups; nothing happens when it is in them already.
     pub(crate) async fn regroup(&self, id: &MachineId, groups: &[String]) -> Result<(), NetError> {
         match self {

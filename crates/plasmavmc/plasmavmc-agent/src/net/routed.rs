@@ -376,6 +376,13 @@ impl Routed {
         Ok(attachment)
     }
 
+    /// Whether the guest's services are missing, or serve another name or revision.
+    pub(super) async fn has_other_metadata(&self, guest: &Guest) -> bool {
+        let state = self.state.lock().await;
+        let served = state.attached.get(&guest.id).map(|attached| &attached.guest);
+        served.is_none_or(|served| (&served.hostname, served.revision) != (&guest.hostname, guest.revision))
+    }
+
     /// Puts a guest that is attached into other security groups.
     pub(super) async fn regroup(&self, id: &MachineId, groups: &[String]) -> Result<(), NetError> {
         self.state.lock().await.regroup(id, groups).await

@@ -34,7 +34,7 @@ fn quote(text: &str) -> String {
 pub(crate) fn meta_data(guest: &Guest) -> String {
     let mut text = format!(
         "instance-id: {}\nlocal-hostname: {}\n",
-        quote(guest.instance.as_str()),
+        quote(&guest.instance_id()),
         quote(&guest.hostname)
     );
     text.push_str(&key_list("public-keys", guest));
@@ -61,7 +61,7 @@ fn meta_data_json(guest: &Guest) -> String {
         .map(|key| quote(&format!("{}\n", key.trim())));
     format!(
         "{{\"instance-id\": {}, \"local-hostname\": {}, \"public-keys\": [{}]}}\n",
-        quote(guest.instance.as_str()),
+        quote(&guest.instance_id()),
         quote(&guest.hostname),
         keys.collect::<Vec<_>>().join(", ")
     )

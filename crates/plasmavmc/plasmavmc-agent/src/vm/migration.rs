@@ -1,4 +1,4 @@
-//! The live-migration states of a VM, on the source and on the target.
+//! The migration states of a VM, on the source and on the target.
 //!
 //! ```text
 //!   source:  RUNNING ──migrate_out──> sends, still running ──complete──> HANDED OVER ──deleted──> (runs on the target)
@@ -11,6 +11,8 @@
 //! Neither node decides where the guest runs. HANDED OVER and ARRIVED are journaled before they are reported, and a guest in
 //! either state is paused, with its disks closed for writing, until the control plane decides. An older assignment may still
 //! be in flight, so a migration counts as aborted only when `spent_epoch` says so.
+//!
+//! A stopped VM goes through the same states, with files in the place of a guest.
 
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, MigrateIn, MigrateOut, Observed, Passage, Power, VmState};
@@ -20,10 +22,10 @@ use plasmavmc_hypervisor::{
 use tokio::sync::watch;
 
 use super::transfer::{self, Handshake, Listener, Source};
-use super::{Next, VmTask, machine_spec};
+use super::{Next, VmTask, machine_spec, power_generation};
 use crate::command::StopOutcome;
 use crate::error::{MigrationError, VmError};
-use crate::journal::{Incoming, Progress};
+use crate::journal::{Incoming, Progress, Running};
 use crate::net::{Attachment, Guest};
 use crate::node::Node;
 use crate::{disks, fencing};
@@ -55,7 +57,8 @@ async fn taken_back(desired: &mut watch::Receiver<Assignment>, epoch: u64, node:
 
 fn goes(wanted: &Assignment, epoch: u64) -> bool {
     let out = wanted.migrate_out.as_ref();
-    wanted.power() == Power::On && !wanted.delete && out.is_some_and(|out| out.epoch == epoch)
+    !wanted.delete
+        && out.is_some_and(|out| out.epoch == epoch && (out.offline || wanted.power() == Power::On))
 }
 
 fn comes(wanted: &Assignment, epoch: u64) -> bool {
@@ -152,7 +155,13 @@ impl VmTask {
             }
             self.notify_stopped();
         }
-        self.report(wanted, VmState::Running, String::new());
+        let offline = wanted.migrate_out.as_ref().is_some_and(|out| out.offline);
+        let state = if offline {
+            VmState::Stopped
+        } else {
+            VmState::Running
+        };
+        self.report(wanted, state, String::new());
         Ok(self.idle())
     }
 
@@ -171,11 +180,20 @@ impl VmTask {
         &mut self,
         wanted: &Assignment,
         out: MigrateOut,
+        hypervisor: &dyn Hypervisor,
     ) -> Result<Next, VmError> {
-        let underway = self.observed(wanted, VmState::Running, false, String::new());
-        let Some(mut machine) = self.machine.take() else {
+        let guest_off = self.guest_off == Some((wanted.epoch, power_generation(wanted)));
+        if out.offline && (self.machine.is_some() || (wanted.power() == Power::On && !guest_off)) {
+            self.failed_migration = Some((out.epoch, MigrationError::NotStopped.to_string()));
             return Ok(Next::Again);
+        }
+        let state = if out.offline {
+            VmState::Stopped
+        } else {
+            VmState::Running
         };
+        let underway = self.observed(wanted, state, false, String::new());
+        let (mut machine, root) = (self.machine.take(), hypervisor.root_disk(&self.id));
         tracing::info!(vm = %self.id, epoch = out.epoch, to = out.node, "outgoing migration started");
         let (node, id, resets, port) = (
             self.node.clone(),
@@ -183,10 +201,13 @@ impl VmTask {
             self.progress.resets,
             self.port(),
         );
-        let greeting = |portrait| Handshake {
+        let greeting = Handshake {
             vm_id: id.to_string(),
             epoch: out.epoch,
-            portrait,
+            portrait: None,
+            files: None,
+            running: self.progress.running.clone(),
+            guest_off,
             resets,
             gateway_mac: node.network.gateway_mac(&port),
         };
@@ -203,7 +224,7 @@ impl VmTask {
         let tasks = node.tasks.clone();
         let mut command = None;
         let sent = tokio::select! {
-            sent = transfer::send(&node, &mut *machine, &out, greeting, tell) => sent,
+            sent = transfer::send(&node, (machine.as_deref_mut(), root.as_ref()), &out, greeting, tell) => sent,
             () = taken_back(&mut self.desired, out.epoch, &node, &port) => Err(MigrationError::Cancelled),
             Some(asked) = self.commands.recv() => {
                 command = Some(asked);
@@ -229,12 +250,14 @@ impl VmTask {
             Err(why) => {
                 tracing::warn!(vm = %self.id, epoch = out.epoch, why, "outgoing migration failed; the guest stays on this node");
                 self.failed_migration = Some((out.epoch, why));
-                if let Err(error) = machine.stay().await {
+                if let Some(machine) = &mut machine
+                    && let Err(error) = machine.stay().await
+                {
                     tracing::warn!(vm = %self.id, error = %chain(&error), "cannot clean up after a failed migration");
                 }
             }
         }
-        self.machine = Some(machine);
+        self.machine = machine;
         if let Some(command) = command {
             self.handle_command(command).await;
         }
@@ -256,8 +279,11 @@ impl VmTask {
                 None => RunState::Gone,
             };
             // A guest that shut down during the transfer has arrived too.
-            if matches!(state, RunState::Paused(_) | RunState::PoweredOff) {
+            if from.offline || matches!(state, RunState::Paused(_) | RunState::PoweredOff) {
                 self.report_arrival(wanted);
+                if from.offline {
+                    self.notify_stopped();
+                }
                 return Ok(self.idle());
             }
             self.failed_migration = Some((epoch, MigrationError::Lost.to_string()));
@@ -324,7 +350,7 @@ impl VmTask {
             () = node.tasks.stopping() => Err(MigrationError::Cancelled.into()),
         };
         match taken {
-            Ok(taken) => self.arrived(epoch, taken).await?,
+            Ok(taken) => self.arrived(wanted, taken).await?,
             Err(why) => {
                 let why = chain(&why);
                 tracing::warn!(vm = %self.id, epoch, why, "incoming migration failed");
@@ -338,22 +364,33 @@ impl VmTask {
         Ok(Next::Again)
     }
 
-    async fn arrived(&mut self, epoch: u64, taken: Taken) -> Result<(), VmError> {
+    async fn arrived(&mut self, wanted: &Assignment, taken: Taken) -> Result<(), VmError> {
         let Taken {
             machine,
             mut source,
-            resets,
+            greeting,
         } = taken;
-        self.open_console(&*machine).await;
-        self.machine = Some(machine);
+        let (epoch, live) = (wanted.epoch, machine.is_some());
+        if let Some(machine) = &machine {
+            self.open_console(&**machine).await;
+        } else if greeting.guest_off {
+            self.leave_off(wanted)?;
+        }
+        self.machine = machine;
+        let running = wanted.spec.as_ref().filter(|_| live).map(|spec| Running {
+            movable: spec.movable,
+            ..greeting.running.unwrap_or_else(|| Running::inherited(spec))
+        });
         self.node.fail_points.reach("agent.migrate.loaded").await;
         self.save_progress(Progress {
-            resets,
-            paused_by_agent: true,
+            resets: greeting.resets,
+            running,
+            paused_by_agent: live,
             incoming: Some(Incoming {
                 epoch,
                 at_ms: Some(fencing::boot_ms()),
-                stood_ms: None,
+                // A stopped VM has no guest to resume.
+                stood_ms: (!live).then_some(0),
             }),
             ..Progress::default()
         })?;
@@ -437,9 +474,10 @@ struct Taking<'a> {
 
 /// A received guest, still paused, and the source that awaits the acknowledgement.
 struct Taken {
-    machine: Box<dyn Machine>,
+    /// `None` for a stopped VM.
+    machine: Option<Box<dyn Machine>>,
     source: Source,
-    resets: u64,
+    greeting: Handshake,
 }
 
 impl Taking<'_> {
@@ -449,7 +487,7 @@ impl Taking<'_> {
             Ok(machine) => Ok(Taken {
                 machine,
                 source,
-                resets: greeting.resets,
+                greeting,
             }),
             Err(error) => {
                 // The source reports the error to the user. If this fails, it sees the connection close.
@@ -475,8 +513,16 @@ impl Taking<'_> {
         source: &mut Source,
         greeting: &Handshake,
         guest: Guest,
-    ) -> Result<Box<dyn Machine>, VmError> {
+    ) -> Result<Option<Box<dyn Machine>>, VmError> {
         self.is_awaited(greeting)?;
+        if let Some(files) = &greeting.files {
+            let root = self.hypervisor.root_disk(self.id);
+            let root = root.ok_or_else(|| VmError::Spec("this hypervisor's disks cannot be moved".into()))?;
+            source.receive_files(files, &root, self.overlay.as_ref()).await?;
+        }
+        let Some(portrait) = &greeting.portrait else {
+            return Ok(None);
+        };
         let guest = Guest {
             gateway_mac: greeting.gateway_mac,
             ..guest
@@ -488,8 +534,8 @@ impl Taking<'_> {
             .map(|spec| spec.security_groups.as_slice());
         let groups = groups.unwrap_or_default();
         let attachment = self.node.network.attach(&guest, groups, false).await?;
-        let spec = self.spec(attachment)?;
-        let (mut machine, mut stream) = self.hypervisor.receive(&spec, &greeting.portrait).await?;
+        let spec = self.spec(attachment, greeting.running.as_ref())?;
+        let (mut machine, mut stream) = self.hypervisor.receive(&spec, portrait).await?;
         self.node.fail_points.reach("agent.migrate.waiting").await;
         if self.overlay.is_none() {
             // No second connection is expected.
@@ -497,7 +543,7 @@ impl Taking<'_> {
             source.answer(None).await?;
             source.receive_memory(&mut stream).await?;
             transfer::loaded(&mut *machine).await?;
-            return Ok(machine);
+            return Ok(Some(machine));
         }
         let inlet = machine.disk_inlet().await?;
         source.answer(None).await?;
@@ -509,13 +555,18 @@ impl Taking<'_> {
             .await?;
         transfer::loaded(&mut *machine).await?;
         machine.close_disk_inlet().await?;
-        Ok(machine)
+        Ok(Some(machine))
     }
 
     /// The specification of the receiving machine. Its volumes are not claimed: the source still holds them.
-    fn spec(&self, attachment: Attachment) -> Result<MachineSpec, VmError> {
-        let spec = self.wanted.spec.as_ref();
-        let spec = spec.ok_or_else(|| VmError::Spec("the assignment has no specification".into()))?;
+    fn spec(&self, attachment: Attachment, running: Option<&Running>) -> Result<MachineSpec, VmError> {
+        let spec = self.wanted.spec.clone();
+        let mut spec = spec.ok_or_else(|| VmError::Spec("the assignment has no specification".into()))?;
+        if let Some(running) = running {
+            // Pending changes stay pending. The size comes with the hypervisor's description of the machine.
+            spec.settings_json.clone_from(&running.settings_json);
+        }
+        let spec = &spec;
         let volumes = &self.node.volumes;
         let boot = spec
             .boot_volume

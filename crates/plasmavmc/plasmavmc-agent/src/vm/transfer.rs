@@ -8,7 +8,8 @@
 //!     <──────────────────────────────────────── Response    complete and journaled
 //! ```
 //!
-//! A local root disk is copied over a second connection, opened after the first response with the same handshake.
+//! If the handshake lists files, the target first responds that it takes them, and they follow. For a stopped VM there is nothing
+//! else but the last response. The active layer of a running guest's local root disk is copied over a second connection, opened after the first response with the same handshake.
 //!
 //! The end of the stream is explicit, so a truncated transfer is never taken for a complete one. The target listens only
 //! while it expects a guest.
@@ -19,17 +20,19 @@ use std::time::Duration;
 
 use hearth_service::tls::Identity;
 use plasmavmc_client::agent::MigrateOut;
-use plasmavmc_hypervisor::{Machine, Passage, Portrait};
+use plasmavmc_hypervisor::kvm::layers::LayeredDisk;
+use plasmavmc_hypervisor::{DiskSpec, Machine, Passage, Portrait};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufWriter, copy_bidirectional, split};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::disk_files::Manifest;
 use super::peer::{self, PeerStream};
 use crate::config::AgentConfig;
 use crate::error::MigrationError;
-use crate::journal::TransferStats;
+use crate::journal::{Running, TransferStats};
 use crate::node::Node;
 
 /// Maximum size of a chunk of guest state.
@@ -54,7 +57,16 @@ pub(crate) struct Handshake {
     pub(crate) vm_id: String,
     /// The epoch of the migration.
     pub(crate) epoch: u64,
-    pub(crate) portrait: Portrait,
+    /// `None` for a stopped VM.
+    pub(crate) portrait: Option<Portrait>,
+    #[serde(default)]
+    pub(crate) files: Option<Manifest>,
+    /// `None` from an older agent, whose guests have no pending changes.
+    #[serde(default)]
+    pub(crate) running: Option<Running>,
+    /// The guest has shut itself down, and stays off although the VM is assigned as on.
+    #[serde(default)]
+    pub(crate) guest_off: bool,
     /// Number of completed resets.
     pub(crate) resets: u64,
     /// The gateway MAC address in the guest's ARP cache. The guest would take a minute to learn another.
@@ -69,6 +81,9 @@ struct Response {
     /// only after all of its memory was sent.
     #[serde(default)]
     seed_cdrom: bool,
+    /// The target takes the files of the handshake. Older agents ignore them.
+    #[serde(default)]
+    files: bool,
 }
 
 async fn with_timeout<T, E>(
@@ -118,6 +133,7 @@ impl Response {
         Self {
             refused,
             seed_cdrom: true,
+            files: true,
         }
     }
 
@@ -129,20 +145,26 @@ impl Response {
     }
 }
 
-/// Sends a running guest. On success it is paused on both nodes.
+/// Sends a running guest, which on success is paused on both nodes, or without `machine` the files of a stopped VM.
 pub(crate) async fn send(
     node: &Node,
-    machine: &mut dyn Machine,
+    (mut machine, root): (Option<&mut (dyn Machine + 'static)>, Option<&LayeredDisk>),
     to: &MigrateOut,
-    greeting: impl FnOnce(Portrait) -> Handshake,
-    report_progress: impl Fn(u64, u64),
+    mut greeting: Handshake,
+    report_progress: impl Fn(u64, u64) + Sync,
 ) -> Result<TransferStats, MigrationError> {
     let identity = node.identity.as_ref().ok_or(MigrationError::NoIdentity)?;
     let address: SocketAddr = to
         .address
         .parse()
         .map_err(|_| MigrationError::Address(to.address.clone()))?;
-    let greeting = greeting(machine.portrait().await?);
+    if let Some(machine) = &mut machine {
+        greeting.portrait = Some(machine.portrait().await?);
+        greeting.files = root.map(Manifest::of_running).transpose()?.flatten();
+    } else {
+        let root = root.ok_or_else(|| MigrationError::Aborted("its disks cannot be moved".to_owned()))?;
+        greeting.files = Some(Manifest::of_stopped(root)?);
+    }
     let expected = format!("node/{}", to.node);
     let greeted = async || {
         let connected = peer::connect(address, identity, &expected);
@@ -151,19 +173,55 @@ pub(crate) async fn send(
         Ok::<_, MigrationError>(stream)
     };
     let mut stream = greeted().await?;
+    let mut sent_bytes = 0;
+    if let (Some(files), Some(root)) = (&greeting.files, root) {
+        sent_bytes = send_files(files, root, &mut stream, &report_progress).await?;
+        node.fail_points.reach("agent.migrate.files").await;
+    }
     let answer = with_timeout(
         MACHINE_LIMIT,
         "starting the target machine",
         read_response(&mut stream),
     )
     .await?;
-    answer.check_devices(&greeting.portrait)?;
+    let (Some(machine), Some(portrait)) = (machine, &greeting.portrait) else {
+        return Ok(TransferStats {
+            sent_bytes,
+            stood_ms: 0,
+        });
+    };
+    answer.check_devices(portrait)?;
     let Some(outlet) = machine.disk_outlet()? else {
         return send_over(node, machine, stream, report_progress).await;
     };
     let mut second = greeted().await?;
     let disk = async move { copy_bidirectional(&mut outlet.accept().await?.0, &mut second).await };
     beside(disk, send_over(node, machine, stream, report_progress)).await
+}
+
+async fn send_files(
+    files: &Manifest,
+    root: &LayeredDisk,
+    stream: &mut PeerStream,
+    report_progress: &(dyn Fn(u64, u64) + Sync),
+) -> Result<u64, MigrationError> {
+    if !with_timeout(MACHINE_LIMIT, "waiting for the other node", read_response(stream))
+        .await?
+        .files
+    {
+        return Err(MigrationError::NoFileTransfer);
+    }
+    let (mut from, mut to) = split(stream);
+    let sent = files.send(root, &mut to, report_progress).await;
+    if matches!(sent, Err(MigrationError::Disconnected)) {
+        // The target may have said why, such as a full disk.
+        if let Ok(Err(refused @ MigrationError::Refused(_))) =
+            timeout(HELLO_LIMIT, read_response(&mut from)).await
+        {
+            return Err(refused);
+        }
+    }
+    sent
 }
 
 /// Runs the disk copy alongside `work`. If the disk connection breaks, the hypervisor reports it.
@@ -327,6 +385,17 @@ impl Source {
             write_message(&mut self.0, &answer),
         )
         .await
+    }
+
+    /// Asks for the files of the handshake and stores them.
+    pub(crate) async fn receive_files(
+        &mut self,
+        files: &Manifest,
+        root: &LayeredDisk,
+        image: Option<&DiskSpec>,
+    ) -> Result<(), MigrationError> {
+        self.answer(None).await?;
+        files.receive(root, image, &mut self.0).await
     }
 
     /// Copies the guest's disk from this connection to the machine while `pouring` copies the memory.

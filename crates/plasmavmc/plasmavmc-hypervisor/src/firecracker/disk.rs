@@ -10,10 +10,11 @@ use crate::{DiskSpec, HypervisorError};
 /// Longest time for copying an image.
 const COPY_LIMIT: Duration = Duration::from_secs(600);
 
-/// Makes `target` as a copy of the image unless it exists. Whole or not at all; zeros take no space.
+/// Makes `target` as a copy of the image unless it exists, in which case it grows to the size of `disk`.
+/// Whole or not at all; zeros take no space.
 pub(super) async fn ensure(disk: &DiskSpec, target: &Path) -> Result<(), HypervisorError> {
     if target.exists() {
-        return Ok(());
+        return grow(target, disk.size_bytes).map_err(HypervisorError::io("resize", target));
     }
     let size = initial_size(disk).await?;
     if size > MAX_VIRTUAL_BYTES {
@@ -47,4 +48,13 @@ pub(super) async fn ensure(disk: &DiskSpec, target: &Path) -> Result<(), Hypervi
         let _ = fs::remove_file(&part);
     }
     made
+}
+
+fn grow(path: &Path, size_bytes: u64) -> std::io::Result<()> {
+    let file = OpenOptions::new().write(true).open(path)?;
+    if file.metadata()?.len() < size_bytes {
+        file.set_len(size_bytes)?;
+        file.sync_all()?;
+    }
+    Ok(())
 }

@@ -304,6 +304,24 @@ impl Machine for KvmMachine {
         Some(self)
     }
 
+    fn size(&mut self) -> BoxFuture<'_, Result<Option<crate::MachineSize>, HypervisorError>> {
+        Box::pin(async { Ok(Some(self.topology().await?.size())) })
+    }
+
+    fn resize(&mut self, wanted: crate::MachineSize) -> BoxFuture<'_, Result<(), HypervisorError>> {
+        Box::pin(self.grow_to(wanted))
+    }
+
+    fn set_movable(&mut self, movable: bool) -> Result<bool, HypervisorError> {
+        if self.intent.spec.movable != movable {
+            let mut intent = self.intent.clone();
+            intent.spec.movable = movable;
+            intent.write(&self.folder)?;
+            self.intent = intent;
+        }
+        Ok(true)
+    }
+
     fn portrait(&mut self) -> BoxFuture<'_, Result<Portrait, HypervisorError>> {
         Box::pin(self.draw())
     }

@@ -18,6 +18,7 @@ use tokio::time::{sleep, timeout};
 
 use super::machine::KvmMachine;
 use super::mirror::MIRROR;
+use super::resize::Topology;
 use super::volumes::volume_of;
 use crate::folders::timed_out;
 use crate::serial::{connect, listen};
@@ -49,6 +50,9 @@ pub(super) struct Guise {
     /// It has a NoCloud CD-ROM; guests that an earlier version has started have none.
     #[serde(default)]
     seed_cdrom: bool,
+    /// `None` from an earlier version, whose guests have the size of their specification.
+    #[serde(default)]
+    topology: Option<Topology>,
     /// It has a guest agent channel; guests that an earlier version has started have none.
     #[serde(default)]
     pub(super) guest_agent: bool,
@@ -103,6 +107,10 @@ impl Guise {
             return Err(HypervisorError::Invalid(text.to_owned()));
         }
         let mut fitted = spec.clone();
+        match &self.topology {
+            Some(topology) => topology.apply_to(&mut fitted),
+            None => fitted.hotplug = crate::HotplugLimits::default(),
+        }
         if spec.has_seed_cdrom() && !self.seed_cdrom {
             fitted.seed = None;
         }
@@ -114,6 +122,8 @@ impl Guise {
 impl KvmMachine {
     pub(super) async fn draw(&mut self) -> Result<Portrait, HypervisorError> {
         self.expect_guest("be migrated").await?;
+        // The layers are listed and copied next, so they must stay as they are.
+        self.cancel_merges().await?;
         let board = self
             .ask("qom-get", json!({ "path": "/machine", "property": "type" }))
             .await?;
@@ -132,6 +142,7 @@ impl KvmMachine {
             guest_agent: self.has_agent_channel().await?,
             screen: self.ask("query-vnc", json!({})).await?["enabled"] == true,
             seed_cdrom: self.spec().has_seed_cdrom(),
+            topology: Some(self.topology().await?),
         };
         let drawn = serde_json::to_value(guise);
         Ok(Portrait(
@@ -161,7 +172,13 @@ impl KvmMachine {
     }
 
     /// Lets a machine that was started for it wait for a guest.
-    pub(super) async fn listen_for_guest(&mut self) -> Result<Box<dyn ConsoleStream>, HypervisorError> {
+    pub(super) async fn listen_for_guest(
+        &mut self,
+        source: &Guise,
+    ) -> Result<Box<dyn ConsoleStream>, HypervisorError> {
+        if let Some(topology) = &source.topology {
+            self.restore_topology(topology).await?;
+        }
         // Without it the disks would be opened for writing as soon as the guest has come.
         self.switch_on("late-block-activate").await?;
         self.ask("migrate-incoming", json!({ "uri": format!("unix:{IN}") }))

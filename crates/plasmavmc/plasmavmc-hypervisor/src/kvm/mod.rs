@@ -17,6 +17,7 @@ mod migration;
 mod mirror;
 pub mod probe;
 mod qmp;
+mod resize;
 mod sandbox;
 pub mod state_files;
 pub mod volume_file;
@@ -139,7 +140,7 @@ impl KvmBackend {
         let mut machine = self
             .launch_machine(spec, &folder, Board::Q35(Some(&guise)))
             .await?;
-        match machine.listen_for_guest().await {
+        match machine.listen_for_guest(&guise).await {
             Ok(stream) => Ok((Box::new(machine), stream)),
             Err(error) => {
                 machine.end().await?;

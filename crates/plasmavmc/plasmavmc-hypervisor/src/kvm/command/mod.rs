@@ -169,6 +169,7 @@ mod tests {
             name: "x,debug-threads=off".to_owned(),
             vcpus: 1,
             memory_mib: 64,
+            hotplug: Default::default(),
             disk: DiskSpec {
                 image: "/i".into(),
                 format: ImageFormat::Raw,

@@ -1,0 +1,57 @@
+//! What a running guest has, as opposed to what its assignment asks for.
+
+use plasmavmc_client::agent::{RunningConfig, VmSpec};
+use serde::{Deserialize, Serialize};
+
+/// Journaled before the guest starts and after every live change, and passed to the target of a live migration.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Running {
+    pub(crate) vcpus: u32,
+    pub(crate) memory_bytes: u64,
+    pub(crate) disk_bytes: u64,
+    pub(crate) settings_json: String,
+    pub(crate) name: String,
+    pub(crate) guest_data_revision: u32,
+    pub(crate) movable: bool,
+    /// It may have been started with room for hot-plug, which older agents do not provide.
+    pub(crate) hotplug: bool,
+}
+
+impl Running {
+    /// Of a guest that an older agent has started with `spec`. Those agents get no changes, so `spec` still describes it.
+    pub(crate) fn inherited(spec: &VmSpec) -> Self {
+        Self {
+            vcpus: spec.vcpus,
+            memory_bytes: spec.memory_bytes,
+            disk_bytes: spec.disk_bytes,
+            settings_json: spec.settings_json.clone(),
+            name: spec.name.clone(),
+            guest_data_revision: spec.guest_data_revision,
+            movable: spec.movable,
+            hotplug: false,
+        }
+    }
+
+    /// Of a guest that this agent starts with `spec`.
+    pub(crate) fn started(spec: &VmSpec) -> Self {
+        Self {
+            hotplug: true,
+            ..Self::inherited(spec)
+        }
+    }
+
+    pub(crate) fn report(&self, error: &str) -> RunningConfig {
+        RunningConfig {
+            vcpus: self.vcpus,
+            memory_bytes: self.memory_bytes,
+            disk_bytes: self.disk_bytes,
+            settings_json: self.settings_json.clone(),
+            name: self.name.clone(),
+            guest_data_revision: self.guest_data_revision,
+            movable: self.movable,
+            hotplug: self.hotplug,
+            error: error.to_owned(),
+        }
+    }
+}

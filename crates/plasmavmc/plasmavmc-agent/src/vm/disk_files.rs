@@ -1,0 +1,290 @@
+//! The files that a migration copies: snapshot layers, and for a stopped VM also its active layer and firmware state.
+//!
+//! They are sent in the order of the [`Manifest`]. Each is a series of extents (offset, length, bytes) that ends with an empty
+//! one at the file's length. Zeros are left out. Nothing on the target counts until the arrival is journaled, and an
+//! interrupted copy is deleted, so files are written in place.
+
+use std::io::{self, SeekFrom};
+use std::path::{Component, Path, PathBuf};
+use std::time::Duration;
+
+use plasmavmc_hypervisor::kvm::layers::{Chain, LayerName, LayeredDisk};
+use plasmavmc_hypervisor::kvm::state_files;
+use plasmavmc_hypervisor::{DiskSpec, HypervisorError};
+use serde::{Deserialize, Serialize};
+use tokio::fs::{DirBuilder, File};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncSeekExt, AsyncWrite, AsyncWriteExt};
+use tokio::time::{Instant, timeout};
+
+use crate::error::MigrationError;
+
+const EXTENT_BYTES: usize = 1 << 20;
+/// The target syncs after this many bytes, so that the last sync is short.
+const SYNC_BYTES: usize = 256 << 20;
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+type Reader<'a> = &'a mut (dyn AsyncRead + Send + Unpin);
+type Writer<'a> = &'a mut (dyn AsyncWrite + Send + Unpin);
+
+/// What is copied.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Manifest {
+    /// Relative to the VM's directory.
+    files: Vec<PathBuf>,
+    state_files: Vec<String>,
+    /// For a live migration: the layer below the active one, and the size of the disk.
+    parent: Option<(String, u64)>,
+}
+
+impl Manifest {
+    /// What QEMU does not send itself; `None` if there is nothing.
+    pub(super) fn of_running(root: &LayeredDisk) -> Result<Option<Self>, HypervisorError> {
+        let files = root.frozen_files()?;
+        if files.is_empty() {
+            return Ok(None);
+        }
+        let chain = root
+            .active
+            .exists()
+            .then(|| Chain::read(&root.active))
+            .transpose()?;
+        Ok(Some(Self {
+            files,
+            state_files: Vec::new(),
+            parent: chain
+                .and_then(|chain| Some((chain.frozen.first()?.as_str().to_owned(), chain.size_bytes))),
+        }))
+    }
+
+    pub(super) fn of_stopped(root: &LayeredDisk) -> Result<Self, HypervisorError> {
+        let mut files = root.frozen_files()?;
+        // A VM that has never run, or boots from a volume, has none.
+        files.extend(
+            root.active
+                .file_name()
+                .filter(|_| root.active.exists())
+                .map(PathBuf::from),
+        );
+        let state_files = state_files::list(root.dir());
+        Ok(Self {
+            files,
+            state_files: state_files.iter().map(|file| file.name.to_owned()).collect(),
+            parent: None,
+        })
+    }
+
+    /// Sends the files and returns their total length. `progress` gets the bytes done and the bytes left.
+    pub(super) async fn send(
+        &self,
+        root: &LayeredDisk,
+        to: Writer<'_>,
+        progress: &(dyn Fn(u64, u64) + Sync),
+    ) -> Result<u64, MigrationError> {
+        let paths: Vec<PathBuf> = self.files.iter().map(|name| root.dir().join(name)).collect();
+        let total: u64 = paths
+            .iter()
+            .filter_map(|path| path.metadata().ok())
+            .map(|file| file.len())
+            .sum();
+        let (mut done, mut reported) = (0, Instant::now());
+        let mut buffer = vec![0; EXTENT_BYTES];
+        for path in &paths {
+            let mut file = File::open(path).await.map_err(failed("open", path))?;
+            let mut offset = 0;
+            loop {
+                let read = file.read(&mut buffer).await.map_err(failed("read", path))?;
+                let bytes = buffer.get(..read).unwrap_or_default();
+                if read == 0 || bytes.iter().any(|byte| *byte != 0) {
+                    write_extent(to, offset, bytes).await?;
+                }
+                if read == 0 {
+                    break;
+                }
+                offset += read as u64;
+                done += read as u64;
+                if reported.elapsed() >= PROGRESS_INTERVAL {
+                    // Shows the target that a long run of zeros is not a stall.
+                    write_extent(to, offset - read as u64, bytes).await?;
+                    progress(done, total.saturating_sub(done));
+                    reported = Instant::now();
+                }
+            }
+        }
+        let contents = state_files::read(root.dir())?;
+        for name in &self.state_files {
+            let found = contents.iter().find(|(known, _)| known == name);
+            let (_, bytes) = found
+                .ok_or_else(|| failed("read", &root.dir().join(name))(io::ErrorKind::NotFound.into()))?;
+            write_extent(to, 0, bytes).await?;
+        }
+        Ok(done)
+    }
+
+    /// Receives the files durably and makes them the VM's disk. `image` is this node's base of a root disk.
+    pub(super) async fn receive(
+        &self,
+        root: &LayeredDisk,
+        image: Option<&DiskSpec>,
+        from: Reader<'_>,
+    ) -> Result<(), MigrationError> {
+        create_dir(root.dir()).await?;
+        for name in &self.files {
+            if !name.components().all(|part| matches!(part, Component::Normal(_))) {
+                return Err(invalid("a file name leaves the VM's directory"));
+            }
+            receive_file(&root.dir().join(name), from).await?;
+        }
+        for name in &self.state_files {
+            let (_, bytes) = read_extent(from, state_files::MAX_BYTES).await?;
+            state_files::write(root.dir(), name, &bytes)?;
+        }
+        // Each new entry, up to that of the VM's directory itself.
+        let mut directories: Vec<PathBuf> = vec![root.dir().join(".."), root.dir().to_owned()];
+        let parents = self.files.iter().flat_map(|name| name.ancestors().skip(1));
+        directories.extend(parents.map(|parent| root.dir().join(parent)));
+        directories.sort();
+        directories.dedup();
+        for directory in &directories {
+            let synced = async { File::open(directory).await?.sync_all().await };
+            synced.await.map_err(failed("sync", directory))?;
+        }
+        if let Some(disk) = image.filter(|disk| disk.base().is_some()) {
+            root.adopt_copied(&disk.image, disk.format).await?;
+        }
+        if let Some((parent, size_bytes)) = &self.parent {
+            let parent = LayerName::parse(parent).ok_or_else(|| invalid("a layer's name is invalid"))?;
+            root.create_active(&parent, *size_bytes).await?;
+        }
+        Ok(())
+    }
+}
+
+async fn receive_file(path: &Path, from: Reader<'_>) -> Result<(), MigrationError> {
+    create_dir(path.parent().unwrap_or(path)).await?;
+    let created = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)
+        .await;
+    let mut file = created.map_err(failed("create", path))?;
+    let mut unsynced = 0;
+    loop {
+        let (offset, bytes) = read_extent(from, EXTENT_BYTES).await?;
+        let written = async {
+            if bytes.is_empty() {
+                file.set_len(offset).await?;
+                return file.sync_all().await;
+            }
+            file.seek(SeekFrom::Start(offset)).await?;
+            file.write_all(&bytes).await?;
+            // Tokio reports the error of a write only here.
+            file.flush().await?;
+            unsynced += bytes.len();
+            if unsynced >= SYNC_BYTES {
+                unsynced = 0;
+                file.sync_data().await?;
+            }
+            Ok(())
+        };
+        written.await.map_err(failed("write", path))?;
+        if bytes.is_empty() {
+            return Ok(());
+        }
+    }
+}
+
+async fn create_dir(path: &Path) -> Result<(), MigrationError> {
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(path).await;
+    created.map_err(failed("create", path))
+}
+
+async fn write_extent(to: Writer<'_>, offset: u64, bytes: &[u8]) -> Result<(), MigrationError> {
+    let written = timeout(STALL_TIMEOUT, async {
+        to.write_u64(offset).await?;
+        to.write_u64(bytes.len() as u64).await?;
+        to.write_all(bytes).await?;
+        to.flush().await
+    });
+    Ok(written
+        .await
+        .map_err(|_| MigrationError::Timeout("sending a file"))??)
+}
+
+async fn read_extent(from: Reader<'_>, max_bytes: usize) -> Result<(u64, Vec<u8>), MigrationError> {
+    let read = timeout(STALL_TIMEOUT, async {
+        let offset = from.read_u64().await?;
+        let length = usize::try_from(from.read_u64().await?)
+            .ok()
+            .filter(|length| *length <= max_bytes);
+        let mut bytes = vec![0; length.ok_or_else(|| invalid("an extent is too long"))?];
+        from.read_exact(&mut bytes).await?;
+        Ok((offset, bytes))
+    });
+    read.await
+        .map_err(|_| MigrationError::Timeout("receiving a file"))?
+}
+
+fn invalid(why: &'static str) -> MigrationError {
+    io::Error::new(io::ErrorKind::InvalidData, why).into()
+}
+
+fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> MigrationError {
+    let path = path.to_owned();
+    move |source| MigrationError::File { action, path, source }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    fn root(dir: &Path, name: &str) -> LayeredDisk {
+        LayeredDisk {
+            volume: None,
+            active: dir.join(name).join("disk.qcow2"),
+        }
+    }
+
+    #[tokio::test]
+    async fn files_arrive_whole_without_their_zeros_and_a_cut_stream_is_an_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let [source, target, cut] = ["source", "target", "cut"].map(|name| root(dir.path(), name));
+        let mut disk = vec![0; 4 * EXTENT_BYTES + 5];
+        disk[EXTENT_BYTES + 1] = 7;
+        fs::create_dir(source.dir()).unwrap();
+        fs::write(&source.active, &disk).unwrap();
+        state_files::write(source.dir(), "tpm2-00.permall", b"sealed").unwrap();
+
+        let manifest = Manifest::of_stopped(&source).unwrap();
+        let mut wire = Vec::new();
+        let sent = manifest.send(&source, &mut wire, &|_, _| ()).await.unwrap();
+        assert_eq!(sent, disk.len() as u64);
+        assert!(wire.len() < 3 * EXTENT_BYTES);
+        manifest.receive(&target, None, &mut &wire[..]).await.unwrap();
+        assert!(fs::read(&target.active).unwrap() == disk);
+        let state = state_files::read(target.dir()).unwrap();
+        assert_eq!(state, [("tpm2-00.permall", b"sealed".to_vec())]);
+
+        let error = manifest.receive(&cut, None, &mut &wire[..wire.len() - 1]).await;
+        assert!(matches!(error, Err(MigrationError::Disconnected)), "{error:?}");
+    }
+
+    #[tokio::test]
+    async fn a_name_outside_the_directory_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let outside = dir.path().join("outside");
+        for name in [PathBuf::from("../outside"), outside.clone()] {
+            let manifest = Manifest {
+                files: vec![name],
+                ..Manifest::default()
+            };
+            let received = manifest
+                .receive(&root(dir.path(), "vm"), None, &mut &[0; 16][..])
+                .await;
+            assert!(received.is_err() && !outside.exists());
+        }
+    }
+}

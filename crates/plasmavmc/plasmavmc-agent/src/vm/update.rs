@@ -1,0 +1,131 @@
+//! Applies changes of a VM to its running guest: metadata, fencing, and growth. The rest waits for the next start.
+//!
+//! A change that fails is reported and tried again at every poll. It does not fail the VM, whose guest runs on.
+
+use hearth_service::tasks::chain;
+use plasmavmc_client::agent::{Assignment, RunningConfig, VmSpec};
+use plasmavmc_hypervisor::{HotplugLimits, MachineSize, RunState};
+
+use super::VmTask;
+use crate::error::VmError;
+use crate::journal::{Progress, Running};
+
+/// How far the running guest is up to date.
+#[derive(Debug, Default)]
+pub(super) struct LiveChanges {
+    /// The generation whose changes were applied, and to which process.
+    applied: Option<(u64, u32)>,
+    error: String,
+}
+
+pub(super) fn hotplug_limits(spec: &VmSpec) -> HotplugLimits {
+    // Only QEMU's q35 has the devices for it.
+    if !matches!(spec.hypervisor.as_str(), "" | "kvm") {
+        return HotplugLimits::default();
+    }
+    let settings = spec.settings().unwrap_or_default();
+    let max_memory_mib = settings.max_memory_bytes.map(|bytes| bytes >> 20);
+    HotplugLimits::new(
+        spec.vcpus,
+        spec.memory_bytes >> 20,
+        settings.max_vcpus,
+        max_memory_mib,
+    )
+}
+
+impl VmTask {
+    pub(super) fn running_config(&self) -> Option<RunningConfig> {
+        let running = self
+            .progress
+            .running
+            .as_ref()
+            .filter(|_| self.machine.is_some())?;
+        Some(running.report(&self.live_changes.error))
+    }
+
+    pub(super) fn save_running(&mut self, running: Running) -> Result<(), VmError> {
+        self.save_progress(Progress {
+            running: Some(running),
+            ..self.progress.clone()
+        })
+    }
+
+    pub(super) async fn apply_live_changes(&mut self, wanted: &Assignment) -> Result<(), VmError> {
+        let (Some(machine), Some(spec)) = (self.machine.as_mut(), &wanted.spec) else {
+            return Ok(());
+        };
+        let applied = Some((wanted.generation, machine.info().pid));
+        if self.live_changes.applied == applied
+            || matches!(machine.status().await?, RunState::PoweredOff | RunState::Gone)
+        {
+            return Ok(());
+        }
+        let mut running = self
+            .progress
+            .running
+            .clone()
+            .unwrap_or_else(|| Running::inherited(spec));
+        let outcomes = [
+            self.update_metadata(wanted, spec).await,
+            self.update_fencing(spec, &mut running),
+            self.grow(spec, &mut running).await,
+        ];
+        self.save_running(running)?;
+        self.live_changes = match outcomes.into_iter().find_map(Result::err) {
+            None => LiveChanges {
+                applied,
+                error: String::new(),
+            },
+            Some(error) => {
+                let error = chain(&error);
+                if error != self.live_changes.error {
+                    tracing::warn!(vm = %self.id, error, "cannot apply a change to the running guest; retrying");
+                }
+                LiveChanges { applied: None, error }
+            }
+        };
+        Ok(())
+    }
+
+    async fn update_metadata(&self, wanted: &Assignment, spec: &VmSpec) -> Result<(), VmError> {
+        let guest = self.guest(wanted)?;
+        Ok(self
+            .node
+            .network
+            .update_metadata(&guest, &spec.security_groups)
+            .await?)
+    }
+
+    /// The guard reads the machine's record, so that is written before the control plane hears of it.
+    fn update_fencing(&mut self, spec: &VmSpec, running: &mut Running) -> Result<(), VmError> {
+        let Some(machine) = self.machine.as_mut() else {
+            return Ok(());
+        };
+        if spec.movable && !running.movable {
+            self.node.may_start_movable(&self.id)?;
+        }
+        if machine.set_movable(spec.movable)? {
+            running.movable = spec.movable;
+        }
+        Ok(())
+    }
+
+    async fn grow(&mut self, spec: &VmSpec, running: &mut Running) -> Result<(), VmError> {
+        let Some(machine) = self.machine.as_mut() else {
+            return Ok(());
+        };
+        let wanted = MachineSize {
+            vcpus: spec.vcpus,
+            memory_mib: spec.memory_bytes >> 20,
+            disk_bytes: spec.disk_bytes,
+        };
+        let grown = machine.resize(wanted).await;
+        self.node.fail_points.reach("agent.update.resized").await;
+        if let Some(size) = machine.size().await? {
+            running.vcpus = size.vcpus;
+            running.memory_bytes = size.memory_mib << 20;
+            running.disk_bytes = size.disk_bytes;
+        }
+        Ok(grown?)
+    }
+}

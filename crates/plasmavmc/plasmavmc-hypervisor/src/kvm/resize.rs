@@ -1,0 +1,177 @@
+//! Growing a running guest: vCPUs, memory modules and the root disk.
+//!
+//! QEMU is the only record of what was added, so every step can be repeated after a crash. The target of a live migration
+//! starts with the source's original size and adds the same devices before the guest arrives.
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::machine::KvmMachine;
+use crate::{HotplugLimits, HypervisorError, MachineSize, MachineSpec};
+
+pub(super) const MEMORY_SLOTS: usize = 16;
+/// Linux takes memory in blocks of this size and ignores a module that does not fill them.
+const MEMORY_BLOCK_MIB: u64 = 128;
+
+/// How a guest came to its size.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Topology {
+    boot_vcpus: u32,
+    boot_memory_mib: u64,
+    limits: HotplugLimits,
+    vcpus: u32,
+    /// The sizes of the added memory modules, by slot.
+    modules_mib: Vec<u64>,
+    disk_bytes: u64,
+}
+
+impl Topology {
+    pub(super) fn size(&self) -> MachineSize {
+        MachineSize {
+            vcpus: self.vcpus,
+            memory_mib: self.boot_memory_mib + self.modules_mib.iter().sum::<u64>(),
+            disk_bytes: self.disk_bytes,
+        }
+    }
+
+    /// Makes `spec` that of the machine as it was started.
+    pub(super) fn apply_to(&self, spec: &mut MachineSpec) {
+        spec.vcpus = self.boot_vcpus;
+        spec.memory_mib = self.boot_memory_mib;
+        spec.hotplug = self.limits;
+        if spec.boot_volume.is_none() {
+            spec.disk.size_bytes = self.disk_bytes;
+        }
+    }
+
+    /// The size of the module that brings the memory to `memory_mib`, if one can.
+    fn module_for(&self, memory_mib: u64) -> Option<u64> {
+        let more = memory_mib.saturating_sub(self.size().memory_mib);
+        let fits = memory_mib <= self.limits.max_memory_mib && self.modules_mib.len() < MEMORY_SLOTS;
+        (fits && more > 0 && more.is_multiple_of(MEMORY_BLOCK_MIB)).then_some(more)
+    }
+}
+
+impl KvmMachine {
+    pub(super) async fn topology(&mut self) -> Result<Topology, HypervisorError> {
+        let cpus = self.ask("query-cpus-fast", json!({})).await?;
+        let modules = self.ask("query-memory-devices", json!({})).await?;
+        let mut modules: Vec<&Value> = items(&modules).map(|module| &module["data"]).collect();
+        modules.sort_by_key(|module| module["slot"].as_u64());
+        let root = self.active_node(None).await?.filter(|_| self.has_own_disk());
+        let spec = self.spec();
+        Ok(Topology {
+            boot_vcpus: spec.vcpus,
+            boot_memory_mib: spec.memory_mib,
+            limits: spec.hotplug,
+            vcpus: u32::try_from(items(&cpus).count()).unwrap_or(u32::MAX),
+            modules_mib: modules
+                .iter()
+                .map(|module| module["size"].as_u64().unwrap_or(0) >> 20)
+                .collect(),
+            disk_bytes: root
+                .and_then(|node| node["image"]["virtual-size"].as_u64())
+                .unwrap_or(0),
+        })
+    }
+
+    /// Adds what `wanted` has more of, as far as the limits allow. One failure does not hold up the other changes.
+    pub(super) async fn grow_to(&mut self, wanted: MachineSize) -> Result<(), HypervisorError> {
+        let now = self.topology().await?;
+        let mut outcome = Ok(());
+        if self.has_own_disk() && wanted.disk_bytes > now.disk_bytes {
+            outcome = self.grow_root(wanted.disk_bytes).await;
+        }
+        let vcpus = if wanted.vcpus <= now.limits.max_vcpus {
+            wanted.vcpus.max(now.vcpus)
+        } else {
+            now.vcpus
+        };
+        let module_mib = now.module_for(wanted.memory_mib);
+        if vcpus > now.vcpus {
+            outcome = outcome.and(self.add_vcpus(vcpus - now.vcpus).await);
+        }
+        if let Some(module_mib) = module_mib {
+            outcome = outcome.and(self.add_memory(now.modules_mib.len(), module_mib).await);
+        }
+        outcome
+    }
+
+    /// Gives a machine that waits for a guest the devices that were added to the source.
+    pub(super) async fn restore_topology(&mut self, source: &Topology) -> Result<(), HypervisorError> {
+        if source.vcpus > source.boot_vcpus {
+            self.add_vcpus(source.vcpus - source.boot_vcpus).await?;
+        }
+        for (slot, size_mib) in source.modules_mib.iter().enumerate() {
+            self.add_memory(slot, *size_mib).await?;
+        }
+        Ok(())
+    }
+
+    async fn grow_root(&mut self, size_bytes: u64) -> Result<(), HypervisorError> {
+        self.cancel_merges().await?;
+        // The size of an image need not be a whole number of sectors.
+        let size = size_bytes.next_multiple_of(512);
+        let resize = json!({ "node-name": self.active_name(None).await?, "size": size });
+        self.ask("block_resize", resize).await.map(drop)
+    }
+
+    async fn add_vcpus(&mut self, count: u32) -> Result<(), HypervisorError> {
+        let sockets = self.ask("query-hotpluggable-cpus", json!({})).await?;
+        let mut free: Vec<&Value> = items(&sockets)
+            .filter(|cpu| cpu.get("qom-path").is_none())
+            .collect();
+        free.sort_by_key(|cpu| cpu["props"]["core-id"].as_u64());
+        for (cpu, _) in free.into_iter().zip(0..count) {
+            let mut device = cpu["props"].clone();
+            device["driver"] = cpu["type"].clone();
+            device["id"] = format!("cpu{}", cpu["props"]["core-id"]).into();
+            self.ask("device_add", device).await?;
+        }
+        Ok(())
+    }
+
+    /// QEMU gives modules the lowest free addresses, so the same sizes in the same order get the same addresses.
+    async fn add_memory(&mut self, slot: usize, size_mib: u64) -> Result<(), HypervisorError> {
+        let backend = format!("mem{slot}");
+        // It exists only if an earlier attempt was cut off.
+        let _ = self.ask("object-del", json!({ "id": backend })).await;
+        let object = json!({ "qom-type": "memory-backend-ram", "id": backend, "size": size_mib << 20 });
+        self.ask("object-add", object).await?;
+        let device =
+            json!({ "driver": "pc-dimm", "id": format!("dimm{slot}"), "memdev": backend, "slot": slot });
+        self.ask("device_add", device).await.map(drop)
+    }
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn memory_is_added_in_whole_blocks_within_the_limit_and_the_slots() {
+        let mut topology = Topology {
+            boot_vcpus: 1,
+            boot_memory_mib: 1000,
+            limits: HotplugLimits::new(1, 1000, None, Some(8192)),
+            vcpus: 1,
+            modules_mib: vec![128],
+            disk_bytes: 0,
+        };
+        for (wanted, module) in [
+            (1384, Some(256)),
+            (1128, None),
+            (1000, None),
+            (1200, None),
+            (9320, None),
+        ] {
+            assert_eq!(topology.module_for(wanted), module, "{wanted}");
+        }
+        topology.modules_mib = vec![128; MEMORY_SLOTS];
+        assert_eq!(topology.module_for(1000 + 17 * 128), None);
+    }
+}

@@ -1,0 +1,183 @@
+//! A real guest is resized, renamed, migrated, rebooted and moved while stopped, with agents killed on the way.
+
+use std::fs;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::guest::{Console, dig};
+use hearth_tests::{Platform, leaks, store, wait};
+
+/// Online CPUs, memory in units of 128 MiB, and MiB of the root disk.
+const SIZE: &str = "echo $(grep -c ^processor /proc/cpuinfo) $(grep -l online /sys/devices/system/memory/memory*/state | wc -l) \
+    $(($(cat /sys/block/vda/size) / 2048))";
+
+#[test]
+fn a_guest_grows_moves_and_reboots_with_its_changes() -> Result<()> {
+    if test_env::requires_full("changing a real guest") {
+        return Ok(());
+    }
+    Platform::scenario(&[store::NEED], |platform| {
+        platform.hearth("cluster init --nodes 2").ok()?;
+        for node in ["node01", "node02"] {
+            fs::create_dir_all(fail_points(platform, node))?;
+        }
+        platform.up("--no-first-vm --nodes 2")?;
+        let clean = leaks::Traces::of(platform)?;
+        let create = "vm create web --image tiny --memory 256MiB --max-memory 1GiB --disk 128MiB --wait";
+        platform.hearth(create).ok()?;
+        let id = text(platform, "web", "id")?;
+        Console::open(platform.hearth("vm console web"))?.log_in("web")?;
+        says(
+            platform,
+            "web",
+            "echo kept >/data/file && sync && echo written",
+            "written",
+        )?;
+        grow(platform).context("growing")?;
+        rename_and_shrink(platform).context("pending changes")?;
+        move_stopped(platform).context("moving a stopped VM")?;
+        platform.hearth("vm update www --deletion-protection true").ok()?;
+        platform
+            .hearth("vm delete www")
+            .refused()?
+            .says(&["deletion protection"])?;
+        platform
+            .hearth("vm update www --deletion-protection false")
+            .ok()?;
+        platform.hearth("vm delete www --wait").ok()?;
+        clean.are_all(platform, 60)?;
+        leaks::no_file_names(platform, &[id])
+    })
+}
+
+fn fail_points(platform: &Platform, node: &str) -> PathBuf {
+    platform.data().join(format!("agent-{node}/fail-points"))
+}
+
+fn text(platform: &Platform, vm: &str, field: &str) -> Result<String> {
+    Ok(platform.vm(vm)?[field]
+        .as_str()
+        .context("no such field")?
+        .to_owned())
+}
+
+/// Waits until a command in the guest prints `expected`.
+fn says(platform: &Platform, vm: &str, command: &str, expected: &str) -> Result<()> {
+    wait::until_ok(command, 60, || {
+        let said = Console::open(platform.hearth(&format!("vm console {vm}")))?.run(command)?;
+        ensure!(said.trim().ends_with(expected), "it says `{said}`");
+        Ok(())
+    })
+}
+
+fn pending(platform: &Platform, vm: &str) -> Result<Vec<String>> {
+    let vm = platform.vm(vm)?;
+    let changes = vm["pending"].as_array().into_iter().flatten();
+    Ok(changes
+        .filter_map(|change| Some(change["field"].as_str()?.to_owned()))
+        .collect())
+}
+
+fn grow(platform: &Platform) -> Result<()> {
+    let point = fail_points(platform, &text(platform, "web", "node")?).join("agent.update.resized");
+    fs::write(&point, "")?;
+    platform
+        .hearth("vm update web --cpus 2 --memory 384MiB --disk 256MiB --wait")
+        .ok()?;
+    ensure!(!point.exists(), "the agent was not killed");
+    platform.hearth("vm update web --memory 640MiB --wait").ok()?;
+    ensure!(pending(platform, "web")?.is_empty(), "{}", platform.vm("web")?);
+    says(platform, "web", SIZE, "2 5 256")
+}
+
+fn rename_and_shrink(platform: &Platform) -> Result<()> {
+    let user_data = platform.sandbox().path().join("user-data");
+    fs::write(&user_data, "#!/bin/sh\necho changed >/tmp/user-data\n")?;
+    let update = "vm update web --name www --cpus 1 --memory 256MiB --max-cpus 2 --wait --user-data";
+    let shown = platform.hearth(update).arg(&user_data).ok()?;
+    shown.says(&["pending reboot", "cpus 2 -> 1", "name web -> www"])?;
+    let address = platform.address("www")?.to_string();
+    wait::until_ok("the DNS record follows", 30, || {
+        ensure!(
+            dig("www.default.hearth.internal A")? == [address.clone()],
+            "no new record"
+        );
+        ensure!(
+            dig("web.default.hearth.internal A")?.is_empty(),
+            "the old record is left"
+        );
+        Ok(())
+    })?;
+    says(
+        platform,
+        "www",
+        "wget -qO- http://169.254.169.254/latest/meta-data/hostname; echo",
+        "www",
+    )?;
+
+    // More than the guest was started with, so that it lies in the added modules too.
+    let fill = "mkdir -p /big && mount -t tmpfs -o size=400m none /big && yes | head -c 300000000 >/big/y; wc -c </big/y";
+    says(platform, "www", fill, "300000000")?;
+    let before = pending(platform, "www")?;
+    platform.hearth("vm migrate www --wait").ok()?;
+    ensure!(pending(platform, "www")? == before, "{}", platform.vm("www")?);
+    says(platform, "www", SIZE, "2 5 256")?;
+    says(
+        platform,
+        "www",
+        "yes | head -c 300000000 | cmp - /big/y && echo same",
+        "same",
+    )?;
+    ensure!(platform.json("quota show")?["vcpus_used"] == 2, "freed too early");
+
+    platform.hearth("vm reboot www --wait").ok()?;
+    ensure!(pending(platform, "www")?.is_empty(), "{}", platform.vm("www")?);
+    ensure!(platform.json("quota show")?["vcpus_used"] == 1, "not freed");
+    Console::open(platform.hearth("vm console www"))?.log_in("www")?;
+    says(platform, "www", SIZE, "1 2 256")?;
+    says(
+        platform,
+        "www",
+        "echo $(cat /tmp/user-data /data/file /data/boots)",
+        "changed kept 2",
+    )
+}
+
+fn move_stopped(platform: &Platform) -> Result<()> {
+    platform.hearth("vm stop www --wait").ok()?;
+    for (on_source, point) in [(true, "files"), (false, "arrived"), (true, "handed")] {
+        let source = text(platform, "www", "node")?;
+        let target = if source == "node01" { "node02" } else { "node01" };
+        let point = fail_points(platform, if on_source { &source } else { target })
+            .join(format!("agent.migrate.{point}"));
+        fs::write(&point, "")?;
+        // It may fail or succeed; the next attempt must succeed.
+        platform.hearth("vm migrate www --wait").run()?;
+        ensure!(!point.exists(), "not reached: {}", point.display());
+        wait::until_ok("it is moved", 60, || {
+            if text(platform, "www", "node")? != target {
+                platform.hearth("vm migrate www --wait").ok()?;
+            }
+            Ok(())
+        })?;
+        platform.settled("www", "stopped", 60)?;
+    }
+    platform.hearth("vm update www --disk 512MiB --wait").ok()?;
+    platform.hearth("vm start www --wait").ok()?;
+    Console::open(platform.hearth("vm console www"))?.log_in("www")?;
+    says(platform, "www", SIZE, "1 2 512")?;
+    says(platform, "www", "echo $(cat /data/file /data/boots)", "kept 3")?;
+
+    // A guest that has shut itself down is not started by a drain.
+    Console::open(platform.hearth("vm console www"))?.type_line("poweroff")?;
+    platform.settled("www", "stopped", 60)?;
+    let node = text(platform, "www", "node")?;
+    platform.hearth(&format!("node drain {node} --wait")).ok()?;
+    platform.settled("www", "stopped", 60)?;
+    ensure!(
+        text(platform, "www", "node")? != node && platform.guests().is_empty(),
+        "{}",
+        platform.vm("www")?
+    );
+    Ok(())
+}
