@@ -756,6 +756,7 @@ fn machine_spec(
         boot_volume,
         volumes,
         rescue: None,
+        hardware: Default::default(),
     }
 }
 

@@ -309,7 +309,7 @@ fn make_private(folder: &Path) -> Result<(), HypervisorError> {
         .map_err(HypervisorError::io("make", folder))
 }
 
-fn last_words(errors: &Path, status: std::process::ExitStatus) -> String {
+pub(crate) fn last_words(errors: &Path, status: std::process::ExitStatus) -> String {
     let text = fs::read_to_string(errors).unwrap_or_default();
     let last = text
         .lines()

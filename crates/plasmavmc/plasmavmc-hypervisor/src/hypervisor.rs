@@ -24,7 +24,7 @@ use tokio::net::UnixListener;
 
 use crate::intent::Ended;
 use crate::serial::ConsoleStream;
-use crate::{Accelerator, DiskId, HypervisorError, MachineId, MachineSpec, PluggedDisk, VolumeDisk};
+use crate::{Accelerator, DiskId, HypervisorError, MachineId, MachineSpec, Medium, PluggedDisk, VolumeDisk};
 
 /// State of a machine's process and guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -232,6 +232,25 @@ pub trait Machine: Send + Sync + fmt::Debug {
     /// When the monitor does not answer.
     fn probe_guest(&mut self) -> BoxFuture<'_, Result<crate::GuestProbe, HypervisorError>> {
         Box::pin(async { Ok(crate::GuestProbe::default()) })
+    }
+
+    /// The file names of what its CD-ROM drives hold, one for each drive.
+    ///
+    /// # Errors
+    /// When the monitor does not answer.
+    fn media(&mut self) -> BoxFuture<'_, Result<Vec<Option<String>>, HypervisorError>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
+    /// Puts a medium into a CD-ROM drive, counted from 0, or empties it.
+    ///
+    /// # Errors
+    /// When there is no such drive, or the file cannot be opened.
+    fn change_medium<'a>(
+        &'a mut self,
+        _drive: usize,
+        _: Option<&'a Medium>,
+    ) -> BoxFuture<'a, Result<(), HypervisorError>> {
+        Box::pin(async { Err(no_hot_plug()) })
     }
 
     /// The volumes that the process has open.

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::{HypervisorError, MachineSpec, ProcessIdentity};
 
 /// Version of the record's format. Readers refuse a higher one.
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
 /// Its file in the machine's folder.
 pub(crate) const FILE: &str = "intent.json";
 
@@ -59,7 +59,8 @@ struct Versioned {
 impl Intent {
     pub(crate) fn new(spec: MachineSpec, accelerator: &str, boot_id: String) -> Self {
         Self {
-            format: FORMAT,
+            // An older agent would start the guest again with a BIOS and virtio devices.
+            format: if spec.hardware.is_default() { 1 } else { FORMAT },
             spec,
             accelerator: accelerator.to_owned(),
             boot_id,
@@ -123,8 +124,8 @@ mod tests {
     #[test]
     fn a_newer_format_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join(FILE), r#"{"format":2}"#).unwrap();
+        fs::write(dir.path().join(FILE), r#"{"format":3}"#).unwrap();
         let error = format!("{:?}", Intent::read(dir.path()).unwrap_err());
-        assert!(error.contains("has format version 2"), "{error}");
+        assert!(error.contains("has format version 3"), "{error}");
     }
 }

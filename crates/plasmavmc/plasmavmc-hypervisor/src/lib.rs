@@ -27,6 +27,7 @@ pub mod firecracker;
 mod folders;
 mod guest_agent;
 mod guest_probe;
+mod hardware;
 mod hypervisor;
 mod intent;
 pub mod kvm;
@@ -43,6 +44,7 @@ pub use error::HypervisorError;
 pub use firecracker::FirecrackerBackend;
 pub use guest_agent::{ExecOutput, ExecSpec, GuestAgent, GuestAgentError, GuestInterface, GuestOs};
 pub use guest_probe::{AgentChannel, BootProgress, DiskCounters, GuestProbe};
+pub use hardware::{BootDevice, Firmware, Hardware, MAX_CDROMS, Medium};
 pub use hypervisor::{
     Adopted, Awaiting, BackupSpec, Capabilities, Hypervisor, Inventory, Machine, MachineInfo, Passage,
     Portrait, RunState,

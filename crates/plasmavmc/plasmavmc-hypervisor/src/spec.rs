@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::HypervisorError;
+use crate::{Hardware, HypervisorError};
 
 /// Smallest memory that a guest is started with: below it kernels do not come up.
 const MIN_MEMORY_MIB: u64 = 32;
@@ -277,6 +277,9 @@ pub struct MachineSpec {
     /// It boots from a new overlay over this image, for this run only; the disk that it would boot from is its last one.
     #[serde(default)]
     pub rescue: Option<DiskSpec>,
+    /// Its firmware and emulated devices.
+    #[serde(default, skip_serializing_if = "Hardware::is_default")]
+    pub hardware: Hardware,
 }
 
 impl MachineSpec {
@@ -299,6 +302,12 @@ impl MachineSpec {
 
     /// For backends whose machines have their root disk and no other.
     pub(crate) fn expect_one_disk(&self, hypervisor: &'static str) -> Result<(), HypervisorError> {
+        if !self.hardware.is_default() {
+            return Err(HypervisorError::Unsupported {
+                hypervisor,
+                what: "emulate firmware, CD-ROM drives or devices other than virtio; use `kvm`".to_owned(),
+            });
+        }
         if self.volumes.is_empty() && self.boot_volume.is_none() && self.rescue.is_none() {
             return Ok(());
         }

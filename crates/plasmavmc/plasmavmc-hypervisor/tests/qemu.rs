@@ -58,6 +58,7 @@ fn spec(image: &Path, host: Ipv4Addr) -> MachineSpec {
         volumes: Vec::new(),
         boot_volume: None,
         rescue: None,
+        hardware: Default::default(),
     }
 }
 

@@ -16,8 +16,8 @@ use crate::intent::{Ended, Intent};
 use crate::process::ProcessIdentity;
 use crate::serial::{self, CONSOLE_LOG, ConsoleStream, connect};
 use crate::{
-    BackupSpec, DiskId, HypervisorError, Machine, MachineInfo, MachineSpec, Passage, PluggedDisk, Portrait,
-    RunState, VolumeDisk,
+    BackupSpec, DiskId, HypervisorError, Machine, MachineInfo, MachineSpec, Medium, Passage, PluggedDisk,
+    Portrait, RunState, VolumeDisk,
 };
 
 /// Longest time for an answer of the monitor. On a busy host QEMU's main loop can stand for seconds.
@@ -183,6 +183,7 @@ impl KvmMachine {
         if quit.is_err() || !self.process.wait_end(QUIT_LIMIT).await {
             kill(&self.process, &self.folder).await?;
         }
+        super::tpm::stop(&self.folder).await?;
         self.intent.run = None;
         self.intent.ended = Some(ended.clone());
         self.ended = Some(ended.clone());
@@ -270,6 +271,18 @@ impl Machine for KvmMachine {
 
     fn probe_guest(&mut self) -> BoxFuture<'_, Result<crate::GuestProbe, HypervisorError>> {
         Box::pin(self.probe())
+    }
+
+    fn media(&mut self) -> BoxFuture<'_, Result<Vec<Option<String>>, HypervisorError>> {
+        Box::pin(self.inserted_media())
+    }
+
+    fn change_medium<'a>(
+        &'a mut self,
+        drive: usize,
+        medium: Option<&'a Medium>,
+    ) -> BoxFuture<'a, Result<(), HypervisorError>> {
+        Box::pin(self.replace_medium(drive, medium))
     }
 
     fn disks(&mut self) -> BoxFuture<'_, Result<Vec<PluggedDisk>, HypervisorError>> {

@@ -20,6 +20,7 @@ use super::machine::KvmMachine;
 use super::mirror::MIRROR;
 use super::resize::Topology;
 use super::volumes::volume_of;
+use super::{cdrom, firmware};
 use crate::folders::timed_out;
 use crate::serial::{connect, listen};
 use crate::{ConsoleStream, DiskId, HypervisorError, MachineSpec, Passage, Portrait};
@@ -50,6 +51,12 @@ pub(super) struct Guise {
     /// It has a NoCloud CD-ROM; guests that an earlier version has started have none.
     #[serde(default)]
     seed_cdrom: bool,
+    /// The file names of what its CD-ROM drives hold.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    media: Vec<Option<String>>,
+    /// See [`firmware::export_variables`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) uefi_variables: Option<String>,
     /// `None` from an earlier version, whose guests have the size of their specification.
     #[serde(default)]
     topology: Option<Topology>,
@@ -114,6 +121,7 @@ impl Guise {
         if spec.has_seed_cdrom() && !self.seed_cdrom {
             fitted.seed = None;
         }
+        fitted.hardware.cdroms = cdrom::for_incoming(&spec.hardware.cdroms, &self.media)?;
         fitted.volumes.retain(|volume| self.port_of(&volume.id).is_ok());
         Ok(fitted)
     }
@@ -129,7 +137,13 @@ impl KvmMachine {
             .await?;
         let board = board.as_str().unwrap_or_default();
         let buses = self.ask("query-pci", json!({})).await?;
-        let disks = plugged(&buses);
+        let mut disks = plugged(&buses);
+        let on_sata = self
+            .spec()
+            .boot_volume
+            .iter()
+            .filter(|_| self.spec().hardware.sata);
+        disks.extend(on_sata.map(|volume| (volume.id.clone(), "sata".to_owned())));
         let seen = self.seen().await?;
         if seen.nodes.len() != disks.len() || seen.devices.len() != disks.len() {
             return Err(HypervisorError::Monitor(
@@ -142,6 +156,8 @@ impl KvmMachine {
             guest_agent: self.has_agent_channel().await?,
             screen: self.ask("query-vnc", json!({})).await?["enabled"] == true,
             seed_cdrom: self.spec().has_seed_cdrom(),
+            media: self.inserted_media().await?,
+            uefi_variables: firmware::export_variables(self.spec().hardware.firmware, self.folder())?,
             topology: Some(self.topology().await?),
         };
         let drawn = serde_json::to_value(guise);

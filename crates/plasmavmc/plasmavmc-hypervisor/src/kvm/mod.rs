@@ -6,9 +6,11 @@
 
 mod backup;
 mod boot_log;
+mod cdrom;
 mod command;
 mod copies;
 pub mod disk;
+pub mod firmware;
 mod guest;
 mod jobs;
 pub mod layers;
@@ -20,6 +22,7 @@ mod qmp;
 mod resize;
 mod sandbox;
 pub mod state_files;
+mod tpm;
 pub mod volume_file;
 mod volumes;
 
@@ -110,6 +113,7 @@ impl KvmBackend {
         if let Some(rescue) = &spec.rescue {
             disk::ensure_overlay(rescue, &folder.join(RESCUE_DISK)).await?;
         }
+        tpm::stop(folder).await?;
         let sandbox = Sandbox::prepare(folder)?;
         let qemu = Launch::build(spec, self.accelerator.kind, folder, board)?;
         let mut intent = Intent::new(spec.clone(), self.accelerator.kind.as_str(), host_boot_id());
@@ -117,6 +121,7 @@ impl KvmBackend {
         let launched = spawn(&sandbox, &qemu, &mut intent).await;
         if launched.is_err() {
             self.folders.clear_failed_start(folder, intent).await;
+            tpm::stop(folder).await?;
         }
         launched
     }
@@ -137,6 +142,9 @@ impl KvmBackend {
         let spec = &guise.fitted(spec)?;
         let folder = self.folders.make_for_start(&spec.id)?;
         let _key = crate::rbd::EraseKey(folder.clone());
+        if let Some(variables) = &guise.uefi_variables {
+            firmware::import_variables(spec.hardware.firmware, &folder, variables)?;
+        }
         let mut machine = self
             .launch_machine(spec, &folder, Board::Q35(Some(&guise)))
             .await?;
@@ -157,6 +165,7 @@ impl KvmBackend {
             ))),
             Found::Ended(intent, ended) => {
                 let (epoch, generation) = (intent.spec.epoch, intent.spec.generation);
+                tpm::stop(&self.folder(id)).await?;
                 self.folders.note_end(intent, &ended)?;
                 Ok(Adopted::Ended {
                     epoch,
@@ -178,6 +187,7 @@ impl KvmBackend {
                 self.folders.kill_claimant(id).await?;
             }
         }
+        tpm::stop(&self.folder(id)).await?;
         self.folders.remove(id)
     }
 }
@@ -187,6 +197,9 @@ async fn spawn(
     qemu: &Launch<'_>,
     intent: &mut Intent,
 ) -> Result<KvmMachine, HypervisorError> {
+    if qemu.spec.hardware.tpm {
+        tpm::start(sandbox, qemu.folder).await?;
+    }
     let folder = qemu.folder;
     let errors = folder.join(ERRORS);
     let command = sandbox.command(PROGRAM, &qemu.args, &qemu.grants, &errors)?;

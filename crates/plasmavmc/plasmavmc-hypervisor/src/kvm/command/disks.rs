@@ -33,7 +33,7 @@ pub(super) fn add_root(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
         device["serial"] = "rescued".into();
     } else if matches!(board, Board::Q35(_)) {
         // In a microvm the kernel has that place.
-        device["bootindex"] = 0.into();
+        device = super::hardware::boot_disk(&spec.hardware, device);
     }
     launch.blockdev(&node);
     launch.add(&["-device", &device.to_string()]);

@@ -9,6 +9,7 @@ mod console;
 mod cpu;
 mod disks;
 mod guest;
+mod hardware;
 mod net;
 mod resources;
 mod seed;
@@ -85,6 +86,7 @@ impl<'a> Launch<'a> {
         board::add(&mut launch)?;
         disks::add_root(&mut launch)?;
         seed::add(&mut launch)?;
+        hardware::add(&mut launch)?;
         net::add(&mut launch);
         launch.add_rng();
         disks::add_volumes(&mut launch)?;
@@ -191,6 +193,7 @@ mod tests {
             volumes: Vec::new(),
             boot_volume: None,
             rescue: None,
+            hardware: Default::default(),
         };
         let args = arguments(&spec, AcceleratorKind::Tcg, Board::Q35(None));
         assert!(args.contains(&"guest=x,,debug-threads=off,debug-threads=on".to_owned()));

@@ -6,6 +6,10 @@ use crate::{NetBackend, NicSpec};
 pub(super) fn add(launch: &mut Launch<'_>) {
     let Some(nic) = &launch.spec.nic else { return };
     launch.add(&["-netdev", &netdev(nic)]);
+    if launch.spec.hardware.e1000 {
+        launch.add(&["-device", &super::hardware::e1000(&nic.mac)]);
+        return;
+    }
     let bus = launch.board.bus(2);
     let device = format!("virtio-net-pci,netdev=net0,mac={},bus={bus},romfile=", nic.mac);
     launch.add(&["-device", &device]);

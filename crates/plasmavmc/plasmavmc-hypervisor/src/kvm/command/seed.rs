@@ -12,7 +12,9 @@ pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
         "driver": "raw", "node-name": "seed", "read-only": true,
         "file": { "driver": "file", "filename": utf8(seed)? },
     }));
-    if spec.has_seed_cdrom() && matches!(board, Board::Q35(_)) {
+    if spec.hardware.sata {
+        launch.add(&["-device", super::hardware::SEED_DEVICE]);
+    } else if spec.has_seed_cdrom() && matches!(board, Board::Q35(_)) {
         // SCSI and not the board's SATA controller, for which Debian's cloud kernel has no driver.
         launch.add(&[
             "-device",

@@ -1,0 +1,79 @@
+//! CD-ROM drives on the board's SATA controller, and changing their media while the guest runs.
+
+use serde_json::{Value, json};
+
+use super::command::utf8;
+use super::machine::KvmMachine;
+use super::sandbox::Access;
+use crate::{HypervisorError, Medium};
+
+/// The name of a drive. The block node of the medium that it was started with has `-medium` appended.
+pub(super) fn device_id(drive: usize) -> String {
+    format!("cdrom{drive}")
+}
+
+pub(super) fn node_name(drive: usize) -> String {
+    format!("cdrom{drive}-medium")
+}
+
+/// The file name of what a drive holds, from the response to `query-block`.
+fn inserted(blocks: &Value, drive: usize) -> Option<String> {
+    let id = device_id(drive);
+    let block = blocks.as_array()?.iter().find(|block| block["qdev"] == *id)?;
+    let path = block["inserted"]["file"].as_str()?;
+    path.rsplit('/').next().map(str::to_owned)
+}
+
+impl KvmMachine {
+    /// The file names of the media in the drives.
+    pub(super) async fn inserted_media(&mut self) -> Result<Vec<Option<String>>, HypervisorError> {
+        let drives = self.spec().hardware.cdroms.len();
+        if drives == 0 {
+            return Ok(Vec::new());
+        }
+        let blocks = self.ask("query-block", json!({})).await?;
+        Ok((0..drives).map(|drive| inserted(&blocks, drive)).collect())
+    }
+
+    /// Opens the tray even if the guest has locked it, as the other hypervisors' managers do.
+    pub(super) async fn replace_medium(
+        &mut self,
+        drive: usize,
+        medium: Option<&Medium>,
+    ) -> Result<(), HypervisorError> {
+        let id = device_id(drive);
+        match medium {
+            Some(medium) => {
+                self.grant(&medium.path, Access::Read)?;
+                let change = json!({
+                    "id": id, "filename": utf8(&medium.path)?, "format": medium.format.as_str(),
+                    "read-only-mode": "read-only", "force": true,
+                });
+                self.ask("blockdev-change-medium", change).await?
+            }
+            None => self.ask("eject", json!({ "id": id, "force": true })).await?,
+        };
+        // QEMU closes later media by itself. After the first change this node is gone, and the command fails.
+        let _ = self
+            .ask("blockdev-del", json!({ "node-name": node_name(drive) }))
+            .await;
+        Ok(())
+    }
+}
+
+/// The media that the target of a migration starts with: those that the guest has now. A pending insertion follows later.
+pub(super) fn for_incoming(
+    wanted: &[Option<Medium>],
+    inserted: &[Option<String>],
+) -> Result<Vec<Option<Medium>>, HypervisorError> {
+    let medium = |name: &String| {
+        let found = wanted.iter().flatten().find(|medium| medium.name() == name);
+        let changing =
+            || HypervisorError::Invalid("a CD-ROM of the guest is being changed; try again".to_owned());
+        found.cloned().ok_or_else(changing)
+    };
+    inserted
+        .iter()
+        .map(|name| name.as_ref().map(medium).transpose())
+        .collect()
+}

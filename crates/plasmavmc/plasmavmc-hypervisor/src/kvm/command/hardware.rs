@@ -1,0 +1,116 @@
+//! UEFI, the TPM, CD-ROM drives, and the devices of guests without virtio drivers.
+//!
+//! The board's SATA controller has the root disk on port 0, CD-ROM drives on ports 1 and 2, and the NoCloud drive on port 3.
+
+use std::path::Path;
+
+use serde_json::{Value, json};
+
+use super::{Launch, utf8};
+use crate::kvm::{cdrom, firmware, tpm};
+use crate::{AcceleratorKind, BootDevice, Firmware, Hardware, HypervisorError};
+
+/// See QEMU's `docs/system/i386/hyperv.rst`. These need nothing of the host's CPU, so they do not restrict migration.
+const ENLIGHTENMENTS: [(&str, &str); 10] = [
+    ("hv-relaxed", "on"),
+    ("hv-vapic", "on"),
+    ("hv-spinlocks", "0x1fff"),
+    ("hv-vpindex", "on"),
+    ("hv-runtime", "on"),
+    ("hv-time", "on"),
+    ("hv-synic", "on"),
+    ("hv-stimer", "on"),
+    ("hv-tlbflush", "on"),
+    ("hv-ipi", "on"),
+];
+
+pub(super) const SEED_DEVICE: &str = "ide-cd,bus=ide.3,drive=seed";
+
+pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
+    let hardware = &launch.spec.hardware;
+    add_firmware(launch)?;
+    if hardware.tpm {
+        launch.add(&["-chardev", &format!("socket,id=swtpm,path={}", tpm::SOCKET)]);
+        launch.add(&["-tpmdev", "emulator,id=tpm0,chardev=swtpm"]);
+        launch.add(&["-device", "tpm-tis,tpmdev=tpm0"]);
+    }
+    if hardware.windows {
+        add_windows(launch);
+    }
+    add_cdroms(launch)
+}
+
+fn file_node(name: &str, path: &Path, format: &str, read_only: bool) -> Result<Value, HypervisorError> {
+    Ok(json!({
+        "driver": format, "node-name": name, "read-only": read_only,
+        "file": { "driver": "file", "filename": utf8(path)? },
+    }))
+}
+
+fn add_firmware(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
+    let kind = launch.spec.hardware.firmware;
+    let Some(flash) = firmware::prepare(kind, launch.folder)? else {
+        return Ok(());
+    };
+    launch.blockdev(&file_node("uefi-code", &flash.code, "raw", true)?);
+    launch.blockdev(&file_node("uefi-vars", &flash.variables, "raw", false)?);
+    launch.add(&["-machine", "pflash0=uefi-code,pflash1=uefi-vars"]);
+    // 64-bit builds of OVMF with SMM refuse to start on a machine that offers suspend to RAM.
+    launch.add(&["-global", "ICH9-LPC.disable_s3=1"]);
+    if kind == Firmware::SecureBoot {
+        launch.add(&["-machine", "smm=on"]);
+        launch.add(&["-global", "driver=cfi.pflash01,property=secure,value=on"]);
+    }
+    Ok(())
+}
+
+fn add_windows(launch: &mut Launch<'_>) {
+    launch.add(&["-rtc", "base=localtime,driftfix=slew"]);
+    launch.add(&["-device", "qemu-xhci,id=usb,bus=pcie.0,addr=0x1d"]);
+    launch.add(&["-device", "usb-tablet,bus=usb.0"]);
+    if launch.accelerator == AcceleratorKind::Kvm {
+        for (name, value) in ENLIGHTENMENTS {
+            launch.add(&["-global", &format!("x86_64-cpu.{name}={value}")]);
+        }
+    }
+}
+
+fn add_cdroms(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
+    let hardware = &launch.spec.hardware;
+    for (drive, medium) in hardware.cdroms.iter().enumerate() {
+        let bus = format!("ide.{}", drive + 1);
+        let mut device = json!({ "driver": "ide-cd", "id": cdrom::device_id(drive), "bus": bus });
+        if let Some(medium) = medium {
+            let node = cdrom::node_name(drive);
+            launch.blockdev(&file_node(&node, &medium.path, medium.format.as_str(), true)?);
+            device["drive"] = node.into();
+        }
+        if let Some(first) = hardware.boot_index(BootDevice::Cdrom) {
+            device["bootindex"] = (first + drive).into();
+        }
+        launch.add(&["-device", &device.to_string()]);
+    }
+    Ok(())
+}
+
+/// Puts the virtio device of a root disk on the bus, and at the place in the boot order, that the guest asks for.
+pub(super) fn boot_disk(hardware: &Hardware, mut device: Value) -> Value {
+    if hardware.sata {
+        let mut disk = json!({ "driver": "ide-hd", "bus": "ide.0" });
+        for kept in ["id", "drive", "serial"] {
+            if let Some(value) = device.get(kept) {
+                disk[kept] = value.clone();
+            }
+        }
+        device = disk;
+    }
+    if let Some(index) = hardware.boot_index(BootDevice::Disk) {
+        device["bootindex"] = index.into();
+    }
+    device
+}
+
+/// The 82540EM is a conventional PCI device, so it is on the root bus and not behind a PCIe port.
+pub(super) fn e1000(mac: &str) -> String {
+    format!("e1000,netdev=net0,mac={mac},bus=pcie.0,addr=0x1c,romfile=")
+}

@@ -1,0 +1,181 @@
+//! Finds the host's UEFI firmware by QEMU's descriptors (`docs/interop/firmware.json`), and keeps a VM's variable store.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::Value;
+
+use super::state_files::{self, SECURE_BOOT_VARS, UEFI_VARS};
+use crate::{Firmware, HypervisorError};
+
+/// Later directories override descriptors of the same name in earlier ones.
+const DESCRIPTOR_DIRECTORIES: [&str; 2] = ["/usr/share/qemu/firmware", "/etc/qemu/firmware"];
+
+/// The two flash chips of a UEFI machine.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Flash {
+    pub(super) code: PathBuf,
+    pub(super) variables: PathBuf,
+}
+
+/// The host's optional devices, as node features: `uefi`, `secure_boot` and `tpm`.
+#[must_use]
+pub fn host_features() -> Vec<&'static str> {
+    let descriptors = descriptors();
+    let has = |firmware| descriptors.iter().any(|one| flash_of(one, firmware).is_some());
+    let features = [
+        ("uefi", has(Firmware::Uefi)),
+        ("secure_boot", has(Firmware::SecureBoot)),
+        ("tpm", which(super::tpm::PROGRAM).is_some()),
+    ];
+    let present = features.into_iter().filter(|(_, present)| *present);
+    present.map(|(name, _)| name).collect()
+}
+
+fn which(program: &str) -> Option<PathBuf> {
+    let path = std::env::var_os("PATH")?;
+    std::env::split_paths(&path)
+        .map(|directory| directory.join(program))
+        .find(|file| file.is_file())
+}
+
+/// The descriptors, most preferred first.
+fn descriptors() -> Vec<Value> {
+    // Where QEMU is not installed below /usr, as on NixOS, its own firmware is beside it.
+    let own = which(super::PROGRAM)
+        .and_then(|qemu| Some(qemu.canonicalize().ok()?.parent()?.join("../share/qemu/firmware")));
+    let directories = own.into_iter().chain(DESCRIPTOR_DIRECTORIES.map(PathBuf::from));
+    let files: BTreeMap<_, _> = directories
+        .flat_map(|directory| fs::read_dir(directory).into_iter().flatten().flatten())
+        .map(|entry| (entry.file_name(), entry.path()))
+        .collect();
+    let read = |path: &PathBuf| serde_json::from_slice(&fs::read(path).ok()?).ok();
+    files.values().filter_map(read).collect()
+}
+
+/// The code and the variable template that a descriptor names, if it is of that kind and installed.
+fn flash_of(descriptor: &Value, firmware: Firmware) -> Option<Flash> {
+    let lists = |list: &Value, word: &str| list.as_array().is_some_and(|list| list.contains(&word.into()));
+    let has = |feature| lists(&descriptor["features"], feature);
+    let fits = match firmware {
+        Firmware::Bios => false,
+        Firmware::Uefi => !has("enrolled-keys") && !has("requires-smm"),
+        // Without SMM the guest's kernel could rewrite the keys.
+        Firmware::SecureBoot => has("secure-boot") && has("enrolled-keys") && has("requires-smm"),
+    };
+    let is_q35 =
+        |target: &Value| target["architecture"] == "x86_64" && lists(&target["machines"], "pc-q35-*");
+    if !fits
+        || !lists(&descriptor["interface-types"], "uefi")
+        || !descriptor["targets"].as_array()?.iter().any(is_q35)
+    {
+        return None;
+    }
+    let file = |name: &str| {
+        let file = Some(&descriptor["mapping"][name]).filter(|file| file["format"] == "raw")?;
+        Path::new(file["filename"].as_str()?).canonicalize().ok()
+    };
+    Some(Flash {
+        code: file("executable")?,
+        variables: file("nvram-template")?,
+    })
+}
+
+const fn store_name(firmware: Firmware) -> Option<&'static str> {
+    match firmware {
+        Firmware::Bios => None,
+        Firmware::Uefi => Some(UEFI_VARS),
+        Firmware::SecureBoot => Some(SECURE_BOOT_VARS),
+    }
+}
+
+/// The flash of a VM; its variable store is made from the template at first. `None` for a BIOS.
+pub(super) fn prepare(firmware: Firmware, vm_directory: &Path) -> Result<Option<Flash>, HypervisorError> {
+    let Some(name) = store_name(firmware) else {
+        return Ok(None);
+    };
+    let variables = vm_directory.join(name);
+    let size = |path: &Path| fs::metadata(path).ok().map(|file| file.len());
+    let existing = size(&variables);
+    // OVMF is built in several sizes, and each reads only a store of its own layout.
+    let installed = descriptors()
+        .iter()
+        .filter_map(|descriptor| flash_of(descriptor, firmware))
+        .find(|flash| existing.is_none() || existing == size(&flash.variables));
+    let installed = installed.ok_or_else(|| HypervisorError::Unsupported {
+        hypervisor: "this node",
+        what: match existing {
+            None => "start a VM with this UEFI firmware; install the package ovmf".to_owned(),
+            Some(bytes) => format!(
+                "find UEFI firmware for the VM's variable store of {bytes} bytes; install the package ovmf in the \
+                 build that the VM first ran with"
+            ),
+        },
+    })?;
+    if existing.is_none() {
+        let template = &installed.variables;
+        let template = fs::read(template).map_err(HypervisorError::io("read", template))?;
+        state_files::write(vm_directory, name, &template)?;
+    }
+    Ok(Some(Flash {
+        code: installed.code,
+        variables,
+    }))
+}
+
+/// A VM's variable store in Base64, which is sent ahead of a live migration.
+///
+/// QEMU migrates the flash too, but writes it to the target's file only when the guest is resumed. A paused guest that is
+/// then backed up or powered off would otherwise have lost its variables.
+pub(super) fn export_variables(
+    firmware: Firmware,
+    vm_directory: &Path,
+) -> Result<Option<String>, HypervisorError> {
+    let files = state_files::read(vm_directory)?;
+    let file = files.iter().find(|(name, _)| Some(*name) == store_name(firmware));
+    Ok(file.map(|(_, bytes)| STANDARD.encode(bytes)))
+}
+
+/// The inverse of [`export_variables`].
+pub(super) fn import_variables(
+    firmware: Firmware,
+    vm_directory: &Path,
+    encoded: &str,
+) -> Result<(), HypervisorError> {
+    let (name, bytes) = store_name(firmware)
+        .zip(STANDARD.decode(encoded).ok())
+        .ok_or_else(|| {
+            HypervisorError::Invalid("the source node sent UEFI variables that do not fit the VM".to_owned())
+        })?;
+    state_files::write(vm_directory, name, &bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn secure_boot_needs_enrolled_keys_and_smm() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let kinds = |features: &[&str], format: &str| {
+            let part = json!({ "filename": file.path(), "format": format });
+            let descriptor = json!({
+                "interface-types": ["uefi"], "features": features,
+                "mapping": { "device": "flash", "executable": part, "nvram-template": part },
+                "targets": [{ "architecture": "x86_64", "machines": ["pc-q35-*"] }],
+            });
+            [Firmware::Uefi, Firmware::SecureBoot].map(|firmware| flash_of(&descriptor, firmware).is_some())
+        };
+        let secure = ["secure-boot", "requires-smm", "enrolled-keys"];
+        assert_eq!(kinds(&[], "raw"), [true, false]);
+        assert_eq!(kinds(&secure, "raw"), [false, true]);
+        assert_eq!(kinds(&secure[..2], "raw"), [false, false]);
+        assert_eq!(kinds(&secure, "qcow2"), [false, false]);
+        assert_eq!(flash_of(&json!([]), Firmware::Uefi), None);
+    }
+}

@@ -1,0 +1,81 @@
+//! The swtpm process behind a VM's TPM. It starts before QEMU and ends with it.
+
+use std::path::Path;
+
+use super::command::utf8;
+use super::sandbox::{Access, Grant, Sandbox};
+use super::state_files::{self, TPM_DIRECTORY};
+use crate::folders::{kill, last_words, remove_file, wait_for_socket};
+use crate::serial::socket_path;
+use crate::{HypervisorError, ProcessIdentity, process};
+
+pub(super) const PROGRAM: &str = "swtpm";
+/// The control socket, to which QEMU connects.
+pub(super) const SOCKET: &str = "swtpm.sock";
+const LOG: &str = "swtpm.log";
+
+/// The argument that names the state directory. It also identifies the process, even if the agent died while starting it.
+fn state_argument(vm_directory: &Path) -> Result<String, HypervisorError> {
+    Ok(format!(
+        "dir={},mode=0600",
+        utf8(&vm_directory.join(TPM_DIRECTORY))?
+    ))
+}
+
+/// Starts swtpm and waits until QEMU can connect.
+pub(super) async fn start(sandbox: &Sandbox, vm_directory: &Path) -> Result<(), HypervisorError> {
+    let failed = |message| HypervisorError::Program {
+        program: PROGRAM,
+        message,
+    };
+    if utf8(vm_directory)?.contains(',') {
+        return Err(failed(
+            "it cannot use a data directory with a comma in its path".to_owned(),
+        ));
+    }
+    let (socket, log) = (socket_path(vm_directory, SOCKET), vm_directory.join(LOG));
+    remove_file(&socket)?;
+    let (state, control) = (
+        state_argument(vm_directory)?,
+        format!("type=unixio,path={SOCKET}"),
+    );
+    let args = [
+        "socket",
+        "--tpm2",
+        "--terminate",
+        "--tpmstate",
+        &state,
+        "--ctrl",
+        &control,
+    ];
+    let grants = [Grant::new(&vm_directory.join(TPM_DIRECTORY), Access::Directory)];
+    let mut command = sandbox.command(PROGRAM, &args.map(str::to_owned), &grants, &log)?;
+    process::keep_inherited_files();
+    let mut child = command.spawn().map_err(|error| failed(error.to_string()))?;
+    tokio::select! {
+        status = child.wait() => {
+            let status = status.map_err(|error| failed(error.to_string()))?;
+            Err(failed(last_words(&log, status)))
+        }
+        ready = wait_for_socket(&socket) => ready,
+    }
+}
+
+/// Ends the swtpm of a VM that has no QEMU, and syncs its state.
+///
+/// swtpm exits by itself unless QEMU never connected. It replaces its file atomically, so it is safe to kill.
+pub(super) async fn stop(vm_directory: &Path) -> Result<(), HypervisorError> {
+    if !vm_directory.join(TPM_DIRECTORY).exists() {
+        return Ok(());
+    }
+    let own = ["--tpmstate".to_owned(), state_argument(vm_directory)?];
+    let is_own = |pid: &u32| process::arguments(*pid).windows(2).any(|pair| pair == own);
+    for process in process::all()
+        .into_iter()
+        .filter(is_own)
+        .filter_map(ProcessIdentity::of)
+    {
+        kill(&process, vm_directory).await?;
+    }
+    state_files::sync(vm_directory).map_err(HypervisorError::io("sync", vm_directory))
+}

@@ -1,0 +1,103 @@
+//! Real QEMU, OVMF and swtpm, without an operating system.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use plasmavmc_hypervisor::kvm::{firmware, state_files};
+use plasmavmc_hypervisor::{
+    Accelerator, AcceleratorKind, DiskSpec, Firmware, Hardware, Hypervisor, ImageFormat, KvmBackend,
+    MachineSpec, Medium,
+};
+use serde_json::json;
+
+use crate::shell::Shell;
+use crate::sweep::Sweep;
+
+/// A UEFI program without a signature, from the package ipxe.
+const UNSIGNED: &str = "/boot/ipxe.efi";
+
+fn unsigned_cd(directory: &Path) -> Medium {
+    let script = format!(
+        "mkdir cd; mformat -C -f 2880 -i cd/efi.img ::; mmd -i cd/efi.img ::/EFI ::/EFI/BOOT
+         mcopy -i cd/efi.img {UNSIGNED} ::/EFI/BOOT/BOOTX64.EFI
+         genisoimage -quiet -e efi.img -no-emul-boot -o unsigned cd"
+    );
+    let made = Command::new("sh")
+        .args(["-ec", &script])
+        .current_dir(directory)
+        .output();
+    assert!(made.as_ref().unwrap().status.success(), "{made:?}");
+    Medium {
+        path: directory.join("unsigned"),
+        format: ImageFormat::Raw,
+    }
+}
+
+fn tpm_processes(directory: &Path) -> usize {
+    let argument = format!("dir={}", directory.display());
+    let processes = fs::read_dir("/proc").unwrap().flatten();
+    let lines = processes.filter_map(|process| fs::read_to_string(process.path().join("cmdline")).ok());
+    lines.filter(|line| line.contains(&argument)).count()
+}
+
+#[tokio::test]
+async fn secure_boot_refuses_an_unsigned_loader_that_plain_uefi_starts() {
+    if firmware::host_features() != ["uefi", "secure_boot", "tpm"] || !Path::new(UNSIGNED).exists() {
+        println!("SKIPPED: the packages ovmf, swtpm and ipxe are needed");
+        return;
+    }
+    let directory = tempfile::tempdir().unwrap();
+    let _sweep = Sweep(directory.path().to_owned());
+    let accelerator = Accelerator {
+        kind: AcceleratorKind::Tcg,
+        reason: "test".to_owned(),
+    };
+    let backend = KvmBackend::new(&directory.path().join("vms"), accelerator).unwrap();
+    let cd = unsigned_cd(directory.path());
+    let mut spec: MachineSpec = serde_json::from_value(json!({
+        "id": format!("uefi-{}", std::process::id()), "epoch": 1, "generation": 1, "name": "uefi",
+        "vcpus": 1, "memory_mib": 128, "disk": DiskSpec::empty(16 << 20),
+        "nic": { "mac": "02:00:00:00:00:01", "backend": { "user": { "forwards": [], "outbound": false } } },
+    }))
+    .unwrap();
+    spec.hardware = Hardware {
+        firmware: Firmware::SecureBoot,
+        tpm: true,
+        sata: true,
+        e1000: true,
+        windows: true,
+        boot_order: Vec::new(),
+        cdroms: vec![Some(cd.clone()), None],
+    };
+    let vm_directory = backend.folder(&spec.id);
+    let boot = async |spec: &MachineSpec| {
+        let machine = backend.start(spec).await.unwrap();
+        let console = machine.console().await.unwrap();
+        Shell::of(machine, console, 0)
+    };
+
+    let mut guest = boot(&spec).await;
+    let shown = guest.until("Access Denied").await;
+    assert!(!shown.contains("iPXE"), "{shown}");
+    assert_eq!(tpm_processes(&vm_directory), 1);
+
+    let name = Some("unsigned".to_owned());
+    assert_eq!(guest.machine.media().await.unwrap(), [name.clone(), None]);
+    guest.machine.change_medium(0, None).await.unwrap();
+    guest.machine.change_medium(1, Some(&cd)).await.unwrap();
+    assert_eq!(guest.machine.media().await.unwrap(), [None, name]);
+
+    guest.machine.end().await.unwrap();
+    assert_eq!(tpm_processes(&vm_directory), 0);
+    let names: Vec<_> = state_files::list(&vm_directory)
+        .iter()
+        .map(|file| file.name)
+        .collect();
+    assert_eq!(names, ["efivars-secure.fd", "tpm2-00.permall"]);
+
+    spec.hardware.firmware = Firmware::Uefi;
+    boot(&spec).await.until("iPXE").await;
+    backend.delete(&spec.id).await.unwrap();
+    assert_eq!(tpm_processes(&vm_directory), 0);
+}
