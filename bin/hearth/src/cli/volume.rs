@@ -59,7 +59,7 @@ pub(crate) struct VolumeCreate {
     /// Size, such as 10GiB; optional with --image or --from
     #[arg(long, value_parser = size, required_unless_present_any = ["image", "from"])]
     pub(crate) size: Option<u64>,
-    /// Storage class: local (one node) or shared (all nodes). Default: local, or the class of --from
+    /// Storage class: local (one node), shared (all nodes) or rbd (Ceph). Default: local, or the class of --from
     #[arg(long)]
     pub(crate) class: Option<String>,
     /// Volume or snapshot to copy

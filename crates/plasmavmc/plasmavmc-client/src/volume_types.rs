@@ -14,7 +14,7 @@ pub struct VolumeCreate {
     /// Size in bytes: whole MiB from 1 MiB to 2 TiB. 0 selects the size of the image or source.
     #[serde(default)]
     pub size_bytes: u64,
-    /// Storage class: `local` (on one node) or `shared` (available on every node). Default: `local`.
+    /// Storage class: `local` (on one node), `shared` (available on every node) or `rbd` (Ceph). Default: `local`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub class: String,
     /// Node of a local volume. Default: the one with the most free space.
@@ -103,7 +103,7 @@ pub struct Volume {
     /// Identifier of the project.
     #[schema(value_type = String, format = Uuid)]
     pub project_id: ProjectId,
-    /// Storage class: `local` or `shared`.
+    /// Storage class: `local`, `shared` or `rbd`.
     pub class: String,
     /// Requested size in bytes.
     pub size_bytes: u64,

@@ -36,6 +36,8 @@ pub enum StorageClass {
     Local,
     /// In a directory that every node sees.
     Shared,
+    /// In a Ceph pool that every node reaches.
+    Rbd,
 }
 
 impl StorageClass {
@@ -45,7 +47,14 @@ impl StorageClass {
         match self {
             Self::Local => "local",
             Self::Shared => "shared",
+            Self::Rbd => "rbd",
         }
+    }
+
+    /// Whether every node can open its volumes.
+    #[must_use]
+    pub const fn is_shared(self) -> bool {
+        !matches!(self, Self::Local)
     }
 }
 
@@ -56,6 +65,7 @@ impl FromStr for StorageClass {
         match text {
             "local" => Ok(Self::Local),
             "shared" => Ok(Self::Shared),
+            "rbd" => Ok(Self::Rbd),
             other => Err(VolumeRefused::Class(other.to_owned())),
         }
     }
@@ -117,7 +127,7 @@ pub struct Volume {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum VolumeRefused {
     /// No such class.
-    #[error("invalid storage class `{0}`; use `local` or `shared`")]
+    #[error("invalid storage class `{0}`; use `local`, `shared` or `rbd`")]
     Class(String),
     /// A size that is none.
     #[error("invalid volume size of {0} bytes; use whole MiB from 1 MiB to 2 TiB")]
@@ -403,7 +413,7 @@ impl Volume {
     #[must_use]
     pub fn moved(&self, to: &str) -> Option<Self> {
         match &self.holder {
-            Holder::Vm { vm, leaving, .. } if self.class == StorageClass::Shared => {
+            Holder::Vm { vm, leaving, .. } if self.class.is_shared() => {
                 let holder = Holder::Vm {
                     vm: *vm,
                     node: to.to_owned(),

@@ -37,7 +37,7 @@ enum Kind {
     /// An overlay on its node.
     Overlay,
     /// A shared volume of its own.
-    Own,
+    Own(StorageClass),
     /// A volume that is there.
     Volume(Box<Stored<VolumeRecord>>),
 }
@@ -49,10 +49,11 @@ impl Root {
         }
         let kind = match request.volume_class.as_deref() {
             None => Kind::Overlay,
-            Some("shared") => Kind::Own,
+            Some("shared") => Kind::Own(StorageClass::Shared),
+            Some("rbd") => Kind::Own(StorageClass::Rbd),
             Some(other) => {
                 return Err(invalid(format!("invalid root disk class `{other}`"))
-                    .hint("use `shared`, or omit the class for a disk on the VM's node"));
+                    .hint("use `shared` or `rbd`, or omit the class for a disk on the VM's node"));
             }
         };
         if request.image.is_empty() {
@@ -112,7 +113,7 @@ impl Root {
     fn class(&self) -> Option<StorageClass> {
         match &self.kind {
             Kind::Overlay => None,
-            Kind::Own => Some(StorageClass::Shared),
+            Kind::Own(class) => Some(*class),
             Kind::Volume(volume) => Some(volume.value.volume.class),
         }
     }
@@ -148,7 +149,7 @@ impl Root {
     /// What is used of the quota with its volume, if that is a new one.
     pub(crate) fn admit(&self, basis: &Basis, used: Usage, disk_bytes: u64) -> Result<Usage, OverQuota> {
         match &self.kind {
-            Kind::Own => basis
+            Kind::Own(_) => basis
                 .quota
                 .value
                 .limits
@@ -162,7 +163,16 @@ impl Root {
         let node = vm.placed.node.as_str();
         let (before, volume) = match &self.kind {
             Kind::Overlay => return Ok(self.guard.clone()),
-            Kind::Own => (None, Volume::born_with(vm.id, node, whole_mib(disk_bytes))),
+            Kind::Own(class) => {
+                let volume = Volume::born_with(vm.id, node, whole_mib(disk_bytes));
+                (
+                    None,
+                    Volume {
+                        class: *class,
+                        ..volume
+                    },
+                )
+            }
             Kind::Volume(volume) => {
                 let attached = volume
                     .value
@@ -207,10 +217,10 @@ impl Root {
             let text = format!("a VM on {} cannot boot from a volume", valid.hypervisor.as_str());
             return Err(invalid(text).hint("use the hypervisor `kvm`, or omit the boot volume"));
         }
-        if matches!(self.kind, Kind::Own) {
+        if matches!(self.kind, Kind::Own(_)) {
             check_volume_size(whole_mib(valid.resources.disk_bytes)).map_err(|why| refused(&why))?;
         }
-        if matches!(self.kind, Kind::Own)
+        if matches!(self.kind, Kind::Own(_))
             && let Some(holder) = scope.store.volume_by_name(scope.project.id, vm).await?
         {
             if holder.value.volume.deleting {

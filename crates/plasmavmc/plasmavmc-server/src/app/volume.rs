@@ -458,8 +458,10 @@ async fn takes_volumes(scope: &Scope<'_>, vm: &VmRecord, record: &VolumeRecord) 
     };
     if !node.info.value.storage_classes.contains(&class) {
         let text = format!("node {} has no `{}` storage", vm.placed.node, class.as_str());
-        return Err(precondition(text)
-            .hint("set `shared_dir` in that agent's configuration; see docs/guides/volumes.md"));
+        return Err(precondition(text).hint(match class {
+            StorageClass::Rbd => "set `ceph` in that agent's configuration; see docs/guides/ceph.md",
+            _ => "set `shared_dir` in that agent's configuration; see docs/guides/volumes.md",
+        }));
     }
     Ok(())
 }
@@ -540,6 +542,7 @@ pub(super) fn no_keeper(class: StorageClass) -> ApiError {
     let message = format!("no reachable node has `{}` storage", class.as_str());
     let hint = match class {
         StorageClass::Local => "check `hearth node list`; older agents do not support volumes",
+        StorageClass::Rbd => "set `ceph` in the agents' configuration; see docs/guides/ceph.md",
         StorageClass::Shared => {
             "set `shared_dir` in the agents' configuration to a directory shared by all nodes; see docs/guides/volumes.md"
         }

@@ -16,7 +16,7 @@ use crate::store::node::NodeSnapshot;
 use crate::store::operation::beginning;
 use crate::store::records::{ImageRecord, ImageUse, VERSION, VolumeRecord, VolumeUse};
 use crate::store::volume::VolumeChange;
-use crate::store::volume_sweep::COPIES;
+use crate::store::volume_sweep::{COPIES, can_keep};
 use crate::store::{Stored, encode, keys, unchanged};
 
 /// Sizes are whole MiB.
@@ -84,7 +84,7 @@ pub(crate) async fn create(
         let answer = wire::volume(&record, &Default::default());
         let (quota, used) = admitted(&scope, 1, checked.size_bytes).await?;
         let alloc = match checked.class {
-            StorageClass::Shared => None,
+            StorageClass::Shared | StorageClass::Rbd => None,
             StorageClass::Local => Some(claim_on(app, &keeper, &record).ok_or_else(|| no_room(&keeper))?),
         };
         let mut along = once.along(&answer)?.and(beginning(&begun)?);
@@ -140,7 +140,7 @@ async fn checked(scope: &Scope<'_>, request: &VolumeCreate) -> Result<Checked, A
     };
     let node = request.node.as_deref().map(str::parse::<Name>).transpose();
     let node = node.map_err(|error| invalid(format!("invalid node name: {error}")))?;
-    if node.is_some() && class == StorageClass::Shared {
+    if node.is_some() && class.is_shared() {
         return Err(invalid("a shared volume cannot be placed on a node")
             .hint("omit the node, or use the class `local`"));
     }
@@ -215,6 +215,7 @@ async fn keeper(app: &App, scope: &Scope<'_>, checked: &Checked) -> Result<NodeS
     if let Some(source) = &checked.source {
         // Only who has the source open, or would, can copy it.
         nodes.retain(|node| node.info.value.features.contains(COPIES));
+        nodes.retain(|node| can_keep(node, source.value.volume.class));
         if let Some(own) = source.value.volume.holder_node() {
             nodes.retain(|node| node.name.as_str() == own);
             if nodes.is_empty() {

@@ -284,6 +284,7 @@ fn volume_of_vm(volume: &VmVolume) -> agent::Volume {
         volume_id: volume.id.to_string(),
         epoch: volume.epoch,
         class: volume.class.as_str().to_owned(),
+        exists: volume.exists,
         size_bytes: volume.size_bytes,
         image: volume.image.as_ref().map(image),
         source_id: volume

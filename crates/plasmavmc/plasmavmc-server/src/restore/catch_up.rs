@@ -6,7 +6,7 @@
 use chainfire_client::{Op, Retry};
 use hearth_types::Name;
 use plasmavmc_client::agent::{Assignment, HeldVolume, Power};
-use plasmavmc_core::{Desired, Holder, Resources, StorageClass, Volume};
+use plasmavmc_core::{Desired, Holder, Resources, Volume};
 
 use super::spec::{power_generation, spent_epoch};
 use crate::store::migration::{evicted, regrouped};
@@ -135,9 +135,7 @@ impl Store {
             Op::delete(keys::evicted(&to, before.id)),
         ]);
         // It can only have moved after its local volumes were detached.
-        after
-            .volumes
-            .retain(|volume| volume.class == StorageClass::Shared);
+        after.volumes.retain(|volume| volume.class.is_shared());
         for id in before.volumes.iter().map(|volume| volume.id) {
             let Some(stored) = self.volume(before.project_id, id).await? else {
                 continue;

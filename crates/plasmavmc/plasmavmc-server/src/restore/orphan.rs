@@ -200,7 +200,7 @@ impl Store {
             guards: vec![unchanged(&key, revision)],
             writes: vec![encode(&key, volume)?],
         };
-        if volume.class == StorageClass::Shared {
+        if volume.class.is_shared() {
             return Ok(record);
         }
         let claim = |alloc: &mut Alloc| alloc.restore_volume(volume.id, volume.size_bytes);

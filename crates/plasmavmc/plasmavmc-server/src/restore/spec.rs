@@ -164,6 +164,7 @@ fn volume(held: &Volume, boot: bool) -> Option<VmVolume> {
         size_bytes: held.size_bytes,
         image: None,
         source: None,
+        exists: held.exists,
         leaving: false,
         boot,
         own: false,

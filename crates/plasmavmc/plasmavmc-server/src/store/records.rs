@@ -213,6 +213,9 @@ pub(crate) struct VmVolume {
     /// The volume that it is a copy of, while its file is not there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) source: Option<VolumeUse>,
+    /// An RBD volume that has been created: a node that does not find it must not create it again.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub(crate) exists: bool,
     /// It is to be detached.
     #[serde(default, skip_serializing_if = "is_false")]
     pub(crate) leaving: bool,
@@ -265,6 +268,7 @@ impl VolumeRecord {
             size_bytes: self.volume.size_bytes,
             image: self.image.clone().filter(|_| !self.volume.made),
             source: self.source.clone().filter(|_| !self.volume.made),
+            exists: self.volume.made && self.volume.class == StorageClass::Rbd,
             leaving,
             boot: false,
             own: false,
@@ -274,6 +278,9 @@ impl VolumeRecord {
 
 impl Record for VolumeRecord {
     fn version(&self) -> u32 {
+        if self.volume.class == StorageClass::Rbd {
+            return NEWEST_VERSION;
+        }
         self.version
     }
 }

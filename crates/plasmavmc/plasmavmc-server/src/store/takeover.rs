@@ -9,7 +9,6 @@ use chainfire_client::{Compare, Op, Txn};
 use hearth_service::format::Format;
 use hearth_types::{Name, VmId};
 use plasmavmc_client::guard::{self, GuardRecord};
-use plasmavmc_core::StorageClass;
 use plasmavmc_core::fence::{Candidate, GuardSeen, Restart, Storage};
 
 use super::node::NodeSnapshot;
@@ -49,12 +48,7 @@ pub(crate) fn candidate(vm: &VmRecord) -> Candidate {
         } else {
             Restart::Never
         },
-        storage: if vm.ha
-            && vm
-                .volumes
-                .iter()
-                .all(|volume| volume.class == StorageClass::Shared)
-        {
+        storage: if vm.ha && vm.volumes.iter().all(|volume| volume.class.is_shared()) {
             match vm.boot_volume() {
                 Some(volume) => Storage::Shared(volume.name.to_string()),
                 None => Storage::Scratch,

@@ -128,8 +128,7 @@ impl Store {
         let record = &stored.value;
         let lost = record.volume.keeper().is_some_and(|keeper| {
             let keeper = nodes.iter().find(|node| node.name.as_str() == keeper);
-            record.volume.class == StorageClass::Shared
-                && keeper.is_none_or(|node| !can_keep(node, StorageClass::Shared))
+            record.volume.class.is_shared() && keeper.is_none_or(|node| !can_keep(node, record.volume.class))
         });
         // Of a copy that is not made, only who has its source can be the keeper.
         let follows = match record
