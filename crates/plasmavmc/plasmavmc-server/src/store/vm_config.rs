@@ -38,6 +38,9 @@ impl VmRecord {
             self.hold.is_some(),
             !self.settings.is_default(),
             self.image.is_none(),
+            self.volumes
+                .iter()
+                .any(|volume| volume.class == plasmavmc_core::StorageClass::Rbd),
         ];
         if newer.contains(&true) {
             NEWEST_VERSION

@@ -315,7 +315,7 @@ async fn what_cannot_be_is_refused_and_says_why() {
         odd size: InvalidArgument: invalid volume size of 1048577 bytes; use whole MiB from 1 MiB to 2 TiB
         3 TiB: InvalidArgument: invalid volume size of 3298534883328 bytes; use whole MiB from 1 MiB to 2 TiB
         1 TiB of 100 GiB: ResourceExhausted: no node has enough free disk space; request less or delete unused resources; `hearth node list` shows free capacity
-        class: InvalidArgument: invalid storage class `fast`; use `local` or `shared`
+        class: InvalidArgument: invalid storage class `fast`; use `local`, `shared` or `rbd`
         name: InvalidArgument: the name `../x` has the character `.`; use a-z, 0-9 and -
         taken: AlreadyExists: project `default` already has a volume `local` (<local>); choose another name, or delete that volume first
         image: InvalidArgument: image `none` not found; list images with `hearth image list`
