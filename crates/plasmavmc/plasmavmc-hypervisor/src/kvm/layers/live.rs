@@ -178,7 +178,7 @@ impl KvmMachine {
     async fn finish_freeze(&mut self) -> Result<(), HypervisorError> {
         for Pivot { disk, layer, node } in self.read_record::<Vec<Pivot>>(RECORD)?.unwrap_or_default() {
             match self.node(&node).await? {
-                Some(overlay) if overlay["backing_file_depth"] != 0 => {
+                Some(overlay) if overlay["backing_file"].is_string() => {
                     self.grant(&disk.path(&layer), Access::Read)?;
                     continue;
                 }

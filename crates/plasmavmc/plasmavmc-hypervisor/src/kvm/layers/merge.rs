@@ -149,9 +149,12 @@ impl KvmMachine {
             }
             let chain = Chain::read(&disk.active)?;
             let active = self.active_node(volume).await?.unwrap_or_default();
+            let nodes = self
+                .backing_nodes(active["node-name"].as_str().unwrap_or_default())
+                .await?;
             let files = chain.frozen.len() + usize::from(chain.image.is_some());
             if let Some((parent, child)) = commit
-                && active["backing_file_depth"] == files.saturating_sub(1)
+                && nodes.len() + 1 == files
                 && chain.frozen.contains(&parent)
             {
                 volume_file::put(&disk.path(&parent), &disk.path(&child))?;
