@@ -28,7 +28,7 @@ pub(crate) enum Node {
         #[arg(long)]
         force: bool,
     },
-    /// Live-migrate a node's VMs to other nodes, and report those that cannot move
+    /// Migrate a node's VMs to other nodes, and report those that cannot move
     Drain {
         name: Name,
         #[command(flatten)]

@@ -18,6 +18,18 @@ pub(crate) struct SettingsArgs {
 }
 
 impl SettingsArgs {
+    /// The merge patch of the given options. It does not depend on the VM, so a repeated command sends the same request.
+    pub(crate) fn patch(&self) -> Result<serde_json::Map<String, serde_json::Value>> {
+        let mut given = VmSettings::default();
+        self.apply(&mut given)?;
+        let mut patch = given.to_map();
+        // `false` is the default, which the settings omit.
+        if let Some(protected) = self.deletion_protection {
+            patch.insert("deletion_protection".to_owned(), protected.into());
+        }
+        Ok(patch)
+    }
+
     /// Changes the settings whose options were given.
     pub(crate) fn apply(&self, settings: &mut VmSettings) -> Result<()> {
         settings.max_vcpus = self.max_cpus.or(settings.max_vcpus);

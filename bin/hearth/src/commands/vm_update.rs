@@ -42,10 +42,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
         Some(file) => Some(guest_data::user_data(file)?),
         None => args.clear_user_data.then(String::new),
     };
-    let current = client.get_vm_details(project, &name).await?.settings;
-    let mut desired = current.clone();
-    args.settings.apply(&mut desired)?;
-    update.settings = current.patch_to(&desired);
+    update.settings = args.settings.patch()?;
     let vm = client.update_vm(project, &name, &update, None).await?;
     settle(env, client, vm, &args.wait).await
 }

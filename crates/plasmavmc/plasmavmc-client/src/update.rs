@@ -65,12 +65,6 @@ pub struct VmReboot {
 }
 
 impl VmSettings {
-    /// The merge patch that turns these settings into `desired`.
-    #[must_use]
-    pub fn patch_to(&self, desired: &Self) -> Map<String, Value> {
-        difference(&self.to_map(), &desired.to_map())
-    }
-
     /// These settings with a merge patch applied.
     ///
     /// # Errors
@@ -89,20 +83,6 @@ impl VmSettings {
         }
         serde_json::from_value(Value::Object(fields))
     }
-}
-
-fn difference(from: &Map<String, Value>, to: &Map<String, Value>) -> Map<String, Value> {
-    let removed = from.keys().filter(|name| !to.contains_key(*name));
-    let mut patch: Map<_, _> = removed.map(|name| (name.clone(), Value::Null)).collect();
-    for (name, value) in to {
-        let change = match (from.get(name), value) {
-            (Some(old), new) if old == new => continue,
-            (Some(Value::Object(old)), Value::Object(new)) => Value::Object(difference(old, new)),
-            _ => value.clone(),
-        };
-        patch.insert(name.clone(), change);
-    }
-    patch
 }
 
 /// RFC 7396 section 2.
@@ -194,15 +174,16 @@ mod tests {
     }
 
     #[test]
-    fn a_difference_is_the_merge_patch_between_two_objects() {
-        let from = object(&json!({"a": 1, "b": {"c": 2, "d": 3}, "e": [1], "same": 0}));
-        let to = object(&json!({"b": {"c": 4}, "e": [2], "f": {"g": 5}, "same": 0}));
-        let patch = difference(&from, &to);
-        let expected = json!({"a": null, "b": {"c": 4, "d": null}, "e": [2], "f": {"g": 5}});
-        assert_eq!(patch, object(&expected));
-        let mut patched = from;
-        merge(&mut patched, &patch);
-        assert_eq!(patched, to);
+    fn a_merge_patch_descends_into_objects_and_replaces_the_rest() {
+        let mut fields = object(&json!({"a": 1, "b": {"c": 2, "d": 3, "e": 4}, "f": [1], "g": 0}));
+        merge(
+            &mut fields,
+            &object(&json!({"a": null, "b": {"c": 5, "d": null}, "f": [2], "h": {"i": null}})),
+        );
+        assert_eq!(
+            fields,
+            object(&json!({"b": {"c": 5, "e": 4}, "f": [2], "g": 0, "h": {}}))
+        );
     }
 
     #[test]

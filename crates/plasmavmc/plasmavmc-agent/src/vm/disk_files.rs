@@ -1,4 +1,4 @@
-//! The files that a migration copies: snapshot layers, and for a stopped VM also its active layer and firmware state.
+//! The files that a migration copies: snapshot layers and firmware state, and for a stopped VM also its active layer.
 //!
 //! They are sent in the order of the [`Manifest`]. Each is a series of extents (offset, length, bytes) that ends with an empty
 //! one at the file's length. Zeros are left out. Nothing on the target counts until the arrival is journaled, and an
@@ -38,10 +38,11 @@ pub(crate) struct Manifest {
 }
 
 impl Manifest {
-    /// What QEMU does not send itself; `None` if there is nothing.
+    /// What QEMU does not send itself; `None` if there is nothing. It does send the firmware state in use, but the target writes
+    /// UEFI variables only when the guest resumes, and the state of a device that is turned off is not sent at all.
     pub(super) fn of_running(root: &LayeredDisk) -> Result<Option<Self>, HypervisorError> {
-        let files = root.frozen_files()?;
-        if files.is_empty() {
+        let (files, state_files) = (root.frozen_files()?, state_file_names(root));
+        if files.is_empty() && state_files.is_empty() {
             return Ok(None);
         }
         let chain = root
@@ -51,7 +52,7 @@ impl Manifest {
             .transpose()?;
         Ok(Some(Self {
             files,
-            state_files: Vec::new(),
+            state_files,
             parent: chain
                 .and_then(|chain| Some((chain.frozen.first()?.as_str().to_owned(), chain.size_bytes))),
         }))
@@ -66,10 +67,9 @@ impl Manifest {
                 .filter(|_| root.active.exists())
                 .map(PathBuf::from),
         );
-        let state_files = state_files::list(root.dir());
         Ok(Self {
             files,
-            state_files: state_files.iter().map(|file| file.name.to_owned()).collect(),
+            state_files: state_file_names(root),
             parent: None,
         })
     }
@@ -158,6 +158,11 @@ impl Manifest {
         }
         Ok(())
     }
+}
+
+fn state_file_names(root: &LayeredDisk) -> Vec<String> {
+    let files = state_files::list(root.dir());
+    files.iter().map(|file| file.name.to_owned()).collect()
 }
 
 async fn receive_file(path: &Path, from: Reader<'_>) -> Result<(), MigrationError> {

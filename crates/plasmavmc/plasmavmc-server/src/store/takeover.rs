@@ -48,7 +48,7 @@ pub(crate) fn candidate(vm: &VmRecord) -> Candidate {
         } else {
             Restart::Never
         },
-        storage: if vm.ha && vm.volumes.iter().all(|volume| volume.class.is_shared()) {
+        storage: if vm.is_movable() && vm.volumes.iter().all(|volume| volume.class.is_shared()) {
             match vm.boot_volume() {
                 Some(volume) => Storage::Shared(volume.name.to_string()),
                 None => Storage::Scratch,

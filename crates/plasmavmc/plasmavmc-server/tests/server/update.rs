@@ -338,11 +338,14 @@ async fn a_server_that_dies_during_a_change_charges_it_once() {
     for (vcpus, point) in (2..).zip(["change.decided", "change.written"]) {
         let victim = f.cluster.server(&format!("vmc-{vcpus}")).await;
         let (web, update) = (name("web"), request(json!({"vcpus": vcpus})));
-        let dying = f.cluster.client(&victim, &token).with_idempotency_key(point);
+        let dying = f
+            .cluster
+            .client(&victim, &token)
+            .with_idempotency_key(&format!("grow-{vcpus}"));
         let reached = victim.fail_points.arm(point);
         ask_and_cut(point, reached, dying.update_vm(&f.project, &web, &update, None)).await;
         victim.kill();
-        let keyed = f.client.with_idempotency_key(point);
+        let keyed = f.client.with_idempotency_key(&format!("grow-{vcpus}"));
         let begun = insist(point, async || {
             keyed.update_vm(&f.project, &web, &update, None).await
         })
