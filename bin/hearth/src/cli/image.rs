@@ -19,6 +19,15 @@ pub(crate) enum Image {
     /// Takes qcow2, raw, vmdk, vhd, vhdx, vdi, qed and ova, also packed with xz, gzip, zstd, bzip2, zip or tar. The format
     /// is detected from the content.
     Import(ImageImportArgs),
+    /// Create an image of the project from a VM's root disk
+    ///
+    /// The VM may be running. The image contains everything on the disk, including keys and passwords.
+    Create {
+        name: ImageName,
+        /// The VM whose root disk is copied
+        #[arg(long, value_name = "VM")]
+        from_vm: String,
+    },
     /// List the well-known names that `image import` downloads from their publishers
     Catalog,
     /// Make an image of the project available to every project

@@ -1,5 +1,7 @@
 //! Arguments of `hearth volume`.
 
+use std::path::PathBuf;
+
 use clap::{Args, Subcommand};
 
 use super::Wait;
@@ -45,6 +47,13 @@ pub(crate) enum Volume {
         #[command(flatten)]
         wait: Wait,
     },
+    /// Replace a volume's contents by a file
+    ///
+    /// The volume must be detached, or its VM stopped. Disk images and packed files are converted as by `hearth image
+    /// import`. The rest of the volume becomes zero. If the upload fails, the volume is unchanged.
+    Upload(VolumeUpload),
+    /// Save a volume, attached or not, as a sparse raw file
+    Download(VolumeDownload),
     /// Delete a detached volume and its data
     Delete {
         name: String,
@@ -73,4 +82,27 @@ pub(crate) struct VolumeCreate {
     pub(crate) image: Option<String>,
     #[command(flatten)]
     pub(crate) wait: Wait,
+}
+
+#[derive(Args)]
+pub(crate) struct VolumeUpload {
+    pub(crate) name: String,
+    /// File or block device
+    pub(crate) file: PathBuf,
+    /// Write the file's bytes as they are, whatever its format
+    #[arg(long)]
+    pub(crate) raw: bool,
+    /// SHA-256 or SHA-512 of the file: the digest, a line of a checksum file, or that file's path or URL
+    #[arg(long, visible_alias = "sha256", allow_hyphen_values = true)]
+    pub(crate) checksum: Option<String>,
+}
+
+#[derive(Args)]
+pub(crate) struct VolumeDownload {
+    pub(crate) name: String,
+    /// The file to create
+    pub(crate) file: PathBuf,
+    /// Replace the file if it exists
+    #[arg(long)]
+    pub(crate) force: bool,
 }

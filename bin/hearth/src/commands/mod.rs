@@ -32,6 +32,7 @@ pub(crate) mod vm;
 mod vm_backup;
 mod vm_update;
 mod volume;
+mod volume_contents;
 
 use std::ffi::OsString;
 use std::io::Read;

@@ -7,7 +7,7 @@ use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::types::{Volume, VolumeCreate as Request};
 
-use super::{Env, op};
+use super::{Env, op, volume_contents};
 use crate::cli::{Volume as Command, VolumeCreate, Wait};
 use crate::failure::fail;
 use crate::output::{Progress, Row, bytes, note};
@@ -66,6 +66,13 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::Resize { name, size, wait } => {
             let volume = client.resize_volume(&project, &existing(&name)?, size).await?;
             settle(env, &client, volume, &wait).await
+        }
+        Command::Upload(args) => show(
+            env,
+            &volume_contents::upload(&client, &project, &existing(&args.name)?, &args).await?,
+        ),
+        Command::Download(args) => {
+            volume_contents::download(env, &client, &project, &existing(&args.name)?, &args).await
         }
         Command::Delete { name, wait } => {
             let volume = client.delete_volume(&project, &existing(&name)?).await?;

@@ -25,6 +25,7 @@ pub mod agent {
 }
 
 mod console;
+pub mod contents;
 pub mod events;
 pub mod guard;
 pub mod images;
@@ -41,6 +42,7 @@ mod rest_security;
 mod rest_volumes;
 mod security_types;
 pub mod settings;
+pub mod sparse;
 pub mod types;
 pub mod update;
 mod usage_types;

@@ -27,7 +27,7 @@ struct Extent {
     offset: Option<u64>,
 }
 
-fn source(format: DiskFormat) -> String {
+pub(crate) fn source(format: DiskFormat) -> String {
     let file = serde_json::json!({ "driver": "file", "filename": INPUT, "locking": "off" });
     let options = serde_json::json!({ "driver": format.driver(), "backing": null, "file": file });
     format!("json:{options}")

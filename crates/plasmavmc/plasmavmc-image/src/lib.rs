@@ -4,7 +4,8 @@
 //! It does not know projects, image names, checksums, the store or the network. All of it blocks; async callers run it
 //! on a thread of its own.
 //!
-//! Entry points: [`prepare`], with [`Options`], giving [`Prepared`] or an [`ImportError`].
+//! Entry points: [`prepare`], with [`Options`], giving [`Prepared`] or an [`ImportError`]; [`map_disk`] for an upload into
+//! a volume; [`Qcow2Writer`] for a disk that arrives as extents.
 //!
 //! ```text
 //! upload -> unpack.rs (gzip, xz, zstd, bzip2; archive.rs: tar, zip; appliance.rs, ovf.rs: OVA) -> disks
@@ -27,8 +28,10 @@ mod iso;
 mod job;
 mod ovf;
 mod qcow2;
+mod qcow2_writer;
 mod sandbox;
 mod unpack;
+mod volume;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -40,7 +43,9 @@ use detect::{Content, DiskFormat};
 pub use error::ImportError;
 pub use iso::is_iso_file;
 use job::Job;
+pub use qcow2_writer::Qcow2Writer;
 use unpack::Unpacked;
+pub use volume::{MappedDisk, MappedExtent, ends_with_vhd_footer, map_disk, needs_conversion};
 
 /// What an import may consume.
 #[derive(Clone, Copy, Debug)]

@@ -9,6 +9,8 @@
 //! An upload becomes an image by one rename, after it was hashed, checked or converted, and synced. The other servers
 //! copy it from here ([`crate::copies`]).
 
+mod scratch;
+
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -24,6 +26,8 @@ use tokio::fs::{self, File};
 use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
 use tokio::sync::{Mutex, Semaphore};
 
+pub(crate) use scratch::blocking;
+
 /// Uploads that are checked or converted at once; further ones wait.
 const MAX_CONVERSIONS: usize = 2;
 /// Longest time for unpacking and converting one upload.
@@ -32,7 +36,7 @@ const CONVERSION_TIMEOUT: Duration = Duration::from_secs(3600);
 pub(crate) const FETCH_CHUNK: usize = 256 << 10;
 
 /// How long the sender of an upload may be silent.
-const MAX_SILENCE: Duration = Duration::from_secs(60);
+pub(crate) const MAX_SILENCE: Duration = Duration::from_secs(60);
 
 /// What images are held to.
 #[derive(Clone, Copy, Debug)]
@@ -138,32 +142,38 @@ impl ImageFiles {
         self.folder.join(sha256)
     }
 
+    /// Creates an empty file in a directory of its own. It does not await, so a cancelled request cannot leave them behind.
+    pub(crate) fn begin(&self) -> std::io::Result<(Incoming, std::fs::File)> {
+        let directory = self
+            .folder
+            .join("incoming")
+            .join(uuid::Uuid::now_v7().to_string());
+        std::fs::DirBuilder::new().mode(0o700).create(&directory)?;
+        let incoming = Incoming {
+            path: directory.join("upload"),
+            directory,
+            sha256: String::new(),
+            size_bytes: 0,
+        };
+        let mut options = std::fs::OpenOptions::new();
+        let file = options
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&incoming.path)?;
+        Ok((incoming, file))
+    }
+
     /// Writes an upload to disk and compares its hash. It is an image only after [`Self::keep`].
     pub(crate) async fn receive<E: std::fmt::Display>(
         &self,
         body: impl Stream<Item = Result<Bytes, E>>,
         expected_sha256: &str,
     ) -> Result<Incoming, ImageError> {
-        let directory = self
-            .folder
-            .join("incoming")
-            .join(uuid::Uuid::now_v7().to_string());
-        // Created without an await, so that a cancelled request cannot leave it behind.
-        std::fs::DirBuilder::new().mode(0o700).create(&directory)?;
-        let mut incoming = Incoming {
-            path: directory.join("upload"),
-            directory,
-            sha256: expected_sha256.to_owned(),
-            size_bytes: 0,
-        };
-        let mut options = std::fs::OpenOptions::new();
-        let mut file = File::from_std(
-            options
-                .write(true)
-                .create_new(true)
-                .mode(0o600)
-                .open(&incoming.path)?,
-        );
+        let (mut incoming, file) = self.begin()?;
+        expected_sha256.clone_into(&mut incoming.sha256);
+        let mut file = File::from_std(file);
         let (mut hash, mut bytes) = (Sha256::new(), 0_u64);
         let mut body = std::pin::pin!(body);
         while let Some(chunk) = next_chunk(&mut body, bytes).await? {
@@ -172,11 +182,7 @@ impl ImageFiles {
                 why: error.to_string(),
             })?;
             bytes += chunk.len() as u64;
-            if bytes > self.limits.max_bytes {
-                return Err(ImageError::TooLarge {
-                    max: self.limits.max_bytes,
-                });
-            }
+            self.check_size(bytes)?;
             hash.update(&chunk);
             file.write_all(&chunk).await?;
         }

@@ -19,7 +19,7 @@ const FORMS: &str =
     "give a SHA-256 or SHA-512: the digest, a line of a checksum file, or that file's path or URL";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Algorithm {
+pub(crate) enum Algorithm {
     Sha256,
     Sha512,
 }
@@ -35,7 +35,7 @@ impl fmt::Display for Algorithm {
 
 /// A digest that a file must have.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Checksum {
+pub(crate) struct Checksum {
     pub(super) algorithm: Algorithm,
     /// Lower-case hexadecimal digits.
     pub(super) digest: String,
@@ -43,7 +43,7 @@ pub(super) struct Checksum {
 
 impl Checksum {
     /// Reads the value of a checksum option, for the file called `file_name`.
-    pub(super) async fn resolve(value: &str, wanted: Option<Algorithm>, file_name: &str) -> Result<Self> {
+    pub(crate) async fn resolve(value: &str, wanted: Option<Algorithm>, file_name: &str) -> Result<Self> {
         let value = value.trim();
         let is_url = value.starts_with("https://") || value.starts_with("http://");
         let bytes = if is_url {
@@ -61,7 +61,7 @@ impl Checksum {
             .map_err(|why| invalid(format!("the checksum file `{value}` {why}")))
     }
 
-    pub(super) async fn verify(&self, file: &Path) -> Result<()> {
+    pub(crate) async fn verify(&self, file: &Path) -> Result<()> {
         let digest = match self.algorithm {
             Algorithm::Sha256 => digest_of::<Sha256>(file).await,
             Algorithm::Sha512 => digest_of::<Sha512>(file).await,

@@ -11,6 +11,7 @@ use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::images::{ImageName, ProjectImage};
 use plasmavmc_client::{ClientError, PlasmaClient};
 
+pub(super) use self::checksum::Checksum;
 use super::Env;
 use crate::cli::{Image as Command, ImageImportArgs};
 use crate::failure::fail;
@@ -56,6 +57,14 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::List => env.out.list(&connect().await?.list().await?),
         Command::Show { name, public } => show(env, &connect().await?.get(&name, public).await?),
         Command::Import(args) => show(env, &connect().await?.import(args).await?),
+        Command::Create { name, from_vm } => {
+            let Images { client, project } = connect().await?;
+            let mut progress = Progress::new();
+            progress.show(format!("copying the root disk of VM `{from_vm}`"));
+            let image = client.create_image(&project, &name, &from_vm).await?;
+            drop(progress);
+            show(env, &image)
+        }
         Command::Publish { name } => {
             let Images { client, project } = connect().await?;
             show(env, &client.publish_image(&project, &name).await?)

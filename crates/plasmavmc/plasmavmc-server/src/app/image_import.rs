@@ -15,7 +15,7 @@ use super::image::{drop_bytes, project_image, project_scope};
 use super::once::{Once, RequestKey};
 use super::vm::{invalid, now_ms};
 use super::{App, wire};
-use crate::images::{ImageError, Inspected, is_sha256};
+use crate::images::{ImageError, Incoming, Inspected, is_sha256};
 use crate::store::records::{ImageRecord, ImageSourceRecord, VERSION};
 use crate::store::{Store, unchanged};
 
@@ -31,7 +31,7 @@ pub(crate) struct Upload {
     body: BodyDataStream,
 }
 
-fn refused(error: ImageError) -> ApiError {
+pub(super) fn refused(error: ImageError) -> ApiError {
     let (kind, hint) = match &error {
         ImageError::TooLarge { .. } => (
             ErrorKind::InvalidArgument,
@@ -68,7 +68,7 @@ pub(crate) async fn public(app: &App, ctx: &OpContext, mut upload: Upload) -> Re
         Ok(store) => upload.import(app, store, None, wire::image).await,
         Err(denied) => Err(denied),
     };
-    upload.drain().await;
+    drain(upload.body).await;
     outcome
 }
 
@@ -86,7 +86,7 @@ pub(crate) async fn private(
         }
         Err(denied) => Err(denied),
     };
-    upload.drain().await;
+    drain(upload.body).await;
     outcome
 }
 
@@ -99,21 +99,6 @@ impl Upload {
             key,
             body,
         }
-    }
-
-    /// Reads on in a body that was not needed, because the request was refused or repeated.
-    async fn drain(mut self) {
-        let mut drained = 0;
-        let drain = async {
-            while let Some(Ok(chunk)) = self.body.next().await {
-                drained += chunk.len() as u64;
-                if drained > MAX_DRAIN_BYTES {
-                    break;
-                }
-            }
-        };
-        // The response is the same whether or not the sender finishes.
-        let _ = tokio::time::timeout(MAX_DRAIN, drain).await;
     }
 
     /// `view` makes the response, which is also what a repetition under the same idempotency key gets.
@@ -145,36 +130,61 @@ impl Upload {
             .await
             .map_err(refused)?;
         let record = new_record(&name, project, &sha256, &inspected);
-        let _changing = files.changing.lock().await;
-        check_project_limit(app, store, &record).await?;
-        files
-            .keep(inspected.file)
-            .await
-            .map_err(|error| refused(error.into()))?;
-        let answer = view(&record);
-        if store.create_image(&record, once.along(&answer)?).await? {
-            tracing::info!(image = %name, ?project, sha256 = record.sha256, bytes = record.size_bytes, "image imported");
-            return Ok(answer);
-        }
-        drop_bytes(files, store, &record.sha256).await?;
-        if let Some(earlier) = once.earlier().await? {
-            return Ok(earlier);
-        }
-        let existing = store.image_by_name(project, name.label()).await?;
-        if let Some(existing) = existing.filter(|existing| is_repetition(&existing.value, &record)) {
-            let answer = view(&existing.value);
-            // If it has changed in this moment, the response was true just before.
-            once.keep(&answer, vec![unchanged(&existing.value.key(), existing.revision)])
-                .await?;
-            return Ok(answer);
-        }
-        let message = format!("a different image named `{name}` already exists");
-        Err(ApiError::new(ErrorKind::AlreadyExists, message)
-            .hint("choose another name, or delete that image first"))
+        register(app, store, &once, (&name, record), inspected.file, view).await
     }
 }
 
-fn new_record(
+/// Reads on in a body that was not needed, because the request was refused or repeated.
+pub(crate) async fn drain(mut body: BodyDataStream) {
+    let mut drained = 0;
+    let drain = async {
+        while let Some(Ok(chunk)) = body.next().await {
+            drained += chunk.len() as u64;
+            if drained > MAX_DRAIN_BYTES {
+                break;
+            }
+        }
+    };
+    // The response is the same whether or not the sender finishes.
+    let _ = tokio::time::timeout(MAX_DRAIN, drain).await;
+}
+
+/// Stores an image's file and creates its record.
+pub(super) async fn register<T: Serialize + DeserializeOwned>(
+    app: &App,
+    store: &Store,
+    once: &Once<'_>,
+    (name, record): (&ImageName, ImageRecord),
+    file: Incoming,
+    view: fn(&ImageRecord) -> T,
+) -> Result<T, ApiError> {
+    let (files, project) = (app.images(), record.project);
+    let _changing = files.changing.lock().await;
+    check_project_limit(app, store, &record).await?;
+    files.keep(file).await.map_err(|error| refused(error.into()))?;
+    let answer = view(&record);
+    if store.create_image(&record, once.along(&answer)?).await? {
+        tracing::info!(image = %name, ?project, sha256 = record.sha256, bytes = record.size_bytes, "image imported");
+        return Ok(answer);
+    }
+    drop_bytes(files, store, &record.sha256).await?;
+    if let Some(earlier) = once.earlier().await? {
+        return Ok(earlier);
+    }
+    let existing = store.image_by_name(project, name.label()).await?;
+    if let Some(existing) = existing.filter(|existing| is_repetition(&existing.value, &record)) {
+        let answer = view(&existing.value);
+        // If it has changed in this moment, the response was true just before.
+        once.keep(&answer, vec![unchanged(&existing.value.key(), existing.revision)])
+            .await?;
+        return Ok(answer);
+    }
+    let message = format!("a different image named `{name}` already exists");
+    Err(ApiError::new(ErrorKind::AlreadyExists, message)
+        .hint("choose another name, or delete that image first"))
+}
+
+pub(super) fn new_record(
     name: &ImageName,
     project: Option<ProjectId>,
     upload_sha256: &str,

@@ -6,6 +6,7 @@ pub(crate) mod event;
 pub(crate) mod explain;
 pub(crate) mod group;
 pub(crate) mod image;
+pub(crate) mod image_create;
 pub(crate) mod image_import;
 pub(crate) mod migrate;
 pub(crate) mod network;
@@ -23,6 +24,7 @@ pub(crate) mod update;
 pub(crate) mod usage;
 pub(crate) mod vm;
 pub(crate) mod volume;
+pub(crate) mod volume_contents;
 pub(crate) mod volume_create;
 pub(crate) mod wire;
 

@@ -61,7 +61,7 @@ pub(super) async fn find(scope: &Scope<'_>, volume: &str) -> Result<Stored<Volum
 }
 
 /// As it is shown, with the name of its VM.
-async fn shown(scope: &Scope<'_>, record: &VolumeRecord) -> Result<Wire, ApiError> {
+pub(super) async fn shown(scope: &Scope<'_>, record: &VolumeRecord) -> Result<Wire, ApiError> {
     let vms: Vec<VmId> = record.volume.vm().into_iter().collect();
     let names = scope.store.vm_names(scope.project.id, &vms).await?;
     Ok(wire::volume(record, &names))
@@ -206,6 +206,7 @@ impl Request<'_> {
             // It has gone in this moment, and the volume is free: the next look sees that.
             return Err(refused(&VolumeRefused::NotAttached));
         };
+        found.record.value.check_not_held()?;
         if found
             .record
             .value
@@ -431,6 +432,7 @@ async fn takes_volumes(scope: &Scope<'_>, vm: &VmRecord, record: &VolumeRecord) 
     if vm.desired == plasmavmc_core::Desired::Deleted {
         return Err(precondition(format!("VM `{}` is being deleted", vm.name)));
     }
+    vm.check_not_held()?;
     if vm.volumes.len() >= plasmavmc_core::MAX_VOLUMES_OF_VM {
         return Err(refused(&VolumeRefused::TooMany));
     }

@@ -1,6 +1,7 @@
 //! The REST API: routes and the OpenAPI document.
 
 mod console;
+mod contents;
 mod document;
 mod events;
 mod idempotency;
@@ -53,7 +54,7 @@ fn routes() -> OpenApiRouter<App> {
         .routes(routes!(events::follow))
         .routes(routes!(images::list))
         .routes(routes!(images::get, images::import, images::delete))
-        .routes(routes!(images::list_in_project))
+        .routes(routes!(images::list_in_project, contents::create_image))
         .routes(routes!(
             images::get_in_project,
             images::import_in_project,
@@ -72,6 +73,7 @@ fn routes() -> OpenApiRouter<App> {
         .routes(routes!(volumes::attach))
         .routes(routes!(volumes::detach))
         .routes(routes!(volumes::resize))
+        .routes(routes!(contents::download, contents::upload))
         .routes(routes!(projects::get_quota, projects::set_quota))
         .routes(routes!(projects::create_group, projects::list_groups))
         .routes(routes!(projects::get_group, projects::delete_group))

@@ -38,6 +38,15 @@ pub(crate) enum Extent {
     Unchanged(u64),
 }
 
+impl Extent {
+    pub(crate) fn len(&self) -> u64 {
+        match self {
+            Self::Data(data) => data.len() as u64,
+            Self::Zero(length) | Self::Unchanged(length) => *length,
+        }
+    }
+}
+
 /// An export in progress.
 pub(crate) struct Export {
     pub(crate) items: Vec<ItemInfo>,
@@ -82,6 +91,11 @@ impl Export {
             connection,
             position: (0, 0),
         })
+    }
+
+    /// The size of the first item; there always is one.
+    pub(crate) fn first_size(&self) -> u64 {
+        self.items.first().map_or(0, |item| item.size_bytes)
     }
 
     /// The next extent, with its item's index and its offset. Extents cover each item in turn, without gaps. `None`

@@ -20,6 +20,8 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         "change_security_rules" => ("", Some("{}")),
         "set_vm_security_groups" => ("", Some(r#"{"groups": []}"#)),
         "create_volume" => ("", Some(r#"{"name": "X", "size_bytes": 1048576}"#)),
+        "create_project_image" => ("", Some(r#"{"name": "new", "vm": "ghost"}"#)),
+        "upload_volume" => ("", Some("abc")),
         "attach_volume" => ("", Some(r#"{"vm": "ghost"}"#)),
         "resize_volume" => ("", Some(r#"{"size_bytes": 1048576}"#)),
         "update_vm" | "set_quota" | "update_node" | "adopt_orphan" => ("", Some("{}")),
@@ -69,6 +71,7 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         | "explain_vm"
         | "list_volumes"
         | "get_volume"
+        | "download_volume"
         | "delete_volume"
         | "detach_volume"
         | "list_security_groups"
@@ -209,6 +212,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         get_group        401         401         404-group   404-group   404-group   404-project 404-group
         delete_group     401         401         403         404-group   404-group   404-project 404-group
         list_project_images 401         401         200         200         200         404-project 200
+        create_project_image 401         401         403         404-vm      404-vm      404-project 404-vm
         get_project_image 401         401         404-image   404-image   404-image   404-project 404-image
         import_project_image 401         401         403         200         200         404-project 200
         delete_project_image 401         401         403         404-image   404-image   404-project 404-image
@@ -252,6 +256,8 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         get_volume       401         401         404-volume  404-volume  404-volume  404-project 404-volume
         delete_volume    401         401         403         404-volume  404-volume  404-project 404-volume
         attach_volume    401         401         403         404-volume  404-volume  404-project 404-volume
+        download_volume  401         401         403         404-volume  404-volume  404-project 404-volume
+        upload_volume    401         401         403         404-volume  404-volume  404-project 404-volume
         detach_volume    401         401         403         404-volume  404-volume  404-project 404-volume
         resize_volume    401         401         403         404-volume  404-volume  404-project 404-volume
     "#]]

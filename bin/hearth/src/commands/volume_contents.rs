@@ -1,0 +1,127 @@
+//! `hearth volume upload` and `hearth volume download`.
+
+use std::fs::{self, File};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+
+use anyhow::{Context as _, Result};
+use hearth_types::{ErrorKind, Name};
+use plasmavmc_client::PlasmaClient;
+use plasmavmc_client::types::Volume;
+use serde::Serialize;
+
+use super::Env;
+use super::image::Checksum;
+use crate::cli::{VolumeDownload, VolumeUpload};
+use crate::failure::fail;
+use crate::output::{Progress, bytes};
+
+/// Shows progress in steps of 10 %.
+fn show(progress: &mut Progress, doing: &str, done: u64, total: u64) {
+    let tenths = done.saturating_mul(10).checked_div(total).unwrap_or(10);
+    progress.show(format!("{doing}: {} %", tenths * 10));
+}
+
+pub(super) async fn upload(
+    client: &PlasmaClient,
+    project: &Name,
+    name: &Name,
+    args: &VolumeUpload,
+) -> Result<Volume> {
+    // A missing volume is reported before the file is read for its checksum.
+    client.get_volume(project, name).await?;
+    if let Some(checksum) = &args.checksum {
+        let file_name = args.file.file_name().unwrap_or_default().to_string_lossy();
+        Checksum::resolve(checksum, None, &file_name)
+            .await?
+            .verify(&args.file)
+            .await?;
+    }
+    let (doing, progress) = (format!("uploading into `{name}`"), Mutex::new(Progress::new()));
+    let sent = move |done, total| {
+        if let Ok(mut progress) = progress.lock() {
+            show(&mut progress, &doing, done, total);
+        }
+    };
+    Ok(client
+        .upload_volume(project, name, &args.file, args.raw, sent)
+        .await?)
+}
+
+#[derive(Serialize)]
+struct Downloaded<'a> {
+    volume: &'a Name,
+    file: String,
+    size_bytes: u64,
+}
+
+/// A download in progress, which is removed unless it has been renamed.
+struct Partial(PathBuf);
+
+impl Drop for Partial {
+    fn drop(&mut self) {
+        // It is gone after a complete download.
+        let _ = fs::remove_file(&self.0);
+    }
+}
+
+fn check_target(path: &Path, force: bool) -> Result<()> {
+    let refuse = |kind, what: &str, hint| Err(fail(kind, format!("`{}` {what}", path.display()), hint));
+    match fs::symlink_metadata(path) {
+        _ if path == Path::new("-") => refuse(
+            ErrorKind::InvalidArgument,
+            "(standard output) is not supported",
+            "name a file",
+        ),
+        Ok(found) if !found.is_file() => {
+            refuse(ErrorKind::InvalidArgument, "is not a regular file", "name a file")
+        }
+        Ok(_) if !force => refuse(
+            ErrorKind::AlreadyExists,
+            "already exists",
+            "choose another name, or replace it with --force",
+        ),
+        _ => Ok(()),
+    }
+}
+
+pub(super) async fn download(
+    env: &Env,
+    client: &PlasmaClient,
+    project: &Name,
+    name: &Name,
+    args: &VolumeDownload,
+) -> Result<()> {
+    let path = &args.file;
+    check_target(path, args.force)?;
+    let unwritable = || format!("cannot write `{}`", path.display());
+    let partial = Partial(path.with_file_name(format!(".hearth-download-{:016x}", rand::random::<u64>())));
+    let file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&partial.0);
+    let file = file.with_context(unwritable)?;
+    let (doing, mut progress) = (format!("downloading `{name}`"), Progress::new());
+    let mut received = |done, total| show(&mut progress, &doing, done, total);
+    let size_bytes = client
+        .download_volume(project, name, (&file, path), &mut received)
+        .await?;
+    drop(progress);
+    file.sync_all().with_context(unwritable)?;
+    check_target(path, args.force)?;
+    fs::rename(&partial.0, path).with_context(unwritable)?;
+    let file = path.display().to_string();
+    let people = [
+        ("volume", name.to_string()),
+        ("file", file.clone()),
+        ("size", bytes(size_bytes)),
+    ];
+    let downloaded = Downloaded {
+        volume: name,
+        file,
+        size_bytes,
+    };
+    env.out.one(&downloaded, &people)
+}

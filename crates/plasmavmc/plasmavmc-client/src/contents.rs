@@ -1,0 +1,216 @@
+//! The contents of disks: uploading into and downloading from a volume, and making an image of a VM.
+
+use std::fs::File;
+use std::io::{self, Seek, SeekFrom};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hearth_types::Name;
+use reqwest::Method;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use crate::images::{ImageName, ProjectImage};
+use crate::sparse::{Decoder, Encoder};
+use crate::types::Volume;
+use crate::{ClientError, PlasmaClient};
+
+/// Bytes of a file that are read at once.
+const READ_BYTES: u64 = 1 << 20;
+
+/// The parameters of an upload into a volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct VolumeUploadQuery {
+    /// Write the bytes as they are. By default, disk images and packed files are converted, and files that are known
+    /// not to be disks are refused.
+    pub raw: bool,
+    /// The body is in Hearth's sparse encoding, which has its own checksum.
+    pub sparse: bool,
+    /// SHA-256 of the body, 64 hexadecimal digits. An upload that does not match is refused.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[param(nullable = false)]
+    pub sha256: Option<String>,
+}
+
+/// The parameters of a download from a volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct VolumeDownloadQuery {
+    /// Respond in Hearth's sparse encoding, which leaves out zeros and ends with a checksum.
+    pub sparse: bool,
+}
+
+/// A request to make an image of a VM's root disk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ImageCreate {
+    /// Name of the new image.
+    #[schema(pattern = "^[a-z]([a-z0-9.-]{0,61}[a-z0-9])?$")]
+    pub name: String,
+    /// Name of the VM, running or stopped.
+    pub vm: String,
+}
+
+fn contents_path(project: &Name, volume: &Name) -> String {
+    format!("/v1/projects/{project}/volumes/{volume}/contents")
+}
+
+/// Encodes a file or block device, without reading its holes.
+struct FileEncoder {
+    file: File,
+    size_bytes: u64,
+    offset: u64,
+    encoder: Option<Encoder>,
+}
+
+impl FileEncoder {
+    fn open(path: &Path) -> io::Result<Self> {
+        use std::os::unix::fs::FileTypeExt;
+        let kind = std::fs::metadata(path)?.file_type();
+        if !kind.is_file() && !kind.is_block_device() {
+            return Err(io::Error::other(
+                "it is neither a regular file nor a block device",
+            ));
+        }
+        let mut file = File::open(path)?;
+        let size_bytes = file.seek(SeekFrom::End(0))?;
+        Ok(Self {
+            file,
+            size_bytes,
+            offset: 0,
+            encoder: Some(Encoder::new(size_bytes)),
+        })
+    }
+
+    fn next(&mut self) -> io::Result<Option<Bytes>> {
+        self.offset = self.next_data();
+        let length = READ_BYTES.min(self.size_bytes - self.offset);
+        let Some(encoder) = self.encoder.as_mut().filter(|_| length > 0) else {
+            return Ok(self.encoder.take().map(Encoder::finish));
+        };
+        let mut data = vec![0; usize::try_from(length).map_err(io::Error::other)?];
+        self.file.read_exact_at(&mut data, self.offset)?;
+        let encoded = encoder.extent(self.offset, &data);
+        self.offset += length;
+        Ok(Some(encoded))
+    }
+
+    fn next_data(&self) -> u64 {
+        use nix::unistd::{Whence, lseek};
+        let found = i64::try_from(self.offset).map(|offset| lseek(&self.file, offset, Whence::SeekData));
+        match found {
+            Ok(Ok(at)) => (at.unsigned_abs() / READ_BYTES * READ_BYTES).clamp(self.offset, self.size_bytes),
+            Ok(Err(nix::Error::ENXIO)) => self.size_bytes,
+            // Holes are unknown here, so everything is read.
+            _ => self.offset,
+        }
+    }
+}
+
+impl PlasmaClient {
+    /// Replaces a volume's contents by a file; see [`VolumeUploadQuery::raw`]. `progress` receives the bytes read and
+    /// the total. The volume is unchanged unless the call succeeds. It has no timeout.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn upload_volume(
+        &self,
+        project: &Name,
+        volume: &Name,
+        path: &Path,
+        raw: bool,
+        progress: impl Fn(u64, u64) + Send + Sync + 'static,
+    ) -> Result<Volume, ClientError> {
+        let file = FileEncoder::open(path).map_err(|source| ClientError::File {
+            path: path.to_owned(),
+            source,
+        })?;
+        let progress: Arc<dyn Fn(u64, u64) + Send + Sync> = Arc::new(progress);
+        let body = futures::stream::try_unfold(file, move |mut file| {
+            let progress = progress.clone();
+            let read = tokio::task::spawn_blocking(move || {
+                let bytes = file.next()?;
+                progress(file.offset, file.size_bytes);
+                io::Result::Ok(bytes.map(|bytes| (bytes, file)))
+            });
+            async { read.await.map_err(io::Error::other)? }
+        });
+        let query = VolumeUploadQuery {
+            raw,
+            sparse: true,
+            sha256: None,
+        };
+        let request = self
+            .rest
+            .streaming_request(Method::PUT, &contents_path(project, volume));
+        let request = request
+            .query(&query)
+            .header("content-type", "application/octet-stream");
+        self.change(
+            "uploading into a volume",
+            request.body(reqwest::Body::wrap_stream(body)),
+        )
+        .await
+    }
+
+    /// Writes a volume's contents into an empty file, as a raw disk with holes for zeros, and returns their size.
+    /// `progress` receives the position and the total. The file is valid only if the call succeeds. It has no timeout.
+    ///
+    /// # Errors
+    /// [`ClientError`]; `path` names the file in it.
+    pub async fn download_volume(
+        &self,
+        project: &Name,
+        volume: &Name,
+        (file, path): (&File, &Path),
+        progress: &mut (dyn FnMut(u64, u64) + Send),
+    ) -> Result<u64, ClientError> {
+        let unwritable = |error| ClientError::Setup(format!("cannot write `{}`: {error}", path.display()));
+        let invalid = |error: crate::sparse::InvalidStream| self.transport(error);
+        let request = self
+            .rest
+            .streaming_request(Method::GET, &contents_path(project, volume));
+        let mut response = self
+            .send(request.query(&VolumeDownloadQuery { sparse: true }))
+            .await?;
+        let mut decoder = Decoder::default();
+        while let Some(bytes) = response.chunk().await.map_err(|error| self.transport(error))? {
+            decoder.push(&bytes);
+            while let Some((offset, data)) = decoder.extent().map_err(invalid)? {
+                file.write_all_at(&data, offset).map_err(unwritable)?;
+                progress(offset, decoder.size_bytes().unwrap_or(0));
+            }
+        }
+        let size_bytes = decoder.finish().map_err(invalid)?;
+        file.set_len(size_bytes).map_err(unwritable)?;
+        Ok(size_bytes)
+    }
+
+    /// Makes an image of a VM's root disk that only this project can use. The call has no timeout.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn create_image(
+        &self,
+        project: &Name,
+        name: &ImageName,
+        vm: &str,
+    ) -> Result<ProjectImage, ClientError> {
+        let request = self
+            .rest
+            .streaming_request(Method::POST, &format!("/v1/projects/{project}/images"));
+        let body = ImageCreate {
+            name: name.to_string(),
+            vm: vm.to_owned(),
+        };
+        self.change("creating an image", request.json(&body)).await
+    }
+}

@@ -1,0 +1,197 @@
+//! The sparse encoding of a volume's contents: only what is not zero, and a checksum.
+//!
+//! ```text
+//! "HSPARSE1"  size:u64   ( offset:u64 length:u32 data )*   size:u64 0:u32   SHA-256 of all that precedes
+//! ```
+//!
+//! Numbers are big-endian. Extents ascend, do not overlap, and have 1 byte to 4 MiB.
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use sha2::{Digest, Sha256};
+
+const MAGIC: &[u8; 8] = b"HSPARSE1";
+const HEADER_BYTES: usize = 16;
+const EXTENT_HEADER_BYTES: usize = 12;
+const DIGEST_BYTES: usize = 32;
+const MAX_EXTENT_BYTES: usize = 4 << 20;
+/// Zeros are left out in blocks of this size.
+const BLOCK_BYTES: usize = 64 << 10;
+
+/// Whether all bytes are zero.
+#[must_use]
+pub fn is_zero(bytes: &[u8]) -> bool {
+    static ZEROS: [u8; 4096] = [0; 4096];
+    bytes.chunks(ZEROS.len()).all(|chunk| ZEROS.starts_with(chunk))
+}
+
+/// Encodes contents piece by piece.
+#[derive(Debug)]
+pub struct Encoder {
+    size_bytes: u64,
+    /// Encoded and not yet returned.
+    output: BytesMut,
+    hash: Sha256,
+}
+
+impl Encoder {
+    /// Begins contents of this size.
+    #[must_use]
+    pub fn new(size_bytes: u64) -> Self {
+        let mut output = BytesMut::from(&MAGIC[..]);
+        output.put_u64(size_bytes);
+        Self {
+            size_bytes,
+            output,
+            hash: Sha256::new(),
+        }
+    }
+
+    /// Returns the next bytes of the stream, which may be none. `offset` lies after the data given before.
+    pub fn extent(&mut self, offset: u64, data: &[u8]) -> Bytes {
+        let offsets = (offset..).step_by(BLOCK_BYTES);
+        for (offset, block) in offsets
+            .zip(data.chunks(BLOCK_BYTES))
+            .filter(|(_, block)| !is_zero(block))
+        {
+            self.output.put_u64(offset);
+            self.output.put_uint(block.len() as u64, 4);
+            self.output.put_slice(block);
+        }
+        self.hash.update(&self.output);
+        self.output.split().freeze()
+    }
+
+    /// Returns the end of the stream.
+    #[must_use]
+    pub fn finish(mut self) -> Bytes {
+        self.output.put_u64(self.size_bytes);
+        self.output.put_u32(0);
+        let digest = self.hash.chain_update(&self.output).finalize();
+        self.output.put_slice(&digest);
+        self.output.freeze()
+    }
+}
+
+/// What is wrong with a sparse stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the sparse stream {0}")]
+pub struct InvalidStream(&'static str);
+
+/// Decodes a stream as it arrives. Its extents can be trusted only after [`Decoder::finish`].
+#[derive(Debug, Default)]
+pub struct Decoder {
+    input: BytesMut,
+    size_bytes: Option<u64>,
+    /// The end of the last extent.
+    position: u64,
+    ended: bool,
+    hash: Sha256,
+}
+
+impl Decoder {
+    /// Adds the next bytes of the stream.
+    pub fn push(&mut self, bytes: &[u8]) {
+        self.input.put_slice(bytes);
+    }
+
+    /// The size of the contents, once [`Decoder::extent`] has seen the header.
+    #[must_use]
+    pub const fn size_bytes(&self) -> Option<u64> {
+        self.size_bytes
+    }
+
+    /// The next extent and its offset, if all of it has arrived.
+    ///
+    /// # Errors
+    /// If the stream is malformed or its checksum does not match.
+    pub fn extent(&mut self) -> Result<Option<(u64, Bytes)>, InvalidStream> {
+        if self.size_bytes.is_none() && self.input.len() >= HEADER_BYTES {
+            let mut header = self.take(HEADER_BYTES);
+            if header.split_to(MAGIC.len()) != MAGIC[..] {
+                return Err(InvalidStream("does not begin with `HSPARSE1`"));
+            }
+            self.size_bytes = Some(header.get_u64());
+        }
+        if self.ended && !self.input.is_empty() {
+            return Err(InvalidStream("continues after its checksum"));
+        }
+        let (Some(size_bytes), Some(mut header)) = (self.size_bytes, self.input.get(..EXTENT_HEADER_BYTES))
+        else {
+            return Ok(None);
+        };
+        let (offset, length) = (header.get_u64(), header.get_u32() as usize);
+        let end = offset.checked_add(length as u64).filter(|end| *end <= size_bytes);
+        let end = end.filter(|_| offset >= self.position && length <= MAX_EXTENT_BYTES);
+        let end = end.filter(|end| length > 0 || *end == size_bytes);
+        let end = end.ok_or(InvalidStream(
+            "has an extent that is out of order, out of range or too long",
+        ))?;
+        if self.input.len() < EXTENT_HEADER_BYTES + if length == 0 { DIGEST_BYTES } else { length } {
+            return Ok(None);
+        }
+        let data = self
+            .take(EXTENT_HEADER_BYTES + length)
+            .split_off(EXTENT_HEADER_BYTES);
+        self.position = end;
+        if length > 0 {
+            return Ok(Some((offset, data)));
+        }
+        if self.input.split_to(DIGEST_BYTES) != self.hash.finalize_reset()[..] {
+            return Err(InvalidStream(
+                "does not match its SHA-256: it was modified in transit",
+            ));
+        }
+        self.ended = true;
+        self.extent()
+    }
+
+    /// Checks that the stream was complete, and returns the size of the contents.
+    ///
+    /// # Errors
+    /// If it ended early.
+    pub fn finish(&self) -> Result<u64, InvalidStream> {
+        self.size_bytes
+            .filter(|_| self.ended)
+            .ok_or(InvalidStream("is truncated"))
+    }
+
+    fn take(&mut self, length: usize) -> Bytes {
+        let bytes = self.input.split_to(length).freeze();
+        self.hash.update(&bytes);
+        bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn decode(stream: &[u8]) -> Result<(u64, Vec<(u64, Bytes)>), InvalidStream> {
+        let (mut decoder, mut extents) = (Decoder::default(), Vec::new());
+        for piece in stream.chunks(7) {
+            decoder.push(piece);
+            while let Some(extent) = decoder.extent()? {
+                extents.push(extent);
+            }
+        }
+        Ok((decoder.finish()?, extents))
+    }
+
+    #[test]
+    fn zeros_are_left_out_and_every_damage_is_noticed() {
+        let mut encoder = Encoder::new(1 << 40);
+        let padded = [&[0; BLOCK_BYTES][..], b"two"].concat();
+        let parts = [encoder.extent(0, b"one"), encoder.extent(1 << 30, &padded)];
+        let stream = [&parts.concat()[..], &encoder.finish()].concat();
+        assert_eq!(stream.len(), 90);
+        let extents = vec![(0, Bytes::from("one")), ((1 << 30) + 65536, Bytes::from("two"))];
+        assert_eq!(decode(&stream), Ok((1 << 40, extents)));
+        for at in 0..stream.len() {
+            let mut damaged = stream.clone();
+            damaged[at] ^= 1;
+            assert!(decode(&damaged).is_err(), "flipped byte {at}");
+            assert!(decode(&stream[..at]).is_err(), "cut at {at}");
+        }
+        assert!(decode(&[&stream[..], b"x"].concat()).is_err());
+    }
+}

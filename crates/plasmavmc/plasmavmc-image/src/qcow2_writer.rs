@@ -1,0 +1,193 @@
+//! Writes a self-contained qcow2 file (version 3) from front to back, leaving out clusters of zeros.
+//!
+//! ```text
+//! header | data clusters, each L2 table after its data | L1 table | refcount blocks | refcount table
+//! ```
+//!
+//! The header is written last, so an unfinished file is not a qcow2 file. The format is specified in QEMU's
+//! `docs/interop/qcow2.txt`.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+
+use crate::bytes::{SECTOR, is_zero};
+
+const CLUSTER_BITS: u32 = 16;
+const CLUSTER_LEN: usize = 1 << CLUSTER_BITS;
+const CLUSTER: u64 = 1 << CLUSTER_BITS;
+/// Entries of 8 bytes in one cluster.
+const ENTRIES: u64 = CLUSTER / 8;
+/// Refcounts of 16 bits in one cluster.
+const REFCOUNTS: u64 = CLUSTER / 2;
+/// Marks a cluster whose refcount is exactly one.
+const COPIED: u64 = 1 << 63;
+/// Bounds the L1 table, which is kept in memory.
+const MAX_SIZE: u64 = 64 << 40;
+
+/// A qcow2 file that is being written.
+#[derive(Debug)]
+pub struct Qcow2Writer {
+    file: File,
+    size_bytes: u64,
+    /// The length of the file.
+    end: u64,
+    /// The lowest offset in the disk that may still be written.
+    next_offset: u64,
+    /// The entries for all L2 tables before the current one.
+    l1: Vec<u64>,
+    l2: Vec<u64>,
+}
+
+fn invalid(message: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, message)
+}
+
+fn big_endian(entries: &[u64]) -> Vec<u8> {
+    entries.iter().flat_map(|entry| entry.to_be_bytes()).collect()
+}
+
+impl Qcow2Writer {
+    /// Begins a disk of `size_bytes`, rounded up to whole sectors, in an empty file.
+    ///
+    /// # Errors
+    /// If the size is zero or above 64 TiB.
+    pub fn new(file: File, size_bytes: u64) -> io::Result<Self> {
+        if !(1..=MAX_SIZE).contains(&size_bytes) {
+            return Err(invalid(format!("invalid disk size of {size_bytes} bytes")));
+        }
+        Ok(Self {
+            file,
+            size_bytes: size_bytes.next_multiple_of(SECTOR),
+            end: CLUSTER,
+            next_offset: 0,
+            l1: Vec::new(),
+            l2: Vec::new(),
+        })
+    }
+
+    /// The length of the file so far.
+    #[must_use]
+    pub const fn file_bytes(&self) -> u64 {
+        self.end
+    }
+
+    /// Writes `data` at `offset`, which is a multiple of 64 KiB and lies after everything written before.
+    ///
+    /// # Errors
+    /// If the range is misaligned, out of order or outside the disk, or the file cannot be written.
+    pub fn write(&mut self, offset: u64, data: &[u8]) -> io::Result<()> {
+        let end = offset.saturating_add(data.len() as u64);
+        if !offset.is_multiple_of(CLUSTER) || offset < self.next_offset || end > self.size_bytes {
+            return Err(invalid(format!(
+                "bytes {offset} to {end} are misaligned, out of order or outside the disk of {} bytes",
+                self.size_bytes
+            )));
+        }
+        self.next_offset = end;
+        for (index, cluster) in (offset / CLUSTER..).zip(data.chunks(CLUSTER_LEN)) {
+            if is_zero(cluster) {
+                continue;
+            }
+            self.close_tables_before(index / ENTRIES)?;
+            let at = self.append(cluster)?;
+            let missing = index % ENTRIES - self.l2.len() as u64;
+            self.l2.extend((0..missing).map(|_| 0));
+            self.l2.push(at | COPIED);
+        }
+        Ok(())
+    }
+
+    /// Writes the tables and the header, and syncs the file.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    pub fn finish(mut self) -> io::Result<()> {
+        let l1_entries = self.size_bytes.div_ceil(CLUSTER * ENTRIES);
+        self.close_tables_before(l1_entries)?;
+        let l1_at = self.append(&big_endian(&self.l1))?;
+        let (blocks, table_clusters) = refcount_clusters(self.end / CLUSTER);
+        let total = self.end / CLUSTER + blocks + table_clusters;
+        let mut table = Vec::new();
+        for block in 0..blocks {
+            let used = REFCOUNTS.min(total - block * REFCOUNTS);
+            let ones: Vec<u8> = (0..used).flat_map(|_| 1_u16.to_be_bytes()).collect();
+            table.push(self.append(&ones)?);
+        }
+        let table_at = self.append(&big_endian(&table))?;
+        // Fields of 32 bits are paired.
+        let header = [
+            u64::from_be_bytes(*b"QFI\xfb\0\0\0\x03"),
+            0,                       // backing_file_offset
+            u64::from(CLUSTER_BITS), // backing_file_size, cluster_bits
+            self.size_bytes,
+            l1_entries, // crypt_method, l1_size
+            l1_at,
+            table_at,
+            table_clusters << 32, // refcount_table_clusters, nb_snapshots
+            0,                    // snapshots_offset
+            0,                    // incompatible_features
+            0,                    // compatible_features
+            0,                    // autoclear_features
+            4 << 32 | 104,        // refcount_order, header_length
+        ];
+        self.file.set_len(self.end)?;
+        self.file.write_all_at(&big_endian(&header), 0)?;
+        self.file.sync_all()
+    }
+
+    fn close_tables_before(&mut self, table: u64) -> io::Result<()> {
+        while (self.l1.len() as u64) < table {
+            let entry = match std::mem::take(&mut self.l2) {
+                l2 if l2.is_empty() => 0,
+                l2 => self.append(&big_endian(&l2))? | COPIED,
+            };
+            self.l1.push(entry);
+        }
+        Ok(())
+    }
+
+    /// Appends whole clusters and returns their offset. The rest of the last one stays a hole.
+    fn append(&mut self, bytes: &[u8]) -> io::Result<u64> {
+        let at = self.end;
+        self.file.write_all_at(bytes, at)?;
+        self.end += (bytes.len() as u64).next_multiple_of(CLUSTER);
+        Ok(at)
+    }
+}
+
+/// The refcount blocks and the clusters of the refcount table that count `used` clusters and themselves.
+fn refcount_clusters(used: u64) -> (u64, u64) {
+    let mut blocks = 1_u64;
+    loop {
+        let table = blocks.div_ceil(ENTRIES);
+        let needed = (used + blocks + table).div_ceil(REFCOUNTS);
+        if needed <= blocks {
+            return (blocks, table);
+        }
+        blocks = needed;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refcount_blocks_count_themselves() {
+        assert_eq!(refcount_clusters(2), (1, 1));
+        assert_eq!(refcount_clusters(REFCOUNTS - 2), (1, 1));
+        assert_eq!(refcount_clusters(REFCOUNTS - 1), (2, 1));
+        assert_eq!(refcount_clusters(REFCOUNTS * ENTRIES), (ENTRIES + 1, 2));
+    }
+
+    #[test]
+    fn misplaced_writes_are_refused() {
+        let mut writer = Qcow2Writer::new(tempfile::tempfile().unwrap(), 4 * CLUSTER).unwrap();
+        writer.write(CLUSTER, b"x").unwrap();
+        for offset in [0, CLUSTER, CLUSTER + 1, 4 * CLUSTER, u64::MAX] {
+            assert!(writer.write(offset, b"x").is_err(), "{offset}");
+        }
+        writer.write(2 * CLUSTER, b"x").unwrap();
+    }
+}
