@@ -31,6 +31,8 @@ pub(crate) enum VmError {
     Spec(String),
     #[error("the hypervisor process exited unexpectedly")]
     Vanished,
+    #[error("{0}")]
+    Crashed(&'static str),
     #[error("the guest shut down; its restart policy is `always`")]
     SwitchedOff,
 }

@@ -62,6 +62,8 @@ const MAX_BACK_OFF: Duration = Duration::from_secs(60);
 /// How often the usage counters of a running guest are reported.
 const METER_INTERVAL: Duration = Duration::from_secs(15 * 60);
 
+const PROCESS_FAILED: &str = "the hypervisor process or its node failed";
+
 /// What to do after a step.
 enum Next {
     /// Run the next step immediately.
@@ -88,8 +90,8 @@ pub(crate) struct VmTask {
     commands: mpsc::Receiver<Command>,
     console: Console,
     guest_off: Option<(u64, u64)>,
-    /// The last guest ended because its process or its host crashed.
-    crashed: bool,
+    /// Why the last guest crashed, if it did.
+    crashed: Option<&'static str>,
     progress: Progress,
     hotplug: Hotplug,
     live_changes: update::LiveChanges,
@@ -126,7 +128,7 @@ impl VmTask {
             commands,
             console,
             guest_off: entry.guest_off,
-            crashed: false,
+            crashed: None,
             progress: entry.progress,
             hotplug: Hotplug::default(),
             live_changes: Default::default(),
@@ -218,12 +220,11 @@ impl VmTask {
             }
             (true, false) if self.guest_off == Some((wanted.epoch, power_generation(wanted))) => {
                 self.hotplug.clear(wanted);
-                let reason = if self.crashed {
-                    "the hypervisor process or its node failed; the restart policy is `never`"
-                } else {
-                    "the guest shut down"
+                let reason = match self.crashed {
+                    Some(why) => format!("{why}; the restart policy is `never`"),
+                    None => "the guest shut down".to_owned(),
                 };
-                self.report(wanted, VmState::Stopped, reason.to_owned());
+                self.report(wanted, VmState::Stopped, reason);
                 Ok(self.idle())
             }
             (true, false) => self.start(wanted, &*hypervisor).await,
@@ -298,9 +299,10 @@ impl VmTask {
                 epoch,
                 generation,
             } => {
-                self.crashed = matches!(ended, Ended::Crashed | Ended::HostRebooted);
+                self.crashed =
+                    matches!(ended, Ended::Crashed | Ended::HostRebooted).then_some(PROCESS_FAILED);
                 let asked_again = epoch != wanted.epoch || generation < power_generation(wanted);
-                if self.crashed && !asked_again && restart(wanted) == Restart::Never {
+                if self.crashed.is_some() && !asked_again && restart(wanted) == Restart::Never {
                     self.leave_off(wanted)?;
                 }
                 tracing::info!(vm = %self.id, ?ended, "found an exited guest");
@@ -321,7 +323,8 @@ impl VmTask {
         };
         let state = machine.status().await?;
         let stale = machine.info().epoch != wanted.epoch;
-        if !stale && matches!(state, RunState::Running | RunState::Paused(_)) {
+        let crash = state.crash_reason();
+        if !stale && crash.is_none() && matches!(state, RunState::Running | RunState::Paused(_)) {
             if let Err(error) = machine.trim_logs() {
                 tracing::warn!(%error, vm = %self.id, "cannot truncate the console log");
             }
@@ -337,9 +340,9 @@ impl VmTask {
         } else {
             StopOutcome::SwitchedOff
         };
-        tracing::info!(vm = %self.id, ?ended, stale, "the guest exited");
+        tracing::info!(vm = %self.id, ?ended, stale, crash, "the guest exited");
         self.node.network.detach(&self.port()).await?;
-        self.crashed = ended == Ended::Crashed;
+        self.crashed = (ended == Ended::Crashed).then(|| crash.unwrap_or(PROCESS_FAILED));
         let should_run = wanted.power() == Power::On && self.hold.is_none();
         match (ended, restart(wanted)) {
             _ if stale || outdated => Ok(()),
@@ -348,7 +351,7 @@ impl VmTask {
                 self.leave_off(wanted)
             }
             (Ended::PoweredOff, Restart::Always) if should_run => Err(VmError::SwitchedOff),
-            (Ended::Crashed, _) if should_run => Err(VmError::Vanished),
+            (Ended::Crashed, _) if should_run => Err(crash.map_or(VmError::Vanished, VmError::Crashed)),
             _ => Ok(()),
         }
     }
@@ -756,6 +759,7 @@ fn machine_spec(
         boot_volume,
         volumes,
         rescue: None,
+        platform: plasmavmc_hypervisor::Platform::default(),
         hardware: Default::default(),
     }
 }

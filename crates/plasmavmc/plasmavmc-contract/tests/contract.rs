@@ -40,6 +40,7 @@ fn spec(name: &str, image: &Path, format: ImageFormat) -> MachineSpec {
         volumes: Vec::new(),
         boot_volume: None,
         rescue: None,
+        platform: plasmavmc_hypervisor::Platform::default(),
         hardware: Default::default(),
     }
 }

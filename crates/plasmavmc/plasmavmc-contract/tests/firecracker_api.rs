@@ -110,6 +110,7 @@ fn backend_s_requests(dir: &Path) -> Vec<Request> {
         volumes: Vec::new(),
         boot_volume: None,
         rescue: None,
+        platform: plasmavmc_hypervisor::Platform::default(),
         hardware: Default::default(),
     };
     let boot = Boot {

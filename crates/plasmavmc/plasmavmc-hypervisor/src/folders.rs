@@ -24,7 +24,7 @@ const SPAWN_POLL: Duration = Duration::from_millis(10);
 /// How long a process that broke its connection may take to be gone.
 const LAST_WORDS_LIMIT: Duration = Duration::from_secs(2);
 /// Neither accounts nor containers have ids from here on (systemd's `UIDS-GIDS.md`).
-const FIRST_USER: u32 = 0x7000_0000;
+pub(crate) const FIRST_USER: u32 = 0x7000_0000;
 
 /// The folder that the process `pid` says to work for, if it is one of the backend's own.
 pub(crate) type Claim = fn(u32) -> Option<PathBuf>;
@@ -224,11 +224,11 @@ where
 {
     let failed = |message: String| HypervisorError::Program { program, message };
     process::keep_inherited_files();
-    let mut child: Child = command.spawn().map_err(|e| {
-        failed(format!(
-            "cannot start it ({e}); is the package util-linux installed?"
-        ))
-    })?;
+    let mut child: Child = command
+        .spawn()
+        .map_err(|e| failed(format!("cannot start it: {e}")))?;
+    // It holds descriptors that only the child may keep open.
+    drop(command);
     let process = child.id().and_then(ProcessIdentity::of);
     let process = process.ok_or_else(|| failed("it exited during startup".to_owned()))?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -291,14 +291,19 @@ pub(crate) fn remove_folder(path: &Path) -> Result<(), HypervisorError> {
     }
 }
 
-/// The user and group of a machine that does not run as its owner. By a hash of its name (FNV-1a), so that every owner comes to the
+/// The user and group of a machine that does not run as its owner. By a hash of its name, so that every owner comes to the
 /// same; two machines in 2^27 pairs share one.
 pub(crate) fn own_user(folder: &Path) -> u32 {
-    let name = folder.file_name().unwrap_or_default().as_encoded_bytes();
-    let hash = name.iter().fold(0x811c_9dc5_u32, |hash, byte| {
-        (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193)
-    });
-    FIRST_USER + hash % (1 << 27)
+    FIRST_USER + stable_hash(folder.file_name().unwrap_or_default()) % (1 << 27)
+}
+
+/// FNV-1a, which is the same in every build.
+pub(crate) fn stable_hash(text: &std::ffi::OsStr) -> u32 {
+    text.as_encoded_bytes()
+        .iter()
+        .fold(0x811c_9dc5_u32, |hash, byte| {
+            (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193)
+        })
 }
 
 fn make_private(folder: &Path) -> Result<(), HypervisorError> {

@@ -40,6 +40,18 @@ pub enum RunState {
 }
 
 impl RunState {
+    /// Why the guest cannot continue, if it has crashed while its process lives. It can only be ended.
+    #[must_use]
+    pub fn crash_reason(&self) -> Option<&'static str> {
+        let Self::Paused(why) = self else { return None };
+        match why.as_str() {
+            "guest-panicked" => Some("the guest's kernel panicked"),
+            "watchdog" => Some("the guest's watchdog expired"),
+            "internal-error" => Some("KVM reported an internal error"),
+            _ => None,
+        }
+    }
+
     /// An error unless there is a guest, running or paused, that can do something.
     pub(crate) fn expect_guest(&self, id: &MachineId, act: &'static str) -> Result<(), HypervisorError> {
         let state = match self {
@@ -166,6 +178,10 @@ pub struct Inventory {
 pub trait Machine: Send + Sync + fmt::Debug {
     /// What it is.
     fn info(&self) -> &MachineInfo;
+    /// What another host needs to take it over, where [`Capabilities::live_migration`].
+    fn platform(&self) -> Option<&crate::RunningPlatform> {
+        None
+    }
     /// Asks how it is.
     ///
     /// # Errors
@@ -454,6 +470,14 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
     fn accelerator(&self) -> &Accelerator;
     /// What it can and cannot do.
     fn capabilities(&self) -> Capabilities;
+    /// What the host offers to its guests, as of the last [`Hypervisor::refresh`] or start.
+    fn host_info(&self) -> Option<std::sync::Arc<crate::HostInfo>> {
+        None
+    }
+    /// Notices an upgraded hypervisor, and repeats a failed KVM probe when that is due. The owner calls it now and then.
+    fn refresh(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
     /// Makes the disk if there is none, then starts the machine, detached.
     ///
     /// # Errors

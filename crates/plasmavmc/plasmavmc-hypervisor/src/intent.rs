@@ -6,6 +6,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use crate::kvm::Profile;
 use crate::{HypervisorError, MachineSpec, ProcessIdentity};
 
 /// Version of the record's format. Readers refuse a higher one.
@@ -48,6 +49,9 @@ pub(crate) struct Intent {
     pub(crate) run: Option<Run>,
     /// Filled once the process is known to be gone.
     pub(crate) ended: Option<Ended>,
+    /// How QEMU was started.
+    #[serde(default)]
+    pub(crate) profile: Profile,
 }
 
 /// What is read of a record before the rest.
@@ -66,6 +70,7 @@ impl Intent {
             boot_id,
             run: None,
             ended: None,
+            profile: Profile::default(),
         }
     }
 

@@ -17,7 +17,7 @@
 //! * A process is known by pid, start time and the host's boot id. Nothing is ever killed by name.
 //! * Machines are detached: they survive the end of the process that started them.
 //! * A base image is only ever opened for reading; guests write to their own overlay.
-//! * The accelerator is decided once and said aloud; there is no silent fall-back.
+//! * The accelerator and every optional host feature are probed and reported; there is no silent fall-back.
 
 mod boot;
 mod error;
@@ -28,6 +28,7 @@ mod folders;
 mod guest_agent;
 mod guest_probe;
 mod hardware;
+mod host_info;
 mod hypervisor;
 mod intent;
 pub mod kvm;
@@ -38,6 +39,8 @@ mod registry;
 mod serial;
 mod size;
 mod spec;
+#[expect(unsafe_code, reason = "ioctls of the tun driver")]
+pub mod tap;
 
 pub use boot::Boot;
 pub use error::HypervisorError;
@@ -45,6 +48,7 @@ pub use firecracker::FirecrackerBackend;
 pub use guest_agent::{ExecOutput, ExecSpec, GuestAgent, GuestAgentError, GuestInterface, GuestOs};
 pub use guest_probe::{AgentChannel, BootProgress, DiskCounters, GuestProbe};
 pub use hardware::{BootDevice, Firmware, Hardware, MAX_CDROMS, Medium};
+pub use host_info::{HostFeature, HostInfo, Platform, RunningPlatform};
 pub use hypervisor::{
     Adopted, Awaiting, BackupSpec, Capabilities, Hypervisor, Inventory, Machine, MachineInfo, Passage,
     Portrait, RunState,

@@ -106,6 +106,7 @@ mod tests {
             volumes: Vec::new(),
             boot_volume: None,
             rescue: None,
+            platform: crate::Platform::default(),
             hardware: Default::default(),
         };
         let mut intent = Intent::new(spec, "tcg", host_boot_id());

@@ -55,11 +55,12 @@ impl HypervisorRegistry {
     pub async fn open(host: &Host, settings: &BTreeMap<String, Value>) -> Result<Self, HypervisorError> {
         let mut registry = Self::new();
         let without = Value::Object(serde_json::Map::new());
+        let qemu = settings.get(DEFAULT).unwrap_or(&without);
         if !settings.contains_key(DEFAULT) {
-            registry.register(open_backend(DEFAULT, host, &without).await?);
+            registry.register(open_backend(DEFAULT, host, qemu, qemu).await?);
         }
         for (name, own) in settings {
-            registry.register(open_backend(name, host, own).await?);
+            registry.register(open_backend(name, host, own, qemu).await?);
         }
         Ok(registry)
     }
@@ -92,21 +93,25 @@ impl HypervisorRegistry {
 }
 
 /// Makes one backend. Each has a folder of its own; QEMU's is older than the others and named `vms`.
+/// The settings of `kvm`, `qemu`, apply to `microvm` too.
 async fn open_backend(
     name: &str,
     host: &Host,
     settings: &Value,
+    qemu: &Value,
 ) -> Result<Arc<dyn Hypervisor>, HypervisorError> {
     let root = folder_of(&host.data_dir, name);
     let accelerator = probe::decide(host.accelerator, host.probe_image.as_deref(), &host.verdict_dir);
     match name {
         "kvm" => {
-            let NoSettings {} = read(name, settings)?;
-            Ok(Arc::new(KvmBackend::new(&root, accelerator.await?)?))
+            let settings = read(name, settings)?;
+            let backend = KvmBackend::with_settings(&root, accelerator.await?, settings)?;
+            Ok(Arc::new(backend.probed(host).await))
         }
         "microvm" => {
             let boot = read(name, settings)?;
-            Ok(Arc::new(KvmBackend::microvm(&root, accelerator.await?, boot)?))
+            let backend = KvmBackend::with_settings(&root, accelerator.await?, read(DEFAULT, qemu)?)?;
+            Ok(Arc::new(backend.into_microvm(boot)?.probed(host).await))
         }
         "firecracker" => Ok(Arc::new(FirecrackerBackend::new(&root, read(name, settings)?)?)),
         #[cfg(feature = "fake")]
@@ -122,6 +127,7 @@ async fn open_backend(
     }
 }
 
+#[cfg(feature = "fake")]
 #[derive(Debug, serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 struct NoSettings {}
@@ -165,6 +171,11 @@ mod tests {
                 "kvm",
                 json!({"speed": 9}),
                 "settings of hypervisor `kvm`: unknown field `speed`",
+            ),
+            (
+                "kvm",
+                json!({"disable": ["speed"]}),
+                "unknown feature `speed`; use cgroup",
             ),
             ("firecracker", json!({}), "missing field `program`"),
             ("firecracker", with_unknown, "unknown field `speed`"),

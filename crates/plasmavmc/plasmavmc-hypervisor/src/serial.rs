@@ -3,6 +3,7 @@
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, lchown};
 use std::path::{Path, PathBuf};
 
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -16,6 +17,8 @@ const MAX_LOG: u64 = 1 << 20;
 const KEPT_LOG: usize = 256 << 10;
 /// File names in a machine's folder.
 pub(crate) const CONSOLE_LOG: &str = "console.log";
+/// The working directory of a confined QEMU.
+pub(crate) const SOCKETS: &str = "sockets";
 const OLD_LOG: &str = "console.log.old";
 
 /// Both directions of a serial console.
@@ -23,25 +26,42 @@ pub trait ConsoleStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ConsoleStream for T {}
 
+/// Where the sockets of the VM in `folder` are. A confined QEMU owns that directory, so nothing in it is trusted.
+fn socket_directory(folder: &Path) -> PathBuf {
+    // The directory itself may be left over from before an older build started the guest.
+    if folder.join(crate::kvm::MONITOR).is_symlink() {
+        folder.join(SOCKETS)
+    } else {
+        folder.to_owned()
+    }
+}
+
 /// Where the socket `name` of the VM in `folder` is.
 pub(crate) fn socket_path(folder: &Path, name: &str) -> PathBuf {
-    folder.join(name)
+    socket_directory(folder).join(name)
 }
 
-/// Connects to a socket in `folder`, however long the folder's path is.
+/// Connects to a socket of the VM in `folder`, however long its path is. Follows no symbolic link.
 pub(crate) async fn connect(folder: &Path, name: &str) -> io::Result<UnixStream> {
-    let handle = File::open(folder)?;
-    UnixStream::connect(format!("/proc/self/fd/{}/{name}", handle.as_raw_fd())).await
+    let flags = nix::libc::O_PATH | nix::libc::O_NOFOLLOW;
+    let socket = File::options()
+        .read(true)
+        .custom_flags(flags)
+        .open(socket_path(folder, name))?;
+    UnixStream::connect(format!("/proc/self/fd/{}", socket.as_raw_fd())).await
 }
 
-/// Makes a socket in `folder` in the place of what is there, however long the folder's path is.
+/// Makes a socket for the VM in `folder` in the place of what is there, however long its path is.
 pub(crate) fn listen(folder: &Path, name: &str) -> io::Result<UnixListener> {
-    match fs::remove_file(folder.join(name)) {
+    let directory = File::open(socket_directory(folder))?;
+    let path = format!("/proc/self/fd/{}/{name}", directory.as_raw_fd());
+    match fs::remove_file(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let handle = File::open(folder)?;
-    UnixListener::bind(format!("/proc/self/fd/{}/{name}", handle.as_raw_fd()))
+    let listener = UnixListener::bind(&path)?;
+    lchown(&path, Some(directory.metadata()?.uid()), None)?;
+    Ok(listener)
 }
 
 /// The last `max` bytes of a file; empty when there is none.

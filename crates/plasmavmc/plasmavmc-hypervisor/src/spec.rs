@@ -277,6 +277,9 @@ pub struct MachineSpec {
     /// It boots from a new overlay over this image, for this run only; the disk that it would boot from is its last one.
     #[serde(default)]
     pub rescue: Option<DiskSpec>,
+    /// Its CPU model and machine type.
+    #[serde(default)]
+    pub platform: crate::Platform,
     /// Its firmware and emulated devices.
     #[serde(default, skip_serializing_if = "Hardware::is_default")]
     pub hardware: Hardware,

@@ -4,6 +4,7 @@
 
 mod qemu;
 mod qemu_firmware;
+mod qemu_host;
 mod qemu_migration;
 mod qemu_volumes;
 #[path = "support/shell.rs"]

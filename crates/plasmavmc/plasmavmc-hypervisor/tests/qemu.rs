@@ -58,6 +58,7 @@ fn spec(image: &Path, host: Ipv4Addr) -> MachineSpec {
         volumes: Vec::new(),
         boot_volume: None,
         rescue: None,
+        platform: plasmavmc_hypervisor::Platform::default(),
         hardware: Default::default(),
     }
 }

@@ -63,6 +63,7 @@ fn spec(dir: &Path, epoch: u64, volumes: &[VolumeDisk]) -> MachineSpec {
         volumes: volumes.to_vec(),
         boot_volume: Some(boot),
         rescue: None,
+        platform: plasmavmc_hypervisor::Platform::default(),
         hardware: Default::default(),
     }
 }

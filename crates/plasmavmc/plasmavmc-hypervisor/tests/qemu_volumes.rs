@@ -37,6 +37,7 @@ fn spec(name: &str, image: &Path, volumes: Vec<VolumeDisk>) -> MachineSpec {
         volumes,
         boot_volume: None,
         rescue: None,
+        platform: plasmavmc_hypervisor::Platform::default(),
         hardware: Default::default(),
     }
 }

@@ -29,7 +29,7 @@ pub(super) fn socket(tap: &str) -> io::Result<UdpSocket> {
 }
 
 /// Answers until dropped.
-pub(super) async fn serve(socket: UdpSocket, guest: Guest) -> io::Result<()> {
+pub(super) async fn serve(socket: UdpSocket, guest: Guest, mtu: u16) -> io::Result<()> {
     let mut buffer = [0; MAX_BYTES];
     loop {
         let n = match socket.recv(&mut buffer).await {
@@ -44,7 +44,7 @@ pub(super) async fn serve(socket: UdpSocket, guest: Guest) -> io::Result<()> {
         let Ok(request) = Message::decode(&mut Decoder::new(buffer.get(..n).unwrap_or_default())) else {
             continue;
         };
-        let Some(answer) = answer(&request, &guest) else {
+        let Some(answer) = answer(&request, &guest, mtu) else {
             continue;
         };
         let to = if request.ciaddr().is_unspecified() {
@@ -64,7 +64,7 @@ pub(super) async fn serve(socket: UdpSocket, guest: Guest) -> io::Result<()> {
 }
 
 /// The answer to a request, if it deserves one.
-fn answer(request: &Message, guest: &Guest) -> Option<Message> {
+fn answer(request: &Message, guest: &Guest, mtu: u16) -> Option<Message> {
     if request.opcode() != Opcode::BootRequest || request.chaddr() != guest.mac {
         return None;
     }
@@ -103,6 +103,7 @@ fn answer(request: &Message, guest: &Guest) -> Option<Message> {
     }
     options.insert(DhcpOption::AddressLeaseTime(LEASE_S));
     options.insert(DhcpOption::SubnetMask(mask(guest.prefix)));
+    options.insert(DhcpOption::InterfaceMtu(mtu));
     options.insert(DhcpOption::Router(vec![guest.gateway]));
     // The agent relays to the node's resolver: guests never need a route to it.
     options.insert(DhcpOption::DomainNameServer(vec![guest.gateway]));
@@ -122,6 +123,10 @@ fn mask(prefix: u8) -> Ipv4Addr {
 mod tests {
     use super::*;
     use crate::net::guest::tests::guest;
+
+    fn answer(request: &Message, guest: &Guest) -> Option<Message> {
+        super::answer(request, guest, 1450)
+    }
 
     fn request(kind: MessageType, mac: &[u8], options: &[DhcpOption]) -> Message {
         let mut message = Message::new_with_id(
@@ -153,6 +158,10 @@ mod tests {
         assert_eq!((offer.yiaddr(), offer.xid()), (guest.address, 7));
         let mask = DhcpOption::SubnetMask(Ipv4Addr::new(255, 255, 0, 0));
         assert_eq!(offer.opts().get(OptionCode::SubnetMask), Some(&mask));
+        assert_eq!(
+            offer.opts().get(OptionCode::InterfaceMtu),
+            Some(&DhcpOption::InterfaceMtu(1450))
+        );
         let own = [DhcpOption::RequestedIpAddress(guest.address)];
         assert_eq!(
             kind(answer(&request(MessageType::Request, &guest.mac, &own), &guest)),

@@ -47,6 +47,8 @@ pub(crate) struct Guest {
     pub(crate) search_domain: String,
     /// The number of its private network; 0 for the shared network.
     pub(crate) network: u16,
+    /// Its tap has several queues. Only QEMU's q35 guests can use them.
+    pub(crate) multiqueue: bool,
 }
 
 impl Guest {
@@ -90,6 +92,7 @@ impl Guest {
         Ok(Self {
             id: id.clone(),
             instance: id.clone(),
+            multiqueue: spec.vcpus > 1 && matches!(spec.hypervisor.as_str(), "" | "kvm"),
             revision: spec.guest_data_revision,
             standby: false,
             gateway_mac: None,
@@ -152,6 +155,7 @@ pub(crate) mod tests {
 
     pub(crate) fn guest(id: &str) -> Guest {
         Guest {
+            multiqueue: false,
             project: "default".into(),
             id: MachineId::try_from(id.to_owned()).unwrap(),
             instance: MachineId::try_from(id.to_owned()).unwrap(),

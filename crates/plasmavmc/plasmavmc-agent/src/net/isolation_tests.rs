@@ -90,7 +90,7 @@ impl Wire {
     }
 
     fn plug_into(name: String, guest: &Guest) -> Self {
-        let tap = super::tap::plug(&name).unwrap();
+        let tap = plasmavmc_hypervisor::tap::open(&name).unwrap();
         // Whether the machine looks at reverse paths is its owner's choice; the rules must do without.
         for device in [name.as_str(), "all"] {
             std::fs::write(format!("/proc/sys/net/ipv4/conf/{device}/rp_filter"), "0").unwrap();

@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use futures::TryStreamExt;
 use nix::net::if_::if_indextoname;
 use rtnetlink::packet_route::address::AddressAttribute;
+use rtnetlink::packet_route::link::LinkAttribute;
 use rtnetlink::packet_route::route::RouteScope;
 use rtnetlink::{Handle, RouteMessageBuilder};
 
@@ -21,6 +22,35 @@ pub(super) struct Link {
     pub(super) index: u32,
     pub(super) name: String,
     pub(super) address: IpAddr,
+    pub(super) mtu: u32,
+}
+
+/// The MTU of a tap.
+const ETHERNET_MTU: u16 = 1500;
+
+/// The largest packet of a guest in `network` that reaches the other machines whole.
+pub(super) fn guest_mtu(link: Option<&Link>, network: u16) -> u16 {
+    let Some(link) = link else { return ETHERNET_MTU };
+    // VXLAN adds an IP, a UDP, a VXLAN and an Ethernet header.
+    let overhead = match (network, link.address) {
+        (0, _) => 0,
+        (_, IpAddr::V4(_)) => 50,
+        (_, IpAddr::V6(_)) => 70,
+    };
+    u16::try_from(link.mtu.saturating_sub(overhead)).map_or(ETHERNET_MTU, |mtu| mtu.min(ETHERNET_MTU))
+}
+
+async fn link_mtu(netlink: &Handle, index: u32) -> Result<u32, NetError> {
+    let link = netlink.link().get().match_index(index).execute().try_next().await;
+    let link = link.map_err(|error| failed("read the MTU of an interface", error))?;
+    let mtu = link
+        .iter()
+        .flat_map(|link| &link.attributes)
+        .find_map(|attribute| match attribute {
+            LinkAttribute::Mtu(mtu) => Some(*mtu),
+            _ => None,
+        });
+    Ok(mtu.unwrap_or_else(|| ETHERNET_MTU.into()))
 }
 
 fn failed(action: &'static str, source: impl std::error::Error) -> NetError {
@@ -46,7 +76,13 @@ async fn interface(netlink: &Handle, address: IpAddr) -> Result<Link, NetError> 
             let name = name.to_string_lossy().into_owned();
             // Tunnels over the link have the same address.
             if !name.starts_with(layout::TUNNEL_PREFIX) {
-                return Ok(Link { index, name, address });
+                let mtu = link_mtu(netlink, index).await?;
+                return Ok(Link {
+                    index,
+                    name,
+                    address,
+                    mtu,
+                });
             }
         }
     }
@@ -76,4 +112,34 @@ pub(super) async fn join(netlink: &Handle, lan: &LanConfig) -> Result<Link, NetE
         .await
         .map_err(|error| failed("route to the guests of other machines", error))?;
     Ok(link)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn private_networks_leave_room_for_the_tunnel() {
+        let mtu = |address: &str, mtu, network| {
+            let (name, address) = (String::new(), address.parse().unwrap());
+            guest_mtu(
+                Some(&Link {
+                    index: 2,
+                    name,
+                    address,
+                    mtu,
+                }),
+                network,
+            )
+        };
+        assert_eq!(
+            [mtu("192.0.2.1", 1500, 0), mtu("192.0.2.1", 1400, 0)],
+            [1500, 1400]
+        );
+        assert_eq!(
+            [mtu("192.0.2.1", 1500, 7), mtu("2001:db8::1", 1500, 7)],
+            [1450, 1430]
+        );
+        assert_eq!([mtu("192.0.2.1", 9000, 7), guest_mtu(None, 7)], [1500, 1500]);
+    }
 }

@@ -19,8 +19,6 @@ mod rules;
 mod seed;
 mod sysctl;
 mod table;
-#[expect(unsafe_code, reason = "TUNSETIFF and TUNSETPERSIST are ioctls")]
-mod tap;
 mod tunnel;
 mod user;
 

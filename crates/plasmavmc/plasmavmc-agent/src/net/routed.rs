@@ -15,7 +15,7 @@ use hearth_service::tasks::{Kind, Tasks, chain};
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::net::if_::InterfaceFlags;
 use plasmavmc_client::agent::Firewall;
-use plasmavmc_hypervisor::{MachineId, NetBackend, NicSpec};
+use plasmavmc_hypervisor::{MachineId, NetBackend, NicSpec, tap};
 use rtnetlink::packet_route::route::RouteScope;
 use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
 use sha2::{Digest, Sha256};
@@ -32,7 +32,7 @@ use super::rules::GuestRules;
 use super::sysctl::write_sysctl;
 use super::table::{self, Drops, Part, Table};
 use super::tunnel::{self, Tunnels};
-use super::{announce, dhcp, dns, identity, lan, layout, metadata, own, seed, tap};
+use super::{announce, dhcp, dns, identity, lan, layout, metadata, own, seed};
 use crate::config::LanConfig;
 
 /// Waiting connections of a guest's own services.
@@ -307,7 +307,7 @@ impl Routed {
     async fn try_all(&self, node: &str) -> Result<(), NetError> {
         let digest = hex::encode(Sha256::digest(node));
         let trial = format!("hvt{}", digest.get(..11).unwrap_or(&digest));
-        self.make_tap(&trial).await?;
+        self.make_tap(&trial, false).await?;
         let tried = async {
             dhcp::socket(&trial).map_err(|source| NetError::Io {
                 action: "serve DHCP on a tap",
@@ -360,10 +360,14 @@ impl Routed {
             return Ok(attachment);
         }
         state.attached.remove(&guest.id);
-        self.make_tap(&tap).await?;
+        self.make_tap(&tap, guest.multiqueue).await?;
         let made = async {
             self.configure(&tap, guest).await?;
-            let mut now = self.serve(&tap, guest)?;
+            let mut now = self.serve(
+                &tap,
+                guest,
+                lan::guest_mtu(state.tunnels.as_ref().map(Tunnels::link), guest.network),
+            )?;
             now.groups = groups.to_vec();
             state.attached.insert(guest.id.clone(), now);
             // Before the guest is started; one that runs already has the rules of before until now.
@@ -452,8 +456,8 @@ impl Routed {
             .map(|link| link.header.index))
     }
 
-    async fn make_tap(&self, tap: &str) -> Result<(), NetError> {
-        tap::make_persistent(tap).map_err(|error| NetError::Tap {
+    async fn make_tap(&self, tap: &str, multiqueue: bool) -> Result<(), NetError> {
+        tap::create(tap, multiqueue).map_err(|error| NetError::Tap {
             action: "make",
             tap: tap.to_owned(),
             reason: error.to_string(),
@@ -540,7 +544,7 @@ impl Routed {
     }
 
     /// Opens the guest's own services; they end when the value is dropped.
-    fn serve(&self, tap: &str, guest: &Guest) -> Result<Attached, NetError> {
+    fn serve(&self, tap: &str, guest: &Guest, mtu: u16) -> Result<Attached, NetError> {
         let io = |action| move |source| NetError::Io { action, source };
         let dhcp_socket = dhcp::socket(tap).map_err(io("serve DHCP"))?;
         let open_dns = || -> io::Result<(UdpSocket, TcpListener, TcpListener)> {
@@ -571,7 +575,7 @@ impl Routed {
         let stop = CancellationToken::new();
         let router = metadata::router(guest.clone()).merge(identity::router(guest, self.hub.clone()));
         let relay = dns::Relay::new(self.resolvers.clone(), guest);
-        self.spawn("DHCP", &stop, dhcp::serve(dhcp_socket, guest.clone()));
+        self.spawn("DHCP", &stop, dhcp::serve(dhcp_socket, guest.clone(), mtu));
         self.spawn("DNS relay (UDP)", &stop, dns::serve_udp(udp, relay.clone()));
         self.spawn("DNS relay (TCP)", &stop, dns::serve_tcp(tcp, relay));
         self.spawn("metadata", &stop, async move { axum::serve(web, router).await });

@@ -70,6 +70,7 @@ pub(crate) enum CpuAction {
 pub(crate) fn cpu_action(paused: bool, state: RunState, paused_by_agent: bool) -> CpuAction {
     let here = |paused, reason: String| CpuAction::Report(GuestStatus::Here { paused, reason });
     match state {
+        _ if state.crash_reason().is_some() => CpuAction::Report(GuestStatus::Ended),
         RunState::Running if paused => CpuAction::Pause,
         RunState::Running if paused_by_agent => CpuAction::ClearPaused,
         RunState::Running => here(false, String::new()),

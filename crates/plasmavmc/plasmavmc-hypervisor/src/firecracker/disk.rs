@@ -19,7 +19,7 @@ pub(super) async fn ensure(disk: &DiskSpec, target: &Path) -> Result<(), Hypervi
     let size = initial_size(disk).await?;
     if size > MAX_VIRTUAL_BYTES {
         return Err(HypervisorError::Invalid(format!(
-            "disk size {size} is above 2 TiB"
+            "disk size {size} is above 16 TiB"
         )));
     }
     let part = target.with_extension("part");

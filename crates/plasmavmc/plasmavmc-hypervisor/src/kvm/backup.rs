@@ -81,7 +81,7 @@ impl KvmMachine {
         volume_file::empty(&self.folder().join(FILE), size_bytes).await?;
         self.ask(
             "blockdev-add",
-            json!({ "driver": "qcow2", "node-name": BACKUP, "file": { "driver": "file", "filename": FILE } }),
+            json!({ "driver": "qcow2", "node-name": BACKUP, "file": { "driver": "file", "filename": self.folder().join(FILE) } }),
         )
         .await?;
         let at_once = json!([

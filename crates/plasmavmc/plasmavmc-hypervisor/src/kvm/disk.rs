@@ -12,8 +12,8 @@ use crate::{DiskSpec, HypervisorError, ImageFormat};
 
 /// Longest time for one run of `qemu-img` (it only touches headers here).
 const LIMIT: Duration = Duration::from_secs(30);
-/// Largest virtual size of an image or overlay: 2 TiB.
-pub(crate) const MAX_VIRTUAL_BYTES: u64 = 2 << 40;
+/// Largest virtual size of an image or overlay: 16 TiB, as in the API.
+pub(crate) const MAX_VIRTUAL_BYTES: u64 = 16 << 40;
 
 /// Runs `qemu-img` and returns what it printed.
 pub(crate) async fn qemu_img(args: &[&std::ffi::OsStr], limit: Duration) -> Result<Vec<u8>, HypervisorError> {
@@ -78,7 +78,7 @@ pub async fn inspect(image: &Path, format: ImageFormat) -> Result<u64, Hyperviso
         .and_then(Value::as_u64)
         .ok_or_else(|| bad("it has no size"))?;
     if size == 0 || size > MAX_VIRTUAL_BYTES {
-        return Err(bad("its virtual size is zero or above 2 TiB"));
+        return Err(bad("its virtual size is zero or above 16 TiB"));
     }
     Ok(size)
 }
@@ -99,7 +99,7 @@ pub(crate) async fn ensure_overlay(disk: &DiskSpec, target: &Path) -> Result<(),
     let size = initial_size(disk).await?;
     if size > MAX_VIRTUAL_BYTES {
         return Err(HypervisorError::Invalid(format!(
-            "disk size {size} is above 2 TiB"
+            "disk size {size} is above 16 TiB"
         )));
     }
     let part = target.with_extension("part");

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::command::{CONSOLE, MONITOR};
+use super::profile::Profile;
 use super::qmp::Qmp;
 use crate::folders::kill;
 use crate::intent::{Ended, Intent};
@@ -17,7 +18,7 @@ use crate::process::ProcessIdentity;
 use crate::serial::{self, CONSOLE_LOG, ConsoleStream, connect};
 use crate::{
     BackupSpec, DiskId, HypervisorError, Machine, MachineInfo, MachineSpec, Medium, Passage, PluggedDisk,
-    Portrait, RunState, VolumeDisk,
+    Portrait, RunState, RunningPlatform, VolumeDisk,
 };
 
 /// Longest time for an answer of the monitor. On a busy host QEMU's main loop can stand for seconds.
@@ -41,6 +42,7 @@ pub(super) struct KvmMachine {
     intent: Intent,
     process: ProcessIdentity,
     info: MachineInfo,
+    platform: Option<RunningPlatform>,
     qmp: Qmp,
     pub(super) watch: super::guest::GuestWatch,
     /// While the firmware of a fresh machine runs: until when at the latest, and the console log's length then.
@@ -75,6 +77,7 @@ impl KvmMachine {
             intent,
             process: run.process,
             info,
+            platform: None,
             qmp,
             watch: super::guest::GuestWatch::default(),
             firmware: None,
@@ -85,7 +88,21 @@ impl KvmMachine {
         if let Some((_, console_length)) = machine.firmware {
             machine.watch.begin_boot(console_length);
         }
+        machine.platform = machine.query_platform().await?;
+        // Pins the machine type of a guest that an older build started.
+        if let (None, Some(platform)) = (&machine.profile().guest.machine_type, &machine.platform) {
+            machine.intent.profile.guest.machine_type = Some(platform.machine_type.clone());
+            machine.intent.write(&machine.folder)?;
+        }
         Ok(machine)
+    }
+
+    pub(super) const fn profile(&self) -> &Profile {
+        &self.intent.profile
+    }
+
+    pub(super) const fn pid(&self) -> u32 {
+        self.process.pid
     }
 
     pub(super) fn folder(&self) -> &Path {
@@ -134,8 +151,9 @@ impl KvmMachine {
     pub(super) async fn ask(
         &mut self,
         name: &'static str,
-        arguments: Value,
+        mut arguments: Value,
     ) -> Result<Value, HypervisorError> {
+        self.prepare_command(name, &mut arguments)?;
         if self.qmp.is_closed() && self.process.is_alive() {
             self.qmp = open_monitor(&self.folder).await?;
         }
@@ -175,6 +193,7 @@ impl KvmMachine {
         }
         let ended = match self.query().await {
             Ok(RunState::Gone) => Ended::Crashed,
+            Ok(state) if state.crash_reason().is_some() => Ended::Crashed,
             Ok(RunState::PoweredOff) => Ended::PoweredOff,
             Ok(RunState::Running | RunState::Paused(_)) | Err(_) => Ended::Forced,
         };
@@ -184,6 +203,9 @@ impl KvmMachine {
             kill(&self.process, &self.folder).await?;
         }
         super::tpm::stop(&self.folder).await?;
+        if let Some(cgroup) = &self.profile().cgroup {
+            cgroup.remove().await;
+        }
         self.intent.run = None;
         self.intent.ended = Some(ended.clone());
         self.ended = Some(ended.clone());
@@ -211,6 +233,10 @@ async fn open_monitor(folder: &Path) -> Result<Qmp, HypervisorError> {
 impl Machine for KvmMachine {
     fn info(&self) -> &MachineInfo {
         &self.info
+    }
+
+    fn platform(&self) -> Option<&RunningPlatform> {
+        self.platform.as_ref()
     }
 
     fn status(&mut self) -> BoxFuture<'_, Result<RunState, HypervisorError>> {
@@ -384,6 +410,10 @@ impl Machine for KvmMachine {
     }
 
     fn trim_logs(&self) -> io::Result<()> {
-        serial::trim(&self.folder)
+        serial::trim(&self.folder)?;
+        if self.profile().confined {
+            super::sandbox::release_deleted(self.pid())?;
+        }
+        Ok(())
     }
 }

@@ -18,6 +18,7 @@ use tokio::time::{sleep, timeout};
 
 use super::machine::KvmMachine;
 use super::mirror::MIRROR;
+use super::profile::GuestProfile;
 use super::resize::Topology;
 use super::volumes::volume_of;
 use super::{cdrom, firmware};
@@ -51,6 +52,9 @@ pub(super) struct Guise {
     /// It has a NoCloud CD-ROM; guests that an earlier version has started have none.
     #[serde(default)]
     seed_cdrom: bool,
+    /// Its CPU model and optional devices; guests that an earlier version has started have the default.
+    #[serde(default)]
+    pub(super) profile: GuestProfile,
     /// The file names of what its CD-ROM drives hold.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     media: Vec<Option<String>>,
@@ -156,6 +160,7 @@ impl KvmMachine {
             guest_agent: self.has_agent_channel().await?,
             screen: self.ask("query-vnc", json!({})).await?["enabled"] == true,
             seed_cdrom: self.spec().has_seed_cdrom(),
+            profile: self.profile().guest.clone(),
             media: self.inserted_media().await?,
             uefi_variables: firmware::export_variables(self.spec().hardware.firmware, self.folder())?,
             topology: Some(self.topology().await?),

@@ -1,7 +1,7 @@
 //! QEMU (q35 or microvm), accelerated by KVM or translated by TCG.
 //!
 //! Each machine has one folder: the intent, the overlay, the sockets, the console's log. QEMU is started
-//! through `setsid` in a session of its own, with no pipe to its parent, so it survives the end of
+//! confined (`sandbox`) and in a session of its own, with no pipe to its parent, so it survives the end of
 //! whoever started it. (Its own `-daemonize` cannot be used: it forks after the sandbox is up.)
 
 mod backup;
@@ -12,34 +12,44 @@ mod copies;
 pub mod disk;
 pub mod firmware;
 mod guest;
+mod host;
 mod jobs;
+mod launch;
 pub mod layers;
 mod machine;
 mod migration;
 mod mirror;
 pub mod probe;
+mod profile;
 mod qmp;
 mod resize;
 mod sandbox;
+mod settings;
 pub mod state_files;
 mod tpm;
 pub mod volume_file;
 mod volumes;
 
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 
 use futures::future::BoxFuture;
 
 use crate::folders::{Folders, Found, launch, remove_file, wait_for_socket};
 use crate::intent::Intent;
 use crate::{
-    Accelerator, Adopted, Awaiting, Boot, Capabilities, ConsoleStream, Hypervisor, HypervisorError,
-    Inventory, Machine, MachineId, MachineSpec, Portrait, host_boot_id, process,
+    Accelerator, AcceleratorKind, Adopted, Awaiting, Boot, Capabilities, ConsoleStream, Host, HostInfo,
+    Hypervisor, HypervisorError, Inventory, Machine, MachineId, MachineSpec, Portrait, Preference,
+    host_boot_id, process,
 };
-use command::{Board, CONSOLE, DISK, Launch, MONITOR, PID, RESCUE_DISK, SCREEN};
+pub(crate) use command::MONITOR;
+use command::{Board, DISK, Launch, PID, RESCUE_DISK, SCREEN};
+use host::HostProbe;
 use machine::KvmMachine;
 use migration::Guise;
+pub(crate) use profile::Profile;
 use sandbox::Sandbox;
+pub use settings::{Confinement, Settings};
 
 const MICROVM: &str = "microvm";
 const PROGRAM: &str = "qemu-system-x86_64";
@@ -51,6 +61,11 @@ const ERRORS: &str = "qemu.log";
 pub struct KvmBackend {
     folders: Folders,
     accelerator: Accelerator,
+    /// Where and with what a failed KVM probe is repeated.
+    retry_probe: Option<Host>,
+    /// Replaces `accelerator` once that has succeeded.
+    recovered: OnceLock<Accelerator>,
+    host: HostProbe,
     /// Its machines are microvms with this kernel.
     microvm: Option<Boot>,
 }
@@ -61,9 +76,23 @@ impl KvmBackend {
     /// # Errors
     /// When the folder cannot be made or resolved.
     pub fn new(root: &Path, accelerator: Accelerator) -> Result<Self, HypervisorError> {
-        let folders = Folders::open(root, claimed_folder)?;
+        Self::with_settings(root, accelerator, Settings::default())
+    }
+
+    /// As [`KvmBackend::new`], with the operator's settings.
+    ///
+    /// # Errors
+    /// As [`KvmBackend::new`], and for settings that name an unknown feature.
+    pub fn with_settings(
+        root: &Path,
+        accelerator: Accelerator,
+        settings: Settings,
+    ) -> Result<Self, HypervisorError> {
         Ok(Self {
-            folders,
+            folders: Folders::open(root, claimed_folder)?,
+            retry_probe: None,
+            recovered: OnceLock::new(),
+            host: HostProbe::new(root, settings)?,
             accelerator,
             microvm: None,
         })
@@ -74,11 +103,36 @@ impl KvmBackend {
     /// # Errors
     /// As [`KvmBackend::new`], and when a file of `boot` cannot be opened.
     pub fn microvm(root: &Path, accelerator: Accelerator, boot: Boot) -> Result<Self, HypervisorError> {
+        Self::new(root, accelerator)?.into_microvm(boot)
+    }
+
+    pub(crate) fn into_microvm(mut self, boot: Boot) -> Result<Self, HypervisorError> {
         boot.check(MICROVM)?;
-        Ok(Self {
-            microvm: Some(boot),
-            ..Self::new(root, accelerator)?
-        })
+        self.microvm = Some(boot);
+        Ok(self)
+    }
+
+    /// Probes the host now, so that the node can report it before a guest starts.
+    pub(crate) async fn probed(mut self, host: &Host) -> Self {
+        self.retry_probe = (host.accelerator == Preference::Auto).then(|| host.clone());
+        self.host.current(self.accelerator()).await;
+        self
+    }
+
+    async fn probe_again(&self) {
+        if let Some(host) = self
+            .retry_probe
+            .as_ref()
+            .filter(|_| self.accelerator().kind == AcceleratorKind::Tcg)
+            && let Some(kvm) = probe::retry(host.probe_image.as_deref(), &host.verdict_dir).await
+        {
+            tracing::warn!(
+                reason = kvm.reason,
+                "KVM works now; running guests stay emulated until they restart"
+            );
+            self.recovered.get_or_init(|| kvm);
+        }
+        self.host.current(self.accelerator()).await;
     }
 
     /// Folder of a machine. Callers may keep files of their own in it; `delete` removes them too.
@@ -107,20 +161,24 @@ impl KvmBackend {
         if spec.boot_volume.is_none() {
             disk::ensure_overlay(&spec.disk, &folder.join(DISK)).await?;
         }
-        for stale in [MONITOR, CONSOLE, PID, RESCUE_DISK, backup::FILE] {
+        for stale in [PID, RESCUE_DISK, backup::FILE] {
             remove_file(&folder.join(stale))?;
         }
         if let Some(rescue) = &spec.rescue {
             disk::ensure_overlay(rescue, &folder.join(RESCUE_DISK)).await?;
         }
         tpm::stop(folder).await?;
-        let sandbox = Sandbox::prepare(folder)?;
-        let qemu = Launch::build(spec, self.accelerator.kind, folder, board)?;
-        let mut intent = Intent::new(spec.clone(), self.accelerator.kind.as_str(), host_boot_id());
+        let accelerator = self.accelerator().kind;
+        let profile = self.choose_profile(spec, folder, board).await?;
+        let sandbox = Sandbox::prepare(folder, &profile, accelerator)?;
+        let qemu = Launch::build(spec, accelerator, folder, board, profile)?;
+        let mut intent = Intent::new(spec.clone(), accelerator.as_str(), host_boot_id());
+        intent.profile = qemu.profile.clone();
         intent.write(folder)?;
-        let launched = spawn(&sandbox, &qemu, &mut intent).await;
+        let launched = spawn(&sandbox, &self.host.settings.program, qemu, &mut intent).await;
         if launched.is_err() {
             self.folders.clear_failed_start(folder, intent).await;
+            self.remove_cgroup(folder).await;
             tpm::stop(folder).await?;
         }
         launched
@@ -167,6 +225,7 @@ impl KvmBackend {
                 let (epoch, generation) = (intent.spec.epoch, intent.spec.generation);
                 tpm::stop(&self.folder(id)).await?;
                 self.folders.note_end(intent, &ended)?;
+                self.remove_cgroup(&self.folder(id)).await;
                 Ok(Adopted::Ended {
                     epoch,
                     generation,
@@ -188,13 +247,15 @@ impl KvmBackend {
             }
         }
         tpm::stop(&self.folder(id)).await?;
+        self.remove_cgroup(&self.folder(id)).await;
         self.folders.remove(id)
     }
 }
 
 async fn spawn(
     sandbox: &Sandbox,
-    qemu: &Launch<'_>,
+    program: &str,
+    qemu: Launch<'_>,
     intent: &mut Intent,
 ) -> Result<KvmMachine, HypervisorError> {
     if qemu.spec.hardware.tpm {
@@ -202,7 +263,7 @@ async fn spawn(
     }
     let folder = qemu.folder;
     let errors = folder.join(ERRORS);
-    let command = sandbox.command(PROGRAM, &qemu.args, &qemu.grants, &errors)?;
+    let command = sandbox.command_inheriting(program, &qemu.args, &qemu.grants, &errors, qemu.inherited)?;
     launch(command, PROGRAM, (folder, &errors), intent, async |intent| {
         // QEMU opens its monitor last but one.
         wait_for_socket(&crate::serial::socket_path(folder, MONITOR)).await?;
@@ -225,7 +286,15 @@ impl Hypervisor for KvmBackend {
     }
 
     fn accelerator(&self) -> &Accelerator {
-        &self.accelerator
+        self.recovered.get().unwrap_or(&self.accelerator)
+    }
+
+    fn host_info(&self) -> Option<Arc<HostInfo>> {
+        self.host.last()
+    }
+
+    fn refresh(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.probe_again())
     }
 
     fn capabilities(&self) -> Capabilities {

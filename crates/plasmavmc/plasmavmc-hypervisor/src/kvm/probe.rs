@@ -2,6 +2,7 @@
 //!
 //! On nested hosts `/dev/kvm` may open, and hand-made toy guests may run, while every ordinary kernel
 //! hangs. So `auto` boots a real kernel once per boot of the host, with a deadline, and remembers.
+//! A failure may be bad luck on a host that is busy booting, so it is tried again with back-off ([`retry`]).
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -22,6 +23,9 @@ const DEADLINE: Duration = Duration::from_secs(12);
 /// How long another process may take to reach its verdict before this one looks for itself.
 const LOCK_LIMIT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(50);
+/// The pause after the first failure. It doubles with each further one, because a KVM that hangs costs a core for [`DEADLINE`].
+const FIRST_RETRY: Duration = Duration::from_secs(5 * 60);
+const MAX_RETRY: Duration = Duration::from_secs(6 * 3600);
 const VERDICT: &str = "kvm-verdict.json";
 
 /// What the operator wants.
@@ -72,6 +76,17 @@ struct Verdict {
     format: u32,
     boot_id: String,
     accelerator: Accelerator,
+    /// Probes that failed before this one, in this boot of the host.
+    #[serde(default)]
+    retries: u32,
+}
+
+impl Verdict {
+    /// Whether it is a failure that is old enough to be tried again.
+    fn is_due(&self, age: Duration) -> bool {
+        let pause = FIRST_RETRY.saturating_mul(2_u32.saturating_pow(self.retries));
+        self.accelerator.kind == AcceleratorKind::Tcg && age >= pause.min(MAX_RETRY)
+    }
 }
 
 fn tcg(reason: impl Into<String>) -> Accelerator {
@@ -109,7 +124,7 @@ pub async fn decide(
 async fn remembered_or_tried(image: Option<&Path>, memory: &Path) -> Result<Accelerator, HypervisorError> {
     fs::create_dir_all(memory).map_err(HypervisorError::io("make", memory))?;
     if let Some(known) = recall(memory) {
-        return Ok(known);
+        return Ok(known.accelerator);
     }
     let Some(image) = image.filter(|i| i.is_file()) else {
         // Not remembered: with an image the next start decides better.
@@ -117,15 +132,42 @@ async fn remembered_or_tried(image: Option<&Path>, memory: &Path) -> Result<Acce
             "/dev/kvm exists, but no image is configured to probe it with (`probe_image`)",
         ));
     };
+    probe_when_due(image, memory).await
+}
+
+/// For [`Preference::Auto`] on a host that runs TCG: KVM, if it works now. Cheap unless a probe is due.
+pub async fn retry(image: Option<&Path>, memory: &Path) -> Option<Accelerator> {
+    File::options().read(true).write(true).open("/dev/kvm").ok()?;
+    fs::create_dir_all(memory).ok()?;
+    let probed = probe_when_due(image.filter(|image| image.is_file())?, memory).await;
+    probed
+        .ok()
+        .filter(|accelerator| accelerator.kind == AcceleratorKind::Kvm)
+}
+
+async fn probe_when_due(image: &Path, memory: &Path) -> Result<Accelerator, HypervisorError> {
     let _lock = wait_for_lock(memory).await;
-    if let Some(known) = recall(memory) {
-        return Ok(known);
+    let written = fs::metadata(memory.join(VERDICT)).and_then(|file| file.modified());
+    let age = written.ok().and_then(|at| at.elapsed().ok()).unwrap_or_default();
+    let retries = match recall(memory) {
+        Some(known) if !known.is_due(age) => return Ok(known.accelerator),
+        Some(failed) => failed.retries.saturating_add(1),
+        None => 0,
+    };
+    let mut accelerator = try_kvm(image, memory).await?;
+    if accelerator.kind == AcceleratorKind::Tcg {
+        accelerator.reason += "; the probe is repeated";
+        tracing::error!(
+            reason = accelerator.reason,
+            retries,
+            "the KVM probe failed; new guests are emulated and about ten times slower"
+        );
     }
-    let accelerator = try_kvm(image, memory).await?;
     let verdict = Verdict {
         format: 1,
         boot_id: host_boot_id(),
         accelerator: accelerator.clone(),
+        retries,
     };
     let bytes = serde_json::to_vec_pretty(&verdict).unwrap_or_default();
     if let Err(error) = write_durably(memory, VERDICT, &bytes) {
@@ -134,10 +176,10 @@ async fn remembered_or_tried(image: Option<&Path>, memory: &Path) -> Result<Acce
     Ok(accelerator)
 }
 
-fn recall(memory: &Path) -> Option<Accelerator> {
+fn recall(memory: &Path) -> Option<Verdict> {
     let verdict: Verdict = serde_json::from_slice(&fs::read(memory.join(VERDICT)).ok()?).ok()?;
     let boot_id = host_boot_id();
-    (verdict.format == 1 && !boot_id.is_empty() && verdict.boot_id == boot_id).then_some(verdict.accelerator)
+    (verdict.format == 1 && !boot_id.is_empty() && verdict.boot_id == boot_id).then_some(verdict)
 }
 
 /// The lock is a courtesy: whoever waited too long goes on without it.
@@ -257,10 +299,37 @@ mod tests {
                 format: 1,
                 boot_id,
                 accelerator: kvm.clone(),
+                retries: 0,
             };
             fs::write(dir.path().join(VERDICT), serde_json::to_vec(&verdict).unwrap()).unwrap();
-            assert_eq!(recall(dir.path()), expected);
+            assert_eq!(recall(dir.path()).map(|known| known.accelerator), expected);
         }
+    }
+
+    #[tokio::test]
+    async fn a_failed_probe_is_repeated_with_back_off() {
+        if Command::new("qemu-system-x86_64")
+            .arg("--version")
+            .output()
+            .await
+            .is_err()
+        {
+            return test_env::skip("qemu-system-x86_64 is not installed");
+        }
+        let dir = tempfile::tempdir().unwrap();
+        // QEMU exits at once without its image, whether or not the host has KVM.
+        let missing = dir.path().join("missing.qcow2");
+        let mut retries = Vec::new();
+        for age_min in [0, 4, 6, 6, 11] {
+            if let Ok(file) = File::open(dir.path().join(VERDICT)) {
+                file.set_modified(std::time::SystemTime::now() - Duration::from_secs(age_min * 60))
+                    .unwrap();
+            }
+            let failed = probe_when_due(&missing, dir.path()).await.unwrap();
+            assert!(failed.reason.contains("QEMU exited"), "{failed:?}");
+            retries.push(recall(dir.path()).unwrap().retries);
+        }
+        assert_eq!(retries, [0, 0, 1, 1, 2]);
     }
 
     #[tokio::test]

@@ -56,7 +56,7 @@ pub async fn make(
     }
     if size_bytes > MAX_VIRTUAL_BYTES {
         return Err(HypervisorError::Invalid(format!(
-            "size {size_bytes} is above 2 TiB"
+            "size {size_bytes} is above 16 TiB"
         )));
     }
     let part = file.with_extension("part");

@@ -19,7 +19,7 @@ pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
 }
 
 fn add_q35(launch: &mut Launch<'_>, incoming: Option<&Guise>) {
-    let name = incoming.map_or("q35", |source| source.board.as_str());
+    let name = launch.profile.guest.machine_type.as_deref().unwrap_or("q35");
     launch.add(&["-machine", &format!("{name},vmport=off")]);
     launch.add(&["-boot", "strict=on"]);
     for port in 0..ROOT_PORTS + usize::from(launch.spec.rescue.is_some()) {

@@ -36,7 +36,7 @@ pub(super) fn add_root(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
         device = super::hardware::boot_disk(&spec.hardware, device);
     }
     launch.blockdev(&node);
-    launch.add(&["-device", &device.to_string()]);
+    launch.device(device);
     Ok(())
 }
 
@@ -52,7 +52,7 @@ pub(super) fn add_volumes(launch: &mut Launch<'_>) -> Result<(), HypervisorError
             Board::Q35(Some(source)) => source.port_of(&volume.id)?.to_owned(),
             board => board.bus(VOLUME_PORT + index),
         };
-        launch.add(&["-device", &volumes::device(&volume.id, &port).to_string()]);
+        launch.device(volumes::device(&volume.id, &port));
     }
     Ok(())
 }

@@ -9,7 +9,7 @@ pub(super) fn add(launch: &mut Launch<'_>) {
         return;
     }
     let socket = format!("socket,id={AGENT_CHARDEV},path={SOCKET},server=on,wait=off");
-    let bus = "virtio-serial-pci,id=serial-bus,bus=pcie.0,addr=0x1c,max_ports=2,disable-legacy=on";
+    let bus = "virtio-serial-pci,id=serial-bus,bus=pcie.0,addr=0x18,max_ports=2,disable-legacy=on";
     let port = format!("virtserialport,bus=serial-bus.0,chardev={AGENT_CHARDEV},name=org.qemu.guest_agent.0");
     launch.add(&["-chardev", &socket, "-device", bus, "-device", &port]);
     if matches!(launch.board, Board::Q35(_)) {

@@ -10,15 +10,19 @@ mod cpu;
 mod disks;
 mod guest;
 mod hardware;
+mod health;
 mod net;
 mod resources;
 mod seed;
 
+use std::fs::File;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 
 use serde_json::Value;
 
 use super::migration::Guise;
+use super::profile::{IOTHREAD, Profile};
 use super::sandbox::{Access, Grant};
 use crate::{AcceleratorKind, Boot, HypervisorError, MachineSpec};
 
@@ -60,8 +64,10 @@ pub(super) struct Launch<'a> {
     pub(super) accelerator: AcceleratorKind,
     pub(super) folder: &'a Path,
     pub(super) board: Board<'a>,
+    pub(super) profile: Profile,
     pub(super) args: Vec<String>,
     pub(super) grants: Vec<Grant>,
+    pub(super) inherited: Vec<OwnedFd>,
 }
 
 impl<'a> Launch<'a> {
@@ -71,13 +77,16 @@ impl<'a> Launch<'a> {
         accelerator: AcceleratorKind,
         folder: &'a Path,
         board: Board<'a>,
+        profile: Profile,
     ) -> Result<Self, HypervisorError> {
         let mut launch = Self {
             spec,
             accelerator,
             folder,
             board,
+            profile,
             args: Vec::new(),
+            inherited: Vec::new(),
             grants: Vec::new(),
         };
         launch.add_process()?;
@@ -87,10 +96,11 @@ impl<'a> Launch<'a> {
         disks::add_root(&mut launch)?;
         seed::add(&mut launch)?;
         hardware::add(&mut launch)?;
-        net::add(&mut launch);
+        net::add(&mut launch)?;
         launch.add_rng();
         disks::add_volumes(&mut launch)?;
         guest::add(&mut launch);
+        health::add(&mut launch);
         console::add(&mut launch)?;
         Ok(launch)
     }
@@ -108,7 +118,22 @@ impl<'a> Launch<'a> {
     /// Adds a block graph and gives QEMU access to every file in it. As JSON, so that no character of a path has a meaning.
     pub(super) fn blockdev(&mut self, node: &Value) {
         self.grants.extend(Grant::for_blockdev(node));
+        let mut node = node.clone();
+        self.profile.tune_blockdev(&mut node);
         self.add(&["-blockdev", &node.to_string()]);
+    }
+
+    /// Adds a disk's device. QEMU creates the devices that are given as JSON after all others.
+    pub(super) fn device(&mut self, mut device: Value) {
+        self.profile.tune_device(&mut device);
+        self.add(&["-device", &device.to_string()]);
+    }
+
+    /// Lets QEMU inherit open files and returns their numbers, separated by colons.
+    fn inherit(&mut self, files: Vec<File>) -> String {
+        let numbers: Vec<String> = files.iter().map(|file| file.as_raw_fd().to_string()).collect();
+        self.inherited.extend(files.into_iter().map(OwnedFd::from));
+        numbers.join(":")
     }
 
     fn add_process(&mut self) -> Result<(), HypervisorError> {
@@ -130,6 +155,9 @@ impl<'a> Launch<'a> {
         // A guest that switches off stays as a process until its owner has seen it: so a clean end and a
         // crash can be told apart even by an agent that was not there.
         self.add(&["-action", "shutdown=pause,reboot=reset"]);
+        if self.profile.iothread {
+            self.add(&["-object", &format!("iothread,id={IOTHREAD}")]);
+        }
         Ok(())
     }
 
@@ -158,7 +186,7 @@ mod tests {
     use crate::{DiskSpec, Forward, ImageFormat, MachineId, NetBackend, NicSpec};
 
     fn arguments(spec: &MachineSpec, accelerator: AcceleratorKind, board: Board<'_>) -> Vec<String> {
-        let launch = Launch::build(spec, accelerator, Path::new("/v/a"), board);
+        let launch = Launch::build(spec, accelerator, Path::new("/v/a"), board, Profile::default());
         launch.unwrap().args
     }
 
@@ -193,6 +221,7 @@ mod tests {
             volumes: Vec::new(),
             boot_volume: None,
             rescue: None,
+            platform: crate::Platform::default(),
             hardware: Default::default(),
         };
         let args = arguments(&spec, AcceleratorKind::Tcg, Board::Q35(None));

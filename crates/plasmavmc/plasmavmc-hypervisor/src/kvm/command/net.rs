@@ -1,30 +1,67 @@
 //! The network card and its backend.
 
-use super::Launch;
-use crate::{NetBackend, NicSpec};
+use std::fs::File;
+use std::io;
 
-pub(super) fn add(launch: &mut Launch<'_>) {
-    let Some(nic) = &launch.spec.nic else { return };
-    launch.add(&["-netdev", &netdev(nic)]);
+use super::Launch;
+use crate::{Forward, HypervisorError, NetBackend, tap};
+
+const VHOST_NET: &str = "/dev/vhost-net";
+
+pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
+    let Some(nic) = &launch.spec.nic else {
+        return Ok(());
+    };
+    if launch.spec.hardware.e1000 {
+        launch.profile.guest.net_queues = 1;
+        launch.profile.guest.vhost_net = false;
+    }
+    let (netdev, queues) = match &nic.backend {
+        NetBackend::Tap { ifname } => tap_backend(launch, ifname)?,
+        NetBackend::User { forwards, outbound } => (user_backend(forwards, *outbound), 1),
+    };
+    launch.profile.guest.net_queues = queues;
+    launch.add(&["-netdev", &netdev]);
     if launch.spec.hardware.e1000 {
         launch.add(&["-device", &super::hardware::e1000(&nic.mac)]);
-        return;
+        return Ok(());
     }
     let bus = launch.board.bus(2);
-    let device = format!("virtio-net-pci,netdev=net0,mac={},bus={bus},romfile=", nic.mac);
+    let mut device = format!("virtio-net-pci,netdev=net0,mac={},bus={bus},romfile=", nic.mac);
+    if queues > 1 {
+        // One vector for each queue, the control queue and configuration changes.
+        device += &format!(",mq=on,vectors={}", 2 * queues + 2);
+    }
     launch.add(&["-device", &device]);
+    Ok(())
 }
 
-fn netdev(nic: &NicSpec) -> String {
-    match &nic.backend {
-        NetBackend::Tap { ifname } => format!("tap,id=net0,ifname={ifname},script=no,downscript=no"),
-        NetBackend::User { forwards, outbound } => {
-            let restrict = if *outbound { "off" } else { "on" };
-            let mut text = format!("user,id=net0,restrict={restrict}");
-            for forward in forwards {
-                text.push_str(&format!(",hostfwd=tcp:{}-:{}", forward.host, forward.guest_port));
-            }
-            text
-        }
+/// The backend's option, and its number of queues.
+fn tap_backend(launch: &mut Launch<'_>, ifname: &str) -> Result<(String, u32), HypervisorError> {
+    let wanted = launch.profile.guest.net_queues.max(1);
+    let taps =
+        tap::open_queues(ifname, wanted).map_err(HypervisorError::io("open the tap device", ifname))?;
+    let queues = u32::try_from(taps.len()).unwrap_or(wanted);
+    if queues != wanted && matches!(launch.board, super::Board::Q35(Some(_))) {
+        let text = format!("the guest has {wanted} network queues, but its tap device here has one");
+        return Err(HypervisorError::Invalid(text));
     }
+    let plural = if queues > 1 { "s" } else { "" };
+    let mut option = format!("tap,id=net0,fd{plural}={}", launch.inherit(taps));
+    if launch.profile.guest.vhost_net {
+        let open = |_| File::options().read(true).write(true).open(VHOST_NET);
+        let workers: io::Result<Vec<File>> = (0..queues).map(open).collect();
+        let workers = launch.inherit(workers.map_err(HypervisorError::io("open", VHOST_NET))?);
+        option += &format!(",vhost=on,vhostfd{plural}={workers}");
+    }
+    Ok((option, queues))
+}
+
+fn user_backend(forwards: &[Forward], outbound: bool) -> String {
+    let restrict = if outbound { "off" } else { "on" };
+    let mut text = format!("user,id=net0,restrict={restrict}");
+    for forward in forwards {
+        text.push_str(&format!(",hostfwd=tcp:{}-:{}", forward.host, forward.guest_port));
+    }
+    text
 }

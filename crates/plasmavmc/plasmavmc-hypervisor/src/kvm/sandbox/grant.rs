@@ -49,6 +49,10 @@ fn collect(node: &Value, inherited_read_only: bool, grants: &mut Vec<Grant>) {
         let access = if read_only { Access::Read } else { Access::Write };
         grants.push(Grant::new(Path::new(path), access));
     }
+    // The configuration of an RBD node holds a key, so it must not go to the group of all readers.
+    if let Some(path) = node["conf"].as_str() {
+        grants.push(Grant::new(Path::new(path), Access::Write));
+    }
     for (name, child) in options {
         collect(child, read_only || name == "backing", grants);
     }

@@ -1,30 +1,90 @@
-//! Starts the processes of a VM and gives them access to host files.
+//! Starts the processes of a VM, confined, and gives them access to host files.
+//!
+//! A confined process runs as the VM's own user, without capabilities, in a mount namespace that holds the system's
+//! programs, the VM's directory and the files that it was granted. It can create files only in its socket directory.
+//!
+//! An agent without the privileges for this runs the same processes as itself, and granting a file does nothing.
 
+mod cgroup;
+mod entry;
 mod grant;
+mod namespace;
+mod permissions;
 
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File};
 use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use tokio::process::Command;
 
-use crate::HypervisorError;
+use super::command::{CONSOLE, MONITOR, SCREEN};
+use super::profile::Profile;
+use crate::folders::{own_user, remove_file, remove_folder};
+use crate::serial::SOCKETS;
+use crate::{AcceleratorKind, HypervisorError};
+pub(crate) use cgroup::{Cgroup, Cgroups};
+use entry::{Confined, Entry};
 pub(crate) use grant::{Access, Grant};
+pub(super) use namespace::release_deleted;
+
+/// What the agent needs to start a confined process and to manage it afterwards, with the numbers of `capabilities(7)`.
+const CAPABILITIES: [(&str, u32); 10] = [
+    ("CAP_CHOWN", 0),
+    ("CAP_DAC_OVERRIDE", 1),
+    ("CAP_FOWNER", 3),
+    ("CAP_KILL", 5),
+    ("CAP_SETGID", 6),
+    ("CAP_SETUID", 7),
+    ("CAP_SYS_CHROOT", 18),
+    ("CAP_SYS_PTRACE", 19),
+    ("CAP_SYS_ADMIN", 21),
+    ("CAP_MKNOD", 27),
+];
 
 /// Where the processes of one VM run.
 #[derive(Debug)]
 pub(crate) struct Sandbox {
     folder: PathBuf,
+    /// `None`: not confined.
+    user: Option<u32>,
+    cgroup: Option<Cgroup>,
+    accelerator: AcceleratorKind,
 }
 
 impl Sandbox {
     /// Prepares the directory of a VM that has no process.
-    pub(crate) fn prepare(folder: &Path) -> Result<Self, HypervisorError> {
-        let folder = folder
-            .canonicalize()
-            .map_err(HypervisorError::io("resolve", folder))?;
-        Ok(Self { folder })
+    pub(super) fn prepare(
+        folder: &Path,
+        profile: &Profile,
+        accelerator: AcceleratorKind,
+    ) -> Result<Self, HypervisorError> {
+        let sockets = folder.join(SOCKETS);
+        remove_folder(&sockets)?;
+        let well_known = [MONITOR, CONSOLE, SCREEN];
+        well_known
+            .iter()
+            .try_for_each(|name| remove_file(&folder.join(name)))?;
+        let user = profile.confined.then(|| own_user(folder));
+        if user.is_some() {
+            let create = || {
+                DirBuilder::new().mode(0o700).create(&sockets)?;
+                chown(&sockets, user, user)?;
+                // An older agent finds them by these links after a rollback.
+                well_known
+                    .iter()
+                    .try_for_each(|name| symlink(Path::new(SOCKETS).join(name), folder.join(name)))
+            };
+            create().map_err(HypervisorError::io("make", &sockets))?;
+        }
+        Ok(Self {
+            folder: folder.to_owned(),
+            user,
+            cgroup: profile.cgroup.clone(),
+            accelerator,
+        })
     }
 
     /// A command that runs `program` as the VM's user, detached, in the VM's socket directory. Its standard error goes to `log`.
@@ -35,32 +95,165 @@ impl Sandbox {
         grants: &[Grant],
         log: &Path,
     ) -> Result<Command, HypervisorError> {
+        self.command_inheriting(program, args, grants, log, Vec::new())
+    }
+
+    /// As [`Sandbox::command`]; the program also gets `inherited`, under the numbers that they have here.
+    pub(super) fn command_inheriting(
+        &self,
+        program: &str,
+        args: &[String],
+        grants: &[Grant],
+        log: &Path,
+        inherited: Vec<OwnedFd>,
+    ) -> Result<Command, HypervisorError> {
         create_missing(grants)?;
+        let executable = find_program(program).map_err(HypervisorError::io("find the program", program))?;
+        let mut entry = Entry::new(self.cgroup.as_ref())
+            .map_err(HypervisorError::io("join the cgroup of", &self.folder))?;
+        entry.inherited = inherited;
+        let mut command = Command::new(&executable);
+        command.arg0(program).args(args).current_dir(&self.folder);
+        if let Some(user) = self.user {
+            let paths = permissions::apply(&self.folder, user, grants).map_err(not_granted)?;
+            let directory = self.folder.join(SOCKETS);
+            let confined = confine(&executable, paths, &directory, user, self.accelerator);
+            entry.confined =
+                Some(confined.map_err(HypervisorError::io("create the sandbox of", &self.folder))?);
+            command.env_clear();
+        }
         let stderr = File::create(log).map_err(HypervisorError::io("make", log))?;
-        let mut command = Command::new("setsid");
-        command.arg(program).args(args).current_dir(&self.folder);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(stderr);
+        entry.install(&mut command);
         Ok(command)
     }
 }
 
-pub(super) fn create_missing(grants: &[Grant]) -> Result<(), HypervisorError> {
+/// A command that runs `program` confined like a guest's QEMU, but without files; or why this process cannot confine.
+pub(super) fn trial_command(
+    program: &str,
+    vms: &Path,
+    accelerator: AcceleratorKind,
+) -> Result<Command, String> {
+    let user = own_user(vms);
+    check_privileges(user)?;
+    let executable = find_program(program).map_err(|error| format!("cannot find `{program}`: {error}"))?;
+    let build = || {
+        let mut entry = Entry::new(None)?;
+        entry.confined = Some(confine(
+            &executable,
+            Vec::new(),
+            Path::new("/"),
+            user,
+            accelerator,
+        )?);
+        Ok::<_, io::Error>(entry)
+    };
+    let entry = build().map_err(|error| format!("cannot create a mount namespace: {error}"))?;
+    let mut command = Command::new(executable);
+    entry.install(command.env_clear());
+    Ok(command)
+}
+
+fn check_privileges(user: u32) -> Result<(), String> {
+    if !nix::unistd::geteuid().is_root() {
+        return Err("the agent does not run as root".to_owned());
+    }
+    let status = fs::read_to_string("/proc/thread-self/status").unwrap_or_default();
+    let effective = status
+        .lines()
+        .find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
+    let lacking = CAPABILITIES
+        .iter()
+        .filter(|(_, bit)| effective.unwrap_or(0) & (1 << bit) == 0);
+    let lacking: Vec<&str> = lacking.map(|(name, _)| *name).collect();
+    if !lacking.is_empty() {
+        return Err(format!("the agent lacks {}", lacking.join(", ")));
+    }
+    let maps_user = |line: &str| {
+        let numbers: Vec<u64> = line
+            .split_whitespace()
+            .filter_map(|number| number.parse().ok())
+            .collect();
+        matches!(numbers[..], [first, _, count] if (first..first + count).contains(&user.into()))
+    };
+    match fs::read_to_string("/proc/self/uid_map") {
+        Ok(map) if !map.lines().any(maps_user) => {
+            Err("the agent's user namespace has no user ids for guests".to_owned())
+        }
+        _ => Ok(()),
+    }
+}
+
+fn confine(
+    executable: &Path,
+    mut paths: Vec<PathBuf>,
+    directory: &Path,
+    user: u32,
+    accelerator: AcceleratorKind,
+) -> io::Result<Confined> {
+    // A program outside `/usr` finds its libraries and firmware below its prefix, unless that is where the VMs are.
+    let prefix = executable
+        .parent()
+        .filter(|parent| parent.ends_with("bin"))
+        .and_then(Path::parent);
+    let prefix = prefix.filter(|prefix| !directory.starts_with(prefix));
+    paths.insert(0, prefix.unwrap_or(executable).to_owned());
+    let kvm_user = (accelerator == AcceleratorKind::Kvm).then_some(user);
+    Ok(Confined {
+        namespace: namespace::create(&paths, kvm_user)?,
+        directory: namespace::c_path(directory)?,
+        user,
+    })
+}
+
+/// Resolves a program like a shell does, and its symbolic links.
+pub(super) fn find_program(program: &str) -> io::Result<PathBuf> {
+    let search = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin".into());
+    let found = std::env::split_paths(&search)
+        .map(|directory| directory.join(program))
+        .find(|path| path.is_file());
+    found.ok_or(io::ErrorKind::NotFound)?.canonicalize()
+}
+
+/// Gives the running process `pid` of the VM in `folder` access to more files.
+pub(super) fn grant_running(
+    folder: &Path,
+    profile: &Profile,
+    pid: u32,
+    grants: &[Grant],
+) -> Result<(), HypervisorError> {
+    create_missing(grants)?;
+    if !profile.confined || grants.is_empty() {
+        return Ok(());
+    }
+    let mut paths = permissions::apply(folder, own_user(folder), grants).map_err(not_granted)?;
+    let inode = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
+    paths.retain(|path| inode(path) != inode(Path::new(&format!("/proc/{pid}/root{}", path.display()))));
+    if paths.is_empty() {
+        return Ok(());
+    }
+    let extended = namespace::of_process(pid).and_then(|namespace| namespace::extend(&namespace, &paths));
+    extended.map_err(HypervisorError::io("extend the sandbox of", folder))
+}
+
+fn not_granted((path, error): (PathBuf, io::Error)) -> HypervisorError {
+    HypervisorError::io("give QEMU access to", path)(error)
+}
+
+fn create_missing(grants: &[Grant]) -> Result<(), HypervisorError> {
     for Grant { path, access } in grants {
-        let created: io::Result<()> = match access {
+        let created = match access {
             Access::Read | Access::Write => Ok(()),
-            Access::Create => File::options().create(true).append(true).open(path).map(drop),
-            Access::Directory => fs::create_dir_all(path),
+            Access::Create => File::options()
+                .create(true)
+                .append(true)
+                .mode(0o600)
+                .open(path)
+                .map(drop),
+            Access::Directory => DirBuilder::new().recursive(true).mode(0o700).create(path),
         };
         created.map_err(HypervisorError::io("make", path))?;
     }
     Ok(())
-}
-
-impl super::machine::KvmMachine {
-    /// Gives the running QEMU access to a host file and returns the name by which QEMU opens it. The files of `blockdev-add`
-    /// need no call.
-    pub(super) fn grant(&self, path: &Path, access: Access) -> Result<String, HypervisorError> {
-        create_missing(&[Grant::new(&self.folder().join(path), access)])?;
-        super::command::utf8(path).map(str::to_owned)
-    }
 }

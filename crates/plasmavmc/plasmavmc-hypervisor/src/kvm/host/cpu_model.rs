@@ -1,0 +1,70 @@
+//! CPU models: `host`, the levels of the x86-64 psABI, and QEMU's own named models.
+
+use crate::AcceleratorKind;
+
+/// The host's own CPU.
+pub(crate) const HOST: &str = "host";
+/// `host` under TCG: x86-64-v2, which today's distributions are built for, without what makes TCG slow.
+const TCG_HOST: &str = "qemu64,+cx16,+lahf_lm,+popcnt,+sse3,+ssse3,+sse4.1,+sse4.2,+rdrand";
+
+/// Each level with the flags that it adds to the one before; the first adds them to `qemu64`. A running guest depends on
+/// these lists, so they never change.
+const LEVELS: [(&str, &str); 5] = [
+    ("x86-64-v1", ""),
+    ("x86-64-v2", "cx16 lahf-lm popcnt pni sse4.1 sse4.2 ssse3"),
+    ("x86-64-v2-AES", "aes pclmulqdq"),
+    ("x86-64-v3", "abm avx avx2 bmi1 bmi2 f16c fma movbe xsave"),
+    ("x86-64-v4", "avx512bw avx512cd avx512dq avx512f avx512vl"),
+];
+
+/// The levels that a CPU with these flags reaches.
+pub(super) fn levels(flags: &[String]) -> impl Iterator<Item = String> {
+    let has = |flag: &str| flags.iter().any(|known| known == flag);
+    let reached = LEVELS
+        .iter()
+        .take_while(move |(_, added)| added.split_whitespace().all(has));
+    reached.map(|(name, _)| (*name).to_owned())
+}
+
+/// The value of `-cpu`. With `enforce`, QEMU fails instead of leaving out a flag that the host lacks.
+pub(crate) fn option(model: Option<&str>, accelerator: AcceleratorKind) -> String {
+    let model = model.unwrap_or(HOST);
+    if model == HOST {
+        return if accelerator == AcceleratorKind::Kvm {
+            HOST
+        } else {
+            TCG_HOST
+        }
+        .to_owned();
+    }
+    let Some(level) = LEVELS.iter().position(|(name, _)| *name == model) else {
+        return format!("{model},enforce=on");
+    };
+    let flags = LEVELS
+        .iter()
+        .take(level + 1)
+        .flat_map(|(_, added)| added.split_whitespace());
+    flags.fold("qemu64,enforce=on".to_owned(), |option, flag| {
+        format!("{option},{flag}=on")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_level_needs_every_level_below_it() {
+        let reached = |flags: &str| levels(&flags.split(' ').map(str::to_owned).collect::<Vec<_>>()).last();
+        let v2 = "cx16 lahf-lm popcnt pni sse4.1 sse4.2 ssse3";
+        let v3 = "abm avx avx2 bmi1 bmi2 f16c fma movbe xsave";
+        assert_eq!(reached("cx16").unwrap(), "x86-64-v1");
+        assert_eq!(reached(&format!("{v2} {v3}")).unwrap(), "x86-64-v2");
+        assert_eq!(reached(&format!("{v2} {v3} aes pclmulqdq")).unwrap(), "x86-64-v3");
+        let v3 = option(Some("x86-64-v3"), AcceleratorKind::Kvm);
+        assert!(
+            v3.contains(",sse4.2=on") && v3.contains(",avx2=on") && !v3.contains("avx512"),
+            "{v3}"
+        );
+    }
+}

@@ -1,0 +1,202 @@
+//! Finds out what this host offers to QEMU guests, by trying.
+
+pub(super) mod cpu_model;
+pub(super) mod query;
+
+use std::fs::{self, File};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::SystemTime;
+
+use tokio::process::Command;
+
+use super::sandbox::{self, Cgroups};
+use super::settings::{Confinement, Settings};
+use crate::{Accelerator, AcceleratorKind, HostFeature, HostInfo, HypervisorError};
+use query::Supported;
+
+const QEMU: &str = "qemu";
+pub(super) const CONFINEMENT: &str = "confinement";
+pub(super) const CGROUP: &str = "cgroup";
+pub(super) const VHOST_NET: &str = "vhost-net";
+pub(super) const MULTIQUEUE: &str = "multiqueue";
+pub(super) const IOTHREAD: &str = "iothread";
+pub(super) const DIRECT_IO: &str = "direct-io";
+pub(super) const BALLOON: &str = "balloon";
+pub(super) const WATCHDOG: &str = "watchdog";
+pub(super) const PVPANIC: &str = "pvpanic";
+/// What [`Settings::disable`] may name.
+const OPTIONAL: [&str; 8] = [
+    CGROUP, VHOST_NET, MULTIQUEUE, IOTHREAD, DIRECT_IO, BALLOON, WATCHDOG, PVPANIC,
+];
+
+/// The result is valid for one QEMU binary and one accelerator.
+type CacheKey = (Option<(PathBuf, SystemTime)>, AcceleratorKind);
+
+/// The host, as far as it has been probed.
+#[derive(Debug)]
+pub(super) struct HostProbe {
+    pub(super) settings: Settings,
+    /// The directory of the VMs.
+    root: PathBuf,
+    cache: Mutex<Option<(CacheKey, Arc<HostInfo>)>>,
+}
+
+impl HostProbe {
+    pub(super) fn new(root: &Path, settings: Settings) -> Result<Self, HypervisorError> {
+        if let Some(unknown) = settings
+            .disable
+            .iter()
+            .find(|name| !OPTIONAL.contains(&name.as_str()))
+        {
+            return Err(HypervisorError::Invalid(format!(
+                "settings of hypervisor `kvm`: `disable` names the unknown feature `{unknown}`; use {}",
+                OPTIONAL.join(", ")
+            )));
+        }
+        Ok(Self {
+            settings,
+            root: root.to_owned(),
+            cache: Mutex::default(),
+        })
+    }
+
+    /// The result of the last probe.
+    pub(super) fn last(&self) -> Option<Arc<HostInfo>> {
+        self.cached().map(|(_, info)| info)
+    }
+
+    fn cached(&self) -> Option<(CacheKey, Arc<HostInfo>)> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Probes, unless that has succeeded since QEMU or the accelerator last changed.
+    pub(super) async fn current(&self, accelerator: &Accelerator) -> Arc<HostInfo> {
+        let program = sandbox::find_program(&self.settings.program).ok();
+        let binary = program.and_then(|path| Some((path.clone(), fs::metadata(path).ok()?.modified().ok()?)));
+        let key = (binary, accelerator.kind);
+        let before = self.cached();
+        if let Some((_, info)) = before
+            .as_ref()
+            .filter(|(known, info)| *known == key && !info.qemu_version.is_empty())
+        {
+            return info.clone();
+        }
+        let info = Arc::new(self.probe(accelerator).await);
+        if before.is_none_or(|(_, before)| before != info) {
+            for HostFeature { name, missing } in &info.features {
+                if let Some(reason) = missing {
+                    tracing::warn!(feature = name, reason, "guests run without a host feature");
+                }
+            }
+        }
+        *self.cache.lock().unwrap_or_else(PoisonError::into_inner) = Some((key, info.clone()));
+        info
+    }
+
+    /// As [`HostProbe::current`], for a start: an error if no guest may start here.
+    pub(super) async fn for_start(
+        &self,
+        accelerator: &Accelerator,
+    ) -> Result<Arc<HostInfo>, HypervisorError> {
+        let info = self.current(accelerator).await;
+        if let Some(why) = info.missing(QEMU) {
+            return Err(HypervisorError::Program {
+                program: super::PROGRAM,
+                message: format!("{why}; is the package qemu-system-x86 installed?"),
+            });
+        }
+        match info.missing(CONFINEMENT) {
+            Some(why) if self.settings.confinement == Confinement::Required => {
+                Err(HypervisorError::Unsupported {
+                    hypervisor: "this node",
+                    what: format!("confine QEMU, as its configuration requires: {why}"),
+                })
+            }
+            _ => Ok(info),
+        }
+    }
+
+    async fn probe(&self, accelerator: &Accelerator) -> HostInfo {
+        let kind = accelerator.kind;
+        let (confinement, qemu) = match self.query_confined(kind).await {
+            Ok(supported) => (Ok(()), Ok(supported)),
+            Err(why) => (
+                Err(why),
+                query::run(Command::new(&self.settings.program), kind).await,
+            ),
+        };
+        let runs = qemu
+            .as_ref()
+            .map(drop)
+            .map_err(|why| format!("cannot run `{}`: {why}", self.settings.program));
+        let Supported { mut info, devices } = qemu.unwrap_or_default();
+        let device = |name: &str| {
+            let found = devices.iter().any(|known| known == name);
+            found
+                .then_some(())
+                .ok_or_else(|| format!("this QEMU has no device `{name}`"))
+        };
+        let kvm = (kind == AcceleratorKind::Kvm).then_some(());
+        let vhost_net = kvm.ok_or_else(|| "it needs KVM".to_owned());
+        let checks = [
+            (QEMU, runs.clone()),
+            ("kvm", kvm.ok_or_else(|| accelerator.reason.clone())),
+            (CONFINEMENT, confinement),
+            (
+                CGROUP,
+                self.unless_disabled(CGROUP, || Cgroups::new(&self.settings).enable(&self.root)),
+            ),
+            (VHOST_NET, vhost_net.and_then(|()| can_open("/dev/vhost-net"))),
+            (MULTIQUEUE, can_open("/dev/net/tun")),
+            (IOTHREAD, runs),
+            (DIRECT_IO, self.direct_io()),
+            (BALLOON, device("virtio-balloon-pci")),
+            (WATCHDOG, device("i6300esb")),
+            (PVPANIC, device("pvpanic")),
+        ];
+        let features = checks.map(|(name, check)| HostFeature {
+            name,
+            missing: self.unless_disabled(name, || check).err(),
+        });
+        info.features = features.into();
+        info
+    }
+
+    fn unless_disabled(&self, name: &str, check: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
+        if self.settings.disable.iter().any(|disabled| disabled == name) {
+            return Err("disabled in the agent's configuration".to_owned());
+        }
+        check()
+    }
+
+    /// The query runs in a sandbox like a guest's, which proves that QEMU works there.
+    async fn query_confined(&self, accelerator: AcceleratorKind) -> Result<Supported, String> {
+        if self.settings.confinement == Confinement::Off {
+            return Err("disabled in the agent's configuration".to_owned());
+        }
+        let command = sandbox::trial_command(&self.settings.program, &self.root, accelerator)?;
+        let answers = query::run(command, accelerator).await;
+        answers.map_err(|why| format!("QEMU does not start as another user: {why}"))
+    }
+
+    fn direct_io(&self) -> Result<(), String> {
+        let flags = nix::libc::O_DIRECT | nix::libc::O_TMPFILE;
+        let opened = File::options().write(true).custom_flags(flags).open(&self.root);
+        match opened {
+            Err(error) if error.raw_os_error() == Some(nix::libc::EINVAL) => {
+                Err("the file system of the data directory does not support O_DIRECT".to_owned())
+            }
+            // Without O_TMPFILE this says nothing; each disk is checked again when it is opened.
+            _ => Ok(()),
+        }
+    }
+}
+
+fn can_open(device: &str) -> Result<(), String> {
+    let opened = File::options().read(true).write(true).open(device);
+    opened
+        .map(drop)
+        .map_err(|error| format!("cannot open {device}: {error}"))
+}

@@ -1,0 +1,99 @@
+//! What a QEMU process is given at its start and afterwards: its profile, its cgroup and its files.
+
+use std::path::Path;
+
+use serde_json::{Value, json};
+
+use super::KvmBackend;
+use super::command::{Board, utf8};
+use super::host::{self, cpu_model, query};
+use super::machine::KvmMachine;
+use super::profile::{GuestProfile, Profile};
+use super::sandbox::{self, Access, Cgroups, Grant};
+use crate::intent::Intent;
+use crate::{Hypervisor, HypervisorError, MachineSpec, RunningPlatform};
+
+impl KvmBackend {
+    /// Chooses the profile of a process that is about to start, and creates its cgroup.
+    pub(super) async fn choose_profile(
+        &self,
+        spec: &MachineSpec,
+        folder: &Path,
+        board: Board<'_>,
+    ) -> Result<Profile, HypervisorError> {
+        let host = self.host.for_start(self.accelerator()).await?;
+        let guest = match board {
+            Board::Q35(Some(source)) => GuestProfile {
+                machine_type: Some(source.board.clone()),
+                ..source.profile.clone()
+            },
+            Board::Q35(None) => {
+                let pinned = Intent::read(folder)?.and_then(|last| last.profile.guest.machine_type);
+                GuestProfile::for_boot(spec, pinned, &host)
+            }
+            Board::Microvm(_) => GuestProfile::for_microvm(spec),
+        };
+        let mut profile = Profile::new(guest, &host)?;
+        if host.has(host::CGROUP) {
+            let cgroups = Cgroups::new(&self.host.settings);
+            profile.cgroup = Some(cgroups.create(folder, spec.vcpus, spec.memory_mib)?);
+        }
+        Ok(profile)
+    }
+
+    /// Removes the cgroup of a VM whose process has ended unobserved, or never started.
+    pub(super) async fn remove_cgroup(&self, folder: &Path) {
+        Cgroups::new(&self.host.settings).of(folder).remove().await;
+    }
+}
+
+impl KvmMachine {
+    /// Gives the running QEMU access to a host file and returns the name by which QEMU opens it. The files of `blockdev-add`
+    /// need no call.
+    pub(super) fn grant(&self, path: &Path, access: Access) -> Result<String, HypervisorError> {
+        self.grant_all(&[Grant::new(path, access)])?;
+        utf8(path).map(str::to_owned)
+    }
+
+    fn grant_all(&self, grants: &[Grant]) -> Result<(), HypervisorError> {
+        sandbox::grant_running(self.folder(), self.profile(), self.pid(), grants)
+    }
+
+    /// Treats disks that are added at run time like those of the command line.
+    pub(super) fn prepare_command(&self, name: &str, arguments: &mut Value) -> Result<(), HypervisorError> {
+        match name {
+            "device_add" => self.profile().tune_device(arguments),
+            "blockdev-add" => {
+                self.profile().tune_blockdev(arguments);
+                self.grant_all(&Grant::for_blockdev(arguments))?;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Fits the limits of the guest's cgroup to its size. Call it before the guest grows.
+    pub(super) fn set_limits(&self, vcpus: u32, memory_mib: u64) -> Result<(), HypervisorError> {
+        let cgroup = self.profile().cgroup.as_ref();
+        cgroup.map_or(Ok(()), |cgroup| cgroup.set_limits(vcpus, memory_mib))
+    }
+
+    /// Asks QEMU itself, because the record of an older build's guest names neither. `None` for a microvm.
+    pub(super) async fn query_platform(&mut self) -> Result<Option<RunningPlatform>, HypervisorError> {
+        let class = self
+            .ask("qom-get", json!({ "path": "/machine", "property": "type" }))
+            .await?;
+        let machine_type = class.as_str().unwrap_or_default().trim_end_matches("-machine");
+        if !machine_type.starts_with(query::Q35) {
+            return Ok(None);
+        }
+        let version = self.ask("query-version", json!({})).await?;
+        let model = self.profile().guest.cpu_model.as_deref();
+        Ok(Some(RunningPlatform {
+            cpu_model: model.unwrap_or(cpu_model::HOST).to_owned(),
+            machine_type: machine_type.to_owned(),
+            qemu_version: query::version_text(&version),
+            confined: self.profile().confined,
+        }))
+    }
+}

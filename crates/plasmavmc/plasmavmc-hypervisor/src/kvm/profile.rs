@@ -1,0 +1,173 @@
+//! The choices that are made when a QEMU process starts, from the VM's wishes and the host's features.
+//!
+//! They are recorded with the process and sent to the target of a migration. The default is what builds before the profile
+//! did, so their guests are described by it.
+
+use std::fs::File;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::host::{self, cpu_model};
+use super::sandbox::Cgroup;
+use crate::{HostInfo, HypervisorError, MachineSpec};
+
+/// The id of the thread that serves all virtio disks of a guest.
+pub(super) const IOTHREAD: &str = "io0";
+/// More queue pairs cost memory and interrupts, and gain little.
+const MAX_NET_QUEUES: u32 = 8;
+
+/// What a guest can see. The target of a migration must reproduce it exactly.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct GuestProfile {
+    pub(super) machine_type: Option<String>,
+    pub(super) cpu_model: Option<String>,
+    pub(super) balloon: bool,
+    pub(super) watchdog: bool,
+    pub(super) pvpanic: bool,
+    /// Queue pairs of the network card; 0 and 1 both mean no multiqueue.
+    pub(super) net_queues: u32,
+    /// Visible too: QEMU's own backend offers virtio features that the kernel's may lack.
+    pub(super) vhost_net: bool,
+}
+
+/// How a QEMU process was started.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Profile {
+    pub(super) guest: GuestProfile,
+    pub(super) iothread: bool,
+    pub(super) direct_io: bool,
+    pub(super) confined: bool,
+    pub(super) cgroup: Option<Cgroup>,
+}
+
+impl GuestProfile {
+    /// For a q35 guest that boots. `pinned` is the machine type of its last start on this host.
+    pub(super) fn for_boot(spec: &MachineSpec, pinned: Option<String>, host: &HostInfo) -> Self {
+        let machine_type = spec.platform.machine_type.clone().or(pinned);
+        let queues = if host.has(host::MULTIQUEUE) { spec.vcpus } else { 1 };
+        Self {
+            machine_type: machine_type.or_else(|| host.machine_types.last().cloned()),
+            cpu_model: spec.platform.cpu_model.clone(),
+            balloon: host.has(host::BALLOON),
+            watchdog: host.has(host::WATCHDOG),
+            pvpanic: host.has(host::PVPANIC),
+            net_queues: queues.min(MAX_NET_QUEUES),
+            vhost_net: true,
+        }
+    }
+
+    pub(super) fn for_microvm(spec: &MachineSpec) -> Self {
+        Self {
+            cpu_model: spec.platform.cpu_model.clone(),
+            vhost_net: true,
+            ..Self::default()
+        }
+    }
+
+    /// Only names that QEMU itself has listed reach the command line.
+    fn check(&self, host: &HostInfo) -> Result<(), HypervisorError> {
+        let unsupported = |what| {
+            Err(HypervisorError::Unsupported {
+                hypervisor: "this node",
+                what,
+            })
+        };
+        if let Some(name) = self
+            .machine_type
+            .as_ref()
+            .filter(|name| !host.machine_types.contains(name))
+        {
+            return unsupported(format!(
+                "run the machine type `{name}` with QEMU {}; choose another with `hearth vm update --machine-type`",
+                host.qemu_version
+            ));
+        }
+        let named = self.cpu_model.as_ref().filter(|name| *name != cpu_model::HOST);
+        if let Some(name) = named.filter(|name| !host.cpu_models.contains(name)) {
+            return unsupported(format!(
+                "run the CPU model `{name}`; `hearth node show` lists its models"
+            ));
+        }
+        if self.net_queues > MAX_NET_QUEUES {
+            return unsupported(format!("give a guest {} network queues", self.net_queues));
+        }
+        Ok(())
+    }
+}
+
+impl Profile {
+    /// Adds the host's side to `guest`, if the host can run it.
+    pub(super) fn new(mut guest: GuestProfile, host: &HostInfo) -> Result<Self, HypervisorError> {
+        guest.check(host)?;
+        guest.vhost_net &= host.has(host::VHOST_NET);
+        Ok(Self {
+            guest,
+            iothread: host.has(host::IOTHREAD),
+            direct_io: host.has(host::DIRECT_IO),
+            confined: host.has(host::CONFINEMENT),
+            cgroup: None,
+        })
+    }
+
+    /// Moves a virtio disk to the I/O thread.
+    pub(super) fn tune_device(&self, device: &mut Value) {
+        if self.iothread && device["driver"] == "virtio-blk-pci" {
+            device["iothread"] = IOTHREAD.into();
+        }
+    }
+
+    /// Makes a writable qcow2 file bypass the host's page cache, where its file system allows it. Backing files stay cached,
+    /// because guests share them.
+    pub(super) fn tune_blockdev(&self, node: &mut Value) {
+        let is_writable_qcow2 = node["driver"] == "qcow2" && node["read-only"] != true;
+        let path = node["file"]["filename"].as_str().map(Path::new);
+        if self.direct_io && is_writable_qcow2 && path.is_some_and(supports_direct_io) {
+            node["file"]["cache"] = json!({ "direct": true });
+            node["file"]["aio"] = "native".into();
+        }
+    }
+}
+
+fn supports_direct_io(path: &Path) -> bool {
+    File::options()
+        .read(true)
+        .custom_flags(nix::libc::O_DIRECT)
+        .open(path)
+        .is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_refuses_what_its_qemu_did_not_list() {
+        let host = HostInfo {
+            qemu_version: "7.2.0".to_owned(),
+            machine_types: vec!["pc-q35-7.2".to_owned()],
+            cpu_models: vec!["Nehalem".to_owned()],
+            ..HostInfo::default()
+        };
+        let profile = |guest: Value| Profile::new(serde_json::from_value(guest).unwrap(), &host);
+        assert_eq!(profile(json!({})).unwrap(), Profile::default());
+        let fits =
+            profile(json!({ "machine_type": "pc-q35-7.2", "cpu_model": "Nehalem", "vhost_net": true }));
+        assert!(!fits.unwrap().guest.vhost_net);
+        for (guest, expected) in [
+            (
+                json!({ "machine_type": "pc-q35-10.0" }),
+                "machine type `pc-q35-10.0` with QEMU 7.2.0",
+            ),
+            (json!({ "cpu_model": "Nehalem,+vmx" }), "CPU model `Nehalem,+vmx`"),
+            (json!({ "net_queues": 9999 }), "9999 network queues"),
+        ] {
+            let error = profile(guest).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+}

@@ -1,0 +1,218 @@
+//! One cgroup v2 per guest, with CPU, memory, I/O and task limits.
+//!
+//! The cgroups are in a tree of their own and not below the agent's. systemd cannot restart a service whose cgroup has
+//! controllers enabled for children that are still populated, and guests outlive the agent.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use nix::sys::stat::{major, minor};
+use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
+
+use crate::HypervisorError;
+use crate::folders::stable_hash;
+use crate::kvm::settings::Settings;
+
+const CONTROLLERS: [&str; 4] = ["cpu", "memory", "io", "pids"];
+const CPU_PERIOD_US: u64 = 100_000;
+/// QEMU's own memory, its translation cache and helper processes. Page tables and bitmaps add a share of the guest's memory.
+const OVERHEAD_MIB: u64 = 512;
+const OVERHEAD_SHARE: u64 = 32;
+/// Threads beside those of the vCPUs: QEMU's worker pools, and librbd's for each volume.
+const EXTRA_TASKS: u32 = 2048;
+const REMOVE_TRIES: u32 = 50;
+const REMOVE_PAUSE: Duration = Duration::from_millis(20);
+
+/// The parent of the guests' cgroups.
+#[derive(Debug)]
+pub(crate) struct Cgroups<'a>(&'a Settings);
+
+impl<'a> Cgroups<'a> {
+    pub(crate) const fn new(settings: &'a Settings) -> Self {
+        Self(settings)
+    }
+
+    /// Creates the parent and enables its controllers, or says why that is impossible. `vms` is the directory of the VMs.
+    pub(crate) fn enable(&self, vms: &Path) -> Result<(), String> {
+        let parent = &self.0.cgroup;
+        let above = parent.parent().unwrap_or(parent);
+        if !statfs(above).is_ok_and(|found| found.filesystem_type() == CGROUP2_SUPER_MAGIC) {
+            return Err(format!("`{}` is not a cgroup v2 directory", above.display()));
+        }
+        let offered = fs::read_to_string(above.join("cgroup.controllers")).unwrap_or_default();
+        let is_offered = |name: &&str| offered.split_whitespace().any(|known| known == *name);
+        if let Some(name) = CONTROLLERS.iter().find(|name| !is_offered(name)) {
+            return Err(format!(
+                "`{}` does not have the controller `{name}`",
+                above.display()
+            ));
+        }
+        let all = CONTROLLERS.map(|name| format!("+{name}")).join(" ");
+        let enable = |group: &Path| fs::write(group.join("cgroup.subtree_control"), &all);
+        let enabled = enable(above)
+            .and_then(|()| fs::create_dir_all(parent))
+            .and_then(|()| enable(parent));
+        enabled.map_err(|error| format!("cannot set up `{}`: {error}", parent.display()))?;
+        if self.io_limits().is_some() && disk_of(vms).is_none() {
+            tracing::warn!("the disk limits have no effect: the data directory is not on a block device");
+        }
+        Ok(())
+    }
+
+    /// The cgroup of the VM in `folder`. The hash keeps apart the agents that share a machine.
+    pub(crate) fn of(&self, folder: &Path) -> Cgroup {
+        let id = folder.file_name().unwrap_or_default().to_string_lossy();
+        Cgroup(
+            self.0
+                .cgroup
+                .join(format!("{id}-{:08x}", stable_hash(folder.as_os_str()))),
+        )
+    }
+
+    /// Creates the cgroup of the VM in `folder`.
+    pub(crate) fn create(
+        &self,
+        folder: &Path,
+        vcpus: u32,
+        memory_mib: u64,
+    ) -> Result<Cgroup, HypervisorError> {
+        let group = self.of(folder);
+        fs::create_dir_all(&group.0).map_err(HypervisorError::io("make", &group.0))?;
+        group.set_limits(vcpus, memory_mib)?;
+        if let (Some(limits), Some(disk)) = (self.io_limits(), disk_of(folder)) {
+            group.write("io.max", &format!("{disk} {limits}"))?;
+        }
+        Ok(group)
+    }
+
+    fn io_limits(&self) -> Option<String> {
+        let bytes = self
+            .0
+            .disk_bytes_per_second
+            .map(|limit| format!("rbps={limit} wbps={limit}"));
+        let operations = self
+            .0
+            .disk_iops
+            .map(|limit| format!("riops={limit} wiops={limit}"));
+        bytes
+            .into_iter()
+            .chain(operations)
+            .reduce(|bytes, operations| format!("{bytes} {operations}"))
+    }
+}
+
+/// The cgroup of one guest.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub(crate) struct Cgroup(PathBuf);
+
+impl Cgroup {
+    /// Allows one CPU more than the guest has, for I/O and emulation. Under contention, guests share by their vCPUs.
+    pub(crate) fn set_limits(&self, vcpus: u32, memory_mib: u64) -> Result<(), HypervisorError> {
+        let quota_us = (u64::from(vcpus) + 1) * CPU_PERIOD_US;
+        self.write("cpu.max", &format!("{quota_us} {CPU_PERIOD_US}"))?;
+        self.write("cpu.weight", &(vcpus * 100).clamp(1, 10_000).to_string())?;
+        let limit_mib = memory_mib + memory_mib / OVERHEAD_SHARE + OVERHEAD_MIB;
+        self.write("memory.max", &(limit_mib << 20).to_string())?;
+        self.write("pids.max", &(vcpus + EXTRA_TASKS).to_string())
+    }
+
+    fn write(&self, name: &str, value: &str) -> Result<(), HypervisorError> {
+        let path = self.0.join(name);
+        fs::write(&path, value).map_err(HypervisorError::io("write", path))
+    }
+
+    /// A process joins by writing `0` to this file.
+    pub(super) fn open_procs(&self) -> io::Result<File> {
+        File::options().write(true).open(self.0.join("cgroup.procs"))
+    }
+
+    /// Kills what is left of the guest's helper processes and removes the cgroup, if there is one.
+    pub(crate) async fn remove(&self) {
+        if !self.0.exists() {
+            return;
+        }
+        // Linux before 5.14 has no such file.
+        let _ = fs::write(self.0.join("cgroup.kill"), "1");
+        for _ in 0..REMOVE_TRIES {
+            if fs::remove_dir(&self.0).is_ok() {
+                return;
+            }
+            tokio::time::sleep(REMOVE_PAUSE).await;
+        }
+        tracing::warn!(cgroup = %self.0.display(), "cannot remove the cgroup of a guest");
+    }
+}
+
+/// `MAJOR:MINOR` of the disk that holds `path`. `io.max` takes no partitions.
+fn disk_of(path: &Path) -> Option<String> {
+    let number = fs::metadata(path).ok()?.dev();
+    let device = PathBuf::from(format!("/sys/dev/block/{}:{}", major(number), minor(number)));
+    let file = if device.join("partition").exists() {
+        "../dev"
+    } else {
+        "dev"
+    };
+    Some(fs::read_to_string(device.join(file)).ok()?.trim().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::num::NonZeroU64;
+
+    use super::*;
+
+    #[test]
+    fn a_plain_directory_is_not_taken_for_a_cgroup() {
+        let dir = tempfile::tempdir().unwrap();
+        let settings = Settings {
+            cgroup: dir.path().join("hearth"),
+            ..Settings::default()
+        };
+        let why = Cgroups::new(&settings).enable(dir.path()).unwrap_err();
+        assert!(why.contains("is not a cgroup v2 directory"), "{why}");
+        assert!(!settings.cgroup.exists());
+    }
+
+    #[tokio::test]
+    async fn the_kernel_accepts_the_limits_and_the_cgroup_is_removed_with_its_processes() {
+        let dir = tempfile::tempdir().unwrap();
+        let settings = Settings {
+            cgroup: format!("/sys/fs/cgroup/hearth-test-{}", std::process::id()).into(),
+            disk_bytes_per_second: NonZeroU64::new(1 << 20),
+            disk_iops: NonZeroU64::new(50),
+            ..Settings::default()
+        };
+        let cgroups = Cgroups::new(&settings);
+        if let Err(why) = cgroups.enable(dir.path()) {
+            return test_env::unsupported(why);
+        }
+        let group = cgroups.create(dir.path(), 2, 1024).unwrap();
+        let mut command = tokio::process::Command::new("sleep");
+        command.arg("600").kill_on_drop(true);
+        super::super::entry::Entry::new(Some(&group))
+            .unwrap()
+            .install(&mut command);
+        let mut child = command.spawn().unwrap();
+        let read = |name: &str| fs::read_to_string(group.0.join(name)).unwrap().trim().to_owned();
+        let seen = ["cgroup.procs", "cpu.max", "memory.max", "io.max"].map(read);
+        let pid = child.id().unwrap();
+        group.remove().await;
+        fs::remove_dir(&settings.cgroup).unwrap();
+        let io =
+            disk_of(dir.path()).map(|disk| format!("{disk} rbps=1048576 wbps=1048576 riops=50 wiops=50"));
+        println!("{seen:?}");
+        assert_eq!(
+            seen,
+            [
+                pid.to_string(),
+                "300000 100000".into(),
+                (1568_u64 << 20).to_string(),
+                io.unwrap_or_default()
+            ]
+        );
+        assert!(!child.wait().await.unwrap().success());
+    }
+}

@@ -1,0 +1,71 @@
+//! What a VM's process does between `fork` and `exec`.
+
+use std::ffi::CString;
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::fd::OwnedFd;
+
+use nix::fcntl::{FcntlArg, FdFlag, fcntl};
+use nix::sched::{CloneFlags, setns};
+use nix::unistd::{Gid, Uid, chdir, setgid, setgroups, setsid, setuid};
+use tokio::process::Command;
+
+use super::cgroup::Cgroup;
+use super::permissions::READERS;
+
+/// The mount namespace and the user of a confined process.
+#[derive(Debug)]
+pub(super) struct Confined {
+    pub(super) namespace: File,
+    /// Its working directory in that namespace.
+    pub(super) directory: CString,
+    /// Its user and group.
+    pub(super) user: u32,
+}
+
+/// Everything is opened beforehand, because the child of a threaded process must not allocate.
+#[derive(Debug)]
+pub(super) struct Entry {
+    cgroup_procs: Option<File>,
+    pub(super) confined: Option<Confined>,
+    /// Descriptors that the program inherits under their numbers.
+    pub(super) inherited: Vec<OwnedFd>,
+}
+
+impl Entry {
+    pub(super) fn new(cgroup: Option<&Cgroup>) -> io::Result<Self> {
+        Ok(Self {
+            cgroup_procs: cgroup.map(Cgroup::open_procs).transpose()?,
+            confined: None,
+            inherited: Vec::new(),
+        })
+    }
+
+    #[expect(unsafe_code, reason = "a hook between fork and exec")]
+    pub(super) fn install(self, command: &mut Command) {
+        // SAFETY: `enter` only makes system calls on descriptors and strings that exist already. It takes no lock and does
+        // not allocate.
+        unsafe { command.pre_exec(move || self.enter()) };
+    }
+
+    fn enter(&self) -> io::Result<()> {
+        // In a session of its own, it survives the agent and the agent's terminal.
+        setsid()?;
+        if let Some(mut procs) = self.cgroup_procs.as_ref() {
+            procs.write_all(b"0")?;
+        }
+        for descriptor in &self.inherited {
+            fcntl(descriptor, FcntlArg::F_SETFD(FdFlag::empty()))?;
+        }
+        let Some(confined) = &self.confined else {
+            return Ok(());
+        };
+        setns(&confined.namespace, CloneFlags::CLONE_NEWNS)?;
+        chdir(confined.directory.as_c_str())?;
+        setgroups(&[Gid::from_raw(READERS)])?;
+        setgid(Gid::from_raw(confined.user))?;
+        // This drops every capability.
+        setuid(Uid::from_raw(confined.user))?;
+        Ok(nix::sys::prctl::set_no_new_privs()?)
+    }
+}

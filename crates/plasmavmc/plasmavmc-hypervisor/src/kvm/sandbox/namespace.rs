@@ -1,0 +1,234 @@
+//! The mount namespace of a confined process: an empty root with the system's programs and the paths that it was granted.
+//!
+//! Every path has the same name inside as on the host. Namespaces are entered by short-lived threads, so the rest of the
+//! process stays where it is.
+
+use std::ffi::CString;
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, chown, symlink};
+use std::path::{Path, PathBuf};
+
+use nix::errno::Errno;
+use nix::libc;
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::sched::{CloneFlags, setns, unshare};
+use nix::sys::stat::{Mode, SFlag, mknod, umask};
+use nix::unistd::{chdir, pivot_root};
+
+/// What programs need, where it exists. None of it is secret, and `/etc/ceph`, `/run` and `/var` are left out.
+const SYSTEM: [&str; 22] = [
+    "/usr",
+    "/bin",
+    "/sbin",
+    "/lib",
+    "/lib64",
+    "/nix/store",
+    "/sys",
+    "/dev/null",
+    "/dev/zero",
+    "/dev/random",
+    "/dev/urandom",
+    "/etc/alternatives",
+    "/etc/gnutls",
+    "/etc/group",
+    "/etc/hosts",
+    "/etc/ld.so.cache",
+    "/etc/localtime",
+    "/etc/nsswitch.conf",
+    "/etc/os-release",
+    "/etc/passwd",
+    "/etc/resolv.conf",
+    "/etc/ssl/openssl.cnf",
+];
+const KVM: &str = "/dev/kvm";
+const NONE: Option<&str> = None;
+
+/// A path of the host, and a mount of it that is not attached anywhere yet.
+struct Tree {
+    path: PathBuf,
+    mount: File,
+}
+
+impl Tree {
+    /// Follows symbolic links.
+    #[expect(unsafe_code, reason = "`open_tree` has no wrapper in nix")]
+    fn open(path: &Path, recursive: bool) -> io::Result<Self> {
+        let name = c_path(path)?;
+        let depth = if recursive { libc::AT_RECURSIVE } else { 0 };
+        let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC | depth.cast_unsigned();
+        // SAFETY: `name` is a C string that outlives the call.
+        let result = unsafe { libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, name.as_ptr(), flags) };
+        let descriptor = i32::try_from(Errno::result(result)?).map_err(io::Error::other)?;
+        // SAFETY: the call has just returned this descriptor, and nothing else owns it.
+        let mount = unsafe { OwnedFd::from_raw_fd(descriptor) };
+        Ok(Self {
+            path: path.to_owned(),
+            mount: mount.into(),
+        })
+    }
+
+    /// Makes the path lead to the same inode in the calling thread's namespace, unless it does already.
+    #[expect(unsafe_code, reason = "`move_mount` has no wrapper in nix")]
+    fn attach(&self) -> io::Result<()> {
+        let wanted = self.mount.metadata()?;
+        match fs::metadata(&self.path) {
+            Ok(found) if (found.dev(), found.ino()) == (wanted.dev(), wanted.ino()) => return Ok(()),
+            // An earlier file of that name, or a directory that was created for a mount below it.
+            Ok(_) => drop(umount2(&self.path, MntFlags::MNT_DETACH)),
+            Err(_) if wanted.is_dir() => fs::create_dir_all(&self.path)?,
+            Err(_) => {
+                fs::create_dir_all(self.path.parent().unwrap_or(&self.path))?;
+                File::create(&self.path)?;
+            }
+        }
+        let (from, to) = (self.mount.as_raw_fd(), c_path(&self.path)?);
+        let flags = libc::MOVE_MOUNT_F_EMPTY_PATH;
+        // SAFETY: the descriptor is open, and both C strings outlive the call.
+        let result = unsafe {
+            libc::syscall(
+                libc::SYS_move_mount,
+                from,
+                c"".as_ptr(),
+                libc::AT_FDCWD,
+                to.as_ptr(),
+                flags,
+            )
+        };
+        Ok(Errno::result(result).map(drop)?)
+    }
+}
+
+/// Creates a namespace that holds the system's programs and `paths`. `kvm_user` gets a `/dev/kvm`.
+pub(super) fn create(paths: &[PathBuf], kvm_user: Option<u32>) -> io::Result<File> {
+    in_private_namespace(|| {
+        let namespace = File::open("/proc/thread-self/ns/mnt")?;
+        let (mut trees, mut links) = (Vec::new(), Vec::new());
+        for path in SYSTEM.map(Path::new).into_iter().filter(|path| path.exists()) {
+            match fs::read_link(path) {
+                // `/lib` leads to `usr/lib`, and programs find their modules by relative paths.
+                Ok(target) if target.starts_with("usr") => links.push((target, path)),
+                // In a user namespace, a mount cannot be separated from those below it.
+                _ => trees.push(Tree::open(path, false).or_else(|_| Tree::open(path, true))?),
+            }
+        }
+        let granted = open_all(paths)?;
+        let kvm = kvm_user.map(|user| fs::metadata(KVM).map(|device| (user, device.rdev())));
+        let kvm = kvm.transpose()?;
+        replace_root()?;
+        links
+            .iter()
+            .try_for_each(|(target, path)| symlink(target, path))?;
+        trees.iter().chain(&granted).try_for_each(Tree::attach)?;
+        if let Some((user, device)) = kvm {
+            // A node of its own, so that the permissions of the host's do not matter.
+            mknod(KVM, SFlag::S_IFCHR, Mode::S_IRUSR | Mode::S_IWUSR, device)?;
+            chown(KVM, Some(user), Some(user))?;
+        }
+        Ok(namespace)
+    })
+}
+
+/// Adds `paths` to the namespace of a process.
+pub(super) fn extend(namespace: &File, paths: &[PathBuf]) -> io::Result<()> {
+    in_private_namespace(|| {
+        let trees = open_all(paths)?;
+        setns(namespace, CloneFlags::CLONE_NEWNS)?;
+        trees.iter().try_for_each(Tree::attach)
+    })
+}
+
+/// Unmounts the files that were deleted on the host, whose blocks the mounts would keep allocated.
+pub(crate) fn release_deleted(pid: u32) -> io::Result<()> {
+    let table = fs::read_to_string(format!("/proc/{pid}/mountinfo"))?;
+    let deleted: Vec<String> = table.lines().filter_map(deleted_mount_point).collect();
+    if deleted.is_empty() {
+        return Ok(());
+    }
+    let namespace = of_process(pid)?;
+    in_private_namespace(|| {
+        setns(&namespace, CloneFlags::CLONE_NEWNS)?;
+        let flags = MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW;
+        Ok(deleted
+            .iter()
+            .try_for_each(|path| umount2(path.as_str(), flags))?)
+    })
+}
+
+pub(super) fn of_process(pid: u32) -> io::Result<File> {
+    File::open(format!("/proc/{pid}/ns/mnt"))
+}
+
+/// Reads a line of `proc_pid_mountinfo(5)`. System files stay: a replaced `resolv.conf` is better than none.
+fn deleted_mount_point(line: &str) -> Option<String> {
+    let mut fields = line.split(' ').skip(3);
+    let (source, point) = (fields.next()?, fields.next()?);
+    let point = point
+        .replace("\\040", " ")
+        .replace("\\011", "\t")
+        .replace("\\012", "\n")
+        .replace("\\134", "\\");
+    (source.ends_with("//deleted") && !SYSTEM.contains(&point.as_str())).then_some(point)
+}
+
+fn open_all(paths: &[PathBuf]) -> io::Result<Vec<Tree>> {
+    paths.iter().map(|path| Tree::open(path, true)).collect()
+}
+
+/// Switches to an empty root that has only `/proc`.
+fn replace_root() -> io::Result<()> {
+    // Any directory that exists will do, since only this namespace sees the mount.
+    const STAGE: &str = "/sys";
+    let plain = MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC;
+    mount(
+        Some("tmpfs"),
+        STAGE,
+        Some("tmpfs"),
+        plain,
+        Some("mode=755,size=1m"),
+    )?;
+    chdir(STAGE)?;
+    fs::create_dir("proc")?;
+    // Before Linux 5.8, and in most containers, a new instance with other options cannot be mounted.
+    mount(
+        Some("proc"),
+        "proc",
+        Some("proc"),
+        plain,
+        Some("hidepid=invisible"),
+    )
+    .or_else(|_| {
+        mount(
+            Some("/proc"),
+            "proc",
+            NONE,
+            MsFlags::MS_BIND | MsFlags::MS_REC,
+            NONE,
+        )
+    })?;
+    pivot_root(".", ".")?;
+    umount2(".", MntFlags::MNT_DETACH)?;
+    Ok(chdir("/")?)
+}
+
+/// Runs `work` in a thread with a private copy of the mounts, so that nothing propagates to the host.
+fn in_private_namespace<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    let enter = || {
+        unshare(CloneFlags::CLONE_FS | CloneFlags::CLONE_NEWNS)?;
+        mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE)?;
+        umask(Mode::S_IWGRP | Mode::S_IWOTH);
+        work()
+    };
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, enter)?;
+        thread
+            .join()
+            .map_err(|_| io::Error::other("the thread panicked"))?
+    })
+}
+
+pub(super) fn c_path(path: &Path) -> io::Result<CString> {
+    Ok(CString::new(path.as_os_str().as_bytes())?)
+}

@@ -1,0 +1,119 @@
+//! File permissions for a VM's user.
+//!
+//! Files stay the agent's, and access is by group: the VM's own for what it writes, [`READERS`] for what several VMs may
+//! read. A confined process can therefore not create, rename or replace anything that the agent opens later, outside the
+//! directories that it owns.
+
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown};
+use std::path::{Path, PathBuf};
+
+use super::grant::{Access, Grant};
+use crate::DiskId;
+use crate::folders::FIRST_USER;
+
+/// The supplementary group of all confined processes.
+pub(super) const READERS: u32 = FIRST_USER - 1;
+const OTHERS_READ: u32 = 0o004;
+const OTHERS_SEARCH: u32 = 0o001;
+
+/// Sets the permissions for `grants` and returns what must be mounted, directories first.
+pub(super) fn apply(
+    folder: &Path,
+    user: u32,
+    grants: &[Grant],
+) -> Result<Vec<PathBuf>, (PathBuf, io::Error)> {
+    let mut directories = vec![folder.to_owned()];
+    let writable = grants.iter().filter(|grant| grant.access != Access::Read);
+    directories.extend(writable.filter_map(|grant| volume_directory(&grant.path, folder)));
+    let mut files = Vec::new();
+    for directory in &directories {
+        share(directory, user, 0o5).map_err(|error| (directory.clone(), error))?;
+    }
+    for grant in grants {
+        let failed = |error| (grant.path.clone(), error);
+        allow(grant, user).map_err(failed)?;
+        match directories
+            .iter()
+            .find(|directory| grant.path.starts_with(directory))
+        {
+            Some(top) => {
+                let mut between = grant
+                    .path
+                    .ancestors()
+                    .skip(1)
+                    .take_while(|directory| directory != top);
+                between
+                    .try_for_each(|directory| share(directory, user, 0o5))
+                    .map_err(failed)?;
+            }
+            None => files.push(grant.path.clone()),
+        }
+    }
+    directories.extend(files);
+    Ok(directories)
+}
+
+/// A volume has a directory of its own, named by its id. It is mounted whole, because its layers come and go.
+fn volume_directory(file: &Path, folder: &Path) -> Option<PathBuf> {
+    let directory = file.parent().filter(|directory| !directory.starts_with(folder))?;
+    DiskId::try_from(directory.file_name()?.to_str()?.to_owned()).ok()?;
+    Some(directory.to_owned())
+}
+
+fn allow(grant: &Grant, user: u32) -> io::Result<()> {
+    let path = &grant.path;
+    match grant.access {
+        Access::Write | Access::Create => share(path, user, 0o6),
+        Access::Directory => give(path, user),
+        Access::Read => {
+            let found = fs::metadata(path)?;
+            if found.gid() == user {
+                share(path, user, 0o4)
+            } else if found.mode() & OTHERS_READ == 0 {
+                share(path, READERS, 0o4)
+            } else {
+                // Firmware and kernels are readable already, and not ours to change.
+                Ok(())
+            }
+        }
+    }
+}
+
+/// Gives `group` the permissions `bits`, and other users none.
+fn share(path: &Path, group: u32, bits: u32) -> io::Result<()> {
+    let found = fs::metadata(path)?;
+    if found.gid() == group && found.mode() & 0o77 == bits << 3 {
+        return Ok(());
+    }
+    let granted = match chown(path, None, Some(group)) {
+        Ok(()) => bits << 3,
+        // NFS with `root_squash`: a private directory above keeps other users out instead.
+        Err(error)
+            if error.kind() == io::ErrorKind::PermissionDenied && is_behind_private_directory(path) =>
+        {
+            bits
+        }
+        Err(error) => return Err(error),
+    };
+    fs::set_permissions(path, Permissions::from_mode(found.mode() & 0o700 | granted))
+}
+
+fn is_behind_private_directory(path: &Path) -> bool {
+    let is_private =
+        |directory: &Path| fs::metadata(directory).is_ok_and(|found| found.mode() & OTHERS_SEARCH == 0);
+    path.ancestors().skip(1).any(is_private)
+}
+
+/// Makes `user` the owner of a directory and of the files in it, which may have been restored by the agent.
+fn give(directory: &Path, user: u32) -> io::Result<()> {
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        let found = entry.metadata()?;
+        if found.is_file() && found.nlink() == 1 {
+            lchown(entry.path(), Some(user), Some(user))?;
+        }
+    }
+    lchown(directory, Some(user), Some(user))
+}

@@ -1,0 +1,378 @@
+//! Real QEMU on a real host: what its user can read, what its guest gets, and what another QEMU makes of that.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use plasmavmc_hypervisor::kvm::{Confinement, Settings, volume_file};
+use plasmavmc_hypervisor::{
+    Accelerator, AcceleratorKind, Adopted, DiskId, Ended, Hypervisor, KvmBackend, Machine, MachineSpec,
+    Passage, VolumeDisk, tap,
+};
+use serde_json::json;
+use tokio::time::sleep;
+
+use crate::shell::{LIMIT, Shell};
+use crate::{sweep, tiny};
+
+const MIB: u64 = 1 << 20;
+
+/// A data directory in which, unlike in a real one, everything may be read by anybody: only the sandbox protects it.
+struct Node {
+    _sweep: sweep::Sweep,
+    dir: tempfile::TempDir,
+    image: PathBuf,
+}
+
+impl Node {
+    /// `None`, with the skip reported, if guests cannot be confined here.
+    async fn new() -> Option<Self> {
+        let image = tiny::image().map_err(test_env::skip).ok()?;
+        let dir = tempfile::tempdir().unwrap();
+        fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).unwrap();
+        let _sweep = sweep::Sweep(dir.path().to_owned());
+        let node = Self { _sweep, dir, image };
+        let trial = node.backend("trial", Settings::default());
+        trial.refresh().await;
+        match trial.host_info().unwrap().missing("confinement") {
+            Some(why) if why.starts_with("the agent") || why.contains("not permitted") => {
+                test_env::unsupported(format!("guests cannot be confined: {why}"));
+                None
+            }
+            missing => {
+                assert_eq!(missing, None);
+                Some(node)
+            }
+        }
+    }
+
+    fn backend(&self, name: &str, settings: Settings) -> KvmBackend {
+        let accelerator = Accelerator {
+            kind: AcceleratorKind::Tcg,
+            reason: "test".to_owned(),
+        };
+        KvmBackend::with_settings(&self.dir.path().join(name), accelerator, settings).unwrap()
+    }
+
+    fn spec(&self, id: &str) -> MachineSpec {
+        let disk = json!({ "image": self.image, "format": "qcow2", "size_bytes": 0 });
+        let id = format!("{id}-{}", std::process::id());
+        let spec = json!({ "id": id, "epoch": 1, "generation": 1, "name": id, "vcpus": 1, "memory_mib": 192, "disk": disk });
+        serde_json::from_value(spec).unwrap()
+    }
+
+    async fn volume(&self, number: u32) -> VolumeDisk {
+        let id = DiskId::try_from(format!("0199c2f2-7d3c-7a53-9b7e-{number:012}")).unwrap();
+        let path = self
+            .dir
+            .path()
+            .join("volumes")
+            .join(id.as_str())
+            .join("disk.qcow2");
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        volume_file::empty(&path, 8 * MIB).await.unwrap();
+        serde_json::from_value(json!({ "id": id, "path": path })).unwrap()
+    }
+}
+
+fn status_field(pid: u32, name: &str) -> String {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    let value = status
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+    value.unwrap().split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+/// Whether a shell command succeeds with the user, the groups and the mounts of a process.
+fn succeeds_as(pid: u32, script: &str, path: &Path) -> bool {
+    let owner = fs::metadata(format!("/proc/{pid}")).unwrap();
+    let mut command = Command::new("nsenter");
+    command.args([
+        "--mount",
+        "--target",
+        &pid.to_string(),
+        "setpriv",
+        "--groups",
+        &status_field(pid, "Groups"),
+    ]);
+    command.args([
+        "--reuid",
+        &owner.uid().to_string(),
+        "--regid",
+        &owner.gid().to_string(),
+    ]);
+    command
+        .args(["sh", "-c", script])
+        .arg(path)
+        .output()
+        .unwrap()
+        .status
+        .success()
+}
+
+fn can_read(pid: u32, path: &Path) -> bool {
+    assert!(path.is_file(), "{} does not exist", path.display());
+    succeeds_as(pid, r#"head -c 1 "$0""#, path)
+}
+
+fn command_line(machine: &dyn Machine) -> String {
+    fs::read_to_string(format!("/proc/{}/cmdline", machine.info().pid))
+        .unwrap()
+        .replace('\0', " ")
+}
+
+#[tokio::test]
+async fn the_qemu_user_can_read_no_key_and_no_foreign_disk() {
+    let Some(node) = Node::new().await else { return };
+    let key = node.dir.path().join("node.key");
+    fs::write(&key, "a key").unwrap();
+    fs::set_permissions(&key, Permissions::from_mode(0o644)).unwrap();
+    let backend = node.backend("vms", Settings::default());
+    let (own_volume, other_volume, unattached) =
+        (node.volume(1).await, node.volume(2).await, node.volume(3).await);
+    let (own_spec, mut other_spec) = (node.spec("own"), node.spec("other"));
+    other_spec.volumes.push(other_volume.clone());
+    // Neither has to boot.
+    let mut own = backend.start(&own_spec).await.unwrap();
+    own.pause().await.unwrap();
+    let mut other = backend.start(&other_spec).await.unwrap();
+    other.pause().await.unwrap();
+    let (pid, other_pid) = (own.info().pid, other.info().pid);
+
+    assert_ne!(status_field(pid, "Uid"), status_field(other_pid, "Uid"));
+    assert!(!status_field(pid, "Uid").split(' ').any(|uid| uid == "0"));
+    assert_eq!(status_field(pid, "CapPrm"), "0000000000000000");
+    assert_eq!(status_field(pid, "NoNewPrivs"), "1");
+
+    let (own_dir, other_dir) = (backend.folder(&own_spec.id), backend.folder(&other_spec.id));
+    let (own_disk, other_disk) = (own_dir.join("disk.qcow2"), other_dir.join("disk.qcow2"));
+    assert!(can_read(pid, &own_disk) && can_read(pid, &node.image));
+    assert!(can_read(other_pid, &other_disk) && can_read(other_pid, &other_volume.path));
+    for foreign in [
+        &key,
+        &other_disk,
+        &other_volume.path,
+        &unattached.path,
+        &own_volume.path,
+    ] {
+        assert!(!can_read(pid, foreign), "{} is readable", foreign.display());
+    }
+    own.plug(&own_volume).await.unwrap();
+    assert!(can_read(pid, &own_volume.path) && !can_read(other_pid, &own_volume.path));
+
+    let can_open_for_writing = |path: &Path| succeeds_as(pid, r#": >>"$0""#, path);
+    assert!(can_open_for_writing(&own_disk));
+    for protected in [&node.image, &own_dir.join("intent.json"), &own_dir.join("new")] {
+        assert!(
+            !can_open_for_writing(protected),
+            "{} is writable",
+            protected.display()
+        );
+    }
+    own.end().await.unwrap();
+    other.end().await.unwrap();
+
+    // The same check finds the key when QEMU is not confined, and the next agent adopts such a guest.
+    let unconfined = Settings {
+        confinement: Confinement::Off,
+        ..Settings::default()
+    };
+    let started = node.backend("vms", unconfined).start(&own_spec).await.unwrap();
+    let pid = started.info().pid;
+    drop(started);
+    assert!(fs::read(format!("/proc/{pid}/root{}", key.display())).is_ok());
+    let Adopted::Running(mut adopted) = backend.adopt(&own_spec.id).await.unwrap() else {
+        panic!("it was not adopted")
+    };
+    assert!(!adopted.platform().unwrap().confined);
+    adopted.plug(&own_volume).await.unwrap();
+    adopted.end().await.unwrap();
+}
+
+#[tokio::test]
+async fn the_machine_type_is_pinned_and_unknown_models_are_refused() {
+    let Some(node) = Node::new().await else { return };
+    let backend = node.backend("vms", Settings::default());
+    let mut spec = node.spec("pinned");
+    for asked in [Some("pc-q35-6.2"), None] {
+        spec.platform.machine_type = asked.map(str::to_owned);
+        let mut machine = backend.start(&spec).await.unwrap();
+        assert_eq!(machine.platform().unwrap().machine_type, "pc-q35-6.2");
+        machine.end().await.unwrap();
+    }
+    // TCG has no AVX-512.
+    spec.platform.cpu_model = Some("x86-64-v4".to_owned());
+    let error = backend.start(&spec).await.unwrap_err().to_string();
+    assert!(error.contains("cannot run the CPU model `x86-64-v4`"), "{error}");
+}
+
+async fn crash(machine: &mut dyn Machine) -> &'static str {
+    let begin = Instant::now();
+    loop {
+        if let Some(reason) = machine.status().await.unwrap().crash_reason() {
+            assert_eq!(machine.end().await.unwrap(), Ended::Crashed);
+            return reason;
+        }
+        assert!(begin.elapsed() < LIMIT, "no crash was reported");
+        sleep(Duration::from_millis(50)).await;
+    }
+}
+
+/// Live-migrates a guest that boots from a volume.
+async fn migrate(shell: Shell, to: &KvmBackend, spec: &MachineSpec) -> Shell {
+    let mut source = shell.machine;
+    let (mut target, mut into) = to.receive(spec, &source.portrait().await.unwrap()).await.unwrap();
+    tokio::io::copy(&mut source.send().await.unwrap(), &mut into)
+        .await
+        .unwrap();
+    drop(into);
+    let begin = Instant::now();
+    while !matches!(target.passage().await.unwrap(), Passage::Complete { .. }) {
+        assert!(begin.elapsed() < LIMIT, "it does not arrive");
+        sleep(Duration::from_millis(10)).await;
+    }
+    target.resume().await.unwrap();
+    source.end().await.unwrap();
+    let console = target.console().await.unwrap();
+    Shell::of(target, console, 100)
+}
+
+async fn with_boot_volume(node: &Node, id: &str) -> MachineSpec {
+    let (mut spec, volume) = (node.spec(id), node.volume(9).await);
+    fs::copy(&node.image, &volume.path).unwrap();
+    spec.boot_volume = Some(volume);
+    spec
+}
+
+/// Gives the guest a multiqueue tap in a network namespace of this thread, named by `name`.
+fn use_tap(spec: &mut MachineSpec, name: &str) {
+    tap::create(name, true).unwrap();
+    let nic = json!({ "mac": "02:00:00:00:00:09", "backend": { "tap": { "ifname": name } } });
+    spec.nic = serde_json::from_value(nic).unwrap();
+}
+
+/// Boots on `first` with every feature, migrates to `second`, and panics there.
+async fn use_every_feature(node: &Node, first: &KvmBackend, second: &KvmBackend) {
+    let mut spec = with_boot_volume(node, "features").await;
+    spec.vcpus = 2;
+    spec.platform.cpu_model = Some("x86-64-v2-AES".to_owned());
+    use_tap(&mut spec, "first0");
+    let machine = first.start(&spec).await.unwrap();
+    let machine_type = machine.platform().unwrap().machine_type.clone();
+    let line = command_line(&*machine);
+    assert!(line.contains(r#""iothread":"io0""#), "{line}");
+    assert_eq!(
+        line.contains(r#""direct":true"#),
+        first.host_info().unwrap().has("direct-io"),
+        "{line}"
+    );
+    let shell = Shell::open(machine).await;
+
+    use_tap(&mut spec, "second0");
+    let mut shell = migrate(shell, second, &spec).await;
+    assert_eq!(shell.machine.platform().unwrap().machine_type, machine_type);
+    assert_eq!(shell.run("ls /sys/class/net/eth0/queues | grep -c rx").await, "2");
+    let flags = shell.run("grep -m1 ^flags /proc/cpuinfo").await;
+    assert!(flags.contains(" aes ") && !flags.contains(" avx "), "{flags}");
+    // Bit 5 is VIRTIO_BALLOON_F_REPORTING.
+    let negotiated = shell
+        .run("cut -c6 /sys/bus/virtio/drivers/virtio_balloon/virtio*/features")
+        .await;
+    assert_eq!(negotiated, "1");
+    let watchdogs = shell
+        .run("grep -l 0x25ab /sys/bus/pci/devices/*/device | wc -l")
+        .await;
+    assert_eq!(watchdogs, "1");
+    shell.machine.plug(&node.volume(8).await).await.unwrap();
+    shell
+        .run("until [ -b /dev/vdb ]; do sleep 0.1; done; { (sleep 1; echo c >/proc/sysrq-trigger) & }")
+        .await;
+    assert_eq!(crash(&mut *shell.machine).await, "the guest's kernel panicked");
+    first.delete(&spec.id).await.unwrap();
+    second.delete(&spec.id).await.unwrap();
+}
+
+fn enter_network_namespace() {
+    nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
+}
+
+#[tokio::test]
+async fn a_guest_has_every_feature_keeps_it_across_a_migration_and_reports_its_panic() {
+    let Some(node) = Node::new().await else { return };
+    enter_network_namespace();
+    let (first, second) = (
+        node.backend("a", Settings::default()),
+        node.backend("b", Settings::default()),
+    );
+    use_every_feature(&node, &first, &second).await;
+}
+
+#[tokio::test]
+async fn qemu_10_takes_every_option_and_a_guest_of_the_installed_qemu() {
+    if test_env::requires_full("it downloads Debian 13's QEMU") {
+        return;
+    }
+    let Some(node) = Node::new().await else { return };
+    let prefix = Path::new(env!("CARGO_TARGET_TMPDIR")).join("qemu-trixie");
+    let program = prefix.join("bin/qemu-system-x86_64");
+    if !program.exists() {
+        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../images/qemu/build.sh");
+        let built = Command::new(script).arg(&prefix).output().unwrap();
+        if !built.status.success() {
+            return test_env::skip(String::from_utf8_lossy(&built.stderr));
+        }
+    }
+    let settings = Settings {
+        program: program.to_str().unwrap().to_owned(),
+        confinement: Confinement::Required,
+        ..Settings::default()
+    };
+    let (newer, also_newer) = (node.backend("a", settings.clone()), node.backend("b", settings));
+    newer.refresh().await;
+    assert!(
+        newer.host_info().unwrap().qemu_version.starts_with("10."),
+        "{:?}",
+        newer.host_info()
+    );
+    enter_network_namespace();
+    use_every_feature(&node, &newer, &also_newer).await;
+    use_every_feature(&node, &node.backend("c", Settings::default()), &newer).await;
+}
+
+#[tokio::test]
+async fn a_guest_without_the_optional_devices_migrates_without_them() {
+    if test_env::requires_full("it boots another guest") {
+        return;
+    }
+    let Some(node) = Node::new().await else { return };
+    let bare = Settings {
+        confinement: Confinement::Off,
+        disable: [
+            "balloon",
+            "watchdog",
+            "pvpanic",
+            "iothread",
+            "direct-io",
+            "cgroup",
+        ]
+        .map(str::to_owned)
+        .into(),
+        ..Settings::default()
+    };
+    let spec = with_boot_volume(&node, "bare").await;
+    let shell = Shell::open(node.backend("a", bare).start(&spec).await.unwrap()).await;
+    let mut shell = migrate(shell, &node.backend("b", Settings::default()), &spec).await;
+    let line = command_line(&*shell.machine);
+    assert!(
+        line.contains("iothread") && !line.contains("balloon") && !line.contains("i6300esb"),
+        "{line}"
+    );
+    assert!(shell.machine.platform().unwrap().confined);
+    assert_eq!(
+        shell.run("echo kept >/data/f && sync && cat /data/f").await,
+        "kept"
+    );
+    shell.machine.end().await.unwrap();
+}
