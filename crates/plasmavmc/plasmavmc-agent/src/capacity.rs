@@ -45,7 +45,7 @@ fn cpus_in(list: &str) -> Option<u32> {
 }
 
 /// The number before `kB` of the line that has this word.
-fn kib_of(text: &str, word: &str) -> Option<u64> {
+pub(crate) fn kib_of(text: &str, word: &str) -> Option<u64> {
     let line = text.lines().find(|line| line.contains(word))?;
     line.trim()
         .strip_suffix("kB")?

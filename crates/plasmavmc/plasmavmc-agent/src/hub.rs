@@ -28,6 +28,7 @@ const PROTOCOL: u32 = 1;
 const WHERE_ROUTED: [&str; 2] = ["security_groups", "networks"];
 /// What this agent can do beyond the first protocol.
 const FEATURES: &[&str] = &[
+    plasmavmc_client::guest::FEATURE,
     "pause",
     "resets",
     "volumes",
@@ -295,6 +296,7 @@ impl Session<'_> {
                 send(&side.out, agent_message::Kind::AckRevision(delta.revision)).await?;
             }
             hub_message::Kind::Action(action) => self.spawn_side(side, "action", |side| act(side, action)),
+            hub_message::Kind::GuestCall(call) => crate::guest::serve(self.node, self.current, call),
             hub_message::Kind::VolumeWork(work) => self.volumes.apply(work),
             hub_message::Kind::Firewall(told) => {
                 if let Err(error) = self.node.network.firewall(told).await {

@@ -65,7 +65,7 @@ impl CurrentHub {
         *self.channel.lock().unwrap_or_else(PoisonError::into_inner) = channel;
     }
 
-    fn get(&self) -> Option<Channel> {
+    pub(crate) fn get(&self) -> Option<Channel> {
         self.channel
             .lock()
             .unwrap_or_else(PoisonError::into_inner)

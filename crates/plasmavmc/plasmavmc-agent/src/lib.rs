@@ -47,6 +47,7 @@ mod power_tests;
 mod session;
 mod supervisor;
 mod tunnel;
+mod usage;
 mod vm;
 mod vm_table;
 #[cfg(test)]
@@ -192,6 +193,11 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
             Kind::Critical,
             async move { Ok(serving.await?) },
         );
+        let recording = usage::record(node.clone());
+        tasks.spawn("usage history", Kind::Background, async move {
+            recording.await;
+            Ok(())
+        });
         let stream = hub::keep_connected(node, Some(identity), current, incarnation);
         tasks.spawn("hub stream", Kind::Critical, async move {
             stream.await;

@@ -71,7 +71,10 @@ impl Collector for Guests {
             None,
             dropped.metric_type(),
         )?;
-        dropped.encode(metric)
+        dropped.encode(metric)?;
+        let mut usage = plasmavmc_client::metrics::Exposition::default();
+        usage.add(node.config.node.as_str(), crate::usage::counters(&node, &[]));
+        usage.encode(encoder)
     }
 }
 

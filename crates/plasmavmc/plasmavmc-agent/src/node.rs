@@ -34,6 +34,7 @@ pub(crate) struct Node {
     pub(crate) volumes: Volumes,
     pub(crate) vms: VmTable,
     pub(crate) guests: crate::guest::Guests,
+    pub(crate) history: crate::usage::History,
     /// The node's certificate.
     pub(crate) identity: Option<Identity>,
     /// Serializes backups: each needs local disk space until it has been downloaded.
@@ -74,6 +75,7 @@ impl Node {
             fail_points.clone(),
         );
         Arc::new(Self {
+            history: crate::usage::History::new(&data_dir),
             fail_points,
             volumes,
             identity,

@@ -3,6 +3,8 @@
 //! A VM's task only publishes what the hypervisor observes. Everything that waits for a guest runs in other tasks, so a
 //! hung or malicious guest agent cannot delay the reconciliation of its VM.
 
+mod calls;
+mod exec;
 mod freeze;
 
 use std::collections::BTreeMap;
@@ -10,13 +12,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use hearth_service::tasks::{Kind, Tasks};
+use plasmavmc_client::agent::exec_report;
 use plasmavmc_hypervisor::{AgentChannel, GuestAgent, GuestAgentError, GuestProbe, MachineId};
-use tokio::sync::{MappedMutexGuard, Notify};
+use tokio::sync::{MappedMutexGuard, Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use calls::serve;
 use freeze::FreezeState;
 pub(crate) use freeze::{Consistency, Freeze};
 
+/// Calls to one guest that may be in progress at once.
+const MAX_CALLS: usize = 32;
 /// How often pending work is checked or retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a request waits for its turn, and how often it checks whether a frozen guest has been thawed.
@@ -36,6 +42,14 @@ pub(crate) enum GuestError {
     NoAgent,
     #[error("the guest agent is busy")]
     Busy,
+    #[error("{0} commands are already running in the guest")]
+    TooManyCommands(usize),
+    #[error("the guest agent has no command with process id {0}")]
+    UnknownCommand(u32),
+    #[error("this node's agent does not support the request")]
+    Unsupported,
+    #[error("cannot read the metrics: {0}")]
+    History(std::io::Error),
     #[error(transparent)]
     Agent(#[from] GuestAgentError),
 }
@@ -51,6 +65,7 @@ pub(crate) struct Guest {
     pub(crate) pid: u32,
     state: Mutex<State>,
     agent: tokio::sync::Mutex<Option<GuestAgent>>,
+    calls: Arc<Semaphore>,
     /// Wakes the maintenance task.
     wake: Notify,
     ended: CancellationToken,
@@ -60,6 +75,7 @@ pub(crate) struct Guest {
 struct State {
     probe: GuestProbe,
     freeze: FreezeState,
+    commands: exec::Commands,
     /// The guest was paused, and its clock has not been set since.
     clock_is_behind: bool,
 }
@@ -78,6 +94,7 @@ impl Guests {
             pid,
             state: Mutex::default(),
             agent: tokio::sync::Mutex::default(),
+            calls: Arc::new(Semaphore::new(MAX_CALLS)),
             wake: Notify::new(),
             ended: CancellationToken::new(),
         });
@@ -161,12 +178,19 @@ impl Guest {
         }
     }
 
-    /// Thaws the guest and sets its clock whenever that is due.
+    /// Thaws the guest, sets its clock and kills overdue commands whenever that is due.
     async fn maintain(&self) {
         loop {
-            if self.channel().is_err() || !self.has_pending_work() {
+            let (is_due, is_idle) = {
+                let mut state = lock(&self.state);
+                let is_due = state.commands.overdue().is_some()
+                    || state.clock_is_behind
+                    || state.freeze != FreezeState::Thawed;
+                (is_due, !is_due && state.commands.is_empty())
+            };
+            if is_idle || self.channel().is_err() {
                 self.wake.notified().await;
-            } else if let Err(error) = self.do_pending_work().await {
+            } else if is_due && let Err(error) = self.do_due_work().await {
                 tracing::debug!(vm = %self.id, %error, "guest agent maintenance failed; retrying");
                 tokio::time::sleep(RETRY_INTERVAL).await;
             } else {
@@ -175,14 +199,12 @@ impl Guest {
         }
     }
 
-    fn has_pending_work(&self) -> bool {
-        let state = lock(&self.state);
-        state.clock_is_behind || state.freeze != FreezeState::Thawed
-    }
-
-    async fn do_pending_work(&self) -> Result<(), GuestError> {
+    async fn do_due_work(&self) -> Result<(), GuestError> {
         let mut agent = self.lock_agent().await?;
-        if self.thaw_if_due(&mut agent).await? && std::mem::take(&mut lock(&self.state).clock_is_behind) {
+        if !self.thaw_if_due(&mut agent).await? {
+            return Ok(());
+        }
+        if std::mem::take(&mut lock(&self.state).clock_is_behind) {
             match agent.set_clock().await {
                 Ok(()) => tracing::info!(vm = %self.id, "set the guest's clock"),
                 Err(GuestAgentError::Rejected(why)) => {
@@ -193,6 +215,11 @@ impl Guest {
                     return Err(error.into());
                 }
             }
+        }
+        let overdue = lock(&self.state).commands.overdue();
+        if let Some(pid) = overdue {
+            self.kill_command(&mut agent, pid, exec_report::State::TimedOut)
+                .await?;
         }
         Ok(())
     }

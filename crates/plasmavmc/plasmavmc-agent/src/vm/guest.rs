@@ -49,7 +49,7 @@ impl VmTask {
             .as_ref()
             .is_some_and(|guest| Some(guest.pid) != pid)
         {
-            self.forget_guest();
+            self.unregister_guest();
         }
         let Some(machine) = self.machine.as_mut() else {
             return wait;
@@ -77,8 +77,13 @@ impl VmTask {
         }
     }
 
-    /// Unregisters a guest whose process has ended.
+    /// Cleans up after a VM that has been removed from this node.
     pub(super) fn forget_guest(&mut self) {
+        self.unregister_guest();
+        self.node.history.remove(&self.id);
+    }
+
+    fn unregister_guest(&mut self) {
         self.node.guests.remove(&self.id);
         self.guest_link = GuestLink::default();
     }

@@ -71,6 +71,8 @@ pub(crate) struct Memory {
     pub(crate) copied: BTreeMap<String, String>,
     /// What exports read and imports write.
     pub(crate) disks: crate::agent_disks::Disks,
+    /// Files in the guests, by path.
+    pub(crate) guest_files: BTreeMap<String, Vec<u8>>,
     /// The security groups that the node knows.
     pub(crate) firewall: BTreeMap<String, SecurityGroup>,
     /// How what was done late is told.
@@ -368,6 +370,7 @@ impl Talk {
             hub_message::Kind::OpenTransfer(_) => "open transfer",
             hub_message::Kind::OpenConsole(_) => "open console",
             hub_message::Kind::VolumeWork(_) => "volume work",
+            hub_message::Kind::GuestCall(_) => "guest call",
             hub_message::Kind::Firewall(_) => "firewall",
         });
         match kind {
@@ -401,6 +404,10 @@ impl Talk {
                     error: String::new(),
                 };
                 self.say(agent_message::Kind::ActionResult(result)).await;
+            }
+            hub_message::Kind::GuestCall(call) => {
+                let reply = crate::agent_guest::respond(&mut self.memory.lock().unwrap(), call);
+                crate::agent_guest::send(self.hub.clone(), reply).await;
             }
             hub_message::Kind::OpenConsole(open) => self.console(open),
             hub_message::Kind::OpenTransfer(id) => {

@@ -10,6 +10,7 @@
 mod acts;
 mod agent;
 mod agent_disks;
+mod agent_guest;
 mod boot_volumes;
 mod conventions;
 mod crash;

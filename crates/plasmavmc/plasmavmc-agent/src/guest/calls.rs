@@ -1,0 +1,154 @@
+//! Serves the control plane's calls to guests, and its requests for metrics.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hearth_service::tasks::Kind;
+use plasmavmc_client::agent::guest_call::Request;
+use plasmavmc_client::agent::guest_calls_client::GuestCallsClient;
+use plasmavmc_client::agent::guest_report::{Agent, Boot, Interface};
+use plasmavmc_client::agent::{GuestCall, GuestFailure, GuestReply, GuestReport, guest_failure};
+use plasmavmc_client::guest::FILE_CHUNK_BYTES;
+use plasmavmc_hypervisor::{BootProgress, GuestAgentError, MachineId};
+use tokio::time::timeout;
+
+use super::{Guest, GuestError};
+use crate::hub_client::{CurrentHub, HUB_LIMIT};
+use crate::node::Node;
+use crate::usage;
+
+/// How long a guest agent may take to describe its guest before it counts as unresponsive.
+const INFO_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Serves a call in a task of its own. Calls that wait for a guest are limited for each guest, and the others are quick.
+pub(crate) fn serve(node: &Arc<Node>, hub: &CurrentHub, call: GuestCall) {
+    let Some(channel) = hub.get() else { return };
+    let (tasks, node) = (&node.tasks, node.clone());
+    tasks.spawn("guest call", Kind::Background, async move {
+        let (call_id, limit) = (
+            call.call_id.clone(),
+            Duration::from_millis(call.timeout_ms.into()),
+        );
+        let result = tokio::select! {
+            result = timeout(limit, respond(&node, call)) => result,
+            () = node.tasks.stopping() => return Ok(()),
+        };
+        let result = result.unwrap_or_else(|_| Err(GuestAgentError::Timeout.into()));
+        let mut reply = result.unwrap_or_else(|error| GuestReply {
+            failure: Some(failure(&error)),
+            ..GuestReply::default()
+        });
+        reply.call_id = call_id;
+        if let Ok(Err(status)) = timeout(HUB_LIMIT, GuestCallsClient::new(channel).reply(reply)).await {
+            tracing::debug!(%status, "the reply to a guest call was not delivered");
+        }
+        Ok(())
+    });
+}
+
+fn failure(error: &GuestError) -> GuestFailure {
+    let kind = match error {
+        GuestError::NoChannel => guest_failure::Kind::NoChannel,
+        GuestError::NoAgent => guest_failure::Kind::NoAgent,
+        GuestError::UnknownCommand(_) => guest_failure::Kind::NotFound,
+        GuestError::Busy => guest_failure::Kind::Busy,
+        GuestError::Agent(GuestAgentError::Timeout) => guest_failure::Kind::Timeout,
+        _ => guest_failure::Kind::Rejected,
+    };
+    GuestFailure {
+        kind: kind.into(),
+        message: error.to_string(),
+    }
+}
+
+async fn respond(node: &Arc<Node>, call: GuestCall) -> Result<GuestReply, GuestError> {
+    let id = || MachineId::try_from(call.vm_id.clone()).map_err(|_| GuestError::NotRunning);
+    let admit = || {
+        let guest = node.guests.get(&id()?)?;
+        let permit = guest.calls.clone().try_acquire_owned();
+        Ok::<_, GuestError>((guest, permit.map_err(|_| GuestError::Busy)?))
+    };
+    let mut reply = GuestReply::default();
+    match call.request.as_ref().ok_or(GuestError::Unsupported)? {
+        Request::Counters(wanted) => reply.counters = usage::counters(node, &wanted.vm_ids),
+        Request::History(wanted) => {
+            let vm = if call.vm_id.is_empty() { None } else { Some(id()?) };
+            let history = node
+                .history
+                .read(vm.as_ref(), hearth_service::clock::now_s(), wanted.since_s);
+            reply.history = Some(history.map_err(GuestError::History)?);
+        }
+        Request::Info(_) => {
+            let (guest, _permit) = admit()?;
+            let mut report = guest.report().await;
+            report.network_active = node.network.traffic(&node.vms.port(&guest.id)).1 > 0;
+            reply.info = Some(report);
+        }
+        Request::ExecStart(start) => {
+            let (guest, _permit) = admit()?;
+            reply.exec = Some(guest.start_command(start).await?);
+        }
+        Request::ExecPoll(poll) => {
+            let (guest, _permit) = admit()?;
+            reply.exec = Some(guest.poll_command(poll).await?);
+        }
+        Request::FileRead(read) => {
+            let (guest, _permit) = admit()?;
+            let length = FILE_CHUNK_BYTES.min(read.length as usize);
+            reply.data = guest
+                .agent()
+                .await?
+                .read_file(&read.path, read.offset, length)
+                .await?;
+        }
+        Request::FileWrite(write) => {
+            let (guest, _permit) = admit()?;
+            let mut agent = guest.agent().await?;
+            agent
+                .write_file(&write.path, write.offset, &write.data, write.mode)
+                .await?;
+        }
+    }
+    Ok(reply)
+}
+
+impl Guest {
+    async fn report(&self) -> GuestReport {
+        let mut report = GuestReport::default();
+        report.set_boot(match self.probe().boot {
+            BootProgress::Unknown => Boot::Unknown,
+            BootProgress::Firmware => Boot::Firmware,
+            BootProgress::Started => Boot::Started,
+            BootProgress::Failed(_) => Boot::Failed,
+        });
+        if let BootProgress::Failed(why) = self.probe().boot {
+            why.clone_into(&mut report.boot_failure);
+        }
+        report.set_agent(Agent::Unresponsive);
+        match timeout(INFO_TIMEOUT, self.describe(&mut report)).await {
+            Ok(Err(GuestError::NoChannel)) => report.set_agent(Agent::NoChannel),
+            Ok(Err(GuestError::NoAgent)) => report.set_agent(Agent::NotRunning),
+            _ => {}
+        }
+        report
+    }
+
+    /// Fills in what the guest agent reports. It may have any of the commands disabled.
+    async fn describe(&self, report: &mut GuestReport) -> Result<(), GuestError> {
+        let mut agent = self.agent().await?;
+        agent.ping().await?;
+        report.set_agent(Agent::Connected);
+        report.hostname = agent.hostname().await.unwrap_or_default();
+        let os = agent.os().await.unwrap_or_default();
+        (report.os_id, report.os_name, report.kernel) = (os.id, os.pretty_name, os.kernel_release);
+        for interface in agent.interfaces().await.unwrap_or_default() {
+            let addresses = interface.addresses.iter();
+            report.interfaces.push(Interface {
+                addresses: addresses.map(|(ip, prefix)| format!("{ip}/{prefix}")).collect(),
+                name: interface.name,
+                mac: interface.mac,
+            });
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,226 @@
+//! Commands in a guest: their timeouts, and their results, which the guest agent returns only once.
+//!
+//! A command is known by its process id in the guest. So it can still be polled and killed after this agent has restarted or
+//! the VM has migrated; only its timeout is then left to the client.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use plasmavmc_client::agent::exec_report::State;
+use plasmavmc_client::agent::{ExecPoll, ExecReport, ExecStart};
+use plasmavmc_client::guest::MAX_OUTPUT_BYTES;
+use plasmavmc_hypervisor::{ExecOutput, ExecSpec, GuestAgent, GuestAgentError};
+use tokio::time::{Instant, sleep};
+
+use super::{Guest, GuestError, lock};
+
+/// Commands of one guest whose result has not been collected.
+const MAX_RUNNING: usize = 64;
+/// Results are kept within these limits, for clients that poll late or repeat a request.
+const MAX_RESULTS: usize = 64;
+const MAX_RESULT_BYTES: usize = 2 * MAX_OUTPUT_BYTES;
+const RETENTION: Duration = Duration::from_secs(600);
+const FIRST_POLL: Duration = Duration::from_millis(10);
+const SLOWEST_POLL: Duration = Duration::from_millis(500);
+/// How often a killed command is polled for its output, which an escaped child may keep open.
+const POLLS_AFTER_KILL: u32 = 20;
+const POLL_AFTER_KILL: Duration = Duration::from_millis(50);
+
+#[derive(Debug, Default)]
+pub(super) struct Commands {
+    deadlines: BTreeMap<u32, Instant>,
+    /// Oldest first.
+    results: VecDeque<(Instant, ExecReport)>,
+}
+
+impl Commands {
+    pub(super) fn is_empty(&self) -> bool {
+        self.deadlines.is_empty() && self.results.is_empty()
+    }
+
+    /// Drops expired results, and returns a command that is past its timeout.
+    pub(super) fn overdue(&mut self) -> Option<u32> {
+        self.results.retain(|(at, _)| at.elapsed() < RETENTION);
+        let now = Instant::now();
+        self.deadlines
+            .iter()
+            .find(|(_, at)| **at <= now)
+            .map(|(pid, _)| *pid)
+    }
+
+    fn result(&self, pid: u32) -> Option<ExecReport> {
+        let found = self.results.iter().find(|(_, result)| result.pid == pid);
+        found.map(|(_, result)| result.clone())
+    }
+
+    fn forget(&mut self, pid: u32) {
+        self.deadlines.remove(&pid);
+        self.results.retain(|(_, result)| result.pid != pid);
+    }
+
+    fn finish(&mut self, pid: u32, state: State, mut output: ExecOutput) -> ExecReport {
+        for stream in [&mut output.stdout, &mut output.stderr] {
+            output.truncated |= stream.len() > MAX_OUTPUT_BYTES;
+            stream.truncate(MAX_OUTPUT_BYTES);
+        }
+        let result = ExecReport {
+            pid,
+            state: state.into(),
+            exit_code: output.exit_code,
+            signal: output.signal,
+            stdout: output.stdout,
+            stderr: output.stderr,
+            truncated: output.truncated,
+        };
+        self.forget(pid);
+        self.results.push_back((Instant::now(), result.clone()));
+        let bytes = |(_, result): &(Instant, ExecReport)| result.stdout.len() + result.stderr.len();
+        while self.results.len() > MAX_RESULTS
+            || self.results.iter().map(bytes).sum::<usize>() > MAX_RESULT_BYTES
+        {
+            self.results.pop_front();
+        }
+        result
+    }
+}
+
+fn running(pid: u32) -> ExecReport {
+    ExecReport {
+        pid,
+        ..ExecReport::default()
+    }
+}
+
+impl Guest {
+    pub(super) async fn start_command(&self, start: &ExecStart) -> Result<ExecReport, GuestError> {
+        let (program, args) = start.command.split_first().ok_or(GuestError::Unsupported)?;
+        let mut agent = self.agent().await?;
+        let uncollected: Vec<u32> = lock(&self.state).commands.deadlines.keys().copied().collect();
+        if uncollected.len() >= MAX_RUNNING {
+            for pid in uncollected {
+                match self.collect(&mut agent, pid, State::Exited).await {
+                    Ok(_) | Err(GuestError::UnknownCommand(_)) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            if lock(&self.state).commands.deadlines.len() >= MAX_RUNNING {
+                return Err(GuestError::TooManyCommands(MAX_RUNNING));
+            }
+        }
+        let spec = ExecSpec {
+            program,
+            args,
+            env: &start.env,
+            stdin: &start.stdin,
+        };
+        let pid = agent.exec(spec).await?;
+        let deadline = Instant::now() + Duration::from_secs(start.timeout_s.into());
+        let commands = &mut lock(&self.state).commands;
+        commands.forget(pid);
+        commands.deadlines.insert(pid, deadline);
+        self.wake.notify_one();
+        Ok(running(pid))
+    }
+
+    pub(super) async fn poll_command(&self, poll: &ExecPoll) -> Result<ExecReport, GuestError> {
+        let until = Instant::now() + Duration::from_millis(poll.wait_ms.into());
+        let mut pause = FIRST_POLL;
+        loop {
+            if let Some(result) = lock(&self.state).commands.result(poll.pid) {
+                return Ok(result);
+            }
+            let mut agent = self.agent().await?;
+            if poll.kill {
+                return self.kill_command(&mut agent, poll.pid, State::Killed).await;
+            }
+            if let Some(result) = self.collect(&mut agent, poll.pid, State::Exited).await? {
+                return Ok(result);
+            }
+            drop(agent);
+            if Instant::now() >= until {
+                return Ok(running(poll.pid));
+            }
+            sleep(pause).await;
+            pause = (pause * 2).min(SLOWEST_POLL);
+        }
+    }
+
+    /// Kills a command unless it has exited. `state` is recorded as the reason.
+    pub(super) async fn kill_command(
+        &self,
+        agent: &mut GuestAgent,
+        pid: u32,
+        state: State,
+    ) -> Result<ExecReport, GuestError> {
+        // This also makes sure that the process is one of the guest agent's commands.
+        if let Some(result) = self.collect(agent, pid, State::Exited).await? {
+            return Ok(result);
+        }
+        match agent.kill(pid).await {
+            Err(error @ GuestAgentError::Rejected(_)) => {
+                lock(&self.state).commands.forget(pid);
+                return Err(error.into());
+            }
+            other => other?,
+        }
+        for _ in 0..POLLS_AFTER_KILL {
+            if let Some(result) = self.collect(agent, pid, state).await? {
+                return Ok(result);
+            }
+            sleep(POLL_AFTER_KILL).await;
+        }
+        let lost = ExecOutput {
+            truncated: true,
+            ..ExecOutput::default()
+        };
+        Ok(lock(&self.state).commands.finish(pid, state, lost))
+    }
+
+    /// The result of a command, if it has ended.
+    async fn collect(
+        &self,
+        agent: &mut GuestAgent,
+        pid: u32,
+        state: State,
+    ) -> Result<Option<ExecReport>, GuestError> {
+        if let Some(result) = lock(&self.state).commands.result(pid) {
+            return Ok(Some(result));
+        }
+        let status = agent.exec_status(pid).await;
+        let commands = &mut lock(&self.state).commands;
+        match status {
+            Ok(output) => Ok(output.map(|output| commands.finish(pid, state, output))),
+            Err(GuestAgentError::Rejected(_)) => {
+                commands.forget(pid);
+                Err(GuestError::UnknownCommand(pid))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn results_are_truncated_and_the_oldest_are_dropped() {
+        let mut commands = Commands::default();
+        for pid in 0..100 {
+            commands.finish(pid, State::Exited, ExecOutput::default());
+        }
+        assert!(commands.result(35).is_none() && commands.result(36).is_some());
+        for pid in 100..103 {
+            let output = ExecOutput {
+                stdout: vec![0; MAX_OUTPUT_BYTES + 1],
+                ..ExecOutput::default()
+            };
+            let result = commands.finish(pid, State::Exited, output);
+            assert_eq!((result.stdout.len(), result.truncated), (MAX_OUTPUT_BYTES, true));
+        }
+        assert_eq!(
+            Vec::from_iter(commands.results.iter().map(|(_, one)| one.pid)),
+            [101, 102]
+        );
+    }
+}

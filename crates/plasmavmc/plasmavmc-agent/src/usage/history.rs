@@ -1,0 +1,287 @@
+//! Usage history in round-robin files of a fixed size: one for the node and one for each VM.
+//!
+//! ```text
+//!   file: header (magic, version u32, padding) | slots of tier 0 | of tier 1 | of tier 2        all little-endian
+//!   slot: start of its step u32 | 12 x sample count u16 | 12 x average f32 | checksum u32
+//! ```
+//!
+//! A sample updates one slot in each tier. Nothing is synced: a crash may lose recent samples, and a slot that was written
+//! in part fails its checksum and reads as a gap.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use plasmavmc_client::agent::{UsageHistory, UsagePoint};
+use plasmavmc_client::metrics::METRICS;
+use plasmavmc_hypervisor::MachineId;
+
+use super::Values;
+
+const MAGIC: &[u8; 12] = b"hearth-usage";
+const VERSION: u32 = 1;
+const SERIES: usize = METRICS.len();
+const SLOT_BYTES: usize = 80;
+const AVERAGES_AT: usize = 4 + 2 * SERIES;
+const CHECKSUM_AT: usize = AVERAGES_AT + 4 * SERIES;
+const _: () = assert!(
+    CHECKSUM_AT + 4 == SLOT_BYTES,
+    "another metric needs another version"
+);
+
+#[derive(Clone, Copy)]
+struct Tier {
+    step_s: u32,
+    slots: u32,
+    /// The header takes the place of slot 0.
+    first_slot: u32,
+}
+
+/// An hour, a day and 30 days.
+const TIERS: [Tier; 3] = [tier(10, 360, 1), tier(120, 720, 361), tier(3600, 720, 1081)];
+const FILE_BYTES: usize = 1801 * SLOT_BYTES;
+
+const fn tier(step_s: u32, slots: u32, first_slot: u32) -> Tier {
+    Tier {
+        step_s,
+        slots,
+        first_slot,
+    }
+}
+
+impl Tier {
+    const fn offset(self, time_s: u32) -> usize {
+        (self.first_slot + time_s / self.step_s % self.slots) as usize * SLOT_BYTES
+    }
+}
+
+#[derive(Debug, Default)]
+struct Slot {
+    time_s: u32,
+    counts: [u16; SERIES],
+    averages: [f32; SERIES],
+}
+
+impl Slot {
+    /// The slot in `bytes`, if it is intact and belongs to the step that starts at `time_s`.
+    fn decode(bytes: &[u8], time_s: u32) -> Option<Self> {
+        let (body, checksum) = bytes.split_last_chunk::<4>()?;
+        if !body.starts_with(&time_s.to_le_bytes()) || crc32fast::hash(body).to_le_bytes() != *checksum {
+            return None;
+        }
+        let (counts, averages) = (body[4..].as_chunks().0, body[AVERAGES_AT..].as_chunks().0);
+        Some(Self {
+            time_s,
+            counts: std::array::from_fn(|index| u16::from_le_bytes(counts[index])),
+            averages: std::array::from_fn(|index| f32::from_le_bytes(averages[index])),
+        })
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let mut bytes = self.time_s.to_le_bytes().to_vec();
+        bytes.extend(self.counts.iter().flat_map(|count| count.to_le_bytes()));
+        bytes.extend(self.averages.iter().flat_map(|average| average.to_le_bytes()));
+        bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
+        bytes
+    }
+
+    fn add(&mut self, sample: &Values) {
+        for ((count, average), value) in self.counts.iter_mut().zip(&mut self.averages).zip(sample) {
+            if let Some(value) = value {
+                *count = count.saturating_add(1);
+                *average += (*value as f32 - *average) / f32::from(*count);
+            }
+        }
+    }
+
+    fn point(&self) -> UsagePoint {
+        let series = self.counts.iter().zip(self.averages);
+        UsagePoint {
+            time_s: self.time_s.into(),
+            values: Vec::from_iter(
+                series.map(|(count, average)| if *count > 0 { average } else { f32::NAN }),
+            ),
+        }
+    }
+}
+
+/// The history files of this node. `vm: None` means the node itself.
+#[derive(Debug)]
+pub(crate) struct History {
+    directory: PathBuf,
+}
+
+impl History {
+    pub(crate) fn new(data_dir: &Path) -> Self {
+        Self {
+            directory: data_dir.join("metrics"),
+        }
+    }
+
+    fn path(&self, vm: Option<&MachineId>) -> PathBuf {
+        self.directory
+            .join(vm.map_or_else(|| "node".to_owned(), |id| format!("vm-{id}")))
+    }
+
+    fn open(&self, vm: Option<&MachineId>) -> io::Result<File> {
+        fs::create_dir_all(&self.directory)?;
+        let mut options = File::options();
+        let file = options.read(true).write(true).create(true).open(self.path(vm))?;
+        let mut header = [0; 16];
+        if file.read_exact_at(&mut header, 0).is_err() || !check_header(&header)? {
+            file.set_len(FILE_BYTES as u64)?;
+            file.write_all_at(&[&MAGIC[..], &VERSION.to_le_bytes()].concat(), 0)?;
+        }
+        Ok(file)
+    }
+
+    pub(super) fn add(&self, vm: Option<&MachineId>, now_s: u64, sample: &Values) -> io::Result<()> {
+        let (file, now_s) = (self.open(vm)?, u32::try_from(now_s).map_err(io::Error::other)?);
+        for tier in TIERS {
+            let (time_s, offset) = (now_s - now_s % tier.step_s, tier.offset(now_s) as u64);
+            let mut bytes = [0; SLOT_BYTES];
+            let stored = file.read_exact_at(&mut bytes, offset).ok();
+            let mut slot = stored
+                .and_then(|()| Slot::decode(&bytes, time_s))
+                .unwrap_or_default();
+            slot.time_s = time_s;
+            slot.add(sample);
+            file.write_all_at(&slot.encode(), offset)?;
+        }
+        Ok(())
+    }
+
+    /// The last `since_s` seconds, from the finest tier that reaches back so far.
+    pub(crate) fn read(&self, vm: Option<&MachineId>, now_s: u64, since_s: u64) -> io::Result<UsageHistory> {
+        let reaches = |tier: &Tier| u64::from(tier.step_s * tier.slots) >= since_s;
+        let tier = TIERS.into_iter().find(reaches).unwrap_or(TIERS[2]);
+        let bytes = match fs::read(self.path(vm)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            other => other?,
+        };
+        check_header(&bytes)?;
+        let now_s = u32::try_from(now_s).map_err(io::Error::other)?;
+        let steps = u32::try_from(since_s.div_ceil(tier.step_s.into())).unwrap_or(u32::MAX);
+        let points = (0..=steps.min(tier.slots - 1)).rev().filter_map(|age| {
+            let time_s = (now_s - now_s % tier.step_s).checked_sub(age * tier.step_s)?;
+            let slot = bytes.get(tier.offset(time_s)..)?.get(..SLOT_BYTES)?;
+            Some(Slot::decode(slot, time_s)?.point())
+        });
+        Ok(UsageHistory {
+            step_s: tier.step_s,
+            points: points.collect(),
+        })
+    }
+
+    pub(crate) fn remove(&self, vm: &MachineId) {
+        match fs::remove_file(self.path(Some(vm))) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                tracing::warn!(%vm, %error, "cannot remove the VM's metrics");
+            }
+            _ => {}
+        }
+    }
+
+    /// A VM's history in hexadecimal, for the target of its migration. Empty if there is none.
+    pub(crate) fn export(&self, vm: &MachineId) -> String {
+        hex::encode(fs::read(self.path(Some(vm))).unwrap_or_default())
+    }
+
+    /// Takes over what [`Self::export`] returned on another node. A migration never fails for its metrics.
+    pub(crate) fn import(&self, vm: &MachineId, exported: &str) {
+        let bytes = hex::decode(exported).unwrap_or_default();
+        if bytes.len() == FILE_BYTES
+            && check_header(&bytes).unwrap_or(false)
+            && let Err(error) = self.open(Some(vm)).and_then(|file| file.write_all_at(&bytes, 0))
+        {
+            tracing::warn!(%vm, %error, "cannot store the metrics of a migrating VM");
+        }
+    }
+}
+
+/// Whether `bytes` begin with a header. Fails for a newer version, whose file must stay as it is.
+fn check_header(bytes: &[u8]) -> io::Result<bool> {
+    match bytes.strip_prefix(MAGIC).and_then(<[u8]>::first_chunk) {
+        Some(version) if u32::from_le_bytes(*version) > VERSION => Err(io::Error::other(format!(
+            "the metrics file has format version {}, but this build of Hearth reads only up to version {VERSION}",
+            u32::from_le_bytes(*version)
+        ))),
+        found => Ok(found.is_some()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const START: u64 = 1_800_000_000;
+
+    fn sample(value: f64) -> Values {
+        std::array::from_fn(|index| (index == 0).then_some(value))
+    }
+
+    fn first_series(history: &UsageHistory) -> Vec<(u64, f32)> {
+        Vec::from_iter(
+            history
+                .points
+                .iter()
+                .map(|point| (point.time_s - START, point.values[0])),
+        )
+    }
+
+    #[test]
+    fn tiers_average_and_old_samples_are_overwritten() {
+        let directory = tempfile::tempdir().unwrap();
+        let history = History::new(directory.path());
+        assert!(history.read(None, START, 60).unwrap().points.is_empty());
+        for (at, value) in [(1, 1.0), (11, 3.0), (125, 8.0), (3601, 5.0)] {
+            history.add(None, START + at, &sample(value)).unwrap();
+        }
+        let read = |since_s| history.read(None, START + 3605, since_s).unwrap();
+        assert_eq!(first_series(&read(60)), [(3600, 5.0)]);
+        assert_eq!(first_series(&read(3600)), [(10, 3.0), (120, 8.0), (3600, 5.0)]);
+        assert_eq!(first_series(&read(86_400)), [(0, 2.0), (120, 8.0), (3600, 5.0)]);
+        assert_eq!(first_series(&read(u64::MAX)), [(0, 4.0), (3600, 5.0)]);
+        assert!(read(60).points[0].values[1].is_nan());
+        assert_eq!(fs::metadata(history.path(None)).unwrap().len(), FILE_BYTES as u64);
+    }
+
+    #[test]
+    fn a_damaged_slot_is_a_gap_and_a_newer_file_is_left_alone() {
+        let directory = tempfile::tempdir().unwrap();
+        let history = History::new(directory.path());
+        history.add(None, START, &sample(1.0)).unwrap();
+        history.add(None, START + 10, &sample(2.0)).unwrap();
+        let file = history.open(None).unwrap();
+        let average = TIERS[0].offset(START as u32) + AVERAGES_AT;
+        file.write_all_at(b"x", average as u64).unwrap();
+        assert_eq!(
+            first_series(&history.read(None, START + 10, 60).unwrap()),
+            [(10, 2.0)]
+        );
+
+        file.write_all_at(&[2], MAGIC.len() as u64).unwrap();
+        let before = fs::read(history.path(None)).unwrap();
+        assert!(history.add(None, START + 20, &sample(3.0)).is_err());
+        assert!(history.read(None, START + 20, 60).is_err());
+        assert_eq!(fs::read(history.path(None)).unwrap(), before);
+    }
+
+    #[test]
+    fn a_history_moves_to_another_node() {
+        let directory = tempfile::tempdir().unwrap();
+        let [source, target] = ["a", "b"].map(|node| History::new(&directory.path().join(node)));
+        let vm = MachineId::try_from("web".to_owned()).unwrap();
+        source.add(Some(&vm), START, &sample(1.0)).unwrap();
+        target.import(&vm, "junk");
+        assert!(!target.path(Some(&vm)).exists());
+        target.import(&vm, &source.export(&vm));
+        assert_eq!(
+            first_series(&target.read(Some(&vm), START, 60).unwrap()),
+            [(0, 1.0)]
+        );
+        source.remove(&vm);
+        assert_eq!(source.export(&vm), "");
+    }
+}

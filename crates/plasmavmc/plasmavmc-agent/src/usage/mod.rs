@@ -1,0 +1,139 @@
+//! Measures the resource usage of this node and its VMs, and records its history.
+
+mod history;
+mod host;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use plasmavmc_client::agent::UsageCounters;
+use plasmavmc_client::metrics::{METRICS, values};
+use plasmavmc_hypervisor::{MachineId, cpu_time_ms};
+use tokio::time::MissedTickBehavior;
+
+use crate::node::Node;
+pub(crate) use history::History;
+
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
+
+type Values = [Option<f64>; METRICS.len()];
+
+/// The counters of those of `vm_ids` that run here. Without ids: those of the node and of all its running VMs.
+pub(crate) fn counters(node: &Node, vm_ids: &[String]) -> Vec<UsageCounters> {
+    if vm_ids.is_empty() {
+        let vms = node.vms.ids().into_iter().filter_map(|id| vm_counters(node, &id));
+        return std::iter::once(host::counters(&node.data_dir))
+            .chain(vms)
+            .collect();
+    }
+    let ids = vm_ids
+        .iter()
+        .filter_map(|id| MachineId::try_from(id.clone()).ok());
+    ids.filter_map(|id| vm_counters(node, &id)).collect()
+}
+
+fn vm_counters(node: &Node, id: &MachineId) -> Option<UsageCounters> {
+    let (guest, spec) = (node.guests.get(id).ok()?, node.vms.spec(id)?);
+    let disks = guest.probe().disks;
+    // User-mode networking counts nothing.
+    let has_tap = node.network.has_firewall();
+    let traffic = has_tap.then(|| node.network.traffic(&node.vms.port(id)));
+    Some(UsageCounters {
+        vm_id: id.to_string(),
+        name: spec.name,
+        project: spec.project,
+        cpu_ms: Some(cpu_time_ms(guest.pid)?),
+        cpus: Some(spec.vcpus.into()),
+        memory_used_bytes: host::resident_bytes(guest.pid),
+        memory_total_bytes: Some(spec.memory_bytes),
+        disk_read_bytes: disks.map(|disks| disks.read_bytes),
+        disk_written_bytes: disks.map(|disks| disks.written_bytes),
+        disk_reads: disks.map(|disks| disks.reads),
+        disk_writes: disks.map(|disks| disks.writes),
+        network_received_bytes: traffic.map(|(received, _)| received),
+        network_sent_bytes: traffic.map(|(_, sent)| sent),
+        storage_used_bytes: None,
+        storage_total_bytes: None,
+    })
+}
+
+/// Records a sample at regular intervals until the agent stops.
+pub(crate) async fn record(node: Arc<Node>) {
+    let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut sampler = Sampler::default();
+    loop {
+        tokio::select! {
+            _ = ticks.tick() => {}
+            () = node.tasks.stopping() => return,
+        }
+        let node = node.clone();
+        let sampled = tokio::task::spawn_blocking(move || sampler.sample(&node));
+        sampler = sampled.await.unwrap_or_default();
+    }
+}
+
+#[derive(Debug, Default)]
+struct Sampler {
+    /// The last sample by VM id; the node's has the empty id.
+    last: BTreeMap<String, (Instant, Values)>,
+    failing: bool,
+}
+
+impl Sampler {
+    fn sample(self, node: &Node) -> Self {
+        let (now, now_s) = (Instant::now(), hearth_service::clock::now_s());
+        let mut next = Self::default();
+        for one in counters(node, &[]) {
+            let current = values(&one);
+            let last = self.last.get(&one.vm_id);
+            let point = point(&current, last.map(|(at, values)| (now - *at, values)));
+            let vm = MachineId::try_from(one.vm_id.clone()).ok();
+            if let Err(error) = node.history.add(vm.as_ref(), now_s, &point) {
+                if !self.failing && !next.failing {
+                    tracing::warn!(%error, "cannot record metrics");
+                }
+                next.failing = true;
+            }
+            // The VM may have been removed meanwhile.
+            if let Some(gone) = vm.filter(|id| node.vms.spec(id).is_none()) {
+                node.history.remove(&gone);
+            }
+            next.last.insert(one.vm_id, (now, current));
+        }
+        next
+    }
+}
+
+/// Gauges as they are, and counters as rates since the last sample. A counter that has restarted has no rate.
+fn point(current: &Values, last: Option<(Duration, &Values)>) -> Values {
+    std::array::from_fn(|index| {
+        let value = current[index]?;
+        if !METRICS[index].is_counter {
+            return Some(value);
+        }
+        let (elapsed, last) = last?;
+        Some((value - last[index]?) / elapsed.as_secs_f64()).filter(|rate| *rate >= 0.0)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counters_become_rates_and_a_restart_is_a_gap() {
+        let sample = |cpu_ms| {
+            values(&UsageCounters {
+                cpu_ms: Some(cpu_ms),
+                cpus: Some(2),
+                ..UsageCounters::default()
+            })
+        };
+        let ten = Duration::from_secs(10);
+        assert_eq!(point(&sample(1000), None)[..3], [None, Some(2.0), None]);
+        assert_eq!(point(&sample(6000), Some((ten, &sample(1000))))[0], Some(0.5));
+        assert_eq!(point(&sample(10), Some((ten, &sample(1000))))[0], None);
+    }
+}

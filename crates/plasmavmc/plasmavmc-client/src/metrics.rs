@@ -1,0 +1,236 @@
+//! The resource usage of VMs and nodes: its history, and its current values in the Prometheus format.
+
+use hearth_types::Name;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use reqwest::Method;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::agent::{UsageCounters, UsageHistory};
+use crate::rest::{ClientError, PlasmaClient};
+
+/// How far back the history goes.
+pub const MAX_HISTORY_S: u64 = 30 * 86_400;
+
+/// One quantity that is measured.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Metric {
+    /// Its Prometheus name after `hearth_vm_` or `hearth_node_`.
+    pub name: &'static str,
+    /// Its description.
+    pub help: &'static str,
+    /// It only grows. The history has its rate.
+    pub is_counter: bool,
+}
+
+const fn metric(name: &'static str, is_counter: bool, help: &'static str) -> Metric {
+    Metric {
+        name,
+        help,
+        is_counter,
+    }
+}
+
+/// The metrics, in the order of the agent protocol and of the agents' history files.
+pub const METRICS: [Metric; 12] = [
+    metric("cpu_seconds", true, "Host CPU time used"),
+    metric("cpus", false, "Number of CPUs"),
+    metric("memory_used_bytes", false, "Host memory in use"),
+    metric("memory_size_bytes", false, "Memory size"),
+    metric("disk_read_bytes", true, "Bytes read from disks"),
+    metric("disk_written_bytes", true, "Bytes written to disks"),
+    metric("disk_reads", true, "Disk read requests"),
+    metric("disk_writes", true, "Disk write requests"),
+    metric("network_receive_bytes", true, "Bytes received"),
+    metric("network_transmit_bytes", true, "Bytes sent"),
+    metric(
+        "storage_used_bytes",
+        false,
+        "Space used on the data directory's file system",
+    ),
+    metric(
+        "storage_size_bytes",
+        false,
+        "Size of the data directory's file system",
+    ),
+];
+
+/// The values of [`METRICS`].
+#[must_use]
+pub fn values(counters: &UsageCounters) -> [Option<f64>; METRICS.len()] {
+    let mut values = [
+        counters.cpu_ms,
+        counters.cpus,
+        counters.memory_used_bytes,
+        counters.memory_total_bytes,
+        counters.disk_read_bytes,
+        counters.disk_written_bytes,
+        counters.disk_reads,
+        counters.disk_writes,
+        counters.network_received_bytes,
+        counters.network_sent_bytes,
+        counters.storage_used_bytes,
+        counters.storage_total_bytes,
+    ]
+    .map(|value| value.map(|value| value as f64));
+    values[0] = values[0].map(|cpu_ms| cpu_ms / 1000.0);
+    values
+}
+
+/// Encodes the counters of nodes and VMs as `hearth_node_*` and `hearth_vm_*`.
+#[derive(Debug, Default)]
+pub struct Exposition(Vec<(String, UsageCounters)>);
+
+impl Exposition {
+    /// Adds what a node has reported.
+    pub fn add(&mut self, node: &str, counters: Vec<UsageCounters>) {
+        self.0
+            .extend(counters.into_iter().map(|one| (node.to_owned(), one)));
+    }
+}
+
+impl Collector for Exposition {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {
+        for (prefix, of_node) in [("hearth_node", true), ("hearth_vm", false)] {
+            for (index, metric) in METRICS.iter().enumerate() {
+                let subjects = self.0.iter().filter(|(_, one)| one.vm_id.is_empty() == of_node);
+                let mut samples = subjects
+                    .filter_map(|(node, one)| Some((node, one, values(one)[index]?)))
+                    .peekable();
+                if samples.peek().is_none() {
+                    continue;
+                }
+                let kind = if metric.is_counter {
+                    MetricType::Counter
+                } else {
+                    MetricType::Gauge
+                };
+                let name = format!("{prefix}_{}", metric.name);
+                let mut family = encoder.encode_descriptor(&name, metric.help, None, kind)?;
+                for (node, one, value) in samples {
+                    let mut labels = vec![("node", label(node))];
+                    if !of_node {
+                        let of_vm = [("project", &one.project), ("name", &one.name), ("vm", &one.vm_id)];
+                        labels.extend(of_vm.map(|(key, value)| (key, label(value))));
+                    }
+                    let sample = family.encode_family(&labels)?;
+                    if metric.is_counter {
+                        ConstCounter::new(value).encode(sample)?;
+                    } else {
+                        ConstGauge::new(value).encode(sample)?;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Label values are names and ids. Nothing else that a node sends may reach the output.
+fn label(value: &str) -> String {
+    value.replace(|c: char| !c.is_ascii_alphanumeric() && c != '-', "_")
+}
+
+/// The usage history of a VM or node.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct MetricHistory {
+    /// Seconds that each point averages over: 10 for up to an hour of history, 120 for up to a day, else 3600.
+    pub step_s: u32,
+    /// Oldest first. Times without samples have no point.
+    pub points: Vec<MetricPoint>,
+}
+
+/// Average usage over one step. What is not measured is null.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct MetricPoint {
+    /// The start of the step, in seconds since 1970.
+    pub time_s: u64,
+    /// Host CPUs in use: 1.0 is one fully used CPU.
+    pub cpus_used: Option<f64>,
+    /// Number of CPUs.
+    pub cpus: Option<f64>,
+    /// Host memory in use.
+    pub memory_used_bytes: Option<f64>,
+    /// Memory size.
+    pub memory_size_bytes: Option<f64>,
+    /// Bytes read from disks per second.
+    pub disk_read_bytes_per_s: Option<f64>,
+    /// Bytes written to disks per second.
+    pub disk_written_bytes_per_s: Option<f64>,
+    /// Disk read requests per second.
+    pub disk_reads_per_s: Option<f64>,
+    /// Disk write requests per second.
+    pub disk_writes_per_s: Option<f64>,
+    /// Bytes received per second.
+    pub network_receive_bytes_per_s: Option<f64>,
+    /// Bytes sent per second.
+    pub network_transmit_bytes_per_s: Option<f64>,
+    /// Space used on the file system of a node's data directory.
+    pub storage_used_bytes: Option<f64>,
+    /// Size of that file system.
+    pub storage_size_bytes: Option<f64>,
+}
+
+impl From<UsageHistory> for MetricHistory {
+    fn from(history: UsageHistory) -> Self {
+        let points = history.points.into_iter().map(|point| {
+            let value = |index: usize| {
+                let value = point.values.get(index).filter(|value| value.is_finite())?;
+                Some((f64::from(*value) * 1000.0).round() / 1000.0)
+            };
+            MetricPoint {
+                time_s: point.time_s,
+                cpus_used: value(0),
+                cpus: value(1),
+                memory_used_bytes: value(2),
+                memory_size_bytes: value(3),
+                disk_read_bytes_per_s: value(4),
+                disk_written_bytes_per_s: value(5),
+                disk_reads_per_s: value(6),
+                disk_writes_per_s: value(7),
+                network_receive_bytes_per_s: value(8),
+                network_transmit_bytes_per_s: value(9),
+                storage_used_bytes: value(10),
+                storage_size_bytes: value(11),
+            }
+        });
+        Self {
+            step_s: history.step_s,
+            points: points.collect(),
+        }
+    }
+}
+
+impl PlasmaClient {
+    /// A VM's usage over the last `since_s` seconds.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn vm_metrics(
+        &self,
+        project: &Name,
+        vm: &Name,
+        since_s: u64,
+    ) -> Result<MetricHistory, ClientError> {
+        let path = format!("/v1/projects/{project}/vms/{vm}/metrics?since_s={since_s}");
+        self.call("reading metrics", self.rest.request(Method::GET, &path))
+            .await
+    }
+
+    /// A node's usage over the last `since_s` seconds.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn node_metrics(&self, node: &Name, since_s: u64) -> Result<MetricHistory, ClientError> {
+        let path = format!("/v1/nodes/{node}/metrics?since_s={since_s}");
+        self.call("reading metrics", self.rest.request(Method::GET, &path))
+            .await
+    }
+}

@@ -1,0 +1,92 @@
+//! The simulated agent's responses to guest calls.
+
+use plasmavmc_client::agent::guest_call::Request;
+use plasmavmc_client::agent::guest_calls_client::GuestCallsClient;
+use plasmavmc_client::agent::{
+    ExecReport, GuestCall, GuestFailure, GuestReply, GuestReport, UsageCounters, UsageHistory, UsagePoint,
+    exec_report, guest_report,
+};
+use plasmavmc_client::guest::MAX_OUTPUT_BYTES;
+use tonic::transport::Channel;
+
+use crate::agent::Memory;
+
+pub(crate) async fn send(hub: Channel, reply: GuestReply) {
+    let _ = GuestCallsClient::new(hub).reply(reply).await;
+}
+
+pub(crate) fn respond(memory: &mut Memory, call: GuestCall) -> GuestReply {
+    let mut reply = GuestReply {
+        call_id: call.call_id,
+        ..GuestReply::default()
+    };
+    match call.request.unwrap() {
+        Request::Info(_) => {
+            let mut info = GuestReport::default();
+            info.set_agent(guest_report::Agent::Connected);
+            info.set_boot(guest_report::Boot::Started);
+            reply.info = Some(info);
+        }
+        // Process ids count up, so that a repeated start shows.
+        Request::ExecStart(start) => {
+            let pid = memory.guest_files.len() as u32;
+            memory.guest_files.insert(format!("/stdin/{pid}"), start.stdin);
+            reply.exec.get_or_insert_default().pid = pid;
+        }
+        Request::ExecPoll(poll) => {
+            reply.exec = Some(ExecReport {
+                pid: poll.pid,
+                state: exec_report::State::Exited.into(),
+                exit_code: Some(3),
+                stdout: memory.guest_files[&format!("/stdin/{}", poll.pid)].clone(),
+                stderr: vec![0; MAX_OUTPUT_BYTES],
+                ..ExecReport::default()
+            });
+        }
+        Request::FileRead(read) => match memory.guest_files.get(&read.path) {
+            Some(file) => {
+                let rest = &file[read.offset as usize..];
+                reply.data = rest[..rest.len().min(read.length as usize)].to_vec();
+            }
+            None => {
+                reply.failure = Some(GuestFailure {
+                    message: "no such file".to_owned(),
+                    ..GuestFailure::default()
+                });
+            }
+        },
+        Request::FileWrite(write) => {
+            let file = memory.guest_files.entry(write.path).or_default();
+            file.resize(write.offset as usize, 0);
+            file.extend(write.data);
+        }
+        Request::Counters(wanted) => {
+            let guests = memory.guests.iter();
+            let guests = guests.filter(|(id, _)| wanted.vm_ids.is_empty() || wanted.vm_ids.contains(id));
+            reply.counters.extend(guests.map(|(id, guest)| UsageCounters {
+                vm_id: id.clone(),
+                name: guest.assignment.spec.clone().unwrap().name,
+                project: guest.assignment.spec.clone().unwrap().project,
+                cpu_ms: Some(1500),
+                ..UsageCounters::default()
+            }));
+            reply
+                .counters
+                .extend(wanted.vm_ids.is_empty().then(|| UsageCounters {
+                    cpus: Some(8),
+                    ..UsageCounters::default()
+                }));
+        }
+        Request::History(wanted) => {
+            let point = UsagePoint {
+                time_s: wanted.since_s,
+                values: vec![0.25, f32::NAN],
+            };
+            reply.history = Some(UsageHistory {
+                step_s: 10,
+                points: vec![point],
+            });
+        }
+    }
+    reply
+}
