@@ -8,6 +8,7 @@ pub(crate) mod cloud_image;
 pub(crate) mod etcd_tools;
 pub(crate) mod first_start;
 pub(crate) mod images;
+mod install;
 pub(crate) mod machines;
 pub(crate) mod main_job;
 pub(crate) mod metal;

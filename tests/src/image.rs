@@ -24,6 +24,14 @@ pub fn cloud_image(suite: &str) -> Result<PathBuf> {
     built("cloud", suite)
 }
 
+/// The file of a CD that installs a small system under UEFI.
+///
+/// # Errors
+/// When it cannot be built; the error has the builder's own words.
+pub fn installer_image() -> Result<PathBuf> {
+    built("installer", "")
+}
+
 /// The image that `images/NAME/build.sh` makes. It is kept under the target folder by the hash of what it is made from, the list
 /// of its packages with it.
 fn built(name: &str, suite: &str) -> Result<PathBuf> {
@@ -37,7 +45,8 @@ fn built(name: &str, suite: &str) -> Result<PathBuf> {
     let profile_dir = target_dir()?;
     let target = profile_dir.parent().context("the target folder has no parent")?;
     let folder = target.join("test-images");
-    let file = folder.join(format!("{name}{suite}-{}.qcow2", sources.stdout.trim()));
+    let extension = if name == "installer" { "iso" } else { "qcow2" };
+    let file = folder.join(format!("{name}{suite}-{}.{extension}", sources.stdout.trim()));
     let _lock = lock(&file)?;
     if !file.is_file() {
         // The builder writes to a second name and renames: a killed build leaves no half image here.

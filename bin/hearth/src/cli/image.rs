@@ -16,7 +16,7 @@ pub(crate) enum Image {
     },
     /// Import a disk image into the project
     ///
-    /// Takes qcow2, raw, vmdk, vhd, vhdx, vdi, qed and ova, also packed with xz, gzip, zstd, bzip2, zip or tar. The format
+    /// Takes qcow2, raw, vmdk, vhd, vhdx, vdi, qed, ova and iso, also packed with xz, gzip, zstd, bzip2, zip or tar. The format
     /// is detected from the content.
     Import(ImageImportArgs),
     /// Create an image of the project from a VM's root disk

@@ -102,6 +102,9 @@ pub(crate) enum Vm {
         #[command(flatten)]
         wait: Wait,
     },
+    /// Insert or eject a CD
+    #[command(subcommand)]
+    Cdrom(super::vm_hardware::Cdrom),
     /// Open the serial console (exit with Ctrl-])
     Console { name: String },
     /// Accept one local VNC connection to the VM's screen
@@ -165,21 +168,24 @@ pub(crate) struct Wait {
 #[derive(Args)]
 pub(crate) struct VmCreate {
     pub(crate) name: String,
-    /// Image to boot
-    #[arg(long, required_unless_present = "boot_volume")]
+    /// Image to boot. Without one, the root disk begins empty and needs --disk
+    #[arg(long, required_unless_present_any = ["boot_volume", "disk", "cdrom"])]
     pub(crate) image: Option<String>,
+    /// ISO image to insert; a second one goes into the second drive
+    #[arg(long, value_name = "IMAGE")]
+    pub(crate) cdrom: Vec<String>,
     /// Boot from this volume instead of a root disk; it is kept when the VM is deleted
     #[arg(long, conflicts_with_all = ["image", "disk", "volume_class"])]
     pub(crate) boot_volume: Option<String>,
     /// Storage class of the root disk; a `shared` disk survives an HA restart on another node
     #[arg(long)]
     pub(crate) volume_class: Option<String>,
-    /// Virtual CPUs
-    #[arg(long, default_value_t = 1)]
-    pub(crate) cpus: u32,
-    /// Memory, such as 256MiB, 1.5GiB or 2GB (GB means GiB)
-    #[arg(long, default_value = "256MiB", value_parser = size)]
-    pub(crate) memory: u64,
+    /// Virtual CPUs (default: what the image asks for, else 1)
+    #[arg(long)]
+    pub(crate) cpus: Option<u32>,
+    /// Memory, such as 256MiB, 1.5GiB or 2GB (GB means GiB; default: what the image asks for, 2GiB with a CD, else 256MiB)
+    #[arg(long, value_parser = size)]
+    pub(crate) memory: Option<u64>,
     /// Root disk size (default: the image's size)
     #[arg(long, value_parser = size)]
     pub(crate) disk: Option<u64>,

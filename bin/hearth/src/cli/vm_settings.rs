@@ -15,6 +15,8 @@ pub(crate) struct SettingsArgs {
     /// Most memory that the running guest can get by hot-plug (default: four times --memory, from 1GiB on)
     #[arg(long, value_name = "SIZE", value_parser = super::values::size)]
     max_memory: Option<u64>,
+    #[command(flatten)]
+    hardware: super::vm_hardware::HardwareArgs,
 }
 
 impl SettingsArgs {
@@ -37,6 +39,7 @@ impl SettingsArgs {
         if let Some(protected) = self.deletion_protection {
             settings.deletion_protection = protected;
         }
+        self.hardware.apply(settings);
         Ok(())
     }
 }
@@ -44,7 +47,7 @@ impl SettingsArgs {
 /// The rows of `hearth vm show`. Empty values are not printed.
 pub(crate) fn rows(settings: &VmSettings) -> Vec<(&'static str, String)> {
     let on = |on: bool| if on { "on" } else { "" }.to_owned();
-    vec![
+    let mut rows = vec![
         ("deletion protection", on(settings.deletion_protection)),
         (
             "max cpus",
@@ -57,5 +60,7 @@ pub(crate) fn rows(settings: &VmSettings) -> Vec<(&'static str, String)> {
                 .map(crate::output::bytes)
                 .unwrap_or_default(),
         ),
-    ]
+    ];
+    rows.extend(super::vm_hardware::rows(settings));
+    rows
 }

@@ -3,6 +3,7 @@
 mod audit;
 mod backup_chain;
 mod backups;
+mod cdrom;
 mod chainfire;
 mod console;
 mod databases;

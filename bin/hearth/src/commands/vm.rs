@@ -131,6 +131,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             settle(env, &client, vm, &wait).await
         }
         Command::Delete { name, wait } => delete(&client, &project, &existing(&name)?, &wait).await,
+        Command::Cdrom(command) => super::cdrom::run(env, &client, &project, command).await,
         Command::Vnc { name, port } => tunnels::vnc(&client, &project, &existing(&name)?, port).await,
         Command::Backup {
             name,
@@ -230,8 +231,10 @@ async fn create(env: &Env, client: &PlasmaClient, project: &Name, args: CreateAr
     args.settings.apply(&mut request.settings)?;
     request.boot_volume = args.boot_volume;
     request.volume_class = args.volume_class;
-    request.vcpus = args.cpus;
-    request.memory_bytes = args.memory;
+    request.cdroms = args.cdrom;
+    (request.default_vcpus, request.default_memory) = (args.cpus.is_none(), args.memory.is_none());
+    request.vcpus = args.cpus.unwrap_or(request.vcpus);
+    request.memory_bytes = args.memory.unwrap_or(request.memory_bytes);
     request.disk_bytes = args.disk.unwrap_or(0);
     request.ssh_keys = guest_data::ssh_keys(&args.ssh_key)?;
     if let Some(file) = &args.user_data {
@@ -458,6 +461,7 @@ pub(super) fn show(env: &Env, vm: &VmDetails) -> Result<()> {
         ("memory", bytes(vm.memory_bytes)),
         ("disk", bytes(vm.disk_bytes)),
         ("image", vm.image.clone()),
+        ("cdrom", super::cdrom::inserted(&vm.cdroms)),
         ("hypervisor", vm.hypervisor.clone()),
         ("accelerator", vm.accelerator.clone().unwrap_or_default()),
         ("created", vm.created_at.clone()),

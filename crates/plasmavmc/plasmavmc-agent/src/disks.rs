@@ -91,7 +91,7 @@ pub(crate) async fn volume_ready(node: &Node, volume: &Volume) -> Result<Ready, 
 }
 
 /// Parses an image format as the agent protocol names it.
-fn image_format(name: &str) -> Result<ImageFormat, VmError> {
+pub(crate) fn image_format(name: &str) -> Result<ImageFormat, VmError> {
     match name {
         "qcow2" | "" => Ok(ImageFormat::Qcow2),
         "raw" => Ok(ImageFormat::Raw),

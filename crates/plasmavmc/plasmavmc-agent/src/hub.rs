@@ -39,6 +39,7 @@ const FEATURES: &[&str] = &[
     "tunnels",
     "rescue",
     "empty_disk",
+    "virtual_hardware",
     "restart_policy",
     "vm_update",
     "offline_migration",
@@ -203,6 +204,7 @@ impl Session<'_> {
                         .into_iter()
                         .filter(|_| self.node.network.has_firewall()),
                 )
+                .chain(plasmavmc_hypervisor::kvm::firmware::host_features())
                 .map(str::to_owned)
                 .collect(),
         };

@@ -33,6 +33,7 @@ mod error;
 mod fencing;
 #[allow(dead_code, reason = "snapshots and exports are being added")]
 mod guest;
+mod hardware;
 mod holdings;
 mod hub;
 mod hub_client;

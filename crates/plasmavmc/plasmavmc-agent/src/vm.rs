@@ -15,6 +15,7 @@
 //! Level-triggered: each step compares the desired with the actual state and does the next thing. The process may die at
 //! any point; [`Hypervisor::adopt`] recovers the actual state.
 
+mod cdrom;
 mod disk_files;
 #[allow(dead_code, reason = "snapshots and exports are being added")]
 mod guest;
@@ -39,13 +40,13 @@ use tokio::time::Instant;
 
 use crate::command::{Command, StopOutcome};
 use crate::console::{Console, HISTORY_BYTES};
-use crate::disks;
 use crate::error::VmError;
 use crate::journal::{Progress, Running};
 use crate::net::Attachment;
 use crate::node::Node;
 use crate::vm_table::Mailbox;
 use crate::volumes::Ready;
+use crate::{disks, hardware};
 use hotplug::Hotplug;
 use power::{CpuAction, GuestStatus};
 
@@ -94,6 +95,8 @@ pub(crate) struct VmTask {
     crashed: Option<&'static str>,
     progress: Progress,
     hotplug: Hotplug,
+    /// While this is set, the assignment's generation is not acknowledged, so that operations wait for the CD.
+    cdrom_delay: Option<cdrom::Delay>,
     live_changes: update::LiveChanges,
     guest_link: guest::GuestLink,
     machine: Option<Box<dyn Machine>>,
@@ -131,6 +134,7 @@ impl VmTask {
             crashed: None,
             progress: entry.progress,
             hotplug: Hotplug::default(),
+            cdrom_delay: None,
             live_changes: Default::default(),
             guest_link: guest::GuestLink::default(),
             machine: None,
@@ -199,6 +203,7 @@ impl VmTask {
         }
         self.reap_machine(wanted).await?;
         if self.machine.is_none() {
+            self.cdrom_delay = None;
             // Before the start, so that a guest that has just booted is not reset.
             self.save_progress(self.progress.without_guest(wanted))?;
             if wanted.power() != Power::On || self.hold.is_some() {
@@ -375,6 +380,9 @@ impl VmTask {
         let soon = match machine.status().await? {
             RunState::PoweredOff | RunState::Gone => None,
             RunState::Running | RunState::Paused(_) => {
+                if let Some(spec) = &wanted.spec {
+                    self.cdrom_delay = cdrom::reconcile(&self.node, &mut **machine, spec).await;
+                }
                 self.hotplug.reconcile(&self.node, &mut **machine, wanted).await?
             }
         };
@@ -404,6 +412,9 @@ impl VmTask {
                 self.save_paused(false)?;
                 return Ok(Next::Again);
             }
+        }
+        if matches!(self.cdrom_delay, Some(cdrom::Delay::Downloading)) {
+            return Ok(Next::Wait(Instant::now()));
         }
         let idle = self.idle();
         Ok(soon.map_or(idle, |soon| Next::Wait(Instant::now() + soon)))
@@ -455,11 +466,12 @@ impl VmTask {
         let node = self.node.clone();
         let fetched = async {
             Ok((
+                hardware::fetch_media(&node, spec).await?,
                 disks::rescue_disk(&node, spec).await?,
                 disks::root_disk(&node, spec).await?,
             ))
         };
-        let (rescue, (disk, boot)) = tokio::select! {
+        let (media, rescue, (disk, boot)) = tokio::select! {
             root = fetched => match root {
                 Ok(root) => root,
                 Err(error) => {
@@ -493,6 +505,7 @@ impl VmTask {
         );
         let machine_spec = MachineSpec {
             rescue,
+            hardware: hardware::of(spec, &media)?,
             ..machine_spec((&self.id, wanted, spec), all_disks, attachment)
         };
         self.hotplug.invalidate();
@@ -697,11 +710,16 @@ impl VmTask {
 
     fn observed(&self, wanted: &Assignment, state: VmState, paused: bool, reason: String) -> Observed {
         let info = self.machine.as_ref().map(|m| m.info());
+        let delay = self
+            .cdrom_delay
+            .as_ref()
+            .filter(|_| state == VmState::Running && reason.is_empty());
+        let reason = delay.map_or(reason, cdrom::Delay::reason);
         let (volumes, volumes_known) = self.hotplug.report(wanted);
         Observed {
             vm_id: self.id.to_string(),
             epoch: wanted.epoch,
-            observed_generation: wanted.generation,
+            observed_generation: wanted.generation.saturating_sub(delay.is_some().into()),
             seq: 0,
             state: state.into(),
             reason: self.guest_link.reason(state, reason),

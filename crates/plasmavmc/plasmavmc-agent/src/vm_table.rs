@@ -302,7 +302,7 @@ impl VmTable {
             .filter_map(|e| e.assignment.as_ref());
         let images = assignments
             .flat_map(|a| &a.spec)
-            .flat_map(|spec| spec.image.iter().chain(&spec.rescue));
+            .flat_map(|spec| spec.image.iter().chain(&spec.rescue).chain(spec.cdroms.values()));
         images.map(|i| i.sha256.to_ascii_lowercase()).collect()
     }
 

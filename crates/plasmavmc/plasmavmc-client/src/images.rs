@@ -11,6 +11,7 @@ use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use crate::hardware::{ImageDefaults, ImageKind};
 use crate::types::{Image, ImageFormat};
 use crate::{ClientError, PlasmaClient};
 
@@ -109,9 +110,15 @@ pub struct ProjectImage {
     /// The upload, if it was unpacked or converted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<ImageSource>,
-    /// Warnings from the import, such as that the disk boots only with UEFI.
+    /// Warnings from the import, such as that the disk cannot boot.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// What it can be used as.
+    #[serde(default)]
+    pub kind: ImageKind,
+    /// What a VM that is created from it gets, unless the request says otherwise.
+    #[serde(default, skip_serializing_if = "ImageDefaults::is_empty")]
+    pub defaults: ImageDefaults,
 }
 
 impl From<Image> for ProjectImage {
@@ -127,6 +134,8 @@ impl From<Image> for ProjectImage {
             created_at: image.created_at,
             source: None,
             warnings: Vec::new(),
+            kind: ImageKind::Disk,
+            defaults: ImageDefaults::default(),
         }
     }
 }

@@ -29,6 +29,7 @@ pub mod contents;
 pub mod events;
 pub mod guard;
 pub mod guest;
+pub mod hardware;
 pub mod images;
 pub mod metrics;
 pub mod names;

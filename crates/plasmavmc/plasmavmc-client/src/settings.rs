@@ -11,6 +11,7 @@ use serde_json::{Map, Value};
 use utoipa::ToSchema;
 
 use crate::agent::VmSpec;
+use crate::hardware::{BootDevice, Cdrom, DataDisk, DiskBus, Firmware, GuestOs, NicModel};
 use crate::types::{Explanation, PageQuery, Vm, VmCreate};
 use crate::{ClientError, PlasmaClient};
 
@@ -24,6 +25,32 @@ pub struct VmSettings {
     /// Refuse to delete the VM until this is turned off.
     #[serde(default, skip_serializing_if = "is_default")]
     pub deletion_protection: bool,
+    /// The guest's operating system. For a new VM, `windows` changes the defaults to UEFI, Secure Boot, a TPM, SATA and e1000.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub os: Option<GuestOs>,
+    /// Default: what the image needs, else `bios`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub firmware: Option<Firmware>,
+    /// UEFI Secure Boot; implies the firmware `uefi`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secure_boot: Option<bool>,
+    /// An emulated TPM 2.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tpm: Option<bool>,
+    /// Bus of the root disk. Default: `virtio`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_bus: Option<DiskBus>,
+    /// Model of the network card. Default: `virtio`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nic_model: Option<NicModel>,
+    /// Devices to boot from, in order. Default: `disk`, then `cdrom`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(max_items = 2)]
+    pub boot_order: Vec<BootDevice>,
+    /// Number of CD-ROM drives. Default: 2 for a VM that is created with a CD or for Windows, else 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(maximum = 2)]
+    pub cdrom_drives: Option<u8>,
     /// Most vCPUs that the running guest can get by hot-plug. Default: four times those it starts with, at most 64.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schema(minimum = 1, maximum = 64)]
@@ -101,12 +128,46 @@ pub struct VmConfig {
     /// Further settings.
     #[serde(skip_serializing_if = "is_default")]
     pub settings: VmSettings,
+    /// Names of the ISO images in its CD-ROM drives, in order.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub cdroms: Vec<String>,
+    /// Volumes to create with it. `None`: those of its image.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub data_disks: Option<Vec<DataDisk>>,
+    /// The request omits `vcpus`, so that the image or the operating system decides.
+    #[serde(skip)]
+    pub default_vcpus: bool,
+    /// The same for `memory_bytes`.
+    #[serde(skip)]
+    pub default_memory: bool,
 }
 
 impl From<VmCreate> for VmConfig {
     fn from(vm: VmCreate) -> Self {
-        let settings = VmSettings::default();
-        Self { vm, settings }
+        Self {
+            vm,
+            settings: VmSettings::default(),
+            cdroms: Vec::new(),
+            data_disks: None,
+            default_vcpus: false,
+            default_memory: false,
+        }
+    }
+}
+
+impl VmConfig {
+    /// The body of the request.
+    fn body(&self) -> Value {
+        let mut body = serde_json::json!(self);
+        for (field, omitted) in [
+            ("vcpus", self.default_vcpus),
+            ("memory_bytes", self.default_memory),
+        ] {
+            if let Some(fields) = body.as_object_mut().filter(|_| omitted) {
+                fields.remove(field);
+            }
+        }
+        body
     }
 }
 
@@ -116,9 +177,13 @@ impl TryFrom<Map<String, Value>> for VmConfig {
 
     fn try_from(mut fields: Map<String, Value>) -> Result<Self, serde_json::Error> {
         let settings = fields.remove("settings").map(serde_json::from_value);
+        let cdroms = fields.remove("cdroms").map(serde_json::from_value);
+        let data_disks = fields.remove("data_disks").map(serde_json::from_value);
         Ok(Self {
             settings: settings.transpose()?.unwrap_or_default(),
-            vm: serde_json::from_value(Value::Object(fields))?,
+            cdroms: cdroms.transpose()?.unwrap_or_default(),
+            data_disks: data_disks.transpose()?,
+            ..serde_json::from_value::<VmCreate>(Value::Object(fields))?.into()
         })
     }
 }
@@ -150,6 +215,9 @@ pub struct VmDetails {
     /// Changes that the running guest does not have yet. They take effect when the VM is rebooted or started.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pending: Vec<PendingChange>,
+    /// The CD-ROM drives that hold an image.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub cdroms: Vec<Cdrom>,
 }
 
 impl From<Vm> for VmDetails {
@@ -158,6 +226,7 @@ impl From<Vm> for VmDetails {
             vm,
             settings: VmSettings::default(),
             pending: Vec::new(),
+            cdroms: Vec::new(),
         }
     }
 }
@@ -210,7 +279,7 @@ impl PlasmaClient {
         let path = format!("/v1/projects/{project}/vms");
         self.change(
             "creating a VM",
-            self.rest.request(Method::POST, &path).json(config),
+            self.rest.request(Method::POST, &path).json(&config.body()),
         )
         .await
     }
@@ -225,7 +294,7 @@ impl PlasmaClient {
         config: &VmConfig,
     ) -> Result<Explanation, ClientError> {
         let path = format!("/v1/projects/{project}/explain");
-        let request = self.rest.request(Method::POST, &path).json(config);
+        let request = self.rest.request(Method::POST, &path).json(&config.body());
         self.call("explaining a placement", request).await
     }
 

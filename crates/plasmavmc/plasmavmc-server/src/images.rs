@@ -20,7 +20,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use plasmavmc_client::types::ImageFormat;
-use plasmavmc_image::{ImportError, Limits, Options, StoredFormat};
+use plasmavmc_image::{DataDisk, ImportError, Kind, Limits, Options, Prepared, Requirements, StoredFormat};
 use sha2::{Digest, Sha256};
 use tokio::fs::{self, File};
 use tokio::io::{AsyncReadExt, AsyncSeekExt, AsyncWriteExt};
@@ -70,6 +70,47 @@ pub(crate) struct Inspected {
     /// The upload's formats, outermost first.
     pub(crate) layers: Vec<&'static str>,
     pub(crate) warnings: Vec<String>,
+    pub(crate) kind: Kind,
+    pub(crate) requirements: Requirements,
+    pub(crate) data_disks: Vec<InspectedDisk>,
+}
+
+/// A further disk of an appliance.
+#[derive(Debug)]
+pub(crate) struct InspectedDisk {
+    /// `None` for an empty disk.
+    pub(crate) file: Option<DiskFile>,
+    pub(crate) size_bytes: u64,
+}
+
+/// A synced file in the directory of an [`Incoming`].
+#[derive(Debug)]
+pub(crate) struct DiskFile {
+    path: PathBuf,
+    pub(crate) format: ImageFormat,
+    pub(crate) sha256: String,
+    pub(crate) size_bytes: u64,
+}
+
+impl DiskFile {
+    fn of(prepared: &Prepared) -> std::io::Result<Self> {
+        let (mut file, mut hash) = (std::fs::File::open(&prepared.path)?, Sha256::new());
+        let size_bytes = std::io::copy(&mut file, &mut hash)?;
+        file.sync_all()?;
+        Ok(Self {
+            path: prepared.path.clone(),
+            format: image_format(prepared.format),
+            sha256: hex::encode(hash.finalize()),
+            size_bytes,
+        })
+    }
+}
+
+const fn image_format(format: StoredFormat) -> ImageFormat {
+    match format {
+        StoredFormat::Qcow2 => ImageFormat::Qcow2,
+        StoredFormat::Raw => ImageFormat::Raw,
+    }
 }
 
 /// The folder of images. Clones share it.
@@ -224,6 +265,14 @@ impl ImageFiles {
         File::open(&self.folder).await?.sync_all().await
     }
 
+    /// Keeps an upload with its data disks.
+    pub(crate) async fn keep_all(&self, inspected: Inspected) -> std::io::Result<()> {
+        for file in inspected.data_disks.iter().flat_map(|disk| &disk.file) {
+            fs::rename(&file.path, self.path(&file.sha256)).await?;
+        }
+        self.keep(inspected.file).await
+    }
+
     /// Removes an image's bytes; that they are not here is no error.
     pub(crate) async fn remove(&self, sha256: &str) -> std::io::Result<()> {
         match fs::remove_file(self.path(sha256)).await {
@@ -275,24 +324,29 @@ fn prepare(
         cancelled,
     };
     let prepared = plasmavmc_image::prepare(&file.path, &options)?;
-    let mut stored = std::fs::File::open(&prepared.path)?;
     if prepared.path != file.path {
-        let mut hash = Sha256::new();
-        file.size_bytes = std::io::copy(&mut stored, &mut hash)?;
-        file.sha256 = hex::encode(hash.finalize());
-        file.path = prepared.path;
+        let converted = DiskFile::of(&prepared)?;
+        (file.path, file.sha256, file.size_bytes) = (converted.path, converted.sha256, converted.size_bytes);
+    }
+    let mut data_disks = Vec::new();
+    for disk in &prepared.data_disks {
+        let (file, size_bytes) = match disk {
+            DataDisk::Image(disk) => (Some(DiskFile::of(disk)?), disk.virtual_size_bytes),
+            DataDisk::Empty(size_bytes) => (None, *size_bytes),
+        };
+        data_disks.push(InspectedDisk { file, size_bytes });
     }
     // The slow sync happens here, and not in `keep` under the lock on changes.
-    stored.sync_all()?;
+    std::fs::File::open(&file.path)?.sync_all()?;
     Ok(Inspected {
         file,
-        format: match prepared.format {
-            StoredFormat::Qcow2 => ImageFormat::Qcow2,
-            StoredFormat::Raw => ImageFormat::Raw,
-        },
+        format: image_format(prepared.format),
         virtual_size_bytes: prepared.virtual_size_bytes,
         layers: prepared.layers,
         warnings: prepared.warnings,
+        kind: prepared.kind,
+        requirements: prepared.requirements,
+        data_disks,
     })
 }
 

@@ -8,11 +8,13 @@ use std::sync::Mutex;
 
 use anyhow::Result;
 use hearth_types::{ErrorKind, Name};
+use plasmavmc_client::hardware::DataDisk;
 use plasmavmc_client::images::{ImageName, ProjectImage};
 use plasmavmc_client::{ClientError, PlasmaClient};
 
 pub(super) use self::checksum::Checksum;
 use super::Env;
+use crate::cli::vm_hardware::{self, word};
 use crate::cli::{Image as Command, ImageImportArgs};
 use crate::failure::fail;
 use crate::output::{Progress, Row, bytes, note};
@@ -26,6 +28,7 @@ impl Row for ProjectImage {
         "sha256",
         "created",
         "visibility",
+        "kind",
     ];
 
     fn cells(&self) -> Vec<String> {
@@ -37,6 +40,7 @@ impl Row for ProjectImage {
             self.sha256.chars().take(12).collect(),
             self.created_at.clone(),
             visibility(self).to_owned(),
+            word(&self.kind),
         ]
     }
 }
@@ -92,10 +96,20 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
 
 fn show(env: &Env, image: &ProjectImage) -> Result<()> {
     let source = image.source.as_ref();
-    let people = [
+    let defaults = &image.defaults;
+    let data_disk = |disk: &DataDisk| {
+        format!(
+            "{} ({})",
+            disk.image.as_deref().unwrap_or("empty"),
+            bytes(disk.size_bytes)
+        )
+    };
+    let data_disks: Vec<_> = defaults.data_disks.iter().map(data_disk).collect();
+    let mut people = vec![
         ("name", image.name.to_string()),
         ("id", image.id.to_string()),
         ("visibility", visibility(image).to_owned()),
+        ("kind", word(&image.kind)),
         ("format", image.format.as_str().to_owned()),
         ("size", bytes(image.size_bytes)),
         ("disk", bytes(image.virtual_size_bytes)),
@@ -111,7 +125,11 @@ fn show(env: &Env, image: &ProjectImage) -> Result<()> {
             source.map(|source| source.sha256.clone()).unwrap_or_default(),
         ),
         ("created", image.created_at.clone()),
+        ("cpus", word(&defaults.vcpus)),
+        ("memory", defaults.memory_bytes.map(bytes).unwrap_or_default()),
+        ("data disks", data_disks.join(", ")),
     ];
+    people.extend(vm_hardware::rows(&defaults.settings));
     env.out.one(image, &people)?;
     for warning in &image.warnings {
         note(format!("warning: {warning}"));

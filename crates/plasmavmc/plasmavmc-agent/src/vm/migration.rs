@@ -327,10 +327,15 @@ impl VmTask {
                 Some(spec) => Some(disks::root_disk(&node, spec).await?.0),
                 None => None,
             };
+            let media = match &wanted.spec {
+                Some(spec) => crate::hardware::fetch_media(&node, spec).await?,
+                None => Vec::new(),
+            };
             // Announce the address only once the image is cached: the source's timeout is short.
             node.observations.put(&self.id, listening);
             let taking = Taking {
                 overlay,
+                media,
                 node: &node,
                 id: &self.id,
                 wanted,
@@ -470,6 +475,7 @@ struct Taking<'a> {
     hypervisor: &'a dyn Hypervisor,
     /// The root disk to fill, if the guest does not boot from a shared volume.
     overlay: Option<DiskSpec>,
+    media: Vec<Option<plasmavmc_hypervisor::Medium>>,
 }
 
 /// A received guest, still paused, and the source that awaits the acknowledgement.
@@ -582,10 +588,9 @@ impl Taking<'_> {
         let disk = disk.ok_or_else(|| VmError::Spec("the guest has no disk".into()))?;
         let others = spec.volumes.iter().map(|volume| volumes.disk(volume));
         let others = others.collect::<Result<_, _>>()?;
-        Ok(machine_spec(
-            (self.id, self.wanted, spec),
-            (disk, boot, others),
-            attachment,
-        ))
+        Ok(MachineSpec {
+            hardware: crate::hardware::of(spec, &self.media)?,
+            ..machine_spec((self.id, self.wanted, spec), (disk, boot, others), attachment)
+        })
     }
 }

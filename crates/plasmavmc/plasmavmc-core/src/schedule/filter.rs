@@ -31,7 +31,7 @@ pub enum WhyNot {
     #[error("its architecture is {}", if .0.is_empty() { "unknown" } else { .0 })]
     Architecture(String),
     /// It cannot do something.
-    #[error("it lacks the feature {0}")]
+    #[error("it lacks the feature {0}{remedy}", remedy = remedy(.0))]
     Feature(String),
     /// A volume is elsewhere.
     #[error("one of the VM's volumes is local to node {0}")]
@@ -69,6 +69,15 @@ pub enum WhyNot {
     /// No NUMA cell has room for all of it.
     #[error("no single NUMA cell has enough free CPUs and memory")]
     Cell,
+}
+
+/// How a node gets a feature that depends on a package.
+fn remedy(feature: &str) -> &'static str {
+    match feature {
+        "uefi" | "secure_boot" => " (install the package ovmf there and restart its agent)",
+        "tpm" => " (install the package swtpm there and restart its agent)",
+        _ => "",
+    }
 }
 
 /// What hears the reasons against a node.

@@ -7,7 +7,7 @@ use plasmavmc_client::types::VmRescue;
 use plasmavmc_client::update::VmReboot;
 use plasmavmc_core::{Desired, Hypervisor, OperationKind, Phase};
 
-use super::create::usable_image;
+use super::cdrom::usable_disk;
 use super::once::{Once, RequestKey};
 use super::vm::{Request, find, runs, stop_timeout};
 use super::{App, Scope, wire};
@@ -179,7 +179,7 @@ pub(crate) async fn rescue(
     let (kind, image) = match how {
         Some(how) => (
             OperationKind::Rescue,
-            Some(usable_image(&scope, &how.image).await?),
+            Some(usable_disk(&scope, &how.image).await?),
         ),
         None => (OperationKind::Unrescue, None),
     };

@@ -15,6 +15,7 @@ use plasmavmc_core::{
 };
 
 use super::group::missing as missing_group;
+use super::media::Media;
 use super::once::{Once, RequestKey, other_request, sha256_of};
 use super::root::Root;
 use super::vm::{DEFAULT_STOP_TIMEOUT_S, invalid, now_ms};
@@ -121,8 +122,10 @@ impl Placing<'_> {
             let disk_bytes = self.valid.resources.disk_bytes;
             let resources = root.resources(self.valid.resources);
             root.look(scope, self.valid).await?;
+            let media = Media::find(app, scope, self.request, self.valid).await?;
             let used = quota.limits.admit(quota.used, resources);
             let used = used.and_then(|used| root.admit(&basis, used, disk_bytes));
+            let used = used.and_then(|used| media.admit(&basis, used));
             let used = used.map_err(|over| {
                 app.metrics().placements_refused.inc();
                 ApiError::new(ErrorKind::ResourceExhausted, over.to_string()).hint(
@@ -137,7 +140,7 @@ impl Placing<'_> {
                 root.image.as_ref(),
                 &basis,
             )?);
-            let wanted = security::placement(wanted, self.security_groups);
+            let wanted = security::placement(media.placement(wanted), self.security_groups);
             let network = network::asked(scope, self.request.network.as_deref()).await?;
             let (network, stays) = network.unzip();
             let wanted = network::placement(wanted, network.as_ref());
@@ -160,6 +163,9 @@ impl Placing<'_> {
             if alloc.alloc.claim(self.id, resources, decision.room).is_err() {
                 continue;
             }
+            let Some(media) = media.give(&mut vm, &mut alloc.alloc, decision.room.node)? else {
+                continue;
+            };
             let view = VmView::unseen(Stored {
                 value: vm,
                 revision: 0,
@@ -167,7 +173,7 @@ impl Placing<'_> {
             let answer = wire::vm(&view, &app.config().domain);
             let vm = &view.record.value;
             let along = self.once.along(&answer)?.and(beginning(&begun)?).and(volume);
-            let along = along.and(stays.unwrap_or_default());
+            let along = along.and(media).and(stays.unwrap_or_default());
             let creation = Creation {
                 vm,
                 node: &node,
@@ -430,6 +436,7 @@ fn new_record(
         ha: request.ha,
         restart: request.restart.unwrap_or_default(),
         rescue: None,
+        cdroms: Default::default(),
         boot_generation: 0,
         volumes: Vec::new(),
         migration: None,

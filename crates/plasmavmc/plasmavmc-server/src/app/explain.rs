@@ -8,6 +8,7 @@ use plasmavmc_client::types::{Explanation, NodeExplanation, WeightShown};
 use plasmavmc_core::{NodeVerdict, OverQuota, Placement, StorageClass, Verdict};
 
 use super::create::{validated, wishes};
+use super::media::Media;
 use super::root::Root;
 use super::vm::find;
 use super::{App, Scope, network, security};
@@ -32,6 +33,7 @@ pub(crate) async fn creation(
     let security_groups = security::names(&request.security_groups)?;
     security::all_present(&scope, &security_groups).await?;
     let wanted = root.placement(wishes(&scope, request, &valid, root.image.as_ref(), &basis)?);
+    let wanted = Media::find(app, &scope, request, &valid).await?.placement(wanted);
     let wanted = security::placement(wanted, &security_groups);
     let network = network::asked(&scope, request.network.as_deref()).await?;
     let wanted = network::placement(wanted, network.as_ref().map(|(network, _)| network));

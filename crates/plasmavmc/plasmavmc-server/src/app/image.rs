@@ -37,6 +37,8 @@ pub(super) fn project_image(record: &ImageRecord) -> ProjectImage {
             sha256: source.sha256,
         }),
         warnings: record.warnings.clone(),
+        kind: record.kind,
+        defaults: record.defaults.clone(),
         ..wire::image(record).into()
     }
 }
@@ -270,9 +272,14 @@ async fn in_use(store: &Store, image: &ImageRecord, name: &str) -> Result<Option
         |message: String, hint: &str| Some(ApiError::new(ErrorKind::FailedPrecondition, message).hint(hint));
     if let Some(vm) = store.user_of_image(image.id).await? {
         let user = describe("VM", &vm.name, &vm.project, vm.project_id);
+        let in_drive = vm.cdroms.values().any(|cd| cd.id == image.id);
         return Ok(refusal(
             format!("image `{name}` is in use by {user}"),
-            "delete that VM first",
+            if in_drive {
+                "eject it with `hearth vm cdrom eject`"
+            } else {
+                "delete that VM first"
+            },
         ));
     }
     if let Some(volume) = store.volume_of_image(image.id).await? {
@@ -282,5 +289,5 @@ async fn in_use(store: &Store, image: &ImageRecord, name: &str) -> Result<Option
             "try again when it has been created",
         ));
     }
-    Ok(None)
+    super::image_contents::part_of_appliance(store, image).await
 }

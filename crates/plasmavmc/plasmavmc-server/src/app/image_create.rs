@@ -58,8 +58,9 @@ pub(crate) async fn create(
             vm.name
         )
     }));
-    let record = new_record(&name, project, &sha256, &inspected);
-    register(app, store, &once, (&name, record), inspected.file, project_image).await
+    let mut record = new_record(&name, project, &sha256, &inspected);
+    record.defaults = super::image_contents::defaults_of_vm(&vm.settings);
+    register(app, store, &once, (&name, record), inspected, project_image).await
 }
 
 async fn write_qcow2(files: &ImageFiles, mut export: Export) -> Result<Incoming, ApiError> {

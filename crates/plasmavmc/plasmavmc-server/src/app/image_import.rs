@@ -14,10 +14,10 @@ use serde::de::DeserializeOwned;
 use super::image::{drop_bytes, project_image, project_scope};
 use super::once::{Once, RequestKey};
 use super::vm::{invalid, now_ms};
-use super::{App, wire};
-use crate::images::{ImageError, Incoming, Inspected, is_sha256};
+use super::{App, image_contents, wire};
+use crate::images::{ImageError, Inspected, is_sha256};
 use crate::store::records::{ImageRecord, ImageSourceRecord, VERSION};
-use crate::store::{Store, unchanged};
+use crate::store::{Store, keys, unchanged};
 
 /// How much of a refused upload is read on, so that a client that is still sending gets to see the answer.
 const MAX_DRAIN_BYTES: u64 = 64 << 20;
@@ -130,7 +130,7 @@ impl Upload {
             .await
             .map_err(refused)?;
         let record = new_record(&name, project, &sha256, &inspected);
-        register(app, store, &once, (&name, record), inspected.file, view).await
+        register(app, store, &once, (&name, record), inspected, view).await
     }
 }
 
@@ -154,24 +154,42 @@ pub(super) async fn register<T: Serialize + DeserializeOwned>(
     app: &App,
     store: &Store,
     once: &Once<'_>,
-    (name, record): (&ImageName, ImageRecord),
-    file: Incoming,
+    (name, mut record): (&ImageName, ImageRecord),
+    inspected: Inspected,
     view: fn(&ImageRecord) -> T,
 ) -> Result<T, ApiError> {
     let (files, project) = (app.images(), record.project);
+    let data_disks = image_contents::describe(&mut record, &inspected)?;
     let _changing = files.changing.lock().await;
-    check_project_limit(app, store, &record).await?;
-    files.keep(file).await.map_err(|error| refused(error.into()))?;
+    check_project_limit(app, store, &record, &data_disks).await?;
+    files
+        .keep_all(inspected)
+        .await
+        .map_err(|error| refused(error.into()))?;
     let answer = view(&record);
-    if store.create_image(&record, once.along(&answer)?).await? {
+    let mut along = once.along(&answer)?;
+    for disk in &data_disks {
+        along
+            .guards
+            .push(unchanged(&keys::image_name(project, &disk.name), 0));
+        along.writes.extend(disk.writes()?);
+    }
+    if store.create_image(&record, along).await? {
         tracing::info!(image = %name, ?project, sha256 = record.sha256, bytes = record.size_bytes, "image imported");
         return Ok(answer);
     }
-    drop_bytes(files, store, &record.sha256).await?;
+    for image in data_disks.iter().chain([&record]) {
+        drop_bytes(files, store, &image.sha256).await?;
+    }
     if let Some(earlier) = once.earlier().await? {
         return Ok(earlier);
     }
     let existing = store.image_by_name(project, name.label()).await?;
+    if existing.is_none()
+        && let Some(conflict) = image_contents::name_conflict(store, &data_disks).await?
+    {
+        return Err(conflict);
+    }
     if let Some(existing) = existing.filter(|existing| is_repetition(&existing.value, &record)) {
         let answer = view(&existing.value);
         // If it has changed in this moment, the response was true just before.
@@ -208,6 +226,8 @@ pub(super) fn new_record(
         dotted_name: name.as_str().contains('.').then(|| name.clone()),
         source,
         warnings: inspected.warnings.clone(),
+        kind: Default::default(),
+        defaults: Default::default(),
     }
 }
 
@@ -219,7 +239,12 @@ fn is_repetition(existing: &ImageRecord, new: &ImageRecord) -> bool {
 }
 
 /// Keeps one project from filling every server's disk. Imports that finish at once on different servers can overshoot.
-async fn check_project_limit(app: &App, store: &Store, new: &ImageRecord) -> Result<(), ApiError> {
+async fn check_project_limit(
+    app: &App,
+    store: &Store,
+    new: &ImageRecord,
+    data_disks: &[ImageRecord],
+) -> Result<(), ApiError> {
     if new.project.is_none() {
         return Ok(());
     }
@@ -234,14 +259,13 @@ async fn check_project_limit(app: &App, store: &Store, new: &ImageRecord) -> Res
         own().map(|image| image.size_bytes).sum::<u64>(),
         app.config().max_project_image_bytes,
     );
+    let added: u64 = data_disks.iter().chain([new]).map(|image| image.size_bytes).sum();
     // Under a name that is taken nothing is added.
-    if used + new.size_bytes <= max || own().any(|image| image.name == new.name) {
+    if used + added <= max || own().any(|image| image.name == new.name) {
         return Ok(());
     }
-    let message = format!(
-        "the project's images use {used} bytes, and {} more would exceed the limit of {max}",
-        new.size_bytes
-    );
+    let message =
+        format!("the project's images use {used} bytes, and {added} more would exceed the limit of {max}");
     Err(ApiError::new(ErrorKind::ResourceExhausted, message)
         .hint("delete unused images or ask an administrator to raise max_project_image_bytes"))
 }

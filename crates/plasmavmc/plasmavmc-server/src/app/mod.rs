@@ -1,13 +1,17 @@
 //! What the server does, apart from how it is asked. The store is reached only through a check of rights.
 
 pub(crate) mod act;
+pub(crate) mod cdrom;
 pub(crate) mod create;
 pub(crate) mod event;
 pub(crate) mod explain;
 pub(crate) mod group;
+pub(crate) mod hardware;
 pub(crate) mod image;
+mod image_contents;
 pub(crate) mod image_create;
 pub(crate) mod image_import;
+mod media;
 pub(crate) mod migrate;
 pub(crate) mod network;
 pub(crate) mod node;

@@ -9,7 +9,7 @@ use plasmavmc_core::{
 };
 
 use super::Scope;
-use super::create::usable_image;
+use super::cdrom::usable_disk;
 use super::vm::{invalid, now_ms};
 use super::volume::{find, new_id, refused};
 use crate::store::node::{BOOT_VOLUMES, volume_feature};
@@ -59,7 +59,7 @@ impl Root {
         if request.image.is_empty() {
             return Self::empty(request, kind);
         }
-        let image = usable_image(scope, &request.image).await?;
+        let image = usable_disk(scope, &request.image).await?;
         Ok(Self {
             least_bytes: image.value.virtual_size_bytes,
             guard: Along {

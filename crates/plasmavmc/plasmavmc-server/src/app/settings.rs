@@ -8,6 +8,7 @@ use crate::store::records::VmRecord;
 
 /// Checks the settings against the rest of the VM.
 pub(super) fn validate(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiError> {
+    super::hardware::validate(settings, vm)?;
     super::resize::validate_limits(settings, vm)?;
     Ok(())
 }

@@ -138,7 +138,7 @@ pub(crate) async fn reconfigure(
 
 /// Checks `vm` with the changes of `request` as a new VM would be checked. Stored keys and user data are not checked again,
 /// because older servers accepted more.
-fn validated(app: &App, vm: &VmRecord, request: &VmUpdate) -> Result<VmRequest, ApiError> {
+pub(super) fn validated(app: &App, vm: &VmRecord, request: &VmUpdate) -> Result<VmRequest, ApiError> {
     let mut raw = raw_request(&vm.config(), 0);
     raw.name = request.name.clone().unwrap_or(raw.name);
     raw.vcpus = request.vcpus.unwrap_or(raw.vcpus);
@@ -194,7 +194,7 @@ fn grow_root_disk(app: &App, vm: &mut VmRecord, disk_bytes: u64) -> Result<(), A
 }
 
 /// Checks a changed record against the VM's state, node and project, and completes it.
-async fn prepare(
+pub(super) async fn prepare(
     app: &App,
     scope: &Scope<'_>,
     before: &VmView,
@@ -204,6 +204,8 @@ async fn prepare(
     if old.desired == Desired::Deleted {
         return Err(precondition(format!("VM `{}` is being deleted", old.name)));
     }
+    let drives = after.settings.cdrom_drives.unwrap_or(0);
+    after.cdroms.retain(|drive, _| *drive <= drives);
     if after == *old {
         return Ok((Wanted::now(old).of(old), Along::default()));
     }
@@ -260,7 +262,7 @@ fn concerns_node(before: &VmRecord, after: &VmRecord) -> bool {
             vm.restart,
         )
     };
-    for_node(before) != for_node(after)
+    for_node(before) != for_node(after) || before.cdroms != after.cdroms
 }
 
 /// Refuses what the VM's node would ignore or fail at.
@@ -316,7 +318,7 @@ async fn check_node(scope: &Scope<'_>, before: &VmRecord, after: &VmRecord) -> R
 
 /// Begins the operation that ends when the node has taken the change over. One that is open already is extended instead, so
 /// that whoever waits for a start is not failed by a new label.
-async fn track(
+pub(super) async fn track(
     ctx: &OpContext,
     scope: &Scope<'_>,
     before: &VmView,

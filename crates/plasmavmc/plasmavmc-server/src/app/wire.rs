@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use hearth_service::clock;
 use hearth_types::{ImageId, Name, VmId};
+use plasmavmc_client::hardware::Cdrom;
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::types::{
     Group, GroupMember, GroupRule, Image, MonthUsage, Network, Node, NodeState, Operation,
@@ -41,6 +42,10 @@ pub(crate) fn rfc3339(unix_ms: i64) -> String {
 pub(crate) fn vm(view: &VmView, domain: &str) -> VmDetails {
     let mut details = VmDetails::from(basic_vm(view, domain));
     details.settings = view.record.value.settings.clone();
+    let cdroms = view.record.value.cdroms.iter();
+    details.cdroms = cdroms
+        .map(|(drive, image)| Cdrom::new(*drive, image.display_name()))
+        .collect();
     details.pending = super::pending::changes(view);
     if let Some(running) = view.running().filter(|running| !running.error.is_empty()) {
         let reason = || {

@@ -2,6 +2,7 @@
 //! fields that the client's structs do not have.
 
 use hearth_api::NAME_PATTERN;
+use plasmavmc_client::hardware::{MAX_CDROM_DRIVES, MAX_DATA_DISKS};
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_core::{Limits, MAX_RULES, MAX_SECURITY_GROUPS, MAX_VOLUME_BYTES, MIN_VOLUME_BYTES};
 use serde_json::{Value, json};
@@ -62,6 +63,14 @@ fn constraints() -> Vec<(&'static str, &'static str, Value)> {
         "description": "A user data file in Base64, instead of `user_data`. It may be UTF-8 or UTF-16, and may be \
             compressed with gzip: at most 32 KiB as given and 1 MiB decompressed.",
     });
+    let cdroms = json!({
+        "type": "array", "items": {"type": "string"}, "maxItems": MAX_CDROM_DRIVES,
+        "description": "Names of the ISO images in the CD-ROM drives, in order.",
+    });
+    let data_disks = json!({
+        "type": "array", "items": {"$ref": "#/components/schemas/DataDisk"}, "maxItems": MAX_DATA_DISKS,
+        "description": "Volumes to create with the VM, named `VM-disk2` and so on. Default: those of the image.",
+    });
     vec![
         ("VmCreate", "name", name()),
         ("VmCreate", "vcpus", range(1, limits.max_vcpus.into())),
@@ -76,6 +85,8 @@ fn constraints() -> Vec<(&'static str, &'static str, Value)> {
         ("VmCreate", "groups", at_most(limits.max_groups)),
         ("VmCreate", "security_groups", at_most(MAX_SECURITY_GROUPS)),
         ("VmCreate", USER_DATA_BASE64, user_data),
+        ("VmCreate", "cdroms", cdroms),
+        ("VmCreate", "data_disks", data_disks),
         ("VmUpdate", "name", name()),
         ("VmUpdate", "vcpus", range(1, limits.max_vcpus.into())),
         (

@@ -1,5 +1,6 @@
 //! The REST API: routes and the OpenAPI document.
 
+mod cdroms;
 mod console;
 mod contents;
 mod document;
@@ -46,6 +47,7 @@ fn routes() -> OpenApiRouter<App> {
         .routes(routes!(vms::resume))
         .routes(routes!(vms::rescue))
         .routes(routes!(vms::unrescue))
+        .routes(routes!(cdroms::insert, cdroms::eject))
         .routes(routes!(console::open))
         .routes(routes!(console::vnc))
         .routes(routes!(console::backup))

@@ -11,7 +11,7 @@ use super::idempotency::KeyHeader;
 use super::response::{Page, Tagged, etag, page_of};
 use super::vm_create::VmCreateBody;
 use crate::app::once::RequestKey;
-use crate::app::{App, explain, group, quota};
+use crate::app::{App, explain, group, hardware, quota};
 
 /// Get quota
 ///
@@ -138,6 +138,7 @@ pub(super) async fn explain_creation(
     Path(project): Path<String>,
     VmCreateBody(request): VmCreateBody,
 ) -> Result<Json<Explanation>, ApiError> {
+    let request = hardware::with_defaults(&app, &ctx, &project, request).await?;
     explain::creation(&app, &ctx, &project, &request).await.map(Json)
 }
 

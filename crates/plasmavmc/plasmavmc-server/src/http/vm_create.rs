@@ -32,7 +32,16 @@ impl FromRequest<App> for VmCreateBody {
             .remove(USER_DATA_BASE64)
             .filter(|value| !value.is_null() && value != "");
         let settings = fields.remove("settings");
+        let (cdroms, data_disks) = (fields.remove("cdroms"), fields.remove("data_disks"));
+        let omitted = ["vcpus", "memory_bytes"].map(|field| !fields.contains_key(field));
         let mut create = VmConfig::from(parse::<VmCreate>("request body", &Value::Object(fields))?);
+        [create.default_vcpus, create.default_memory] = omitted;
+        if let Some(cdroms) = cdroms {
+            create.cdroms = parse("`cdroms`", &cdroms)?;
+        }
+        if let Some(data_disks) = data_disks {
+            create.data_disks = Some(parse("`data_disks`", &data_disks)?);
+        }
         if let Some(settings) = settings {
             create.settings = parse::<VmSettings>("`settings`", &settings)?;
         }

@@ -12,7 +12,7 @@ use super::idempotency::KeyHeader;
 use super::response::{Page, Tagged, etag};
 use super::vm_create::VmCreateBody;
 use crate::app::once::RequestKey;
-use crate::app::{App, act, create, migrate, usage, vm};
+use crate::app::{App, act, create, hardware, migrate, usage, vm};
 
 /// Create VM
 ///
@@ -33,6 +33,7 @@ pub(super) async fn create(
     key: RequestKey,
     VmCreateBody(request): VmCreateBody,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
+    let request = hardware::with_defaults(&app, &ctx, &project, request).await?;
     let vm = create::create(&app, &ctx, &project, &request, &key).await?;
     Ok((StatusCode::ACCEPTED, Json(vm)))
 }

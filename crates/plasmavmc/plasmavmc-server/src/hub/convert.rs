@@ -257,6 +257,11 @@ fn spec(vm: &VmRecord, config: &PlasmaConfig) -> VmSpec {
         movable: vm.ha,
         restart: restart.into(),
         rescue: vm.rescue.as_ref().map(image),
+        cdroms: vm
+            .cdroms
+            .iter()
+            .map(|(drive, cd)| ((*drive).into(), image(cd)))
+            .collect(),
         security_groups: groups_of(vm),
         guest_data_revision: vm.updates.guest_data_revision,
         settings_json: vm.settings.to_wire(),

@@ -258,6 +258,8 @@ impl<'a> Plan<'a> {
             dotted_name: None,
             source: None,
             warnings: Vec::new(),
+            kind: Default::default(),
+            defaults: Default::default(),
         };
         self.add(Along {
             guards: vec![unchanged(&keys::image_name(project, &record.name), 0)],

@@ -112,6 +112,9 @@ pub(super) fn vm_record(held: &Assignment, node: &Name) -> Option<VmRecord> {
             None => None,
             Some(rescue) => Some(image(rescue)?),
         },
+        cdroms: (spec.cdroms.iter())
+            .map(|(drive, cd)| Some((u8::try_from(*drive).ok()?, image(cd)?)))
+            .collect::<Option<_>>()?,
         boot_generation: held.boot_generation,
         volumes: boot.chain(others).collect::<Option<_>>()?,
         migration: None,

@@ -3,7 +3,7 @@
 use chainfire_client::{Compare, Op, Txn};
 use hearth_types::{ImageId, Name, ProjectId};
 
-use super::records::{ImageRecord, Record, VmRecord, VolumeRecord};
+use super::records::{ImageRecord, Record, VERSION, VmRecord, VolumeRecord};
 use super::requests::Along;
 use super::vm::is_unknown;
 use super::{Store, StoreError, Stored, decode, encode, keys, unchanged, while_doing};
@@ -33,7 +33,7 @@ impl ImageRecord {
     /// The record and the claim of its name.
     pub(crate) fn writes(&self) -> Result<[Op; 2], StoreError> {
         let holder = ImageNameRecord {
-            version: self.version,
+            version: VERSION,
             image: self.id,
         };
         Ok([encode(&self.key(), self)?, encode(&self.name_key(), &holder)?])
@@ -150,7 +150,7 @@ impl Store {
         Ok(self.txn("removing an image", txn).await?.succeeded)
     }
 
-    /// A VM that was made from the image or is being rescued with it, if there is one.
+    /// A VM that was made from the image, is being rescued with it or has it in a drive, if there is one.
     pub(crate) async fn user_of_image(&self, image: ImageId) -> Result<Option<VmRecord>, StoreError> {
         let listing = self
             .client()
@@ -159,7 +159,12 @@ impl Store {
             .map_err(while_doing("listing VMs"))?;
         for kv in &listing.kvs {
             let vm: Stored<VmRecord> = decode(kv)?;
-            let mut used = vm.value.image.iter().chain(&vm.value.rescue);
+            let mut used = vm
+                .value
+                .image
+                .iter()
+                .chain(&vm.value.rescue)
+                .chain(vm.value.cdroms.values());
             if used.any(|used| used.id == image) {
                 return Ok(Some(vm.value));
             }

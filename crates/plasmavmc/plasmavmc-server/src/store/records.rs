@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use hearth_types::{ImageId, Labels, Name, ProjectId, VmId, VolumeId};
+use plasmavmc_client::hardware::{ImageDefaults, ImageKind};
 use plasmavmc_client::images::ImageName;
 use plasmavmc_client::settings::VmSettings;
 use plasmavmc_client::types::{ImageFormat, RestartPolicy};
@@ -136,6 +137,9 @@ pub(crate) struct VmRecord {
     /// It boots from this in the place of its own disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) rescue: Option<ImageUse>,
+    /// What its CD-ROM drives hold, by their numbers from 1. The drives themselves are in its settings.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) cdroms: BTreeMap<u8, ImageUse>,
     /// Generation in which `rescue` has last changed; 0: never.
     #[serde(default)]
     pub(crate) boot_generation: u64,
@@ -617,6 +621,10 @@ pub(crate) struct ImageRecord {
     pub(crate) source: Option<ImageSourceRecord>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) warnings: Vec<String>,
+    #[serde(default)]
+    pub(crate) kind: ImageKind,
+    #[serde(default, skip_serializing_if = "ImageDefaults::is_empty")]
+    pub(crate) defaults: ImageDefaults,
 }
 
 /// The upload that an image was made from.
@@ -629,6 +637,11 @@ pub(crate) struct ImageSourceRecord {
 
 impl Record for ImageRecord {
     fn version(&self) -> u32 {
-        self.version
+        // An older server would create VMs that lack these disks. It treats all other images as it always has.
+        if self.defaults.data_disks.is_empty() {
+            self.version
+        } else {
+            NEWEST_VERSION
+        }
     }
 }

@@ -14,7 +14,13 @@ pub(crate) fn required_features(settings: &VmSettings) -> BTreeSet<String> {
         settings.max_vcpus.is_some() || settings.max_memory_bytes.is_some(),
         super::update::VM_UPDATE,
     )];
-    let needed = needs.into_iter().filter(|(needed, _)| *needed);
+    let hardware = [
+        (settings.has_custom_hardware(), "virtual_hardware"),
+        (settings.has_uefi() && !settings.has_secure_boot(), "uefi"),
+        (settings.has_secure_boot(), "secure_boot"),
+        (settings.tpm == Some(true), "tpm"),
+    ];
+    let needed = needs.into_iter().chain(hardware).filter(|(needed, _)| *needed);
     needed.map(|(_, feature)| feature.to_owned()).collect()
 }
 

@@ -18,6 +18,7 @@ mod dns_relay;
 mod events;
 mod fill;
 mod guest_data;
+mod hardware;
 mod harness;
 mod idempotency;
 mod images;

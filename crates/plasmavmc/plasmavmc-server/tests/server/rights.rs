@@ -25,7 +25,7 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         "attach_volume" => ("", Some(r#"{"vm": "ghost"}"#)),
         "resize_volume" => ("", Some(r#"{"size_bytes": 1048576}"#)),
         "update_vm" | "set_quota" | "update_node" | "adopt_orphan" => ("", Some("{}")),
-        "rescue_vm" => ("", Some(r#"{"image": "none"}"#)),
+        "rescue_vm" | "insert_cdrom" => ("", Some(r#"{"image": "none"}"#)),
         "create_vm" => ("", Some(r#"{"name": "x", "image": "none"}"#)),
         "import_image" | "import_project_image" => (
             "?format=raw&sha256=ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad",
@@ -45,6 +45,7 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         | "migrate_vm"
         | "resume_vm"
         | "unrescue_vm"
+        | "eject_cdrom"
         | "open_console"
         | "open_vnc"
         | "back_up_vm"
@@ -169,6 +170,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
                 let path = path
                     .replace("{project}", "default")
                     .replace("{vm}", "ghost")
+                    .replace("{drive}", "1")
                     .replace("{group}", "ghost")
                     .replace("{volume}", "ghost")
                     .replace("{network}", "ghost")
@@ -238,6 +240,8 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         delete_vm        401         401         403         404-vm      404-vm      404-project 404-vm
         update_vm        401         401         403         404-vm      404-vm      404-project 404-vm
         back_up_vm       401         401         403         404-vm      404-vm      404-project 404-vm
+        eject_cdrom      401         401         403         404-vm      404-vm      404-project 404-vm
+        insert_cdrom     401         401         403         404-vm      404-vm      404-project 404-vm
         open_console     401         401         403         404-vm      404-vm      404-project 404-vm
         explain_vm       401         401         403         404-vm      404-vm      404-project 404-vm
         migrate_vm       401         401         403         404-vm      404-vm      404-project 404-vm

@@ -1,0 +1,121 @@
+//! The options for a VM's firmware and devices, and the arguments of `hearth vm cdrom`.
+
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::{Args, Subcommand};
+use plasmavmc_client::hardware::{BootDevice, DiskBus, Firmware, GuestOs, MAX_CDROM_DRIVES, NicModel};
+use plasmavmc_client::settings::VmSettings;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::Wait;
+
+#[derive(Args)]
+pub(crate) struct HardwareArgs {
+    /// Guest operating system. A new VM with `windows` defaults to UEFI, Secure Boot, a TPM, SATA, e1000, 2 CPUs and 4GiB
+    #[arg(long, ignore_case = true, value_parser = one_of::<GuestOs>(&["linux", "windows", "other"]))]
+    os: Option<GuestOs>,
+    /// Firmware (default: what the image needs, else bios)
+    #[arg(long, ignore_case = true, value_parser = one_of::<Firmware>(&["bios", "uefi"]))]
+    firmware: Option<Firmware>,
+    /// UEFI Secure Boot, with Microsoft's and the host distribution's keys
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    secure_boot: Option<bool>,
+    /// Emulated TPM 2.0
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    tpm: Option<bool>,
+    /// Bus of the root disk (default: virtio)
+    #[arg(long, ignore_case = true, value_parser = one_of::<DiskBus>(&["virtio", "sata"]))]
+    disk_bus: Option<DiskBus>,
+    /// Model of the network card (default: virtio)
+    #[arg(long, ignore_case = true, value_parser = one_of::<NicModel>(&["virtio", "e1000"]))]
+    nic_model: Option<NicModel>,
+    /// Devices to boot from, in order (default: disk,cdrom)
+    #[arg(long, value_name = "DEVICES", value_delimiter = ',', ignore_case = true, value_parser = one_of::<BootDevice>(&["disk", "cdrom"]))]
+    boot_order: Vec<BootDevice>,
+    /// Number of CD-ROM drives (default: 2 with a CD or Windows, else 0)
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(0..=i64::from(MAX_CDROM_DRIVES)))]
+    cdrom_drives: Option<u8>,
+}
+
+/// A value of one of the API's enums.
+fn one_of<T: DeserializeOwned + Clone + Send + Sync + 'static>(
+    words: &[&'static str],
+) -> impl TypedValueParser<Value = T> + use<T> {
+    PossibleValuesParser::new(words.iter().copied())
+        .try_map(|word| serde_json::from_value(word.to_lowercase().into()))
+}
+
+impl HardwareArgs {
+    /// Changes the settings whose options were given.
+    pub(crate) fn apply(&self, settings: &mut VmSettings) {
+        // Each of these two follows the other, unless both are given.
+        match (self.firmware, self.secure_boot) {
+            (None, Some(true)) => settings.firmware = Some(Firmware::Uefi),
+            (Some(Firmware::Bios), None) => settings.secure_boot = Some(false),
+            _ => {}
+        }
+        settings.os = self.os.or(settings.os);
+        settings.firmware = self.firmware.or(settings.firmware);
+        settings.secure_boot = self.secure_boot.or(settings.secure_boot);
+        settings.tpm = self.tpm.or(settings.tpm);
+        settings.disk_bus = self.disk_bus.or(settings.disk_bus);
+        settings.nic_model = self.nic_model.or(settings.nic_model);
+        settings.cdrom_drives = self.cdrom_drives.or(settings.cdrom_drives);
+        if !self.boot_order.is_empty() {
+            settings.boot_order.clone_from(&self.boot_order);
+        }
+    }
+}
+
+/// A setting as its option spells it; empty if it is not set.
+pub(crate) fn word(value: &impl Serialize) -> String {
+    match serde_json::to_value(value).unwrap_or_default() {
+        Value::Null => String::new(),
+        Value::String(word) => word,
+        Value::Bool(on) => if on { "on" } else { "off" }.to_owned(),
+        other => other.to_string(),
+    }
+}
+
+/// The rows of `hearth vm show` and `hearth image show`.
+pub(crate) fn rows(settings: &VmSettings) -> [(&'static str, String); 8] {
+    let boot_order: Vec<_> = settings.boot_order.iter().map(word).collect();
+    [
+        ("os", word(&settings.os)),
+        ("firmware", word(&settings.firmware)),
+        ("secure boot", word(&settings.secure_boot)),
+        ("tpm", word(&settings.tpm)),
+        ("disk bus", word(&settings.disk_bus)),
+        ("nic model", word(&settings.nic_model)),
+        ("boot order", boot_order.join(",")),
+        ("cdrom drives", word(&settings.cdrom_drives)),
+    ]
+}
+
+#[derive(Subcommand)]
+pub(crate) enum Cdrom {
+    /// Insert an ISO image in place of what the drive holds
+    Insert {
+        name: String,
+        /// ISO image, from `hearth image list`
+        image: String,
+        #[command(flatten)]
+        drive: Drive,
+    },
+    /// Empty a drive, even if the guest has locked it
+    Eject {
+        name: String,
+        #[command(flatten)]
+        drive: Drive,
+    },
+}
+
+#[derive(Args)]
+pub(crate) struct Drive {
+    /// Number of the drive
+    #[arg(long = "drive", value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=i64::from(MAX_CDROM_DRIVES)))]
+    pub(crate) number: u8,
+    #[command(flatten)]
+    pub(crate) wait: Wait,
+}

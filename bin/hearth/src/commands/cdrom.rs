@@ -1,0 +1,44 @@
+//! `hearth vm cdrom`.
+
+use anyhow::Result;
+use hearth_types::Name;
+use plasmavmc_client::PlasmaClient;
+
+use super::Env;
+use super::vm::{existing, settle};
+use crate::cli::vm_hardware::Cdrom;
+use crate::output::note;
+
+pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, command: Cdrom) -> Result<()> {
+    match command {
+        Cdrom::Insert { name, image, drive } => {
+            let vm = client
+                .insert_cdrom(project, &existing(&name)?, drive.number, &image)
+                .await?;
+            if vm
+                .pending
+                .iter()
+                .any(|change| change.field == "settings.cdrom_drives")
+            {
+                note(format!(
+                    "the guest was started without this drive; it gets the CD with `hearth vm reboot {name}`"
+                ));
+            }
+            settle(env, client, vm, &drive.wait).await
+        }
+        Cdrom::Eject { name, drive } => {
+            let vm = client
+                .eject_cdrom(project, &existing(&name)?, drive.number)
+                .await?;
+            settle(env, client, vm, &drive.wait).await
+        }
+    }
+}
+
+/// The row of `hearth vm show`.
+pub(super) fn inserted(cdroms: &[plasmavmc_client::hardware::Cdrom]) -> String {
+    let drives = cdroms
+        .iter()
+        .map(|cdrom| format!("{} (drive {})", cdrom.image, cdrom.drive));
+    drives.collect::<Vec<_>>().join(", ")
+}

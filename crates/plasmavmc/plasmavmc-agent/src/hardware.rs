@@ -1,0 +1,65 @@
+//! Translates a VM's settings into the hypervisor's firmware and devices, and fetches its CDs.
+
+use plasmavmc_client::agent::{ImageRef, VmSpec};
+use plasmavmc_client::hardware::{self as wire, DiskBus, GuestOs, NicModel};
+use plasmavmc_hypervisor::{BootDevice, Firmware, Hardware, MAX_CDROMS, Medium};
+
+use crate::disks::image_format;
+use crate::error::VmError;
+use crate::node::Node;
+
+/// The hardware that a guest starts with; `media` is from [`fetch_media`].
+pub(crate) fn of(spec: &VmSpec, media: &[Option<Medium>]) -> Result<Hardware, VmError> {
+    // A rescue image knows nothing of the VM, and should not see its TPM.
+    if spec.rescue.is_some() {
+        return Ok(Hardware::default());
+    }
+    let settings = spec
+        .settings()
+        .map_err(|error| VmError::Spec(error.to_string()))?;
+    let boot_device = |device: &wire::BootDevice| match device {
+        wire::BootDevice::Cdrom => BootDevice::Cdrom,
+        _ => BootDevice::Disk,
+    };
+    Ok(Hardware {
+        firmware: match (settings.has_uefi(), settings.has_secure_boot()) {
+            (_, true) => Firmware::SecureBoot,
+            (true, false) => Firmware::Uefi,
+            (false, false) => Firmware::Bios,
+        },
+        tpm: settings.tpm == Some(true),
+        sata: settings.disk_bus == Some(DiskBus::Sata),
+        e1000: settings.nic_model == Some(NicModel::E1000),
+        windows: settings.os == Some(GuestOs::Windows),
+        boot_order: settings.boot_order.iter().map(boot_device).collect(),
+        cdroms: media
+            .iter()
+            .take(settings.cdrom_drives.unwrap_or(0).into())
+            .cloned()
+            .collect(),
+    })
+}
+
+/// The media of all drives. Downloads them, which may take minutes.
+pub(crate) async fn fetch_media(node: &Node, spec: &VmSpec) -> Result<Vec<Option<Medium>>, VmError> {
+    let mut media = Vec::new();
+    for drive in 0..MAX_CDROMS {
+        let image = wanted_image(spec, drive).filter(|_| spec.rescue.is_none());
+        media.push(medium(node, image).await?);
+    }
+    Ok(media)
+}
+
+/// The image that belongs in a drive, counted from 0.
+pub(crate) fn wanted_image(spec: &VmSpec, drive: usize) -> Option<&ImageRef> {
+    spec.cdroms.get(&(u32::try_from(drive).ok()? + 1))
+}
+
+/// The image from the node's cache.
+pub(crate) async fn medium(node: &Node, image: Option<&ImageRef>) -> Result<Option<Medium>, VmError> {
+    let Some(image) = image else { return Ok(None) };
+    Ok(Some(Medium {
+        path: node.images.ensure(image, &node.vms.images_in_use()).await?,
+        format: image_format(&image.format)?,
+    }))
+}

@@ -1,0 +1,55 @@
+//! Changes the media of a running guest's CD-ROM drives to those of its assignment.
+
+use std::time::Duration;
+
+use hearth_service::tasks::chain;
+use plasmavmc_client::agent::VmSpec;
+use plasmavmc_hypervisor::Machine;
+
+use crate::error::VmError;
+use crate::hardware::{medium, wanted_image};
+use crate::node::Node;
+
+/// How long one step drives a download. The next step continues it, so the VM stays responsive.
+const DOWNLOAD_SLICE: Duration = Duration::from_secs(1);
+
+/// Why the drives do not hold what they should yet.
+#[derive(Debug)]
+pub(super) enum Delay {
+    Downloading,
+    Failed(String),
+}
+
+impl Delay {
+    pub(super) fn reason(&self) -> String {
+        match self {
+            Self::Downloading => "downloading a CD image".to_owned(),
+            Self::Failed(why) => format!("cannot change a CD: {why}"),
+        }
+    }
+}
+
+/// A failure leaves the guest running as it is, so it is reported and not returned as an error.
+pub(super) async fn reconcile(node: &Node, machine: &mut dyn Machine, spec: &VmSpec) -> Option<Delay> {
+    let step = change_media(node, machine, spec).await;
+    step.unwrap_or_else(|error| Some(Delay::Failed(chain(&error))))
+}
+
+async fn change_media(
+    node: &Node,
+    machine: &mut dyn Machine,
+    spec: &VmSpec,
+) -> Result<Option<Delay>, VmError> {
+    for (drive, inserted) in machine.media().await?.into_iter().enumerate() {
+        let wanted = wanted_image(spec, drive);
+        // The cache names its files by their digests.
+        if inserted == wanted.map(|image| image.sha256.to_ascii_lowercase()) {
+            continue;
+        }
+        let Ok(medium) = tokio::time::timeout(DOWNLOAD_SLICE, medium(node, wanted)).await else {
+            return Ok(Some(Delay::Downloading));
+        };
+        machine.change_medium(drive, medium?.as_ref()).await?;
+    }
+    Ok(None)
+}

@@ -1,0 +1,230 @@
+//! A VM's firmware and emulated devices, its CD-ROM drives, and what an image says about them.
+
+use hearth_types::Name;
+use reqwest::Method;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::settings::{VmDetails, VmSettings, is_default};
+use crate::{ClientError, PlasmaClient};
+
+/// Most CD-ROM drives of a VM.
+pub const MAX_CDROM_DRIVES: u8 = 2;
+/// Most data disks that a VM is created with.
+pub const MAX_DATA_DISKS: usize = 8;
+
+/// A VM's firmware.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Firmware {
+    /// SeaBIOS.
+    Bios,
+    /// OVMF.
+    Uefi,
+}
+
+/// The bus of a root disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum DiskBus {
+    /// virtio-blk.
+    Virtio,
+    /// AHCI, for guests without virtio drivers.
+    Sata,
+}
+
+/// The model of a network card.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum NicModel {
+    /// virtio-net.
+    Virtio,
+    /// Intel 82540EM, for guests without virtio drivers.
+    E1000,
+}
+
+/// The kind of a guest's operating system.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum GuestOs {
+    /// Linux.
+    Linux,
+    /// Gets a USB tablet, a clock in local time and, under KVM, Hyper-V enlightenments.
+    Windows,
+    /// Any other; treated like Linux.
+    Other,
+}
+
+/// A kind of device to boot from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum BootDevice {
+    /// The root disk.
+    Disk,
+    /// The CD-ROM drives, in order.
+    Cdrom,
+}
+
+/// What an image can be used as.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum ImageKind {
+    /// A disk.
+    #[default]
+    Disk,
+    /// A CD or DVD.
+    Iso,
+    /// A CD or DVD that also boots as a disk.
+    HybridIso,
+}
+
+/// What a VM that is created from an image gets, unless the request says otherwise.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ImageDefaults {
+    /// Virtual CPUs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub vcpus: Option<u32>,
+    /// Memory in bytes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory_bytes: Option<u64>,
+    /// Firmware and devices.
+    #[serde(skip_serializing_if = "is_default")]
+    pub settings: VmSettings,
+    /// The further disks of an appliance.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub data_disks: Vec<DataDisk>,
+}
+
+impl ImageDefaults {
+    /// Whether the image asks for nothing.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        is_default(self)
+    }
+}
+
+/// A volume that is created with a VM, and deleted with it unless it was detached.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct DataDisk {
+    /// Name of the image that it is a copy of. Default: it is empty.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub image: Option<String>,
+    /// Size in bytes, rounded up to whole MiB. It is at least as large as its image.
+    pub size_bytes: u64,
+}
+
+impl DataDisk {
+    /// A copy of `image`, or an empty disk.
+    #[must_use]
+    pub const fn new(image: Option<String>, size_bytes: u64) -> Self {
+        Self { image, size_bytes }
+    }
+}
+
+/// A CD-ROM drive that holds an image.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Cdrom {
+    /// Number of the drive, from 1.
+    pub drive: u8,
+    /// Name of the image.
+    pub image: String,
+}
+
+impl Cdrom {
+    /// `image` in `drive`.
+    #[must_use]
+    pub const fn new(drive: u8, image: String) -> Self {
+        Self { drive, image }
+    }
+}
+
+/// Parameters for inserting a CD.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct CdromInsert {
+    /// Name of an ISO image.
+    #[schema(example = "debian-13-netinst")]
+    pub image: String,
+}
+
+impl VmSettings {
+    /// Whether the VM starts with UEFI, which Secure Boot implies.
+    #[must_use]
+    pub fn has_uefi(&self) -> bool {
+        self.firmware == Some(Firmware::Uefi) || self.has_secure_boot()
+    }
+
+    /// Whether Secure Boot is on.
+    #[must_use]
+    pub fn has_secure_boot(&self) -> bool {
+        self.secure_boot == Some(true)
+    }
+
+    /// Whether the VM has anything but a BIOS and virtio devices.
+    #[must_use]
+    pub fn has_custom_hardware(&self) -> bool {
+        self.has_uefi()
+            || self.tpm == Some(true)
+            || self.disk_bus == Some(DiskBus::Sata)
+            || self.nic_model == Some(NicModel::E1000)
+            || self.os == Some(GuestOs::Windows)
+            || self.cdrom_drives.is_some_and(|drives| drives > 0)
+            || !self.boot_order.is_empty()
+    }
+
+    /// Takes from `defaults` the firmware and device models that are not set here and do not contradict what is.
+    pub fn inherit_hardware(&mut self, defaults: &Self) {
+        if self.has_secure_boot() {
+            self.firmware.get_or_insert(Firmware::Uefi);
+        }
+        self.firmware = self.firmware.or(defaults.firmware);
+        if self.firmware != Some(Firmware::Bios) {
+            self.secure_boot = self.secure_boot.or(defaults.secure_boot);
+        }
+        self.tpm = self.tpm.or(defaults.tpm);
+        self.disk_bus = self.disk_bus.or(defaults.disk_bus);
+        self.nic_model = self.nic_model.or(defaults.nic_model);
+        self.os = self.os.or(defaults.os);
+    }
+}
+
+impl PlasmaClient {
+    /// Puts an ISO image into a CD-ROM drive, numbered from 1, in place of what it holds.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn insert_cdrom(
+        &self,
+        project: &Name,
+        vm: &Name,
+        drive: u8,
+        image: &str,
+    ) -> Result<VmDetails, ClientError> {
+        let path = format!("/v1/projects/{project}/vms/{vm}/cdroms/{drive}");
+        let image = image.to_owned();
+        let request = self.rest.request(Method::PUT, &path).json(&CdromInsert { image });
+        self.change("inserting a CD", request).await
+    }
+
+    /// Empties a CD-ROM drive, numbered from 1.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn eject_cdrom(&self, project: &Name, vm: &Name, drive: u8) -> Result<VmDetails, ClientError> {
+        let path = format!("/v1/projects/{project}/vms/{vm}/cdroms/{drive}");
+        self.change("ejecting a CD", self.rest.request(Method::DELETE, &path))
+            .await
+    }
+}

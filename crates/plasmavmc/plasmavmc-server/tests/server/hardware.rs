@@ -1,0 +1,179 @@
+//! ISO images and CD-ROM drives, nodes without firmware, and VMs from appliances.
+
+use std::process::Command;
+
+use plasmavmc_client::PlasmaClient;
+use plasmavmc_client::hardware::{Cdrom, Firmware, ImageKind};
+use plasmavmc_client::images::{ImageImport, ProjectImage};
+use plasmavmc_client::settings::VmConfig;
+use plasmavmc_client::types::VolumeState;
+use serde_json::{Value, json};
+
+use crate::agent::{SMALL, SimAgent, Size};
+use crate::harness::{Cluster, name, until};
+use crate::lifecycle::{gone, settled};
+use crate::volumes::is;
+
+const EQUIPPED: Size = Size {
+    features: &["volumes", "vm_update", "empty_disk", "virtual_hardware", "uefi"],
+    ..SMALL
+};
+
+const APPLIANCE: &str = r#"echo '<Envelope>
+  <References><File id="a" href="a.vmdk"/><File id="b" href="b.vmdk"/></References>
+  <DiskSection><Disk diskId="a" fileRef="a"/><Disk diskId="b" fileRef="b"/><Disk diskId="c" capacity="3145728"/></DiskSection>
+  <VirtualSystem><VirtualHardwareSection>
+    <Item><ResourceType>3</ResourceType><VirtualQuantity>3</VirtualQuantity></Item>
+    <Item><ResourceType>4</ResourceType><VirtualQuantity>640</VirtualQuantity></Item>
+    <Item><ResourceType>17</ResourceType><HostResource>/disk/a</HostResource></Item>
+    <Item><ResourceType>17</ResourceType><HostResource>/disk/b</HostResource></Item>
+    <Item><ResourceType>17</ResourceType><HostResource>/disk/c</HostResource></Item>
+    <Config key="firmware" value="efi"/>
+  </VirtualHardwareSection></VirtualSystem></Envelope>' > vm.ovf
+  qemu-img create -f vmdk a.vmdk 1M; qemu-img create -f vmdk b.vmdk 2M; tar -cf out vm.ovf a.vmdk b.vmdk"#;
+
+/// Imports the file `out` that a script writes.
+async fn import(client: &PlasmaClient, image: &str, script: &str) -> ProjectImage {
+    let directory = tempfile::tempdir().unwrap();
+    let made = Command::new("sh")
+        .args(["-ec", script])
+        .current_dir(&directory)
+        .output();
+    assert!(made.as_ref().unwrap().status.success(), "{made:?}");
+    let import = ImageImport {
+        name: image.parse().unwrap(),
+        format: None,
+        path: directory.path().join("out"),
+        sha256: None,
+    };
+    let imported = client
+        .import_project_image(&name("default"), &import, |_, _| {})
+        .await;
+    imported.unwrap()
+}
+
+fn config(mut fields: Value) -> VmConfig {
+    fields["name"] = "pc".into();
+    let mut config: VmConfig = serde_json::from_value(fields).unwrap();
+    (config.default_vcpus, config.default_memory) = (true, true);
+    config
+}
+
+async fn equipped_node(cluster: &Cluster, client: &PlasmaClient, hub: String) -> SimAgent {
+    let agent = SimAgent::start(cluster, "node1", vec![hub], EQUIPPED).await;
+    until("the node is there", async || {
+        client.list_nodes().await.unwrap().items.pop()
+    })
+    .await;
+    agent
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cds_reach_the_node_and_protect_their_images() {
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.ready().await;
+    let agent = equipped_node(&cluster, &client, server.endpoint()).await;
+    let cd = import(&client, "cd", "echo a > a; genisoimage -quiet -o out a").await;
+    assert_eq!(cd.kind, ImageKind::Iso);
+    for (fields, says) in [
+        (json!({}), "the size of an empty root disk"),
+        (json!({ "image": "cd" }), "cannot boot as a disk"),
+        (
+            json!({ "image": "tiny", "cdroms": ["tiny"] }),
+            "is a disk, not an ISO image",
+        ),
+        (
+            json!({ "image": "tiny", "cdroms": ["cd", "cd", "cd"] }),
+            "3 CDs do not fit",
+        ),
+        (
+            json!({ "image": "tiny", "cdroms": ["cd"], "hypervisor": "microvm" }),
+            "a VM on microvm cannot have",
+        ),
+        (
+            json!({ "image": "tiny", "settings": { "firmware": "bios", "secure_boot": true } }),
+            "Secure Boot needs",
+        ),
+        (
+            json!({ "image": "tiny", "settings": { "boot_order": ["disk", "disk"] } }),
+            "names a device twice",
+        ),
+        (
+            json!({ "image": "tiny", "settings": { "tpm": true } }),
+            "install the package swtpm",
+        ),
+    ] {
+        let refused = client
+            .create_vm_from(&project, &config(fields))
+            .await
+            .unwrap_err();
+        assert!(refused.to_string().contains(says), "{refused}");
+    }
+
+    let request = config(json!({ "cdroms": ["cd"], "disk_bytes": 1 << 30 }));
+    let created = client.create_vm_from(&project, &request).await.unwrap();
+    assert_eq!((created.image.as_str(), created.memory_bytes), ("", 2 << 30));
+    settled(&client, &project, "pc").await;
+    let drives_are = async |expected: &[u32]| {
+        until("the node has the CDs", async || {
+            let spec = agent.guests().pop()?.assignment.spec?;
+            assert_eq!(spec.image, None);
+            let mut drives: Vec<_> = spec.cdroms.into_keys().collect();
+            drives.sort_unstable();
+            (drives == expected).then_some(())
+        })
+        .await;
+    };
+    drives_are(&[1]).await;
+    let pc = name("pc");
+    client.insert_cdrom(&project, &pc, 2, "cd").await.unwrap();
+    let ejected = client.eject_cdrom(&project, &pc, 1).await.unwrap();
+    assert_eq!(ejected.cdroms, [Cdrom::new(2, "cd".to_owned())]);
+    drives_are(&[2]).await;
+    let refused = client.insert_cdrom(&project, &pc, 3, "cd").await.unwrap_err();
+    assert!(refused.to_string().contains("no CD-ROM drive `3`"), "{refused}");
+    let refused = client.delete_project_image(&project, &cd.name).await.unwrap_err();
+    assert!(refused.to_string().contains("in use by VM `pc`"), "{refused}");
+    client.eject_cdrom(&project, &pc, 2).await.unwrap();
+    client.delete_project_image(&project, &cd.name).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_vm_from_an_appliance_has_its_size_firmware_and_disks() {
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.ready().await;
+    let _agent = equipped_node(&cluster, &client, server.endpoint()).await;
+    let image = import(&client, "box-1.0", APPLIANCE).await;
+    let data = "box-1.0-disk2".parse().unwrap();
+    let refused = client.delete_project_image(&project, &data).await.unwrap_err();
+    assert!(refused.to_string().contains("is a data disk of"), "{refused}");
+
+    let vm = client
+        .create_vm_from(&project, &config(json!({ "image": "box-1.0" })))
+        .await
+        .unwrap();
+    assert_eq!(
+        (vm.vcpus, vm.memory_bytes, vm.disk_bytes, vm.settings.firmware),
+        (3, 640 << 20, 1 << 20, Some(Firmware::Uefi))
+    );
+    for (volume, source, size_bytes) in [
+        ("pc-disk2", Some("box-1.0-disk2"), 2 << 20),
+        ("pc-disk3", None, 3 << 20),
+    ] {
+        let volume = is(&client, &project, volume, VolumeState::Attached).await;
+        assert_eq!((volume.image.as_deref(), volume.size_bytes), (source, size_bytes));
+    }
+    assert_eq!(
+        client.get_quota(&project).await.unwrap().volume_bytes_used,
+        5 << 20
+    );
+
+    client.delete_vm(&project, &name("pc")).await.unwrap();
+    gone(&client, &project, "pc").await;
+    until("its data disks go with it", async || {
+        (client.get_quota(&project).await.unwrap().volumes_used == 0).then_some(())
+    })
+    .await;
+    client.delete_project_image(&project, &image.name).await.unwrap();
+    client.delete_project_image(&project, &data).await.unwrap();
+}
