@@ -25,6 +25,8 @@ pub(crate) enum Command {
         spec: BackupSpec,
         done: oneshot::Sender<Result<Option<std::fs::File>, String>>,
     },
+    /// Lend the disks to an export or import.
+    Lease(crate::transfer::LeaseCommand),
     /// Reset the guest if it runs in this epoch.
     Reset {
         epoch: u64,

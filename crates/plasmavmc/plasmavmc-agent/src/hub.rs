@@ -37,6 +37,7 @@ const FEATURES: &[&str] = &[
     "migration",
     "disk_mirror",
     "tunnels",
+    "disk_transfer",
     "rescue",
     "empty_disk",
     "virtual_hardware",
@@ -305,7 +306,9 @@ impl Session<'_> {
                     tracing::warn!(error = %chain(&error), "cannot apply all security groups; retrying");
                 }
             }
-            hub_message::Kind::OpenTransfer(_) => tracing::warn!("this agent does not transfer disks"),
+            hub_message::Kind::OpenTransfer(id) => {
+                self.spawn_side(side, "disk transfer", |side| transfer(side, id))
+            }
             hub_message::Kind::OpenConsole(open) => {
                 self.spawn_side(side, "console viewer", |side| view(side, open));
             }
@@ -369,6 +372,14 @@ async fn act(side: Side, action: Action) {
     };
     if let Err(error) = send(&side.out, agent_message::Kind::ActionResult(result)).await {
         tracing::debug!(%error, "the result of an action was not delivered; the hub will ask again");
+    }
+}
+
+async fn transfer(side: Side, id: String) {
+    // Not on the session's connection, which it would congest.
+    match dial(&side.hub, side.identity.as_ref()) {
+        Ok(channel) => Box::pin(crate::transfer::serve(&side.node, channel, id)).await,
+        Err(error) => tracing::warn!(%error, "cannot connect for a disk transfer"),
     }
 }
 

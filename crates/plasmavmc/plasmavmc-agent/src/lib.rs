@@ -47,6 +47,7 @@ mod observations;
 mod power_tests;
 mod session;
 mod supervisor;
+mod transfer;
 mod tunnel;
 mod usage;
 mod vm;

@@ -14,6 +14,7 @@ use crate::vm_table::{Mailbox, Refused};
 /// Starts the tasks of the journaled VMs, which adopt running guests and start those that should run.
 pub(crate) fn start(parts: Parts, entries: Vec<(MachineId, Entry)>) -> Arc<Node> {
     let node = Node::new(parts, entries);
+    crate::transfer::discard_volume_imports(&node);
     for mailbox in node.vms.recover() {
         spawn(&node, mailbox);
     }

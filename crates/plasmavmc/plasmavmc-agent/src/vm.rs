@@ -18,6 +18,7 @@
 mod cdrom;
 mod disk_files;
 #[allow(dead_code, reason = "snapshots and exports are being added")]
+mod disk_loan;
 mod guest;
 mod hotplug;
 mod migration;
@@ -95,6 +96,7 @@ pub(crate) struct VmTask {
     crashed: Option<&'static str>,
     progress: Progress,
     hotplug: Hotplug,
+    lending: disk_loan::Lending,
     /// While this is set, the assignment's generation is not acknowledged, so that operations wait for the CD.
     cdrom_delay: Option<cdrom::Delay>,
     live_changes: update::LiveChanges,
@@ -134,6 +136,7 @@ impl VmTask {
             crashed: None,
             progress: entry.progress,
             hotplug: Hotplug::default(),
+            lending: disk_loan::Lending::default(),
             cdrom_delay: None,
             live_changes: Default::default(),
             guest_link: guest::GuestLink::default(),
@@ -179,6 +182,7 @@ impl VmTask {
                     self.failures = 0;
                 }
                 Some(command) = self.commands.recv() => self.handle_command(command).await,
+                () = self.lending.returned() => {}
                 () = machine_changed(&mut self.machine) => {}
                 () = tokio::time::sleep_until(wait) => {}
                 () = tasks.stopping() => return,
@@ -195,6 +199,7 @@ impl VmTask {
         if !self.adopted {
             self.adopt(wanted, &*hypervisor).await?;
         }
+        self.settle_loan(wanted).await?;
         if wanted.delete {
             return self.remove(wanted, &*hypervisor).await;
         }
@@ -650,6 +655,7 @@ impl VmTask {
                 // The requester may have gone away.
                 let _ = done.send(result);
             }
+            Command::Lease(command) => Box::pin(self.handle_lease(command)).await,
             Command::Reset { epoch, done } => {
                 let result = match self.machine.as_mut() {
                     Some(machine) if machine.info().epoch == epoch => {

@@ -205,6 +205,13 @@ impl VmTable {
         self.lock().handles.get(id)?.desired.borrow().spec.clone()
     }
 
+    /// The command queue and the assignment of a VM that has a task.
+    pub(crate) fn task(&self, id: &MachineId) -> Option<(mpsc::Sender<Command>, Assignment)> {
+        let owned = self.lock();
+        let handle = owned.handles.get(id)?;
+        Some((handle.commands.clone(), handle.desired.borrow().clone()))
+    }
+
     /// The command queue of the VM that a volume is attached to.
     pub(crate) fn commands_for_volume(&self, volume_id: &str) -> Option<mpsc::Sender<Command>> {
         let owned = self.lock();

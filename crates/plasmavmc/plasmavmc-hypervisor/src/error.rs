@@ -30,6 +30,9 @@ pub enum HypervisorError {
         /// What was asked of it.
         act: &'static str,
     },
+    /// Something else is using the disks; the same request may succeed later.
+    #[error("{0}")]
+    Busy(&'static str),
     /// This hypervisor has no such thing.
     #[error("{hypervisor} cannot {what}")]
     Unsupported {

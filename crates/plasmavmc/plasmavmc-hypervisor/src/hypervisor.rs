@@ -323,6 +323,11 @@ pub trait Machine: Send + Sync + fmt::Debug {
         Box::pin(async { Err(no_hot_plug()) })
     }
 
+    /// Exports of the guest's disks, where the backend has them.
+    fn export(&mut self) -> Option<&mut dyn crate::export::LiveExport> {
+        None
+    }
+
     /// Snapshots and merges of the guest's disks, where the backend has them.
     fn layers(&mut self) -> Option<&mut dyn crate::kvm::layers::LiveLayers> {
         None

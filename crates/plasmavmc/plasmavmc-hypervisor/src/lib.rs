@@ -21,6 +21,7 @@
 
 mod boot;
 mod error;
+pub mod export;
 #[cfg(feature = "fake")]
 pub mod fake;
 pub mod firecracker;

@@ -68,6 +68,7 @@ impl KvmMachine {
             .into_iter()
             .flatten()
             .filter_map(|bitmap| bitmap["name"].as_str())
+            .filter(|name| !name.starts_with(super::export::CHECKPOINT))
         {
             if spec.since.as_deref() == Some(name) {
                 backing = Some(name.to_owned());

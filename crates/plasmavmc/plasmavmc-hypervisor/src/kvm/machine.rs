@@ -339,6 +339,10 @@ impl Machine for KvmMachine {
         Box::pin(self.copy_is_whole(id))
     }
 
+    fn export(&mut self) -> Option<&mut dyn crate::export::LiveExport> {
+        Some(self)
+    }
+
     fn layers(&mut self) -> Option<&mut dyn super::layers::LiveLayers> {
         Some(self)
     }

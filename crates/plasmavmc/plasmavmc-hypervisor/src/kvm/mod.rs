@@ -10,6 +10,7 @@ mod cdrom;
 mod command;
 mod copies;
 pub mod disk;
+mod export;
 pub mod firmware;
 mod guest;
 mod host;

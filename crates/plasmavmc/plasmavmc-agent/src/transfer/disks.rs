@@ -1,0 +1,107 @@
+//! The files behind the items of a transfer, while no guest has them open.
+
+use std::path::{Path, PathBuf};
+
+use plasmavmc_client::agent::transfer_item::Kind;
+use plasmavmc_client::agent::{TransferItem, VmSpec, Volume};
+use plasmavmc_hypervisor::DiskSpec;
+use plasmavmc_hypervisor::export::DiskReader;
+use plasmavmc_hypervisor::kvm::{layers, volume_file};
+use plasmavmc_hypervisor::rbd::RbdImage;
+
+use super::TransferError;
+use crate::disks::volume_ready;
+use crate::node::Node;
+use crate::volumes::{DISK, Ready};
+
+/// A VM's boot volume and its other volumes.
+pub(crate) fn volumes_of(spec: &VmSpec) -> impl Iterator<Item = &Volume> {
+    spec.boot_volume.iter().chain(&spec.volumes)
+}
+
+/// The volume behind a disk of a VM; `None` for a root disk in the VM's directory.
+pub(crate) fn item_volume<'a>(
+    spec: &'a VmSpec,
+    item: &TransferItem,
+) -> Result<Option<&'a Volume>, TransferError> {
+    match &item.kind {
+        Some(Kind::Root(_)) => Ok(spec.boot_volume.as_ref()),
+        Some(Kind::VolumeId(id)) => {
+            let missing = || TransferError::Refused(format!("volume {id} is not attached to the VM"));
+            let volume = volumes_of(spec).find(|volume| volume.volume_id == *id);
+            volume.map(Some).ok_or_else(missing)
+        }
+        Some(Kind::StateFile(_)) | None => Err(TransferError::Protocol),
+    }
+}
+
+/// A disk that nobody else can open while this exists.
+#[derive(Debug)]
+pub(super) enum Disk {
+    /// The root disk in this VM directory. The VM's lease protects it.
+    Root(PathBuf),
+    Volume(Box<Ready>),
+}
+
+impl Disk {
+    pub(super) async fn of_volume(node: &Node, volume: &Volume) -> Result<Self, TransferError> {
+        Ok(Self::Volume(Box::new(
+            Box::pin(volume_ready(node, volume)).await?,
+        )))
+    }
+
+    pub(super) async fn of_vm(
+        node: &Node,
+        volume: Option<&Volume>,
+        directory: &Path,
+    ) -> Result<Self, TransferError> {
+        match volume {
+            Some(volume) => Self::of_volume(node, volume).await,
+            None => Ok(Self::Root(directory.to_owned())),
+        }
+    }
+
+    pub(super) fn volume_id(&self) -> Option<&str> {
+        match self {
+            Self::Root(_) => None,
+            Self::Volume(ready) => Some(ready.disk.id.as_str()),
+        }
+    }
+
+    pub(super) fn path(&self) -> PathBuf {
+        match self {
+            Self::Root(directory) => directory.join(DISK),
+            Self::Volume(ready) => ready.disk.path.clone(),
+        }
+    }
+
+    fn rbd(&self) -> Option<&RbdImage> {
+        match self {
+            Self::Root(_) => None,
+            Self::Volume(ready) => ready.disk.rbd.as_ref(),
+        }
+    }
+
+    /// `root` names the image that may lie below the disk; a name in a file's header is never followed.
+    pub(super) async fn read(
+        &self,
+        node: &Node,
+        root: Option<&DiskSpec>,
+    ) -> Result<DiskReader, TransferError> {
+        let image = root.and_then(|root| Some((root.base()?, root.format)));
+        let graph = match self.rbd() {
+            Some(rbd) => rbd.blockdev("disk", None)?,
+            None => layers::blockdev("disk", &self.path(), image)?,
+        };
+        Ok(DiskReader::open(graph, &super::staging::imports(node)?).await?)
+    }
+
+    /// Replaces the contents by a self-contained qcow2 file beside [`Self::path`], which is gone afterwards.
+    pub(super) async fn replace(&self, staged: &Path) -> Result<(), TransferError> {
+        let Some(rbd) = self.rbd() else {
+            return Ok(volume_file::put(staged, &self.path())?);
+        };
+        rbd.overwrite(staged).await?;
+        super::staging::remove(staged)
+    }
+}

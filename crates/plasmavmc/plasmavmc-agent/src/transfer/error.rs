@@ -1,0 +1,63 @@
+//! Why a disk transfer failed. Users see the text.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use plasmavmc_core::fence::OpenRefused;
+use plasmavmc_hypervisor::HypervisorError;
+
+use crate::error::VmError;
+use crate::volumes::VolumeError;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TransferError {
+    /// The same request may succeed later.
+    #[error("{0}")]
+    Busy(&'static str),
+    #[error("{0}")]
+    Refused(String),
+    #[error("the VM was started, stopped, moved or deleted, or its disks were changed")]
+    Cancelled,
+    #[error("the connection to the control plane was lost")]
+    Disconnected,
+    #[error("the control plane sent an invalid request")]
+    Protocol,
+    #[error(transparent)]
+    Vm(#[from] VmError),
+    #[error("cannot write `{path}`")]
+    Write {
+        path: PathBuf,
+        #[source]
+        source: io::Error,
+    },
+}
+
+impl From<HypervisorError> for TransferError {
+    fn from(error: HypervisorError) -> Self {
+        match error {
+            HypervisorError::Busy(why) => Self::Busy(why),
+            other => Self::Vm(other.into()),
+        }
+    }
+}
+
+impl TransferError {
+    pub(super) fn write(path: &Path) -> impl FnOnce(io::Error) -> Self {
+        move |source| Self::Write {
+            path: path.to_owned(),
+            source,
+        }
+    }
+
+    pub(super) const fn is_temporary(&self) -> bool {
+        matches!(
+            self,
+            Self::Busy(_)
+                | Self::Cancelled
+                | Self::Disconnected
+                | Self::Vm(VmError::Volume(VolumeError::Refused(
+                    OpenRefused::Open(_) | OpenRefused::OpenByStranger
+                )))
+        )
+    }
+}

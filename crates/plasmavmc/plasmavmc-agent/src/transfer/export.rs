@@ -1,0 +1,156 @@
+//! Sends the disks and state files of a VM, or a detached volume.
+
+use plasmavmc_client::agent::transfer_extent::Content;
+use plasmavmc_client::agent::transfer_item::Kind;
+use plasmavmc_client::agent::{TransferExtent, TransferFrame, TransferItem, TransferReady, TransferRequest};
+use plasmavmc_hypervisor::export::{Checkpoint, DiskReader, Extent};
+use plasmavmc_hypervisor::kvm::state_files;
+use tonic::Streaming;
+
+use super::disks::{Disk, item_volume};
+use super::{Frame, Lease, Sender, TransferError, closed, out_of_space};
+use crate::disks::root_disk;
+use crate::guest::Consistency;
+use crate::node::Node;
+
+type StateFiles = Vec<(&'static str, Vec<u8>)>;
+
+/// Everything that is sent, as of one point in time.
+#[derive(Default)]
+struct Contents {
+    /// The disks, without their sizes.
+    items: Vec<TransferItem>,
+    readers: Vec<DiskReader>,
+    state: StateFiles,
+    running: bool,
+    frozen: bool,
+    /// Declared after the readers, which must be closed first.
+    claimed: Vec<Disk>,
+}
+
+pub(super) async fn serve(
+    node: &Node,
+    request: &TransferRequest,
+    out: &Sender,
+    inbound: &mut Streaming<TransferFrame>,
+) -> Result<(), TransferError> {
+    let work = async {
+        if let Some(volume) = &request.volume {
+            let disk = Disk::of_volume(node, volume).await?;
+            let contents = Contents {
+                items: vec![TransferItem {
+                    kind: Some(Kind::VolumeId(volume.volume_id.clone())),
+                    ..TransferItem::default()
+                }],
+                readers: vec![disk.read(node, None).await?],
+                claimed: vec![disk],
+                ..Contents::default()
+            };
+            return contents.send(node, out).await;
+        }
+        let lease = Lease::acquire(node, request, false).await?;
+        lease.run(Box::pin(export_vm(node, request, &lease, out))).await
+    };
+    tokio::select! {
+        outcome = work => outcome,
+        error = closed(inbound) => Err(error),
+    }
+}
+
+async fn export_vm(
+    node: &Node,
+    request: &TransferRequest,
+    lease: &Lease,
+    out: &Sender,
+) -> Result<(), TransferError> {
+    let loan = &lease.loan;
+    let read_state = || match request.items.as_slice() {
+        [] => state_files::read(loan.root.dir()),
+        _ => Ok(Vec::new()),
+    };
+    let mut contents = Contents {
+        items: loan.disks.clone(),
+        running: loan.running,
+        ..Contents::default()
+    };
+    if !loan.running {
+        for item in &loan.disks {
+            let disk = Disk::of_vm(node, item_volume(&loan.spec, item)?, loan.root.dir()).await?;
+            let mut root = None;
+            if disk.volume_id().is_none() {
+                // The VM may never have run, or its image may have left the cache.
+                let (spec, _) = Box::pin(root_disk(node, &loan.spec)).await?;
+                loan.root.create_root(&spec).await?;
+                root = Some(spec);
+            }
+            contents.readers.push(disk.read(node, root.as_ref()).await?);
+            contents.claimed.push(disk);
+        }
+        contents.state = read_state()?;
+        return contents.send(node, out).await;
+    }
+    let checkpoint = request.checkpoint.clone().map(|wire| Checkpoint {
+        series: wire.series,
+        name: wire.name,
+        since: Some(wire.since).filter(|since| !since.is_empty()),
+    });
+    let freeze = node.guests.freeze(&lease.id).await;
+    contents.readers = lease.start(checkpoint).await?;
+    contents.state = read_state()?;
+    contents.frozen = freeze.thaw().await == Consistency::FileSystem;
+    tokio::select! {
+        sent = contents.send(node, out) => sent?,
+        // The guest's writes would fail once their old data cannot be saved.
+        error = out_of_space(vec![loan.root.dir().to_owned()]) => return Err(error),
+    }
+    lease.complete().await
+}
+
+impl Contents {
+    async fn send(mut self, node: &Node, out: &Sender) -> Result<(), TransferError> {
+        for (item, reader) in self.items.iter_mut().zip(&self.readers) {
+            (item.size_bytes, item.incremental) = (reader.size_bytes(), reader.is_incremental());
+        }
+        self.items
+            .extend(self.state.iter().map(|(name, bytes)| TransferItem {
+                kind: Some(Kind::StateFile((*name).to_owned())),
+                size_bytes: bytes.len() as u64,
+                incremental: false,
+            }));
+        let ready = TransferReady {
+            items: self.items.clone(),
+            running: self.running,
+            frozen: self.frozen,
+        };
+        out.send(Frame::Ready(ready)).await?;
+        let extent = |item, offset, content| {
+            let content = Some(content);
+            out.send(Frame::Extent(TransferExtent {
+                item,
+                offset,
+                content,
+            }))
+        };
+        let mut item = 0;
+        for reader in &mut self.readers {
+            while let Some((offset, read)) = reader.next().await? {
+                let content = match read {
+                    Extent::Data(data) => Content::Data(data),
+                    Extent::Zero(length) => Content::ZeroBytes(length),
+                    Extent::Unchanged(length) => Content::UnchangedBytes(length),
+                };
+                extent(item, offset, content).await?;
+                node.fail_points.reach("agent.export.sent").await;
+            }
+            item += 1;
+        }
+        // A state file fits into one chunk.
+        for (_, bytes) in std::mem::take(&mut self.state) {
+            if !bytes.is_empty() {
+                extent(item, 0, Content::Data(bytes)).await?;
+            }
+            item += 1;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,174 @@
+//! Receives new contents for the disks and state files of a stopped VM, or for a detached volume.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use plasmavmc_client::agent::transfer_extent::Content;
+use plasmavmc_client::agent::transfer_item::Kind;
+use plasmavmc_client::agent::{TransferFrame, TransferItem, TransferReady, TransferRequest};
+use plasmavmc_core::MAX_VOLUME_BYTES;
+use plasmavmc_hypervisor::kvm::state_files;
+use plasmavmc_image::Qcow2Writer;
+use tonic::Streaming;
+
+use super::disks::{Disk, item_volume};
+use super::staging::{Staging, staged_path};
+use super::{Frame, Lease, Loan, Sender, TransferError, out_of_space, receive};
+use crate::node::Node;
+
+/// Where the extents of one item go.
+enum Target {
+    Disk(PathBuf, Qcow2Writer),
+    State(String, Vec<u8>),
+}
+
+pub(super) async fn serve(
+    node: &Node,
+    request: &TransferRequest,
+    out: &Sender,
+    inbound: &mut Streaming<TransferFrame>,
+) -> Result<(), TransferError> {
+    if let Some(volume) = &request.volume {
+        let disks = [Disk::of_volume(node, volume).await?];
+        let staging = Staging::create(node, &volume.volume_id, None, &disks)?;
+        return import(node, staging, &disks, None, &request.items, out, inbound).await;
+    }
+    let lease = Lease::acquire(node, request, true).await?;
+    let loan = &lease.loan;
+    let work = async {
+        let mut disks = Vec::new();
+        for item in &loan.disks {
+            disks.push(Disk::of_vm(node, item_volume(&loan.spec, item)?, loan.root.dir()).await?);
+        }
+        // Firmware state belongs to the system on the root disk, so none of the old one may remain.
+        let has_root = loan
+            .disks
+            .iter()
+            .any(|item| matches!(item.kind, Some(Kind::Root(_))));
+        let staging = Staging::create(node, lease.id.as_str(), Some((loan.root.dir(), has_root)), &disks)?;
+        import(node, staging, &disks, Some(loan), &request.items, out, inbound).await
+    };
+    lease.run(Box::pin(work)).await
+}
+
+async fn import(
+    node: &Node,
+    staging: Staging,
+    disks: &[Disk],
+    loan: Option<&Loan>,
+    items: &[TransferItem],
+    out: &Sender,
+    inbound: &mut Streaming<TransferFrame>,
+) -> Result<(), TransferError> {
+    let (mut remaining, mut targets) = (disks.iter(), Vec::new());
+    for item in items {
+        targets.push(match (&item.kind, loan) {
+            (Some(Kind::StateFile(name)), Some(_)) => {
+                let size = usize::try_from(item.size_bytes).ok();
+                let size = size.filter(|size| *size <= state_files::MAX_BYTES);
+                Target::State(name.clone(), vec![0; size.ok_or(TransferError::Protocol)?])
+            }
+            _ => {
+                let disk = remaining.next().ok_or(TransferError::Protocol)?;
+                Target::for_disk(
+                    node,
+                    disk,
+                    item.size_bytes,
+                    loan.map_or(0, |loan| loan.spec.disk_bytes),
+                )?
+            }
+        });
+    }
+    out.send(Frame::Ready(TransferReady::default())).await?;
+    let directories = disks
+        .iter()
+        .filter_map(|disk| disk.path().parent().map(Path::to_owned));
+    let targets = tokio::select! {
+        targets = receive_extents(node, targets, inbound) => targets?,
+        error = out_of_space(directories.collect()) => return Err(error),
+    };
+    for target in targets {
+        match target {
+            Target::Disk(path, writer) => blocking(|| writer.finish())
+                .await
+                .map_err(TransferError::write(&path))?,
+            Target::State(name, bytes) => staging.put_state(&name, &bytes)?,
+        }
+    }
+    staging.commit(node, disks).await
+}
+
+/// Writes extents until the commit.
+async fn receive_extents(
+    node: &Node,
+    mut targets: Vec<Target>,
+    inbound: &mut Streaming<TransferFrame>,
+) -> Result<Vec<Target>, TransferError> {
+    loop {
+        let extent = match receive(inbound).await? {
+            Frame::Commit(_) => return Ok(targets),
+            Frame::Extent(extent) => extent,
+            _ => return Err(TransferError::Protocol),
+        };
+        let Some(Content::Data(data)) = extent.content else {
+            return Err(TransferError::Protocol);
+        };
+        let written = blocking(move || {
+            let target = targets
+                .get_mut(extent.item as usize)
+                .ok_or(TransferError::Protocol)?;
+            target.write(extent.offset, &data)?;
+            Ok::<_, TransferError>(targets)
+        });
+        targets = written.await?;
+        node.fail_points.reach("agent.import.written").await;
+    }
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(value) => value,
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        // The runtime is shutting down and is about to drop this task.
+        Err(_) => std::future::pending().await,
+    }
+}
+
+impl Target {
+    fn for_disk(node: &Node, disk: &Disk, size_bytes: u64, root_bytes: u64) -> Result<Self, TransferError> {
+        let (least, most) = match disk {
+            Disk::Root(_) => (root_bytes, MAX_VOLUME_BYTES),
+            Disk::Volume(ready) => (ready.size_bytes, ready.size_bytes),
+        };
+        if size_bytes > most {
+            let message = format!("{size_bytes} bytes do not fit into a disk of {most} bytes");
+            return Err(TransferError::Refused(message));
+        }
+        let path = staged_path(node, disk);
+        let create = || -> io::Result<_> {
+            use std::os::unix::fs::OpenOptionsExt;
+            let file = std::fs::File::options()
+                .write(true)
+                .create_new(true)
+                .mode(0o600)
+                .open(&path)?;
+            Qcow2Writer::new(file, size_bytes.max(least))
+        };
+        let writer = create().map_err(TransferError::write(&path))?;
+        Ok(Self::Disk(path, writer))
+    }
+
+    fn write(&mut self, offset: u64, data: &[u8]) -> Result<(), TransferError> {
+        match self {
+            Self::Disk(path, writer) => writer.write(offset, data).map_err(TransferError::write(path)),
+            Self::State(_, bytes) => {
+                let rest = usize::try_from(offset)
+                    .ok()
+                    .and_then(|offset| bytes.get_mut(offset..));
+                let range = rest.and_then(|rest| rest.get_mut(..data.len()));
+                range.ok_or(TransferError::Protocol)?.copy_from_slice(data);
+                Ok(())
+            }
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! The loan of a VM's disks from its task to a transfer.
+
+use std::time::Duration;
+
+use plasmavmc_client::agent::{TransferItem, TransferRequest, VmSpec};
+use plasmavmc_hypervisor::MachineId;
+use plasmavmc_hypervisor::export::{Checkpoint, DiskReader};
+use plasmavmc_hypervisor::kvm::layers::LayeredDisk;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::TransferError;
+use crate::command::Command;
+use crate::node::Node;
+
+/// How long a transfer waits for a VM that is busy or has not got its latest assignment yet.
+const BUSY_LIMIT: Duration = Duration::from_secs(15);
+const BUSY_POLL: Duration = Duration::from_millis(100);
+
+type Reply<T> = oneshot::Sender<Result<T, TransferError>>;
+
+/// What a transfer asks of a VM's task.
+#[derive(Debug)]
+pub(crate) enum LeaseCommand {
+    /// Lend the disks. For a running guest, also prepare the export.
+    Acquire {
+        request: Box<TransferRequest>,
+        importing: bool,
+        done: Reply<Loan>,
+    },
+    /// Fix the point in time of a running guest's export.
+    Start {
+        checkpoint: Option<Checkpoint>,
+        done: Reply<Vec<DiskReader>>,
+    },
+    /// A running guest's export has been read completely.
+    Complete { done: Reply<()> },
+}
+
+/// What the VM's task hands out. It takes the disks back by cancelling and then waiting until this is dropped.
+#[derive(Debug)]
+pub(crate) struct Loan {
+    pub(crate) spec: VmSpec,
+    /// The disks that the transfer is about.
+    pub(crate) disks: Vec<TransferItem>,
+    /// The root disk in the VM's directory, whether the VM has one or not.
+    pub(crate) root: LayeredDisk,
+    pub(crate) running: bool,
+    pub(crate) cancelled: CancellationToken,
+    /// Closes its sender when dropped.
+    pub(crate) _held: mpsc::Receiver<()>,
+}
+
+/// A [`Loan`] and the way back to the VM's task. Close the disks before dropping it.
+#[derive(Debug)]
+pub(crate) struct Lease {
+    pub(super) id: MachineId,
+    pub(super) loan: Loan,
+    commands: mpsc::Sender<Command>,
+}
+
+async fn ask<T>(
+    commands: &mpsc::Sender<Command>,
+    command: impl FnOnce(Reply<T>) -> LeaseCommand,
+) -> Result<T, TransferError> {
+    let (done, reply) = oneshot::channel();
+    let sent = commands.send(Command::Lease(command(done))).await;
+    sent.map_err(|_| TransferError::Cancelled)?;
+    reply.await.map_err(|_| TransferError::Cancelled)?
+}
+
+impl Lease {
+    pub(super) async fn acquire(
+        node: &Node,
+        request: &TransferRequest,
+        importing: bool,
+    ) -> Result<Self, TransferError> {
+        let id = MachineId::try_from(request.vm_id.clone())?;
+        let deadline = Instant::now() + BUSY_LIMIT;
+        loop {
+            match Self::try_acquire(node, &id, request, importing).await {
+                Err(TransferError::Busy(_)) if Instant::now() < deadline => sleep(BUSY_POLL).await,
+                outcome => return outcome,
+            }
+        }
+    }
+
+    async fn try_acquire(
+        node: &Node,
+        id: &MachineId,
+        request: &TransferRequest,
+        importing: bool,
+    ) -> Result<Self, TransferError> {
+        let task = node.vms.task(id);
+        let (commands, wanted) = task.ok_or(TransferError::Busy("the VM is not on this node"))?;
+        // Any command would cancel the migration.
+        if wanted.migrate_in.is_some() || wanted.migrate_out.is_some() {
+            return Err(TransferError::Busy("the VM is being migrated"));
+        }
+        let request = Box::new(request.clone());
+        let loan = ask(&commands, |done| LeaseCommand::Acquire {
+            request,
+            importing,
+            done,
+        });
+        Ok(Self {
+            id: id.clone(),
+            loan: loan.await?,
+            commands,
+        })
+    }
+
+    pub(super) async fn start(
+        &self,
+        checkpoint: Option<Checkpoint>,
+    ) -> Result<Vec<DiskReader>, TransferError> {
+        ask(&self.commands, |done| LeaseCommand::Start { checkpoint, done }).await
+    }
+
+    pub(super) async fn complete(&self) -> Result<(), TransferError> {
+        ask(&self.commands, |done| LeaseCommand::Complete { done }).await
+    }
+
+    /// Runs `work` until it ends or the VM needs its disks back.
+    pub(super) async fn run(
+        &self,
+        work: impl Future<Output = Result<(), TransferError>>,
+    ) -> Result<(), TransferError> {
+        let outcome = self.loan.cancelled.run_until_cancelled(work).await;
+        outcome.unwrap_or(Err(TransferError::Cancelled))
+    }
+}

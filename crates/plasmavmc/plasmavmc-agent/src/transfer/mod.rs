@@ -1,0 +1,130 @@
+//! Exports and imports disks for the control plane (`proto/hearth/agent/v1/transfer.proto`).
+//!
+//! Each transfer has a task and a connection of its own. It borrows a VM's disks from the VM's task as a [`Lease`], and
+//! gives them back when the VM needs them. A detached volume is claimed like any other.
+
+mod disks;
+mod error;
+mod export;
+mod import;
+mod lease;
+mod staging;
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use hearth_service::tasks::chain;
+use plasmavmc_client::agent::disk_transfer_client::DiskTransferClient;
+use plasmavmc_client::agent::transfer_frame::Kind as Frame;
+use plasmavmc_client::agent::{TransferFailure, TransferFrame};
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
+use tonic::transport::Channel;
+
+pub(crate) use disks::{item_volume, volumes_of};
+pub(crate) use error::TransferError;
+pub(crate) use lease::{Lease, LeaseCommand, Loan};
+pub(crate) use staging::{Staging, discard_volume_imports};
+
+use crate::hub_client::HUB_LIMIT;
+use crate::node::Node;
+
+/// Frames waiting to be sent; each has up to 4 MiB.
+const QUEUE: usize = 2;
+const MAX_FRAME_BYTES: usize = 8 << 20;
+/// How long the server may neither read nor send.
+const SILENCE_LIMIT: Duration = Duration::from_secs(600);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(20);
+/// A transfer is cancelled before it fills a file system that guests write to.
+const MIN_FREE_BYTES: u64 = 256 << 20;
+const SPACE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The sending half of the connection.
+#[derive(Debug)]
+struct Sender(mpsc::Sender<TransferFrame>);
+
+impl Sender {
+    async fn send(&self, frame: Frame) -> Result<(), TransferError> {
+        let sent = self
+            .0
+            .send_timeout(TransferFrame { kind: Some(frame) }, SILENCE_LIMIT);
+        sent.await.map_err(|_| TransferError::Disconnected)
+    }
+
+    async fn heartbeat(&self) -> std::convert::Infallible {
+        loop {
+            sleep(HEARTBEAT_INTERVAL).await;
+            // A full queue says the same.
+            let _ = self.0.try_send(TransferFrame::default());
+        }
+    }
+}
+
+async fn receive(inbound: &mut Streaming<TransferFrame>) -> Result<Frame, TransferError> {
+    match timeout(SILENCE_LIMIT, inbound.message()).await {
+        Ok(Ok(Some(frame))) => frame.kind.ok_or(TransferError::Protocol),
+        _ => Err(TransferError::Disconnected),
+    }
+}
+
+/// Returns once the server has closed its side.
+async fn closed(inbound: &mut Streaming<TransferFrame>) -> TransferError {
+    while let Ok(Some(_)) = inbound.message().await {}
+    TransferError::Disconnected
+}
+
+/// Returns once one of the directories is about to run out of space.
+async fn out_of_space(directories: Vec<PathBuf>) -> TransferError {
+    let is_low = |directory: &Path| {
+        let found = nix::sys::statvfs::statvfs(directory);
+        found.is_ok_and(|found| {
+            found.blocks_available().saturating_mul(found.fragment_size()) < MIN_FREE_BYTES
+        })
+    };
+    while !directories.iter().any(|directory| is_low(directory)) {
+        sleep(SPACE_INTERVAL).await;
+    }
+    TransferError::Refused(format!(
+        "the node's disk has less than {} MiB free; free some space there",
+        MIN_FREE_BYTES >> 20
+    ))
+}
+
+/// Serves one transfer until it ends.
+pub(crate) async fn serve(node: &Node, channel: Channel, id: String) {
+    let (out, queue) = mpsc::channel(QUEUE);
+    let out = Sender(out);
+    let mut client = DiskTransferClient::new(channel).max_decoding_message_size(MAX_FRAME_BYTES);
+    // The queue is empty and its receiver is held here.
+    let _ = out.send(Frame::Attach(id)).await;
+    let Ok(Ok(response)) = timeout(HUB_LIMIT, client.attach(ReceiverStream::new(queue))).await else {
+        return tracing::warn!("the control plane did not accept the connection for a disk transfer");
+    };
+    let mut inbound = response.into_inner();
+    let work = async {
+        match receive(&mut inbound).await? {
+            Frame::Export(request) => Box::pin(export::serve(node, &request, &out, &mut inbound)).await,
+            Frame::Import(request) => Box::pin(import::serve(node, &request, &out, &mut inbound)).await,
+            _ => Err(TransferError::Protocol),
+        }
+    };
+    let outcome = tokio::select! {
+        outcome = work => outcome,
+        never = out.heartbeat() => match never {},
+    };
+    let last = outcome.map_or_else(
+        |error| {
+            let (message, temporary) = (chain(&error), error.is_temporary());
+            tracing::warn!(reason = message, "disk transfer failed");
+            Frame::Failed(TransferFailure { message, temporary })
+        },
+        |()| Frame::Done(true),
+    );
+    if out.send(last).await.is_ok() {
+        drop(out);
+        // Closing the connection first would discard what is still on its way.
+        let _late = timeout(SILENCE_LIMIT, closed(&mut inbound)).await;
+    }
+}

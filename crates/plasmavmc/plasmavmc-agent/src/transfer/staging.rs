@@ -1,0 +1,246 @@
+//! Makes an import atomic across several disks and state files, and across a crash.
+//!
+//! ```text
+//! DATA/imports/ID/import.json       names the staged files; ID is that of the VM or of the detached volume
+//! DATA/imports/ID/...               the new state files
+//! DISK-DIRECTORY/import-NODE.part   a disk's new contents, on the file system of the disk
+//! ```
+//!
+//! The record exists before the files that it names. Writing it with `committed` is the point of no return: before it,
+//! recovery removes the files; after it, recovery puts the rest of them in place before the VM may do anything else.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use hearth_service::format::Format;
+use hearth_service::fs::write_atomic;
+use hearth_service::tasks::chain;
+use plasmavmc_client::agent::VmSpec;
+use plasmavmc_hypervisor::kvm::state_files;
+use serde::{Deserialize, Serialize};
+
+use super::disks::Disk;
+use super::{TransferError, volumes_of};
+use crate::node::Node;
+
+const RECORD: &str = "import.json";
+const FORMAT: u32 = 1;
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Record {
+    format: u32,
+    committed: bool,
+    /// `None` for a detached volume.
+    vm_directory: Option<PathBuf>,
+    /// The VM's state files are removed before the new ones are written.
+    clear_state: bool,
+    disks: Vec<StagedDisk>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct StagedDisk {
+    /// `None` for a root disk in the VM's directory.
+    volume_id: Option<String>,
+    path: PathBuf,
+}
+
+/// The files of an import. Dropping it removes them, unless it is committed and unfinished.
+#[derive(Debug)]
+pub(crate) struct Staging {
+    directory: PathBuf,
+    record: Record,
+}
+
+/// It has the node's name, so that a node that cleans up late cannot remove another's file on shared storage.
+pub(super) fn staged_path(node: &Node, disk: &Disk) -> PathBuf {
+    disk.path()
+        .with_file_name(format!("import-{}.part", node.config.node))
+}
+
+fn create_private(directory: &Path) -> Result<(), TransferError> {
+    let created = fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(directory);
+    let synced = created.and_then(|()| sync_parent(directory));
+    synced.map_err(TransferError::write(directory))
+}
+
+fn sync_parent(path: &Path) -> io::Result<()> {
+    fs::File::open(path.parent().unwrap_or(path))?.sync_all()
+}
+
+pub(super) fn remove(path: &Path) -> Result<(), TransferError> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed
+            .and_then(|()| sync_parent(path))
+            .map_err(TransferError::write(path)),
+    }
+}
+
+/// The directory of all imports, created if needed.
+pub(super) fn imports(node: &Node) -> Result<PathBuf, TransferError> {
+    let directory = node.data_dir.join("imports");
+    create_private(&directory).map(|()| directory)
+}
+
+/// Removes what an earlier agent process left of imports into detached volumes. VMs recover their own.
+pub(crate) fn discard_volume_imports(node: &Node) {
+    for entry in fs::read_dir(node.data_dir.join("imports"))
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
+        match Staging::find(node, &entry.file_name().to_string_lossy()) {
+            Ok(Some(staging)) if staging.record.vm_directory.is_none() => drop(staging),
+            Ok(Some(staging)) => staging.keep(),
+            Ok(None) => {}
+            Err(error) => tracing::warn!(error = %chain(&error), "cannot read an interrupted import"),
+        }
+    }
+}
+
+impl Staging {
+    /// `vm` is the VM's directory, and whether its state files are replaced as a whole.
+    pub(super) fn create(
+        node: &Node,
+        id: &str,
+        vm: Option<(&Path, bool)>,
+        disks: &[Disk],
+    ) -> Result<Self, TransferError> {
+        let staged = |disk: &Disk| StagedDisk {
+            volume_id: disk.volume_id().map(str::to_owned),
+            path: staged_path(node, disk),
+        };
+        let staging = Self {
+            directory: imports(node)?.join(id),
+            record: Record {
+                format: FORMAT,
+                committed: false,
+                vm_directory: vm.map(|(directory, _)| directory.to_owned()),
+                clear_state: vm.is_some_and(|(_, clear)| clear),
+                disks: disks.iter().map(staged).collect(),
+            },
+        };
+        create_private(&staging.directory)?;
+        staging.save()?;
+        staging.remove_disks()?;
+        Ok(staging)
+    }
+
+    /// The interrupted import of a VM or volume.
+    pub(crate) fn find(node: &Node, id: &str) -> Result<Option<Self>, TransferError> {
+        let directory = node.data_dir.join("imports").join(id);
+        if !directory.is_dir() {
+            return Ok(None);
+        }
+        let path = directory.join(RECORD);
+        let read = || -> io::Result<Record> {
+            let bytes = match fs::read(&path) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Record::default()),
+                bytes => bytes?,
+            };
+            Format::new("the record of a disk import", FORMAT).check_json("", "format", &bytes)?;
+            Ok(serde_json::from_slice(&bytes)?)
+        };
+        let unreadable = |error| TransferError::Refused(format!("cannot read `{}`: {error}", path.display()));
+        let record = read().map_err(unreadable)?;
+        Ok(Some(Self { directory, record }))
+    }
+
+    pub(super) fn put_state(&self, name: &str, bytes: &[u8]) -> Result<(), TransferError> {
+        Ok(state_files::write(&self.directory, name, bytes)?)
+    }
+
+    /// Puts the staged files in place. They are complete and synced.
+    pub(super) async fn commit(mut self, node: &Node, disks: &[Disk]) -> Result<(), TransferError> {
+        for disk in &self.record.disks {
+            sync_parent(&disk.path).map_err(TransferError::write(&disk.path))?;
+        }
+        node.fail_points.reach("agent.import.staged").await;
+        // A single volume has nothing to be consistent with, and nobody who would finish the job.
+        if self.record.vm_directory.is_some() {
+            self.record.committed = true;
+            self.save()?;
+        }
+        self.apply(node, disks).await
+    }
+
+    /// Finishes a VM's interrupted import if it was committed, and removes it.
+    pub(crate) async fn recover(self, node: &Node, spec: &VmSpec) -> Result<(), TransferError> {
+        let Some(directory) = self.record.vm_directory.clone().filter(|_| self.record.committed) else {
+            return Ok(());
+        };
+        let mut disks = Vec::new();
+        for staged in &self.record.disks {
+            let volume = volumes_of(spec).find(|volume| Some(&volume.volume_id) == staged.volume_id.as_ref());
+            // A volume that has been detached since is no longer this VM's to write.
+            if volume.is_some() || staged.volume_id.is_none() {
+                disks.push(Disk::of_vm(node, volume, &directory).await?);
+            }
+        }
+        self.apply(node, &disks).await
+    }
+
+    /// Removes the import even if it was committed.
+    pub(crate) fn discard(mut self) {
+        self.record.committed = false;
+    }
+
+    /// Leaves the import to its VM.
+    fn keep(mut self) {
+        self.record.committed = true;
+    }
+
+    async fn apply(mut self, node: &Node, disks: &[Disk]) -> Result<(), TransferError> {
+        for disk in disks {
+            let staged = staged_path(node, disk);
+            if staged.try_exists().map_err(TransferError::write(&staged))? {
+                disk.replace(&staged).await?;
+            }
+            node.fail_points.reach("agent.import.replaced").await;
+        }
+        if let Some(directory) = &self.record.vm_directory {
+            let files = state_files::read(&self.directory)?;
+            if self.record.clear_state {
+                state_files::clear(directory)?;
+            }
+            for (name, bytes) in files {
+                state_files::write(directory, name, &bytes)?;
+            }
+        }
+        // Must not fail silently: repeating the import later would undo what the guest has stored since.
+        self.remove_disks()?;
+        remove(&self.directory.join(RECORD))?;
+        self.record.committed = false;
+        Ok(())
+    }
+
+    fn save(&self) -> Result<(), TransferError> {
+        let path = self.directory.join(RECORD);
+        let bytes = serde_json::to_vec(&self.record).map_err(io::Error::from);
+        let written = bytes.and_then(|bytes| write_atomic(&path, &bytes, 0o600));
+        written.map_err(TransferError::write(&path))
+    }
+
+    fn remove_disks(&self) -> Result<(), TransferError> {
+        self.record.disks.iter().try_for_each(|disk| remove(&disk.path))
+    }
+}
+
+impl Drop for Staging {
+    fn drop(&mut self) {
+        if self.record.committed {
+            return;
+        }
+        let removed = self.remove_disks().and_then(|()| {
+            fs::remove_dir_all(&self.directory).map_err(TransferError::write(&self.directory))
+        });
+        if let Err(error) = removed {
+            tracing::warn!(error = %chain(&error), "cannot remove the files of an import");
+        }
+    }
+}

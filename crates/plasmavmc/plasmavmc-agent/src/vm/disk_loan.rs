@@ -1,0 +1,277 @@
+//! Lends the VM's disks to an export or import, and takes them back when the VM needs them.
+
+use hearth_service::tasks::chain;
+use plasmavmc_client::agent::transfer_item::Kind;
+use plasmavmc_client::agent::{Assignment, Power, TransferItem, TransferRequest, VmSpec, Volume};
+use plasmavmc_hypervisor::DiskId;
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+use super::{VmTask, power_generation};
+use crate::error::VmError;
+use crate::transfer::{LeaseCommand, Loan, Staging, TransferError, item_volume, volumes_of};
+
+/// The state of lending.
+#[derive(Debug, Default)]
+pub(super) struct Lending {
+    borrower: Option<Borrower>,
+    /// The guest's process is known to have nothing left of an export. Unknown after adoption.
+    guest_is_clean: bool,
+}
+
+#[derive(Debug)]
+struct Borrower {
+    /// The assignment at the time of the loan.
+    wanted: Assignment,
+    /// The disks of a running guest; `None` is a root disk in the VM's directory.
+    disks: Vec<Option<DiskId>>,
+    running: bool,
+    cancel: CancellationToken,
+    /// Closed once the loan has been dropped.
+    held: mpsc::Sender<()>,
+}
+
+impl Lending {
+    /// Whether a transfer is using the disks, so that nothing else may change them.
+    pub(super) fn is_active(&self) -> bool {
+        self.borrower.is_some()
+    }
+
+    /// Returns once a transfer has given the disks back.
+    pub(super) async fn returned(&mut self) {
+        match &self.borrower {
+            Some(borrower) => borrower.held.closed().await,
+            None => std::future::pending().await,
+        }
+        self.borrower = None;
+    }
+}
+
+/// Whether the step from one assignment to the next needs the disks.
+fn needs_disks(before: &Assignment, after: &Assignment) -> bool {
+    let essence = |wanted: &Assignment| {
+        let disk_bytes = wanted.spec.as_ref().map(|spec| spec.disk_bytes);
+        let power = (wanted.power, power_generation(wanted), wanted.boot_generation);
+        (
+            wanted.epoch,
+            wanted.delete,
+            wanted.migrate_out.is_some(),
+            power,
+            disk_bytes,
+        )
+    };
+    let volumes = |wanted: &Assignment| -> Vec<_> {
+        let key = |volume: &Volume| (volume.volume_id.clone(), volume.epoch, volume.size_bytes);
+        wanted.spec.iter().flat_map(volumes_of).map(key).collect()
+    };
+    let kept = volumes(after);
+    essence(before) != essence(after) || !volumes(before).iter().all(|volume| kept.contains(volume))
+}
+
+/// The disks that a request is about.
+fn requested_disks(request: &TransferRequest, spec: &VmSpec, importing: bool) -> Vec<TransferItem> {
+    if importing || !request.items.is_empty() {
+        let disks = request.items.iter();
+        return disks
+            .filter(|item| !matches!(item.kind, Some(Kind::StateFile(_))))
+            .cloned()
+            .collect();
+    }
+    let volumes = spec
+        .volumes
+        .iter()
+        .map(|volume| Kind::VolumeId(volume.volume_id.clone()));
+    let item = |kind| TransferItem {
+        kind: Some(kind),
+        ..TransferItem::default()
+    };
+    std::iter::once(Kind::Root(true))
+        .chain(volumes)
+        .map(item)
+        .collect()
+}
+
+impl VmTask {
+    /// Ends a loan that is over or in the way, and cleans up after any earlier one. Runs before every other step.
+    pub(super) async fn settle_loan(&mut self, wanted: &Assignment) -> Result<(), VmError> {
+        let (running, node_stops) = (self.machine.is_some(), self.hold.is_some());
+        let must_end = |borrower: &Borrower| {
+            let conflicts =
+                node_stops || borrower.running != running || needs_disks(&borrower.wanted, wanted);
+            conflicts || borrower.held.is_closed()
+        };
+        if let Some(borrower) = self.lending.borrower.take_if(|borrower| must_end(borrower)) {
+            borrower.cancel.cancel();
+            borrower.held.closed().await;
+        }
+        if self.lending.is_active() {
+            return Ok(());
+        }
+        let machine = self.machine.as_mut().filter(|_| !self.lending.guest_is_clean);
+        if let Some(export) = machine.and_then(|machine| machine.export()) {
+            // Not fatal: the guest must remain stoppable.
+            match export.finish(false).await {
+                Ok(()) => self.lending.guest_is_clean = true,
+                Err(error) => {
+                    tracing::warn!(vm = %self.id, error = %chain(&error), "cannot clean up after an export")
+                }
+            }
+        }
+        let recovered = match (Staging::find(&self.node, self.id.as_str()), &wanted.spec) {
+            (Ok(Some(staging)), Some(spec)) if !wanted.delete && !running => {
+                Box::pin(staging.recover(&self.node, spec)).await
+            }
+            (Ok(staging), _) => {
+                staging.into_iter().for_each(Staging::discard);
+                Ok(())
+            }
+            (Err(_), _) if wanted.delete => Ok(()),
+            (Err(error), _) => Err(error),
+        };
+        recovered.map_err(|error| {
+            VmError::Spec(format!(
+                "cannot finish the import of its disks: {}",
+                chain(&error)
+            ))
+        })
+    }
+
+    /// The requester may have gone away; a loan is then dropped, which the next step notices.
+    pub(super) async fn handle_lease(&mut self, command: LeaseCommand) {
+        let export = self.machine.as_mut().and_then(|machine| machine.export());
+        let guest = export.zip(self.lending.borrower.as_ref());
+        match (command, guest) {
+            (
+                LeaseCommand::Acquire {
+                    request,
+                    importing,
+                    done,
+                },
+                _,
+            ) => {
+                drop(done.send(self.lend(&request, importing).await));
+            }
+            (LeaseCommand::Start { checkpoint, done }, Some((export, borrower))) if !done.is_closed() => {
+                let readers = export.start(&borrower.disks, checkpoint.as_ref()).await;
+                drop(done.send(readers.map_err(Into::into)));
+            }
+            (LeaseCommand::Complete { done }, Some((export, _))) if !done.is_closed() => {
+                drop(done.send(export.finish(true).await.map_err(Into::into)));
+            }
+            _ => {}
+        }
+    }
+
+    async fn lend(&mut self, request: &TransferRequest, importing: bool) -> Result<Loan, TransferError> {
+        let wanted = self.desired.borrow().clone();
+        self.check_lendable(&wanted, request, importing)?;
+        self.settle_loan(&wanted).await?;
+        if self.lending.is_active() {
+            return Err(TransferError::Busy(
+                "another backup, restore or transfer of the VM is in progress",
+            ));
+        }
+        let hypervisor = self.hypervisor(&wanted)?;
+        let unsupported = || {
+            TransferError::Refused(format!(
+                "disks of VMs on {} cannot be transferred",
+                hypervisor.name()
+            ))
+        };
+        let root = hypervisor.root_disk(&self.id).ok_or_else(unsupported)?;
+        root.create_dir()?;
+        let spec = wanted.spec.clone().unwrap_or_default();
+        let items = requested_disks(request, &spec, importing);
+        let mut disks = Vec::new();
+        for item in &items {
+            let id = item_volume(&spec, item)?.map(|volume| DiskId::try_from(volume.volume_id.clone()));
+            disks.push(id.transpose()?);
+        }
+        if let Some(machine) = self.machine.as_mut() {
+            self.lending.guest_is_clean = false;
+            machine.export().ok_or_else(unsupported)?.prepare(&disks).await?;
+        }
+        let (sender, held) = mpsc::channel(1);
+        let (cancelled, running) = (CancellationToken::new(), self.machine.is_some());
+        self.lending.borrower = Some(Borrower {
+            wanted,
+            disks,
+            running,
+            cancel: cancelled.clone(),
+            held: sender,
+        });
+        Ok(Loan {
+            spec,
+            disks: items,
+            root,
+            running,
+            cancelled,
+            _held: held,
+        })
+    }
+
+    /// Disks are lent only while the VM is steadily running or stopped.
+    fn check_lendable(
+        &self,
+        wanted: &Assignment,
+        request: &TransferRequest,
+        importing: bool,
+    ) -> Result<(), TransferError> {
+        let on =
+            wanted.power() == Power::On && self.guest_off != Some((wanted.epoch, power_generation(wanted)));
+        let unseen = self.desired.has_changed().unwrap_or(true) || !self.adopted;
+        let why = if wanted.delete || wanted.epoch > request.epoch {
+            return Err(TransferError::Cancelled);
+        } else if unseen || wanted.epoch < request.epoch || wanted.generation < request.generation {
+            "the node has not applied the latest change to the VM yet"
+        } else if wanted.migrate_in.is_some() || wanted.migrate_out.is_some() {
+            "the VM is being migrated"
+        } else if self.hold.is_some() {
+            "the node is shutting down"
+        } else if on && importing {
+            return Err(TransferError::Refused("the VM is not stopped".to_owned()));
+        } else if on && (self.machine.is_none() || self.is_outdated(wanted)) {
+            "the VM is starting"
+        } else if !on && self.machine.is_some() {
+            "the VM is stopping"
+        } else {
+            return Ok(());
+        };
+        Err(TransferError::Busy(why))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_changes_that_touch_the_disks_cancel_a_transfer() {
+        let volume = |id: &str| Volume {
+            volume_id: id.to_owned(),
+            ..Volume::default()
+        };
+        let before = Assignment {
+            power_generation: 1,
+            spec: Some(VmSpec {
+                volumes: vec![volume("a")],
+                ..VmSpec::default()
+            }),
+            ..Assignment::default()
+        };
+        let cancels = |change: &dyn Fn(&mut Assignment, &mut VmSpec)| {
+            let (mut after, mut spec) = (before.clone(), before.spec.clone().unwrap());
+            after.generation += 1;
+            change(&mut after, &mut spec);
+            after.spec = Some(spec);
+            needs_disks(&before, &after)
+        };
+        assert!(!cancels(&|wanted, _| wanted.paused = true));
+        assert!(!cancels(&|_, spec| spec.volumes.push(volume("b"))));
+        assert!(cancels(&|_, spec| spec.volumes.clear()));
+        assert!(cancels(&|_, spec| spec.volumes[0].size_bytes += 1));
+        assert!(cancels(&|_, spec| spec.disk_bytes += 1));
+        assert!(cancels(&|wanted, _| wanted.power_generation = 2));
+        assert!(cancels(&|wanted, _| wanted.delete = true));
+    }
+}

@@ -1,0 +1,215 @@
+//! A read-only NBD client for QEMU's server: fixed newstyle negotiation, structured replies, block status.
+//!
+//! One request is in flight at a time. The protocol is specified in the NBD project's `doc/proto.md`.
+
+use std::io;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::UnixStream;
+
+const NBD_MAGIC: u64 = u64::from_be_bytes(*b"NBDMAGIC");
+const OPTION_MAGIC: u64 = u64::from_be_bytes(*b"IHAVEOPT");
+const OPTION_REPLY_MAGIC: u64 = 0x3_e889_0455_65a9;
+const REQUEST_MAGIC: u32 = 0x2560_9513;
+const STRUCTURED_REPLY_MAGIC: u32 = 0x668e_33ef;
+const FLAG_FIXED_NEWSTYLE: u32 = 1;
+const OPT_GO: u32 = 7;
+const OPT_STRUCTURED_REPLY: u32 = 8;
+const OPT_SET_META_CONTEXT: u32 = 10;
+const REP_ACK: u32 = 1;
+const REP_INFO: u32 = 3;
+const REP_META_CONTEXT: u32 = 4;
+const REP_ERROR_BIT: u32 = 1 << 31;
+const CMD_READ: u16 = 0;
+const CMD_BLOCK_STATUS: u16 = 7;
+const REPLY_FLAG_DONE: u16 = 1;
+const REPLY_NONE: u16 = 0;
+const REPLY_DATA: u16 = 1;
+const REPLY_HOLE: u16 = 2;
+const REPLY_BLOCK_STATUS: u16 = 5;
+/// The largest payload that is accepted: a read of one chunk, or a million status descriptors.
+const MAX_PAYLOAD: u32 = 9 << 20;
+
+/// The length of a range and its flags in one metadata context.
+pub(super) type Descriptor = (u32, u32);
+
+#[derive(Debug)]
+pub(super) struct Client {
+    stream: BufReader<UnixStream>,
+    pub(super) size_bytes: u64,
+    /// The server's ids of the metadata contexts, in the order in which they were requested.
+    contexts: Vec<u32>,
+}
+
+pub(super) fn violation(what: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("NBD: {what}"))
+}
+
+/// Splits `N` bytes off the front.
+fn take<const N: usize>(bytes: &mut &[u8]) -> io::Result<[u8; N]> {
+    let (head, rest) = bytes
+        .split_first_chunk()
+        .ok_or_else(|| violation("short reply"))?;
+    *bytes = rest;
+    Ok(*head)
+}
+
+fn with_length(bytes: &[u8]) -> Vec<u8> {
+    let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
+    [&length.to_be_bytes(), bytes].concat()
+}
+
+impl Client {
+    /// Opens an export with metadata contexts, all of which the server must have.
+    pub(super) async fn open(stream: UnixStream, export: &str, contexts: &[String]) -> io::Result<Self> {
+        let mut client = Self {
+            stream: BufReader::new(stream),
+            size_bytes: 0,
+            contexts: Vec::new(),
+        };
+        let stream = &mut client.stream;
+        if (stream.read_u64().await?, stream.read_u64().await?) != (NBD_MAGIC, OPTION_MAGIC) {
+            return Err(violation("not a newstyle server"));
+        }
+        stream.read_u16().await?;
+        stream.write_u32(FLAG_FIXED_NEWSTYLE).await?;
+        client.option(OPT_STRUCTURED_REPLY, &[], REP_ACK).await?;
+
+        let mut request = with_length(export.as_bytes());
+        request.extend(u32::try_from(contexts.len()).unwrap_or(0).to_be_bytes());
+        request.extend(contexts.iter().flat_map(|name| with_length(name.as_bytes())));
+        let granted = client
+            .option(OPT_SET_META_CONTEXT, &request, REP_META_CONTEXT)
+            .await?;
+        for name in contexts {
+            let reply = granted
+                .iter()
+                .find(|reply| reply.get(4..) == Some(name.as_bytes()));
+            let reply = reply.ok_or_else(|| violation(&format!("no metadata context `{name}`")))?;
+            client
+                .contexts
+                .push(u32::from_be_bytes(take(&mut reply.as_slice())?));
+        }
+
+        let request = [with_length(export.as_bytes()), vec![0, 0]].concat();
+        let infos = client.option(OPT_GO, &request, REP_INFO).await?;
+        // NBD_INFO_EXPORT has the type 0.
+        let info = infos.iter().find_map(|info| info.strip_prefix(&[0, 0]));
+        let mut info = info.ok_or_else(|| violation("the export has no size"))?;
+        client.size_bytes = u64::from_be_bytes(take(&mut info)?);
+        Ok(client)
+    }
+
+    /// Sends an option and returns the payloads of its replies of the type `wanted`.
+    async fn option(&mut self, option: u32, data: &[u8], wanted: u32) -> io::Result<Vec<Vec<u8>>> {
+        let request = [
+            &OPTION_MAGIC.to_be_bytes()[..],
+            &option.to_be_bytes(),
+            &with_length(data),
+        ]
+        .concat();
+        self.stream.write_all(&request).await?;
+        let mut replies = Vec::new();
+        while replies.len() < 16 {
+            if (self.stream.read_u64().await?, self.stream.read_u32().await?) != (OPTION_REPLY_MAGIC, option)
+            {
+                return Err(violation("unexpected option reply"));
+            }
+            let kind = self.stream.read_u32().await?;
+            let payload = self.payload().await?;
+            match kind {
+                REP_ACK => return Ok(replies),
+                _ if kind == wanted => replies.push(payload),
+                _ if kind & REP_ERROR_BIT != 0 => return Err(violation(&String::from_utf8_lossy(&payload))),
+                _ => return Err(violation("unknown option reply")),
+            }
+        }
+        Err(violation("too many option replies"))
+    }
+
+    async fn payload(&mut self) -> io::Result<Vec<u8>> {
+        let length = self.stream.read_u32().await?;
+        if length > MAX_PAYLOAD {
+            return Err(violation("oversized reply"));
+        }
+        let mut payload = vec![0; length as usize];
+        self.stream.read_exact(&mut payload).await?;
+        Ok(payload)
+    }
+
+    async fn request(&mut self, command: u16, offset: u64, length: u32) -> io::Result<()> {
+        let request = [
+            &REQUEST_MAGIC.to_be_bytes()[..],
+            &[0, 0],
+            &command.to_be_bytes(),
+            &[0; 8],
+            &offset.to_be_bytes(),
+            &length.to_be_bytes(),
+        ];
+        self.stream.write_all(&request.concat()).await
+    }
+
+    /// The next chunk of a reply: its type, its payload, and whether it is the last.
+    async fn reply(&mut self) -> io::Result<(u16, Vec<u8>, bool)> {
+        if self.stream.read_u32().await? != STRUCTURED_REPLY_MAGIC {
+            return Err(violation("not a structured reply"));
+        }
+        let (flags, kind) = (self.stream.read_u16().await?, self.stream.read_u16().await?);
+        self.stream.read_u64().await?;
+        let payload = self.payload().await?;
+        if kind & 1 << 15 != 0 {
+            let code = i32::from_be_bytes(take(&mut payload.as_slice())?);
+            return Err(io::Error::from_raw_os_error(code));
+        }
+        Ok((kind, payload, flags & REPLY_FLAG_DONE != 0))
+    }
+
+    pub(super) async fn read(&mut self, offset: u64, length: u32) -> io::Result<Vec<u8>> {
+        self.request(CMD_READ, offset, length).await?;
+        let (mut data, mut covered) = (vec![0; length as usize], 0);
+        loop {
+            let (kind, payload, done) = self.reply().await?;
+            let mut payload = payload.as_slice();
+            if kind != REPLY_NONE {
+                let at = u64::from_be_bytes(take(&mut payload)?).checked_sub(offset);
+                let rest = at.and_then(|at| data.get_mut(usize::try_from(at).ok()?..));
+                covered += match (kind, rest.and_then(|rest| rest.get_mut(..payload.len()))) {
+                    (REPLY_DATA, Some(target)) => {
+                        target.copy_from_slice(payload);
+                        payload.len()
+                    }
+                    (REPLY_HOLE, _) => u32::from_be_bytes(take(&mut payload)?) as usize,
+                    _ => return Err(violation("a reply does not fit the read")),
+                };
+            }
+            match (done, covered == data.len()) {
+                (true, true) => return Ok(data),
+                (true, false) => return Err(violation("a read was answered incompletely")),
+                (false, _) => {}
+            }
+        }
+    }
+
+    /// The descriptors from `offset` on, for each context. They may cover less than `length`.
+    pub(super) async fn status(&mut self, offset: u64, length: u32) -> io::Result<Vec<Vec<Descriptor>>> {
+        self.request(CMD_BLOCK_STATUS, offset, length).await?;
+        let mut all = vec![Vec::new(); self.contexts.len()];
+        loop {
+            let (kind, payload, done) = self.reply().await?;
+            if kind == REPLY_BLOCK_STATUS {
+                let mut payload = payload.as_slice();
+                let id = u32::from_be_bytes(take(&mut payload)?);
+                let index = self.contexts.iter().position(|known| *known == id);
+                let descriptors = index.and_then(|index| all.get_mut(index));
+                let descriptors = descriptors.ok_or_else(|| violation("unknown metadata context"))?;
+                while !payload.is_empty() {
+                    let length = u32::from_be_bytes(take(&mut payload)?);
+                    descriptors.push((length, u32::from_be_bytes(take(&mut payload)?)));
+                }
+            }
+            if done {
+                return Ok(all);
+            }
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! Serves a disk that no guest has open through `qemu-nbd`, which cannot outlive its reader or this process.
+
+use std::io::{self, Read};
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use serde_json::Value;
+
+use super::DiskReader;
+use crate::HypervisorError;
+use crate::folders::remove_file;
+
+/// Hands the listener on stdin to `qemu-nbd` by socket activation, whose process id only a shell can know in advance.
+const ACTIVATE: &str = r#"LISTEN_PID=$$ LISTEN_FDS=1 exec qemu-nbd "$@" 3<&0 </dev/null"#;
+
+#[derive(Debug)]
+pub(super) struct Server(Child);
+
+impl Server {
+    /// Ends the process and returns what it has complained of.
+    fn end(&mut self) -> String {
+        // It may have exited already.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+        let mut message = String::new();
+        if let Some(stderr) = self.0.stderr.take() {
+            let _ = stderr.take(4096).read_to_string(&mut message);
+        }
+        message.trim().to_owned()
+    }
+}
+
+impl Drop for Server {
+    /// Waits, so that the image's lock is free for a guest that starts next.
+    fn drop(&mut self) {
+        self.end();
+    }
+}
+
+impl DiskReader {
+    /// Opens a disk that no guest has open, and keeps writers away from it. `blockdev` is its block graph for QEMU;
+    /// `directory` is private to this user.
+    ///
+    /// # Errors
+    /// If `qemu-nbd` is missing or cannot open the disk.
+    pub async fn open(mut blockdev: Value, directory: &Path) -> Result<Self, HypervisorError> {
+        blockdev["read-only"] = true.into();
+        let (listener, stream) = connected_listener(directory)?;
+        let child = Command::new("setpriv")
+            .args(["--pdeathsig", "KILL", "sh", "-c", ACTIVATE, "qemu-nbd"])
+            .args(["--read-only", &format!("json:{blockdev}")])
+            .stdin(listener)
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped())
+            .spawn();
+        let mut server = Server(child.map_err(HypervisorError::io("run", "setpriv"))?);
+        match Self::connect(stream, "", None).await {
+            Ok(reader) => Ok(Self {
+                _server: Some(server),
+                ..reader
+            }),
+            Err(error) => Err(match server.end() {
+                message if message.is_empty() => error,
+                message => HypervisorError::Program {
+                    program: "qemu-nbd",
+                    message,
+                },
+            }),
+        }
+    }
+}
+
+/// A listener that has one connection waiting and no name, so that nobody else can connect.
+fn connected_listener(directory: &Path) -> Result<(OwnedFd, tokio::net::UnixStream), HypervisorError> {
+    static NEXT: AtomicU64 = AtomicU64::new(0);
+    let name = format!("nbd-{}.sock", NEXT.fetch_add(1, Ordering::Relaxed));
+    let pair = || -> io::Result<_> {
+        // The path through the descriptor is short enough for a socket address.
+        let handle = std::fs::File::open(directory)?;
+        let path = format!(
+            "/proc/self/fd/{}/{name}",
+            std::os::fd::AsRawFd::as_raw_fd(&handle)
+        );
+        let listener = std::os::unix::net::UnixListener::bind(&path)?;
+        let stream = std::os::unix::net::UnixStream::connect(&path)?;
+        stream.set_nonblocking(true)?;
+        Ok((listener.into(), tokio::net::UnixStream::from_std(stream)?))
+    };
+    remove_file(&directory.join(&name))?;
+    let pair = pair().map_err(HypervisorError::io("listen in", directory));
+    remove_file(&directory.join(&name))?;
+    pair
+}

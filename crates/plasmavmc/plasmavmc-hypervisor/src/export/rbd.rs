@@ -1,0 +1,40 @@
+//! Imports into an RBD image, which cannot be replaced by a rename without losing its snapshots.
+
+use std::ffi::OsStr;
+use std::path::Path;
+use std::time::Duration;
+
+use crate::HypervisorError;
+use crate::kvm::disk::qemu_img;
+use crate::rbd::RbdImage;
+
+const COPY_LIMIT: Duration = Duration::from_secs(24 * 3600);
+
+impl RbdImage {
+    /// Overwrites the image with a qcow2 file of its size. Not atomic: repeat it after a failure.
+    ///
+    /// # Errors
+    /// If the image is in use or cannot be written.
+    pub async fn overwrite(&self, file: &Path) -> Result<(), HypervisorError> {
+        let target = self.uri(None)?;
+        let options = [
+            "convert",
+            "-q",
+            "-n",
+            "-W",
+            "-t",
+            "writeback",
+            "-f",
+            "qcow2",
+            "-O",
+            "raw",
+            "--",
+        ];
+        let args = [
+            &options.map(OsStr::new)[..],
+            &[file.as_os_str(), OsStr::new(&target)],
+        ]
+        .concat();
+        qemu_img(&args, COPY_LIMIT).await.map(drop)
+    }
+}

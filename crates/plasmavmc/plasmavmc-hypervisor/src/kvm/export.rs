@@ -1,0 +1,231 @@
+//! Exports the disks of a running guest as they were at one point in time ("image fleecing").
+//!
+//! ```text
+//! guest ──> copy-before-write ──> disk <──backing── scratch file ──> NBD export
+//!                  └────────── old data ──────────────^
+//! ```
+//!
+//! The scratch file has no name and holds only what the guest overwrites meanwhile. A checkpoint is a dirty bitmap on the
+//! disk that is never cleared, so no failure can lose a change; it ends with the process. The scratch node has a frozen
+//! bitmap under the new checkpoint's name: the changes to export, and the record of what to remove after a failure.
+
+use futures::future::BoxFuture;
+use serde_json::{Value, json};
+
+use super::machine::KvmMachine;
+use super::volume_file;
+use crate::export::{CHUNK_BYTES, Checkpoint, DiskReader, LiveExport};
+use crate::folders::remove_file;
+use crate::{DiskId, HypervisorError, serial};
+
+/// Followed by the disk's index: the scratch node, its job and its NBD export.
+const SCRATCH: &str = "export-";
+/// The scratch file, until QEMU has opened it.
+const SCRATCH_FILE: &str = "export.qcow2";
+const SOCKET: &str = "export.sock";
+/// Begins the name of a checkpoint's bitmap.
+pub(super) const CHECKPOINT: &str = "checkpoint:";
+/// Most checkpoints of other series that a disk keeps.
+const MAX_OTHER_CHECKPOINTS: usize = 32;
+
+fn bitmaps(node: &Value) -> impl Iterator<Item = &str> {
+    let all = node["dirty-bitmaps"].as_array().into_iter().flatten();
+    let names = all.filter_map(|bitmap| bitmap["name"].as_str());
+    names.filter(|name| name.starts_with(CHECKPOINT))
+}
+
+fn node_name(node: &Value) -> &str {
+    node["node-name"].as_str().unwrap_or_default()
+}
+
+fn node_size(node: &Value) -> u64 {
+    node["image"]["virtual-size"].as_u64().unwrap_or(0)
+}
+
+impl Checkpoint {
+    fn series_prefix(&self) -> String {
+        format!("{CHECKPOINT}{}:", self.series)
+    }
+
+    /// The size is part of the name, so that a resized disk is exported in full.
+    fn bitmap(&self, name: &str, disk: &Value) -> String {
+        format!("{}{name}:{}", self.series_prefix(), node_size(disk))
+    }
+
+    fn validate(&self) -> Result<(), HypervisorError> {
+        let valid = |name: &String| {
+            (1..=64).contains(&name.len()) && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
+        };
+        let mut names = [&self.series, &self.name].into_iter().chain(&self.since);
+        if names.all(valid) && self.since.as_ref() != Some(&self.name) {
+            return Ok(());
+        }
+        let rule = "checkpoint names must be distinct and have 1 to 64 letters, digits and hyphens";
+        Err(HypervisorError::Invalid(rule.to_owned()))
+    }
+}
+
+impl LiveExport for KvmMachine {
+    fn prepare<'a>(&'a mut self, disks: &'a [Option<DiskId>]) -> BoxFuture<'a, Result<(), HypervisorError>> {
+        Box::pin(self.add_scratch_nodes(disks))
+    }
+
+    fn start<'a>(
+        &'a mut self,
+        disks: &'a [Option<DiskId>],
+        checkpoint: Option<&'a Checkpoint>,
+    ) -> BoxFuture<'a, Result<Vec<DiskReader>, HypervisorError>> {
+        Box::pin(self.fleece(disks, checkpoint))
+    }
+
+    fn finish(&mut self, complete: bool) -> BoxFuture<'_, Result<(), HypervisorError>> {
+        Box::pin(self.clear_export(complete))
+    }
+}
+
+impl KvmMachine {
+    async fn disk_node(&mut self, disk: Option<&DiskId>) -> Result<Value, HypervisorError> {
+        let missing = || HypervisorError::Busy("a volume is still being attached");
+        self.active_node(disk).await?.ok_or_else(missing)
+    }
+
+    async fn add_scratch_nodes(&mut self, disks: &[Option<DiskId>]) -> Result<(), HypervisorError> {
+        self.clear_export(false).await?;
+        self.cancel_merges().await?;
+        let jobs = self.ask("query-jobs", json!({})).await?;
+        if jobs
+            .as_array()
+            .into_iter()
+            .flatten()
+            .any(|job| job["status"] != "concluded")
+        {
+            return Err(HypervisorError::Busy("a disk of the VM is being copied"));
+        }
+        let path = self.folder().join(SCRATCH_FILE);
+        for (index, disk) in disks.iter().enumerate() {
+            let disk = self.disk_node(disk.as_ref()).await?;
+            volume_file::empty(&path, node_size(&disk)).await?;
+            let scratch = json!({
+                "driver": "qcow2", "node-name": format!("{SCRATCH}{index}"), "backing": node_name(&disk),
+                "file": { "driver": "file", "filename": path },
+            });
+            self.ask("blockdev-add", scratch).await?;
+            remove_file(&path)?;
+        }
+        Ok(())
+    }
+
+    async fn fleece(
+        &mut self,
+        disks: &[Option<DiskId>],
+        checkpoint: Option<&Checkpoint>,
+    ) -> Result<Vec<DiskReader>, HypervisorError> {
+        let (mut jobs, mut tracking, mut exports) = (Vec::new(), Vec::new(), Vec::new());
+        for (index, disk) in disks.iter().enumerate() {
+            let (disk, scratch) = (self.disk_node(disk.as_ref()).await?, format!("{SCRATCH}{index}"));
+            jobs.push(json!({ "type": "blockdev-backup", "data": {
+                "job-id": scratch, "device": node_name(&disk), "target": scratch, "sync": "none", "auto-dismiss": false,
+            }}));
+            let changes = match checkpoint {
+                Some(checkpoint) => self.track(&disk, &scratch, checkpoint, &mut tracking).await?,
+                None => None,
+            };
+            exports.push((scratch, changes));
+        }
+        // The jobs come first: they hold the guest's writes back until the transaction ends.
+        jobs.append(&mut tracking);
+        self.ask("transaction", json!({ "actions": jobs })).await?;
+        let address = json!({ "addr": { "type": "unix", "data": { "path": SOCKET } } });
+        self.ask("nbd-server-start", address).await?;
+        let mut readers = Vec::new();
+        for (scratch, changes) in exports {
+            let mut export = json!({ "type": "nbd", "id": scratch, "node-name": scratch });
+            if let Some(changes) = &changes {
+                export["bitmaps"] = json!([changes]);
+            }
+            self.ask("block-export-add", export).await?;
+            let stream = serial::connect(self.folder(), SOCKET).await;
+            let stream = stream.map_err(HypervisorError::io("connect to", SOCKET))?;
+            readers.push(DiskReader::connect(stream, &scratch, changes.as_deref()).await?);
+        }
+        Ok(readers)
+    }
+
+    /// Drops a disk's outdated checkpoints and adds the actions for the new one. Returns the scratch node's bitmap if
+    /// the changes since the earlier checkpoint are known.
+    async fn track(
+        &mut self,
+        disk: &Value,
+        scratch: &str,
+        checkpoint: &Checkpoint,
+        actions: &mut Vec<Value>,
+    ) -> Result<Option<String>, HypervisorError> {
+        checkpoint.validate()?;
+        let (node, new) = (node_name(disk), checkpoint.bitmap(&checkpoint.name, disk));
+        let since = checkpoint
+            .since
+            .as_ref()
+            .map(|since| checkpoint.bitmap(since, disk));
+        let since = since.filter(|since| bitmaps(disk).any(|name| name == since));
+        let prefix = checkpoint.series_prefix();
+        let (own, others): (Vec<_>, Vec<_>) = bitmaps(disk).partition(|name| name.starts_with(&prefix));
+        // QEMU lists the newest bitmap first.
+        for name in own
+            .into_iter()
+            .chain(others.into_iter().skip(MAX_OTHER_CHECKPOINTS))
+        {
+            if Some(name) != since.as_deref() {
+                self.ask("block-dirty-bitmap-remove", json!({ "node": node, "name": name }))
+                    .await?;
+            }
+        }
+        for (node, disabled) in [(node, false), (scratch, true)] {
+            actions.push(json!({ "type": "block-dirty-bitmap-add", "data": {
+                "node": node, "name": new, "granularity": CHUNK_BYTES, "disabled": disabled,
+            }}));
+        }
+        Ok(since.map(|since| {
+            actions.push(json!({ "type": "block-dirty-bitmap-merge", "data": {
+                "node": scratch, "target": new, "bitmaps": [{ "node": node, "name": since }],
+            }}));
+            new
+        }))
+    }
+
+    /// Removes whatever there is of an export. The checkpoint of a `complete` one stays.
+    async fn clear_export(&mut self, complete: bool) -> Result<(), HypervisorError> {
+        remove_file(&self.folder().join(SCRATCH_FILE))?;
+        let nodes = self
+            .ask("query-named-block-nodes", json!({ "flat": true }))
+            .await?;
+        let nodes = nodes.as_array().into_iter().flatten();
+        let (scratches, disks): (Vec<_>, Vec<_>) =
+            nodes.partition(|node| node_name(node).starts_with(SCRATCH));
+        if scratches.is_empty() {
+            // An NBD server would then belong to an incoming migration.
+            return Ok(());
+        }
+        // Refused if the export did not get that far. If it fails otherwise, so does closing the nodes below.
+        let _ = self.ask("nbd-server-stop", json!({})).await;
+        let unused: Vec<&str> = scratches.iter().flat_map(|node| bitmaps(node)).collect();
+        for disk in disks.into_iter().filter(|_| !complete) {
+            for name in bitmaps(disk).filter(|name| unused.contains(name)) {
+                let bitmap = json!({ "node": node_name(disk), "name": name });
+                self.ask("block-dirty-bitmap-remove", bitmap).await?;
+            }
+        }
+        let mut intact = true;
+        for name in scratches.iter().map(|node| node_name(node)) {
+            intact &= self
+                .job(name)
+                .await?
+                .is_some_and(|job| job["status"] == "running");
+            self.clear_job(name, name).await?;
+        }
+        if complete && !intact {
+            let message = "copy-before-write ended early, so the export is inconsistent";
+            return Err(HypervisorError::Monitor(message.to_owned()));
+        }
+        Ok(())
+    }
+}
