@@ -141,7 +141,7 @@ pub(crate) async fn vms(app: &App, ctx: &OpContext, node: &str) -> Result<NodeVm
     Ok(NodeVmList { items })
 }
 
-async fn find(store: &Store, node: &str) -> Result<NodeSnapshot, ApiError> {
+pub(super) async fn find(store: &Store, node: &str) -> Result<NodeSnapshot, ApiError> {
     let missing = || {
         ApiError::new(ErrorKind::NotFound, format!("node `{node}` not found"))
             .hint("list nodes with `hearth node list`")

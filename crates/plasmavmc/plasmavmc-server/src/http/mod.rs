@@ -5,8 +5,10 @@ mod console;
 mod contents;
 mod document;
 mod events;
+mod guest;
 mod idempotency;
 mod images;
+mod metrics;
 mod networks;
 mod nodes;
 mod operations;
@@ -51,6 +53,14 @@ fn routes() -> OpenApiRouter<App> {
         .routes(routes!(console::open))
         .routes(routes!(console::vnc))
         .routes(routes!(console::backup))
+        .routes(routes!(guest::info))
+        .routes(routes!(guest::start_exec))
+        .routes(routes!(guest::get_exec, guest::kill_exec))
+        .routes(routes!(guest::read_file, guest::write_file))
+        .routes(routes!(metrics::of_vm))
+        .routes(routes!(metrics::of_node))
+        .routes(routes!(metrics::scrape_project))
+        .routes(routes!(metrics::scrape_cluster))
         .routes(routes!(operations::list))
         .routes(routes!(operations::get))
         .routes(routes!(events::follow))

@@ -6,6 +6,7 @@
 mod console;
 mod convert;
 mod dns;
+mod guest;
 mod holdings;
 mod identity;
 mod service;
@@ -14,6 +15,7 @@ mod transfer;
 
 pub(crate) use console::carry;
 pub(crate) use convert::volume_task;
+pub(crate) use guest::NodeCalls;
 pub(crate) use transfer::Pipe;
 
 use std::collections::HashMap;
@@ -73,6 +75,7 @@ struct Inner {
     sessions: Mutex<HashMap<Name, Connected>>,
     consoles: Mutex<HashMap<String, console::Waiting>>,
     transfers: Mutex<HashMap<String, transfer::Waiting>>,
+    guest_calls: Mutex<HashMap<String, guest::Waiting>>,
     acts: Mutex<HashMap<String, oneshot::Sender<ActionResult>>>,
 }
 
@@ -131,6 +134,7 @@ impl Hub {
             sessions: Mutex::default(),
             consoles: Mutex::default(),
             transfers: Mutex::default(),
+            guest_calls: Mutex::default(),
             acts: Mutex::default(),
         }))
     }
@@ -148,6 +152,7 @@ impl Hub {
             .max_decoding_message_size(MAX_MESSAGE_BYTES);
         tonic::service::Routes::new(service)
             .add_service(dns)
+            .add_service(guest::service(self))
             .add_service(holdings)
             .add_service(transfers)
             .into_axum_router()

@@ -174,6 +174,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
                     .replace("{group}", "ghost")
                     .replace("{volume}", "ghost")
                     .replace("{network}", "ghost")
+                    .replace("{pid}", "1")
                     .replace("{node}", "ghost")
                     .replace("{orphan}", "ghost")
                     .replace("{operation}", "ghost")
@@ -199,10 +200,12 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         get_image        401         401         404-image   404-image   404-image   404-image   404-image
         import_image     401         401         403         403         403         403         200
         delete_image     401         401         403         403         403         403         404-image
+        scrape_cluster_metrics 401         401         403         403         403         403         200
         list_nodes       401         401         403         403         403         403         200
         get_node         401         401         403         403         403         403         404-node
         delete_node      401         401         403         403         403         403         404-node
         update_node      401         401         403         403         403         403         404-node
+        get_node_metrics 401         401         403         403         403         403         404-node
         list_node_vms    401         401         403         403         403         403         404-node
         list_orphans     401         401         403         403         403         403         200
         delete_orphan    401         401         403         403         403         403         404-it
@@ -220,6 +223,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         delete_project_image 401         401         403         404-image   404-image   404-project 404-image
         publish_image    401         401         403         403         403         404-project 404-image
         unpublish_image  401         401         403         403         403         404-project 404-image
+        scrape_project_metrics 401         401         200         200         200         404-project 200
         list_networks    401         401         200         200         200         404-project 200
         create_network   401         401         403         400         400         404-project 400
         get_network      401         401         404-network 404-network 404-network 404-project 404-network
@@ -243,7 +247,14 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         eject_cdrom      401         401         403         404-vm      404-vm      404-project 404-vm
         insert_cdrom     401         401         403         404-vm      404-vm      404-project 404-vm
         open_console     401         401         403         404-vm      404-vm      404-project 404-vm
+        start_exec       401         401         403         404-vm      404-vm      404-project 404-vm
+        get_exec         401         401         403         404-vm      404-vm      404-project 404-vm
+        kill_exec        401         401         403         404-vm      404-vm      404-project 404-vm
         explain_vm       401         401         403         404-vm      404-vm      404-project 404-vm
+        read_guest_file  401         401         403         404-vm      404-vm      404-project 404-vm
+        write_guest_file 401         401         403         404-vm      404-vm      404-project 404-vm
+        get_guest        401         401         404-vm      404-vm      404-vm      404-project 404-vm
+        get_vm_metrics   401         401         404-vm      404-vm      404-vm      404-project 404-vm
         migrate_vm       401         401         403         404-vm      404-vm      404-project 404-vm
         pause_vm         401         401         403         404-vm      404-vm      404-project 404-vm
         reboot_vm        401         401         403         404-vm      404-vm      404-project 404-vm

@@ -1,0 +1,197 @@
+//! `/v1/projects/{project}/vms/{vm}/guest`, `/exec` and `/file`: the guest agent.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use futures::{StreamExt, TryStreamExt, stream};
+use hearth_api::{Json, Path, Query};
+use hearth_service::error::ApiError;
+use iam_client::OpContext;
+use plasmavmc_client::guest::{Exec, ExecCreate, FILE_CHUNK_BYTES, GuestInfo};
+use serde::Deserialize;
+
+use crate::app::App;
+use crate::app::guest::{self, Guest};
+use crate::app::vm::invalid;
+
+const DEFAULT_MODE: u32 = 0o644;
+/// An upload that sends nothing for this long is abandoned.
+const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Get guest state
+///
+/// Asks the running VM's node how far the guest has booted, and its guest agent for the host name, OS and addresses.
+#[utoipa::path(
+    get, path = "/v1/projects/{project}/vms/{vm}/guest", operation_id = "get_guest", tag = "guests",
+    params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM")),
+    responses((status = 200, body = GuestInfo))
+)]
+pub(super) async fn info(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path((project, vm)): Path<(String, String)>,
+) -> Result<Json<GuestInfo>, ApiError> {
+    guest::info(&app, &ctx, &project, &vm).await.map(Json)
+}
+
+/// Start command in guest
+///
+/// The guest must run qemu-guest-agent. Get the result by the returned process id.
+#[utoipa::path(
+    post, path = "/v1/projects/{project}/vms/{vm}/exec", operation_id = "start_exec", tag = "guests",
+    params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM")),
+    request_body = ExecCreate,
+    responses((status = 202, body = Exec))
+)]
+pub(super) async fn start_exec(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path((project, vm)): Path<(String, String)>,
+    Json(exec): Json<ExecCreate>,
+) -> Result<(StatusCode, Json<Exec>), ApiError> {
+    let guest = Guest::open(&app, &ctx, &project, &vm).await?;
+    Ok((StatusCode::ACCEPTED, Json(guest.start(&ctx, exec).await?)))
+}
+
+#[derive(Default, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(default)]
+pub(super) struct ExecQuery {
+    /// Seconds to wait for the command to end. Default: 0.
+    #[param(maximum = 20)]
+    wait_s: u32,
+}
+
+/// Get command in guest
+///
+/// Returns its state and, once it has ended, its exit code and output. A result is kept for up to ten minutes.
+#[utoipa::path(
+    get, path = "/v1/projects/{project}/vms/{vm}/exec/{pid}", operation_id = "get_exec", tag = "guests",
+    params(ExecQuery, ("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), ("pid" = u32, Path, description = "Process id of the command")),
+    responses((status = 200, body = Exec))
+)]
+pub(super) async fn get_exec(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path((project, vm, pid)): Path<(String, String, u32)>,
+    Query(query): Query<ExecQuery>,
+) -> Result<Json<Exec>, ApiError> {
+    let guest = Guest::open(&app, &ctx, &project, &vm).await?;
+    guest.poll(pid, query.wait_s, false).await.map(Json)
+}
+
+/// Kill command in guest
+///
+/// Kills the command and its children, unless it has ended. Its result can still be read.
+#[utoipa::path(
+    delete, path = "/v1/projects/{project}/vms/{vm}/exec/{pid}", operation_id = "kill_exec", tag = "guests",
+    params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), ("pid" = u32, Path, description = "Process id of the command")),
+    responses((status = 204, description = "The command has ended"))
+)]
+pub(super) async fn kill_exec(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path((project, vm, pid)): Path<(String, String, u32)>,
+) -> Result<StatusCode, ApiError> {
+    let guest = Guest::open(&app, &ctx, &project, &vm).await?;
+    guest.poll(pid, 0, true).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+#[derive(Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct ReadQuery {
+    /// Absolute path in the guest.
+    #[param(pattern = r"^(/|[A-Za-z]:[/\\])", max_length = 4096)]
+    path: String,
+}
+
+/// Read file in guest
+///
+/// Streams the file. If the transfer fails midway, the response is aborted.
+#[utoipa::path(
+    get, path = "/v1/projects/{project}/vms/{vm}/file", operation_id = "read_guest_file", tag = "guests",
+    params(ReadQuery, ("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM")),
+    responses((status = 200, description = "The file's contents", content_type = "application/octet-stream", body = String))
+)]
+pub(super) async fn read_file(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path((project, vm)): Path<(String, String)>,
+    Query(ReadQuery { path }): Query<ReadQuery>,
+) -> Result<Response, ApiError> {
+    let guest = Guest::open(&app, &ctx, &project, &vm).await?;
+    // Before the response starts, so that a missing file gets an error status.
+    let first = guest.read(&path, 0).await?;
+    let next =
+        |offset: u64, chunk: &[u8]| (chunk.len() == FILE_CHUNK_BYTES).then(|| offset + chunk.len() as u64);
+    let rest = stream::try_unfold(
+        (guest, path, next(0, &first)),
+        move |(guest, path, offset)| async move {
+            let Some(offset) = offset else { return Ok(None) };
+            let chunk = guest.read(&path, offset).await?;
+            let offset = next(offset, &chunk);
+            Ok::<_, ApiError>(Some((chunk, (guest, path, offset))))
+        },
+    );
+    let chunks = stream::iter([Ok(first)]).chain(rest);
+    let chunks = chunks.inspect_err(|error| tracing::info!(%error, "reading a file in a guest failed"));
+    let content_type = [(header::CONTENT_TYPE, "application/octet-stream")];
+    Ok((content_type, Body::from_stream(chunks)).into_response())
+}
+
+#[derive(Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct WriteQuery {
+    /// Absolute path in the guest. Its directory must exist.
+    #[param(pattern = r"^(/|[A-Za-z]:[/\\])", max_length = 4096)]
+    path: String,
+    /// Permissions of a new file, in octal. Default: 0644. An existing file keeps its own.
+    #[param(pattern = "^0?[0-7]{3}$")]
+    mode: Option<String>,
+}
+
+/// Write file in guest
+///
+/// Replaces the file's contents, or creates it. If the transfer fails midway, the file is incomplete.
+#[utoipa::path(
+    put, path = "/v1/projects/{project}/vms/{vm}/file", operation_id = "write_guest_file", tag = "guests",
+    params(WriteQuery, ("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM")),
+    request_body(content_type = "application/octet-stream", description = "The file's contents"),
+    responses((status = 204, description = "Written"))
+)]
+pub(super) async fn write_file(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path((project, vm)): Path<(String, String)>,
+    Query(WriteQuery { path, mode }): Query<WriteQuery>,
+    body: Body,
+) -> Result<StatusCode, ApiError> {
+    let guest = Guest::open(&app, &ctx, &project, &vm).await?;
+    let parse = |mode: String| u32::from_str_radix(&mode, 8).ok().filter(|mode| *mode <= 0o777);
+    let mode = mode.map_or(Some(DEFAULT_MODE), parse);
+    let mode = mode.ok_or_else(|| invalid("`mode` must be an octal number from 0000 to 0777"))?;
+    let (mut body, mut pending, mut offset) = (body.into_data_stream(), Vec::new(), 0);
+    let interrupted =
+        || invalid("the upload was interrupted").hint("the file may be incomplete; copy it again");
+    while let Some(piece) = tokio::time::timeout(UPLOAD_IDLE_TIMEOUT, body.next())
+        .await
+        .map_err(|_| interrupted())?
+    {
+        pending.extend_from_slice(&piece.map_err(|_| interrupted())?);
+        while pending.len() >= FILE_CHUNK_BYTES {
+            let rest = pending.split_off(FILE_CHUNK_BYTES);
+            guest
+                .write(&path, offset, std::mem::replace(&mut pending, rest), mode)
+                .await?;
+            offset += FILE_CHUNK_BYTES as u64;
+        }
+    }
+    if offset == 0 || !pending.is_empty() {
+        guest.write(&path, offset, pending, mode).await?;
+    }
+    Ok(StatusCode::NO_CONTENT)
+}

@@ -1,0 +1,107 @@
+//! The usage of VMs and nodes: history as JSON, and current values for Prometheus.
+
+use axum::extract::State;
+use axum::http::header;
+use axum::response::{IntoResponse, Response};
+use hearth_api::{Json, Path, Query};
+use hearth_service::error::ApiError;
+use iam_client::OpContext;
+use plasmavmc_client::metrics::MetricHistory;
+use serde::Deserialize;
+
+use crate::app::{App, metrics};
+
+const DEFAULT_SINCE_S: u64 = 3600;
+
+#[derive(Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct HistoryQuery {
+    /// How many seconds to go back. Default: 3600.
+    #[param(minimum = 1, maximum = 2592000)]
+    since_s: Option<u64>,
+}
+
+/// Get VM metrics
+///
+/// Returns up to 720 points of CPU, memory, disk and network usage. The VM's node must be up.
+#[utoipa::path(
+    get, path = "/v1/projects/{project}/vms/{vm}/metrics", operation_id = "get_vm_metrics", tag = "metrics",
+    params(HistoryQuery, ("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM")),
+    responses((status = 200, body = MetricHistory))
+)]
+pub(super) async fn of_vm(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path((project, vm)): Path<(String, String)>,
+    Query(query): Query<HistoryQuery>,
+) -> Result<Json<MetricHistory>, ApiError> {
+    let since_s = query.since_s.unwrap_or(DEFAULT_SINCE_S);
+    metrics::of_vm(&app, &ctx, (&project, &vm), since_s)
+        .await
+        .map(Json)
+}
+
+/// Get node metrics
+///
+/// Returns up to 720 points of CPU, memory, disk and network usage. The node must be up.
+#[utoipa::path(
+    get, path = "/v1/nodes/{node}/metrics", operation_id = "get_node_metrics", tag = "metrics",
+    params(HistoryQuery, ("node" = String, Path, description = "Name of the node")),
+    responses((status = 200, body = MetricHistory))
+)]
+pub(super) async fn of_node(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path(node): Path<String>,
+    Query(query): Query<HistoryQuery>,
+) -> Result<Json<MetricHistory>, ApiError> {
+    let since_s = query.since_s.unwrap_or(DEFAULT_SINCE_S);
+    metrics::of_node(&app, &ctx, &node, since_s).await.map(Json)
+}
+
+/// Scrape project metrics
+///
+/// Returns the current usage of the project's running VMs, for Prometheus.
+#[utoipa::path(
+    get, path = "/v1/projects/{project}/metrics", operation_id = "scrape_project_metrics", tag = "metrics",
+    params(("project" = String, Path, description = "Name of the project")),
+    responses((status = 200, description = "OpenMetrics text", content_type = "application/openmetrics-text", body = String))
+)]
+pub(super) async fn scrape_project(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path(project): Path<String>,
+) -> Result<Response, ApiError> {
+    metrics::scrape_project(&app, &ctx, &project)
+        .await
+        .map(open_metrics)
+}
+
+#[derive(Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct ScrapeQuery {
+    /// Only this node and its VMs. Default: all nodes.
+    node: Option<String>,
+}
+
+/// Scrape cluster metrics
+///
+/// Returns the current usage of the nodes and of the running VMs of all projects, for Prometheus.
+#[utoipa::path(
+    get, path = "/v1/metrics", operation_id = "scrape_cluster_metrics", tag = "metrics",
+    params(ScrapeQuery),
+    responses((status = 200, description = "OpenMetrics text", content_type = "application/openmetrics-text", body = String))
+)]
+pub(super) async fn scrape_cluster(
+    ctx: OpContext,
+    State(app): State<App>,
+    Query(query): Query<ScrapeQuery>,
+) -> Result<Response, ApiError> {
+    let text = metrics::scrape_cluster(&app, &ctx, query.node.as_deref()).await?;
+    Ok(open_metrics(text))
+}
+
+fn open_metrics(text: String) -> Response {
+    let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+    ([(header::CONTENT_TYPE, content_type)], text).into_response()
+}
