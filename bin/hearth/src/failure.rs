@@ -50,6 +50,11 @@ pub(crate) fn interrupted() -> anyhow::Error {
     anyhow::Error::new(Interrupted)
 }
 
+/// Ends the program silently with the exit status of a command that ran in a guest.
+#[derive(Debug, thiserror::Error)]
+#[error("exit status {0}")]
+pub(crate) struct ExitStatus(pub(crate) u8);
+
 /// The exit code of a kind. Documented in docs/guides/command-line.md.
 pub(crate) const fn exit_code(kind: ErrorKind) -> u8 {
     match kind {
@@ -123,6 +128,9 @@ fn details(error: &anyhow::Error) -> (Option<String>, Option<String>) {
 
 /// Prints the failure to standard error and gives its exit code.
 pub(crate) fn report(error: &anyhow::Error) -> ExitCode {
+    if let Some(ExitStatus(status)) = error.downcast_ref() {
+        return ExitCode::from(*status);
+    }
     if error.downcast_ref::<Interrupted>().is_some() {
         eprintln!("\n{error}");
         return ExitCode::from(130);

@@ -68,7 +68,7 @@ pub(crate) fn escape(text: &str) -> String {
     escape_except(text, &[])
 }
 
-fn escape_except(text: &str, kept: &[char]) -> String {
+pub(crate) fn escape_except(text: &str, kept: &[char]) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
         // Line and paragraph separators, and Unicode's Bidi_Control characters.

@@ -5,6 +5,7 @@ pub(crate) mod cluster;
 pub(crate) mod config;
 pub(crate) mod db;
 pub(crate) mod dns;
+mod guest;
 mod help;
 #[cfg(test)]
 mod help_tests;
@@ -31,6 +32,7 @@ use self::chainfire::Chainfire;
 pub(crate) use self::cluster::*;
 pub(crate) use self::db::*;
 pub(crate) use self::dns::*;
+pub(crate) use self::guest::*;
 pub(crate) use self::help::command;
 use self::iam::{Audit, Iam, Project};
 pub(crate) use self::image::*;

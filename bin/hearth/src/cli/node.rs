@@ -12,6 +12,8 @@ pub(crate) enum Node {
     List,
     /// Show a node
     Show { name: Name },
+    /// Show a node's CPU, memory, disk and network usage
+    Metrics(super::UsageQuery),
     /// Stop placing new VMs on a node
     Cordon { name: Name },
     /// Allow new VMs on a node again, and stop draining it

@@ -31,6 +31,8 @@ pub(crate) enum Vm {
         name: String,
         #[command(flatten)]
         wait: Wait,
+        #[command(flatten)]
+        boot: super::BootWait,
     },
     /// Shut down a VM
     Stop {
@@ -105,6 +107,8 @@ pub(crate) enum Vm {
     /// Insert or eject a CD
     #[command(subcommand)]
     Cdrom(super::vm_hardware::Cdrom),
+    #[command(flatten)]
+    Guest(super::VmGuest),
     /// Open the serial console (exit with Ctrl-])
     Console { name: String },
     /// Accept one local VNC connection to the VM's screen
@@ -231,8 +235,10 @@ pub(crate) struct VmCreate {
     #[command(flatten)]
     pub(crate) settings: SettingsArgs,
     /// Dry run: explain, node by node, where the VM could be placed
-    #[arg(long, conflicts_with = "wait")]
+    #[arg(long, conflicts_with_all = ["wait", "wait_for"])]
     pub(crate) explain: bool,
+    #[command(flatten)]
+    pub(crate) boot: super::BootWait,
     #[command(flatten)]
     pub(crate) wait: Wait,
 }

@@ -118,7 +118,7 @@ fn rates(samples: &[(u64, f64)]) -> Vec<(u64, f64)> {
 }
 
 /// The values from the earliest time to the latest as a row of signs; blank where there are none.
-fn course(samples: &[(u64, f64)], since_ms: u64, now_ms: u64) -> String {
+pub(super) fn course(samples: &[(u64, f64)], since_ms: u64, now_ms: u64) -> String {
     let mut columns = [(0.0, 0_u32); COLUMNS];
     let span = now_ms.saturating_sub(since_ms).max(1);
     for (at, value) in samples {

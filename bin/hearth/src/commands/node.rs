@@ -197,6 +197,11 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             env.out.list(&nodes.collect::<Vec<_>>())
         }
         Command::Show { name } => show(env, client.get_node(&name).await?).await,
+        Command::Metrics(query) => super::usage::show(
+            env,
+            &client.node_metrics(&query.name, query.since).await?,
+            query.since,
+        ),
         Command::Cordon { name } => show(env, client.update_node(&name, &cordon(false)).await?).await,
         Command::Uncordon { name } => show(env, client.update_node(&name, &cordon(true)).await?).await,
         Command::Drain { name, wait } => drain(env, &client, &name, &wait).await,

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use hearth_types::{ErrorKind, Labels, Name};
 use plasmavmc_client::PlasmaClient;
+use plasmavmc_client::guest::GuestInfo;
 use plasmavmc_client::settings::{VmConfig, VmDetails};
 use plasmavmc_client::types::{
     Explanation, NodeExplanation, Vm, VmCreate, VmMigrate, VmRescue, VmSecurityGroups, VmState, VmStop,
@@ -14,7 +15,7 @@ use plasmavmc_client::types::{
 use plasmavmc_client::update::VmReboot;
 
 use super::{Env, console, guest_data, op, tunnels, vm_backup};
-use crate::cli::{Vm as Command, VmCreate as CreateArgs, Wait, vm_settings};
+use crate::cli::{BootWait, Vm as Command, VmCreate as CreateArgs, Wait, WaitFor, vm_settings};
 use crate::failure::fail;
 use crate::output::{Format, Progress, Row, bytes, note};
 
@@ -70,12 +71,16 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     match command {
         Command::Create(args) => create(env, &client, &project, *args).await,
         Command::List => env.out.list(&client.all_vm_details(&project, LIST_LIMIT).await?),
-        Command::Show { name } => show(env, &client.get_vm_details(&project, &existing(&name)?).await?),
+        Command::Show { name } => {
+            let vm = client.get_vm_details(&project, &existing(&name)?).await?;
+            show_with_guest(env, &vm, super::guest::info(&client, &vm).await)
+        }
+        Command::Guest(command) => super::guest::run(env, &client, &project, command).await,
         Command::Usage { month } => usage(env, client.vm_usage(&project).await?, month.as_deref()),
-        Command::Start { name, wait } => {
+        Command::Start { name, wait, boot } => {
             let name = existing(&name)?;
             let vm = client.start_vm(&project, &name).await?;
-            settle(env, &client, vm, &wait).await
+            boot_and_show(env, &client, vm.into(), &wait, &boot).await
         }
         Command::Stop {
             name,
@@ -255,7 +260,7 @@ async fn create(env: &Env, client: &PlasmaClient, project: &Name, args: CreateAr
         return explained(env, &client.explain_config(project, &request).await?);
     }
     let vm = client.create_vm_from(project, &request).await?;
-    settle(env, client, vm, &args.wait).await
+    boot_and_show(env, client, vm, &args.wait, &args.boot).await
 }
 
 fn labels(pairs: Vec<(String, String)>) -> Result<Labels> {
@@ -326,6 +331,32 @@ pub(super) async fn settle(
     if !wait.wait {
         return show(env, &vm);
     }
+    show(env, &wait_for_operation(client, vm, wait).await?)
+}
+
+/// As [`settle`] for a VM that is starting, which may also be waited for until it has booted.
+async fn boot_and_show(
+    env: &Env,
+    client: &PlasmaClient,
+    vm: VmDetails,
+    wait: &Wait,
+    boot: &BootWait,
+) -> Result<()> {
+    if !wait.wait && boot.wait_for.is_none() {
+        return show(env, &vm);
+    }
+    let begin = Instant::now();
+    let vm = wait_for_operation(client, vm, wait).await?;
+    let left = Duration::from_secs(wait.timeout).saturating_sub(begin.elapsed());
+    super::guest::boot::wait(client, (&vm.project, &vm.name), boot.wait_for, left).await?;
+    let guest = match boot.wait_for {
+        Some(WaitFor::Guest) => super::guest::info(client, &vm).await,
+        _ => None,
+    };
+    show_with_guest(env, &vm, guest)
+}
+
+async fn wait_for_operation(client: &PlasmaClient, vm: VmDetails, wait: &Wait) -> Result<VmDetails> {
     let mut progress = Progress::new();
     let limit = Duration::from_secs(wait.timeout);
     let vm = match &vm.operation {
@@ -341,8 +372,7 @@ pub(super) async fn settle(
             .await?
             .into(),
     };
-    drop(progress);
-    show(env, &vm)
+    Ok(vm)
 }
 
 /// Until the VM is as it is wanted. Losing the connection meanwhile loses nothing.
@@ -433,6 +463,17 @@ async fn delete(client: &PlasmaClient, project: &Name, name: &Name, wait: &Wait)
 }
 
 pub(super) fn show(env: &Env, vm: &VmDetails) -> Result<()> {
+    show_with_guest(env, vm, None)
+}
+
+fn show_with_guest(env: &Env, vm: &VmDetails, guest: Option<GuestInfo>) -> Result<()> {
+    #[derive(serde::Serialize)]
+    struct Shown<'a> {
+        #[serde(flatten)]
+        vm: &'a VmDetails,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        guest: Option<GuestInfo>,
+    }
     let mut people = vec![
         ("name", vm.name.to_string()),
         ("id", vm.id.to_string()),
@@ -469,5 +510,6 @@ pub(super) fn show(env: &Env, vm: &VmDetails) -> Result<()> {
     ];
     people.extend(vm_settings::rows(&vm.settings));
     people.extend(super::vm_update::rows(vm));
-    env.out.one(vm, &people)
+    people.extend(guest.iter().flat_map(super::guest::details));
+    env.out.one(&Shown { vm, guest }, &people)
 }

@@ -1,0 +1,89 @@
+//! Waiting for a started VM to boot.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use hearth_types::{ErrorKind, Name};
+use plasmavmc_client::PlasmaClient;
+use plasmavmc_client::guest::{BootState, GuestAgentState};
+
+use crate::cli::WaitFor;
+use crate::failure::fail;
+use crate::output::{Progress, note};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a plain `--wait` gives the firmware to find something to boot.
+const FIRMWARE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Waits until a running VM has reached `goal`. Without a goal, a VM that does not boot is only a warning.
+pub(crate) async fn wait(
+    client: &PlasmaClient,
+    (project, name): (&Name, &Name),
+    goal: Option<WaitFor>,
+    limit: Duration,
+) -> Result<()> {
+    let begin = Instant::now();
+    let mut progress = Progress::new();
+    let inspect = format!("look at it with `hearth vm console {name}` or `hearth vm vnc {name}`");
+    let Some(goal) = goal else {
+        while let Ok(guest) = client.guest_info(project, name).await {
+            if let Some(failure) = guest.boot_failure {
+                drop(progress);
+                note(format!(
+                    "warning: the VM `{name}` is running but did not boot: {failure}"
+                ));
+                break;
+            }
+            if guest.boot != BootState::Firmware || begin.elapsed() > limit.min(FIRMWARE_TIMEOUT) {
+                break;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        return Ok(());
+    };
+    if goal == WaitFor::Running {
+        return Ok(());
+    }
+    loop {
+        let (status, hint) = match client.guest_info(project, name).await {
+            Ok(guest) if guest.agent == GuestAgentState::Connected => return Ok(()),
+            Ok(guest) if goal == WaitFor::Boot && guest.boot == BootState::Started => return Ok(()),
+            Ok(guest) if guest.boot == BootState::Failed => {
+                let message = format!(
+                    "the VM `{name}` did not boot: {}",
+                    guest.boot_failure.unwrap_or_default()
+                );
+                let hint = format!("check its image, firmware and boot order; {inspect}");
+                return Err(fail(ErrorKind::FailedPrecondition, message, hint));
+            }
+            Ok(guest) if guest.agent == GuestAgentState::NoChannel => {
+                let message =
+                    format!("the VM `{name}` is running, but has no guest agent channel to wait on");
+                let hint = "a QEMU VM that an older version started gets one when it is stopped and started";
+                return Err(fail(ErrorKind::FailedPrecondition, message, hint));
+            }
+            Ok(guest) if goal == WaitFor::Boot || guest.boot == BootState::Firmware => {
+                ("waiting for the firmware", "")
+            }
+            Ok(_) => (
+                "waiting for the guest agent",
+                "the guest must run qemu-guest-agent; ",
+            ),
+            Err(error) if error.kind() == Some(ErrorKind::Unavailable) => ("waiting for its node", ""),
+            // The node reports a guest as running a moment before it can describe it.
+            Err(_) if begin.elapsed() < FIRMWARE_TIMEOUT / 6 => ("starting", ""),
+            Err(error) => return Err(error.into()),
+        };
+        if begin.elapsed() > limit {
+            let message = format!("the VM `{name}` is running, but timed out {status}");
+            return Err(fail(
+                ErrorKind::DeadlineExceeded,
+                message,
+                format!("{hint}{inspect}, or raise --timeout"),
+            ));
+        }
+        progress.show(format!("{name}: {status}"));
+        tokio::time::sleep(SLOW_POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,80 @@
+//! The output of `hearth vm metrics` and `hearth node metrics`.
+
+use anyhow::Result;
+use plasmavmc_client::metrics::{MetricHistory, MetricPoint};
+
+use super::Env;
+use super::metrics::course;
+use crate::output::{Format, note, print, table};
+
+type Series = (&'static str, fn(&MetricPoint) -> Option<f64>, fn(f64) -> String);
+
+const SERIES: [Series; 9] = [
+    ("cpu", |point| Some(point.cpus_used? / point.cpus?), percent),
+    ("memory", |point| point.memory_used_bytes, size),
+    ("disk read", |point| point.disk_read_bytes_per_s, throughput),
+    ("disk write", |point| point.disk_written_bytes_per_s, throughput),
+    ("disk reads", |point| point.disk_reads_per_s, rate),
+    ("disk writes", |point| point.disk_writes_per_s, rate),
+    (
+        "network receive",
+        |point| point.network_receive_bytes_per_s,
+        throughput,
+    ),
+    (
+        "network transmit",
+        |point| point.network_transmit_bytes_per_s,
+        throughput,
+    ),
+    ("storage", |point| point.storage_used_bytes, size),
+];
+
+fn percent(share: f64) -> String {
+    format!("{:.1} %", share * 100.0)
+}
+
+fn rate(per_s: f64) -> String {
+    format!("{per_s:.1}/s")
+}
+
+fn throughput(bytes_per_s: f64) -> String {
+    size(bytes_per_s) + "/s"
+}
+
+fn size(bytes: f64) -> String {
+    let units = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
+    let mut scaled = units
+        .into_iter()
+        .map(|(unit, shift)| (unit, bytes / 2_f64.powi(shift)));
+    match scaled.find(|(_, value)| *value >= 1.0) {
+        Some((unit, value)) => format!("{value:.1} {unit}"),
+        None => format!("{bytes:.0} B"),
+    }
+}
+
+pub(super) fn show(env: &Env, history: &MetricHistory, since_s: u64) -> Result<()> {
+    if env.out.format != Format::Table {
+        return env.out.one(history, &[]);
+    }
+    if history.points.is_empty() {
+        note("there are no samples in this period; one is taken every 10 seconds");
+        return Ok(());
+    }
+    let now_ms = hearth_service::clock::now_ms();
+    let since_ms = now_ms.saturating_sub(since_s.saturating_mul(1000));
+    let rows = SERIES.into_iter().filter_map(|(name, value, format)| {
+        let points = history.points.iter();
+        let samples = Vec::from_iter(
+            points.filter_map(|point| Some((point.time_s.saturating_mul(1000), value(point)?))),
+        );
+        let values = || samples.iter().map(|(_, value)| *value);
+        Some(vec![
+            name.to_owned(),
+            format(values().next_back()?),
+            format(values().sum::<f64>() / samples.len() as f64),
+            format(values().reduce(f64::max)?),
+            course(&samples, since_ms, now_ms),
+        ])
+    });
+    print(&table(&["metric", "last", "average", "max", "trend"], rows))
+}
