@@ -8,6 +8,7 @@ use chainfire_client::ClientConfig;
 use hearth_service::config::{ServiceConfig, TlsConfig};
 use hearth_types::Name;
 use plasmavmc_hypervisor::Preference;
+use plasmavmc_hypervisor::rbd::CephConfig;
 use serde::{Deserialize, Serialize};
 
 /// The whole file.
@@ -94,6 +95,9 @@ pub struct AgentConfig {
     /// `.hearth-shared`. Its file system must keep locks of files between nodes (NFS 4, a cluster file system).
     #[serde(default)]
     pub shared_dir: Option<PathBuf>,
+    /// The Ceph pool of the storage class `rbd`, the same on every node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ceph: Option<CephConfig>,
     /// The network link to the other machines, which carries guest traffic. Unset on a single machine.
     #[serde(default)]
     pub lan: Option<LanConfig>,

@@ -18,6 +18,9 @@ const COPY_LIMIT: Duration = Duration::from_secs(6 * 3600);
 /// Creates a volume as a copy of another. If a guest has the source open, its hypervisor makes the copy.
 async fn copy_volume(node: &Node, volume: &Volume) -> Result<(), VmError> {
     let copying = node.volumes.copying(volume).await?;
+    if node.volumes.copy_rbd(volume, &copying).await? {
+        return Ok(());
+    }
     let live = match node.vms.commands_for_volume(&volume.source_id) {
         None => false,
         Some(commands) => {
@@ -37,7 +40,7 @@ async fn copy_volume(node: &Node, volume: &Volume) -> Result<(), VmError> {
         volume_file::copy(&copying.from, &copying.part).await?;
     }
     node.fail_points.reach("agent.volume.copied").await;
-    Ok(volume_file::put(&copying.part, &copying.file)?)
+    Ok(node.volumes.finish_copy(volume, &copying).await?)
 }
 
 /// Prepares the root disk: an overlay over the image, an empty disk, or the claimed boot volume.

@@ -6,14 +6,16 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use hearth_service::tasks::chain;
+use hearth_service::tasks::{Kind, chain};
 use plasmavmc_client::agent::node_holdings_client::NodeHoldingsClient;
 use plasmavmc_client::agent::{HeldVolume, Holdings, Power};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use crate::ceph::Ceph;
 use crate::node::Node;
 use crate::volumes::{DISK, read_note};
 
@@ -27,10 +29,51 @@ const MAX_REPORTS: usize = 3;
 /// # Errors
 /// When the control plane cannot answer now. One that does not take reports is no error: it is of an older release.
 pub(crate) async fn report(node: &Arc<Node>, channel: Channel) -> Result<(), Status> {
+    exchange(node, channel.clone(), None).await?;
+    if node.volumes.ceph.is_some() {
+        let shared = node.clone();
+        node.tasks.spawn("ceph inventory", Kind::Background, async move {
+            tokio::select! {
+                () = report_with_ceph(&shared, channel) => {}
+                () = shared.tasks.stopping() => {}
+            }
+            Ok(())
+        });
+    }
+    Ok(())
+}
+
+/// Reports again with the RBD volumes, without holding up the session while Ceph is slow or down. Until then, the owner records in
+/// Ceph refuse an epoch that a restore has turned back.
+async fn report_with_ceph(node: &Arc<Node>, channel: Channel) {
+    let Some(ceph) = &node.volumes.ceph else { return };
+    let session = ceph.inventories.fetch_add(1, Ordering::Relaxed) + 1;
+    while ceph.inventories.load(Ordering::Relaxed) == session {
+        let reported = match node.volumes.prune_rbd(ceph).await {
+            Ok(()) => exchange(node, channel.clone(), Some(ceph))
+                .await
+                .map_err(|status| status.message().to_owned()),
+            Err(error) => Err(chain(&error)),
+        };
+        let Err(error) = reported else { return };
+        tracing::warn!(error, "cannot report the RBD volumes; retrying");
+        tokio::time::sleep(REPORT_LIMIT).await;
+    }
+}
+
+async fn exchange(node: &Arc<Node>, channel: Channel, ceph: Option<&Ceph>) -> Result<(), Status> {
     let mut client = NodeHoldingsClient::new(channel);
     let mut confirmed = Vec::new();
     for _ in 0..MAX_REPORTS {
-        let holdings = holdings(node, &confirmed).await?;
+        let in_ceph = match ceph {
+            Some(ceph) => ceph
+                .inventory()
+                .await
+                .map_err(|error| Status::unavailable(chain(&error)))?,
+            None => Vec::new(),
+        };
+        let mut holdings = holdings(node, &confirmed).await?;
+        holdings.volumes.extend(in_ceph);
         let reply = match tokio::time::timeout(REPORT_LIMIT, client.report(holdings)).await {
             Ok(Ok(reply)) => reply.into_inner(),
             Ok(Err(status)) if matches!(status.code(), Code::Unimplemented | Code::Internal) => {

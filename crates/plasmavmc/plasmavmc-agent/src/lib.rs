@@ -24,6 +24,7 @@
 //! * Nothing is destroyed but by an assignment with `delete`.
 
 mod capacity;
+mod ceph;
 mod command;
 mod config;
 mod console;
@@ -187,6 +188,16 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
         let session = session::hold(chainfire, node_name, incarnation.clone(), tasks.clone());
         tasks.spawn("node lease", Kind::Critical, async move {
             session.await;
+            Ok(())
+        });
+        let probed = node.clone();
+        tasks.spawn("ceph probe", Kind::Background, async move {
+            if let Some(ceph) = &probed.volumes.ceph {
+                tokio::select! {
+                    () = ceph.monitor() => {}
+                    () = probed.tasks.stopping() => {}
+                }
+            }
             Ok(())
         });
         let serving = control::serve(control, node.clone());

@@ -11,6 +11,7 @@ use plasmavmc_client::agent::NodeStatus;
 use plasmavmc_hypervisor::{ConsoleStream, HypervisorRegistry, MachineId};
 
 use crate::capacity;
+use crate::ceph::Ceph;
 use crate::config::{AgentConfig, MEMORY_RESERVE_MIB};
 use crate::fencing::{self, FencingError};
 use crate::images::ImageCache;
@@ -68,12 +69,14 @@ impl Node {
             fail_points,
             identity,
         } = parts;
-        let volumes = Volumes::new(
+        let mut volumes = Volumes::new(
             config.node.to_string(),
             &data_dir,
             config.shared_dir.clone(),
             fail_points.clone(),
         );
+        let ceph = config.ceph.clone();
+        volumes.ceph = ceph.map(|ceph| Ceph::new(ceph, config.node.to_string(), &data_dir));
         Arc::new(Self {
             history: crate::usage::History::new(&data_dir),
             fail_points,

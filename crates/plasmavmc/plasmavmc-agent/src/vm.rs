@@ -24,6 +24,7 @@ mod hotplug;
 mod migration;
 mod peer;
 mod power;
+mod rbd;
 mod transfer;
 mod update;
 
@@ -206,6 +207,10 @@ impl VmTask {
         if let Some(next) = self.advance_migration(wanted, &*hypervisor).await? {
             return Ok(next);
         }
+        if wanted.power() == Power::OffForced && self.ceph_outage(wanted).is_some() {
+            // QEMU's monitor may be blocked on a disk.
+            return self.stop(wanted).await;
+        }
         self.reap_machine(wanted).await?;
         if self.machine.is_none() {
             self.cdrom_delay = None;
@@ -377,6 +382,7 @@ impl VmTask {
                 .regroup(&self.port(), &spec.security_groups)
                 .await?;
         }
+        self.confirm_rbd_volumes(wanted).await?;
         self.reset_when_due(wanted, in_place).await?;
         self.apply_live_changes(wanted).await?;
         let Some(machine) = self.machine.as_mut() else {
@@ -395,6 +401,7 @@ impl VmTask {
         match power::cpu_action(wanted.paused, state, self.progress.paused_by_agent) {
             CpuAction::Report(GuestStatus::Ended) => return Ok(Next::Again),
             CpuAction::Report(GuestStatus::Here { paused, reason }) => {
+                let reason = self.ceph_outage(wanted).unwrap_or(reason);
                 self.report_guest(wanted, VmState::Running, paused, reason);
             }
             CpuAction::Retry => {
@@ -693,6 +700,9 @@ impl VmTask {
         let reason = match error {
             VmError::Hypervisor(error) if error.is_disk_full() => {
                 format!("the disk of this node is full ({})", chain(error))
+            }
+            VmError::Hypervisor(HypervisorError::Timeout { .. }) => {
+                self.ceph_outage(wanted).unwrap_or_else(|| chain(error))
             }
             other => chain(other),
         };

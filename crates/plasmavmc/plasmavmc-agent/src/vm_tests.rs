@@ -61,6 +61,7 @@ pub(crate) async fn start_node(dir: &std::path::Path, host: &FakeHost) -> (Arc<N
     let config = AgentConfig {
         guard_dir: None,
         shared_dir: None,
+        ceph: None,
         migration_listen: None,
         node: "node01".parse().unwrap(),
         hubs: vec!["127.0.0.1:9".to_owned()],

@@ -8,12 +8,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use hearth_service::tasks::{Kind, chain};
-use plasmavmc_client::agent::{VolumeTask, VolumeWork, VolumeWorkResult};
+use plasmavmc_client::agent::{Volume, VolumeTask, VolumeWork, VolumeWorkResult};
 use tokio::sync::{Semaphore, watch};
 
-use crate::disks;
 use crate::error::VmError;
 use crate::node::Node;
+use crate::{ceph, disks};
 
 /// Maximum number of volume tasks.
 const MAX_TASKS: usize = 4096;
@@ -29,6 +29,8 @@ pub(crate) struct VolumeReconciler {
     results: Mutex<BTreeMap<String, VolumeWorkResult>>,
     version: watch::Sender<u64>,
     slots: Semaphore,
+    /// Separate, so that an unreachable Ceph holds up no other volume.
+    ceph_slots: Semaphore,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -43,6 +45,7 @@ impl VolumeReconciler {
             results: Mutex::default(),
             version: watch::channel(0).0,
             slots: Semaphore::new(MAX_CONCURRENT),
+            ceph_slots: Semaphore::new(MAX_CONCURRENT),
         }
     }
 
@@ -103,7 +106,12 @@ async fn reconcile(reconciler: &VolumeReconciler, mut wanted: watch::Receiver<Vo
     loop {
         let task = wanted.borrow_and_update().clone();
         let done = async {
-            let _slot = reconciler.slots.acquire().await;
+            let in_ceph = |volume: &Volume| volume.class == ceph::CLASS || volume.source_class == ceph::CLASS;
+            let _slot = if task.volume.as_ref().is_some_and(in_ceph) {
+                reconciler.ceph_slots.acquire().await
+            } else {
+                reconciler.slots.acquire().await
+            };
             attempt(node, &task).await
         };
         let result = tokio::select! {

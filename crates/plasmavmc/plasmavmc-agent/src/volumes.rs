@@ -7,6 +7,8 @@
 //!
 //! A directory is taken for the shared one only while it bears the mark [`MARK`]: an empty mount point does not.
 
+mod rbd;
+
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
@@ -22,6 +24,8 @@ use plasmavmc_core::fence::{OpenRefused, Owner, may_open};
 use plasmavmc_hypervisor::kvm::volume_file;
 use plasmavmc_hypervisor::{DiskId, HypervisorError, ImageFormat, VolumeDisk};
 use tokio::time::Instant;
+
+use crate::ceph::{self, Ceph, CephError};
 
 /// The file that says: this is the directory that every node sees.
 pub(crate) const MARK: &str = ".hearth-shared";
@@ -43,6 +47,8 @@ pub(crate) enum VolumeError {
     Refused(#[from] OpenRefused),
     #[error(transparent)]
     Disk(#[from] HypervisorError),
+    #[error(transparent)]
+    Ceph(#[from] CephError),
     #[error("cannot {action} `{path}`")]
     Io {
         action: &'static str,
@@ -65,6 +71,7 @@ pub(crate) struct Volumes {
     node: String,
     local: PathBuf,
     shared: Option<PathBuf>,
+    pub(crate) ceph: Option<Ceph>,
     fail_points: FailPoints,
 }
 
@@ -104,6 +111,7 @@ impl Volumes {
             node,
             local: data_dir.join("volumes"),
             shared,
+            ceph: None,
             fail_points,
         }
     }
@@ -112,7 +120,11 @@ impl Volumes {
     pub(crate) fn classes(&self) -> Vec<String> {
         let shared = self.shared.iter().filter(|dir| dir.join(MARK).is_file());
         let shared = shared.map(|_| "shared".to_owned());
-        std::iter::once("local".to_owned()).chain(shared).collect()
+        let rbd = self.ceph.iter().map(|_| ceph::CLASS.to_owned());
+        std::iter::once("local".to_owned())
+            .chain(shared)
+            .chain(rbd)
+            .collect()
     }
 
     /// The directory of each storage class that this node has now.
@@ -126,6 +138,7 @@ impl Volumes {
             ("local", _) => Ok(self.local.clone()),
             ("shared", Some(dir)) if dir.join(MARK).is_file() => Ok(dir.join("volumes")),
             ("shared", Some(dir)) => Err(VolumeError::NotMounted(dir.clone())),
+            (ceph::CLASS, _) if self.ceph.is_some() => Ok(self.local.with_file_name(ceph::CLASS)),
             (other, _) => Err(VolumeError::Class(other.to_owned())),
         }
     }
@@ -134,7 +147,11 @@ impl Volumes {
     pub(crate) fn disk(&self, volume: &Volume) -> Result<VolumeDisk, VolumeError> {
         let id = DiskId::try_from(volume.volume_id.clone())?;
         let path = self.root(&volume.class)?.join(id.as_str()).join(DISK);
-        Ok(VolumeDisk { id, path, rbd: None })
+        let rbd = self
+            .ceph_for(&volume.class)?
+            .map(|ceph| ceph.image(id.as_str()))
+            .transpose()?;
+        Ok(VolumeDisk { id, path, rbd })
     }
 
     /// Claims a volume in its epoch.
@@ -167,6 +184,9 @@ impl Volumes {
                         // Readable as the umask allows: other nodes read it.
                         write_atomic(&folder.join(NOTE), &bytes, 0o666)
                             .map_err(VolumeError::io("write", &folder))?;
+                    }
+                    if let Some(ceph) = self.ceph_for(&volume.class)? {
+                        ceph.claim(volume).await?;
                     }
                     self.fail_points.reach("agent.volume.claimed").await;
                     return Ok(Claimed { folder, _lock: lock });
@@ -202,6 +222,9 @@ impl Volumes {
         volume: &Volume,
         image: Option<(&Path, ImageFormat)>,
     ) -> Result<Ready, VolumeError> {
+        if let Some(ceph) = self.ceph_for(&volume.class)? {
+            return self.ready_rbd(ceph, volume, image).await;
+        }
         let id = DiskId::try_from(volume.volume_id.clone())?;
         let claimed = self.claim(volume).await?;
         let path = claimed.folder.join(DISK);
@@ -222,6 +245,9 @@ impl Volumes {
 
     /// True when the volume's file is not there yet.
     pub(crate) fn is_missing(&self, volume: &Volume) -> Result<bool, VolumeError> {
+        if volume.class == ceph::CLASS {
+            return Ok(!volume.exists);
+        }
         let id = DiskId::try_from(volume.volume_id.clone())?;
         Ok(!self.root(&volume.class)?.join(id.as_str()).join(DISK).exists())
     }
@@ -230,6 +256,7 @@ impl Volumes {
     pub(crate) fn noted_epoch(&self, id: &DiskId) -> u64 {
         let roots = [
             Some(self.local.clone()),
+            self.root(ceph::CLASS).ok(),
             self.shared.as_ref().map(|dir| dir.join("volumes")),
         ];
         let notes = roots
@@ -242,6 +269,7 @@ impl Volumes {
     /// Removes every file of a volume. Harmless when nothing is there. The note goes last, so that somebody who comes
     /// late is refused for as long as there is anything.
     pub(crate) async fn remove(&self, volume: &Volume) -> Result<(), VolumeError> {
+        self.remove_rbd(volume).await?;
         let id = DiskId::try_from(volume.volume_id.clone())?;
         if !self.root(&volume.class)?.join(id.as_str()).exists() {
             return Ok(());

@@ -12,6 +12,7 @@ mod owners;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -35,7 +36,9 @@ pub(crate) enum CephError {
     Refused(#[from] OpenRefused),
     #[error(transparent)]
     Command(#[from] HypervisorError),
-    #[error("the RBD image `{0}` does not exist; check that all agents use the same Ceph cluster, pool and namespace")]
+    #[error(
+        "the RBD image `{0}` does not exist; check that all agents use the same Ceph cluster, pool and namespace"
+    )]
     Missing(String),
     #[error("the volume has an owner record in a newer format (`{0}`); upgrade this agent")]
     NewerRecord(String),
@@ -48,11 +51,15 @@ pub(crate) struct Ceph {
     node: String,
     /// The error of the last probe.
     outage: Mutex<Option<String>>,
+    /// Counts the inventory reports begun, so that a newer one ends the retries of an older one.
+    pub(crate) inventories: AtomicU64,
 }
 
 /// The RBD volumes of a VM.
 pub(crate) fn volumes_of(spec: Option<&VmSpec>) -> Vec<&Volume> {
-    let all = spec.into_iter().flat_map(|spec| spec.boot_volume.iter().chain(&spec.volumes));
+    let all = spec
+        .into_iter()
+        .flat_map(|spec| spec.boot_volume.iter().chain(&spec.volumes));
     all.filter(|volume| volume.class == CLASS).collect()
 }
 
@@ -62,6 +69,7 @@ impl Ceph {
             pool: RbdPool::new(config, data_dir),
             node,
             outage: Mutex::default(),
+            inventories: AtomicU64::default(),
         }
     }
 
@@ -148,7 +156,11 @@ impl Ceph {
         obsolete: Vec<&Record>,
     ) -> Result<(), CephError> {
         for client in clients {
-            tracing::info!(volume = volume.volume_id, client, "blocklisting an earlier Ceph client");
+            tracing::info!(
+                volume = volume.volume_id,
+                client,
+                "blocklisting an earlier Ceph client"
+            );
             self.pool.blocklist(client).await?;
         }
         for record in obsolete {

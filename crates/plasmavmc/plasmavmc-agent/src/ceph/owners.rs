@@ -90,7 +90,12 @@ mod tests {
 
     #[test]
     fn a_record_in_another_format_is_not_guessed_at() {
-        for line in ["v", "v 3 a", "v 00000000000000000003", "v 00000000000000000003 a x y"] {
+        for line in [
+            "v",
+            "v 3 a",
+            "v 00000000000000000003",
+            "v 00000000000000000003 a x y",
+        ] {
             assert_eq!(Record::parse(line), None, "{line}");
         }
     }

@@ -18,9 +18,10 @@ use plasmavmc_hypervisor::{DiskId, Machine, PluggedDisk};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::disks;
 use crate::error::VmError;
 use crate::node::Node;
+use crate::volumes::VolumeError;
+use crate::{ceph, disks};
 
 /// How long a guest may take to release a disk.
 const UNPLUG_LIMIT: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 30 });
@@ -122,6 +123,10 @@ impl Hotplug {
     ) -> Result<Option<Duration>, VmError> {
         self.poll_copies(machine).await;
         let volumes = wanted_volumes(wanted);
+        // Listing an RBD disk makes QEMU read from it in its main loop, which would freeze the guest while Ceph is down.
+        if volumes.iter().any(|volume| volume.class == ceph::CLASS) && self.is_settled(wanted, &volumes) {
+            return Ok(None);
+        }
         let mut attached = machine.disks().await?;
         if attached.is_empty() && volumes.is_empty() {
             self.clear(wanted);
@@ -167,6 +172,17 @@ impl Hotplug {
                 .is_some_and(|unplugging| Instant::now() < unplugging.until)
         });
         Ok((waits || !self.copies.is_empty()).then_some(POLL_INTERVAL))
+    }
+
+    /// Whether the guest was last seen with exactly the volumes of this assignment.
+    fn is_settled(&self, wanted: &Assignment, volumes: &[&Volume]) -> bool {
+        let done = |(seen, volume): (&VolumeSeen, &&Volume)| {
+            seen.plugged && seen.trouble.is_empty() && seen.epoch == volume.epoch
+        };
+        self.generation == Some(wanted.generation)
+            && self.copies.is_empty()
+            && self.seen.len() == volumes.len()
+            && self.seen.iter().zip(volumes).all(done)
     }
 
     async fn request_unplug(
@@ -260,12 +276,20 @@ async fn plug(
 ) -> Result<(), VmError> {
     if half_open {
         // An earlier attempt opened the file but did not attach it; start over.
-        machine
-            .unplug(&DiskId::try_from(volume.volume_id.clone())?)
-            .await?;
+        let id = DiskId::try_from(volume.volume_id.clone())?;
+        machine.unplug(&id).await?;
+        if machine.disks().await?.iter().any(|disk| disk.id == id) {
+            return Err(VmError::Spec(
+                "the volume is still open from an earlier attachment".into(),
+            ));
+        }
     }
     // Holds the volume's lock until the guest has taken it.
     let ready = disks::volume_ready(node, volume).await?;
+    if let Some(ceph) = node.volumes.ceph_for(&volume.class)? {
+        machine.open_volume(&ready.disk).await?;
+        ceph.confirm(volume).await.map_err(VolumeError::from)?;
+    }
     machine.plug(&ready.disk).await?;
     node.fail_points.reach("agent.volume.plugged").await;
     tracing::info!(volume = volume.volume_id, epoch = volume.epoch, "volume attached");

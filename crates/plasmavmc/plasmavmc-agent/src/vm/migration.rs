@@ -429,6 +429,7 @@ impl VmTask {
         let stood_ms = incoming
             .at_ms
             .map(|at_ms| fencing::boot_ms().saturating_sub(at_ms));
+        self.take_over_rbd_volumes(wanted).await?;
         drop(claimed);
         self.node.fail_points.reach("agent.migrate.resumed").await;
         tracing::info!(vm = %self.id, epoch = incoming.epoch, stood_ms, "incoming migration completed");

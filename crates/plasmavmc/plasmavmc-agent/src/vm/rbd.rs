@@ -17,7 +17,8 @@ impl VmTask {
         let (Some(ceph), Some(machine)) = (&self.node.volumes.ceph, &mut self.machine) else {
             return Ok(());
         };
-        if self.progress.paused_by_agent || machine.status().await? != RunState::Paused(PRELAUNCH.to_owned()) {
+        if self.progress.paused_by_agent || machine.status().await? != RunState::Paused(PRELAUNCH.to_owned())
+        {
             return Ok(());
         }
         self.node.fail_points.reach("agent.start.opened").await;

@@ -116,7 +116,11 @@ impl Volumes {
     /// Removes the directories of volumes that another node has deleted.
     pub(crate) async fn prune_rbd(&self, ceph: &Ceph) -> Result<(), VolumeError> {
         // Listed first: each of these is then either locked, or has had its owner record written.
-        let directories: Vec<_> = fs::read_dir(self.root(CLASS)?).into_iter().flatten().flatten().collect();
+        let directories: Vec<_> = fs::read_dir(self.root(CLASS)?)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .collect();
         let owners = ceph.owners().await?;
         for directory in directories {
             let path = directory.path();
