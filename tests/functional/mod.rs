@@ -3,6 +3,7 @@
 pub(crate) mod address;
 pub(crate) mod bad_input;
 pub(crate) mod baseline;
+pub(crate) mod ceph;
 pub(crate) mod chainfire;
 pub(crate) mod cloud_image;
 pub(crate) mod etcd_tools;

@@ -57,7 +57,7 @@ fn a_volume_goes_from_guest_to_guest_through_crashes() -> Result<()> {
 }
 
 /// Runs a command under a key until it succeeds, while processes end themselves at these points.
-fn through_crashes(platform: &Platform, command: &str, points: &[(&str, &str)]) -> Result<()> {
+pub(super) fn through_crashes(platform: &Platform, command: &str, points: &[(&str, &str)]) -> Result<()> {
     let files: Vec<PathBuf> = points
         .iter()
         .map(|(service, point)| platform.data().join(service).join("fail-points").join(point))

@@ -1,0 +1,350 @@
+//! The storage class `rbd` against a real Ceph cluster: one monitor and one OSD in the test's network namespace.
+
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::process::Child;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::guest::Console;
+use hearth_tests::{Cmd, Need, Platform, is_running, root, send, wait};
+use nix::sys::signal::Signal;
+use serde_json::Value;
+
+use super::volumes::through_crashes;
+
+const NEEDS: [Need; 3] = [
+    Need::Program("ceph-mon", "ceph-mon"),
+    Need::Program("ceph-osd", "ceph-osd"),
+    Need::Program("rbd", "ceph-common"),
+];
+const POOL: &str = "vms/hearth";
+const SMALL: &str = "--image tiny --cpus 1 --memory 96MiB --wait";
+/// Waits for the tiny guest's `/data`: its root file system is in memory.
+const DATA_DISK: &str = "until [ -e /data/boots ]; do sleep 1; done";
+
+/// A platform whose agents use a Ceph cluster of its own.
+struct Fixture<'a> {
+    platform: &'a Platform,
+    directory: PathBuf,
+    cluster: Child,
+}
+
+impl Drop for Fixture<'_> {
+    fn drop(&mut self) {
+        send(self.cluster.id(), Signal::SIGTERM);
+        let _ = self.cluster.wait();
+    }
+}
+
+fn scenario(nodes: u32, test: impl FnOnce(&Fixture<'_>) -> Result<()>) -> Result<()> {
+    if test_env::requires_full("a real Ceph cluster") {
+        return Ok(());
+    }
+    Platform::scenario(&NEEDS, |platform| {
+        let fixture = Fixture::start(platform)?;
+        fixture.hearth(&format!("cluster init --nodes {nodes}"))?;
+        let (spec, ceph) = (
+            platform.data().join("conf/node.toml"),
+            fixture.directory.display(),
+        );
+        let settings = format!(
+            "\n[overrides.agent.ceph]\nmonitors = [\"127.0.0.1:3300\"]\npool = \"vms\"\nnamespace = \"hearth\"\n\
+             user = \"hearth\"\nkeyring = \"{ceph}/hearth.keyring\"\n"
+        );
+        fs::write(&spec, fs::read_to_string(&spec)? + &settings)?;
+        fs::create_dir_all(platform.data().join("agent-node01/fail-points"))?;
+        platform.up(&format!("--no-first-vm --nodes {nodes}"))?;
+        test(&fixture)
+    })
+}
+
+impl<'a> Fixture<'a> {
+    fn start(platform: &'a Platform) -> Result<Self> {
+        let directory = platform.sandbox().path().join("ceph");
+        let log = directory.with_extension("log");
+        let script = Cmd::new("bash").arg(root().join("tests/src/ceph.sh"));
+        let mut script = script.arg(&directory).into_command();
+        let output = File::create(&log)?;
+        let cluster = script.stdout(output.try_clone()?).stderr(output).spawn()?;
+        let fixture = Self {
+            platform,
+            directory,
+            cluster,
+        };
+        wait::until_ok("Ceph is ready", 300, || {
+            let said = fs::read_to_string(&log)?;
+            ensure!(said.lines().any(|line| line == "ready"), "{said}");
+            Ok(())
+        })?;
+        Ok(fixture)
+    }
+
+    fn hearth(&self, words: &str) -> Result<()> {
+        self.platform.hearth(words).limit_s(300).ok().map(drop)
+    }
+
+    /// One of Ceph's commands, as its administrator.
+    fn admin(&self, program: &str, words: &str) -> Cmd {
+        let config = self.directory.join("ceph.conf");
+        Cmd::new(program).env("CEPH_CONF", config).words(words)
+    }
+
+    fn rados(&self, words: &str) -> Cmd {
+        self.admin("rados", "-p vms -N hearth").words(words)
+    }
+
+    fn field(&self, command: &str, name: &str) -> Result<String> {
+        let shown = self.platform.json(command)?;
+        let value = shown[name]
+            .as_str()
+            .with_context(|| format!("no {name}: {shown}"))?;
+        Ok(value.to_owned())
+    }
+
+    /// The first line of a volume, read from Ceph.
+    fn first_line(&self, volume: &str) -> Result<String> {
+        let id = self.field(&format!("volume show {volume}"), "id")?;
+        let export = format!("export --no-progress {POOL}/hearth-{id} -");
+        let contents = self.admin("rbd", &export).ok()?.stdout;
+        Ok(contents.split(['\n', '\0']).next().unwrap_or_default().to_owned())
+    }
+
+    fn console(&self, vm: &str) -> Result<Console> {
+        let mut console = Console::open(self.platform.hearth(&format!("vm console {vm}")))?;
+        console.log_in(vm)?;
+        console.run(DATA_DISK)?;
+        Ok(console)
+    }
+
+    /// The volume's name in the guest, such as `vdb`.
+    fn device(&self, console: &mut Console, volume: &str) -> Result<String> {
+        let serial = self.field(&format!("volume show {volume}"), "serial")?;
+        let find = format!("cd /sys/block; grep -l {serial} vd*/serial | cut -d/ -f1; cd");
+        wait::until("the guest sees the volume", 60, || {
+            Ok(Some(console.run(&find)?).filter(|found| !found.is_empty()))
+        })
+    }
+
+    fn write(&self, vm: &str, volume: &str, line: &str) -> Result<()> {
+        let mut console = self.console(vm)?;
+        let device = self.device(&mut console, volume)?;
+        console.run(&format!("echo {line} | dd of=/dev/{device} conv=sync,fsync"))?;
+        let stored = self.first_line(volume)?;
+        ensure!(stored == line, "Ceph has `{stored}` instead of `{line}`");
+        Ok(())
+    }
+
+    /// Nothing is left in Ceph: no image, trash entry, data object or owner record.
+    fn assert_empty(&self) -> Result<()> {
+        wait::until_ok("the pool is empty", 120, || {
+            let objects = self.rados("ls").ok()?.stdout;
+            let fixed = ["rbd_directory", "rbd_trash", "rbd_info", "hearth_owners"];
+            ensure!(objects.lines().all(|name| fixed.contains(&name)), "{objects}");
+            let records = self.rados("listomapkeys hearth_owners").ok()?.stdout;
+            ensure!(records.trim().is_empty(), "{records}");
+            Ok(())
+        })
+    }
+}
+
+#[test]
+fn a_volume_is_created_used_copied_and_deleted_through_crashes() -> Result<()> {
+    scenario(1, |ceph| {
+        let crashing = |command, point| through_crashes(ceph.platform, command, &[("agent-node01", point)]);
+        ceph.hearth(&format!("vm create web {SMALL}"))?;
+        crashing(
+            "volume create data --size 8MiB --class rbd --wait",
+            "agent.volume.made",
+        )?;
+        crashing("volume attach data web --wait", "agent.volume.plugged")?;
+        ceph.write("web", "data", "first")?;
+        the_key_is_hidden(ceph)?;
+
+        crashing("volume snapshot data --as monday --wait", "agent.volume.copied")?;
+        ceph.write("web", "data", "second")?;
+        ceph.hearth("volume resize data 12MiB --wait")?;
+        let mut console = ceph.console("web")?;
+        let device = ceph.device(&mut console, "data")?;
+        let sectors = console.run(&format!("cat /sys/block/{device}/size"))?;
+        ensure!(sectors == "24576", "the guest sees {sectors} sectors");
+        drop(console);
+        ceph.hearth("volume detach data --wait")?;
+        // A clone outlives its parents, and passes through a file and back.
+        for command in [
+            "create clone --from monday --size 16MiB",
+            "delete monday",
+            "create file --from clone --class local",
+            "create back --from file --class rbd",
+            "resize back 20MiB",
+        ] {
+            ceph.hearth(&format!("volume {command} --wait"))?;
+        }
+        ensure!(ceph.first_line("data")? == "second");
+        crashing("volume delete data --wait", "agent.volume.removing")?;
+        ensure!(ceph.first_line("clone")? == "first" && ceph.first_line("back")? == "first");
+
+        a_stale_or_missing_volume_is_not_opened(ceph, "back")?;
+        for volume in ["clone", "file", "back"] {
+            ceph.hearth(&format!("volume delete {volume} --wait"))?;
+        }
+        ceph.assert_empty()
+    })
+}
+
+fn the_key_is_hidden(ceph: &Fixture<'_>) -> Result<()> {
+    let key = ceph.admin("ceph", "auth get-key client.hearth").ok()?.stdout;
+    let processes = ceph.platform.sandbox().processes();
+    ensure!(processes.iter().all(|(_, line)| !line.contains(key.trim())));
+    let grep = Cmd::new("grep")
+        .words("-rlF --devices=skip --file=-")
+        .stdin(key.trim());
+    let files = grep.arg(ceph.platform.data()).ok()?.stdout;
+    let own = ceph.platform.data().join("agent-node01/ceph.conf");
+    ensure!(own.to_str() == Some(files.trim()), "the key is in {files}");
+    Ok(())
+}
+
+fn a_stale_or_missing_volume_is_not_opened(ceph: &Fixture<'_>, volume: &str) -> Result<()> {
+    let show = format!("volume show {volume}");
+    let id = ceph.field(&show, "id")?;
+    let reason_is = |expected: &str| {
+        wait::until_ok(expected, 120, || {
+            ceph.platform.hearth(&show).ok()?.says(&[expected]).map(drop)
+        })
+    };
+    let later = format!("{id} {:020} elsewhere", 99);
+    ceph.rados("setomapval hearth_owners").arg(&later).arg("1").ok()?;
+    ceph.hearth(&format!("volume attach {volume} web"))?;
+    reason_is("node `elsewhere` opened the volume in epoch 99")?;
+    ceph.admin("rbd", &format!("rename {POOL}/hearth-{id} {POOL}/away"))
+        .ok()?;
+    ceph.rados("rmomapkey hearth_owners").arg(&later).ok()?;
+    reason_is("does not exist; check that all agents use the same Ceph cluster")?;
+    ceph.admin("rbd", &format!("rename {POOL}/away {POOL}/hearth-{id}"))
+        .ok()?;
+    ceph.write("web", volume, "third")?;
+    ceph.hearth("vm delete web --wait")
+}
+
+#[test]
+fn a_guest_migrates_and_fails_over_and_its_old_qemu_cannot_write() -> Result<()> {
+    scenario(2, |ceph| {
+        ceph.hearth(&format!("vm create web {SMALL} --ha --volume-class rbd"))?;
+        ceph.hearth("volume create data --size 4MiB --class rbd --wait")?;
+        ceph.hearth("volume attach data web --wait")?;
+        ceph.write("web", "data", "before")?;
+        let first = ceph.field("vm show web", "node")?;
+        ceph.hearth("vm migrate web --wait")?;
+        let second = ceph.field("vm show web", "node")?;
+        ensure!(second != first);
+        ceph.write("web", "data", "migrated")?;
+
+        let mut console = ceph.console("web")?;
+        console.run("echo kept > /data/note; sync")?;
+        let device = ceph.device(&mut console, "data")?;
+        console.run(&format!(
+            "(while :; do date +%s | dd of=/dev/{device} conv=sync,fsync; sleep 0.2; done >/dev/null 2>&1 &)"
+        ))?;
+        drop(console);
+        // With its fencing agent frozen, nothing but Ceph stops the old guest.
+        let old_qemu = ceph.platform.guest(&ceph.field("vm show web", "id")?)?;
+        let pid = |role| ceph.platform.pid(&format!("{role}-{second}"));
+        let frozen = [pid("agent")?, pid("guard")?];
+        for pid in frozen {
+            send(pid, Signal::SIGSTOP);
+        }
+        let stored = ceph.first_line("data")?;
+        wait::until("the old guest keeps writing", 60, || {
+            Ok((ceph.first_line("data")? != stored).then_some(()))
+        })?;
+        wait::until("the VM restarts on the other node", 300, || {
+            let vm = ceph.platform.vm("web")?;
+            Ok((vm["node"] == first.as_str() && vm["state"] == "running").then_some(()))
+        })?;
+        ensure!(ceph.console("web")?.run("cat /data/note")? == "kept");
+        ceph.write("web", "data", "restarted")?;
+        ceph.console("web")?.run("sleep 3")?;
+        ensure!(is_running(old_qemu) && ceph.first_line("data")? == "restarted");
+
+        for pid in frozen {
+            send(pid, Signal::SIGCONT);
+        }
+        wait::until("the old guest is killed", 120, || {
+            Ok((!is_running(old_qemu)).then_some(()))
+        })?;
+        ceph.hearth("vm delete web --wait")?;
+        ceph.hearth("volume delete data --wait")?;
+        ceph.assert_empty()
+    })
+}
+
+#[test]
+fn an_outage_has_a_reason_and_holds_up_no_other_vm() -> Result<()> {
+    scenario(1, |ceph| {
+        let create = format!("vm create web {SMALL} --volume-class rbd");
+        through_crashes(ceph.platform, &create, &[("agent-node01", "agent.start.opened")])?;
+        ceph.console("web")?.run("echo kept > /data/note; sync")?;
+        let osd: u32 = fs::read_to_string(ceph.directory.join("osd.pid"))?
+            .trim()
+            .parse()?;
+        send(osd, Signal::SIGSTOP);
+        for number in 0..5 {
+            ceph.hearth(&format!("volume create stuck-{number} --size 1MiB --class rbd"))?;
+        }
+        ceph.hearth("volume create file --size 1MiB --wait")?;
+        ceph.hearth(&format!("vm create other {SMALL}"))?;
+        for show in ["vm show web", "volume show stuck-0"] {
+            wait::until_ok(show, 180, || {
+                let shown = ceph.platform.hearth(show).ok()?;
+                shown.says(&["Ceph pool `vms/hearth` is unreachable"]).map(drop)
+            })?;
+        }
+        ensure!(ceph.platform.vm("web")?["state"] == "running");
+        ceph.hearth("vm stop web --force --wait")?;
+
+        send(osd, Signal::SIGCONT);
+        ceph.hearth("vm start web --wait")?;
+        ensure!(ceph.console("web")?.run("cat /data/note")? == "kept");
+        wait::until("the volumes are created", 180, || {
+            let volumes = ceph.platform.json("volume list")?;
+            let done = |volume: &Value| volume["state"] != "creating";
+            Ok(volumes.as_array().into_iter().flatten().all(done).then_some(()))
+        })
+    })
+}
+
+#[test]
+fn volumes_are_found_again_after_a_restore_of_chainfire() -> Result<()> {
+    scenario(1, |ceph| {
+        let (platform, data) = (ceph.platform, ceph.platform.data());
+        ceph.hearth("volume create known --size 4MiB --class rbd --wait")?;
+        platform
+            .hearth("chainfire backup")
+            .arg(data.join("backup"))
+            .ok()?;
+        for command in [
+            "resize known 6MiB",
+            "resize known 8MiB",
+            "create newer --size 4MiB --class rbd",
+        ] {
+            ceph.hearth(&format!("volume {command} --wait"))?;
+        }
+        let newer = ceph.field("volume show newer", "id")?;
+        ceph.hearth("down")?;
+        fs::rename(data.join("chainfire-1"), platform.sandbox().path().join("old"))?;
+        platform
+            .hearth("chainfire restore")
+            .arg(data.join("backup"))
+            .ok()?;
+        platform.up("--no-first-vm --nodes 1")?;
+        wait::until_ok("the newer volume is an orphan", 120, || {
+            platform.hearth("orphan list").ok()?.says(&[&newer]).map(drop)
+        })?;
+        ceph.hearth(&format!("orphan adopt {newer} --name newer"))?;
+        // Both are refused unless their records have caught up with the epochs in Ceph.
+        for volume in ["known", "newer"] {
+            ceph.hearth(&format!("volume delete {volume} --wait"))?;
+        }
+        ceph.assert_empty()
+    })
+}
