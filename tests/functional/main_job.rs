@@ -23,6 +23,7 @@ fn three_vms_from_up_to_nothing_left() -> Result<()> {
         for name in NAMES {
             login_name_and_network(platform, name).with_context(|| format!("guest `{name}`"))?;
         }
+        super::guest_agent::basics(platform, "two").context("the guest agent")?;
         stop_and_start(platform).context("stop and start")?;
         metrics(platform).context("metrics")?;
         up_again(platform).context("`hearth up` on a running platform")?;

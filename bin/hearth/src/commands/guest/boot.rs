@@ -71,8 +71,6 @@ pub(crate) async fn wait(
                 "the guest must run qemu-guest-agent; ",
             ),
             Err(error) if error.kind() == Some(ErrorKind::Unavailable) => ("waiting for its node", ""),
-            // The node reports a guest as running a moment before it can describe it.
-            Err(_) if begin.elapsed() < FIRMWARE_TIMEOUT / 6 => ("starting", ""),
             Err(error) => return Err(error.into()),
         };
         if begin.elapsed() > limit {

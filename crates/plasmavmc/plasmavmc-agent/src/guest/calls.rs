@@ -19,6 +19,8 @@ use crate::usage;
 
 /// How long a guest agent may take to describe its guest before it counts as unresponsive.
 const INFO_TIMEOUT: Duration = Duration::from_secs(5);
+const REGISTRATION_POLLS: u32 = 60;
+const REGISTRATION_POLL: Duration = Duration::from_millis(50);
 
 /// Serves a call in a task of its own. Calls that wait for a guest are limited for each guest, and the others are quick.
 pub(crate) fn serve(node: &Arc<Node>, hub: &CurrentHub, call: GuestCall) {
@@ -79,6 +81,13 @@ async fn respond(node: &Arc<Node>, call: GuestCall) -> Result<GuestReply, GuestE
             reply.history = Some(history.map_err(GuestError::History)?);
         }
         Request::Info(_) => {
+            // A VM's task reports its guest as running just before it registers it.
+            for _ in 0..REGISTRATION_POLLS {
+                if node.guests.get(&id()?).is_ok() {
+                    break;
+                }
+                tokio::time::sleep(REGISTRATION_POLL).await;
+            }
             let (guest, _permit) = admit()?;
             let mut report = guest.report().await;
             report.network_active = node.network.traffic(&node.vms.port(&guest.id)).1 > 0;

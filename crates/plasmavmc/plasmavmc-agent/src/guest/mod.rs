@@ -6,6 +6,8 @@
 mod calls;
 mod exec;
 mod freeze;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -210,6 +210,7 @@ impl VmTask {
             guest_off,
             resets,
             gateway_mac: node.network.gateway_mac(&port),
+            usage_history: node.history.export(&id),
         };
         let tell = |sent_bytes, left_bytes| {
             let mut seen = underway.clone();
@@ -522,6 +523,7 @@ impl Taking<'_> {
         guest: Guest,
     ) -> Result<Option<Box<dyn Machine>>, VmError> {
         self.is_awaited(greeting)?;
+        self.node.history.import(self.id, &greeting.usage_history);
         if let Some(files) = &greeting.files {
             let root = self.hypervisor.root_disk(self.id);
             let root = root.ok_or_else(|| VmError::Spec("this hypervisor's disks cannot be moved".into()))?;

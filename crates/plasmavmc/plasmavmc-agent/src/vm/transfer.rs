@@ -67,6 +67,9 @@ pub(crate) struct Handshake {
     /// The guest has shut itself down, and stays off although the VM is assigned as on.
     #[serde(default)]
     pub(crate) guest_off: bool,
+    /// The VM's metrics history, as `usage::History` exports it.
+    #[serde(default)]
+    pub(crate) usage_history: String,
     /// Number of completed resets.
     pub(crate) resets: u64,
     /// The gateway MAC address in the guest's ARP cache. The guest would take a minute to learn another.
@@ -81,6 +84,9 @@ struct Response {
     /// only after all of its memory was sent.
     #[serde(default)]
     seed_cdrom: bool,
+    /// Likewise for the guest agent channel.
+    #[serde(default)]
+    guest_agent: bool,
     /// The target takes the files of the handshake. Older agents ignore them.
     #[serde(default)]
     files: bool,
@@ -133,11 +139,17 @@ impl Response {
         Self {
             refused,
             seed_cdrom: true,
+            guest_agent: true,
             files: true,
         }
     }
 
     fn check_devices(&self, portrait: &Portrait) -> Result<(), MigrationError> {
+        if portrait.has_agent_channel() && !self.guest_agent {
+            let why =
+                "it runs an older version of Hearth without the guest agent channel; upgrade that node first";
+            return Err(MigrationError::Refused(why.to_owned()));
+        }
         if portrait.has_seed_cdrom() && !self.seed_cdrom {
             return Err(MigrationError::OlderAgent);
         }
@@ -489,6 +501,9 @@ mod tests {
             Err(MigrationError::OlderAgent)
         ));
         older.check_devices(&without).unwrap();
+        let with_agent: Portrait = serde_json::from_str(r#"{"guest_agent": true}"#).unwrap();
+        older.check_devices(&with_agent).unwrap_err();
+        Response::new(None).check_devices(&with_agent).unwrap();
         Response::new(None).check_devices(&with).unwrap();
     }
 

@@ -82,6 +82,14 @@ fn is_open(chardevs: &Value, id: &str) -> Option<bool> {
     Some(chardev["frontend-open"] == true)
 }
 
+impl crate::Portrait {
+    /// Whether the guest has a guest agent channel, which the target must recreate.
+    #[must_use]
+    pub fn has_agent_channel(&self) -> bool {
+        self.0["guest_agent"] == true
+    }
+}
+
 impl KvmMachine {
     pub(super) async fn has_agent_channel(&mut self) -> Result<bool, HypervisorError> {
         let chardevs = self.ask("query-chardev", json!({})).await?;

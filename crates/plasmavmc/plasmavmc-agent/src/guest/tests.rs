@@ -1,0 +1,151 @@
+//! Freezing and clock setting against a simulated guest agent.
+
+use plasmavmc_hypervisor::BootProgress;
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::UnixListener;
+use tokio::sync::watch;
+
+use super::*;
+
+#[derive(Debug, Default)]
+struct Simulated {
+    frozen: bool,
+    /// It freezes, but never says so.
+    loses_reply: bool,
+    clock_sets: u32,
+}
+
+struct Fixture {
+    guests: Guests,
+    guest: Arc<Guest>,
+    inside: watch::Sender<Simulated>,
+    tasks: Tasks,
+    _directory: tempfile::TempDir,
+}
+
+impl Fixture {
+    fn new(state: Simulated) -> Self {
+        let (directory, tasks, guests) = (tempfile::tempdir().unwrap(), Tasks::new(), Guests::default());
+        let listener = UnixListener::bind(directory.path().join("qga.sock")).unwrap();
+        let inside = watch::Sender::new(state);
+        let simulated = inside.clone();
+        tasks.spawn("simulated guest agent", Kind::Background, async move {
+            loop {
+                let (mut stream, mut line) = (BufReader::new(listener.accept().await?.0), Vec::new());
+                while let Ok(1..) = stream.read_until(b'\n', &mut line).await {
+                    let request = serde_json::from_slice(line.strip_prefix(b"\xff").unwrap_or(&line))?;
+                    let mut reply = Vec::new();
+                    simulated.send_modify(|state| reply = respond(state, &request));
+                    let _ = stream.write_all(&reply).await;
+                    line.clear();
+                }
+            }
+        });
+        let guest = guests.add(&MachineId::try_from("web".to_owned()).unwrap(), 1, &tasks);
+        guest.update(GuestProbe {
+            running: true,
+            channel: AgentChannel::Open(directory.path().to_owned()),
+            boot: BootProgress::Started,
+            ..GuestProbe::default()
+        });
+        Self {
+            guests,
+            guest,
+            inside,
+            tasks,
+            _directory: directory,
+        }
+    }
+
+    async fn until(&self, check: impl FnMut(&Simulated) -> bool) {
+        let mut inside = self.inside.subscribe();
+        let reached = tokio::time::timeout(Duration::from_secs(50), inside.wait_for(check));
+        reached.await.unwrap().unwrap();
+    }
+
+    async fn freeze(&self) -> Freeze {
+        self.guests.freeze(&self.guest.id).await
+    }
+}
+
+impl Drop for Fixture {
+    fn drop(&mut self) {
+        self.tasks.stop("the test is over");
+    }
+}
+
+fn respond(state: &mut Simulated, request: &Value) -> Vec<u8> {
+    let line = |value: Value| format!("{}\n", json!({ "return": value })).into_bytes();
+    match request["execute"].as_str().unwrap() {
+        "guest-sync-delimited" => [vec![0xff], line(request["arguments"]["id"].clone())].concat(),
+        "guest-fsfreeze-status" => line(json!(if state.frozen { "frozen" } else { "thawed" })),
+        "guest-fsfreeze-freeze" => {
+            state.frozen = true;
+            if state.loses_reply {
+                Vec::new()
+            } else {
+                line(json!(2))
+            }
+        }
+        "guest-fsfreeze-thaw" => {
+            state.frozen = false;
+            line(json!(2))
+        }
+        other => {
+            state.clock_sets += u32::from(other == "guest-set-time");
+            line(json!({}))
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_freeze_lasts_until_it_is_thawed_or_dropped() {
+    let fixture = Fixture::new(Simulated::default());
+    let freeze = fixture.freeze().await;
+    assert!(fixture.inside.borrow().frozen);
+    assert_eq!(freeze.thaw().await, Consistency::FileSystem);
+    fixture.until(|state| !state.frozen).await;
+
+    let freeze = fixture.freeze().await;
+    assert!(fixture.inside.borrow().frozen);
+    drop(freeze);
+    fixture.until(|state| !state.frozen).await;
+}
+
+#[tokio::test]
+async fn a_guest_that_thaws_by_itself_is_only_crash_consistent() {
+    let fixture = Fixture::new(Simulated::default());
+    let freeze = fixture.freeze().await;
+    fixture.inside.send_modify(|state| state.frozen = false);
+    assert!(matches!(freeze.thaw().await, Consistency::Crash(_)));
+}
+
+#[tokio::test]
+async fn a_guest_that_was_left_frozen_is_thawed() {
+    let fixture = Fixture::new(Simulated {
+        frozen: true,
+        ..Simulated::default()
+    });
+    fixture.until(|state| !state.frozen).await;
+
+    fixture.inside.send_modify(|state| state.loses_reply = true);
+    tokio::select! {
+        _ = fixture.freeze() => panic!("the guest agent did not reply"),
+        () = fixture.until(|state| state.frozen) => {}
+    }
+    fixture.until(|state| !state.frozen).await;
+}
+
+#[tokio::test]
+async fn a_paused_guest_is_not_frozen_and_gets_its_clock_set_when_resumed() {
+    let fixture = Fixture::new(Simulated::default());
+    let mut probe = fixture.guest.probe();
+    probe.running = false;
+    fixture.guest.update(probe.clone());
+    let skipped = fixture.freeze().await.thaw().await;
+    assert_eq!(skipped, Consistency::Crash("the VM is paused".to_owned()));
+    (probe.running, probe.resumes) = (true, 1);
+    fixture.guest.update(probe);
+    fixture.until(|state| state.clock_sets == 1).await;
+}
