@@ -71,6 +71,7 @@ in
         pkgs.iproute2
         pkgs.nftables
         pkgs.qemu_kvm
+        pkgs.swtpm
         pkgs.util-linux
       ];
       defaultText = lib.literalMD "QEMU, nftables and others";

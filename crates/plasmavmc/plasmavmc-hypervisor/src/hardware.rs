@@ -75,13 +75,6 @@ impl Hardware {
         *self == Self::default()
     }
 
-    /// Fills the drives that it has.
-    pub fn insert(&mut self, media: &[Option<Medium>]) {
-        for (drive, medium) in self.cdroms.iter_mut().zip(media) {
-            drive.clone_from(medium);
-        }
-    }
-
     /// QEMU's `bootindex` of the first device of a kind, if the guest may boot from it.
     pub(crate) fn boot_index(&self, device: BootDevice) -> Option<usize> {
         let order = match self.boot_order.as_slice() {

@@ -4,8 +4,6 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
 use super::state_files::{self, SECURE_BOOT_VARS, UEFI_VARS};
@@ -124,33 +122,6 @@ pub(super) fn prepare(firmware: Firmware, vm_directory: &Path) -> Result<Option<
         code: installed.code,
         variables,
     }))
-}
-
-/// A VM's variable store in Base64, which is sent ahead of a live migration.
-///
-/// QEMU migrates the flash too, but writes it to the target's file only when the guest is resumed. A paused guest that is
-/// then backed up or powered off would otherwise have lost its variables.
-pub(super) fn export_variables(
-    firmware: Firmware,
-    vm_directory: &Path,
-) -> Result<Option<String>, HypervisorError> {
-    let files = state_files::read(vm_directory)?;
-    let file = files.iter().find(|(name, _)| Some(*name) == store_name(firmware));
-    Ok(file.map(|(_, bytes)| STANDARD.encode(bytes)))
-}
-
-/// The inverse of [`export_variables`].
-pub(super) fn import_variables(
-    firmware: Firmware,
-    vm_directory: &Path,
-    encoded: &str,
-) -> Result<(), HypervisorError> {
-    let (name, bytes) = store_name(firmware)
-        .zip(STANDARD.decode(encoded).ok())
-        .ok_or_else(|| {
-            HypervisorError::Invalid("the source node sent UEFI variables that do not fit the VM".to_owned())
-        })?;
-    state_files::write(vm_directory, name, &bytes)
 }
 
 #[cfg(test)]

@@ -16,12 +16,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
+use super::cdrom;
 use super::machine::KvmMachine;
 use super::mirror::MIRROR;
 use super::profile::GuestProfile;
 use super::resize::Topology;
 use super::volumes::volume_of;
-use super::{cdrom, firmware};
 use crate::folders::timed_out;
 use crate::serial::{connect, listen};
 use crate::{ConsoleStream, DiskId, HypervisorError, MachineSpec, Passage, Portrait};
@@ -58,9 +58,6 @@ pub(super) struct Guise {
     /// The file names of what its CD-ROM drives hold.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     media: Vec<Option<String>>,
-    /// See [`firmware::export_variables`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) uefi_variables: Option<String>,
     /// `None` from an earlier version, whose guests have the size of their specification.
     #[serde(default)]
     topology: Option<Topology>,
@@ -162,7 +159,6 @@ impl KvmMachine {
             seed_cdrom: self.spec().has_seed_cdrom(),
             profile: self.profile().guest.clone(),
             media: self.inserted_media().await?,
-            uefi_variables: firmware::export_variables(self.spec().hardware.firmware, self.folder())?,
             topology: Some(self.topology().await?),
         };
         let drawn = serde_json::to_value(guise);

@@ -201,9 +201,6 @@ impl KvmBackend {
         let spec = &guise.fitted(spec)?;
         let folder = self.folders.make_for_start(&spec.id)?;
         let _key = crate::rbd::EraseKey(folder.clone());
-        if let Some(variables) = &guise.uefi_variables {
-            firmware::import_variables(spec.hardware.firmware, &folder, variables)?;
-        }
         let mut machine = self
             .launch_machine(spec, &folder, Board::Q35(Some(&guise)))
             .await?;
