@@ -15,7 +15,9 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Session", &["login", "logout", "whoami"]),
     (
         "Compute",
-        &["vm", "image", "volume", "group", "quota", "op", "events"],
+        &[
+            "vm", "image", "volume", "backup", "group", "quota", "op", "events",
+        ],
     ),
     ("Networking", &["network", "security-group", "dns"]),
     ("Data", &["db", "chainfire"]),

@@ -1,5 +1,6 @@
 //! The command tree. Each resource has its arguments in a module of its own.
 
+pub(crate) mod backup;
 pub(crate) mod chainfire;
 pub(crate) mod cluster;
 pub(crate) mod config;
@@ -132,6 +133,9 @@ pub(crate) enum Command {
     /// Manage volumes and snapshots
     #[command(subcommand)]
     Volume(Volume),
+    /// Back up VMs to a directory or S3, now or on a schedule
+    #[command(subcommand)]
+    Backup(backup::Backup),
     /// Manage placement groups (affinity and anti-affinity)
     #[command(subcommand, visible_alias = "placement-group")]
     Group(Group),

@@ -118,7 +118,7 @@ pub(crate) enum Vm {
         #[arg(long, default_value_t = 5900)]
         port: u16,
     },
-    /// Back up a running VM's disk to a directory, incrementally after the first time
+    /// Download a running VM's disk to a local directory, incrementally after the first time (see also `hearth backup`)
     Backup {
         name: String,
         folder: PathBuf,
@@ -129,6 +129,8 @@ pub(crate) enum Vm {
         #[arg(long)]
         full: bool,
     },
+    /// Restore a VM from a backup of `hearth backup`, as a new VM or in place
+    Restore(Box<super::backup::Restore>),
     /// Explain, node by node, where the scheduler could place a VM
     Explain { name: String },
     /// Set a VM's security groups (default: the project's default group)

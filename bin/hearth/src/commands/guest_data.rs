@@ -60,7 +60,7 @@ pub(super) fn user_data(file: &Path) -> Result<String> {
     Ok(data.into_stored())
 }
 
-fn read(what: &str, file: &Path) -> Result<Vec<u8>> {
+pub(super) fn read(what: &str, file: &Path) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     File::open(file)
         .and_then(|opened| opened.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
@@ -76,7 +76,7 @@ fn read(what: &str, file: &Path) -> Result<Vec<u8>> {
 }
 
 /// The text after the semicolon of `why` is the hint.
-fn refused(what: &str, file: &Path, why: impl Display) -> anyhow::Error {
+pub(super) fn refused(what: &str, file: &Path, why: impl Display) -> anyhow::Error {
     let why = why.to_string();
     let (why, hint) = why.split_once("; ").unwrap_or((&why, ""));
     let message = format!("cannot use the {what} `{}`: {why}", file.display());

@@ -1,6 +1,7 @@
 //! One file per subject of the command line.
 
 mod audit;
+mod backup;
 mod backup_chain;
 mod backups;
 mod cdrom;
@@ -111,6 +112,7 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         Command::Node(command) => node::run(&env, command).await,
         Command::Metal(command) => metal::run(&env, &data, command).await,
         Command::Volume(command) => volume::run(&env, command).await,
+        Command::Backup(command) => backup::run(&env, command).await,
         Command::Group(command) => group::run(&env, command).await,
         Command::Network(command) => network::run(&env, command).await,
         Command::SecurityGroup(command) => security::run(&env, command).await,

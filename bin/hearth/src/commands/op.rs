@@ -130,7 +130,12 @@ pub(crate) async fn wait(
                 }
                 let step = operation.steps.last().map_or("", |step| step.name.as_str());
                 let comma = if why.is_empty() { "" } else { ", " };
-                progress.show(format!("{what}: {kind}: {step}{comma}{why}"));
+                let detail = operation
+                    .detail
+                    .as_ref()
+                    .map(|detail| format!(" ({detail})"))
+                    .unwrap_or_default();
+                progress.show(format!("{what}: {kind}: {step}{detail}{comma}{why}"));
                 if why.is_empty() {
                     trouble_since = None;
                 } else if trouble_since.get_or_insert_with(Instant::now).elapsed() > TROUBLE_FOR {

@@ -155,6 +155,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             .await
         }
         Command::Console { name } => console::run(&client, &project, &existing(&name)?).await,
+        Command::Restore(args) => super::backup::restore(env, &client, &project, *args).await,
         Command::Explain { name } => explained(env, &client.explain_vm(&project, &existing(&name)?).await?),
         Command::Secure { name, groups } => {
             let groups = VmSecurityGroups { groups };

@@ -24,6 +24,7 @@ pub mod agent {
     tonic::include_proto!("hearth.agent.v1");
 }
 
+pub mod backups;
 mod console;
 pub mod contents;
 pub mod events;

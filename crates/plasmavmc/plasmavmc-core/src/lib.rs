@@ -13,6 +13,7 @@
 mod account;
 mod address;
 mod alloc;
+pub mod backup;
 pub mod fence;
 mod firewall;
 mod lifecycle;

@@ -48,9 +48,21 @@ pub enum OperationKind {
     ResizeVolume,
     /// A volume to be gone.
     DeleteVolume,
+    /// A backup of a VM.
+    Backup,
+    /// A verification of a backup.
+    VerifyBackup,
+    /// A restore of a backup.
+    Restore,
 }
 
 impl OperationKind {
+    /// Whether a backup job advances and ends it, rather than the reports about its VM.
+    #[must_use]
+    pub const fn is_backup_job(self) -> bool {
+        matches!(self, Self::Backup | Self::VerifyBackup | Self::Restore)
+    }
+
     /// The word for it.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
@@ -70,6 +82,9 @@ impl OperationKind {
             Self::DetachVolume => "detach_volume",
             Self::ResizeVolume => "resize_volume",
             Self::DeleteVolume => "delete_volume",
+            Self::Backup => "backup",
+            Self::VerifyBackup => "verify_backup",
+            Self::Restore => "restore",
         }
     }
 }

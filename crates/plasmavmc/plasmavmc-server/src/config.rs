@@ -1,6 +1,7 @@
 //! The configuration file of `hearthd plasmavmc`.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 
 use hearth_service::config::{ServiceConfig, TlsConfig};
 use plasmavmc_core::{Limits, Network, Policy, Weigher};
@@ -69,6 +70,10 @@ pub struct PlasmaConfig {
     /// Seconds after which an unfinished operation is marked as failed. The change itself is still retried.
     #[serde(default = "default_operation_limit_s")]
     pub operation_limit_s: u64,
+    /// File with 32 random bytes, the same on every server, from which the key that encrypts the secrets of backup targets
+    /// is derived. Without it no target can be added.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seal_key_file: Option<PathBuf>,
 }
 
 fn default_resolver() -> SocketAddr {

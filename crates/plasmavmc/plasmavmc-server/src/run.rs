@@ -134,6 +134,7 @@ pub async fn serve(parts: Parts, listener: Listener, tasks: Tasks) -> Result<(),
         identity: identity.clone(),
         address: reach.address.unwrap_or_else(|| listener.local_addr()),
     };
+    let own_address = copies.address;
     let keeper = copies.clone().keep(tasks.clone());
     tasks.spawn("copies of images", Kind::Background, async move {
         keeper.await;
@@ -185,6 +186,7 @@ pub async fn serve(parts: Parts, listener: Listener, tasks: Tasks) -> Result<(),
         config,
         tasks.clone(),
     );
+    crate::app::backup::spawn(&app, own_address);
     let others = hub.routes().merge(hearth_service::health::router(health.clone()));
     let router = http::router(app, &chainfire, others);
     health.ready();

@@ -25,6 +25,7 @@ use crate::store::node::NodeSnapshot;
 use crate::store::operation::beginning;
 use crate::store::quota::Basis;
 use crate::store::records::{ImageRecord, ImageUse, Placed, VERSION, VmRecord, Wishes};
+use crate::store::requests::Along;
 use crate::store::vm::{Created, Creation, VmView};
 use crate::store::vm_config::required_features;
 
@@ -58,7 +59,32 @@ pub(crate) async fn create(
     if let Some(earlier) = created_by_an_older_server(app, &scope, key, request).await? {
         return Ok(earlier);
     }
-    let root = Root::find(&scope, request).await?;
+    place(app, ctx, &scope, request, &once, &Extension::default()).await
+}
+
+/// Edits a new VM's record, and returns what else goes into its transaction.
+pub(crate) type Complete<'a> = &'a (dyn Fn(&mut VmRecord) -> Result<Along, ApiError> + Sync);
+
+/// What a caller adds to the creation of a VM.
+#[derive(Default)]
+pub(crate) struct Extension<'a> {
+    /// Node features that only this placement needs.
+    pub(crate) features: BTreeSet<String>,
+    /// Disk space that the node must have free beyond the VM's own.
+    pub(crate) spare_disk_bytes: u64,
+    pub(crate) complete: Option<Complete<'a>>,
+}
+
+/// Validates and places a VM that the caller may create.
+pub(crate) async fn place(
+    app: &App,
+    ctx: &OpContext,
+    scope: &Scope<'_>,
+    request: &VmConfig,
+    once: &Once<'_>,
+    extension: &Extension<'_>,
+) -> Result<VmDetails, ApiError> {
+    let root = Root::find(scope, request).await?;
     let valid = validated(app, request, &root)?;
     let security_groups = security::names(&request.security_groups)?;
     scope.store.check_all_reported().await?;
@@ -67,11 +93,12 @@ pub(crate) async fn create(
         let _turn = turn.map_err(|error| ApiError::internal("placing a VM", error))?;
         let mut placing = Placing {
             app,
-            scope: &scope,
+            scope,
             request,
             valid: &valid,
             security_groups: &security_groups,
-            once: &once,
+            once,
+            extension,
             ctx,
             id: VmId::from_uuid(uuid::Uuid::now_v7()),
             taken: BTreeSet::new(),
@@ -102,6 +129,7 @@ struct Placing<'a> {
     valid: &'a VmRequest,
     security_groups: &'a BTreeSet<Name>,
     once: &'a Once<'a>,
+    extension: &'a Extension<'a>,
     ctx: &'a OpContext,
     id: VmId,
     /// Addresses that are known to be taken.
@@ -143,7 +171,9 @@ impl Placing<'_> {
             let wanted = security::placement(media.placement(wanted), self.security_groups);
             let network = network::asked(scope, self.request.network.as_deref()).await?;
             let (network, stays) = network.unzip();
-            let wanted = network::placement(wanted, network.as_ref());
+            let mut wanted = network::placement(wanted, network.as_ref());
+            wanted.features.extend(self.extension.features.iter().cloned());
+            wanted.resources.disk_bytes += self.extension.spare_disk_bytes;
             // Who has lost a race does not run for the same node again.
             let pick = if attempt == 0 { Pick::Near } else { Pick::Best };
             let (decision, node) = self.decide(&wanted, pick).await?;
@@ -158,6 +188,11 @@ impl Placing<'_> {
             vm.security_groups.clone_from(self.security_groups);
             vm.network = network;
             let volume = root.give(&mut vm, disk_bytes)?;
+            let added = self
+                .extension
+                .complete
+                .map(|complete| complete(&mut vm))
+                .transpose()?;
             let begun = operation::begin(self.ctx, OperationKind::Create, &mut vm, now_ms());
             let mut alloc = node.alloc.value.clone();
             if alloc.alloc.claim(self.id, resources, decision.room).is_err() {
@@ -174,6 +209,7 @@ impl Placing<'_> {
             let vm = &view.record.value;
             let along = self.once.along(&answer)?.and(beginning(&begun)?).and(volume);
             let along = along.and(media).and(stays.unwrap_or_default());
+            let along = along.and(added.unwrap_or_default());
             let creation = Creation {
                 vm,
                 node: &node,

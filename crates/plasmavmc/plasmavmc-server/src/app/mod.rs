@@ -1,6 +1,7 @@
 //! What the server does, apart from how it is asked. The store is reached only through a check of rights.
 
 pub(crate) mod act;
+pub(crate) mod backup;
 pub(crate) mod cdrom;
 pub(crate) mod create;
 pub(crate) mod event;
@@ -67,6 +68,7 @@ struct Inner {
     nodes: NodeBook,
     turns: Turns,
     followers: Arc<Semaphore>,
+    repositories: backup::Repositories,
 }
 
 /// A project that the caller may act in as asked, with the store.
@@ -93,6 +95,7 @@ impl App {
     ) -> Self {
         let metrics = hub.metrics().clone();
         Self(SyncArc::new(Inner {
+            repositories: backup::Repositories::new(config.seal_key_file.clone()),
             store,
             authorizer,
             images,

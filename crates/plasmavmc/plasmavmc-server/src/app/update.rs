@@ -109,7 +109,6 @@ async fn decide(
 /// The root disk never shrinks. The size of a boot volume, the name, labels, network, high availability and deletion protection stay.
 ///
 /// Returns the next generation of the record and what must be written with it.
-#[allow(dead_code, reason = "for rollbacks and restores")]
 pub(crate) async fn reconfigure(
     app: &App,
     scope: &Scope<'_>,

@@ -359,7 +359,7 @@ pub(super) async fn admitted(scope: &Scope<'_>, more: u32, bytes: u64) -> Result
 }
 
 /// A node's claims with those of a local volume.
-async fn claimed(
+pub(super) async fn claimed(
     app: &App,
     scope: &Scope<'_>,
     node: &str,
@@ -394,7 +394,7 @@ pub(super) fn claim_on(app: &App, node: &NodeSnapshot, record: &VolumeRecord) ->
 }
 
 /// A VM with a change of its volumes: a generation of its own.
-fn vm_with(vm: &VmRecord, change: impl FnOnce(&mut VmRecord)) -> VmRecord {
+pub(super) fn vm_with(vm: &VmRecord, change: impl FnOnce(&mut VmRecord)) -> VmRecord {
     let mut after = crate::store::power::Wanted::now(vm).of(vm);
     change(&mut after);
     after
@@ -427,7 +427,11 @@ pub(crate) async fn attach(
 }
 
 /// Refuses a volume that this VM cannot have.
-async fn takes_volumes(scope: &Scope<'_>, vm: &VmRecord, record: &VolumeRecord) -> Result<(), ApiError> {
+pub(super) async fn takes_volumes(
+    scope: &Scope<'_>,
+    vm: &VmRecord,
+    record: &VolumeRecord,
+) -> Result<(), ApiError> {
     let precondition = |text: String| ApiError::new(ErrorKind::FailedPrecondition, text);
     if vm.desired == plasmavmc_core::Desired::Deleted {
         return Err(precondition(format!("VM `{}` is being deleted", vm.name)));
@@ -535,7 +539,7 @@ pub(crate) async fn delete(
 }
 
 /// The node that works on a volume that no VM has.
-async fn keeper(scope: &Scope<'_>, record: &VolumeRecord) -> Result<String, ApiError> {
+pub(super) async fn keeper(scope: &Scope<'_>, record: &VolumeRecord) -> Result<String, ApiError> {
     let nodes = scope.store.nodes().await?;
     keeper_for(record, &nodes).ok_or_else(|| no_keeper(record.volume.class))
 }

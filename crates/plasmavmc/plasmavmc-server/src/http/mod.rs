@@ -1,5 +1,8 @@
 //! The REST API: routes and the OpenAPI document.
 
+mod backup_schedules;
+mod backup_targets;
+mod backups;
 mod cdroms;
 mod console;
 mod contents;
@@ -97,6 +100,9 @@ fn routes() -> OpenApiRouter<App> {
         .routes(routes!(security::set_groups))
         .routes(routes!(projects::explain_creation))
         .routes(routes!(projects::explain_vm))
+        .merge(backups::routes())
+        .merge(backup_targets::routes())
+        .merge(backup_schedules::routes())
 }
 
 fn api() -> Api<App> {

@@ -24,7 +24,7 @@ use crate::store::requests::Along;
 use crate::store::{Store, StoreError, Stored, decode, while_doing};
 
 impl Store {
-    async fn list_all<T: Record>(&self, prefix: &str) -> Result<Vec<Stored<T>>, StoreError> {
+    pub(crate) async fn list_all<T: Record>(&self, prefix: &str) -> Result<Vec<Stored<T>>, StoreError> {
         let listing = self.client().list(prefix).await;
         let listing = listing.map_err(while_doing("listing records"))?;
         listing.kvs.iter().map(decode).collect()

@@ -3,6 +3,7 @@
 //! Each change is one transaction guarded by the revisions of what it was decided on. A transaction whose fate is
 //! unknown (the connection broke) is answered by reading, never by hoping.
 
+pub(crate) mod backups;
 pub(crate) mod changes;
 #[allow(dead_code, reason = "for backups")]
 pub(crate) mod hold;

@@ -318,6 +318,9 @@ impl Store {
         limit_ms: i64,
     ) -> Result<bool, StoreError> {
         let operation = &open.value;
+        if operation.kind.is_backup_job() {
+            return Ok(false);
+        }
         if operation.volume.is_some() {
             return self.settle_volume(open, leader, now_ms, limit_ms).await;
         }

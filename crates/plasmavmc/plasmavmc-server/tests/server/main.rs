@@ -11,6 +11,7 @@ mod acts;
 mod agent;
 mod agent_disks;
 mod agent_guest;
+mod backups;
 mod boot_volumes;
 mod conventions;
 mod crash;

@@ -31,10 +31,30 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
             "?format=raw&sha256=ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad",
             Some("abc"),
         ),
+        "create_backup_target" => ("", Some(r#"{"name": "X", "passphrase": "x"}"#)),
+        "create_backup_schedule" => ("", Some(r#"{"name": "X", "schedule": "daily", "selection": {}}"#)),
+        "create_backup" => ("", Some(r#"{"vm": "ghost"}"#)),
+        "update_backup_target" | "update_backup_schedule" | "restore_backup" | "verify_backup" => {
+            ("", Some("{}"))
+        }
         // Who may follow is told what is wrong; the right question would be answered for minutes.
         "follow_events" => ("?after=tomorrow", None),
         "list_vms"
         | "list_usage"
+        | "list_backup_targets"
+        | "get_backup_target"
+        | "delete_backup_target"
+        | "check_backup_target"
+        | "collect_backup_garbage"
+        | "list_project_backup_targets"
+        | "list_backup_schedules"
+        | "get_backup_schedule"
+        | "delete_backup_schedule"
+        | "run_backup_schedule"
+        | "list_backups"
+        | "get_backup"
+        | "delete_backup"
+        | "cancel_backup_job"
         | "get_vm"
         | "delete_vm"
         | "start_vm"
@@ -172,6 +192,9 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
                     .replace("{vm}", "ghost")
                     .replace("{drive}", "1")
                     .replace("{group}", "ghost")
+                    .replace("{target}", "ghost")
+                    .replace("{backup}", "ghost")
+                    .replace("{schedule}", "ghost")
                     .replace("{volume}", "ghost")
                     .replace("{network}", "ghost")
                     .replace("{pid}", "1")
@@ -196,6 +219,13 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
     }
     expect_test::expect![[r#"
                          none        expired     viewer      operator    admin       stranger    root
+        list_backup_targets 401         401         403         403         403         403         200
+        create_backup_target 401         401         403         403         403         403         400
+        get_backup_target 401         401         403         403         403         403         404-it
+        delete_backup_target 401         401         403         403         403         403         404-it
+        update_backup_target 401         401         403         403         403         403         404-it
+        check_backup_target 401         401         403         403         403         403         404-it
+        collect_backup_garbage 401         401         403         403         403         403         404-it
         list_images      401         401         200         200         200         200         200
         get_image        401         401         404-image   404-image   404-image   404-image   404-image
         import_image     401         401         403         403         403         403         200
@@ -210,6 +240,20 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         list_orphans     401         401         403         403         403         403         200
         delete_orphan    401         401         403         403         403         403         404-it
         adopt_orphan     401         401         403         403         403         403         404-it
+        cancel_backup_job 401         401         404-operation 404-operation 404-operation 404-project 404-operation
+        list_backup_schedules 401         401         200         200         200         404-project 200
+        create_backup_schedule 401         401         403         400         400         404-project 400
+        get_backup_schedule 401         401         404-it      404-it      404-it      404-project 404-it
+        delete_backup_schedule 401         401         403         404-it      404-it      404-project 404-it
+        update_backup_schedule 401         401         403         404-it      404-it      404-project 404-it
+        run_backup_schedule 401         401         403         404-it      404-it      404-project 404-it
+        list_project_backup_targets 401         401         200         200         200         404-project 200
+        list_backups     401         401         200         200         200         404-project 200
+        create_backup    401         401         403         404-vm      404-vm      404-project 404-vm
+        get_backup       401         401         404-it      404-it      404-it      404-project 404-it
+        delete_backup    401         401         403         404-it      404-it      404-project 404-it
+        restore_backup   401         401         403         404-it      404-it      404-project 404-it
+        verify_backup    401         401         403         404-it      404-it      404-project 404-it
         follow_events    401         401         400         400         400         404-project 400
         explain_creation 401         401         403         400         400         404-project 400
         list_groups      401         401         200         200         200         404-project 200

@@ -1,0 +1,274 @@
+//! Arguments of `hearth backup` and `hearth vm restore`.
+
+use std::path::PathBuf;
+
+use clap::{ArgGroup, Args, Subcommand};
+use hearth_types::Name;
+
+use super::Wait;
+use super::values::pair;
+
+#[derive(Subcommand)]
+pub(crate) enum Backup {
+    /// Back up a running or stopped VM, with its settings, volumes and firmware state
+    Create {
+        vm: String,
+        /// Backup target (default: the project's only one)
+        #[arg(long)]
+        target: Option<String>,
+        /// A note to store with the backup
+        #[arg(long)]
+        description: Option<String>,
+        /// Read the whole disks, not only the changes since the last backup
+        #[arg(long)]
+        full: bool,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// List the project's backups, oldest first
+    List {
+        /// Only those on this target
+        #[arg(long)]
+        target: Option<String>,
+        /// Only those of VMs with this name
+        #[arg(long)]
+        vm: Option<String>,
+        /// Those of all projects (cluster administrators only)
+        #[arg(long)]
+        all_projects: bool,
+    },
+    /// Show a backup
+    Show(BackupRef),
+    /// Delete a backup; other backups stay complete
+    Delete(BackupRef),
+    /// Read a backup and check its data, and optionally boot it
+    Verify {
+        #[command(flatten)]
+        backup: BackupRef,
+        /// Boot it in a temporary VM without network access, and fail unless the guest comes up
+        #[arg(long)]
+        boot: bool,
+        /// Seconds to wait for the guest (default: 300)
+        #[arg(long, requires = "boot", value_name = "SECONDS")]
+        boot_timeout: Option<u32>,
+        /// Return at once instead of waiting for the result
+        #[arg(long)]
+        no_wait: bool,
+        /// Wait for the result (the default)
+        #[arg(long, conflicts_with = "no_wait")]
+        wait: bool,
+        /// Timeout in seconds
+        #[arg(long, default_value_t = 86_400)]
+        timeout: u64,
+    },
+    /// Cancel a backup, verification or restore that has not finished
+    Cancel {
+        /// Its operation, from `hearth op list`
+        operation: String,
+    },
+    /// Manage backup targets (directories and S3 buckets)
+    #[command(subcommand)]
+    Target(Target),
+    /// Manage backup schedules and their retention
+    #[command(subcommand)]
+    Schedule(Schedule),
+}
+
+#[derive(Args)]
+pub(crate) struct BackupRef {
+    /// The backup's ID, from `hearth backup list`
+    #[arg(value_name = "BACKUP-ID")]
+    pub(crate) id: String,
+    /// The backup's target (default: search all)
+    #[arg(long)]
+    pub(crate) target: Option<String>,
+}
+
+#[derive(Args)]
+pub(crate) struct Restore {
+    #[command(flatten)]
+    pub(crate) backup: BackupRef,
+    /// Name of the restored VM (default: its name in the backup)
+    #[arg(long)]
+    pub(crate) name: Option<String>,
+    /// If the VM exists, shut it down and replace its disks and settings
+    #[arg(long)]
+    pub(crate) overwrite: bool,
+    /// Start the VM afterwards (default: only an overwritten VM that was running)
+    #[arg(long)]
+    pub(crate) start: bool,
+    /// Leave the VM stopped afterwards
+    #[arg(long, conflicts_with = "start")]
+    pub(crate) no_start: bool,
+    /// Use this private network instead of the one in the backup
+    #[arg(long)]
+    pub(crate) network: Option<String>,
+    /// Use the network that all projects share instead of the one in the backup
+    #[arg(long, conflicts_with = "network")]
+    pub(crate) shared_network: bool,
+    /// Use this security group instead of those in the backup (repeatable)
+    #[arg(long)]
+    pub(crate) security_group: Vec<String>,
+    /// Storage class of the restored volumes (default: as in the backup)
+    #[arg(long)]
+    pub(crate) volume_class: Option<String>,
+    /// Ignore the node labels and features that the VM required
+    #[arg(long)]
+    pub(crate) any_node: bool,
+    #[command(flatten)]
+    pub(crate) wait: Wait,
+}
+
+#[derive(Subcommand)]
+pub(crate) enum Target {
+    /// Add a target: create a repository, or open the one that is there
+    Create(Box<TargetCreate>),
+    /// List backup targets
+    List,
+    /// Show a backup target
+    Show { name: Name },
+    /// Change the projects, the passphrase or the S3 credentials of a target
+    Update(TargetUpdate),
+    /// Check that the control plane can read and write a target
+    Check { name: Name },
+    /// Free the space of deleted backups now; this also happens automatically
+    Gc {
+        name: Name,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Remove a target from the cluster; its backups stay in the directory or bucket
+    Delete { name: Name },
+}
+
+#[derive(Args)]
+#[command(group(ArgGroup::new("location").required(true).args(["directory", "s3_endpoint"])))]
+pub(crate) struct TargetCreate {
+    pub(crate) name: String,
+    /// Absolute path of a directory that all control-plane machines share
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["s3_bucket", "s3_prefix", "s3_region", "s3_ca_file", "s3_access_key"])]
+    pub(crate) directory: Option<String>,
+    /// URL of an S3-compatible service
+    #[arg(long, value_name = "URL", requires_all = ["s3_bucket", "s3_access_key"])]
+    pub(crate) s3_endpoint: Option<String>,
+    /// Name of the bucket; it is created if needed
+    #[arg(long, value_name = "BUCKET")]
+    pub(crate) s3_bucket: Option<String>,
+    /// Prefix of all object keys
+    #[arg(long, value_name = "PREFIX")]
+    pub(crate) s3_prefix: Option<String>,
+    /// Region (default: us-east-1)
+    #[arg(long, value_name = "REGION")]
+    pub(crate) s3_region: Option<String>,
+    /// File with the CA certificate of the endpoint, in PEM format (default: the system's CAs)
+    #[arg(long, value_name = "FILE")]
+    pub(crate) s3_ca_file: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) credentials: S3Credentials,
+    /// File with the passphrase that encrypts the backups. Keep a copy outside the cluster
+    #[arg(long, value_name = "FILE")]
+    pub(crate) passphrase_file: PathBuf,
+    /// Offer the target only to this project (repeatable; default: all projects)
+    #[arg(long, value_name = "PROJECT")]
+    pub(crate) allow_project: Vec<String>,
+}
+
+#[derive(Args)]
+pub(crate) struct S3Credentials {
+    /// Access key ID
+    #[arg(long, value_name = "KEY", requires = "s3_secret_key_file")]
+    pub(crate) s3_access_key: Option<String>,
+    /// File with the secret access key
+    #[arg(long, value_name = "FILE", requires = "s3_access_key")]
+    pub(crate) s3_secret_key_file: Option<PathBuf>,
+}
+
+#[derive(Args)]
+#[command(group(ArgGroup::new("change").required(true).multiple(true).args(["allow_project", "all_projects", "s3_access_key", "passphrase_file"])))]
+pub(crate) struct TargetUpdate {
+    pub(crate) name: Name,
+    /// Offer the target only to this project (repeatable; replaces the list)
+    #[arg(long, value_name = "PROJECT")]
+    pub(crate) allow_project: Vec<String>,
+    /// Offer the target to all projects
+    #[arg(long, conflicts_with = "allow_project")]
+    pub(crate) all_projects: bool,
+    /// File with a new passphrase, which replaces the old one for all backups on the target
+    #[arg(long, value_name = "FILE")]
+    pub(crate) passphrase_file: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) credentials: S3Credentials,
+}
+
+#[derive(Subcommand)]
+pub(crate) enum Schedule {
+    /// Create a backup schedule
+    #[command(mut_arg("schedule", |arg| arg.required(true)), mut_group("selection", |group| group.required(true)))]
+    Create {
+        name: String,
+        #[command(flatten)]
+        options: ScheduleOptions,
+    },
+    /// List the project's schedules, with their last results and next runs
+    List,
+    /// Show a schedule
+    Show { name: Name },
+    /// Change a schedule; 0 removes a --keep option
+    Update {
+        name: Name,
+        #[command(flatten)]
+        options: ScheduleOptions,
+        /// Whether the schedule runs
+        #[arg(long, value_name = "BOOL")]
+        enabled: Option<bool>,
+    },
+    /// Run a schedule now
+    Run {
+        name: Name,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Delete a schedule; its backups are kept
+    Delete { name: Name },
+}
+
+#[derive(Args)]
+#[command(group(ArgGroup::new("selection").args(["vm", "label", "all"])))]
+pub(crate) struct ScheduleOptions {
+    /// Backup target (default for a new schedule: the project's only one)
+    #[arg(long)]
+    pub(crate) target: Option<String>,
+    /// When to run, in UTC: hourly, daily, weekly, monthly, yearly, "daily 02:30", or cron fields such as "30 2 * * mon-fri"
+    #[arg(long, visible_alias = "cron", value_name = "WHEN")]
+    pub(crate) schedule: Option<String>,
+    /// Back up this VM (repeatable)
+    #[arg(long)]
+    pub(crate) vm: Vec<String>,
+    /// Back up the VMs that have this label (repeatable; all must match)
+    #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
+    pub(crate) label: Vec<(String, String)>,
+    /// Back up all VMs of the project
+    #[arg(long)]
+    pub(crate) all: bool,
+    /// Verify each backup before older ones are deleted
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    pub(crate) verify: Option<bool>,
+    /// Keep the newest N backups of each VM. Without any --keep option, all are kept
+    #[arg(long, value_name = "N")]
+    pub(crate) keep_last: Option<u32>,
+    /// Then keep one backup for each of N hours
+    #[arg(long, value_name = "N")]
+    pub(crate) keep_hourly: Option<u32>,
+    /// Then one for each of N days
+    #[arg(long, value_name = "N")]
+    pub(crate) keep_daily: Option<u32>,
+    /// Then one for each of N weeks
+    #[arg(long, value_name = "N")]
+    pub(crate) keep_weekly: Option<u32>,
+    /// Then one for each of N months
+    #[arg(long, value_name = "N")]
+    pub(crate) keep_monthly: Option<u32>,
+    /// Then one for each of N years
+    #[arg(long, value_name = "N")]
+    pub(crate) keep_yearly: Option<u32>,
+}

@@ -1,0 +1,249 @@
+//! `hearth backup` and `hearth vm restore`: backups that the cluster takes and stores.
+
+mod schedule;
+mod secret_file;
+mod target;
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use hearth_types::{ErrorKind, Name};
+use plasmavmc_client::PlasmaClient;
+use plasmavmc_client::backups::{
+    Backup, BackupCreate, BackupFilter, BackupJob, BackupLocator, BackupRestore, BackupVerification,
+    BackupVerify,
+};
+
+use super::{Env, op};
+use crate::cli::backup::{Backup as Command, Restore};
+use crate::failure::fail;
+use crate::output::{Progress, Row, bytes, note};
+
+const POLL: Duration = Duration::from_millis(500);
+
+impl Row for Backup {
+    const HEADER: &'static [&'static str] = &[
+        "id", "project", "vm", "target", "created", "size", "schedule", "verified",
+    ];
+
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.id.clone(),
+            project_of(self),
+            self.vm.clone(),
+            self.target.clone(),
+            self.created_at.clone(),
+            bytes(self.disks.iter().map(|disk| disk.size_bytes).sum()),
+            self.schedule.clone().unwrap_or_else(|| "-".to_owned()),
+            self.verification.as_ref().map_or("-", verdict).to_owned(),
+        ]
+    }
+}
+
+fn project_of(backup: &Backup) -> String {
+    format!(
+        "{}{}",
+        backup.project,
+        if backup.foreign { " (foreign)" } else { "" }
+    )
+}
+
+const fn verdict(verification: &BackupVerification) -> &'static str {
+    match (verification.intact, verification.booted) {
+        (false, _) => "corrupt",
+        (true, None) => "ok",
+        (true, Some(true)) => "ok, booted",
+        (true, Some(false)) => "did not boot",
+    }
+}
+
+pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
+    let client = &env.plasmavmc().await?;
+    let project = &env.context.project(env.global.project.as_ref())?;
+    match command {
+        Command::Create {
+            vm,
+            target,
+            description,
+            full,
+            wait,
+        } => {
+            let mut request = BackupCreate::default();
+            (request.vm, request.target) = (vm, target);
+            (request.description, request.full) = (description.unwrap_or_default(), full);
+            let job = client.create_backup(project, &request).await?;
+            follow(env, client, project, &job, wait.wait.then_some(wait.timeout)).await
+        }
+        Command::List {
+            target,
+            vm,
+            all_projects,
+        } => {
+            let mut filter = BackupFilter::default();
+            (filter.target, filter.vm, filter.all_projects) = (target, vm, all_projects);
+            let list = client.list_backups(project, &filter).await?;
+            warn(&list.warnings);
+            env.out.list(&list.items)
+        }
+        Command::Show(backup) => show(
+            env,
+            &client.get_backup(project, &backup.id, &on(backup.target)).await?,
+        ),
+        Command::Delete(backup) => {
+            client
+                .delete_backup(project, &backup.id, &on(backup.target))
+                .await?;
+            note(format!("deleted the backup {}", backup.id));
+            Ok(())
+        }
+        Command::Verify {
+            backup,
+            boot,
+            boot_timeout,
+            no_wait,
+            wait,
+            timeout,
+        } => {
+            let mut options = BackupVerify::default();
+            (options.boot, options.boot_timeout_s) = (boot, boot_timeout);
+            let job = client
+                .verify_backup(project, &backup.id, &on(backup.target), &options)
+                .await?;
+            follow(env, client, project, &job, (wait || !no_wait).then_some(timeout)).await
+        }
+        Command::Cancel { operation } => {
+            let operation = client.cancel_backup_job(project, &operation).await?;
+            note(format!("cancelling the operation {}", operation.id));
+            Ok(())
+        }
+        Command::Target(command) => target::run(env, client, project, command).await,
+        Command::Schedule(command) => schedule::run(env, client, project, command).await,
+    }
+}
+
+pub(super) async fn restore(env: &Env, client: &PlasmaClient, project: &Name, args: Restore) -> Result<()> {
+    let mut options = BackupRestore::default();
+    (options.name, options.overwrite) = (args.name, args.overwrite);
+    options.start = (args.start || args.no_start).then_some(args.start);
+    (options.network, options.shared_network) = (args.network, args.shared_network);
+    options.security_groups = Some(args.security_group).filter(|groups| !groups.is_empty());
+    (options.volume_class, options.any_node) = (args.volume_class, args.any_node);
+    let job = client
+        .restore_backup(project, &args.backup.id, &on(args.backup.target), &options)
+        .await?;
+    warn(&job.warnings);
+    if args.wait.wait {
+        finish(client, project, &job, args.wait.timeout).await?;
+    }
+    show_job(env, &job)
+}
+
+fn on(target: Option<String>) -> BackupLocator {
+    let mut locator = BackupLocator::default();
+    locator.target = target;
+    locator
+}
+
+fn warn(warnings: &[String]) {
+    warnings
+        .iter()
+        .for_each(|warning| note(format!("warning: {warning}")));
+}
+
+/// With a timeout, waits for the job and shows its backup. Without one, shows the job.
+async fn follow(
+    env: &Env,
+    client: &PlasmaClient,
+    project: &Name,
+    job: &BackupJob,
+    timeout_s: Option<u64>,
+) -> Result<()> {
+    let Some(timeout_s) = timeout_s else {
+        note(format!(
+            "started; wait for it with `hearth op wait {}`",
+            job.operation
+        ));
+        return show_job(env, job);
+    };
+    finish(client, project, job, timeout_s).await?;
+    show(
+        env,
+        &client
+            .get_backup(project, &job.id, &on(Some(job.target.clone())))
+            .await?,
+    )
+}
+
+async fn finish(client: &PlasmaClient, project: &Name, job: &BackupJob, timeout_s: u64) -> Result<()> {
+    let mut progress = Progress::new();
+    let done = op::wait(
+        client,
+        project,
+        &job.operation,
+        Duration::from_secs(timeout_s),
+        &mut progress,
+    )
+    .await?;
+    progress.done(done.detail.unwrap_or_default());
+    Ok(())
+}
+
+/// Waits between two polls of work that has no operation, and fails once `timeout_s` have passed since `start`.
+async fn pause(start: Instant, timeout_s: u64, show_command: &str) -> Result<()> {
+    if start.elapsed().as_secs() >= timeout_s {
+        let hint = format!("it is still running; check it with `{show_command}`");
+        return Err(fail(
+            ErrorKind::DeadlineExceeded,
+            format!("it did not finish within {timeout_s} s"),
+            hint,
+        ));
+    }
+    tokio::time::sleep(POLL).await;
+    Ok(())
+}
+
+fn show_job(env: &Env, job: &BackupJob) -> Result<()> {
+    let rows = [
+        ("backup", job.id.clone()),
+        ("target", job.target.clone()),
+        ("vm", job.vm.clone()),
+        ("operation", job.operation.clone()),
+    ];
+    env.out.one(job, &rows)
+}
+
+fn show(env: &Env, backup: &Backup) -> Result<()> {
+    let mut rows = vec![
+        ("id", backup.id.clone()),
+        ("target", backup.target.clone()),
+        ("project", project_of(backup)),
+        ("vm", format!("{} ({})", backup.vm, backup.vm_id)),
+        ("created", backup.created_at.clone()),
+        ("schedule", backup.schedule.clone().unwrap_or_default()),
+        ("description", backup.description.clone()),
+        ("consistency", backup.consistency.clone()),
+        ("cpus", backup.vcpus.to_string()),
+        ("memory", bytes(backup.memory_bytes)),
+    ];
+    rows.extend(backup.disks.iter().map(|disk| match disk.kind.as_str() {
+        "root" => ("root disk", bytes(disk.size_bytes)),
+        kind => (kind, format!("{}, {}", disk.name, bytes(disk.size_bytes))),
+    }));
+    let mode = if backup.incremental { "incremental" } else { "full" };
+    rows.push(("read", format!("{} ({mode})", bytes(backup.read_bytes))));
+    rows.push((
+        "stored",
+        format!(
+            "{}, of which {} were new",
+            bytes(backup.stored_bytes),
+            bytes(backup.added_bytes)
+        ),
+    ));
+    rows.extend(backup.verification.iter().map(|last| {
+        (
+            "verified",
+            format!("{} at {}: {}", verdict(last), last.verified_at, last.detail),
+        )
+    }));
+    env.out.one(backup, &rows)
+}

@@ -1,0 +1,181 @@
+//! `hearth backup schedule`.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use anyhow::Result;
+use hearth_types::{ErrorKind, Labels, Name};
+use plasmavmc_client::PlasmaClient;
+use plasmavmc_client::backups::{
+    BackupRetention, BackupSchedule, BackupScheduleCreate, BackupScheduleRun, BackupScheduleUpdate,
+    BackupSelection,
+};
+
+use super::pause;
+use crate::cli::Wait;
+use crate::cli::backup::{Schedule as Command, ScheduleOptions};
+use crate::commands::Env;
+use crate::failure::fail;
+use crate::output::{Row, note};
+
+impl Row for BackupSchedule {
+    const HEADER: &'static [&'static str] = &[
+        "name", "target", "schedule", "vms", "last run", "result", "next run",
+    ];
+
+    fn cells(&self) -> Vec<String> {
+        let last = self.last_run.as_ref();
+        vec![
+            self.name.clone(),
+            self.target.clone(),
+            self.schedule.clone(),
+            selected(&self.selection),
+            last.map_or("-", |run| &run.started_at).to_owned(),
+            last.map_or("-", |run| &run.state).to_owned(),
+            next_run(self),
+        ]
+    }
+}
+
+fn next_run(schedule: &BackupSchedule) -> String {
+    schedule
+        .next_run_at
+        .clone()
+        .unwrap_or_else(|| "disabled".to_owned())
+}
+
+fn selected(selection: &BackupSelection) -> String {
+    if selection.all {
+        return "(all)".to_owned();
+    }
+    let labels = selection
+        .labels
+        .iter()
+        .map(|(key, value)| format!("{key}={value}"));
+    Vec::from_iter(labels.chain(selection.vms.iter().cloned())).join(",")
+}
+
+pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, command: Command) -> Result<()> {
+    let schedule = match command {
+        Command::Create { name, options } => {
+            let mut request = BackupScheduleCreate::default();
+            (request.selection, request.retention) =
+                (selection(&options)?.unwrap_or_default(), retention(&options));
+            (request.name, request.target) = (name, options.target);
+            request.schedule = options.schedule.unwrap_or_default();
+            request.verify = options.verify.unwrap_or(false);
+            client.create_backup_schedule(project, &request).await?
+        }
+        Command::List => return env.out.list(&client.list_backup_schedules(project).await?.items),
+        Command::Show { name } => client.get_backup_schedule(project, &name).await?,
+        Command::Update {
+            name,
+            options,
+            enabled,
+        } => {
+            let mut update = BackupScheduleUpdate::default();
+            (update.selection, update.retention) = (selection(&options)?, retention(&options));
+            (update.target, update.schedule) = (options.target, options.schedule);
+            (update.verify, update.enabled) = (options.verify, enabled);
+            client.update_backup_schedule(project, &name, &update).await?
+        }
+        Command::Run { name, wait } => run_now(client, project, &name, &wait).await?,
+        Command::Delete { name } => {
+            client.delete_backup_schedule(project, &name).await?;
+            note(format!(
+                "deleted the backup schedule `{name}`; its backups were kept"
+            ));
+            return Ok(());
+        }
+    };
+    show(env, &schedule)
+}
+
+fn selection(options: &ScheduleOptions) -> Result<Option<BackupSelection>> {
+    let labels = Labels::try_from(BTreeMap::from_iter(options.label.iter().cloned()));
+    let mut selection = BackupSelection::default();
+    (selection.all, selection.vms) = (options.all, options.vm.clone());
+    selection.labels = labels.map_err(|error| fail(ErrorKind::InvalidArgument, error.to_string(), ""))?;
+    Ok((selection != BackupSelection::default()).then_some(selection))
+}
+
+fn retention(options: &ScheduleOptions) -> BackupRetention {
+    let mut keep = BackupRetention::default();
+    (keep.keep_last, keep.keep_hourly) = (options.keep_last, options.keep_hourly);
+    (keep.keep_daily, keep.keep_weekly) = (options.keep_daily, options.keep_weekly);
+    (keep.keep_monthly, keep.keep_yearly) = (options.keep_monthly, options.keep_yearly);
+    keep
+}
+
+async fn run_now(client: &PlasmaClient, project: &Name, name: &Name, wait: &Wait) -> Result<BackupSchedule> {
+    let (start, mut schedule) = (Instant::now(), client.run_backup_schedule(project, name).await?);
+    let show_command = format!("hearth backup schedule show {name}");
+    while let Some(run) = schedule
+        .last_run
+        .as_ref()
+        .filter(|run| wait.wait && run.state != "succeeded")
+    {
+        if run.state != "running" {
+            let message = format!("the run failed: {}", run.errors.join("; "));
+            return Err(fail(
+                ErrorKind::FailedPrecondition,
+                message,
+                format!("see `{show_command}`"),
+            ));
+        }
+        pause(start, wait.timeout, &show_command).await?;
+        schedule = client.get_backup_schedule(project, name).await?;
+    }
+    Ok(schedule)
+}
+
+fn kept(keep: BackupRetention) -> String {
+    let options = [
+        ("last", keep.keep_last),
+        ("hourly", keep.keep_hourly),
+        ("daily", keep.keep_daily),
+        ("weekly", keep.keep_weekly),
+        ("monthly", keep.keep_monthly),
+        ("yearly", keep.keep_yearly),
+    ];
+    let set = Vec::from_iter(
+        options
+            .iter()
+            .filter_map(|(name, count)| Some(format!("{name} {}", (*count)?))),
+    );
+    if set.is_empty() {
+        "all".to_owned()
+    } else {
+        set.join(", ")
+    }
+}
+
+fn result(run: &BackupScheduleRun) -> String {
+    let BackupScheduleRun {
+        state,
+        succeeded,
+        failed,
+        pending,
+        ..
+    } = run;
+    format!("{state} ({succeeded} backed up, {failed} failed, {pending} pending)")
+}
+
+fn show(env: &Env, schedule: &BackupSchedule) -> Result<()> {
+    let mut rows = vec![
+        ("name", schedule.name.clone()),
+        ("target", schedule.target.clone()),
+        ("schedule", format!("{} (UTC)", schedule.schedule)),
+        ("vms", selected(&schedule.selection)),
+        ("keep", kept(schedule.retention)),
+        ("verify", if schedule.verify { "yes" } else { "no" }.to_owned()),
+        ("next run", next_run(schedule)),
+    ];
+    if let Some(run) = &schedule.last_run {
+        rows.extend([("last run", run.started_at.clone()), ("result", result(run))]);
+        rows.extend((run.missed_runs > 0).then(|| ("missed runs", run.missed_runs.to_string())));
+        rows.extend(run.errors.iter().map(|error| ("error", error.clone())));
+    }
+    rows.push(("created", schedule.created_at.clone()));
+    env.out.one(schedule, &rows)
+}

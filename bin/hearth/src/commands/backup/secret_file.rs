@@ -1,0 +1,67 @@
+//! Files that hold one secret: a passphrase or an S3 secret key.
+
+use std::path::Path;
+
+use anyhow::Result;
+use plasmavmc_client::backups::BackupSecret;
+use plasmavmc_core::decode_text;
+
+use crate::commands::guest_data::{read, refused};
+
+pub(super) fn load(what: &str, file: &Path) -> Result<BackupSecret> {
+    let line = parse(&read(what, file)?).map_err(|why| refused(what, file, why))?;
+    Ok(line.into())
+}
+
+/// The file's only line. Its encoding and line ending are not part of the secret, so that the same passphrase saved by
+/// another editor opens the same repository.
+fn parse(bytes: &[u8]) -> Result<String, String> {
+    let text = decode_text(bytes).map_err(|error| error.to_string())?;
+    let mut lines = text
+        .split(['\r', '\n'])
+        .map(str::trim)
+        .filter(|line| !line.is_empty());
+    match (lines.next(), lines.next()) {
+        (None, _) => Err("it is empty; write the secret on one line".to_owned()),
+        (Some(_), Some(_)) => Err("it has several lines; write only the secret, on one line".to_owned()),
+        (Some(line), None) if line.contains(|c: char| c.is_control() && c != '\t') => {
+            Err("it contains control characters; write the secret as text".to_owned())
+        }
+        (Some(line), None) => Ok(line.to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encoding_and_surrounding_white_space_are_not_part_of_the_secret() {
+        let utf16: Vec<u8> = "\u{feff}grüne Tür\r\n"
+            .encode_utf16()
+            .flat_map(u16::to_le_bytes)
+            .collect();
+        let utf8 = [
+            "grüne Tür",
+            "grüne Tür\n",
+            "\u{feff}grüne Tür\r\n\r\n",
+            "\n grüne Tür \r",
+        ];
+        for bytes in utf8.iter().map(|text| text.as_bytes()).chain([&utf16[..]]) {
+            assert_eq!(parse(bytes).unwrap(), "grüne Tür");
+        }
+    }
+
+    #[test]
+    fn other_files_are_refused_without_showing_their_content() {
+        for bytes in [
+            &b""[..],
+            b" \n",
+            b"hunter2\nhunter3",
+            b"hunter2\xff",
+            b"hunter2\0",
+        ] {
+            assert!(!parse(bytes).unwrap_err().contains("hunter"));
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! `hearth backup target`.
+
+use std::path::Path;
+use std::time::Instant;
+
+use anyhow::Result;
+use hearth_types::{ErrorKind, Name};
+use plasmavmc_client::PlasmaClient;
+use plasmavmc_client::backups::{
+    BackupS3Bucket, BackupS3Credentials, BackupTarget, BackupTargetCreate, BackupTargetUpdate,
+};
+use plasmavmc_core::decode_text;
+
+use super::{pause, secret_file};
+use crate::cli::Wait;
+use crate::cli::backup::{S3Credentials, Target as Command, TargetCreate};
+use crate::commands::Env;
+use crate::commands::guest_data::{read, refused};
+use crate::failure::fail;
+use crate::output::{Row, bytes, note};
+
+const PASSPHRASE_FILE: &str = "passphrase file";
+
+impl Row for BackupTarget {
+    const HEADER: &'static [&'static str] = &["name", "kind", "location", "projects"];
+
+    fn cells(&self) -> Vec<String> {
+        let location = self.location.clone().unwrap_or_else(|| "-".to_owned());
+        vec![self.name.clone(), self.kind.clone(), location, projects(self)]
+    }
+}
+
+fn projects(target: &BackupTarget) -> String {
+    match (target.all_projects, &target.projects[..]) {
+        (true, _) => "(all)".to_owned(),
+        (false, []) => "(none)".to_owned(),
+        (false, projects) => projects.join(", "),
+    }
+}
+
+pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, command: Command) -> Result<()> {
+    match command {
+        Command::Create(args) => {
+            show(env, &client.create_backup_target(&creation(*args)?).await?)?;
+            note("keep a copy of the passphrase outside this cluster: the backups cannot be read without it");
+            Ok(())
+        }
+        Command::List => env.out.list(&visible(client, project).await?),
+        Command::Show { name } => {
+            let targets = visible(client, project).await?;
+            let target = targets
+                .iter()
+                .find(|target| target.name == name.as_str())
+                .ok_or_else(|| {
+                    let message = format!("backup target `{name}` not found");
+                    fail(
+                        ErrorKind::NotFound,
+                        message,
+                        "list targets with `hearth backup target list`",
+                    )
+                })?;
+            show(env, target)
+        }
+        Command::Update(args) => {
+            let mut update = BackupTargetUpdate::default();
+            update.all_projects = args.all_projects.then_some(true);
+            update.projects = Some(args.allow_project).filter(|projects| !projects.is_empty());
+            update.s3_credentials = credentials(args.credentials)?;
+            update.passphrase = args
+                .passphrase_file
+                .map(|file| secret_file::load(PASSPHRASE_FILE, &file))
+                .transpose()?;
+            show(env, &client.update_backup_target(&args.name, &update).await?)
+        }
+        Command::Check { name } => {
+            let check = client.check_backup_target(&name).await?;
+            let rows = [
+                ("state", "readable and writable".to_owned()),
+                ("backups", check.backups.to_string()),
+                ("unchecked servers", check.unchecked_servers.join(", ")),
+            ];
+            env.out.one(&check, &rows)
+        }
+        Command::Gc { name, wait } => show(env, &collect(client, &name, &wait).await?),
+        Command::Delete { name } => {
+            client.delete_backup_target(&name).await?;
+            note(format!(
+                "removed the backup target `{name}`; its backups were not deleted"
+            ));
+            Ok(())
+        }
+    }
+}
+
+/// All targets for those who may see them, and otherwise the project's.
+async fn visible(client: &PlasmaClient, project: &Name) -> Result<Vec<BackupTarget>> {
+    let list = match client.list_backup_targets().await {
+        Err(error) if error.kind() == Some(ErrorKind::PermissionDenied) => {
+            client.list_project_backup_targets(project).await
+        }
+        list => list,
+    };
+    Ok(list?.items)
+}
+
+fn creation(args: TargetCreate) -> Result<BackupTargetCreate> {
+    let mut request = BackupTargetCreate::default();
+    (request.name, request.directory, request.projects) = (args.name, args.directory, args.allow_project);
+    let ca_certificate = args.s3_ca_file.as_deref().map(certificate).transpose()?;
+    request.s3 = args.s3_endpoint.map(|endpoint| {
+        let mut s3 = BackupS3Bucket::default();
+        (s3.endpoint, s3.bucket) = (endpoint, args.s3_bucket.unwrap_or_default());
+        (s3.prefix, s3.region) = (
+            args.s3_prefix.unwrap_or_default(),
+            args.s3_region.unwrap_or_default(),
+        );
+        s3.ca_certificate = ca_certificate;
+        s3
+    });
+    request.s3_credentials = credentials(args.credentials)?;
+    request.passphrase = secret_file::load(PASSPHRASE_FILE, &args.passphrase_file)?;
+    Ok(request)
+}
+
+fn certificate(file: &Path) -> Result<String> {
+    const WHAT: &str = "CA certificate file";
+    let text = decode_text(&read(WHAT, file)?).map_err(|error| refused(WHAT, file, error))?;
+    if text.contains("PRIVATE KEY-----") {
+        return Err(refused(
+            WHAT,
+            file,
+            "it contains a private key; give only the certificate",
+        ));
+    }
+    Ok(text)
+}
+
+fn credentials(args: S3Credentials) -> Result<Option<BackupS3Credentials>> {
+    let Some((access_key, file)) = args.s3_access_key.zip(args.s3_secret_key_file) else {
+        return Ok(None);
+    };
+    let mut credentials = BackupS3Credentials::default();
+    credentials.access_key = access_key;
+    credentials.secret_key = secret_file::load("S3 secret key file", &file)?;
+    Ok(Some(credentials))
+}
+
+async fn collect(client: &PlasmaClient, name: &Name, wait: &Wait) -> Result<BackupTarget> {
+    let (start, mut target) = (Instant::now(), client.collect_backup_garbage(name).await?);
+    while wait.wait && target.gc_pending {
+        pause(start, wait.timeout, &format!("hearth backup target show {name}")).await?;
+        target = client.get_backup_target(name).await?;
+    }
+    match target.last_gc.as_ref().and_then(|gc| gc.error.as_ref()) {
+        Some(error) if wait.wait => Err(fail(
+            ErrorKind::FailedPrecondition,
+            format!("garbage collection failed: {error}"),
+            format!("check the target with `hearth backup target check {name}`"),
+        )),
+        _ => Ok(target),
+    }
+}
+
+fn show(env: &Env, target: &BackupTarget) -> Result<()> {
+    let last_gc = target.last_gc.as_ref().map(|gc| match &gc.error {
+        Some(error) => format!("failed at {}: {error}", gc.ended_at),
+        None => format!("freed {} at {}", bytes(gc.freed_bytes), gc.ended_at),
+    });
+    let rows = [
+        ("name", target.name.clone()),
+        ("kind", target.kind.clone()),
+        ("location", target.location.clone().unwrap_or_default()),
+        ("projects", projects(target)),
+        ("gc", if target.gc_pending { "pending" } else { "" }.to_owned()),
+        ("last gc", last_gc.unwrap_or_default()),
+        ("created", target.created_at.clone()),
+    ];
+    env.out.one(target, &rows)
+}

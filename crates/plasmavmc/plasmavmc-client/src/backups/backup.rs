@@ -1,0 +1,205 @@
+//! REST types of backups and their jobs.
+
+use hearth_types::PageToken;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+/// Parameters for backing up a VM.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct BackupCreate {
+    /// Name of the VM.
+    pub vm: String,
+    /// Name of the target. Default: the project's only target.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target: Option<String>,
+    /// A note to store with the backup.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schema(max_length = 1024)]
+    pub description: String,
+    /// Read the whole disks instead of the changes since the last backup. Data is deduplicated either way.
+    #[serde(default)]
+    pub full: bool,
+}
+
+/// Parameters for verifying a backup.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct BackupVerify {
+    /// Also boot the backup in a temporary VM without network access, and fail unless the guest comes up.
+    #[serde(default)]
+    pub boot: bool,
+    /// Seconds to wait for the guest. Default: 300.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(minimum = 1, maximum = 3600)]
+    pub boot_timeout_s: Option<u32>,
+}
+
+/// Parameters for restoring a backup.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct BackupRestore {
+    /// Name of the restored VM. Default: its name in the backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
+    pub name: Option<String>,
+    /// If a VM of that name exists, replace its disks and settings.
+    #[serde(default)]
+    pub overwrite: bool,
+    /// Whether to start the VM afterwards. Default: only an overwritten VM that was running.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start: Option<bool>,
+    /// A private network to use instead of the one in the backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network: Option<String>,
+    /// Use the network that all projects share instead of the one in the backup.
+    #[serde(default)]
+    pub shared_network: bool,
+    /// Security groups to use instead of those in the backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_items = 8)]
+    pub security_groups: Option<Vec<String>>,
+    /// Storage class of all restored volumes. Default: their classes in the backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume_class: Option<String>,
+    /// Ignore the node labels and features that the VM required.
+    #[serde(default)]
+    pub any_node: bool,
+}
+
+/// An accepted backup, verification or restore. Poll its operation.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct BackupJob {
+    /// Id of the backup.
+    pub id: String,
+    /// Id of the operation.
+    pub operation: String,
+    /// Name of the target.
+    pub target: String,
+    /// Name of the VM that is backed up, verified or restored.
+    pub vm: String,
+    /// What a restore cannot bring back as it was.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+}
+
+/// A complete backup of a VM. It depends on no other backup and on no image.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Backup {
+    /// Id of the backup.
+    pub id: String,
+    /// Name of the target.
+    pub target: String,
+    /// Name of the VM's project at the time.
+    pub project: String,
+    /// The project was deleted or is in another cluster. Only cluster administrators see such a backup.
+    pub foreign: bool,
+    /// Name of the VM at the time.
+    pub vm: String,
+    /// Id of the VM.
+    pub vm_id: String,
+    /// The schedule that took it, and whose retention applies to it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<String>,
+    /// The note given at creation.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub description: String,
+    /// `stopped` (the VM was off), `filesystem` (the guest agent froze its file systems) or `crash` (as after a power cut).
+    pub consistency: String,
+    /// Whether only the changes since an earlier backup were read.
+    pub incremental: bool,
+    /// Virtual CPUs of the VM.
+    pub vcpus: u32,
+    /// Memory of the VM.
+    pub memory_bytes: u64,
+    /// Its disks and firmware state.
+    pub disks: Vec<BackupDisk>,
+    /// Data read from the VM's node.
+    pub read_bytes: u64,
+    /// Its compressed size, including the data that it shares with other backups.
+    pub stored_bytes: u64,
+    /// What it added to the target, after deduplication and compression.
+    pub added_bytes: u64,
+    /// The last verification by this cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub verification: Option<BackupVerification>,
+    /// The point in time that it holds (RFC 3339).
+    pub created_at: String,
+}
+
+/// A disk or state file in a backup.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct BackupDisk {
+    /// `root`, `volume` or `state`.
+    pub kind: String,
+    /// Name of the volume or state file; `root` for the root disk.
+    pub name: String,
+    /// Its size as the guest sees it.
+    pub size_bytes: u64,
+}
+
+/// The result of a verification.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct BackupVerification {
+    /// Whether all data was read and matched its checksums.
+    pub intact: bool,
+    /// Whether the guest came up; absent without a boot test.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub booted: Option<bool>,
+    /// What was found.
+    pub detail: String,
+    /// Completion time (RFC 3339).
+    pub verified_at: String,
+}
+
+/// Backups.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct BackupList {
+    /// Oldest first.
+    pub items: Vec<Backup>,
+    /// Targets and backups that could not be read, and are missing from `items`.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+    /// Pass this as `page_token` to get the next page. Absent on the last page.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub next_page_token: Option<PageToken>,
+}
+
+/// Selects the backups to list.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+#[non_exhaustive]
+pub struct BackupFilter {
+    /// Only backups on this target.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target: Option<String>,
+    /// Only backups of VMs with this name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vm: Option<String>,
+    /// Backups of all projects. Only for cluster administrators.
+    #[serde(default)]
+    #[param(required = false)]
+    pub all_projects: bool,
+}
+
+/// Says where to look for a backup.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+#[non_exhaustive]
+pub struct BackupLocator {
+    /// Name of the target. Default: all targets are searched.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target: Option<String>,
+}

@@ -1,0 +1,19 @@
+//! Backups that the cluster takes and stores: targets, backups and schedules, with the client's calls.
+
+mod backup;
+mod rest;
+mod schedule;
+mod target;
+
+pub use backup::{
+    Backup, BackupCreate, BackupDisk, BackupFilter, BackupJob, BackupList, BackupLocator, BackupRestore,
+    BackupVerification, BackupVerify,
+};
+pub use schedule::{
+    BackupRetention, BackupSchedule, BackupScheduleCreate, BackupScheduleList, BackupScheduleRun,
+    BackupScheduleUpdate, BackupSelection,
+};
+pub use target::{
+    BackupGarbageCollection, BackupS3Bucket, BackupS3Credentials, BackupSecret, BackupTarget,
+    BackupTargetCheck, BackupTargetCreate, BackupTargetList, BackupTargetUpdate,
+};

@@ -1,0 +1,312 @@
+//! The client's calls for backup targets, backups and schedules.
+
+use hearth_types::Name;
+use reqwest::{Method, RequestBuilder};
+
+use super::{
+    Backup, BackupCreate, BackupFilter, BackupJob, BackupList, BackupLocator, BackupRestore, BackupSchedule,
+    BackupScheduleCreate, BackupScheduleList, BackupScheduleUpdate, BackupTarget, BackupTargetCheck,
+    BackupTargetCreate, BackupTargetList, BackupTargetUpdate, BackupVerify,
+};
+use crate::rest::{ClientError, KEY_HEADER, PlasmaClient};
+use crate::types::Operation;
+
+/// An id is part of the path, so characters that no id has are not sent.
+fn path_segment(id: &str) -> String {
+    id.replace(|c: char| !c.is_ascii_alphanumeric() && c != '-', "_")
+}
+
+impl PlasmaClient {
+    fn backup_request(
+        &self,
+        method: Method,
+        project: &Name,
+        id: &str,
+        action: &str,
+        at: &BackupLocator,
+    ) -> RequestBuilder {
+        let path = format!("/v1/projects/{project}/backups/{}{action}", path_segment(id));
+        self.rest.request(method, &path).query(at)
+    }
+
+    /// Adds a backup target, creating its repository or opening the one that is there.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn create_backup_target(
+        &self,
+        target: &BackupTargetCreate,
+    ) -> Result<BackupTarget, ClientError> {
+        let request = self.rest.request(Method::POST, "/v1/backup-targets");
+        self.change("adding a backup target", request.json(target)).await
+    }
+
+    /// All backup targets of the cluster.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn list_backup_targets(&self) -> Result<BackupTargetList, ClientError> {
+        let request = self.rest.request(Method::GET, "/v1/backup-targets");
+        self.call("listing backup targets", request).await
+    }
+
+    /// The backup targets that a project may use.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn list_project_backup_targets(&self, project: &Name) -> Result<BackupTargetList, ClientError> {
+        let request = self
+            .rest
+            .request(Method::GET, &format!("/v1/projects/{project}/backup-targets"));
+        self.call("listing backup targets", request).await
+    }
+
+    /// One backup target.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn get_backup_target(&self, name: &Name) -> Result<BackupTarget, ClientError> {
+        let request = self
+            .rest
+            .request(Method::GET, &format!("/v1/backup-targets/{name}"));
+        self.call("reading a backup target", request).await
+    }
+
+    /// Changes a backup target.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn update_backup_target(
+        &self,
+        name: &Name,
+        update: &BackupTargetUpdate,
+    ) -> Result<BackupTarget, ClientError> {
+        let request = self
+            .rest
+            .request(Method::PATCH, &format!("/v1/backup-targets/{name}"));
+        self.change("changing a backup target", request.json(update))
+            .await
+    }
+
+    /// Removes a backup target from the cluster. Its backups stay in the repository.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn delete_backup_target(&self, name: &Name) -> Result<(), ClientError> {
+        self.remove(&format!("/v1/backup-targets/{name}")).await
+    }
+
+    /// Checks that the control plane can read and write a backup target.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn check_backup_target(&self, name: &Name) -> Result<BackupTargetCheck, ClientError> {
+        let request = self
+            .rest
+            .request(Method::POST, &format!("/v1/backup-targets/{name}/check"));
+        self.change("checking a backup target", request).await
+    }
+
+    /// Requests garbage collection of a backup target.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn collect_backup_garbage(&self, name: &Name) -> Result<BackupTarget, ClientError> {
+        let request = self
+            .rest
+            .request(Method::POST, &format!("/v1/backup-targets/{name}/gc"));
+        self.change("requesting garbage collection", request).await
+    }
+
+    /// Starts a backup of a VM.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn create_backup(
+        &self,
+        project: &Name,
+        backup: &BackupCreate,
+    ) -> Result<BackupJob, ClientError> {
+        let request = self
+            .rest
+            .request(Method::POST, &format!("/v1/projects/{project}/backups"));
+        self.change("starting a backup", request.json(backup)).await
+    }
+
+    /// All backups that match a filter.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn list_backups(
+        &self,
+        project: &Name,
+        filter: &BackupFilter,
+    ) -> Result<BackupList, ClientError> {
+        let request = self
+            .rest
+            .request(Method::GET, &format!("/v1/projects/{project}/backups"));
+        self.call("listing backups", request.query(filter)).await
+    }
+
+    /// One backup.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn get_backup(
+        &self,
+        project: &Name,
+        id: &str,
+        at: &BackupLocator,
+    ) -> Result<Backup, ClientError> {
+        self.call(
+            "reading a backup",
+            self.backup_request(Method::GET, project, id, "", at),
+        )
+        .await
+    }
+
+    /// Deletes a backup.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn delete_backup(
+        &self,
+        project: &Name,
+        id: &str,
+        at: &BackupLocator,
+    ) -> Result<(), ClientError> {
+        let request = self.backup_request(Method::DELETE, project, id, "", at);
+        self.send(request.header(KEY_HEADER, &*self.change_key()))
+            .await
+            .map(drop)
+    }
+
+    /// Starts the verification of a backup.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn verify_backup(
+        &self,
+        project: &Name,
+        id: &str,
+        at: &BackupLocator,
+        options: &BackupVerify,
+    ) -> Result<BackupJob, ClientError> {
+        let request = self.backup_request(Method::POST, project, id, "/verify", at);
+        self.change("verifying a backup", request.json(options)).await
+    }
+
+    /// Starts restoring a backup into a project.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn restore_backup(
+        &self,
+        project: &Name,
+        id: &str,
+        at: &BackupLocator,
+        options: &BackupRestore,
+    ) -> Result<BackupJob, ClientError> {
+        let request = self.backup_request(Method::POST, project, id, "/restore", at);
+        self.change("restoring a backup", request.json(options)).await
+    }
+
+    /// Cancels a backup, verification or restore.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn cancel_backup_job(&self, project: &Name, operation: &str) -> Result<Operation, ClientError> {
+        let path = format!(
+            "/v1/projects/{project}/backup-jobs/{}/cancel",
+            path_segment(operation)
+        );
+        self.change("cancelling a job", self.rest.request(Method::POST, &path))
+            .await
+    }
+
+    /// Creates a backup schedule.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn create_backup_schedule(
+        &self,
+        project: &Name,
+        schedule: &BackupScheduleCreate,
+    ) -> Result<BackupSchedule, ClientError> {
+        let request = self
+            .rest
+            .request(Method::POST, &format!("/v1/projects/{project}/backup-schedules"));
+        self.change("creating a backup schedule", request.json(schedule))
+            .await
+    }
+
+    /// A project's backup schedules.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn list_backup_schedules(&self, project: &Name) -> Result<BackupScheduleList, ClientError> {
+        let request = self
+            .rest
+            .request(Method::GET, &format!("/v1/projects/{project}/backup-schedules"));
+        self.call("listing backup schedules", request).await
+    }
+
+    /// One backup schedule.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn get_backup_schedule(
+        &self,
+        project: &Name,
+        name: &Name,
+    ) -> Result<BackupSchedule, ClientError> {
+        let request = self.rest.request(
+            Method::GET,
+            &format!("/v1/projects/{project}/backup-schedules/{name}"),
+        );
+        self.call("reading a backup schedule", request).await
+    }
+
+    /// Changes a backup schedule.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn update_backup_schedule(
+        &self,
+        project: &Name,
+        name: &Name,
+        update: &BackupScheduleUpdate,
+    ) -> Result<BackupSchedule, ClientError> {
+        let request = self.rest.request(
+            Method::PATCH,
+            &format!("/v1/projects/{project}/backup-schedules/{name}"),
+        );
+        self.change("changing a backup schedule", request.json(update))
+            .await
+    }
+
+    /// Starts a run of a backup schedule now.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn run_backup_schedule(
+        &self,
+        project: &Name,
+        name: &Name,
+    ) -> Result<BackupSchedule, ClientError> {
+        let request = self.rest.request(
+            Method::POST,
+            &format!("/v1/projects/{project}/backup-schedules/{name}/run"),
+        );
+        self.change("running a backup schedule", request).await
+    }
+
+    /// Deletes a backup schedule. Its backups are kept.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn delete_backup_schedule(&self, project: &Name, name: &Name) -> Result<(), ClientError> {
+        self.remove(&format!("/v1/projects/{project}/backup-schedules/{name}"))
+            .await
+    }
+}

@@ -1,0 +1,177 @@
+//! REST types of backup targets.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// A passphrase or secret key. The server encrypts it at rest and never returns it.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(transparent)]
+#[schema(value_type = String, format = Password)]
+pub struct BackupSecret(String);
+
+impl BackupSecret {
+    /// The secret in plain text.
+    #[must_use]
+    pub fn expose(&self) -> &str {
+        &self.0
+    }
+}
+
+impl From<String> for BackupSecret {
+    fn from(secret: String) -> Self {
+        Self(secret)
+    }
+}
+
+impl fmt::Debug for BackupSecret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("BackupSecret(..)")
+    }
+}
+
+/// A location in an S3-compatible object store.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct BackupS3Bucket {
+    /// URL of the service, such as `https://s3.eu-central-1.amazonaws.com`.
+    #[schema(min_length = 1, max_length = 1024)]
+    pub endpoint: String,
+    /// Name of the bucket, which is created if it does not exist.
+    #[schema(min_length = 1, max_length = 255)]
+    pub bucket: String,
+    /// Prefix of all object keys.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schema(max_length = 512)]
+    pub prefix: String,
+    /// Region for request signatures. Default: `us-east-1`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schema(max_length = 64)]
+    pub region: String,
+    /// CA certificates in PEM format, for an endpoint that the system's CAs do not cover.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_length = 60_000)]
+    pub ca_certificate: Option<String>,
+}
+
+/// Credentials for an object store.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct BackupS3Credentials {
+    /// The access key id.
+    #[schema(min_length = 1, max_length = 256)]
+    pub access_key: String,
+    /// The secret access key.
+    pub secret_key: BackupSecret,
+}
+
+/// Parameters for adding a backup target. Give either `directory`, or `s3` with `s3_credentials`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct BackupTargetCreate {
+    /// Name of the target.
+    #[schema(pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
+    pub name: String,
+    /// Absolute path of a directory that all control-plane machines share.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_length = 1024)]
+    pub directory: Option<String>,
+    /// A bucket.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub s3: Option<BackupS3Bucket>,
+    /// Credentials for the bucket.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub s3_credentials: Option<BackupS3Credentials>,
+    /// Encrypts a new repository, or opens the one that is already there.
+    pub passphrase: BackupSecret,
+    /// Projects that may use the target. Default: all.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(max_items = 1000)]
+    pub projects: Vec<String>,
+}
+
+/// Changes to a backup target. Omitted fields keep their values.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct BackupTargetUpdate {
+    /// Offer the target to all projects (true), or only to `projects` (false).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub all_projects: Option<bool>,
+    /// Offer the target only to these projects.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_items = 1000)]
+    pub projects: Option<Vec<String>>,
+    /// A new passphrase for the repository. The backups are not encrypted again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub passphrase: Option<BackupSecret>,
+    /// New credentials for the bucket.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub s3_credentials: Option<BackupS3Credentials>,
+}
+
+/// A place where backups are stored. A project's list shows only its name and kind.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct BackupTarget {
+    /// Name of the target.
+    pub name: String,
+    /// `directory` or `s3`.
+    pub kind: String,
+    /// The directory, or the URL of the bucket and prefix.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub location: Option<String>,
+    /// Whether every project may use it.
+    pub all_projects: bool,
+    /// Otherwise, the projects that may.
+    #[serde(default)]
+    pub projects: Vec<String>,
+    /// Whether garbage collection is pending or running.
+    #[serde(default)]
+    pub gc_pending: bool,
+    /// The last garbage collection.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub last_gc: Option<BackupGarbageCollection>,
+    /// Creation time (RFC 3339).
+    pub created_at: String,
+}
+
+/// The result of a garbage collection.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct BackupGarbageCollection {
+    /// Completion time (RFC 3339).
+    pub ended_at: String,
+    /// Space that it freed.
+    pub freed_bytes: u64,
+    /// Why it failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+/// Backup targets.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct BackupTargetList {
+    /// Ordered by name.
+    pub items: Vec<BackupTarget>,
+}
+
+/// The result of a successful check of a target.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct BackupTargetCheck {
+    /// Backups in the repository.
+    pub backups: u64,
+    /// Control-plane servers that did not answer, and whose view of a directory target is therefore unknown.
+    pub unchecked_servers: Vec<String>,
+}

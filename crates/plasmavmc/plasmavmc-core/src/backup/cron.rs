@@ -1,0 +1,341 @@
+//! Schedules in the syntax of crontab(5), or as `hourly`, `daily 02:30` and so on.
+
+use std::str::FromStr;
+
+use time::{Date, Time};
+
+use super::utc;
+
+const MAX_LENGTH: usize = 200;
+/// 29 February can be eight years away.
+const SEARCH_DAYS: usize = 8 * 366 + 1;
+/// Missed runs are counted up to this number.
+const MAX_MISSED: u32 = 10_000;
+const MINUTE_MS: i64 = 60_000;
+
+const SHORTHANDS: [(&str, &str); 5] = [
+    ("daily", "* * *"),
+    ("weekly", "* * 0"),
+    ("monthly", "1 * *"),
+    ("yearly", "1 1 *"),
+    ("annually", "1 1 *"),
+];
+
+/// Why a text is not a schedule.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CronError {
+    /// Neither a shorthand nor five fields.
+    #[error(
+        "invalid schedule `{0:.60}`; use `hourly`, `daily`, `weekly`, `monthly`, `yearly`, `daily 02:30`, or five cron fields such as `30 2 * * mon-fri`"
+    )]
+    Syntax(String),
+    /// A field is out of range or malformed.
+    #[error("invalid {name} `{text}` in the schedule; use {min} to {max}, `*`, lists, ranges and steps")]
+    Field {
+        /// Which field.
+        name: &'static str,
+        /// The field as given.
+        text: String,
+        /// Its smallest value.
+        min: u8,
+        /// Its largest value.
+        max: u8,
+    },
+    /// It names a date that does not exist.
+    #[error("the schedule `{0}` never runs; check its day and month")]
+    Never(String),
+}
+
+/// A recurring time, to the minute. Each field is a bit set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Cron {
+    minutes: u64,
+    hours: u64,
+    days: u64,
+    months: u64,
+    weekdays: u64,
+    /// crontab(5): if neither day field starts with `*`, a day that matches either one counts.
+    either_day: bool,
+}
+
+/// A run that is due.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Due {
+    /// Earlier runs that were due as well. They are not made up for one by one.
+    pub missed: u32,
+}
+
+struct Field {
+    name: &'static str,
+    min: u8,
+    max: u8,
+    /// Names of the values from `min` on.
+    words: &'static [&'static str],
+}
+
+const FIELDS: [Field; 5] = [
+    Field::new("minute", 0, 59, &[]),
+    Field::new("hour", 0, 23, &[]),
+    Field::new("day of the month", 1, 31, &[]),
+    Field::new(
+        "month",
+        1,
+        12,
+        &[
+            "jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec",
+        ],
+    ),
+    Field::new(
+        "day of the week",
+        0,
+        7,
+        &["sun", "mon", "tue", "wed", "thu", "fri", "sat"],
+    ),
+];
+
+impl Field {
+    const fn new(name: &'static str, min: u8, max: u8, words: &'static [&'static str]) -> Self {
+        Self {
+            name,
+            min,
+            max,
+            words,
+        }
+    }
+
+    fn parse(&self, text: &str) -> Result<u64, CronError> {
+        let set = text
+            .split(',')
+            .try_fold(0, |set, item| Some(set | self.item(item)?));
+        set.ok_or_else(|| CronError::Field {
+            name: self.name,
+            text: text.to_owned(),
+            min: self.min,
+            max: self.max,
+        })
+    }
+
+    fn item(&self, item: &str) -> Option<u64> {
+        let (range, step) = match item.split_once('/') {
+            Some((range, step)) => (
+                range,
+                Some(number(step).filter(|step| (1..=self.max).contains(step))?),
+            ),
+            None => (item, None),
+        };
+        let (first, last) = match range.split_once('-') {
+            _ if range == "*" => (self.min, self.max),
+            // Sunday is both 0 and 7.
+            Some((first, "sun")) if self.words.contains(&"sun") && first != "sun" => (self.value(first)?, 7),
+            Some((first, last)) => (self.value(first)?, self.value(last)?),
+            None if step.is_some() => (self.value(range)?, self.max),
+            None => (self.value(range)?, self.value(range)?),
+        };
+        let values = (first..=last).step_by(step.unwrap_or(1).into());
+        (first <= last).then(|| values.fold(0, |set, value| set | 1 << value))
+    }
+
+    fn value(&self, text: &str) -> Option<u8> {
+        let named = self.words.iter().zip(self.min..).find(|(word, _)| **word == text);
+        let value = named.map(|(_, value)| value).or_else(|| number(text))?;
+        (self.min..=self.max).contains(&value).then_some(value)
+    }
+}
+
+fn number(text: &str) -> Option<u8> {
+    text.bytes()
+        .all(|byte| byte.is_ascii_digit())
+        .then(|| text.parse().ok())?
+}
+
+/// The five fields that a shorthand stands for.
+fn expand(words: &[&str]) -> Option<String> {
+    let (word, rest) = words.split_first()?;
+    let word = word.strip_prefix('@').unwrap_or(word);
+    if word == "hourly" && rest.is_empty() {
+        return Some("0 * * * *".to_owned());
+    }
+    let (_, days) = SHORTHANDS.iter().find(|(name, _)| *name == word)?;
+    let (hour, minute) = match rest {
+        [] => ("0", "0"),
+        [time] => time.split_once(':')?,
+        _ => return None,
+    };
+    Some(format!("{} {} {days}", number(minute)?, number(hour)?))
+}
+
+impl FromStr for Cron {
+    type Err = CronError;
+
+    fn from_str(text: &str) -> Result<Self, CronError> {
+        let syntax = || CronError::Syntax(text.to_owned());
+        if text.len() > MAX_LENGTH {
+            return Err(syntax());
+        }
+        let lowercase = text.to_ascii_lowercase();
+        let words: Vec<&str> = lowercase.split_whitespace().collect();
+        if let Some(fields) = expand(&words) {
+            return fields.parse();
+        }
+        let [minutes, hours, days, months, weekdays] = words[..] else {
+            return Err(syntax());
+        };
+        let [minute, hour, day, month, weekday] = &FIELDS;
+        let weekday_set = weekday.parse(weekdays)?;
+        let cron = Self {
+            minutes: minute.parse(minutes)?,
+            hours: hour.parse(hours)?,
+            days: day.parse(days)?,
+            months: month.parse(months)?,
+            weekdays: (weekday_set | weekday_set >> 7) & 0x7f,
+            either_day: !days.starts_with('*') && !weekdays.starts_with('*'),
+        };
+        cron.next_after(0)
+            .map(|_| cron)
+            .ok_or_else(|| CronError::Never(text.to_owned()))
+    }
+}
+
+const fn has(set: u64, value: u8) -> bool {
+    set >> value & 1 == 1
+}
+
+impl Cron {
+    /// The first run later than `unix_ms`.
+    #[must_use]
+    pub fn next_after(&self, unix_ms: i64) -> Option<i64> {
+        let start = utc(unix_ms
+            .div_euclid(MINUTE_MS)
+            .checked_add(1)?
+            .checked_mul(MINUTE_MS)?)?;
+        let dates = std::iter::successors(Some(start.date()), |date| date.next_day());
+        dates
+            .take(SEARCH_DAYS)
+            .filter(|date| self.runs_on(*date))
+            .find_map(|date| {
+                let earliest = if date == start.date() {
+                    start.time()
+                } else {
+                    Time::MIDNIGHT
+                };
+                let time = self.first_time_from(earliest)?;
+                Some(date.with_time(time).assume_utc().unix_timestamp() * 1000)
+            })
+    }
+
+    /// Whether a run is due at `now_ms`, given that every run up to `handled_ms` was started.
+    #[must_use]
+    pub fn due(&self, handled_ms: i64, now_ms: i64) -> Option<Due> {
+        let runs = std::iter::successors(self.next_after(handled_ms), |run| self.next_after(*run));
+        let counted = runs.take_while(|run| *run <= now_ms).zip(0..=MAX_MISSED).last();
+        counted.map(|(_, missed)| Due { missed })
+    }
+
+    fn runs_on(&self, date: Date) -> bool {
+        let day = has(self.days, date.day());
+        let weekday = has(self.weekdays, date.weekday().number_days_from_sunday());
+        has(self.months, date.month().into())
+            && if self.either_day {
+                day || weekday
+            } else {
+                day && weekday
+            }
+    }
+
+    fn first_time_from(&self, earliest: Time) -> Option<Time> {
+        let mut hours = (earliest.hour()..24).filter(|hour| has(self.hours, *hour));
+        hours.find_map(|hour| {
+            let first = if hour == earliest.hour() {
+                earliest.minute()
+            } else {
+                0
+            };
+            let minute = (first..60).find(|minute| has(self.minutes, *minute))?;
+            Time::from_hms(hour, minute, 0).ok()
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::super::test_times::{at, text};
+    use super::*;
+
+    #[test]
+    fn the_next_two_runs_after_a_saturday_morning() {
+        let cases = [
+            ("hourly", "2026-12-26 09:00", "2026-12-26 10:00"),
+            ("daily", "2026-12-27 00:00", "2026-12-28 00:00"),
+            (" Daily  8:31 ", "2026-12-26 08:31", "2026-12-27 08:31"),
+            ("daily 08:30", "2026-12-27 08:30", "2026-12-28 08:30"),
+            ("@weekly", "2026-12-27 00:00", "2027-01-03 00:00"),
+            ("monthly 23:59", "2027-01-01 23:59", "2027-02-01 23:59"),
+            ("yearly", "2027-01-01 00:00", "2028-01-01 00:00"),
+            ("*/20 * * * *", "2026-12-26 08:40", "2026-12-26 09:00"),
+            ("5/30 8,20 * * *", "2026-12-26 08:35", "2026-12-26 20:05"),
+            ("30 2 * * MON-FRI", "2026-12-28 02:30", "2026-12-29 02:30"),
+            ("0 9 * * sat-sun", "2026-12-26 09:00", "2026-12-27 09:00"),
+            ("0 0 * * 7", "2026-12-27 00:00", "2027-01-03 00:00"),
+            ("0 0 31 * *", "2026-12-31 00:00", "2027-01-31 00:00"),
+            ("0 0 29 feb *", "2028-02-29 00:00", "2032-02-29 00:00"),
+            // Both day fields are restricted: either one counts. With a star in front, both must match.
+            ("0 0 1 * tue", "2026-12-29 00:00", "2027-01-01 00:00"),
+            ("0 0 */2 * tue", "2026-12-29 00:00", "2027-01-05 00:00"),
+        ];
+        for (schedule, first, second) in cases {
+            let cron: Cron = schedule.parse().unwrap();
+            let one = cron.next_after(at("2026-12-26 08:30")).unwrap();
+            let two = cron.next_after(one).unwrap();
+            assert_eq!((&*text(one), &*text(two)), (first, second), "{schedule}");
+        }
+    }
+
+    #[test]
+    fn invalid_schedules_name_the_problem() {
+        let cases = [
+            ("", "invalid schedule"),
+            ("sometimes", "invalid schedule"),
+            ("hourly 02:30", "invalid schedule"),
+            ("* * * * * *", "invalid schedule"),
+            ("daily 24:00", "invalid hour `24`"),
+            ("60 * * * *", "invalid minute `60`"),
+            ("*/0 * * * *", "invalid minute"),
+            ("*/90 * * * *", "invalid minute"),
+            ("+5 * * * *", "invalid minute"),
+            ("1,,2 * * * *", "invalid minute"),
+            ("0 5-1 * * *", "invalid hour"),
+            ("0 0 0 * *", "invalid day of the month"),
+            ("0 0 * 1-sun *", "invalid month"),
+            ("0 0 * * 8", "invalid day of the week"),
+            ("0 0 30 2 *", "never runs"),
+        ];
+        for (schedule, expected) in cases {
+            let error = schedule.parse::<Cron>().unwrap_err().to_string();
+            assert!(error.contains(expected), "{schedule}: {error}");
+        }
+    }
+
+    #[test]
+    fn missed_runs_are_counted_and_run_once() {
+        let (cron, handled): (Cron, _) = ("daily 02:00".parse().unwrap(), at("2026-12-20 02:00"));
+        assert_eq!(cron.due(handled, at("2026-12-21 01:59")), None);
+        assert_eq!(cron.due(handled, at("2026-12-21 02:00")), Some(Due { missed: 0 }));
+        assert_eq!(cron.due(handled, at("2026-12-24 12:00")), Some(Due { missed: 3 }));
+        assert_eq!(
+            cron.due(handled, at("2026-12-01 00:00")),
+            None,
+            "the clock went back"
+        );
+    }
+
+    proptest! {
+        #[test]
+        fn any_text_is_refused_or_runs_later(schedule in "([-*/,0-9]{1,4} ){4}[-*/,0-7]{1,3}|\\PC{0,20}", now: i64) {
+            if let Some(next) = schedule.parse::<Cron>().ok().and_then(|cron| cron.next_after(now)) {
+                prop_assert!(next > now && next % MINUTE_MS == 0);
+            }
+        }
+    }
+}

@@ -1,0 +1,30 @@
+//! The rules of scheduled backups: when a schedule is due, and which backups it keeps. All times are UTC.
+
+mod cron;
+mod retention;
+
+pub use cron::{Cron, CronError, Due};
+pub use retention::{MAX_KEEP, Retention};
+
+use time::OffsetDateTime;
+
+fn utc(unix_ms: i64) -> Option<OffsetDateTime> {
+    OffsetDateTime::from_unix_timestamp(unix_ms.div_euclid(1000)).ok()
+}
+
+#[cfg(test)]
+mod test_times {
+    use time::format_description::BorrowedFormatItem;
+    use time::macros::format_description;
+
+    const FORMAT: &[BorrowedFormatItem<'_>] = format_description!("[year]-[month]-[day] [hour]:[minute]");
+
+    pub(super) fn at(text: &str) -> i64 {
+        let time = time::PrimitiveDateTime::parse(text, FORMAT).unwrap();
+        time.assume_utc().unix_timestamp() * 1000
+    }
+
+    pub(super) fn text(unix_ms: i64) -> String {
+        super::utc(unix_ms).unwrap().format(FORMAT).unwrap()
+    }
+}

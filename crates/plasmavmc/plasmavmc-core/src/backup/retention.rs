@@ -1,0 +1,178 @@
+//! Which backups of one VM a schedule keeps. The rules are those of Proxmox Backup Server.
+//!
+//! The options apply in order, from `last` to `yearly`. Each keeps the newest backup of its next N periods that have one,
+//! and skips the periods in which an earlier option has already kept a backup.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use time::OffsetDateTime;
+
+use super::utc;
+
+/// Largest value of a retention option.
+pub const MAX_KEEP: u32 = 10_000;
+
+/// How many backups to keep per kind of period. With all options 0, every backup is kept.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Retention {
+    /// The newest backups.
+    pub last: u32,
+    /// One per hour.
+    pub hourly: u32,
+    /// One per day.
+    pub daily: u32,
+    /// One per ISO week, which starts on Monday.
+    pub weekly: u32,
+    /// One per month.
+    pub monthly: u32,
+    /// One per year.
+    pub yearly: u32,
+}
+
+/// Maps a backup, given by its position and time, to its period.
+type Period = fn(usize, OffsetDateTime) -> (i32, usize);
+
+impl Retention {
+    /// The positions in `times_ms` of the backups to delete, newest first.
+    #[must_use]
+    pub fn expired(&self, times_ms: &[i64]) -> Vec<usize> {
+        if *self == Self::default() {
+            return Vec::new();
+        }
+        let options: [(u32, Period); 6] = [
+            (self.last, |index, _| (0, index)),
+            (self.hourly, |_, time| (time.to_julian_day(), time.hour().into())),
+            (self.daily, |_, time| (time.to_julian_day(), 0)),
+            (self.weekly, |_, time| {
+                (time.to_iso_week_date().0, time.iso_week().into())
+            }),
+            (self.monthly, |_, time| {
+                (time.year(), u8::from(time.month()).into())
+            }),
+            (self.yearly, |_, time| (time.year(), 0)),
+        ];
+        // A backup whose time is not a date is in no period, and is kept.
+        let dated = times_ms
+            .iter()
+            .enumerate()
+            .filter_map(|(index, ms)| Some((index, utc(*ms)?)));
+        let mut backups: Vec<_> = dated.collect();
+        backups.sort_by_key(|(index, _)| Reverse((times_ms.get(*index), *index)));
+        let (mut kept, mut superseded) = (BTreeSet::new(), BTreeSet::new());
+        for (count, period_of) in options {
+            let earlier = backups.iter().filter(|(index, _)| kept.contains(index));
+            let covered: BTreeSet<_> = earlier.map(|(index, time)| period_of(*index, *time)).collect();
+            let mut periods = BTreeSet::new();
+            for (index, time) in &backups {
+                let period = period_of(*index, *time);
+                if superseded.contains(index) || covered.contains(&period) {
+                    continue;
+                }
+                if periods.contains(&period) {
+                    superseded.insert(*index);
+                } else if periods.len() < count as usize {
+                    periods.insert(period);
+                    kept.insert(*index);
+                } else {
+                    break;
+                }
+            }
+        }
+        assert!(
+            backups.first().is_none_or(|(newest, _)| kept.contains(newest)),
+            "the newest backup is always kept"
+        );
+        backups
+            .into_iter()
+            .map(|(index, _)| index)
+            .filter(|index| !kept.contains(index))
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::super::test_times::{at, text};
+    use super::*;
+
+    fn retention([last, hourly, daily, weekly, monthly, yearly]: [u32; 6]) -> Retention {
+        Retention {
+            last,
+            hourly,
+            daily,
+            weekly,
+            monthly,
+            yearly,
+        }
+    }
+
+    fn kept(retention: Retention, times: &[i64]) -> Vec<i64> {
+        let expired = retention.expired(times);
+        let kept = times
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| !expired.contains(index));
+        kept.map(|(_, time)| *time).collect()
+    }
+
+    #[test]
+    fn each_option_continues_where_the_earlier_ones_end() {
+        // Twice a day for 800 days, newest first. 2027-01-05 is a Tuesday.
+        let times: Vec<i64> = (0..1600)
+            .map(|n| at("2027-01-05 14:00") - n * 12 * 3_600_000)
+            .collect();
+        let check = |options, expected: &str| {
+            let kept: Vec<String> = kept(retention(options), &times).into_iter().map(text).collect();
+            assert_eq!(kept.join(", "), expected, "{options:?}");
+        };
+        check([2, 0, 0, 0, 0, 0], "2027-01-05 14:00, 2027-01-05 02:00");
+        check([1, 1, 0, 0, 0, 0], "2027-01-05 14:00, 2027-01-05 02:00");
+        check(
+            [1, 0, 2, 0, 0, 0],
+            "2027-01-05 14:00, 2027-01-04 14:00, 2027-01-03 14:00",
+        );
+        // The week that ends on 3 January began in the year before.
+        check(
+            [0, 0, 0, 3, 0, 0],
+            "2027-01-05 14:00, 2027-01-03 14:00, 2026-12-27 14:00",
+        );
+        check(
+            [0, 0, 0, 0, 0, 9],
+            "2027-01-05 14:00, 2026-12-31 14:00, 2025-12-31 14:00, 2024-12-31 14:00",
+        );
+        check(
+            [1, 0, 1, 2, 1, 1],
+            "2027-01-05 14:00, 2027-01-04 14:00, 2027-01-03 14:00, 2026-12-27 14:00, 2026-11-30 14:00, 2025-12-31 14:00",
+        );
+    }
+
+    #[test]
+    fn periods_without_a_backup_do_not_count() {
+        let times = ["2020-03-01 10:00", "2026-12-26 10:00", "2023-07-07 10:00"].map(at);
+        assert_eq!(retention([0, 0, 2, 0, 0, 0]).expired(&times), [0]);
+    }
+
+    #[test]
+    fn without_options_everything_is_kept() {
+        assert_eq!(Retention::default().expired(&[1, 2, 3]), [0; 0]);
+    }
+
+    proptest! {
+        #[test]
+        fn the_newest_stay_and_the_total_is_bounded(
+            options in [0..4_u32, 0..4, 0..4, 0..4, 0..4, 1..4],
+            times in prop::collection::btree_set(0..100_000_000_000_i64, 1..60),
+        ) {
+            let times: Vec<i64> = times.into_iter().collect();
+            let kept = kept(retention(options), &times);
+            prop_assert!(kept.len() <= options.iter().sum::<u32>() as usize);
+            for time in times.iter().rev().take(options[0].max(1) as usize) {
+                prop_assert!(kept.contains(time));
+            }
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! Opens the repositories of targets, and seals their secrets.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::{Mutex, OnceLock, PoisonError};
+use std::time::Duration;
+
+use hearth_backup::{BackupError, Location, Repository, S3Location, Sealer};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use plasmavmc_client::backups::{BackupS3Credentials, BackupSecret};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use super::precondition;
+use crate::store::backups::{TargetLocation, TargetRecord};
+
+const SEAL_KEY_BYTES: usize = 32;
+/// How long a request waits for a repository; clients give up after 30 seconds.
+const REQUEST_LIMIT: Duration = Duration::from_secs(25);
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Secrets {
+    pub(super) passphrase: BackupSecret,
+    pub(super) s3: Option<BackupS3Credentials>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Repositories {
+    seal_key_file: Option<PathBuf>,
+    address: OnceLock<SocketAddr>,
+    /// Opening stretches the passphrase. An entry is valid as long as the target has the same sealed secrets.
+    opened: Mutex<BTreeMap<Name, (String, Repository)>>,
+}
+
+impl Repositories {
+    pub(crate) const fn new(seal_key_file: Option<PathBuf>) -> Self {
+        Self {
+            seal_key_file,
+            address: OnceLock::new(),
+            opened: Mutex::new(BTreeMap::new()),
+        }
+    }
+
+    pub(super) fn set_address(&self, address: SocketAddr) {
+        self.address.get_or_init(|| address);
+    }
+
+    async fn seal_key(&self) -> Result<Vec<u8>, ApiError> {
+        let hint = "set `plasmavmc.seal_key_file` to a file of 32 random bytes that all control-plane machines share";
+        let Some(path) = &self.seal_key_file else {
+            return Err(
+                precondition("this server has no seal key for the secrets of backup targets").hint(hint),
+            );
+        };
+        let why = match tokio::fs::read(path).await {
+            Ok(key) if key.len() == SEAL_KEY_BYTES => return Ok(key),
+            Ok(key) => format!("it has {} bytes", key.len()),
+            Err(error) => error.to_string(),
+        };
+        Err(precondition(format!("cannot use the seal key `{}`: {why}", path.display())).hint(hint))
+    }
+
+    /// Names this server in repository locks, across restarts. Servers of different clusters can have the same address.
+    async fn holder(&self) -> Result<String, ApiError> {
+        let cluster = Sha256::new_with_prefix("backup lock holder").chain_update(self.seal_key().await?);
+        let address = self.address.get().map(ToString::to_string).unwrap_or_default();
+        Ok(format!(
+            "{address} of cluster {:.8}",
+            hex::encode(cluster.finalize())
+        ))
+    }
+
+    pub(super) async fn seal(&self, target: &Name, secrets: &Secrets) -> Result<String, ApiError> {
+        let json =
+            serde_json::to_vec(secrets).map_err(|error| ApiError::internal("sealing secrets", error))?;
+        Sealer::new(&self.seal_key().await?)
+            .seal(target.as_str(), &json)
+            .map_err(api_error)
+    }
+
+    pub(super) async fn unseal(&self, target: &TargetRecord) -> Result<Secrets, ApiError> {
+        let name = &target.name;
+        let json = Sealer::new(&self.seal_key().await?).open(name.as_str(), &target.secrets);
+        json.and_then(|json| serde_json::from_slice(&json).ok())
+            .ok_or_else(|| {
+                precondition(format!(
+                    "the secrets of backup target `{name}` were sealed with another seal key"
+                ))
+                .hint("put the cluster's seal key back, or delete the target and add it again")
+            })
+    }
+
+    /// Opens the repository at a location, or creates one.
+    pub(super) async fn open_or_create(
+        &self,
+        at: &TargetLocation,
+        secrets: &Secrets,
+    ) -> Result<Repository, ApiError> {
+        let (location, holder) = (location(at, secrets), self.holder().await?);
+        Repository::open_or_create(&location, secrets.passphrase.expose(), &holder)
+            .await
+            .map_err(api_error)
+    }
+
+    /// Opens a target's repository with the given secrets.
+    pub(super) async fn open_with(
+        &self,
+        target: &TargetRecord,
+        secrets: &Secrets,
+    ) -> Result<Repository, ApiError> {
+        let (location, holder) = (location(&target.location, secrets), self.holder().await?);
+        let repository = Repository::open(&location, secrets.passphrase.expose(), &holder)
+            .await
+            .map_err(api_error)?;
+        if repository.id() != target.repository {
+            let message = format!(
+                "{location} holds another repository than that of backup target `{}`",
+                target.name
+            );
+            return Err(precondition(message)
+                .hint("mount the right file system, or delete the target and add it again"));
+        }
+        Ok(repository)
+    }
+
+    pub(super) async fn open(&self, target: &TargetRecord) -> Result<Repository, ApiError> {
+        let opened = || self.opened.lock().unwrap_or_else(PoisonError::into_inner);
+        let cached = opened().get(&target.name).cloned();
+        if let Some((_, repository)) = cached.filter(|(secrets, _)| *secrets == target.secrets) {
+            return Ok(repository);
+        }
+        let repository = self.open_with(target, &self.unseal(target).await?).await?;
+        opened().insert(target.name.clone(), (target.secrets.clone(), repository.clone()));
+        Ok(repository)
+    }
+}
+
+fn location(at: &TargetLocation, secrets: &Secrets) -> Location {
+    match at {
+        TargetLocation::Directory(path) => Location::Directory(path.clone()),
+        TargetLocation::S3(bucket) => {
+            let credentials = secrets.s3.clone().unwrap_or_default();
+            Location::S3(S3Location {
+                endpoint: bucket.endpoint.clone(),
+                bucket: bucket.bucket.clone(),
+                prefix: bucket.prefix.clone(),
+                region: if bucket.region.is_empty() {
+                    "us-east-1"
+                } else {
+                    &bucket.region
+                }
+                .to_owned(),
+                secret_key: credentials.secret_key.expose().to_owned(),
+                access_key: credentials.access_key,
+                ca_certificate: bucket.ca_certificate.clone(),
+            })
+        }
+    }
+}
+
+/// `Conflict` stands for a lock that will be released, and `Unavailable` for what may work on retry.
+#[expect(clippy::needless_pass_by_value, reason = "for `map_err`")]
+pub(super) fn api_error(error: BackupError) -> ApiError {
+    let kind = match &error {
+        BackupError::Invalid(_) | BackupError::WrongPassphrase(_) => ErrorKind::InvalidArgument,
+        BackupError::NotFound(_) => ErrorKind::NotFound,
+        BackupError::Locked(_) => ErrorKind::Conflict,
+        BackupError::Damaged { .. } => ErrorKind::DataLoss,
+        error if error.is_transient() => ErrorKind::Unavailable,
+        _ => ErrorKind::FailedPrecondition,
+    };
+    ApiError::new(kind, error.to_string())
+}
+
+/// Bounds the time that a request spends on a target, and reports its failure as the target's rather than the server's.
+pub(super) async fn in_request<T>(
+    target: &Name,
+    work: impl Future<Output = Result<T, ApiError>>,
+) -> Result<T, ApiError> {
+    let hint = format!("a cluster administrator can test it with `hearth backup target check {target}`");
+    match tokio::time::timeout(REQUEST_LIMIT, work).await {
+        Ok(Err(error))
+            if matches!(error.kind, ErrorKind::Unavailable | ErrorKind::DataLoss) && error.hint.is_none() =>
+        {
+            Err(precondition(format!(
+                "backup target `{target}`: {}",
+                error.message
+            )))
+        }
+        Ok(result) => result,
+        Err(_) => Err(precondition(format!("backup target `{target}` did not answer in time")).hint(hint)),
+    }
+}

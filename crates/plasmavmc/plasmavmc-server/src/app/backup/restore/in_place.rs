@@ -1,0 +1,150 @@
+//! Plans a restore into an existing VM. The VM keeps its id, address, network, security groups and labels.
+
+use hearth_service::error::ApiError;
+use plasmavmc_client::backups::{BackupJob, BackupRestore};
+use plasmavmc_client::settings::VmConfig;
+use plasmavmc_core::{Desired, StorageClass};
+
+use super::{Plan, Request, volumes};
+use crate::app::backup::{precondition, size_text};
+use crate::app::settings::check_unprotected;
+use crate::app::update::reconfigure;
+use crate::app::vm::invalid;
+use crate::store::backups::Purpose;
+use crate::store::power::Wanted;
+use crate::store::records::VmRecord;
+use crate::store::vm::VmView;
+
+/// The settings of a backup, for a VM whose root disk does not shrink.
+pub(super) fn settings_for(vm: &VmRecord, mut config: VmConfig, root_bytes: u64) -> VmConfig {
+    config.disk_bytes = vm.resources.disk_bytes.max(root_bytes);
+    config
+}
+
+impl Request<'_> {
+    /// `None`: the VM has changed meanwhile.
+    pub(super) async fn in_place(
+        &self,
+        view: &VmView,
+        options: &BackupRestore,
+    ) -> Result<Option<BackupJob>, ApiError> {
+        let vm = &view.record.value;
+        self.require("vmc.vm.update")?;
+        if options.network.is_some()
+            || options.shared_network
+            || options.security_groups.is_some()
+            || options.any_node
+        {
+            return Err(
+                invalid("a VM that is overwritten keeps its node, network and security groups")
+                    .hint("omit those options, or restore under another name"),
+            );
+        }
+        self.check_replaceable(vm)?;
+        let was_running = vm.desired == Desired::Running;
+        let start = options.start.unwrap_or(was_running);
+        for (needed, permission) in [(was_running, "vmc.vm.stop"), (start, "vmc.vm.start")] {
+            if needed {
+                self.require(permission)?;
+            }
+        }
+        let mut warnings = self.differences(vm);
+        let volumes = self
+            .plan_volumes(
+                &vm.name,
+                &vm.volumes,
+                volumes::requested_class(options)?,
+                &mut warnings,
+            )
+            .await?;
+        if vm.ha && volumes.iter().any(|volume| volume.class == StorageClass::Local) {
+            return Err(
+                precondition("a highly available VM cannot use the backup's local volumes")
+                    .hint("use --volume-class shared"),
+            );
+        }
+        self.check_new_volumes(&volumes).await?;
+        // Refused now rather than after the import.
+        reconfigure(
+            self.app,
+            self.scope,
+            view,
+            &settings_for(vm, self.config.clone(), self.root_bytes),
+        )
+        .await?;
+        let plan = Plan {
+            purpose: Purpose::InPlace { was_running },
+            start,
+            volumes,
+            warnings,
+        };
+        let (answer, hold, change) = self.queue(&plan, vm.id, &vm.name)?;
+        let mut held = Wanted::power(vm, Desired::Stopped, !was_running && vm.forced).of(vm);
+        held.hold = Some(hold);
+        Ok(self
+            .scope
+            .store
+            .change_wanted(&view.record, &held, change)
+            .await?
+            .then_some(answer))
+    }
+
+    fn check_replaceable(&self, vm: &VmRecord) -> Result<(), ApiError> {
+        check_unprotected(vm)?;
+        vm.check_not_held()?;
+        let (name, elsewhere) = (&vm.name, "restore under another name with --name");
+        if vm.desired == Desired::Deleted || vm.migration.is_some() {
+            let doing = if vm.migration.is_some() {
+                "migrated"
+            } else {
+                "deleted"
+            };
+            return Err(precondition(format!("VM `{name}` is being {doing}"))
+                .hint("try again when that has finished"));
+        }
+        if vm.hypervisor.as_str() != self.config.hypervisor {
+            return Err(
+                precondition(format!("VM `{name}` uses another hypervisor than the backup")).hint(elsewhere),
+            );
+        }
+        match vm
+            .boot_volume()
+            .filter(|volume| volume.size_bytes < self.root_bytes)
+        {
+            Some(volume) => {
+                let message = format!(
+                    "the boot volume `{}` is smaller than the backup's {}",
+                    volume.name,
+                    size_text(self.root_bytes)
+                );
+                Err(precondition(message)
+                    .hint(format!("grow it with `hearth volume resize`, or {elsewhere}")))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// What stays as it is, although the backup has it otherwise.
+    fn differences(&self, vm: &VmRecord) -> Vec<String> {
+        let (now, then) = (vm.config(), &self.config);
+        let root_bytes = vm
+            .boot_volume()
+            .map_or(vm.resources.disk_bytes, |volume| volume.size_bytes);
+        let kept = [
+            (
+                "larger root disk size",
+                root_bytes > self.root_bytes.next_multiple_of(1 << 20),
+            ),
+            ("network", now.network != then.network),
+            ("security groups", now.security_groups != then.security_groups),
+            ("placement groups", now.groups != then.groups),
+            ("labels", now.labels != then.labels),
+            ("high availability setting", now.ha != then.ha),
+            ("rescue mode", vm.rescue.is_some()),
+        ];
+        let differing = kept.into_iter().filter(|(_, differs)| *differs);
+        differing
+            .map(|(what, _)| format!("the VM keeps its present {what}, unlike in the backup"))
+            .collect()
+    }
+}

@@ -1,0 +1,233 @@
+//! Backups with a simulated agent and a directory target.
+
+mod crash;
+mod restore;
+mod schedules;
+mod targets;
+
+use std::path::{Path, PathBuf};
+
+use hearth_types::Name;
+use plasmavmc_client::backups::{Backup, BackupFilter, BackupJob, BackupLocator};
+use plasmavmc_client::types::{Operation, OperationState, Vm};
+use plasmavmc_client::{ClientError, PlasmaClient};
+use plasmavmc_server::PlasmaConfig;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use crate::agent::{SMALL, SimAgent, Size};
+use crate::crash::insist;
+use crate::harness::{Cluster, Server, name, until};
+use crate::lifecycle::settled;
+
+const PASSPHRASE: &str = "correct horse battery staple";
+const MIB: usize = 1 << 20;
+const NODE: Size = Size {
+    features: &[
+        "volumes",
+        "boot_volumes",
+        "security_groups",
+        "networks",
+        "empty_disk",
+        "disk_transfer",
+        "vm_update",
+        "restart_policy",
+    ],
+    ..SMALL
+};
+
+/// A request from its JSON.
+fn body<T: DeserializeOwned>(json: Value) -> T {
+    serde_json::from_value(json).unwrap()
+}
+
+fn anywhere() -> BackupLocator {
+    BackupLocator::default()
+}
+
+#[track_caller]
+fn refused<T: std::fmt::Debug>(result: Result<T, ClientError>, expected: &str) {
+    let error = result.unwrap_err().to_string();
+    assert!(error.contains(expected), "{error}");
+}
+
+fn files_below(directory: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(directory)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path());
+    entries
+        .flat_map(|path| {
+            if path.is_dir() {
+                files_below(&path)
+            } else {
+                vec![path]
+            }
+        })
+        .collect()
+}
+
+/// A cluster with one node, the project `default`, and the target `nas`.
+struct Fixture {
+    server: Server,
+    client: PlasmaClient,
+    project: Name,
+    agent: SimAgent,
+    config: PlasmaConfig,
+    repository: PathBuf,
+    cluster: Cluster,
+}
+
+impl Fixture {
+    async fn start() -> Self {
+        Self::with_repository(None).await
+    }
+
+    async fn with_repository(existing: Option<&Path>) -> Self {
+        let cluster = Cluster::start().await;
+        cluster.world.project("default").unwrap();
+        let mut config = Cluster::config();
+        let key_file = cluster.folder_of("seal.key");
+        std::fs::write(&key_file, rand::random::<[u8; 32]>()).unwrap();
+        config.seal_key_file = Some(key_file);
+        let server = cluster.server_with("vmc-1", config.clone()).await;
+        let client = cluster.client(
+            &server,
+            &cluster.user("root", iam_client::Role::Admin, iam_client::Node::Root),
+        );
+        let agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], NODE).await;
+        let repository = existing.map_or_else(|| cluster.folder_of("repository"), Path::to_owned);
+        let target = json!({"name": "nas", "directory": repository, "passphrase": PASSPHRASE});
+        client.create_backup_target(&body(target)).await.unwrap();
+        until("the node registers", async || {
+            client.list_nodes().await.unwrap().items.pop()
+        })
+        .await;
+        Self {
+            server,
+            client,
+            project: name("default"),
+            agent,
+            config,
+            repository,
+            cluster,
+        }
+    }
+
+    /// Creates a VM with these fields, whose root disk is filled with `fill`.
+    async fn vm(&self, mut fields: Value, fill: u8) -> Vm {
+        fields["disk_bytes"] = MIB.into();
+        fields["image"] = "".into();
+        let vm = self
+            .client
+            .create_vm(&self.project, &body(fields), None)
+            .await
+            .unwrap();
+        self.fill(&format!("{}/root", vm.id), fill);
+        settled(&self.client, &self.project, vm.name.as_str()).await
+    }
+
+    /// Attaches a new volume that is filled with `fill`.
+    async fn volume(&self, vm: &str, volume: &str, fill: u8) {
+        let (client, project) = (&self.client, &self.project);
+        let created = client
+            .create_volume(project, &crate::volumes::wanted(volume, "local", 1))
+            .await
+            .unwrap();
+        crate::volumes::is(
+            client,
+            project,
+            volume,
+            plasmavmc_client::types::VolumeState::Available,
+        )
+        .await;
+        client.attach_volume(project, &name(volume), vm).await.unwrap();
+        crate::volumes::is(
+            client,
+            project,
+            volume,
+            plasmavmc_client::types::VolumeState::Attached,
+        )
+        .await;
+        self.fill(&created.id.to_string(), fill);
+    }
+
+    fn fill(&self, disk: &str, byte: u8) {
+        self.agent
+            .memory
+            .lock()
+            .unwrap()
+            .disks
+            .insert(disk.to_owned(), vec![byte; MIB]);
+    }
+
+    /// The byte that a disk is filled with.
+    fn filling(&self, disk: &str) -> u8 {
+        let bytes = self.agent.memory.lock().unwrap().disks[disk].clone();
+        assert!(bytes == vec![bytes[0]; MIB], "`{disk}` has mixed contents");
+        bytes[0]
+    }
+
+    async fn root_filling(&self, vm: &str) -> u8 {
+        let vm = self.client.get_vm(&self.project, &name(vm)).await.unwrap();
+        self.filling(&format!("{}/root", vm.id))
+    }
+
+    async fn volume_filling(&self, volume: &str) -> u8 {
+        let volume = self
+            .client
+            .get_volume(&self.project, &name(volume))
+            .await
+            .unwrap();
+        self.filling(&volume.id.to_string())
+    }
+
+    async fn ended(&self, job: &BackupJob) -> Operation {
+        until("the job ends", async || {
+            let read = async || self.client.get_operation(&self.project, &job.operation).await;
+            Some(insist("reading the operation", read).await).filter(|operation| operation.ended_at.is_some())
+        })
+        .await
+    }
+
+    async fn done(&self, job: &BackupJob) {
+        let operation = self.ended(job).await;
+        assert_eq!(operation.state, OperationState::Done, "{operation:?}");
+    }
+
+    async fn back_up(&self, vm: &str) -> String {
+        let job = self
+            .client
+            .create_backup(&self.project, &body(json!({"vm": vm})))
+            .await
+            .unwrap();
+        self.done(&job).await;
+        job.id
+    }
+
+    async fn restore(&self, backup: &str, options: Value) -> Result<BackupJob, ClientError> {
+        self.client
+            .restore_backup(&self.project, backup, &anywhere(), &body(options))
+            .await
+    }
+
+    async fn backups(&self) -> Vec<Backup> {
+        self.client
+            .list_backups(&self.project, &BackupFilter::default())
+            .await
+            .unwrap()
+            .items
+    }
+
+    fn chunks(&self) -> Vec<PathBuf> {
+        files_below(&self.repository.join("chunks"))
+    }
+
+    async fn until_chunks(&self, count: usize) {
+        until("garbage is collected", async || {
+            (self.chunks().len() == count).then_some(())
+        })
+        .await;
+    }
+}

@@ -1,0 +1,116 @@
+//! Schedules: selection, missed runs and retention.
+
+use plasmavmc_client::backups::BackupScheduleRun;
+use serde_json::{Value, json};
+
+use super::{Fixture, body, refused};
+use crate::harness::{name, until};
+
+async fn finished_run(it: &Fixture) -> BackupScheduleRun {
+    until("the run ends", async || {
+        let schedule = it
+            .client
+            .get_backup_schedule(&it.project, &name("nightly"))
+            .await
+            .unwrap();
+        schedule.last_run.filter(|run| run.state != "running")
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_schedule_makes_up_for_missed_runs_once_and_prunes_only_its_own_backups() {
+    let it = Fixture::start().await;
+    let (client, project, nightly) = (&it.client, &it.project, name("nightly"));
+    let web = it
+        .vm(json!({"name": "web", "labels": {"backup": "yes"}}), 1)
+        .await;
+    it.vm(
+        json!({"name": "db", "labels": {"backup": "yes"}, "start": false}),
+        2,
+    )
+    .await;
+    it.vm(json!({"name": "scratch"}), 3).await;
+    let manual = it.back_up("web").await;
+    let mut schedule = json!({
+        "name": "nightly", "schedule": "0 0 30 2 *", "selection": {"labels": {"backup": "yes"}},
+        "retention": {"keep_last": 2}, "verify": true,
+    });
+    refused(
+        client
+            .create_backup_schedule(project, &body(schedule.clone()))
+            .await,
+        "never runs",
+    );
+    schedule["schedule"] = "yearly".into();
+    let created = client
+        .create_backup_schedule(project, &body(schedule))
+        .await
+        .unwrap();
+    assert!(created.next_run_at.unwrap().contains("-01-01T00:00:00"));
+    refused(
+        client.delete_backup_target(&name("nas")).await,
+        "schedule `nightly`",
+    );
+
+    // As if the cluster had been down for three years.
+    let stored = it
+        .cluster
+        .store
+        .list("/plasmavmc/v1/backups/schedules/")
+        .await
+        .unwrap()
+        .kvs
+        .remove(0);
+    let mut record: Value = serde_json::from_slice(&stored.value).unwrap();
+    record["handled_at_ms"] =
+        (record["handled_at_ms"].as_i64().unwrap() - 1095 * 86_400_000 - 43_200_000).into();
+    it.cluster
+        .store
+        .put(stored.key, record.to_string())
+        .await
+        .unwrap();
+    let run = finished_run(&it).await;
+    assert_eq!((&*run.state, run.succeeded), ("succeeded", 2));
+    assert!((1..=3).contains(&run.missed_runs), "{run:?}");
+
+    for fill in 4..7 {
+        it.fill(&format!("{}/root", web.id), fill);
+        client.run_backup_schedule(project, &nightly).await.unwrap();
+        assert_eq!(finished_run(&it).await.errors, [""; 0]);
+    }
+    let backups = it.backups().await;
+    let summary: Vec<_> = backups
+        .iter()
+        .map(|backup| (&*backup.vm, backup.verification.is_some()))
+        .collect();
+    assert_eq!(
+        summary,
+        [
+            ("web", false),
+            ("web", true),
+            ("db", true),
+            ("web", true),
+            ("db", true)
+        ]
+    );
+    assert_eq!((&backups[0].id, &*backups[2].consistency), (&manual, "stopped"));
+    // The fillings 1, 2, 5 and 6 are left, each with one chunk of data and one of index.
+    it.until_chunks(8).await;
+
+    let update = json!({"selection": {"vms": ["scratch", "db"]}, "enabled": false});
+    assert_eq!(
+        client
+            .update_backup_schedule(project, &nightly, &body(update))
+            .await
+            .unwrap()
+            .next_run_at,
+        None
+    );
+    client.delete_vm(project, &name("db")).await.unwrap();
+    client.run_backup_schedule(project, &nightly).await.unwrap();
+    let run = finished_run(&it).await;
+    assert_eq!((&*run.state, run.succeeded, run.failed), ("failed", 1, 1));
+    client.delete_backup_schedule(project, &nightly).await.unwrap();
+    assert_eq!(it.backups().await.len(), 6);
+}
