@@ -254,6 +254,7 @@ pub static ROLES: &[Role] = &[
             read: &[POLICY],
         },
         settings: plasmavmc,
+        newer_keys: &["seal_key_file"],
         ..SERVICE
     },
     Role {
@@ -499,6 +500,8 @@ fn plasmavmc(layout: &Layout, process: &Process) -> Value {
         "routed_network": layout.spec.networks.routed.to_string(),
         "user_network": layout.spec.networks.user.to_string(),
         "aegis_url": layout.issuer(),
+        // Every control-plane machine has this file, also in upgraded clusters. PlasmaVMC derives its own key from it.
+        "seal_key_file": layout.pki("seal.key"),
     })
 }
 
