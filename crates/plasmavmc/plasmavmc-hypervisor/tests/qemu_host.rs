@@ -72,7 +72,7 @@ impl Node {
             .join(id.as_str())
             .join("disk.qcow2");
         fs::create_dir_all(path.parent().unwrap()).unwrap();
-        volume_file::empty(&path, 8 * MIB).await.unwrap();
+        volume_file::make(&path, 8 * MIB, None).await.unwrap();
         serde_json::from_value(json!({ "id": id, "path": path })).unwrap()
     }
 }
