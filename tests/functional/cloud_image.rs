@@ -159,6 +159,11 @@ fn first_boot(platform: &Platform, key: &Path) -> Result<()> {
     let run =
         |command: &str| Ok::<_, anyhow::Error>(ssh(platform, key, command)?.ok()?.stdout.trim().to_owned());
     ensure!(run("hostname")? == "web");
+    let user_data = platform.hearth("vm exec web -- cat /etc/from-user-data");
+    user_data.ok()?.says(&["it came"])?;
+    // The guest agent names the distribution, and so the user.
+    let whoami = "vm ssh web -- -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -i";
+    ensure!(platform.hearth(whoami).arg(key).arg("whoami").ok()?.stdout == "debian\n");
     ensure!(run("cat /etc/from-user-data")? == "it came");
     let names = run("getent hosts web.default.hearth.internal")?;
     ensure!(names.contains(&platform.address("web")?.to_string()), "{names}");

@@ -125,6 +125,9 @@ fn runs_a_vm(control: &Machine) -> Result<()> {
     ensure!(vm["node"] == NAME, "{vm}");
     let mut console = Console::open(control.hearth("vm console web"))?;
     console.log_in("web")?;
+    control.done("vm start web --wait-for guest")?;
+    control.done("vm exec web -- hostname")?.says(&["web"])?;
+    control.done(&format!("node metrics {NAME}"))?.says(&["memory"])?;
     let address = vm["address"].as_str().context("no address")?;
     if !address.starts_with("10.77.") {
         test_env::unsupported("guests have a user network here, which has no resolver");

@@ -200,6 +200,19 @@ async fn a_guest_goes_to_another_host_and_back_and_writes_all_the_time() {
     a.backend.delete(&third.id).await.unwrap();
     goes_on(&mut shell, before).await;
 
+    // A guest that an older build started has no guest agent channel, and must not get one on the target.
+    let mut older = serde_json::to_value(shell.machine.portrait().await.unwrap()).unwrap();
+    assert_eq!(
+        older.as_object_mut().unwrap().remove("guest_agent"),
+        Some(true.into())
+    );
+    let older = serde_json::from_value(older).unwrap();
+    let (mut machine, _) = a.backend.receive(&third, &older).await.unwrap();
+    let channel = machine.probe_guest().await.unwrap().channel;
+    assert_eq!(channel, plasmavmc_hypervisor::AgentChannel::Absent);
+    drop(machine);
+    a.backend.delete(&third.id).await.unwrap();
+
     // The other end is lost in the middle: the guest has not noticed anything.
     let portrait = shell.machine.portrait().await.unwrap();
     let (machine, into) = a.backend.receive(&third, &portrait).await.unwrap();

@@ -192,6 +192,8 @@ pub(crate) struct Cluster {
     pub(crate) world: TestWorld,
     pub(crate) tasks: Tasks,
     pub(crate) store: Client,
+    /// The address of servers that start from now on. With one, they forward calls to each other.
+    pub(crate) machine_address: Option<IpAddr>,
 }
 
 /// One running server, on a runtime of its own so that it can be killed.
@@ -281,6 +283,7 @@ impl Cluster {
             world,
             tasks: Tasks::new(),
             store,
+            machine_address: None,
         }
     }
 
@@ -315,7 +318,7 @@ impl Cluster {
             self.identity("service/plasmavmc"),
         );
         let (store, authorizer) = (self.process.endpoint.clone(), self.world.authorizer());
-        let secure = self.process.secure;
+        let (secure, address) = (self.process.secure, self.machine_address);
         let fail_points = FailPoints::here();
         let points = fail_points.clone();
         let (say, bound) = tokio::sync::oneshot::channel();
@@ -335,7 +338,7 @@ impl Cluster {
             let chainfire = Client::connect(&ClientConfig::new([store]), secure.then(|| identity.clone()))?;
             let _ = say.send(listener.local_addr());
             let parts = Parts {
-                address: None,
+                address,
                 own_aegis: None,
                 name,
                 data_dir,

@@ -18,6 +18,7 @@ mod crash;
 mod dns_relay;
 mod events;
 mod fill;
+mod guest;
 mod guest_data;
 mod hardware;
 mod harness;

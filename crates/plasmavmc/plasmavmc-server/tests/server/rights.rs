@@ -13,6 +13,15 @@ use crate::harness::Cluster;
 /// A request that a permitted caller gets an answer to other than 401, 403 and "no such project".
 fn request(operation: &str) -> (&'static str, Option<&'static str>) {
     match operation {
+        "start_exec" => ("", Some(r#"{"command": ["true"]}"#)),
+        "read_guest_file" | "write_guest_file" => ("?path=/a", None),
+        "get_guest"
+        | "get_exec"
+        | "kill_exec"
+        | "get_vm_metrics"
+        | "get_node_metrics"
+        | "scrape_project_metrics"
+        | "scrape_cluster_metrics" => ("", None),
         "explain_creation" => ("", Some(r#"{"name": "x", "image": "none"}"#)),
         "create_group" => ("", Some(r#"{"name": "X", "rule": "apart"}"#)),
         "create_network" => ("", Some(r#"{"name": "X", "subnet": "10.0.0.0/24"}"#)),

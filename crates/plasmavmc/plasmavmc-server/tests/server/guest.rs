@@ -1,0 +1,133 @@
+//! Guest agent calls and metrics, through a server that the node is not connected to.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use futures::TryStreamExt;
+use hearth_service::client::{ChannelOptions, channel};
+use hearth_types::{ErrorKind, Name};
+use iam_client::{Node, Role};
+use plasmavmc_client::PlasmaClient;
+use plasmavmc_client::agent::ForwardedGuestCall;
+use plasmavmc_client::agent::guest_calls_client::GuestCallsClient;
+use plasmavmc_client::guest::{ExecCreate, FEATURE, FILE_CHUNK_BYTES, GuestAgentState, MAX_OUTPUT_BYTES};
+use plasmavmc_client::types::VmCreate;
+
+use crate::agent::{SMALL, SimAgent, Size};
+use crate::harness::{Cluster, name, until};
+use crate::lifecycle::settled;
+
+const CURRENT: Size = Size {
+    features: &[FEATURE],
+    ..SMALL
+};
+
+async fn run_vm(client: &PlasmaClient, project: &Name, vm: &str) {
+    let request = VmCreate::new(vm, "tiny");
+    until("the VM is placed", async || {
+        client.create_vm(project, &request, None).await.ok()
+    })
+    .await;
+    settled(client, project, vm).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn any_server_reaches_the_guest() {
+    let mut cluster = Cluster::start().await;
+    cluster.machine_address = Some([127, 0, 0, 1].into());
+    let (_server, client, project) = cluster.ready().await;
+    let other = cluster.server("other").await;
+    let _agent = SimAgent::start(&cluster, "node01", vec![other.endpoint()], CURRENT).await;
+    let web = name("web");
+    run_vm(&client, &project, "web").await;
+    assert_eq!(
+        client.guest_info(&project, &web).await.unwrap().agent,
+        GuestAgentState::Connected
+    );
+
+    let mut exec = ExecCreate::default();
+    let error = client.start_exec(&project, &web, &exec).await.unwrap_err();
+    assert_eq!(error.kind(), Some(ErrorKind::InvalidArgument));
+    (exec.command, exec.stdin_base64) = (vec!["cat".to_owned()], BASE64.encode(b"\0\xff"));
+    let keyed = client.with_idempotency_key("once");
+    let pid = keyed.start_exec(&project, &web, &exec).await.unwrap().pid;
+    assert_eq!(keyed.start_exec(&project, &web, &exec).await.unwrap().pid, pid);
+    assert_ne!(client.start_exec(&project, &web, &exec).await.unwrap().pid, pid);
+    let done = client.get_exec(&project, &web, pid, 0).await.unwrap();
+    assert_eq!(
+        (done.exit_code, &done.stdout_base64),
+        (Some(3), &exec.stdin_base64)
+    );
+    assert_eq!(BASE64.decode(done.stderr_base64).unwrap().len(), MAX_OUTPUT_BYTES);
+
+    for length in [5 * FILE_CHUNK_BYTES + 1, FILE_CHUNK_BYTES, 0] {
+        let contents = Vec::from_iter((0..length).map(|at| (at % 251) as u8));
+        let reader = Box::new(std::io::Cursor::new(contents.clone()));
+        client
+            .write_guest_file(&project, &web, "/a &b", 0o600, reader)
+            .await
+            .unwrap();
+        let chunks = client.read_guest_file(&project, &web, "/a &b").await.unwrap();
+        assert!(chunks.try_collect::<Vec<_>>().await.unwrap().concat() == contents);
+    }
+    let missing = client
+        .read_guest_file(&project, &web, "/missing")
+        .await
+        .err()
+        .unwrap();
+    assert_eq!(missing.to_string(), "VM `web`: no such file");
+
+    let point = client
+        .vm_metrics(&project, &web, 60)
+        .await
+        .unwrap()
+        .points
+        .remove(0);
+    assert_eq!((point.cpus_used, point.cpus), (Some(0.25), None));
+
+    // Only servers may forward calls.
+    let node = cluster.identity("node/node02");
+    let hub = channel(&other.endpoint(), Some(&node), &ChannelOptions::default()).unwrap();
+    let refused = GuestCallsClient::new(hub)
+        .forward(ForwardedGuestCall::default())
+        .await;
+    assert_eq!(refused.unwrap_err().code(), tonic::Code::PermissionDenied);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_project_is_scraped_without_other_projects() {
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.ready().await;
+    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], CURRENT).await;
+    let other = cluster.world.project("other").unwrap();
+    let token = cluster.user("sam", Role::Operator, Node::Project(other));
+    run_vm(&client, &project, "web").await;
+    run_vm(&cluster.client(&server, &token), &name("other"), "shop").await;
+    let tls = plasmavmc_client::tls_from_ca(cluster.ca_pem().as_bytes()).unwrap();
+    let http = reqwest::Client::builder().tls_backend_preconfigured(rustls::ClientConfig::clone(&tls));
+    let url = format!("https://{}/v1/projects/other/metrics", server.address);
+    let response = http
+        .build()
+        .unwrap()
+        .get(url)
+        .bearer_auth(token)
+        .send()
+        .await
+        .unwrap();
+    let text = response.text().await.unwrap();
+    let samples = Vec::from_iter(text.lines().filter(|line| !line.starts_with('#')));
+    let [up, cpu] = samples[..] else { panic!("{text}") };
+    assert_eq!(up, "hearth_node_up{node=\"node01\"} 1");
+    let labels = "hearth_vm_cpu_seconds_total{node=\"node01\",project=\"other\",name=\"shop\",vm=\"";
+    assert!(cpu.starts_with(labels) && cpu.ends_with(" 1.5"), "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_older_agent_gets_no_calls() {
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.ready().await;
+    let agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
+    run_vm(&client, &project, "web").await;
+    let error = client.guest_info(&project, &name("web")).await.unwrap_err();
+    assert!(error.to_string().contains("too old"), "{error}");
+    assert!(!agent.memory.lock().unwrap().heard.contains(&"guest call"));
+}
