@@ -22,6 +22,7 @@ pub(crate) mod rack;
 pub(crate) mod rescue;
 pub(crate) mod restore;
 pub(crate) mod single_service;
+pub(crate) mod snapshots;
 pub(crate) mod tunnels;
 pub(crate) mod upgrade;
 pub(crate) mod vm_update;

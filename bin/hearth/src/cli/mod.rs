@@ -21,6 +21,7 @@ pub(crate) mod values;
 pub(crate) mod vm;
 pub(crate) mod vm_hardware;
 pub(crate) mod vm_settings;
+pub(crate) mod vm_snapshot;
 pub(crate) mod vm_update;
 pub(crate) mod volume;
 

@@ -83,6 +83,11 @@ pub(crate) enum Vm {
         #[command(flatten)]
         wait: Wait,
     },
+    /// Create, list, roll back to and delete snapshots of a VM
+    #[command(subcommand)]
+    Snapshot(super::vm_snapshot::VmSnapshot),
+    /// Create a linked clone of a VM or of one of its snapshots
+    Clone(super::vm_snapshot::VmClone),
     /// Reboot a VM from a rescue image. Its root disk is attached last, with the serial number `rescued`
     Rescue {
         name: String,

@@ -34,6 +34,7 @@ mod upgrade;
 mod usage;
 pub(crate) mod vm;
 mod vm_backup;
+mod vm_snapshot;
 mod vm_update;
 mod volume;
 mod volume_contents;

@@ -125,6 +125,8 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             let vm = client.resume_vm(&project, &existing(&name)?).await?;
             settle(env, &client, vm, &wait).await
         }
+        Command::Snapshot(command) => super::vm_snapshot::run(env, &client, &project, command).await,
+        Command::Clone(args) => super::vm_snapshot::clone(env, &client, &project, args).await,
         Command::Rescue { name, image, wait } => {
             let vm = client
                 .rescue_vm(&project, &existing(&name)?, &VmRescue { image })

@@ -27,6 +27,11 @@ pub(crate) enum Command {
     },
     /// Lend the disks to an export or import.
     Lease(crate::transfer::LeaseCommand),
+    /// Link the disks of a new VM to this one's.
+    Clone {
+        request: Box<crate::vm::CloneRequest>,
+        done: oneshot::Sender<Result<(), String>>,
+    },
     /// Reset the guest if it runs in this epoch.
     Reset {
         epoch: u64,

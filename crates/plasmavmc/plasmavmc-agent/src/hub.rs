@@ -39,6 +39,7 @@ const FEATURES: &[&str] = &[
     "tunnels",
     "disk_transfer",
     "rescue",
+    "snapshots",
     "empty_disk",
     "virtual_hardware",
     "restart_policy",

@@ -25,6 +25,7 @@ mod migration;
 mod peer;
 mod power;
 mod rbd;
+mod snapshots;
 mod transfer;
 mod update;
 
@@ -51,6 +52,7 @@ use crate::volumes::Ready;
 use crate::{disks, hardware};
 use hotplug::Hotplug;
 use power::{CpuAction, GuestStatus};
+pub(crate) use snapshots::CloneRequest;
 
 /// How often an idle VM is polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -97,6 +99,7 @@ pub(crate) struct VmTask {
     crashed: Option<&'static str>,
     progress: Progress,
     hotplug: Hotplug,
+    snapshots: snapshots::Snapshots,
     lending: disk_loan::Lending,
     /// While this is set, the assignment's generation is not acknowledged, so that operations wait for the CD.
     cdrom_delay: Option<cdrom::Delay>,
@@ -137,6 +140,7 @@ impl VmTask {
             crashed: None,
             progress: entry.progress,
             hotplug: Hotplug::default(),
+            snapshots: snapshots::Snapshots::default(),
             lending: disk_loan::Lending::default(),
             cdrom_delay: None,
             live_changes: Default::default(),
@@ -161,7 +165,7 @@ impl VmTask {
             let wanted = self.desired.borrow_and_update().clone();
             let wait = match self.advance(&wanted).await {
                 Ok(Next::Again) => continue,
-                Ok(Next::Wait(until)) => until,
+                Ok(Next::Wait(until)) => self.snapshots.wake_at(until),
                 Ok(Next::Gone) => {
                     self.forget_guest();
                     self.report(&wanted, VmState::Gone, String::new());
@@ -200,6 +204,7 @@ impl VmTask {
         if !self.adopted {
             self.adopt(wanted, &*hypervisor).await?;
         }
+        self.settle_layers(wanted).await?;
         self.settle_loan(wanted).await?;
         if wanted.delete {
             return self.remove(wanted, &*hypervisor).await;
@@ -212,6 +217,9 @@ impl VmTask {
             return self.stop(wanted).await;
         }
         self.reap_machine(wanted).await?;
+        if let Some(next) = Box::pin(self.advance_snapshots(wanted)).await? {
+            return Ok(next);
+        }
         if self.machine.is_none() {
             self.cdrom_delay = None;
             // Before the start, so that a guest that has just booted is not reset.
@@ -469,6 +477,7 @@ impl VmTask {
             .spec
             .as_ref()
             .ok_or_else(|| VmError::Spec("the assignment has no specification".into()))?;
+        self.stop_reclaiming(Duration::ZERO).await?;
         self.node.fail_points.reach("agent.start.journaled").await;
         if spec.movable {
             self.node.may_start_movable(&self.id)?;
@@ -616,6 +625,7 @@ impl VmTask {
             machine.end().await?;
         }
         self.node.fail_points.reach("agent.delete.ended").await;
+        Box::pin(self.release_snapshots(wanted)).await;
         hypervisor.delete(&self.id).await?;
         self.node.fail_points.reach("agent.delete.files").await;
         self.node.network.detach(&self.port()).await?;
@@ -641,7 +651,9 @@ impl VmTask {
                     self.hold = Some((grace, vec![done]));
                 }
             },
+            Command::Clone { request, done } => Box::pin(self.give_clone(&request, done)).await,
             Command::Copy { source, to, done } => {
+                self.yield_disks().await;
                 let result = match self.machine.as_mut() {
                     None if self.adopted => Ok(false),
                     None => Err("the agent is still inspecting the VM; try again".to_owned()),
@@ -747,6 +759,7 @@ impl VmTask {
             volumes,
             volumes_known,
             passage: self.passage(wanted),
+            snapshots: self.snapshots.report(wanted),
             running: self.running_config(),
             meter: self.meter.map(|(meter, _)| meter),
         }

@@ -46,6 +46,7 @@ mod rest_security;
 mod rest_volumes;
 mod security_types;
 pub mod settings;
+pub mod snapshots;
 pub mod sparse;
 pub mod types;
 pub mod update;

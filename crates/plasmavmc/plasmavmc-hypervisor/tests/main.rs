@@ -6,6 +6,7 @@ mod qemu;
 mod qemu_firmware;
 mod qemu_host;
 mod qemu_migration;
+mod qemu_snapshots;
 mod qemu_volumes;
 #[path = "support/shell.rs"]
 mod shell;

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 const MIB: u64 = 1 << 20;
 
-fn spec(name: &str, image: &Path, volumes: Vec<VolumeDisk>) -> MachineSpec {
+pub(crate) fn spec(name: &str, image: &Path, volumes: Vec<VolumeDisk>) -> MachineSpec {
     MachineSpec {
         id: MachineId::try_from(format!("qemu-vol-{name}-{}", std::process::id())).unwrap(),
         epoch: 1,
@@ -60,7 +60,7 @@ impl Shell {
         }
     }
 
-    async fn unplugged(&mut self, id: &DiskId) {
+    pub(crate) async fn unplugged(&mut self, id: &DiskId) {
         let begin = Instant::now();
         let mut asked = Instant::now() - LIMIT;
         while self

@@ -180,6 +180,7 @@ impl VmTask {
         };
         let root = hypervisor.root_disk(&self.id).ok_or_else(unsupported)?;
         root.create_dir()?;
+        self.yield_disks().await;
         let spec = wanted.spec.clone().unwrap_or_default();
         let items = requested_disks(request, &spec, importing);
         let mut disks = Vec::new();
@@ -226,6 +227,8 @@ impl VmTask {
             "the node has not applied the latest change to the VM yet"
         } else if wanted.migrate_in.is_some() || wanted.migrate_out.is_some() {
             "the VM is being migrated"
+        } else if self.snapshots.replaces_disks(wanted) {
+            "the VM is being rolled back or cloned"
         } else if self.hold.is_some() {
             "the node is shutting down"
         } else if on && importing {

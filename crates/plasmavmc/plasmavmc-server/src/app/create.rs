@@ -346,7 +346,7 @@ pub(crate) fn wishes(
 }
 
 /// An address of a project's network, or of the one that all projects share on such nodes.
-fn choose_address(
+pub(super) fn choose_address(
     app: &App,
     own: Option<Network>,
     mode: NetworkMode,
@@ -424,7 +424,7 @@ pub(super) fn raw_request(request: &VmConfig, image_disk_bytes: u64) -> RawReque
     }
 }
 
-fn new_record(
+pub(super) fn new_record(
     scope: &Scope<'_>,
     id: VmId,
     request: &VmConfig,
@@ -477,6 +477,7 @@ fn new_record(
         volumes: Vec::new(),
         migration: None,
         spent_epoch: 0,
+        snapshots: Default::default(),
         updates: Default::default(),
         hold: None,
         settings: request.settings.clone(),

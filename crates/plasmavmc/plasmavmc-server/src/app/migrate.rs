@@ -121,6 +121,9 @@ async fn can_go(scope: &Scope<'_>, view: &VmView, vm: &str) -> Result<NodeSnapsh
 /// What binds a VM to its node, and what would help.
 fn hindrance(view: &VmView, source: &NodeSnapshot) -> Option<(String, &'static str)> {
     let vm = &view.record.value;
+    if let Some(busy) = vm.snapshots.busy() {
+        return Some((format!("it is {busy}"), "wait for that to finish"));
+    }
     if vm.hold.is_some() {
         return Some((
             "its disks are being replaced".to_owned(),

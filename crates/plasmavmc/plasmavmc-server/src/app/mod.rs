@@ -3,6 +3,7 @@
 pub(crate) mod act;
 pub(crate) mod backup;
 pub(crate) mod cdrom;
+pub(crate) mod clone;
 pub(crate) mod create;
 pub(crate) mod event;
 pub(crate) mod explain;
@@ -27,6 +28,7 @@ mod resize;
 mod root;
 pub(crate) mod security;
 pub(crate) mod settings;
+pub(crate) mod snapshot;
 pub(crate) mod update;
 pub(crate) mod usage;
 pub(crate) mod vm;

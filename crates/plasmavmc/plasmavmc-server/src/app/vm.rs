@@ -161,6 +161,7 @@ pub(crate) async fn delete(
         .change(|view| {
             let record = &view.record.value;
             settings::check_unprotected(record)?;
+            record.check_not_being_cloned()?;
             let wanted = Wanted::power(record, Desired::Deleted, true);
             Ok((record.desired != Desired::Deleted).then_some(wanted))
         })

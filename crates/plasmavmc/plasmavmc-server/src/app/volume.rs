@@ -216,6 +216,7 @@ impl Request<'_> {
         {
             return Err(refused(&VolumeRefused::Boot));
         }
+        found.record.value.check_detachable(record.id)?;
         let after = VolumeRecord {
             volume: leaving,
             ..record.clone()

@@ -19,6 +19,7 @@ mod orphans;
 mod projects;
 mod response;
 mod security;
+mod snapshots;
 mod vm_create;
 mod vm_update;
 mod vms;
@@ -53,6 +54,10 @@ fn routes() -> OpenApiRouter<App> {
         .routes(routes!(vms::rescue))
         .routes(routes!(vms::unrescue))
         .routes(routes!(cdroms::insert, cdroms::eject))
+        .routes(routes!(snapshots::create, snapshots::list))
+        .routes(routes!(snapshots::get, snapshots::delete))
+        .routes(routes!(snapshots::roll_back))
+        .routes(routes!(snapshots::clone))
         .routes(routes!(console::open))
         .routes(routes!(console::vnc))
         .routes(routes!(console::backup))

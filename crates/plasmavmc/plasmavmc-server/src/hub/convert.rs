@@ -157,6 +157,7 @@ pub(crate) fn assignment(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> A
             node: vm.placed.node.to_string(),
         }),
         spent_epoch: vm.spent_epoch,
+        snapshots: vm.snapshots.plan(),
     }
 }
 
@@ -192,11 +193,17 @@ pub(crate) fn passage_report(passage: &agent::Passage) -> PassageReport {
 pub(crate) fn in_parts(assignments: Vec<Assignment>, max_bytes: usize) -> Vec<Vec<Assignment>> {
     /// What everything but keys and user data takes at most: names are 63 bytes long.
     const SMALL_FIELDS: usize = 4096;
+    const SNAPSHOT: usize = 512;
     let (mut parts, mut bytes): (Vec<Vec<Assignment>>, usize) = (Vec::new(), usize::MAX);
     for assignment in assignments {
         let variable = assignment.spec.as_ref().map_or(0, |spec| {
             spec.user_data.len() + spec.ssh_keys.iter().map(String::len).sum::<usize>()
         });
+        let variable = variable
+            + assignment
+                .snapshots
+                .as_ref()
+                .map_or(0, |plan| plan.snapshots.len() * SNAPSHOT);
         bytes = bytes.saturating_add(variable + SMALL_FIELDS);
         match parts.last_mut() {
             Some(part) if bytes <= max_bytes => part.push(assignment),

@@ -11,6 +11,7 @@ mod holdings;
 mod identity;
 mod service;
 mod session;
+mod snapshots;
 mod transfer;
 
 pub(crate) use console::carry;

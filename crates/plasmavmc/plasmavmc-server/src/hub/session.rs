@@ -478,6 +478,13 @@ impl Session {
                 };
             }
         }
+        // First, so that whoever sees a rollback or clone end finds the VM free for the next request.
+        if let Some(report) = &seen.snapshots {
+            let store = &self.hub.0.store;
+            store
+                .snapshots_heard(&self.node, (vm, seen.epoch), report, now_ms())
+                .await?;
+        }
         let record = convert::observed_record(seen, &self.reporter)?;
         let metrics = &self.hub.0.metrics;
         match self

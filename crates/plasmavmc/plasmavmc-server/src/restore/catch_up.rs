@@ -29,6 +29,7 @@ fn vm_after(record: &VmRecord, node: &Name, held: &Assignment) -> Option<VmRecor
     let mut after = record.clone();
     after.generation = record.generation.max(held.generation) + 1;
     after.resets = record.resets.max(held.resets);
+    after.snapshots = record.snapshots.recovered(held.snapshots.as_ref());
     after.placed.node = node.clone();
     after.placed.epoch = held.epoch;
     let under_way = after.migration.take().map(|moving| moving.way.epoch);

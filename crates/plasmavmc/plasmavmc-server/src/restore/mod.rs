@@ -15,7 +15,7 @@ pub(crate) mod barrier;
 mod catch_up;
 pub(crate) mod orphan;
 pub(crate) mod report;
-mod spec;
+pub(crate) mod spec;
 
 use chainfire_client::Txn;
 

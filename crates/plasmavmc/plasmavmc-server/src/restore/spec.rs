@@ -9,13 +9,14 @@ use plasmavmc_core::{DEFAULT_GROUP, Desired, Hypervisor, NetworkMode, Resources}
 use uuid::Uuid;
 
 use crate::store::records::{ImageUse, Placed, VERSION, VmNetwork, VmRecord, VmVolume, Wishes};
+use crate::store::snapshot::Snapshots;
 use crate::store::update::UpdateState;
 
 /// Stands in for the project of an orphan whose project is not known, and of orphans that are being deleted.
 pub(super) const NO_PROJECT: ProjectId = ProjectId::from_uuid(Uuid::nil());
 
 /// When an id was made, in milliseconds since 1970; 0 if it does not say.
-pub(super) fn created_at_ms(id: &Uuid) -> i64 {
+pub(crate) fn created_at_ms(id: &Uuid) -> i64 {
     let (seconds, nanos) = id.get_timestamp().map_or((0, 0), |time| time.to_unix());
     i64::try_from(seconds * 1000 + u64::from(nanos / 1_000_000)).unwrap_or(0)
 }
@@ -119,6 +120,7 @@ pub(super) fn vm_record(held: &Assignment, node: &Name) -> Option<VmRecord> {
         volumes: boot.chain(others).collect::<Option<_>>()?,
         migration: None,
         spent_epoch: spent_epoch(held),
+        snapshots: Snapshots::default().recovered(held.snapshots.as_ref()),
         hold: None,
         updates: UpdateState {
             guest_data_revision: spec.guest_data_revision,

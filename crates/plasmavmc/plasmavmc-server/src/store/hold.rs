@@ -53,6 +53,7 @@ impl Store {
                 return Ok(record);
             }
             record.check_not_held()?;
+            record.check_disks_idle()?;
             if record.desired != Desired::Stopped || record.migration.is_some() {
                 let (name, kind) = (&record.name, ErrorKind::FailedPrecondition);
                 return Err(ApiError::new(kind, format!("VM `{name}` is not stopped"))

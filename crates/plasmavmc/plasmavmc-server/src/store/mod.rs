@@ -20,6 +20,7 @@ pub(crate) mod quota;
 pub(crate) mod records;
 pub(crate) mod requests;
 pub(crate) mod security;
+pub(crate) mod snapshot;
 pub(crate) mod sweep;
 pub(crate) mod takeover;
 pub(crate) mod update;

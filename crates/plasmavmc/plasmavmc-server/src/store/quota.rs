@@ -106,7 +106,9 @@ impl Store {
             .map_err(while_doing("counting a project's volumes"))?;
         let mut used = Usage::default();
         for kv in &vms.kvs {
-            used = used.with(decode::<VmRecord>(kv)?.value.claim());
+            let vm = decode::<VmRecord>(kv)?.value;
+            used = used.with(vm.claim());
+            used.volume_bytes = used.volume_bytes.saturating_add(vm.snapshots.size_bytes());
         }
         for kv in &volumes.kvs {
             used = used.with_volume(decode::<VolumeRecord>(kv)?.value.volume.size_bytes);

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::operation::OperationRef;
+use super::snapshot::Snapshots;
 use super::update::{RunningRecord, UpdateState};
 
 /// The version of a record that every build reads.
@@ -153,6 +154,8 @@ pub(crate) struct VmRecord {
     /// Epoch of the last migration that was given up; 0: none.
     #[serde(default)]
     pub(crate) spent_epoch: u64,
+    #[serde(default, skip_serializing_if = "Snapshots::is_empty")]
+    pub(crate) snapshots: Snapshots,
     /// Its disks are being replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) hold: Option<super::hold::Hold>,

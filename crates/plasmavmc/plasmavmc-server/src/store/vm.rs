@@ -248,7 +248,14 @@ impl Store {
         if let Some(key) = &record.idempotency_key {
             freed.push(Op::delete(keys::idempotency(record.project_id, key)));
         }
-        let used = basis.quota.value.used.without(record.claim());
+        let mut used = basis.quota.value.used.without(record.claim());
+        used.volume_bytes = used.volume_bytes.saturating_sub(record.snapshots.size_bytes());
+        if !record.snapshots.entries.is_empty() {
+            freed.push(Op::delete_prefix(super::snapshot::keys_of(
+                record.project_id,
+                record.id,
+            )));
+        }
         freed.extend(basis_writes(record.project_id, &basis, used, |members| {
             members.remove(&record.id);
         })?);

@@ -42,6 +42,7 @@ impl VmRecord {
             !self.updates.is_default(),
             self.migration.as_ref().is_some_and(|moving| moving.offline),
             self.hold.is_some(),
+            !self.snapshots.is_empty(),
             !self.settings.is_default(),
             self.image.is_none(),
             self.volumes

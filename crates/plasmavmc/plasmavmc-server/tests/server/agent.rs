@@ -346,6 +346,7 @@ impl Talk {
             volumes: volumes(guest, state),
             volumes_known: matches!(state, VmState::Running | VmState::Stopped),
             passage: passage(guest),
+            snapshots: crate::snapshots::report(&guest.assignment),
             running: (state == VmState::Running
                 && self.features.iter().any(|feature| feature == "vm_update"))
             .then(|| guest.running.clone()),

@@ -37,6 +37,7 @@ mod restore;
 mod rights;
 mod scale;
 mod security;
+mod snapshots;
 mod takeover;
 mod update;
 mod volume_crash;

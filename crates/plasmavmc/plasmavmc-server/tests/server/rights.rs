@@ -23,6 +23,8 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         | "scrape_project_metrics"
         | "scrape_cluster_metrics" => ("", None),
         "explain_creation" => ("", Some(r#"{"name": "x", "image": "none"}"#)),
+        "create_vm_snapshot" | "clone_vm" => ("", Some(r#"{"name": "x"}"#)),
+        "list_vm_snapshots" | "get_vm_snapshot" | "delete_vm_snapshot" | "roll_back_vm" => ("", None),
         "create_group" => ("", Some(r#"{"name": "X", "rule": "apart"}"#)),
         "create_network" => ("", Some(r#"{"name": "X", "subnet": "10.0.0.0/24"}"#)),
         "create_security_group" => ("", Some(r#"{"name": "X"}"#)),
@@ -199,6 +201,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
                 let path = path
                     .replace("{project}", "default")
                     .replace("{vm}", "ghost")
+                    .replace("{snapshot}", "ghost")
                     .replace("{drive}", "1")
                     .replace("{group}", "ghost")
                     .replace("{target}", "ghost")
@@ -299,6 +302,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         back_up_vm       401         401         403         404-vm      404-vm      404-project 404-vm
         eject_cdrom      401         401         403         404-vm      404-vm      404-project 404-vm
         insert_cdrom     401         401         403         404-vm      404-vm      404-project 404-vm
+        clone_vm         401         401         403         404-vm      404-vm      404-project 404-vm
         open_console     401         401         403         404-vm      404-vm      404-project 404-vm
         start_exec       401         401         403         404-vm      404-vm      404-project 404-vm
         get_exec         401         401         403         404-vm      404-vm      404-project 404-vm
@@ -315,6 +319,11 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         reset_vm         401         401         403         404-vm      404-vm      404-project 404-vm
         resume_vm        401         401         403         404-vm      404-vm      404-project 404-vm
         set_vm_security_groups 401         401         403         404-vm      404-vm      404-project 404-vm
+        list_vm_snapshots 401         401         404-vm      404-vm      404-vm      404-project 404-vm
+        create_vm_snapshot 401         401         403         404-vm      404-vm      404-project 404-vm
+        get_vm_snapshot  401         401         404-vm      404-vm      404-vm      404-project 404-vm
+        delete_vm_snapshot 401         401         403         404-vm      404-vm      404-project 404-vm
+        roll_back_vm     401         401         403         404-vm      404-vm      404-project 404-vm
         start_vm         401         401         403         404-vm      404-vm      404-project 404-vm
         stop_vm          401         401         403         404-vm      404-vm      404-project 404-vm
         unrescue_vm      401         401         403         404-vm      404-vm      404-project 404-vm

@@ -1,0 +1,135 @@
+//! Linked clones. The clone's task claims its empty disks and asks the source's task to fill them, because only that task
+//! knows when the source's layers are at rest.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use hearth_service::tasks::chain;
+use plasmavmc_client::agent::{Assignment, CloneSource, VmSpec, VmState};
+use plasmavmc_hypervisor::DiskId;
+use tokio::sync::oneshot;
+
+use super::disk_set::{Capture, DiskSet, Storage};
+use super::{MISSING, snapshot_id};
+use crate::command::Command;
+use crate::error::VmError;
+use crate::vm::VmTask;
+
+/// What a clone's task asks of its source's task.
+#[derive(Debug)]
+pub(crate) struct CloneRequest {
+    /// The clone's id, which also names a capture of the source's present state.
+    id: DiskId,
+    snapshot: Option<DiskId>,
+    /// The source's volumes, in the order of `disks` after the boot disk.
+    source_volumes: Vec<String>,
+    disks: Vec<Storage>,
+    vm_dir: PathBuf,
+}
+
+impl VmTask {
+    /// On the clone's side.
+    pub(super) async fn receive_clone(
+        &mut self,
+        wanted: &Assignment,
+        spec: &VmSpec,
+        source: &CloneSource,
+    ) -> Result<(), VmError> {
+        let mut pairs: Vec<_> = source.volume_ids.clone().into_iter().collect();
+        pairs.sort();
+        let (volumes, source_volumes): (Vec<_>, Vec<_>) = pairs.into_iter().unzip();
+        let disks = self.claim_disks(spec, &volumes).await?;
+        if disks.has_applied(self.id.as_str())? {
+            return Ok(());
+        }
+        self.report(wanted, VmState::Preparing, String::new());
+        let request = Box::new(CloneRequest {
+            id: snapshot_id(self.id.as_str())?,
+            snapshot: Some(&source.snapshot_id)
+                .filter(|id| !id.is_empty())
+                .map(|id| snapshot_id(id))
+                .transpose()?,
+            source_volumes,
+            disks: disks.disks.clone(),
+            vm_dir: disks.vm_dir.clone(),
+        });
+        let linked = self
+            .node
+            .vms
+            .ask(&source.vm_id, |done| Command::Clone { request, done })
+            .await;
+        linked.map_err(|why| VmError::Spec(format!("cannot clone its source VM: {why}")))?;
+        self.node.fail_points.reach("agent.clone.linked").await;
+        disks.mark_applied(self.id.as_str())
+    }
+
+    /// On the source's side.
+    pub(in crate::vm) async fn give_clone(
+        &mut self,
+        request: &CloneRequest,
+        done: oneshot::Sender<Result<(), String>>,
+    ) {
+        let result = self.link_clone(request, &done).await;
+        if result.is_err() {
+            self.yield_disks().await;
+        }
+        // The requester may have gone away.
+        let _ = done.send(result.map_err(|error| chain(&error)));
+    }
+
+    async fn link_clone(
+        &mut self,
+        request: &CloneRequest,
+        done: &oneshot::Sender<Result<(), String>>,
+    ) -> Result<(), VmError> {
+        let wanted = self.desired.borrow().clone();
+        let busy = |why: &str| Err(VmError::Spec(why.to_owned()));
+        let Some(spec) = wanted.spec.as_ref().filter(|_| self.adopted && !wanted.delete) else {
+            return busy("it is not ready");
+        };
+        if self.lending.is_active() && request.snapshot.is_none() {
+            return busy("a backup or transfer of it is in progress");
+        }
+        self.stop_reclaiming(Duration::ZERO).await?;
+        self.create_missing_disks(spec, &request.source_volumes).await?;
+        let disks = self.claim_disks(spec, &request.source_volumes).await?;
+        let linked = async {
+            let capture = match &request.snapshot {
+                Some(id) => disks
+                    .find(id)
+                    .await?
+                    .ok_or_else(|| VmError::Spec(format!("the snapshot is lost: {MISSING}")))?,
+                None => {
+                    disks.delete(&request.id).await?;
+                    self.capture(&disks, &request.id).await?.0
+                }
+            };
+            // The clone's task no longer holds its disks.
+            if done.is_closed() {
+                return busy("the request timed out");
+            }
+            link(&disks, &capture, request).await
+        };
+        let linked = linked.await;
+        linked.and(disks.delete(&request.id).await)
+    }
+}
+
+async fn link(source: &DiskSet, capture: &Capture, clone: &CloneRequest) -> Result<(), VmError> {
+    for ((from, layer), to) in source.disks.iter().zip(&capture.layers).zip(&clone.disks) {
+        match (from, layer, to) {
+            (Storage::File(from), Some(layer), Storage::File(to)) => to.clone_from(from, layer).await?,
+            (Storage::Rbd(from, _), _, Storage::Rbd(to, volume)) => {
+                // An interrupted attempt has cloned another point in time.
+                to.remove(volume.epoch).await?;
+                to.create_clone(from, capture.id.as_str(), volume.epoch).await?;
+            }
+            _ => {
+                return Err(VmError::Spec(
+                    "the clone's disks are of another storage class".to_owned(),
+                ));
+            }
+        }
+    }
+    source.restore_state(&capture.id, &clone.vm_dir)
+}

@@ -1,0 +1,286 @@
+//! The disks of a VM as one unit, whether they are layered files or RBD images.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use hearth_service::fs::write_atomic;
+use plasmavmc_client::agent::{VmSpec, Volume};
+use plasmavmc_hypervisor::kvm::layers::{LayerName, LayeredDisk, Pin};
+use plasmavmc_hypervisor::kvm::state_files;
+use plasmavmc_hypervisor::rbd::RbdImage;
+use plasmavmc_hypervisor::{DiskId, HypervisorError, Machine, MachineId};
+
+use crate::disks;
+use crate::error::VmError;
+use crate::node::Node;
+use crate::vm::VmTask;
+use crate::volumes::Claimed;
+
+/// Holds the id of the last rollback or clone that was completed.
+const APPLIED: &str = "applied";
+/// Begins the name of a firmware state file in a snapshot's directory.
+const STATE_PREFIX: &str = "state-";
+
+#[derive(Debug, Clone)]
+pub(super) enum Storage {
+    File(LayeredDisk),
+    Rbd(RbdImage, Box<Volume>),
+}
+
+/// The disks of a VM, the boot disk first. Volumes stay claimed in their epochs until this is dropped.
+#[derive(Debug)]
+pub(super) struct DiskSet {
+    pub(super) disks: Vec<Storage>,
+    /// Keeps what belongs to the VM as a whole. It is the boot disk if that is a file, so that it follows a shared one.
+    home: LayeredDisk,
+    pub(super) vm_dir: PathBuf,
+    _claims: Vec<Claimed>,
+}
+
+/// The contents of a [`DiskSet`] at one point in time.
+#[derive(Debug)]
+pub(super) struct Capture {
+    /// The name of the RBD snapshots, and of the pins if there are any.
+    pub(super) id: DiskId,
+    /// The frozen layer of each disk that is a file.
+    pub(super) layers: Vec<Option<LayerName>>,
+}
+
+fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> VmError {
+    let path = path.to_owned();
+    move |source| HypervisorError::Io { action, path, source }.into()
+}
+
+fn unsupported() -> VmError {
+    VmError::Spec("this hypervisor does not support snapshots".to_owned())
+}
+
+/// The boot volume, if there is one, and then the volumes with these ids.
+fn select<'a>(spec: &'a VmSpec, ids: &[String]) -> Result<Vec<&'a Volume>, VmError> {
+    let find = |id: &String| {
+        let found = spec.volumes.iter().find(|volume| volume.volume_id == *id);
+        found.ok_or_else(|| VmError::Spec(format!("volume {id} is not attached to the VM")))
+    };
+    spec.boot_volume
+        .iter()
+        .map(Ok)
+        .chain(ids.iter().map(find))
+        .collect()
+}
+
+/// Where a volume's data is. Nothing is claimed.
+pub(super) fn storage(node: &Node, volume: &Volume) -> Result<Storage, VmError> {
+    let disk = node.volumes.disk(volume)?;
+    Ok(match disk.rbd {
+        Some(image) => Storage::Rbd(image, Box::new(volume.clone())),
+        None => Storage::File(LayeredDisk {
+            volume: Some(disk.id),
+            active: disk.path,
+        }),
+    })
+}
+
+impl VmTask {
+    pub(super) fn root_disk(&self, spec: &VmSpec) -> Result<LayeredDisk, VmError> {
+        let hypervisor = self.node.registry.get(&spec.hypervisor)?;
+        hypervisor.root_disk(&self.id).ok_or_else(unsupported)
+    }
+
+    /// Claims the boot disk and the volumes with these ids.
+    pub(super) async fn claim_disks(&self, spec: &VmSpec, volume_ids: &[String]) -> Result<DiskSet, VmError> {
+        let root = self.root_disk(spec)?;
+        let (mut disks, mut claims) = (Vec::new(), Vec::new());
+        disks.extend(spec.boot_volume.is_none().then(|| Storage::File(root.clone())));
+        for volume in select(spec, volume_ids)? {
+            claims.push(self.node.volumes.claim(volume).await?);
+            disks.push(storage(&self.node, volume)?);
+        }
+        Ok(DiskSet {
+            vm_dir: root.dir().to_owned(),
+            home: match disks.first() {
+                Some(Storage::File(boot)) => boot.clone(),
+                _ => root,
+            },
+            disks,
+            _claims: claims,
+        })
+    }
+
+    /// Disks are created at the first start, which a snapshot or clone may precede.
+    pub(super) async fn create_missing_disks(
+        &self,
+        spec: &VmSpec,
+        volume_ids: &[String],
+    ) -> Result<(), VmError> {
+        let root = self.root_disk(spec)?;
+        if spec.boot_volume.is_none() && !root.active.exists() {
+            root.create_root(&disks::root_disk(&self.node, spec).await?.0)
+                .await?;
+        }
+        for volume in select(spec, volume_ids)? {
+            let missing = match storage(&self.node, volume)? {
+                Storage::File(disk) => !disk.active.exists(),
+                Storage::Rbd(image, _) => image.size().await?.is_none(),
+            };
+            if missing {
+                disks::volume_ready(&self.node, volume).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl DiskSet {
+    fn files(&self) -> impl Iterator<Item = &LayeredDisk> {
+        self.disks.iter().filter_map(|disk| match disk {
+            Storage::File(file) => Some(file),
+            Storage::Rbd(..) => None,
+        })
+    }
+
+    pub(super) fn has_rbd(&self) -> bool {
+        self.files().count() < self.disks.len()
+    }
+
+    pub(super) async fn flush(&self) -> Result<(), VmError> {
+        for file in self.files() {
+            file.flush().await?;
+        }
+        Ok(())
+    }
+
+    /// Freezes every disk. `machine` is the guest, which must be paused if there are RBD images.
+    pub(super) async fn capture(
+        &self,
+        id: &DiskId,
+        machine: Option<&mut (dyn Machine + 'static)>,
+    ) -> Result<Capture, VmError> {
+        for (name, bytes) in state_files::read(&self.vm_dir)? {
+            let path = self
+                .home
+                .create_snapshot_dir(id)?
+                .join(format!("{STATE_PREFIX}{name}"));
+            write_atomic(&path, &bytes, 0o600).map_err(io_error("write", &path))?;
+        }
+        let mut live = Vec::new();
+        if let Some(machine) = machine {
+            // A volume that was attached a moment ago is not open yet.
+            let plugged = machine.disks().await?;
+            let is_open = |id: &DiskId| plugged.iter().any(|disk| disk.id == *id);
+            let open = self
+                .files()
+                .filter(|file| file.volume.as_ref().is_none_or(is_open));
+            let open: Vec<LayeredDisk> = open.cloned().collect();
+            let layers = machine.layers().ok_or_else(unsupported)?.freeze(&open).await?;
+            live.extend(open.into_iter().zip(layers));
+        }
+        let mut layers = Vec::new();
+        for disk in &self.disks {
+            layers.push(match disk {
+                Storage::File(file) => match live.iter().find(|(open, _)| open == file) {
+                    Some((_, layer)) => Some(layer.clone()),
+                    None => Some(file.freeze().await?),
+                },
+                Storage::Rbd(image, _) => image.create_snapshot(id.as_str()).await.map(|()| None)?,
+            });
+        }
+        Ok(Capture {
+            id: id.clone(),
+            layers,
+        })
+    }
+
+    /// Makes a capture a snapshot.
+    pub(super) fn pin(&self, capture: &Capture, vm: &MachineId) -> Result<(), VmError> {
+        for (file, layer) in self.files().zip(capture.layers.iter().flatten()) {
+            file.pin(&capture.id, &Pin::new(layer.clone(), vm.clone()))?;
+        }
+        Ok(())
+    }
+
+    /// A snapshot, if every disk has it.
+    pub(super) async fn find(&self, id: &DiskId) -> Result<Option<Capture>, VmError> {
+        let mut layers = Vec::new();
+        for disk in &self.disks {
+            match disk {
+                Storage::File(file) => match file.pinned(id)? {
+                    Some(pin) => layers.push(Some(pin.layer)),
+                    None => return Ok(None),
+                },
+                Storage::Rbd(image, _) if image.snapshots().await?.iter().any(|name| name == id.as_str()) => {
+                    layers.push(None);
+                }
+                Storage::Rbd(..) => return Ok(None),
+            }
+        }
+        Ok(Some(Capture {
+            id: id.clone(),
+            layers,
+        }))
+    }
+
+    /// Removes whatever exists of a snapshot or capture.
+    pub(super) async fn delete(&self, id: &DiskId) -> Result<(), VmError> {
+        for disk in &self.disks {
+            match disk {
+                Storage::File(file) => file.unpin(id)?,
+                Storage::Rbd(image, _) => image.remove_snapshot(id.as_str()).await?,
+            }
+        }
+        Ok(self.home.unpin(id)?)
+    }
+
+    /// Returns the disks of a stopped VM to a snapshot. May be repeated until the guest starts.
+    pub(super) async fn roll_back(&self, capture: &Capture, node: &Node) -> Result<(), VmError> {
+        for (disk, layer) in self.disks.iter().zip(&capture.layers) {
+            match (disk, layer) {
+                (Storage::File(file), Some(layer)) => file.roll_back(layer).await?,
+                (Storage::Rbd(image, _), _) => image.rollback(capture.id.as_str()).await?,
+                (Storage::File(_), None) => unreachable!("a capture has a layer for each file"),
+            }
+            node.fail_points.reach("agent.rollback.disk").await;
+        }
+        self.restore_state(&capture.id, &self.vm_dir)
+    }
+
+    /// Replaces the firmware state in `vm_dir` by that of a capture.
+    pub(super) fn restore_state(&self, id: &DiskId, vm_dir: &Path) -> Result<(), VmError> {
+        state_files::clear(vm_dir)?;
+        for path in self.home.snapshot_files(id)? {
+            let name = path
+                .file_name()
+                .and_then(|name| name.to_str()?.strip_prefix(STATE_PREFIX));
+            if let Some(name) = name {
+                state_files::write(vm_dir, name, &fs::read(&path).map_err(io_error("read", &path))?)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the rollback or clone with this id is complete. The guest may have written since, so it must not be repeated.
+    pub(super) fn has_applied(&self, id: &str) -> Result<bool, VmError> {
+        let path = self.home.dir().join(APPLIED);
+        match fs::read(&path) {
+            Ok(applied) => Ok(applied == id.as_bytes()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            Err(error) => Err(io_error("read", &path)(error)),
+        }
+    }
+
+    pub(super) fn mark_applied(&self, id: &str) -> Result<(), VmError> {
+        self.home.create_dir()?;
+        let path = self.home.dir().join(APPLIED);
+        write_atomic(&path, id.as_bytes(), 0o600).map_err(io_error("write", &path))
+    }
+
+    /// Merges the layers of all disks but the boot disk, which no guest has open.
+    pub(super) async fn compact_data_volumes(&self) -> Result<(), VmError> {
+        for file in self.files().filter(|file| **file != self.home) {
+            while let Some(step) = file.tree()?.next_step() {
+                file.apply(&step).await?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,279 @@
+//! Snapshots of a VM: creates, deletes and rolls back as the assignment says.
+//!
+//! ```text
+//!   create:    freeze the guest ─> copy firmware state ─> freeze all disks at once ─> thaw ─> pin each disk's layer
+//!   rollback:  kill the guest ─> new active layers ─> firmware state ─> record its id
+//!   delete:    unpin ─> reclaim
+//! ```
+//!
+//! Nothing is journaled. A snapshot exists when all its disks have it; an interrupted one is taken again from the beginning.
+
+mod clone;
+mod disk_set;
+mod reclaim;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use hearth_service::tasks::chain;
+use plasmavmc_client::agent::{
+    Assignment, Rollback, SnapshotGoal, SnapshotReport, SnapshotSeen, SnapshotSpec, SnapshotStatus, VmSpec,
+};
+use plasmavmc_hypervisor::{DiskId, RunState};
+use tokio::time::{Instant, timeout};
+
+use super::{Next, Stopping, VmTask};
+use crate::error::VmError;
+use crate::guest::{Consistency, Freeze};
+pub(crate) use clone::CloneRequest;
+use disk_set::{Capture, DiskSet};
+use reclaim::Reclaim;
+
+/// A guest that takes longer to freeze gets a crash-consistent snapshot.
+const FREEZE_LIMIT: Duration = Duration::from_secs(20);
+
+/// What the task knows of the VM's snapshots in the current epoch.
+#[derive(Debug, Default)]
+pub(super) struct Snapshots {
+    epoch: u64,
+    seen: BTreeMap<String, SnapshotSeen>,
+    /// Unpinned, and reported as deleted once their space has been reclaimed.
+    unpinned: Vec<String>,
+    /// The id of the rollback that has ended, and why it was refused.
+    rolled_back: (String, String),
+    cloned: bool,
+    reclaim: Reclaim,
+}
+
+impl Snapshots {
+    pub(super) fn report(&self, wanted: &Assignment) -> Option<SnapshotReport> {
+        let plan = wanted.snapshots.as_ref()?;
+        let seen = plan.snapshots.iter().filter_map(|spec| self.seen.get(&spec.id));
+        let report = SnapshotReport {
+            snapshots: seen.cloned().collect(),
+            rollback_id: self.rolled_back.0.clone(),
+            rollback_error: self.rolled_back.1.clone(),
+            cloned: self.cloned,
+        };
+        Some(if self.epoch == wanted.epoch {
+            report
+        } else {
+            SnapshotReport::default()
+        })
+    }
+
+    /// Whether the disks are not yet those of the assignment.
+    pub(super) fn replaces_disks(&self, wanted: &Assignment) -> bool {
+        wanted.snapshots.as_ref().is_some_and(|plan| {
+            let rollback = plan.rollback.as_ref();
+            (plan.clone_source.is_some() && !self.cloned)
+                || rollback.is_some_and(|next| next.id != self.rolled_back.0)
+        })
+    }
+
+    fn status(&self, id: &str) -> SnapshotStatus {
+        self.seen.get(id).map(SnapshotSeen::status).unwrap_or_default()
+    }
+
+    fn note(&mut self, id: &str, status: SnapshotStatus, error: String, consistent: bool) {
+        let seen = SnapshotSeen {
+            id: id.to_owned(),
+            status: status.into(),
+            error,
+            consistent,
+        };
+        self.seen.insert(id.to_owned(), seen);
+    }
+}
+
+fn snapshot_id(text: &str) -> Result<DiskId, VmError> {
+    DiskId::try_from(text.to_owned()).map_err(|_| VmError::Spec(format!("invalid snapshot id `{text}`")))
+}
+
+fn find_snapshot<'a>(wanted: &'a Assignment, id: &str) -> Option<&'a SnapshotSpec> {
+    wanted
+        .snapshots
+        .as_ref()?
+        .snapshots
+        .iter()
+        .find(|snapshot| snapshot.id == id)
+}
+
+const MISSING: &str = "its data is not on the VM's disks, which were recreated or restored since";
+
+impl VmTask {
+    /// Does what the assignment asks of the disks. Runs before the guest is started or reported on.
+    pub(super) async fn advance_snapshots(&mut self, wanted: &Assignment) -> Result<Option<Next>, VmError> {
+        let Some(spec) = &wanted.spec else { return Ok(None) };
+        if self.snapshots.epoch != wanted.epoch {
+            self.snapshots = Snapshots {
+                epoch: wanted.epoch,
+                reclaim: std::mem::take(&mut self.snapshots.reclaim),
+                ..Snapshots::default()
+            };
+        }
+        // A transfer reads the disks; a rollback has ended it by now.
+        if self.lending.is_active() || wanted.migrate_in.is_some() || wanted.migrate_out.is_some() {
+            return Ok(None);
+        }
+        let plan = wanted.snapshots.clone().unwrap_or_default();
+        if let Some(source) = plan.clone_source.as_ref().filter(|_| !self.snapshots.cloned) {
+            self.receive_clone(wanted, spec, source).await?;
+            self.snapshots.cloned = true;
+        }
+        if let Some(rollback) = plan
+            .rollback
+            .as_ref()
+            .filter(|next| next.id != self.snapshots.rolled_back.0)
+            && let Some(next) = self.roll_back(wanted, spec, rollback).await?
+        {
+            return Ok(Some(next));
+        }
+        let listed = |id: &String| plan.snapshots.iter().any(|snapshot| snapshot.id == *id);
+        self.snapshots.seen.retain(|id, _| listed(id));
+        for snapshot in &plan.snapshots {
+            if let Err(error) = self.advance_snapshot(spec, snapshot).await {
+                let error = chain(&error);
+                tracing::warn!(vm = %self.id, snapshot = snapshot.name, error, "a snapshot step failed");
+                // A snapshot taken at some later time would not be the one that was asked for.
+                let status = match snapshot.goal() {
+                    SnapshotGoal::Create => SnapshotStatus::Failed,
+                    SnapshotGoal::Keep | SnapshotGoal::Delete => SnapshotStatus::Pending,
+                };
+                self.snapshots.note(&snapshot.id, status, error, false);
+                self.stop_reclaiming(Duration::ZERO).await?;
+            }
+        }
+        if !self.reclaim(wanted, spec).await {
+            for id in std::mem::take(&mut self.snapshots.unpinned) {
+                self.snapshots
+                    .note(&id, SnapshotStatus::Deleted, String::new(), false);
+            }
+        }
+        Ok(None)
+    }
+
+    async fn advance_snapshot(&mut self, spec: &VmSpec, snapshot: &SnapshotSpec) -> Result<(), VmError> {
+        let (id, status) = (snapshot_id(&snapshot.id)?, self.snapshots.status(&snapshot.id));
+        let deleting = snapshot.goal() == SnapshotGoal::Delete;
+        let done = match status {
+            _ if self.snapshots.unpinned.contains(&snapshot.id) => true,
+            SnapshotStatus::Pending => false,
+            SnapshotStatus::Ready | SnapshotStatus::Failed => !deleting,
+            SnapshotStatus::Deleted => true,
+        };
+        if done {
+            return Ok(());
+        }
+        self.stop_reclaiming(Duration::ZERO).await?;
+        if snapshot.goal() == SnapshotGoal::Create {
+            self.create_missing_disks(spec, &snapshot.volume_ids).await?;
+        }
+        let disks = self.claim_disks(spec, &snapshot.volume_ids).await?;
+        let (status, error, consistent) = if deleting {
+            disks.delete(&id).await?;
+            self.node.fail_points.reach("agent.snapshot.unpinned").await;
+            self.snapshots.unpinned.push(snapshot.id.clone());
+            (SnapshotStatus::Pending, "", false)
+        } else if disks.find(&id).await?.is_some() {
+            (SnapshotStatus::Ready, "", false)
+        } else if snapshot.goal() == SnapshotGoal::Create {
+            disks.delete(&id).await?;
+            let (capture, consistent) = self.capture(&disks, &id).await?;
+            self.node.fail_points.reach("agent.snapshot.frozen").await;
+            disks.pin(&capture, &self.id)?;
+            self.node.fail_points.reach("agent.snapshot.pinned").await;
+            tracing::info!(vm = %self.id, snapshot = snapshot.name, consistent, "snapshot created");
+            (SnapshotStatus::Ready, "", consistent)
+        } else {
+            (SnapshotStatus::Failed, MISSING, false)
+        };
+        self.snapshots
+            .note(&snapshot.id, status, error.to_owned(), consistent);
+        Ok(())
+    }
+
+    /// Captures all disks and the firmware state at one point in time, and tells whether the file systems are consistent.
+    async fn capture(&mut self, disks: &DiskSet, id: &DiskId) -> Result<(Capture, bool), VmError> {
+        // Before the guest is frozen, so that little is left to write while it waits.
+        disks.flush().await?;
+        let Some(machine) = self.machine.as_mut() else {
+            return Ok((disks.capture(id, None).await?, true));
+        };
+        let freeze = timeout(FREEZE_LIMIT, self.node.guests.freeze(&self.id)).await;
+        let freeze = freeze.unwrap_or_else(|_| Freeze::skipped("freezing timed out"));
+        // One QMP transaction covers only files.
+        if disks.has_rbd() && machine.status().await? == RunState::Running {
+            self.save_paused(true)?;
+            if let Some(machine) = self.machine.as_mut() {
+                machine.pause().await?;
+                let capture = disks.capture(id, Some(&mut **machine)).await;
+                machine.resume().await?;
+                self.save_paused(false)?;
+                return Ok((capture?, freeze.thaw().await == Consistency::FileSystem));
+            }
+        }
+        let capture = disks
+            .capture(id, self.machine.as_mut().map(|machine| &mut **machine as _))
+            .await;
+        let consistent = freeze.thaw().await == Consistency::FileSystem;
+        Ok((capture?, consistent))
+    }
+
+    /// An error keeps the guest off until all disks have been rolled back.
+    async fn roll_back(
+        &mut self,
+        wanted: &Assignment,
+        spec: &VmSpec,
+        rollback: &Rollback,
+    ) -> Result<Option<Next>, VmError> {
+        let snapshot = find_snapshot(wanted, &rollback.snapshot_id);
+        let volumes = snapshot.map_or(&[][..], |snapshot| &snapshot.volume_ids);
+        let disks = self.claim_disks(spec, volumes).await?;
+        let mut refusal = String::new();
+        if !disks.has_applied(&rollback.id)? {
+            match disks.find(&snapshot_id(&rollback.snapshot_id)?).await? {
+                None => refusal = format!("cannot roll back to the snapshot: {MISSING}"),
+                Some(_) if self.machine.is_some() => {
+                    // What a shutdown would write is about to be discarded.
+                    let now = Instant::now();
+                    self.stopping = Some(Stopping {
+                        deadline: now,
+                        press_at: now,
+                    });
+                    return self.stop(wanted).await.map(Some);
+                }
+                Some(capture) => {
+                    disks.roll_back(&capture, &self.node).await?;
+                    self.node.fail_points.reach("agent.rollback.replaced").await;
+                    disks.mark_applied(&rollback.id)?;
+                    tracing::info!(vm = %self.id, snapshot = rollback.snapshot_id, "rolled back");
+                }
+            }
+        }
+        self.snapshots.rolled_back = (rollback.id.clone(), refusal);
+        Ok(None)
+    }
+
+    /// Frees what the snapshots of a deleted VM hold on volumes, which outlive it.
+    pub(super) async fn release_snapshots(&mut self, wanted: &Assignment) {
+        let (Some(spec), Some(plan)) = (&wanted.spec, &wanted.snapshots) else {
+            return;
+        };
+        let volumes: Vec<String> = spec
+            .volumes
+            .iter()
+            .map(|volume| volume.volume_id.clone())
+            .collect();
+        let released = async {
+            let disks = self.claim_disks(spec, &volumes).await?;
+            for snapshot in &plan.snapshots {
+                disks.delete(&snapshot_id(&snapshot.id)?).await?;
+            }
+            disks.compact_data_volumes().await
+        };
+        if let Err(error) = released.await {
+            tracing::warn!(vm = %self.id, error = %chain(&error), "the volumes' next VM will free the snapshots");
+        }
+    }
+}

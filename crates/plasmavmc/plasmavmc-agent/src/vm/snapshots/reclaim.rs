@@ -1,0 +1,207 @@
+//! Frees and merges the layers that no snapshot needs, in the background, one step at a time.
+//!
+//! A merge may take hours, so it gives way to anything else that is asked of the VM and starts again afterwards.
+
+use std::time::Duration;
+
+use hearth_service::tasks::{Kind, chain};
+use plasmavmc_client::agent::{Assignment, Power, VmSpec, Volume};
+use plasmavmc_hypervisor::kvm::layers::{LayeredDisk, Step};
+use plasmavmc_hypervisor::{HypervisorError, RunState};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::Snapshots;
+use super::disk_set::{Storage, storage};
+use crate::error::VmError;
+use crate::vm::{VmTask, power_generation};
+
+/// How often the layers are examined. Nothing tells a VM that its clone or source was deleted.
+const INTERVAL: Duration = Duration::from_secs(30);
+const MERGE_POLL: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Default)]
+pub(super) struct Reclaim {
+    merge: Option<Merge>,
+    /// QEMU is known to have no merge or half-made snapshot other than `merge`.
+    settled: bool,
+    /// The epoch and generation of the last assignment.
+    assignment: (u64, u64),
+    not_before: Option<Instant>,
+}
+
+#[derive(Debug)]
+enum Merge {
+    InQemu,
+    /// `qemu-img` runs in a task, which ends when `cancel` is dropped.
+    Offline {
+        cancel: oneshot::Sender<()>,
+        result: oneshot::Receiver<Result<(), HypervisorError>>,
+    },
+}
+
+impl Snapshots {
+    /// `until`, or earlier while a merge needs polling.
+    pub(in crate::vm) fn wake_at(&self, until: Instant) -> Instant {
+        match self.reclaim.merge {
+            Some(_) => until.min(Instant::now() + MERGE_POLL),
+            None => until,
+        }
+    }
+}
+
+impl VmTask {
+    /// Ends a merge if the assignment has changed, and what an earlier agent process left in QEMU. Runs before any step that
+    /// touches the disks.
+    pub(in crate::vm) async fn settle_layers(&mut self, wanted: &Assignment) -> Result<(), VmError> {
+        let reclaim = &mut self.snapshots.reclaim;
+        let assignment = (wanted.epoch, wanted.generation);
+        if std::mem::replace(&mut reclaim.assignment, assignment) == assignment && reclaim.settled {
+            return Ok(());
+        }
+        let Err(error) = self.stop_reclaiming(Duration::ZERO).await else {
+            return Ok(());
+        };
+        // A guest that is dead or is to be stopped must not wait for its monitor.
+        let state = match self.machine.as_mut() {
+            Some(machine) => machine.status().await.ok(),
+            None => None,
+        };
+        let ends = wanted.delete || wanted.power() != Power::On || state == Some(RunState::Gone);
+        if ends { Ok(()) } else { Err(error) }
+    }
+
+    /// Ends a merge, and starts no other for the time of `pause`.
+    pub(in crate::vm) async fn stop_reclaiming(&mut self, pause: Duration) -> Result<(), VmError> {
+        let reclaim = &mut self.snapshots.reclaim;
+        reclaim.not_before = Some(Instant::now() + pause);
+        if let Some(Merge::Offline { cancel, result }) = reclaim.merge.take() {
+            drop(cancel);
+            // Whatever its outcome, the next step is chosen from the files.
+            let _ = result.await;
+        }
+        reclaim.settled = false;
+        if let Some(layers) = self.machine.as_mut().and_then(|machine| machine.layers()) {
+            layers.settle().await?;
+        }
+        reclaim.settled = true;
+        Ok(())
+    }
+
+    /// Makes way for a copy or export. If that fails, their own locks refuse them.
+    pub(in crate::vm) async fn yield_disks(&mut self) {
+        if let Err(error) = self.stop_reclaiming(INTERVAL).await {
+            tracing::warn!(vm = %self.id, error = %chain(&error), "cannot cancel a merge");
+        }
+    }
+
+    /// Returns whether a merge is in progress.
+    pub(super) async fn reclaim(&mut self, wanted: &Assignment, spec: &VmSpec) -> bool {
+        let outcome = self.reclaim_step(wanted, spec).await;
+        if let Err(error) = &outcome {
+            tracing::warn!(vm = %self.id, error = %chain(error), "cannot merge the disk's layers; retrying later");
+            let reclaim = &mut self.snapshots.reclaim;
+            (reclaim.merge, reclaim.settled) = (None, false);
+            reclaim.not_before = Some(Instant::now() + INTERVAL);
+        }
+        outcome.unwrap_or(false)
+    }
+
+    async fn reclaim_step(&mut self, wanted: &Assignment, spec: &VmSpec) -> Result<bool, VmError> {
+        let done = match (
+            &mut self.snapshots.reclaim.merge,
+            self.machine.as_mut().and_then(|machine| machine.layers()),
+        ) {
+            (Some(Merge::InQemu), Some(layers)) => layers.merge_is_done().await?,
+            (Some(Merge::Offline { result, .. }), _) => match result.try_recv() {
+                Ok(merged) => merged.map(|()| true)?,
+                Err(error) => error == oneshot::error::TryRecvError::Closed,
+            },
+            _ => true,
+        };
+        if !done {
+            return Ok(true);
+        }
+        let reclaim = &mut self.snapshots.reclaim;
+        reclaim.merge = None;
+        let off = self.guest_off == Some((wanted.epoch, power_generation(wanted)));
+        let steady = self.hold.is_none() && (wanted.power() == Power::On && !off) == self.machine.is_some();
+        if !steady || !reclaim.settled || reclaim.not_before.is_some_and(|at| at > Instant::now()) {
+            return Ok(false);
+        }
+        let Ok(root) = self.root_disk(spec) else {
+            return Ok(false);
+        };
+        if spec.boot_volume.is_none() && self.reclaim_disk(&root, None).await? {
+            return Ok(true);
+        }
+        for volume in spec.boot_volume.iter().chain(&spec.volumes) {
+            if let Storage::File(disk) = storage(&self.node, volume)?
+                && self.reclaim_disk(&disk, Some(volume)).await?
+            {
+                return Ok(true);
+            }
+        }
+        self.snapshots.reclaim.not_before = Some(Instant::now() + INTERVAL);
+        Ok(false)
+    }
+
+    /// Returns whether it has started a merge.
+    async fn reclaim_disk(&mut self, disk: &LayeredDisk, volume: Option<&Volume>) -> Result<bool, VmError> {
+        // Left by a VM that had the volume before, or by an interrupted clone.
+        let mut stale = Vec::new();
+        for id in disk.snapshots()? {
+            stale.extend(
+                disk.pinned(&id)?
+                    .is_none_or(|pin| pin.vm != self.id)
+                    .then_some(id),
+            );
+        }
+        if stale.is_empty() && disk.tree()?.next_step().is_none() {
+            return Ok(false);
+        }
+        let claim = match volume {
+            Some(volume) => Some(self.node.volumes.claim(volume).await?),
+            None => None,
+        };
+        stale.iter().try_for_each(|id| disk.unpin(id))?;
+        let (step, on_chain) = loop {
+            let tree = disk.tree()?;
+            match tree.next_step() {
+                None => return Ok(false),
+                Some(step @ Step::Remove(_)) => disk.apply(&step).await?,
+                Some(step) => {
+                    let off_chain =
+                        matches!(&step, Step::Commit { child, .. } if !tree.chain().contains(&child));
+                    break (step, !off_chain);
+                }
+            }
+        };
+        tracing::info!(vm = %self.id, volume = ?disk.volume, ?step, "merging layers");
+        if let Some(layers) = self
+            .machine
+            .as_mut()
+            .filter(|_| on_chain)
+            .and_then(|machine| machine.layers())
+        {
+            let begun = layers.begin_merge(disk, &step).await?;
+            self.snapshots.reclaim.merge = begun.then_some(Merge::InQemu);
+            self.node.fail_points.reach("agent.snapshot.merging").await;
+            return Ok(begun);
+        }
+        let ((cancel, cancelled), (done, result)) = (oneshot::channel::<()>(), oneshot::channel());
+        let disk = disk.clone();
+        self.node.tasks.spawn("merge", Kind::Background, async move {
+            let merged = tokio::select! {
+                merged = disk.apply(&step) => merged,
+                _ = cancelled => Ok(()),
+            };
+            drop(claim);
+            // The VM's task may have ended.
+            let _ = done.send(merged);
+            Ok(())
+        });
+        self.snapshots.reclaim.merge = Some(Merge::Offline { cancel, result });
+        Ok(true)
+    }
+}

@@ -1,0 +1,206 @@
+//! Layered disks under a real QEMU and the tiny image's kernel: what the guest wrote is read back from every snapshot and clone.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use plasmavmc_hypervisor::kvm::layers::{Chain, LayerName, LayeredDisk, Pin, Step};
+use plasmavmc_hypervisor::kvm::volume_file;
+use plasmavmc_hypervisor::{
+    Accelerator, AcceleratorKind, DiskId, Hypervisor, KvmBackend, MachineId, VolumeDisk,
+};
+use tokio::time::sleep;
+
+use crate::qemu_volumes::spec;
+use crate::shell::{LIMIT, Shell};
+use crate::{sweep, tiny};
+
+const MIB: u64 = 1 << 20;
+/// Where the test writes, in MiB: beyond the end of the image.
+const MARK: u64 = 240;
+const BULK: u64 = 244;
+
+fn id(number: usize) -> DiskId {
+    DiskId::try_from(format!("0199c2f2-7d3c-7a53-9b7e-{number:012}")).unwrap()
+}
+
+/// Reads the mark with `qemu-io`, which follows the headers.
+fn mark(layer: &Path) -> u8 {
+    let read = Command::new("qemu-io")
+        .args(["-r", "-U", "-f", "qcow2", "-c", &format!("read -v {MARK}M 1")])
+        .arg(layer)
+        .output()
+        .unwrap();
+    let text = String::from_utf8_lossy(&read.stdout);
+    let byte = text
+        .split_whitespace()
+        .nth(1)
+        .unwrap_or_else(|| panic!("{read:?}"));
+    u8::from_str_radix(byte, 16).unwrap()
+}
+
+fn pinned(disk: &LayeredDisk, snapshot: usize) -> LayerName {
+    disk.pinned(&id(snapshot)).unwrap().unwrap().layer
+}
+
+fn snapshot_mark(disk: &LayeredDisk, snapshot: usize) -> u8 {
+    mark(&disk.dir().join(pinned(disk, snapshot).as_str()))
+}
+
+fn allocated(disk: &LayeredDisk) -> u64 {
+    let files = fs::read_dir(disk.dir()).unwrap().map(|entry| entry.unwrap());
+    let layers = files.filter(|entry| entry.path().extension().is_some_and(|end| end == "qcow2"));
+    layers.map(|entry| entry.metadata().unwrap().blocks() * 512).sum()
+}
+
+impl Shell {
+    async fn write_marks(&mut self, mark: char) {
+        let write = format!("echo {mark} | dd of=/dev/$d bs=1M seek={MARK} conv=fsync 2>/dev/null");
+        self.run(&format!("for d in vda vdb; do {write}; done")).await;
+    }
+
+    async fn read_marks(&mut self) -> String {
+        let read = format!("dd if=/dev/$d bs=1M skip={MARK} count=1 iflag=direct 2>/dev/null | head -c 1");
+        self.run(&format!("for d in vda vdb; do {read}; done; echo"))
+            .await
+    }
+
+    async fn snapshot(&mut self, disks: &[LayeredDisk], snapshot: usize) {
+        let vm = self.machine.info().id.clone();
+        let layers = self.machine.layers().unwrap().freeze(disks).await.unwrap();
+        for (disk, layer) in disks.iter().zip(layers) {
+            disk.pin(&id(snapshot), &Pin::new(layer, vm.clone())).unwrap();
+        }
+    }
+
+    async fn delete(&mut self, disks: &[LayeredDisk], snapshot: usize) {
+        let layers = self.machine.layers().unwrap();
+        for disk in disks {
+            disk.unpin(&id(snapshot)).unwrap();
+            while let Some(step) = disk.tree().unwrap().next_step() {
+                if matches!(step, Step::Remove(_)) {
+                    disk.apply(&step).await.unwrap();
+                    continue;
+                }
+                assert!(layers.begin_merge(disk, &step).await.unwrap());
+                let begin = Instant::now();
+                while !layers.merge_is_done().await.unwrap() {
+                    assert!(begin.elapsed() < LIMIT, "the merge does not end");
+                    sleep(Duration::from_millis(20)).await;
+                }
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
+    let image = match tiny::image() {
+        Ok(image) => image,
+        Err(reason) => return println!("SKIPPED: {reason}"),
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let _sweep = sweep::Sweep(dir.path().join("vms"));
+    let accelerator = Accelerator {
+        kind: AcceleratorKind::Tcg,
+        reason: "test".to_owned(),
+    };
+    let backend = KvmBackend::new(&dir.path().join("vms"), accelerator).unwrap();
+    let volume = LayeredDisk {
+        volume: Some(id(0)),
+        active: dir.path().join("volume/disk.qcow2"),
+    };
+    volume.create_dir().unwrap();
+    volume_file::make(&volume.active, 256 * MIB, None).await.unwrap();
+    let attached: VolumeDisk =
+        serde_json::from_value(serde_json::json!({ "id": id(0), "path": volume.active })).unwrap();
+    let mut spec = spec("snapshots", &image, vec![attached]);
+    spec.disk.size_bytes = 256 * MIB;
+    let disks = [backend.root_disk(&spec.id).unwrap(), volume];
+    let root = &disks[0];
+    let mut guest = Shell::open(backend.start(&spec).await.unwrap()).await;
+
+    for (snapshot, mark) in [(1, 'a'), (2, 'b'), (3, 'c'), (4, 'd')] {
+        guest.write_marks(mark).await;
+        guest.snapshot(&disks, snapshot).await;
+    }
+    guest.write_marks('e').await;
+    assert!(root.freeze().await.is_err(), "the guest has the disk open");
+
+    // QEMU refuses the transaction while a copy reads the volume; the root disk's renames are undone too.
+    let copy = dir.path().join("volume/copy");
+    guest.machine.copy(&id(0), &copy).await.unwrap();
+    if guest.machine.layers().unwrap().freeze(&disks).await.is_err() {
+        assert_eq!(Chain::read(&root.active).unwrap().frozen.len(), 4);
+    }
+    while !guest.machine.copied(&id(0)).await.unwrap() {
+        sleep(Duration::from_millis(20)).await;
+    }
+    assert_eq!(mark(&copy), b'e');
+
+    // From the middle, the bottom and the top of the chain.
+    for (deleted, remaining) in [(2, &[1, 3, 4][..]), (1, &[3, 4]), (4, &[3])] {
+        guest.delete(&disks, deleted).await;
+        for disk in &disks {
+            assert_eq!(Chain::read(&disk.active).unwrap().frozen.len(), remaining.len());
+            for snapshot in remaining {
+                assert_eq!(usize::from(snapshot_mark(disk, *snapshot) - b'a') + 1, *snapshot);
+            }
+        }
+        assert_eq!(guest.read_marks().await, "ee");
+    }
+
+    // TRIM frees the active layer at once, and a frozen one when it is merged.
+    let fill =
+        format!("yes | dd of=/dev/vda bs=1M seek={BULK} count=8 iflag=fullblock conv=fsync 2>/dev/null");
+    let trim = format!("blkdiscard -o {} -l {} /dev/vda; sync", BULK * MIB, 8 * MIB);
+    let empty = allocated(root);
+    guest.run(&fill).await;
+    assert!(allocated(root) >= empty + 8 * MIB);
+    assert_eq!(guest.run(&trim).await, "");
+    guest.snapshot(&disks, 5).await;
+    assert!(allocated(root) < empty + 4 * MIB);
+    guest.run(&fill).await;
+    guest.snapshot(&disks, 6).await;
+    guest.run(&trim).await;
+    guest.snapshot(&disks, 7).await;
+    assert!(allocated(root) >= empty + 8 * MIB);
+    guest.delete(&disks, 6).await;
+    assert!(allocated(root) < empty + 4 * MIB);
+
+    guest.write_marks('f').await;
+    guest.machine.grow(&id(0), 260 * MIB).await.unwrap();
+    guest.unplugged(&id(0)).await;
+    assert_eq!(
+        volume_file::size(&disks[1].active).await.unwrap(),
+        Some(260 * MIB)
+    );
+    guest.machine.end().await.unwrap();
+    assert_eq!((mark(&root.active), mark(&disks[1].active)), (b'f', b'f'));
+
+    // A rollback keeps later snapshots, and a clone outlives its source.
+    root.roll_back(&pinned(root, 3)).await.unwrap();
+    assert_eq!((mark(&root.active), snapshot_mark(root, 7)), (b'c', b'e'));
+    let clone_id = MachineId::try_from(format!("{}-clone", spec.id)).unwrap();
+    let clone = backend.root_disk(&clone_id).unwrap();
+    clone.clone_from(root, &pinned(root, 7)).await.unwrap();
+    assert_eq!(
+        clone.tree().unwrap().next_step(),
+        None,
+        "shared layers are not merged"
+    );
+    backend.delete(&spec.id).await.unwrap();
+    while let Some(step) = clone.tree().unwrap().next_step() {
+        clone.apply(&step).await.unwrap();
+    }
+    assert_eq!(fs::read_dir(clone.dir()).unwrap().count(), 1);
+    assert_eq!(mark(&clone.active), b'e');
+    let check = Command::new("qemu-img")
+        .arg("check")
+        .arg(&clone.active)
+        .output()
+        .unwrap();
+    assert!(check.status.success(), "{check:?}");
+}

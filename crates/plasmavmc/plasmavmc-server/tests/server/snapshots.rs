@@ -1,0 +1,286 @@
+//! Snapshots, rollbacks and clones at the real router and store, with a simulated agent.
+
+use hearth_types::{ErrorKind, Name};
+use plasmavmc_client::agent::{
+    Assignment, SnapshotGoal, SnapshotReport, SnapshotSeen, SnapshotSpec, SnapshotStatus,
+};
+use plasmavmc_client::snapshots::{VmClone, VmSnapshot, VmSnapshotCreate, VmSnapshotState};
+use plasmavmc_client::types::{Operation, OperationState, QuotaLimits, VmCreate, VolumeState};
+use plasmavmc_client::update::VmUpdate;
+use plasmavmc_client::{ClientError, PlasmaClient};
+
+use crate::agent::{KEEPS, SMALL, SimAgent, Size};
+use crate::harness::{Cluster, name, until};
+use crate::lifecycle::{gone, settled};
+use crate::volumes;
+
+const CAPABLE: Size = Size {
+    features: &["volumes", "boot_volumes", "vm_update", "snapshots"],
+    ..KEEPS
+};
+
+/// What the simulated agent reports. It fails a snapshot named `fails`, loses `lost`, and never finishes `slow` or a clone named so.
+pub(crate) fn report(assignment: &Assignment) -> Option<SnapshotReport> {
+    let plan = assignment.snapshots.as_ref()?;
+    let seen = |spec: &SnapshotSpec| {
+        let (status, error) = match (spec.goal(), spec.name.as_str()) {
+            (SnapshotGoal::Delete, _) => (SnapshotStatus::Deleted, ""),
+            (_, "slow") => (SnapshotStatus::Pending, ""),
+            (_, "fails") | (SnapshotGoal::Keep, "lost") => (SnapshotStatus::Failed, "no space left"),
+            _ => (SnapshotStatus::Ready, ""),
+        };
+        SnapshotSeen {
+            id: spec.id.clone(),
+            status: status.into(),
+            error: error.to_owned(),
+            consistent: true,
+        }
+    };
+    Some(SnapshotReport {
+        snapshots: plan.snapshots.iter().map(seen).collect(),
+        rollback_id: plan.rollback.clone().unwrap_or_default().id,
+        rollback_error: String::new(),
+        cloned: assignment.spec.as_ref().is_some_and(|spec| spec.name != "slow"),
+    })
+}
+
+struct Fixture {
+    client: PlasmaClient,
+    project: Name,
+    web: Name,
+}
+
+impl Fixture {
+    /// A running VM `web`.
+    async fn new(client: PlasmaClient, project: Name) -> Self {
+        let request = VmCreate::new("web", "tiny");
+        until("the VM is placed", async || {
+            client.create_vm(&project, &request, None).await.ok()
+        })
+        .await;
+        settled(&client, &project, "web").await;
+        let web = name("web");
+        Self { client, project, web }
+    }
+
+    async fn attach(&self, volume: &str) {
+        let (client, project) = (&self.client, &self.project);
+        client
+            .create_volume(project, &volumes::wanted(volume, "local", 8))
+            .await
+            .unwrap();
+        volumes::is(client, project, volume, VolumeState::Available).await;
+        client.attach_volume(project, &name(volume), "web").await.unwrap();
+        volumes::is(client, project, volume, VolumeState::Attached).await;
+    }
+
+    async fn create(&self, snapshot: &str) -> Result<VmSnapshot, ClientError> {
+        self.client
+            .create_vm_snapshot(&self.project, &self.web, &VmSnapshotCreate::new(snapshot))
+            .await
+    }
+
+    async fn ended(&self, operation: Option<String>) -> Operation {
+        let id = operation.unwrap();
+        until("the operation has ended", async || {
+            let operation = self.client.get_operation(&self.project, &id).await.unwrap();
+            matches!(operation.state, OperationState::Done | OperationState::Failed).then_some(operation)
+        })
+        .await
+    }
+
+    async fn take(&self, snapshot: &str) -> Operation {
+        self.ended(self.create(snapshot).await.unwrap().operation).await
+    }
+
+    async fn delete(&self, snapshot: &str) {
+        let deleting = self
+            .client
+            .delete_vm_snapshot(&self.project, &self.web, &name(snapshot))
+            .await;
+        assert_eq!(
+            self.ended(deleting.unwrap().operation).await.state,
+            OperationState::Done
+        );
+    }
+
+    async fn has(&self, expected: &[(&str, VmSnapshotState)]) {
+        until(&format!("the snapshots are {expected:?}"), async || {
+            let all = self
+                .client
+                .list_vm_snapshots(&self.project, &self.web)
+                .await
+                .unwrap();
+            let states = all
+                .iter()
+                .map(|snapshot| (snapshot.name.as_str(), snapshot.state));
+            states.eq(expected.iter().copied()).then_some(())
+        })
+        .await;
+    }
+
+    async fn storage_used(&self) -> u64 {
+        self.client
+            .get_quota(&self.project)
+            .await
+            .unwrap()
+            .volume_bytes_used
+    }
+}
+
+#[track_caller]
+fn assert_refused<T: std::fmt::Debug>(outcome: Result<T, ClientError>, kind: ErrorKind, text: &str) {
+    let error = outcome.unwrap_err();
+    assert!(
+        error.kind() == Some(kind) && error.to_string().contains(text),
+        "{error}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_holds_settings_volumes_and_quota_until_it_is_deleted() {
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.ready().await;
+    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], CAPABLE).await;
+    let f = Fixture::new(client, project).await;
+    let (client, project, web) = (&f.client, &f.project, &f.web);
+    f.attach("data").await;
+    let before = f.storage_used().await;
+    assert_eq!(f.take("first").await.kind, "create_snapshot");
+    let first = client
+        .get_vm_snapshot(project, web, &name("first"))
+        .await
+        .unwrap();
+    assert_eq!((first.volumes, first.consistent), (vec!["data".to_owned()], true));
+    assert_eq!(f.storage_used().await, before + first.size_bytes);
+    assert_refused(f.create("first").await, ErrorKind::AlreadyExists, "already has");
+    assert_refused(
+        f.create("No Name").await,
+        ErrorKind::InvalidArgument,
+        "snapshot name",
+    );
+    let detached = client.detach_volume(project, &name("data")).await;
+    assert_refused(detached, ErrorKind::FailedPrecondition, "`first`");
+
+    let mut update = VmUpdate::default();
+    update.vcpus = Some(2);
+    client.update_vm(project, web, &update, None).await.unwrap();
+    f.take("second").await;
+    let rolled = client.roll_back_vm(project, web, &name("first")).await.unwrap();
+    assert_eq!(Some(rolled.vcpus), first.vcpus);
+    assert_eq!(f.ended(rolled.vm.operation).await.state, OperationState::Done);
+    f.has(&[
+        ("first", VmSnapshotState::Ready),
+        ("second", VmSnapshotState::Ready),
+    ])
+    .await;
+
+    let limits = QuotaLimits {
+        volume_bytes: Some(f.storage_used().await),
+        ..QuotaLimits::default()
+    };
+    let recounted = client.set_quota(project, &limits).await.unwrap();
+    assert_eq!(recounted.volume_bytes_used, before + 2 * first.size_bytes);
+    assert_refused(f.create("third").await, ErrorKind::ResourceExhausted, "quota");
+    f.delete("first").await;
+    f.take("third").await;
+    client.delete_vm(project, web).await.unwrap();
+    gone(client, project, "web").await;
+    assert_eq!(f.storage_used().await, before);
+    let keys = cluster.keys_of_vms().await;
+    assert!(!keys.iter().any(|key| key.contains("/snapshots/")), "{keys:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failed_lost_and_unfinished_snapshots_say_so() {
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.ready().await;
+    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], CAPABLE).await;
+    let f = Fixture::new(client, project).await;
+    assert_eq!(f.take("fails").await.error.as_deref(), Some("no space left"));
+    f.has(&[]).await;
+    assert_eq!(f.storage_used().await, 0);
+
+    f.take("lost").await;
+    f.has(&[("lost", VmSnapshotState::Lost)]).await;
+    let rolled = f.client.roll_back_vm(&f.project, &f.web, &name("lost")).await;
+    assert_refused(rolled, ErrorKind::FailedPrecondition, "`lost`");
+    f.delete("lost").await;
+
+    let slow = f.create("slow").await.unwrap();
+    assert_refused(
+        f.create("next").await,
+        ErrorKind::FailedPrecondition,
+        "taking a snapshot",
+    );
+    f.delete("slow").await;
+    assert_eq!(f.ended(slow.operation).await.state, OperationState::Failed);
+
+    for number in 0..32 {
+        f.take(&format!("s{number}")).await;
+    }
+    assert_refused(
+        f.create("more").await,
+        ErrorKind::ResourceExhausted,
+        "limit of 32",
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_clone_has_its_own_identity_and_protects_its_source_until_it_exists() {
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.ready().await;
+    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], CAPABLE).await;
+    let f = Fixture::new(client, project).await;
+    let (client, project, web) = (&f.client, &f.project, &f.web);
+    f.take("bare").await;
+    f.attach("data").await;
+    let source = client.get_vm(project, web).await.unwrap();
+    let copy = client
+        .clone_vm(project, web, &VmClone::new("copy"))
+        .await
+        .unwrap();
+    assert!(copy.id != source.id && copy.address != source.address);
+    f.ended(copy.vm.operation).await;
+    volumes::is(client, project, "copy-data", VolumeState::Attached).await;
+    let again = client.clone_vm(project, web, &VmClone::new("copy")).await;
+    assert_refused(again, ErrorKind::AlreadyExists, "`copy`");
+
+    let mut slow = VmClone::new("slow");
+    slow.snapshot = Some("bare".to_owned());
+    client.clone_vm(project, web, &slow).await.unwrap();
+    assert!(
+        client
+            .get_volume(project, &name("slow-data"))
+            .await
+            .unwrap_err()
+            .is_not_found()
+    );
+    assert_refused(
+        client.delete_vm(project, web).await,
+        ErrorKind::FailedPrecondition,
+        "being cloned",
+    );
+    let deleted = client.delete_vm_snapshot(project, web, &name("bare")).await;
+    assert_refused(deleted, ErrorKind::FailedPrecondition, "being cloned");
+    for vm in ["slow", "web"] {
+        client.delete_vm(project, &name(vm)).await.unwrap();
+        gone(client, project, vm).await;
+    }
+    let quota = client.get_quota(project).await.unwrap();
+    assert_eq!(
+        (quota.vms_used, quota.volumes_used, quota.volume_bytes_used),
+        (1, 2, 16 << 20)
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_older_agent_is_given_no_snapshot_or_clone() {
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.ready().await;
+    let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
+    let f = Fixture::new(client, project).await;
+    assert_refused(f.create("first").await, ErrorKind::FailedPrecondition, "too old");
+    let cloned = f.client.clone_vm(&f.project, &f.web, &VmClone::new("copy")).await;
+    assert_refused(cloned, ErrorKind::FailedPrecondition, "too old");
+}

@@ -1,0 +1,197 @@
+//! Snapshots, rollbacks and clones of a real guest, with its agent and its QEMU killed on the way.
+
+use std::fs;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::guest::Console;
+use hearth_tests::{Platform, leaks, send, store, wait};
+use nix::sys::signal::Signal;
+
+#[test]
+fn a_guest_reads_its_bytes_after_rollbacks_migration_and_cloning() -> Result<()> {
+    if test_env::requires_full("snapshots of a real guest") {
+        return Ok(());
+    }
+    Platform::scenario(&[store::NEED], |platform| {
+        platform.hearth("cluster init --nodes 2").ok()?;
+        for node in ["node01", "node02"] {
+            fs::create_dir_all(platform.data().join(format!("agent-{node}/fail-points")))?;
+        }
+        platform.up("--no-first-vm --nodes 2")?;
+        let clean = leaks::Traces::of(platform)?;
+        for command in [
+            "vm create web --image tiny --memory 128MiB --disk 256MiB --wait",
+            "volume create data --size 256MiB --class shared --wait",
+            "volume attach data web --wait",
+        ] {
+            platform.hearth(command).ok()?;
+        }
+        let web = Guest::new(platform, "web")?;
+        branches(&web).context("snapshots and rollbacks")?;
+        let copy = clones(&web).context("clones")?;
+        for command in [
+            "vm delete copy --wait",
+            "volume delete copy-data --wait",
+            "volume delete data --wait",
+            "volume delete full --wait",
+        ] {
+            platform.hearth(command).ok()?;
+        }
+        clean.are_all(platform, 60)?;
+        leaks::no_file_names(platform, &[web.id, copy.id])
+    })
+}
+
+/// Leaves `web` running with the mark `b` and the snapshots `one` (`a`) and `three` (`d`).
+fn branches(web: &Guest<'_>) -> Result<()> {
+    let platform = web.platform;
+    web.write('a')?;
+    web.killed_at("agent.snapshot.frozen", "vm snapshot create web one --wait")?;
+    web.write('b')?;
+    web.killed_at("agent.snapshot.pinned", "vm snapshot create web two --wait")?;
+    web.write('c')?;
+    platform
+        .hearth("volume detach data")
+        .refused()?
+        .says(&["`one`, `two`"])?;
+    platform.hearth("volume snapshot data --as full --wait").ok()?;
+    platform
+        .hearth("vm backup web")
+        .arg(platform.sandbox().path().join("backups"))
+        .ok()?;
+
+    web.restarts(|| web.killed_at("agent.rollback.disk", "vm snapshot rollback web one --wait"))?;
+    web.reads("aa")?;
+    web.write('d')?;
+    platform.hearth("vm snapshot create web three --wait").ok()?;
+    platform.hearth("vm migrate web --wait").ok()?;
+    web.reads("dd")?;
+    web.restarts(|| web.killed_at("agent.rollback.replaced", "vm snapshot rollback web two --wait"))?;
+    web.killed_at("agent.snapshot.merging", "vm snapshot delete web two --wait")?;
+    web.restarts(|| {
+        send(platform.guest(&web.id)?, Signal::SIGKILL);
+        Ok(())
+    })?;
+    web.reads("bb")
+}
+
+fn clones<'a>(web: &Guest<'a>) -> Result<Guest<'a>> {
+    let platform = web.platform;
+    web.killed_at("agent.clone.linked", "vm clone web live --wait")?;
+    Guest::new(platform, "live")?.reads("bb")?;
+    for command in [
+        "vm delete live --wait",
+        "volume delete live-data --wait",
+        "vm stop web --force --wait",
+        "vm snapshot create web four --wait",
+        "vm snapshot delete web one --wait",
+        "vm clone web copy --snapshot three --wait",
+    ] {
+        platform.hearth(command).ok()?;
+    }
+    platform
+        .hearth("vm snapshot list web")
+        .ok()?
+        .says(&["three", "four", "file system"])?;
+    ensure!(
+        platform.address("copy")? != platform.address("web")?,
+        "the clone has its source's address"
+    );
+    platform.hearth("vm delete web --wait").ok()?;
+    let copy = Guest::new(platform, "copy")?;
+    let directory = copy.agent_dir()?.join("vms").join(&copy.id);
+    wait::until_ok("the clone has merged its layers", 120, || {
+        let names: Vec<_> = fs::read_dir(&directory)?
+            .flatten()
+            .map(|entry| entry.file_name())
+            .collect();
+        ensure!(
+            !names
+                .iter()
+                .any(|name| name.to_string_lossy().starts_with("layer-")),
+            "{names:?}"
+        );
+        Ok(())
+    })?;
+    copy.reads("dd").map(|()| copy)
+}
+
+/// A guest that keeps a one-letter mark on both its disks, beyond the end of the image.
+struct Guest<'a> {
+    platform: &'a Platform,
+    name: &'static str,
+    id: String,
+}
+
+impl<'a> Guest<'a> {
+    /// The login prompt proves the guest's host name.
+    fn new(platform: &'a Platform, name: &'static str) -> Result<Self> {
+        let id = platform.vm(name)?["id"].as_str().context("no id")?.to_owned();
+        let guest = Self { platform, name, id };
+        guest.console()?.log_in(name).map(|()| guest)
+    }
+
+    fn console(&self) -> Result<Console> {
+        Console::open(self.platform.hearth(&format!("vm console {}", self.name)))
+    }
+
+    fn on_both_disks(&self, command: &str) -> Result<String> {
+        let line = format!(
+            "for d in /dev/vda /dev/vdb; do until [ -b $d ]; do sleep 1; done; {command}; done; echo"
+        );
+        wait::until_ok("the console answers", 120, || self.console()?.run(&line))
+    }
+
+    fn write(&self, mark: char) -> Result<()> {
+        self.on_both_disks(&format!(
+            "echo {mark} | dd of=$d bs=1M seek=240 conv=fsync 2>/dev/null"
+        ))
+        .map(drop)
+    }
+
+    fn reads(&self, marks: &str) -> Result<()> {
+        let read =
+            self.on_both_disks("dd if=$d bs=1M skip=240 count=1 iflag=direct 2>/dev/null | head -c 1")?;
+        ensure!(read.ends_with(marks), "the guest reads `{read}`, not `{marks}`");
+        Ok(())
+    }
+
+    /// Waits for the boot that `cause` leads to.
+    fn restarts(&self, cause: impl FnOnce() -> Result<()>) -> Result<()> {
+        self.on_both_disks("echo previous-boot")?;
+        cause()?;
+        let mut console = wait::until_ok("it has booted", 180, || {
+            let mut console = self.console()?;
+            console.expect("kernel is up", 10)?;
+            let text = console.text();
+            ensure!(
+                text.rfind("kernel is up") > text.rfind("previous-boot"),
+                "not yet"
+            );
+            Ok(console)
+        })?;
+        console.log_in(self.name)
+    }
+
+    fn agent_dir(&self) -> Result<PathBuf> {
+        let vm = self.platform.vm(self.name)?;
+        Ok(self
+            .platform
+            .data()
+            .join(format!("agent-{}", vm["node"].as_str().context("no node")?)))
+    }
+
+    /// Runs a command during which the agent dies at a fail point.
+    fn killed_at(&self, point: &str, command: &str) -> Result<()> {
+        wait::until_ok("the node is ready", 60, || {
+            ensure!(self.platform.vm(self.name)?["state"] == "running", "not yet");
+            Ok(())
+        })?;
+        let point = self.agent_dir()?.join("fail-points").join(point);
+        fs::write(&point, "")?;
+        self.platform.hearth(command).ok()?;
+        ensure!(!point.exists(), "the agent was not killed");
+        Ok(())
+    }
+}
