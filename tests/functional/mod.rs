@@ -1,6 +1,7 @@
 //! Features, used as the documentation describes them.
 
 pub(crate) mod address;
+pub(crate) mod backups;
 pub(crate) mod bad_input;
 pub(crate) mod baseline;
 pub(crate) mod ceph;

@@ -164,6 +164,14 @@ impl Network {
         matches!(self, Self::Routed(_))
     }
 
+    /// Whether a guest can be cut off from other hosts: by a security group, or because none has outbound access.
+    pub(crate) const fn can_isolate(&self) -> bool {
+        match self {
+            Self::Routed(_) => true,
+            Self::User(user) => !user.outbound,
+        }
+    }
+
     /// Packets of or to a guest that were dropped, by reason.
     pub(crate) fn drops(&self, id: &MachineId) -> BTreeMap<&'static str, u64> {
         match self {

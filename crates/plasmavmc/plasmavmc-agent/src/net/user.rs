@@ -18,7 +18,7 @@ const SHIFT: u16 = 10_000;
 pub(crate) struct UserNetwork {
     seeds: PathBuf,
     ports: Vec<u16>,
-    outbound: bool,
+    pub(super) outbound: bool,
 }
 
 impl UserNetwork {

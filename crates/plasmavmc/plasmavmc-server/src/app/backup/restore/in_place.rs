@@ -92,6 +92,7 @@ impl Request<'_> {
     fn check_replaceable(&self, vm: &VmRecord) -> Result<(), ApiError> {
         check_unprotected(vm)?;
         vm.check_not_held()?;
+        vm.check_disks_idle()?;
         let (name, elsewhere) = (&vm.name, "restore under another name with --name");
         if vm.desired == Desired::Deleted || vm.migration.is_some() {
             let doing = if vm.migration.is_some() {
