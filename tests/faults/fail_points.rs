@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 use hearth_tests::{Platform, leaks, repeat, store};
 
-const AGENT: &str = "agent-node01";
-const SERVER: &str = "plasmavmc";
+pub(super) const AGENT: &str = "agent-node01";
+pub(super) const SERVER: &str = "plasmavmc";
 
 /// Who ends at which point.
 type Points = &'static [(&'static str, &'static str)];
@@ -52,7 +52,7 @@ fn a_crash_at_any_point_makes_no_second_vm_and_leaves_nothing() -> Result<()> {
     })
 }
 
-fn folder(platform: &Platform, service: &str) -> PathBuf {
+pub(super) fn folder(platform: &Platform, service: &str) -> PathBuf {
     platform.data().join(service).join("fail-points")
 }
 

@@ -7,3 +7,4 @@ pub(crate) mod installation;
 pub(crate) mod kill_nine;
 pub(crate) mod migration;
 pub(crate) mod ticks;
+pub(crate) mod vm_data;

@@ -12,6 +12,7 @@ pub(crate) mod first_start;
 pub(crate) mod guest_agent;
 mod images;
 mod install;
+pub(crate) mod life_cycle;
 pub(crate) mod machines;
 pub(crate) mod main_job;
 pub(crate) mod metal;

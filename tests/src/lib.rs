@@ -13,8 +13,10 @@
 //!
 //! `HEARTH_TEST_KEEP=1` keeps the data folder of a test. Tests run side by side (`.config/nextest.toml`).
 
+pub mod backup_target;
 pub mod booted;
 mod cmd;
+pub mod exec;
 pub mod guest;
 mod image;
 pub mod leaks;

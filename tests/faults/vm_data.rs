@@ -1,0 +1,258 @@
+//! Agent and server are killed during snapshots, rollbacks, backups and restores: nothing is lost, nothing leaks.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::{Cmd, Platform, backup_target, exec, leaks, repeat, send, store, wait};
+use nix::sys::signal::Signal;
+use serde_json::Value;
+
+use self::Kill::{After, At};
+use self::Step::{Backup, DeleteSnapshot, Overwrite, Restore, Rollback, Snapshot};
+use super::fail_points::{AGENT, SERVER, folder};
+
+const LIMIT_S: u64 = 300;
+/// Prints what the guest's root disk and volume hold.
+const READ: &str = "cat /data/text; md5sum </data/noise; head -c 8388608 /dev/vdb | md5sum";
+
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Snapshot,
+    Rollback,
+    DeleteSnapshot,
+    Backup,
+    Restore,
+    Overwrite,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Kill {
+    /// At a fail point.
+    At(&'static str),
+    /// By SIGKILL, this many milliseconds after the command has started.
+    After(u64),
+}
+
+const KILLS: [(Step, &str, Kill); 20] = [
+    (Snapshot, AGENT, At("agent.snapshot.frozen")),
+    (Backup, AGENT, At("agent.export.sent")),
+    (Snapshot, AGENT, At("agent.snapshot.pinned")),
+    (Backup, SERVER, At("backup.copied")),
+    (Restore, AGENT, At("agent.import.written")),
+    (Rollback, AGENT, At("agent.rollback.disk")),
+    (Snapshot, SERVER, At("snapshot.heard")),
+    (Backup, SERVER, At("backup.committed")),
+    (DeleteSnapshot, AGENT, At("agent.snapshot.merging")),
+    (Overwrite, AGENT, At("agent.import.staged")),
+    (Backup, AGENT, After(700)),
+    (Restore, SERVER, At("restore.copied")),
+    (Rollback, AGENT, At("agent.rollback.replaced")),
+    (Backup, SERVER, After(900)),
+    (Overwrite, AGENT, At("agent.import.replaced")),
+    (Snapshot, AGENT, After(400)),
+    (Overwrite, SERVER, At("restore.committed")),
+    (Rollback, SERVER, After(600)),
+    (Restore, AGENT, After(1500)),
+    (Restore, SERVER, After(1500)),
+];
+
+#[test]
+fn twenty_kills_lose_nothing_and_leak_nothing() -> Result<()> {
+    if test_env::requires_full("twenty kills during snapshots, backups and restores") {
+        return Ok(());
+    }
+    Platform::scenario(&[store::NEED], |platform| {
+        platform.hearth("cluster init --nodes 1").ok()?;
+        for service in [AGENT, SERVER] {
+            fs::create_dir_all(folder(platform, service))?;
+        }
+        platform.up("--no-first-vm --nodes 1")?;
+        let repository = backup_target::directory(platform, "vault")?;
+        let clean = leaks::Traces::of(platform)?;
+        let quota = platform.json("quota show")?;
+        let mut history = History::begin(platform)?;
+        for (round, (step, victim, kill)) in KILLS.into_iter().enumerate() {
+            println!("{round}: {step:?}, {victim} killed {kill:?}");
+            let done = history.round(round, step, victim, kill);
+            done.with_context(|| format!("round {round}: {step:?}, {victim} killed {kill:?}"))?;
+        }
+        history.check_everything()?;
+        history.delete_everything()?;
+
+        clean.are_all(platform, 60)?;
+        ensure!(platform.json("quota show")? == quota, "quota is still in use");
+        let ids: Vec<String> = history.ids.into_iter().collect();
+        leaks::no_file_names(platform, &ids)?;
+        let files = Cmd::new("find").words(". -type f").dir(&repository).ok()?.stdout;
+        ensure!(files == "./repository.json\n", "the repository holds {files}");
+        let mut helpers = platform.sandbox().processes();
+        helpers.retain(|(_, line)| line.contains("qemu"));
+        ensure!(helpers.is_empty(), "{helpers:?}");
+        Ok(())
+    })
+}
+
+/// What was acknowledged, with the contents that it must hold.
+struct History<'a> {
+    platform: &'a Platform,
+    snapshots: Vec<(String, String)>,
+    backups: Vec<(String, String)>,
+    /// Every VM and volume that has existed.
+    ids: BTreeSet<String>,
+}
+
+fn column(list: &Value, field: &str) -> Vec<String> {
+    let rows = list.as_array().into_iter().flatten();
+    rows.filter_map(|row| Some(row[field].as_str()?.to_owned()))
+        .collect()
+}
+
+impl<'a> History<'a> {
+    fn begin(platform: &'a Platform) -> Result<Self> {
+        let history = Self {
+            platform,
+            snapshots: Vec::new(),
+            backups: Vec::new(),
+            ids: BTreeSet::new(),
+        };
+        history.run("vm create web --image tiny --memory 192MiB --disk 64MiB --wait-for guest")?;
+        history.run("volume create data --size 64MiB")?;
+        history.run("volume attach data web")?;
+        exec::eventually(platform, "web", "ls /dev/vdb", "/dev/vdb", LIMIT_S)?;
+        Ok(history)
+    }
+
+    fn command(&self, words: &str) -> Cmd {
+        self.platform
+            .hearth(&format!("-o json {words} --wait"))
+            .limit_s(LIMIT_S + 30)
+    }
+
+    fn run(&self, words: &str) -> Result<()> {
+        self.command(words).ok().map(drop)
+    }
+
+    /// Runs a command during which `victim` dies, and repeats it with the same key, as a client would.
+    fn run_killed(&self, round: usize, words: &str, victim: &str, kill: Kill) -> Result<Value> {
+        let old = self.platform.pid(victim)?;
+        let command = || self.command(&format!("--idempotency-key round-{round} {words}"));
+        if let At(point) = kill {
+            fs::write(folder(self.platform, victim).join(point), "")?;
+        }
+        std::thread::scope(|scope| {
+            if let After(delay_ms) = kill {
+                scope.spawn(move || {
+                    std::thread::sleep(Duration::from_millis(delay_ms));
+                    send(old, Signal::SIGKILL);
+                });
+            }
+            repeat(command, |_| false)
+        })?;
+        wait::until_ok(&format!("{victim} has died and is back"), 60, || {
+            ensure!(self.platform.pid(victim)? != old, "it is the same process");
+            Ok(())
+        })?;
+        self.platform.is_healthy(60)?;
+        Ok(command().ok()?.json().unwrap_or_default())
+    }
+
+    fn holds(&self, vm: &str, contents: &str) -> Result<()> {
+        exec::eventually(self.platform, vm, READ, contents, 120)
+    }
+
+    /// Restores into a second VM, checks it and deletes it.
+    fn check_copy(&mut self, contents: &str, restore: impl FnOnce(&Self) -> Result<()>) -> Result<()> {
+        restore(self)?;
+        self.holds("copy", contents)?;
+        self.delete_vm("copy")
+    }
+
+    fn delete_vm(&mut self, vm: &str) -> Result<()> {
+        for kind in ["vm", "volume"] {
+            self.ids
+                .extend(column(&self.platform.json(&format!("{kind} list"))?, "id"));
+        }
+        self.run(&format!("vm delete {vm}"))?;
+        let volume = if vm == "web" { "data" } else { "copy-data" };
+        repeat(|| self.command(&format!("volume delete {volume}")), |_| false).map(drop)
+    }
+
+    fn round(&mut self, round: usize, step: Step, victim: &str, kill: Kill) -> Result<()> {
+        // Writing also shows that no earlier kill has left the guest frozen.
+        let write = format!(
+            "echo {round} >/data/text; head -c 2097152 /dev/urandom >/data/noise; \
+             dd if=/data/noise of=/dev/vdb bs=1M seek={} conv=fsync; sync; {READ}",
+            round % 7
+        );
+        let mut contents = exec::shell(self.platform, "web", &write)?;
+        let killed = |history: &Self, words: String| history.run_killed(round, &words, victim, kill);
+        let newest_backup = self.backups.last().cloned().context("no backup yet");
+        match step {
+            Snapshot => {
+                killed(self, format!("vm snapshot create web s{round}"))?;
+                self.snapshots.push((format!("s{round}"), contents.clone()));
+            }
+            Rollback => {
+                let (name, saved) = self.snapshots[round % self.snapshots.len()].clone();
+                killed(self, format!("vm snapshot rollback web {name}"))?;
+                contents = saved;
+            }
+            DeleteSnapshot => {
+                let (name, _) = self.snapshots.remove(0);
+                killed(self, format!("vm snapshot delete web {name}"))?;
+            }
+            Backup => {
+                let backup = killed(self, "backup create web".to_owned())?;
+                let id = backup["id"].as_str().context("no id")?;
+                self.backups.push((id.to_owned(), contents.clone()));
+            }
+            Restore => {
+                let (id, saved) = newest_backup?;
+                self.check_copy(&saved, |history| {
+                    killed(history, format!("vm restore {id} --name copy --start")).map(drop)
+                })?;
+            }
+            Overwrite => {
+                let (id, saved) = newest_backup?;
+                killed(self, format!("vm restore {id} --overwrite"))?;
+                contents = saved;
+            }
+        }
+        self.holds("web", &contents)
+    }
+
+    /// Everything that was acknowledged exists once and still has its contents.
+    fn check_everything(&mut self) -> Result<()> {
+        for (list, field, expected) in [
+            ("vm snapshot list web", "name", &self.snapshots),
+            ("backup list", "id", &self.backups),
+        ] {
+            let mut listed = column(&self.platform.json(list)?, field);
+            let mut expected: Vec<String> = expected.iter().map(|(name, _)| name.clone()).collect();
+            listed.sort();
+            expected.sort();
+            ensure!(listed == expected, "`{list}` shows {listed:?}, not {expected:?}");
+        }
+        for (name, contents) in &self.snapshots {
+            self.run(&format!("vm snapshot rollback web {name}"))?;
+            self.holds("web", contents)
+                .with_context(|| format!("snapshot {name}"))?;
+        }
+        for (id, contents) in self.backups.clone() {
+            let restore = |history: &Self| history.run(&format!("vm restore {id} --name copy --start"));
+            self.check_copy(&contents, restore)
+                .with_context(|| format!("backup {id}"))?;
+        }
+        Ok(())
+    }
+
+    fn delete_everything(&mut self) -> Result<()> {
+        self.delete_vm("web")?;
+        for (id, _) in &self.backups {
+            self.platform.hearth(&format!("backup delete {id}")).ok()?;
+        }
+        self.run("backup target gc vault")
+    }
+}

@@ -1,0 +1,151 @@
+//! One VM through its whole life, with the same bytes at the end.
+
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::{Platform, backup_target, cloud_image, exec, leaks, store};
+
+#[test]
+fn the_tiny_guest() -> Result<()> {
+    Platform::scenario(&[store::NEED], |platform| {
+        platform.up("--no-first-vm")?;
+        whole_life(
+            platform,
+            "--image tiny --memory 192MiB --disk 128MiB",
+            "/data",
+            180,
+        )
+    })
+}
+
+#[test]
+fn a_debian_guest() -> Result<()> {
+    if test_env::requires_full("booting a cloud image") {
+        return Ok(());
+    }
+    // Before the sandbox: its packages come over the machine's network.
+    let image = cloud_image("bookworm")?;
+    Platform::scenario(&[store::NEED], |platform| {
+        platform.up("--no-first-vm")?;
+        platform
+            .hearth("image import --name debian")
+            .arg(&image)
+            .limit_s(600)
+            .ok()?;
+        whole_life(
+            platform,
+            "--image debian --memory 512MiB --disk 3GiB",
+            "/srv",
+            900,
+        )
+    })
+}
+
+struct Life<'a> {
+    platform: &'a Platform,
+    /// A directory on the guest's root disk.
+    directory: &'a str,
+    /// The longest wait for any step, in seconds.
+    limit_s: u64,
+}
+
+impl Life<'_> {
+    fn run(&self, words: &str) -> Result<serde_json::Value> {
+        let command = self
+            .platform
+            .hearth(&format!("-o json {words} --wait --timeout {}", self.limit_s));
+        let output = command.limit_s(self.limit_s + 30).ok()?;
+        Ok(output.json().unwrap_or_default())
+    }
+
+    fn shell(&self, vm: &str, script: &str) -> Result<String> {
+        exec::shell(self.platform, vm, &format!("cd {}; {script}", self.directory))
+    }
+
+    fn eventually(&self, vm: &str, script: &str, expected: &str) -> Result<()> {
+        let script = format!("cd {}; {script}", self.directory);
+        exec::eventually(self.platform, vm, &script, expected, self.limit_s)
+    }
+
+    fn holds(&self, vm: &str, expected: &[u8]) -> Result<()> {
+        self.eventually(vm, "hostname", vm)?;
+        let copy = self.platform.sandbox().path().join("copy");
+        self.platform
+            .hearth(&format!("vm cp {vm}:{}/precious", self.directory))
+            .arg(&copy)
+            .ok()?;
+        ensure!(fs::read(&copy)? == expected, "the file in {vm} differs");
+        Ok(fs::remove_file(copy)?)
+    }
+}
+
+fn whole_life(platform: &Platform, guest: &str, directory: &str, limit_s: u64) -> Result<()> {
+    let life = Life {
+        platform,
+        directory,
+        limit_s,
+    };
+    let clean = leaks::Traces::of(platform)?;
+    let _s3 = backup_target::s3_or_directory(platform, "vault")?;
+    let web = life.run(&format!(
+        "vm create web {guest} --label tier=front --wait-for guest"
+    ))?;
+
+    let disk_bytes = web["disk_bytes"].as_u64().context("no disk size")? + (64 << 20);
+    life.run(&format!("vm update web --cpus 2 --disk {}MiB", disk_bytes >> 20))?;
+    let sectors = (disk_bytes / 512).to_string();
+    life.eventually("web", "cat /sys/block/vda/size", &sectors)?;
+    life.eventually("web", "nproc", "2")?;
+
+    // Not synced: the snapshot's freeze must do that.
+    let precious: Vec<u8> = (0..300_000_u32)
+        .flat_map(|n| n.wrapping_mul(2_654_435_761).to_le_bytes())
+        .collect();
+    let file = platform.sandbox().path().join("precious");
+    fs::write(&file, &precious)?;
+    platform
+        .hearth("vm cp")
+        .arg(&file)
+        .arg(format!("web:{directory}/precious"))
+        .ok()?;
+    life.run("vm snapshot create web good")?;
+    life.shell("web", "echo broken >precious; touch younger; sync")?;
+    life.run("vm snapshot rollback web good")?;
+    life.holds("web", &precious).context("after the rollback")?;
+    life.shell("web", "test ! -e younger")?;
+
+    life.run("vm clone web twin")?;
+    life.run("vm start twin")?;
+    let twin = platform.vm("twin")?;
+    let full = life.run("backup create web --target vault")?;
+    life.shell("web", "echo second >note")?;
+    let incremental = life.run("backup create web --target vault")?;
+    let id = |backup: &serde_json::Value| {
+        backup["id"]
+            .as_str()
+            .map(str::to_owned)
+            .with_context(|| format!("no id in {backup}"))
+    };
+    ensure!(incremental["incremental"] == true, "{incremental}");
+    platform.hearth(&format!("backup delete {}", id(&full)?)).ok()?;
+    life.run("vm delete web")?;
+    life.holds("twin", &precious).context("in the clone")?;
+    life.run("vm delete twin")?;
+
+    life.run(&format!("vm restore {} --start", id(&incremental)?))?;
+    let restored = platform.vm("web")?;
+    ensure!(
+        restored["vcpus"] == 2 && restored["labels"]["tier"] == "front",
+        "{restored}"
+    );
+    life.holds("web", &precious).context("after the restore")?;
+    life.eventually(
+        "web",
+        "cat note /sys/block/vda/size",
+        &format!("second\n{sectors}"),
+    )?;
+    life.run("vm delete web")?;
+
+    clean.are_all(platform, 30)?;
+    leaks::no_file_names(platform, &[id(&web)?, id(&twin)?, id(&restored)?])
+}

@@ -1,0 +1,97 @@
+//! The tiny guest under a plain QEMU command: q35, qcow2 on virtio-blk, virtio-net on a tap, and QEMU's defaults.
+
+use std::io::{BufRead, BufReader, Write};
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Instant;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::Cmd;
+use hearth_tests::guest::Console;
+use tempfile::TempDir;
+
+/// The guest's address, in a network namespace of its own.
+pub(super) const ADDRESS: &str = "192.0.2.2";
+/// The processor that Hearth emulates.
+const TCG: &str =
+    "-accel tcg,tb-size=128 -cpu qemu64,+cx16,+lahf_lm,+popcnt,+sse3,+ssse3,+sse4.1,+sse4.2,+rdrand";
+const TAP: &str = "ip tuntap add tap0 mode tap && ip address add 192.0.2.1/24 dev tap0 && ip link set tap0 up && exec \"$@\"";
+
+pub(super) struct Bare {
+    directory: TempDir,
+    arguments: String,
+}
+
+impl Bare {
+    pub(super) fn new(image: &Path, kvm: bool) -> Result<Self> {
+        let directory = tempfile::Builder::new().prefix("bench-").tempdir()?;
+        let create = || {
+            Cmd::new("qemu-img")
+                .words("create -q -f qcow2")
+                .dir(directory.path())
+        };
+        create()
+            .words("-F qcow2 -b")
+            .arg(image.canonicalize()?)
+            .arg("root.qcow2")
+            .ok()?;
+        create().words("data.qcow2 1G").ok()?;
+        let accelerator = if kvm { "-accel kvm -cpu host" } else { TCG };
+        let arguments = format!(
+            "-machine q35 {accelerator} -m 256M -nodefaults -display none -pidfile qemu.pid -device virtio-rng-pci \
+             -drive file=root.qcow2,if=virtio -drive file=data.qcow2,if=virtio"
+        );
+        Ok(Self { directory, arguments })
+    }
+
+    /// Milliseconds from the start of the process until its monitor says that the guest runs.
+    pub(super) fn time_start(&self) -> Result<f64> {
+        let command = Cmd::new("qemu-system-x86_64")
+            .words(&self.arguments)
+            .words("-qmp stdio");
+        let mut command = command.dir(self.directory.path()).into_command();
+        let begin = Instant::now();
+        let mut qemu = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        let mut running = || {
+            let requests = b"{\"execute\":\"qmp_capabilities\"}{\"execute\":\"query-status\"}";
+            qemu.stdin.as_mut()?.write_all(requests).ok()?;
+            let mut lines = BufReader::new(qemu.stdout.as_mut()?)
+                .lines()
+                .map_while(Result::ok);
+            lines.find(|line| line.contains("\"running\""))
+        };
+        let status = running();
+        let elapsed = begin.elapsed();
+        qemu.kill()?;
+        qemu.wait()?;
+        ensure!(
+            status.is_some_and(|line| line.contains("\"running\": true")),
+            "QEMU does not run"
+        );
+        Ok(elapsed.as_secs_f64() * 1000.0)
+    }
+
+    /// Boots the guest and logs in. It ends with its console.
+    pub(super) fn boot(&self) -> Result<Console> {
+        let command = Cmd::new("unshare")
+            .words("--net sh -c")
+            .arg(TAP)
+            .words("sh qemu-system-x86_64")
+            .words(&self.arguments)
+            .words("-serial stdio -netdev tap,id=net0,ifname=tap0,script=no,downscript=no")
+            .words("-device virtio-net-pci,netdev=net0,romfile=");
+        let mut console = Console::open(command.dir(self.directory.path()))?;
+        console.log_in("tiny")?;
+        console.run(&format!(
+            "killall udhcpc; ip address add {ADDRESS}/24 dev eth0; ip link set eth0 up"
+        ))?;
+        Ok(console)
+    }
+
+    /// A shell that reaches the booted guest.
+    pub(super) fn shell(&self) -> Result<Cmd> {
+        let pid =
+            std::fs::read_to_string(self.directory.path().join("qemu.pid")).context("QEMU does not run")?;
+        Ok(Cmd::new("nsenter").words(&format!("--net --target {pid} bash -c")))
+    }
+}

@@ -1,0 +1,74 @@
+//! `cargo xtask bench vm`: a VM of Hearth beside the same guest under a plain QEMU command.
+//!
+//! It uses the cluster that runs on this machine (`hearth up`), and needs root for the plain guest's tap device.
+
+mod bare;
+mod start;
+mod throughput;
+
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+use hearth_tests::Cmd;
+use serde_json::Value;
+
+/// The name of the VM and of the volume that it creates.
+const NAME: &str = "bench-of-xtask";
+
+pub(super) fn run(hearth: &Path, rounds: usize) -> Result<()> {
+    ensure!(rounds > 0, "at least one round");
+    let hearth = Hearth(hearth);
+    let image = hearth_tests::tiny_image()?;
+    let kvm = hearth.create_vm()?.show["accelerator"] == "kvm";
+    println!(
+        "{rounds} rounds under {}, load average {:.2}",
+        if kvm { "KVM" } else { "TCG" },
+        super::load_average()
+    );
+    let bare = bare::Bare::new(&image, kvm)?;
+    start::run(hearth, &bare, rounds)?;
+    throughput::run(hearth, &bare, rounds)
+}
+
+/// The `hearth` program.
+#[derive(Clone, Copy)]
+struct Hearth<'a>(&'a Path);
+
+/// A running VM, deleted on drop.
+struct Vm<'a> {
+    hearth: Hearth<'a>,
+    show: Value,
+}
+
+impl<'a> Hearth<'a> {
+    fn command(self, words: &str) -> Cmd {
+        Cmd::new(self.0).words(words).limit_s(600)
+    }
+
+    fn json(self, words: &str) -> Result<Value> {
+        self.command("-o json").words(words).ok()?.json()
+    }
+
+    fn create_vm(self) -> Result<Vm<'a>> {
+        let show = self.json(&format!(
+            "vm create {NAME} --image tiny --cpus 1 --memory 256MiB --wait"
+        ))?;
+        Ok(Vm { hearth: self, show })
+    }
+}
+
+impl Drop for Vm<'_> {
+    fn drop(&mut self) {
+        if let Err(error) = self.hearth.command(&format!("vm delete {NAME} --wait")).ok() {
+            eprintln!("warning: {error:#}");
+        }
+    }
+}
+
+/// The value below which `percent` of the values lie.
+fn percentile(values: &[f64], percent: usize) -> f64 {
+    let mut sorted = values.to_vec();
+    sorted.sort_by(f64::total_cmp);
+    let index = (sorted.len() * percent / 100).min(sorted.len().saturating_sub(1));
+    sorted.get(index).copied().unwrap_or(f64::NAN)
+}

@@ -1,0 +1,189 @@
+//! A guest's disk and network throughput, and the time of a snapshot at two sizes.
+
+use std::time::Instant;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::Cmd;
+use hearth_tests::guest::Console;
+
+use super::bare::{self, Bare};
+use super::{Hearth, NAME, percentile};
+
+/// A block of random data in the guest's memory, which is written over and over.
+const BLOCK_MIB: u32 = 32;
+const DISK_MIB: u32 = 1024;
+const NETWORK_MIB: u32 = 256;
+const SNAPSHOT_SIZES_GIB: [u32; 2] = [1, 10];
+
+/// A volume, deleted on drop.
+struct Volume<'a>(Hearth<'a>);
+
+impl Drop for Volume<'_> {
+    fn drop(&mut self) {
+        if let Err(error) = self.0.command(&format!("volume delete {NAME} --wait")).ok() {
+            eprintln!("warning: {error:#}");
+        }
+    }
+}
+
+struct Guest<'a> {
+    console: Console,
+    address: String,
+    /// Makes a shell that reaches the guest.
+    shell: &'a dyn Fn() -> Result<Cmd>,
+}
+
+impl Guest<'_> {
+    /// Seconds by the guest's clock.
+    fn time(&mut self, command: &str) -> Result<f64> {
+        let line = format!("read a _ </proc/uptime; {command} && read b _ </proc/uptime && echo $a $b");
+        let printed = self.console.run(&line)?;
+        let times: Vec<f64> = printed
+            .split_whitespace()
+            .filter_map(|word| word.parse().ok())
+            .collect();
+        match times[..] {
+            [.., from, to] => Ok(to - from),
+            _ => anyhow::bail!("`{command}` failed: {printed}"),
+        }
+    }
+
+    fn prepare(&mut self) -> Result<()> {
+        self.time("until [ -b /dev/vdb ]; do sleep 1; done")?;
+        self.time(&format!(
+            "dd if=/dev/urandom of=/tmp/block bs=1M count={BLOCK_MIB} 2>/dev/null"
+        ))?;
+        // The first pass allocates the disk's clusters.
+        self.write(0).map(drop)
+    }
+
+    /// Writes the given GiB of the volume, and flushes it.
+    fn write(&mut self, gib: u32) -> Result<f64> {
+        let (first, last) = (gib * DISK_MIB, (gib + 1) * DISK_MIB - 1);
+        let dd = "dd if=/tmp/block of=/dev/vdb bs=1M seek=$i oflag=direct conv=fsync 2>/dev/null";
+        let seconds = self.time(&format!(
+            "(for i in $(seq {first} {BLOCK_MIB} {last}); do {dd} || exit; done)"
+        ))?;
+        Ok(f64::from(DISK_MIB) / seconds)
+    }
+
+    fn read(&mut self) -> Result<f64> {
+        let dd = format!("dd if=/dev/vdb of=/dev/null bs=1M count={DISK_MIB} iflag=direct 2>/dev/null");
+        Ok(f64::from(DISK_MIB) / self.time(&dd)?)
+    }
+
+    /// One TCP connection, whose end the guest closes when it is done.
+    fn network(&mut self, to_guest: bool) -> Result<f64> {
+        let source = format!("head -c {} /dev/zero", u64::from(NETWORK_MIB) << 20);
+        let send = format!("dd if=/dev/zero bs=1M count={NETWORK_MIB} 2>/dev/null");
+        let receive = format!("dd of=/dev/null bs=1M count={NETWORK_MIB} iflag=fullblock 2>/dev/null");
+        let (guest, host, expected) = if to_guest {
+            (
+                format!("{receive}; echo"),
+                format!("{source} >&3 && wc -c <&3"),
+                1,
+            )
+        } else {
+            (send, "wc -c <&3".to_owned(), u64::from(NETWORK_MIB) << 20)
+        };
+        self.console
+            .run(&format!("(nc -l -p 5001 -e sh -c '{guest}' &); sleep 1"))?;
+        let script = format!("exec 3<>/dev/tcp/{}/5001 && {host}", self.address);
+        let begin = Instant::now();
+        let received = (self.shell)()?.arg(script).limit_s(300).ok()?.stdout;
+        let seconds = begin.elapsed().as_secs_f64();
+        ensure!(
+            received.trim().parse() == Ok(expected),
+            "received {received} bytes, not {expected}"
+        );
+        Ok(f64::from(NETWORK_MIB) / seconds)
+    }
+}
+
+pub(super) fn run(hearth: Hearth<'_>, bare: &Bare, rounds: usize) -> Result<()> {
+    hearth
+        .command(&format!("volume create {NAME} --size 10GiB --wait"))
+        .ok()?;
+    let _volume = Volume(hearth);
+    let vm = hearth.create_vm()?;
+    let mut console = Console::open(hearth.command(&format!("vm console {NAME}")))?;
+    console.log_in(NAME)?;
+    hearth
+        .command(&format!("volume attach {NAME} {NAME} --wait"))
+        .ok()?;
+    let mut ours = Guest {
+        console,
+        address: vm.show["address"]
+            .as_str()
+            .context("the VM has no address")?
+            .to_owned(),
+        shell: &|| Ok(Cmd::new("bash").arg("-c")),
+    };
+    let mut theirs = Guest {
+        console: bare.boot()?,
+        address: bare::ADDRESS.to_owned(),
+        shell: &|| bare.shell(),
+    };
+    ours.prepare()?;
+    theirs.prepare()?;
+    compare(&mut ours, &mut theirs, rounds)?;
+    drop(theirs);
+    snapshots(hearth, &mut ours, rounds)
+}
+
+fn compare(ours: &mut Guest<'_>, theirs: &mut Guest<'_>, rounds: usize) -> Result<()> {
+    type Load = fn(&mut Guest<'_>) -> Result<f64>;
+    let loads: [(&str, Load); 4] = [
+        ("disk, write and flush", |guest| guest.write(0)),
+        ("disk, read", |guest| guest.read()),
+        ("TCP, to the guest", |guest| guest.network(true)),
+        ("TCP, from the guest", |guest| guest.network(false)),
+    ];
+    println!("\nthroughput, median MiB/s      Hearth     bare   ratio (least to most)");
+    for (what, load) in loads {
+        let pairs = (0..rounds).map(|_| Ok((load(ours)?, load(theirs)?)));
+        let (ours, theirs): (Vec<f64>, Vec<f64>) = pairs.collect::<Result<_>>().context(what)?;
+        let ratios: Vec<f64> = ours
+            .iter()
+            .zip(&theirs)
+            .map(|(ours, theirs)| ours / theirs)
+            .collect();
+        println!(
+            "{what:<28} {:>7.0} {:>8.0} {:>7.2} ({:.2} to {:.2})",
+            percentile(&ours, 50),
+            percentile(&theirs, 50),
+            percentile(&ratios, 50),
+            percentile(&ratios, 0),
+            percentile(&ratios, 100),
+        );
+    }
+    Ok(())
+}
+
+fn snapshots(hearth: Hearth<'_>, guest: &mut Guest<'_>, rounds: usize) -> Result<()> {
+    println!("\n`vm snapshot create --wait` of the running VM, in milliseconds   p50 / p99");
+    let mut written_gib = 1;
+    for size_gib in SNAPSHOT_SIZES_GIB {
+        for gib in written_gib..size_gib {
+            guest.write(gib)?;
+        }
+        written_gib = size_gib;
+        let mut times = Vec::new();
+        for round in 0..rounds {
+            let snapshot = |action: &str| {
+                hearth.command(&format!("vm snapshot {action} {NAME} s{size_gib}-{round} --wait"))
+            };
+            let begin = Instant::now();
+            snapshot("create").ok()?;
+            times.push(begin.elapsed().as_secs_f64() * 1000.0);
+            snapshot("delete").ok()?;
+        }
+        let what = format!("{size_gib} GiB written");
+        println!(
+            "{what:<28} {:>7.0} / {:.0}",
+            percentile(&times, 50),
+            percentile(&times, 99)
+        );
+    }
+    Ok(())
+}
