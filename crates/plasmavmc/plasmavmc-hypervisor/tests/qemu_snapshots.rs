@@ -76,23 +76,46 @@ impl Shell {
     }
 
     async fn delete(&mut self, disks: &[LayeredDisk], snapshot: usize) {
-        let layers = self.machine.layers().unwrap();
         for disk in disks {
             disk.unpin(&id(snapshot)).unwrap();
-            while let Some(step) = disk.tree().unwrap().next_step() {
-                if matches!(step, Step::Remove(_)) {
-                    disk.apply(&step).await.unwrap();
-                    continue;
-                }
-                assert!(layers.begin_merge(disk, &step).await.unwrap());
-                let begin = Instant::now();
-                while !layers.merge_is_done().await.unwrap() {
-                    assert!(begin.elapsed() < LIMIT, "the merge does not end");
-                    sleep(Duration::from_millis(20)).await;
-                }
+            self.collect(disk).await;
+        }
+    }
+
+    async fn collect(&mut self, disk: &LayeredDisk) {
+        let layers = self.machine.layers().unwrap();
+        while let Some(step) = disk.tree().unwrap().next_step() {
+            if matches!(step, Step::Remove(_)) {
+                disk.apply(&step).await.unwrap();
+                continue;
+            }
+            assert!(layers.begin_merge(disk, &step).await.unwrap());
+            let begin = Instant::now();
+            while !layers.merge_is_done().await.unwrap() {
+                assert!(begin.elapsed() < LIMIT, "the merge does not end");
+                sleep(Duration::from_millis(20)).await;
             }
         }
     }
+}
+
+/// Freezes layers and shares them, as clones do, until that is refused; the active layer is flattened then.
+async fn deepen(guest: &mut Shell, disks: &[LayeredDisk], links: &Path) {
+    fs::create_dir(links).unwrap();
+    let refusal = loop {
+        match guest.machine.layers().unwrap().freeze(disks).await {
+            Ok(layers) => fs::hard_link(
+                disks[0].dir().join(layers[0].as_str()),
+                links.join(layers[0].as_str()),
+            )
+            .unwrap(),
+            Err(error) => break error.to_string(),
+        }
+    };
+    assert!(refusal.contains("48 layers"), "{refusal}");
+    assert_eq!(disks[0].tree().unwrap().next_step(), Some(Step::Flatten));
+    guest.collect(&disks[0]).await;
+    assert_eq!(Chain::read(&disks[0].active).unwrap().frozen, []);
 }
 
 #[tokio::test]
@@ -129,12 +152,18 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
     guest.write_marks('e').await;
     assert!(root.freeze().await.is_err(), "the guest has the disk open");
 
-    // QEMU refuses the transaction while a copy reads the volume; the root disk's renames are undone too.
+    // The second disk fails after the first has been renamed; that is undone.
+    let obstacle = disks[1].active.with_extension("part");
+    fs::create_dir(&obstacle).unwrap();
+    guest.machine.layers().unwrap().freeze(&disks).await.unwrap_err();
+    fs::remove_dir(&obstacle).unwrap();
+    for disk in &disks {
+        assert_eq!(Chain::read(&disk.active).unwrap().frozen.len(), 4);
+        assert_eq!(disk.tree().unwrap().next_step(), None);
+    }
+
     let copy = dir.path().join("volume/copy");
     guest.machine.copy(&id(0), &copy).await.unwrap();
-    if guest.machine.layers().unwrap().freeze(&disks).await.is_err() {
-        assert_eq!(Chain::read(&root.active).unwrap().frozen.len(), 4);
-    }
     while !guest.machine.copied(&id(0)).await.unwrap() {
         sleep(Duration::from_millis(20)).await;
     }
@@ -169,6 +198,11 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
     assert!(allocated(root) >= empty + 8 * MIB);
     guest.delete(&disks, 6).await;
     assert!(allocated(root) < empty + 4 * MIB);
+
+    if !test_env::requires_full("a chain at its depth limit") {
+        deepen(&mut guest, &disks[..1], &dir.path().join("links")).await;
+        assert_eq!(guest.read_marks().await, "ee");
+    }
 
     guest.write_marks('f').await;
     guest.machine.grow(&id(0), 260 * MIB).await.unwrap();

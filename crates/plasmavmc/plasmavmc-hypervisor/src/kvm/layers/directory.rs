@@ -76,11 +76,13 @@ impl LayeredDisk {
         tree.head = parent(&self.active)?;
         for name in layers {
             let path = self.path(&name);
+            // First, because opening the file makes NFS refresh its link count.
+            let below = parent(&path)?;
             let links = fs::metadata(&path)
                 .map_err(HypervisorError::io("read", &path))?
                 .nlink();
             let layer = Frozen {
-                parent: parent(&path)?,
+                parent: below,
                 pinned: pinned.contains(&name),
                 shared: links > 1,
             };
