@@ -250,7 +250,7 @@ impl Store {
         }
         let mut used = basis.quota.value.used.without(record.claim());
         used.volume_bytes = used.volume_bytes.saturating_sub(record.snapshots.size_bytes());
-        if !record.snapshots.entries.is_empty() {
+        if record.wishes.features.contains(super::snapshot::SNAPSHOTS) {
             freed.push(Op::delete_prefix(super::snapshot::keys_of(
                 record.project_id,
                 record.id,
