@@ -134,6 +134,20 @@ impl<'a> Fixture<'a> {
         Ok(())
     }
 
+    /// Writes a file on the root disk.
+    fn note(&self, vm: &str, text: &str) -> Result<()> {
+        self.console(vm)?
+            .run(&format!("echo {text} > /data/note; sync"))
+            .map(drop)
+    }
+
+    fn assert_note(&self, vm: &str, expected: &str) -> Result<()> {
+        self.platform.settled(vm, "running", 180)?;
+        let found = self.console(vm)?.run("cat /data/note")?;
+        ensure!(found == expected, "`{vm}` has `{found}` instead of `{expected}`");
+        Ok(())
+    }
+
     /// Nothing is left in Ceph: no image, trash entry, data object or owner record.
     fn assert_empty(&self) -> Result<()> {
         wait::until_ok("the pool is empty", 120, || {
@@ -261,7 +275,7 @@ fn a_guest_migrates_and_fails_over_and_its_old_qemu_cannot_write() -> Result<()>
             let vm = ceph.platform.vm("web")?;
             Ok((vm["node"] == first.as_str() && vm["state"] == "running").then_some(()))
         })?;
-        ensure!(ceph.console("web")?.run("cat /data/note")? == "kept");
+        ceph.assert_note("web", "kept")?;
         ceph.write("web", "data", "restarted")?;
         ceph.console("web")?.run("sleep 3")?;
         ensure!(is_running(old_qemu) && ceph.first_line("data")? == "restarted");
@@ -283,7 +297,7 @@ fn an_outage_has_a_reason_and_holds_up_no_other_vm() -> Result<()> {
     scenario(1, |ceph| {
         let create = format!("vm create web {SMALL} --volume-class rbd");
         through_crashes(ceph.platform, &create, &[("agent-node01", "agent.start.opened")])?;
-        ceph.console("web")?.run("echo kept > /data/note; sync")?;
+        ceph.note("web", "kept")?;
         let osd: u32 = fs::read_to_string(ceph.directory.join("osd.pid"))?
             .trim()
             .parse()?;
@@ -304,7 +318,7 @@ fn an_outage_has_a_reason_and_holds_up_no_other_vm() -> Result<()> {
 
         send(osd, Signal::SIGCONT);
         ceph.hearth("vm start web --wait")?;
-        ensure!(ceph.console("web")?.run("cat /data/note")? == "kept");
+        ceph.assert_note("web", "kept")?;
         wait::until("the volumes are created", 180, || {
             let volumes = ceph.platform.json("volume list")?;
             let done = |volume: &Value| volume["state"] != "creating";
@@ -346,5 +360,62 @@ fn volumes_are_found_again_after_a_restore_of_chainfire() -> Result<()> {
             ceph.hearth(&format!("volume delete {volume} --wait"))?;
         }
         ceph.assert_empty()
+    })
+}
+
+#[test]
+fn a_vm_is_snapshotted_rolled_back_and_cloned() -> Result<()> {
+    scenario(1, |ceph| {
+        ceph.hearth(&format!("vm create web {SMALL} --volume-class rbd"))?;
+        ceph.note("web", "first")?;
+        ceph.hearth("vm snapshot create web monday --wait")?;
+        ceph.note("web", "second")?;
+        ceph.hearth("vm clone web copy --wait")?;
+        let rollback = "vm snapshot rollback web monday --wait";
+        through_crashes(
+            ceph.platform,
+            rollback,
+            &[("agent-node01", "agent.rollback.disk")],
+        )?;
+        ceph.assert_note("web", "first")?;
+        ceph.hearth("vm snapshot delete web monday --wait")?;
+        ceph.hearth("vm delete web --wait")?;
+        ceph.assert_note("copy", "second")?;
+        ceph.hearth("vm delete copy --wait")?;
+        ceph.assert_empty()
+    })
+}
+
+#[test]
+fn a_volume_is_uploaded_and_downloaded_and_a_vm_is_backed_up() -> Result<()> {
+    scenario(1, |ceph| {
+        let path = |name| ceph.platform.sandbox().path().join(name).display().to_string();
+        let [upload, download, target, passphrase] = ["up.raw", "down", "backups", "passphrase"].map(path);
+        fs::write(&upload, "uploaded\n".repeat(1 << 18))?;
+        ceph.hearth("volume create data --size 4MiB --class rbd --wait")?;
+        ceph.hearth(&format!("volume upload data {upload}"))?;
+        ensure!(ceph.first_line("data")? == "uploaded");
+        ceph.hearth(&format!("volume download data {download}"))?;
+        Cmd::new("qemu-img")
+            .arg("compare")
+            .arg(&upload)
+            .arg(&download)
+            .ok()?;
+
+        ceph.hearth(&format!("vm create web {SMALL} --volume-class rbd"))?;
+        ceph.note("web", "saved")?;
+        fs::create_dir(&target)?;
+        fs::write(&passphrase, "correct horse battery staple")?;
+        ceph.hearth(&format!(
+            "backup target create nas --directory {target} --passphrase-file {passphrase}"
+        ))?;
+        let backup = ceph.field("backup create web --target nas --wait", "id")?;
+        ceph.hearth("vm delete web --wait")?;
+        ceph.hearth(&format!(
+            "vm restore {backup} --target nas --name back --start --wait"
+        ))?;
+        ceph.assert_note("back", "saved")?;
+        ensure!(ceph.field("volume show back", "class")? == "rbd");
+        Ok(())
     })
 }

@@ -236,7 +236,14 @@ impl DiskSet {
         for (disk, layer) in self.disks.iter().zip(&capture.layers) {
             match (disk, layer) {
                 (Storage::File(file), Some(layer)) => file.roll_back(layer).await?,
-                (Storage::Rbd(image, _), _) => image.rollback(capture.id.as_str()).await?,
+                (Storage::Rbd(image, volume), _) => {
+                    if let Some(ceph) = node.volumes.ceph_for(&volume.class)? {
+                        ceph.fence(volume)
+                            .await
+                            .map_err(crate::volumes::VolumeError::from)?;
+                    }
+                    image.rollback(capture.id.as_str()).await?;
+                }
                 (Storage::File(_), None) => unreachable!("a capture has a layer for each file"),
             }
             node.fail_points.reach("agent.rollback.disk").await;
