@@ -23,7 +23,7 @@ fn a_guest_grows_moves_and_reboots_with_its_changes() -> Result<()> {
         }
         platform.up("--no-first-vm --nodes 2")?;
         let clean = leaks::Traces::of(platform)?;
-        let create = "vm create web --image tiny --memory 256MiB --max-memory 1GiB --disk 128MiB --wait";
+        let create = "vm create web --image tiny --memory 256MiB --max-memory 1GiB --wait";
         platform.hearth(create).ok()?;
         let id = text(platform, "web", "id")?;
         Console::open(platform.hearth("vm console web"))?.log_in("web")?;
@@ -82,12 +82,12 @@ fn grow(platform: &Platform) -> Result<()> {
     let point = fail_points(platform, &text(platform, "web", "node")?).join("agent.update.resized");
     fs::write(&point, "")?;
     platform
-        .hearth("vm update web --cpus 2 --memory 384MiB --disk 256MiB --wait")
+        .hearth("vm update web --cpus 2 --memory 384MiB --disk 768MiB --wait")
         .ok()?;
     ensure!(!point.exists(), "the agent was not killed");
     platform.hearth("vm update web --memory 640MiB --wait").ok()?;
     ensure!(pending(platform, "web")?.is_empty(), "{}", platform.vm("web")?);
-    says(platform, "web", SIZE, "2 5 256")
+    says(platform, "web", SIZE, "2 5 768")
 }
 
 fn rename_and_shrink(platform: &Platform) -> Result<()> {
@@ -121,7 +121,7 @@ fn rename_and_shrink(platform: &Platform) -> Result<()> {
     let before = pending(platform, "www")?;
     platform.hearth("vm migrate www --wait").ok()?;
     ensure!(pending(platform, "www")? == before, "{}", platform.vm("www")?);
-    says(platform, "www", SIZE, "2 5 256")?;
+    says(platform, "www", SIZE, "2 5 768")?;
     says(
         platform,
         "www",
@@ -134,7 +134,7 @@ fn rename_and_shrink(platform: &Platform) -> Result<()> {
     ensure!(pending(platform, "www")?.is_empty(), "{}", platform.vm("www")?);
     ensure!(platform.json("quota show")?["vcpus_used"] == 1, "not freed");
     Console::open(platform.hearth("vm console www"))?.log_in("www")?;
-    says(platform, "www", SIZE, "1 2 256")?;
+    says(platform, "www", SIZE, "1 2 768")?;
     says(
         platform,
         "www",
@@ -162,10 +162,10 @@ fn move_stopped(platform: &Platform) -> Result<()> {
         })?;
         platform.settled("www", "stopped", 60)?;
     }
-    platform.hearth("vm update www --disk 512MiB --wait").ok()?;
+    platform.hearth("vm update www --disk 1GiB --wait").ok()?;
     platform.hearth("vm start www --wait").ok()?;
     Console::open(platform.hearth("vm console www"))?.log_in("www")?;
-    says(platform, "www", SIZE, "1 2 512")?;
+    says(platform, "www", SIZE, "1 2 1024")?;
     says(platform, "www", "echo $(cat /data/file /data/boots)", "kept 3")?;
 
     // A guest that has shut itself down is not started by a drain.

@@ -21,12 +21,12 @@ const MIB: u64 = 1 << 20;
 const WRITER: &str = "until grep -q ' /data ' /proc/mounts; do sleep 0.1; done; { (i=0; while :; do i=$((i+1)); \
     echo $i >/data/n; mv /data/n /data/count; sync; echo $i >/tmp/n; mv /tmp/n /tmp/count; done) & }";
 
-struct Host {
-    backend: KvmBackend,
+pub(crate) struct Host {
+    pub(crate) backend: KvmBackend,
 }
 
 impl Host {
-    fn new(dir: &Path, name: &str) -> Self {
+    pub(crate) fn new(dir: &Path, name: &str) -> Self {
         let accelerator = Accelerator {
             kind: AcceleratorKind::Tcg,
             reason: "test".to_owned(),
@@ -36,7 +36,7 @@ impl Host {
     }
 }
 
-fn spec(dir: &Path, epoch: u64, volumes: &[VolumeDisk]) -> MachineSpec {
+pub(crate) fn spec(dir: &Path, epoch: u64, volumes: &[VolumeDisk]) -> MachineSpec {
     let boot = VolumeDisk {
         id: DiskId::try_from("0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d".to_owned()).unwrap(),
         path: dir.join("boot.qcow2"),

@@ -1,0 +1,74 @@
+//! Hot-plug with real QEMUs. The machines have nothing to boot: `tests/functional/vm_update.rs` looks from inside a guest.
+
+use std::time::{Duration, Instant};
+
+use plasmavmc_hypervisor::kvm::volume_file;
+use plasmavmc_hypervisor::{Adopted, HotplugLimits, Hypervisor, MachineSize, MachineSpec, Passage};
+use tokio::time::sleep;
+
+use crate::qemu_migration::{Host, spec};
+use crate::shell::LIMIT;
+use crate::{sweep, tiny};
+
+const fn size(vcpus: u32, memory_mib: u64) -> MachineSize {
+    MachineSize {
+        vcpus,
+        memory_mib,
+        disk_bytes: 0,
+    }
+}
+
+#[tokio::test]
+async fn what_was_hot_plugged_survives_adoption_and_migration() {
+    if let Err(reason) = tiny::image() {
+        return println!("SKIPPED: {reason}");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let _sweep = sweep::Sweep(dir.path().to_owned());
+    let first = MachineSpec {
+        id: format!("qemu-resize-{}", std::process::id()).try_into().unwrap(),
+        hotplug: HotplugLimits::new(1, 128, None, Some(1024)),
+        ..spec(dir.path(), 1, &[])
+    };
+    volume_file::make(&first.disk.image, 1 << 20, None).await.unwrap();
+    let [source, target] = ["a", "b"].map(|name| Host::new(dir.path(), name).backend);
+    let mut machine = source.start(&first).await.unwrap();
+    machine.pause().await.unwrap();
+    for (wanted, reached) in [
+        (size(2, 256), size(2, 256)),
+        (size(5, 2048), size(2, 256)),
+        (size(1, 300), size(2, 256)),
+        (size(3, 512), size(3, 512)),
+    ] {
+        machine.resize(wanted).await.unwrap();
+        assert_eq!(machine.size().await.unwrap(), Some(reached), "{wanted:?}");
+    }
+    drop(machine);
+    let Adopted::Running(mut machine) = source.adopt(&first.id).await.unwrap() else {
+        panic!("it is not running");
+    };
+    assert_eq!(machine.size().await.unwrap(), Some(size(3, 512)));
+
+    // The target is given the size that is pending, as its agent would.
+    let second = MachineSpec {
+        epoch: 2,
+        vcpus: 8,
+        memory_mib: 64,
+        hotplug: HotplugLimits::default(),
+        ..first
+    };
+    let portrait = machine.portrait().await.unwrap();
+    let (mut arrived, mut into) = target.receive(&second, &portrait).await.unwrap();
+    tokio::io::copy(&mut machine.send().await.unwrap(), &mut into).await.unwrap();
+    drop(into);
+    let begin = Instant::now();
+    while !matches!(arrived.passage().await.unwrap(), Passage::Complete { .. }) {
+        assert!(begin.elapsed() < LIMIT, "it does not arrive");
+        sleep(Duration::from_millis(10)).await;
+    }
+    machine.end().await.unwrap();
+    assert_eq!(arrived.size().await.unwrap(), Some(size(3, 512)));
+    arrived.resize(size(4, 640)).await.unwrap();
+    assert_eq!(arrived.size().await.unwrap(), Some(size(4, 640)));
+    arrived.end().await.unwrap();
+}
