@@ -6,11 +6,8 @@ mod qemu;
 mod qemu_firmware;
 mod qemu_host;
 mod qemu_migration;
-<<<<<<< ours
-mod qemu_snapshots;
-=======
 mod qemu_resize;
->>>>>>> theirs
+mod qemu_snapshots;
 mod qemu_volumes;
 #[path = "support/shell.rs"]
 mod shell;

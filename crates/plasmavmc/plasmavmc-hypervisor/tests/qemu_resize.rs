@@ -59,7 +59,9 @@ async fn what_was_hot_plugged_survives_adoption_and_migration() {
     };
     let portrait = machine.portrait().await.unwrap();
     let (mut arrived, mut into) = target.receive(&second, &portrait).await.unwrap();
-    tokio::io::copy(&mut machine.send().await.unwrap(), &mut into).await.unwrap();
+    tokio::io::copy(&mut machine.send().await.unwrap(), &mut into)
+        .await
+        .unwrap();
     drop(into);
     let begin = Instant::now();
     while !matches!(arrived.passage().await.unwrap(), Passage::Complete { .. }) {
