@@ -187,6 +187,8 @@ impl VmTask {
             self.failed_migration = Some((out.epoch, MigrationError::NotStopped.to_string()));
             return Ok(Next::Again);
         }
+        // A migration does not change the generation, so a merge may still be writing to the layers.
+        self.stop_reclaiming(std::time::Duration::ZERO).await?;
         let state = if out.offline {
             VmState::Stopped
         } else {
