@@ -16,6 +16,7 @@ mod cluster;
 mod commands;
 mod context;
 mod failure;
+mod host_features;
 mod output;
 mod processes;
 

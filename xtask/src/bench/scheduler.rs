@@ -97,6 +97,7 @@ fn node(number: usize, random: &mut SmallRng) -> Result<NodeView> {
             2
         ],
         claimed_in_cells: BTreeMap::new(),
+        host: None,
         labels: Labels::try_from(rack)?,
         network_mode: NetworkMode::Routed,
         architecture: "x86_64".to_owned(),
@@ -137,6 +138,7 @@ fn request(fancy: bool) -> Result<Placement> {
         hypervisor: Hypervisor::KVM,
         architecture: fancy.then(|| "x86_64".to_owned()),
         node: None,
+        platform: plasmavmc_core::platform::Requirement::default(),
         features: if fancy {
             BTreeSet::from(["kvm".to_owned()])
         } else {

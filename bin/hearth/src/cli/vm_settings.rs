@@ -15,6 +15,12 @@ pub(crate) struct SettingsArgs {
     /// Most memory that the running guest can get by hot-plug (default: four times --memory, from 1GiB on)
     #[arg(long, value_name = "SIZE", value_parser = super::values::size)]
     max_memory: Option<u64>,
+    /// CPU model: host, baseline (the best x86-64 level that all nodes have), or a name from `hearth node show`
+    #[arg(long, value_name = "MODEL")]
+    cpu_model: Option<String>,
+    /// QEMU machine type, such as pc-q35-7.2, or latest (default: pinned at the first start)
+    #[arg(long, value_name = "TYPE")]
+    machine_type: Option<String>,
     #[command(flatten)]
     hardware: super::vm_hardware::HardwareArgs,
 }
@@ -34,6 +40,8 @@ impl SettingsArgs {
 
     /// Changes the settings whose options were given.
     pub(crate) fn apply(&self, settings: &mut VmSettings) -> Result<()> {
+        settings.cpu_model = self.cpu_model.clone().or_else(|| settings.cpu_model.take());
+        settings.machine_type = self.machine_type.clone().or_else(|| settings.machine_type.take());
         settings.max_vcpus = self.max_cpus.or(settings.max_vcpus);
         settings.max_memory_bytes = self.max_memory.or(settings.max_memory_bytes);
         if let Some(protected) = self.deletion_protection {
@@ -49,6 +57,7 @@ pub(crate) fn rows(settings: &VmSettings) -> Vec<(&'static str, String)> {
     let on = |on: bool| if on { "on" } else { "" }.to_owned();
     let mut rows = vec![
         ("deletion protection", on(settings.deletion_protection)),
+        ("cpu model", settings.cpu_model.clone().unwrap_or_default()),
         (
             "max cpus",
             settings.max_vcpus.map(|max| max.to_string()).unwrap_or_default(),

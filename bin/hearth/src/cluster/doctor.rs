@@ -1,11 +1,14 @@
 //! `hearth doctor`: checks for common problems, each with its fix.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 
 use anyhow::Result;
 use hearth_types::ErrorKind;
 use nix::sys::statvfs::statvfs;
+use plasmavmc_client::PlasmaClient;
+use plasmavmc_client::types::Node;
 use serde::Serialize;
 
 use super::control;
@@ -15,6 +18,7 @@ use super::orphans;
 use crate::cli::ClusterOptions;
 use crate::context::Context;
 use crate::failure::fail;
+use crate::host_features;
 use crate::output::{Output, Row, bytes};
 use crate::processes::{Known, holder_of};
 
@@ -288,6 +292,7 @@ async fn nodes(context: &Context) -> Vec<Finding> {
     let Ok(nodes) = client.list_nodes().await else {
         return vec![];
     };
+    let missing = missing_host_features(&client, &nodes.items).await;
     let nodes = nodes.items.into_iter().map(|node| {
         let verdict = if node.accelerator == "kvm" {
             Verdict::Ok
@@ -304,5 +309,27 @@ async fn nodes(context: &Context) -> Vec<Finding> {
             "guests are emulated; on physical hardware, enable virtualization in the firmware",
         )
     });
-    nodes.collect()
+    nodes.chain(missing).collect()
+}
+
+/// One finding for each missing feature and reason, with the nodes that it applies to. KVM has its own finding.
+async fn missing_host_features(client: &PlasmaClient, nodes: &[Node]) -> Vec<Finding> {
+    let mut missing: BTreeMap<(String, String), Vec<&str>> = BTreeMap::new();
+    for node in nodes {
+        let features = host_features::fetch(client, &node.name)
+            .await
+            .into_iter()
+            .flat_map(|host| host.features);
+        for feature in features.filter(|feature| !feature.available && feature.name != "kvm") {
+            missing
+                .entry((feature.name, feature.reason))
+                .or_default()
+                .push(&node.name);
+        }
+    }
+    let findings = missing.into_iter().map(|((feature, reason), nodes)| {
+        let found = format!("{}: no {feature}: {reason}", nodes.join(", "));
+        finding("host", Verdict::Warning, found, host_features::remedy(&feature))
+    });
+    findings.collect()
 }

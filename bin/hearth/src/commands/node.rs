@@ -6,12 +6,14 @@ use anyhow::Result;
 use hearth_types::{ErrorKind, Name};
 use kindling_client::types::{MachineDetails, MachineState, TokenRequest};
 use plasmavmc_client::PlasmaClient;
+use plasmavmc_client::host::NodeHost;
 use plasmavmc_client::types::{Node, NodeState, NodeUpdate, NodeVm};
 use serde::Serialize;
 
 use super::Env;
 use crate::cli::{Node as Command, NodeToken, Wait};
 use crate::failure::fail;
+use crate::host_features;
 use crate::output::{Format, Progress, Row, bytes, note, print};
 
 const LOOK: Duration = Duration::from_millis(250);
@@ -29,13 +31,20 @@ struct NodeWithRoles {
     /// Empty where Kindling does not respond, as in a cluster on one machine.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     roles: Vec<String>,
+    /// Only when one node is shown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    host: Option<NodeHost>,
 }
 
 impl NodeWithRoles {
     fn new(node: Node, machines: &[MachineDetails]) -> Self {
         let machine = machines.iter().find(|machine| machine.node.as_str() == node.name);
         let roles = machine.map(|machine| machine.roles.clone()).unwrap_or_default();
-        Self { node, roles }
+        Self {
+            node,
+            roles,
+            host: None,
+        }
     }
 }
 
@@ -285,7 +294,8 @@ fn state(node: &Node) -> String {
 }
 
 async fn show(env: &Env, node: Node) -> Result<()> {
-    let shown = NodeWithRoles::new(node, &machines_if_available(env).await);
+    let mut shown = NodeWithRoles::new(node, &machines_if_available(env).await);
+    shown.host = host_features::fetch(&env.context.plasmavmc().await?, &shown.node.name).await;
     let node = &shown.node;
     let claimed = |claimed: String, all: String| format!("{claimed} of {all} claimed");
     let labels: Vec<String> = node
@@ -293,7 +303,7 @@ async fn show(env: &Env, node: Node) -> Result<()> {
         .iter()
         .map(|(key, value)| format!("{key}={value}"))
         .collect();
-    let people = [
+    let mut people = vec![
         ("name", node.name.clone()),
         ("state", state(node)),
         ("roles", shown.roles.join(", ")),
@@ -321,5 +331,6 @@ async fn show(env: &Env, node: Node) -> Result<()> {
         ),
         ("agent", node.agent_version.clone()),
     ];
+    people.extend(shown.host.iter().flat_map(host_features::rows));
     env.out.one(&shown, &people)
 }

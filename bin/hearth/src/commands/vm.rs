@@ -512,6 +512,7 @@ fn show_with_guest(env: &Env, vm: &VmDetails, guest: Option<GuestInfo>) -> Resul
         ("started", vm.started_at.clone().unwrap_or_default()),
     ];
     people.extend(vm_settings::rows(&vm.settings));
+    people.extend(crate::host_features::vm_rows(&vm.platform));
     people.extend(super::vm_update::rows(vm));
     people.extend(guest.iter().flat_map(super::guest::details));
     env.out.one(&Shown { vm, guest }, &people)

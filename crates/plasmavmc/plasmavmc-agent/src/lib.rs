@@ -36,6 +36,7 @@ mod fencing;
 mod guest;
 mod hardware;
 mod holdings;
+mod host;
 mod hub;
 mod hub_client;
 mod images;
@@ -198,6 +199,11 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
                     () = probed.tasks.stopping() => {}
                 }
             }
+            Ok(())
+        });
+        let probing = host::keep_current(node.clone());
+        tasks.spawn("host probe", Kind::Background, async move {
+            probing.await;
             Ok(())
         });
         let serving = control::serve(control, node.clone());

@@ -55,6 +55,21 @@ impl Collector for Guests {
             memory.metric_type(),
         )?;
         memory.encode(metric)?;
+        let features = Family::<Vec<(String, String)>, Gauge>::default();
+        let host = node.registry.get("").ok().and_then(|qemu| qemu.host_info());
+        for feature in host.iter().flat_map(|host| &host.features) {
+            let labels = vec![("feature".to_owned(), feature.name.to_owned())];
+            features
+                .get_or_create(&labels)
+                .set(feature.missing.is_none().into());
+        }
+        let help = "Whether new guests get a host feature, such as KVM or confinement";
+        features.encode(encoder.encode_descriptor(
+            "hearth_agent_host_feature",
+            help,
+            None,
+            features.metric_type(),
+        )?)?;
         let dropped = Family::<Vec<(String, String)>, Counter>::default();
         for vm in node.vms.ids() {
             for (reason, packets) in node.drops(&vm) {

@@ -174,6 +174,11 @@ impl Node {
             hypervisors: self.registry.iter().map(|h| h.name().to_owned()).collect(),
             cells,
             images: self.images.held(),
+            host: self
+                .registry
+                .get("")
+                .ok()
+                .and_then(|qemu| crate::host::info(&**qemu)),
             storage_classes: self.volumes.classes(),
         }
     }

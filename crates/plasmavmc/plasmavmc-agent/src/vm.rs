@@ -759,6 +759,7 @@ impl VmTask {
             volumes,
             volumes_known,
             passage: self.passage(wanted),
+            platform: self.machine.as_deref().and_then(crate::host::running),
             snapshots: self.snapshots.report(wanted),
             running: self.running_config(),
             meter: self.meter.map(|(meter, _)| meter),
@@ -806,7 +807,7 @@ fn machine_spec(
         boot_volume,
         volumes,
         rescue: None,
-        platform: plasmavmc_hypervisor::Platform::default(),
+        platform: crate::host::platform(spec),
         hardware: Default::default(),
     }
 }

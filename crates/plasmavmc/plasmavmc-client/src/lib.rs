@@ -31,6 +31,7 @@ pub mod events;
 pub mod guard;
 pub mod guest;
 pub mod hardware;
+pub mod host;
 pub mod images;
 pub mod metrics;
 pub mod names;

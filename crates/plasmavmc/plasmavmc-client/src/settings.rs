@@ -60,6 +60,16 @@ pub struct VmSettings {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schema(maximum = 549_755_813_888_u64)]
     pub max_memory_bytes: Option<u64>,
+    /// The CPU model: `host`, an x86-64 level such as `x86-64-v3`, or one of QEMU's models. `baseline` is replaced by the best
+    /// level that all nodes have. Default: the server's `default_cpu_model`, else `host`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schema(pattern = "^[A-Za-z0-9._-]{1,64}$")]
+    pub cpu_model: Option<String>,
+    /// QEMU's machine type, such as `pc-q35-7.2`. `latest` is replaced by the newest that all nodes have. Default: the one
+    /// that the VM last ran with.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schema(pattern = "^[A-Za-z0-9._-]{1,64}$")]
+    pub machine_type: Option<String>,
 }
 
 /// The fields of [`VmSettings`] whose changes take effect without a restart.
@@ -218,6 +228,9 @@ pub struct VmDetails {
     /// The CD-ROM drives that hold an image.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub cdroms: Vec<Cdrom>,
+    /// Its machine type, and the QEMU that it runs in.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub platform: crate::host::VmPlatform,
 }
 
 impl From<Vm> for VmDetails {
@@ -226,6 +239,7 @@ impl From<Vm> for VmDetails {
             vm,
             settings: VmSettings::default(),
             pending: Vec::new(),
+            platform: crate::host::VmPlatform::default(),
             cdroms: Vec::new(),
         }
     }

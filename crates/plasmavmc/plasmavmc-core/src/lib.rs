@@ -19,6 +19,7 @@ mod firewall;
 mod lifecycle;
 mod migration;
 mod operation;
+pub mod platform;
 mod quota;
 mod request;
 mod resize;

@@ -49,6 +49,9 @@ pub struct PlasmaConfig {
     /// Whether VMs are spread over nodes or packed onto few.
     #[serde(default)]
     pub placement: Weigher,
+    /// CPU model of new VMs that name none, such as `baseline`. Default: `host`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub default_cpu_model: Option<String>,
     /// Largest image file, in bytes: as uploaded, after unpacking, and after conversion.
     #[serde(default = "default_max_image_bytes")]
     pub max_image_bytes: u64,

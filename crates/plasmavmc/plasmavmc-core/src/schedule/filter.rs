@@ -6,6 +6,7 @@
 use std::ops::ControlFlow;
 
 use super::node::{GroupRule, Placement, Slot};
+use crate::platform::Mismatch;
 use crate::request::size_text;
 use crate::{Hypervisor, NetworkMode};
 
@@ -33,6 +34,9 @@ pub enum WhyNot {
     /// It cannot do something.
     #[error("it lacks the feature {0}{remedy}", remedy = remedy(.0))]
     Feature(String),
+    /// Its QEMU or CPU does not fit.
+    #[error(transparent)]
+    Platform(Mismatch),
     /// A volume is elsewhere.
     #[error("one of the VM's volumes is local to node {0}")]
     Volume(String),
@@ -185,6 +189,9 @@ fn is_suitable(slot: &Slot, wanted: &Placement, listener: &mut impl Listener) ->
     }
     if let Some(own) = wanted.node.as_ref().filter(|own| **own != node.name) {
         listener.against(|| WhyNot::Volume(own.clone()))?;
+    }
+    for mismatch in wanted.platform.mismatches(node.host.as_deref()) {
+        listener.against(|| WhyNot::Platform(mismatch))?;
     }
     for feature in &wanted.features {
         if !node.features.contains(feature) {

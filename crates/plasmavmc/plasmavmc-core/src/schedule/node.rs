@@ -1,10 +1,12 @@
 //! A node as the scheduler sees it, and what it is asked for.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use hearth_types::Labels;
 
 use super::Policy;
+use crate::platform::{Host, Requirement};
 use crate::{CellRoom, Hypervisor, NetworkMode, Resources, VmRequest};
 
 /// One NUMA cell of a node.
@@ -45,6 +47,8 @@ pub struct NodeView {
     pub features: BTreeSet<String>,
     /// SHA-256 of the images that it holds.
     pub images: BTreeSet<String>,
+    /// Its QEMU and CPU; `None` if its agent does not report them.
+    pub host: Option<Arc<Host>>,
 }
 
 /// How members of a group are placed to each other.
@@ -99,6 +103,8 @@ pub struct Placement {
     pub image: Option<String>,
     /// Groups that the VM will be a member of.
     pub groups: Vec<Group>,
+    /// What the node's QEMU and CPU must offer.
+    pub platform: Requirement,
 }
 
 impl From<&VmRequest> for Placement {
@@ -113,6 +119,7 @@ impl From<&VmRequest> for Placement {
             node: None,
             features: request.features.clone(),
             image: None,
+            platform: Requirement::default(),
             groups: Vec::new(),
         }
     }

@@ -7,6 +7,7 @@ use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 
 use super::*;
+use crate::platform::{Host, Mismatch, Requirement};
 use crate::{Alloc, Hypervisor};
 use hearth_types::Labels;
 
@@ -40,12 +41,14 @@ fn node(name: &str, claimed_gib: u64) -> NodeView {
         hypervisors: BTreeSet::from([Hypervisor::KVM]),
         features: BTreeSet::new(),
         images: BTreeSet::new(),
+        host: None,
     }
 }
 
 fn wanted(gib: u64) -> Placement {
     Placement {
         node: None,
+        platform: Requirement::default(),
         resources: Resources {
             vcpus: 1,
             memory_bytes: gib * GIB,
@@ -335,6 +338,7 @@ fn oracle(node: &NodeView, wanted: &Placement, policy: &Policy) -> usize {
             .as_ref()
             .is_some_and(|a| *a != node.architecture),
         wanted.node.as_ref().is_some_and(|own| *own != node.name),
+        wanted.platform != Requirement::default() && node.host.is_none(),
     ];
     let groups = wanted.groups.iter().filter(|group| {
         let here = group.members.contains_key(&node.name);
@@ -442,7 +446,7 @@ fn any_node() -> impl Strategy<Value = NodeView> {
     let flags = (
         prop::bool::weighted(0.9),
         prop::bool::weighted(0.9),
-        any::<[bool; 5]>(),
+        any::<[bool; 6]>(),
     );
     (any_resources(), cells, flags).prop_map(|(capacity, cells, (alive, schedulable, has))| NodeView {
         alive,
@@ -472,6 +476,12 @@ fn any_node() -> impl Strategy<Value = NodeView> {
             .chain(has[3].then(|| "firecracker".parse().unwrap()))
             .collect(),
         features: has[4].then(|| "kvm".to_owned()).into_iter().collect(),
+        host: has[5].then(|| {
+            std::sync::Arc::new(Host {
+                cpu_models: ["Nehalem".to_owned()].into(),
+                ..Host::default()
+            })
+        }),
         ..node("", 0)
     })
 }
@@ -482,11 +492,12 @@ fn any_request() -> impl Strategy<Value = Placement> {
     let wishes = (wish(), wish(), wish(), wish(), wish(), prop::bool::weighted(0.3));
     let own = (wish(), 0_usize..3).prop_map(|(wished, number)| wished.then(|| format!("node{number}")));
     let groups = (wish(), wish(), any::<bool>());
-    (small, wishes, groups, own).prop_map(
-        |((vcpus, memory, disk), wishes, (apart, together, strict), node)| {
+    (small, wishes, groups, own, wish()).prop_map(
+        |((vcpus, memory, disk), wishes, (apart, together, strict), node, named_cpu)| {
             let (label, network, architecture, firecracker, feature, one_cell) = wishes;
             Placement {
                 node,
+                platform: Requirement::to_boot(named_cpu.then_some("Nehalem"), None),
                 resources: Resources {
                     vcpus,
                     memory_bytes: memory * GIB,
@@ -599,6 +610,7 @@ fn mutant(why: &WhyNot) -> Scheduler {
         WhyNot::Hypervisor(_) => |c, w, r| deafened(c, w, r, |wanted| wanted.hypervisor = Hypervisor::KVM),
         WhyNot::Architecture(_) => |c, w, r| deafened(c, w, r, |wanted| wanted.architecture = None),
         WhyNot::Feature(_) => |c, w, r| deafened(c, w, r, |wanted| wanted.features.clear()),
+        WhyNot::Platform(_) => |c, w, r| deafened(c, w, r, |wanted| wanted.platform = Requirement::default()),
         WhyNot::Volume(_) => |c, w, r| deafened(c, w, r, |wanted| wanted.node = None),
         WhyNot::Apart(_) => |c, w, r| {
             deafened(c, w, r, |wanted| {
@@ -629,6 +641,7 @@ fn every_planted_mistake_is_found() {
         WhyNot::Hypervisor(Hypervisor::KVM),
         WhyNot::Architecture(text()),
         WhyNot::Feature(text()),
+        WhyNot::Platform(Mismatch::Unknown),
         WhyNot::Volume(text()),
         WhyNot::Apart(text()),
         WhyNot::Together(text()),

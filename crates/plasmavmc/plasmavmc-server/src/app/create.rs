@@ -84,6 +84,7 @@ pub(crate) async fn place(
     once: &Once<'_>,
     extension: &Extension<'_>,
 ) -> Result<VmDetails, ApiError> {
+    let request = &super::platform::resolved(app, scope.store, request).await?;
     let root = Root::find(scope, request).await?;
     let valid = validated(app, request, &root)?;
     let security_groups = security::names(&request.security_groups)?;
@@ -339,6 +340,7 @@ pub(crate) fn wishes(
     let mut placement = Placement {
         image: image.map(|image| image.sha256.clone()),
         groups,
+        platform: super::platform::to_create(&request.settings),
         ..Placement::from(valid)
     };
     placement.features.extend(required_features(&request.settings));
@@ -477,6 +479,7 @@ pub(super) fn new_record(
         volumes: Vec::new(),
         migration: None,
         spent_epoch: 0,
+        pinned_machine_type: None,
         snapshots: Default::default(),
         updates: Default::default(),
         hold: None,

@@ -27,6 +27,7 @@ pub(crate) async fn creation(
     request: &VmConfig,
 ) -> Result<Explanation, ApiError> {
     let scope = app.in_project(ctx, "vmc.vm.create", project)?;
+    let request = &super::platform::resolved(app, scope.store, request).await?;
     let root = Root::find(&scope, request).await?;
     let valid = validated(app, request, &root)?;
     let basis = scope.store.basis(scope.project.id, &valid.groups).await?;
@@ -102,6 +103,7 @@ pub(crate) fn placement_of(record: &VmRecord) -> Placement {
             .any(|volume| volume.class == StorageClass::Local)
             .then(|| record.placed.node.to_string()),
         groups: Vec::new(),
+        platform: super::platform::to_boot(record),
     }
 }
 

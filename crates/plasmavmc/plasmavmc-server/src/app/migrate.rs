@@ -184,8 +184,15 @@ fn hindrance(view: &VmView, source: &NodeSnapshot) -> Option<(String, &'static s
 /// What the target of a live migration needs to recreate the guest as it runs.
 fn live_features(view: &VmView, source: &NodeSnapshot) -> BTreeSet<String> {
     let mut features = required_features(&view.effective_settings());
-    // What its CPU can do, it must be able to do there.
-    features.extend([MIGRATION.to_owned(), source.info.value.accelerator.clone()]);
+    // A guest that started before its node's KVM probe succeeded is still emulated.
+    let reported = view
+        .seen()
+        .map(|seen| &seen.accelerator)
+        .filter(|name| !name.is_empty());
+    features.extend([
+        MIGRATION.to_owned(),
+        reported.unwrap_or(&source.info.value.accelerator).clone(),
+    ]);
     if view.record.value.boot_volume().is_none() {
         features.insert(DISK_MIRROR.to_owned());
     }
@@ -302,6 +309,7 @@ impl Mover<'_> {
             wanted.features.insert(OFFLINE_MIGRATION.to_owned());
         } else {
             wanted.features.extend(live_features(view, source));
+            wanted.platform = super::platform::to_migrate(view, source);
         }
         let found = self.nodes.decide_elsewhere(&wanted, from, wish, rand::random());
         found.map_err(|none| {

@@ -23,6 +23,7 @@ pub(crate) mod once;
 pub(crate) mod operation;
 pub(crate) mod orphan;
 mod pending;
+pub(crate) mod platform;
 pub(crate) mod quota;
 mod resize;
 mod root;

@@ -10,6 +10,7 @@ use crate::store::records::VmRecord;
 pub(super) fn validate(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiError> {
     super::hardware::validate(settings, vm)?;
     super::resize::validate_limits(settings, vm)?;
+    super::platform::validate(settings, &vm.hypervisor)?;
     Ok(())
 }
 

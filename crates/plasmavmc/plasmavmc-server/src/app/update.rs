@@ -85,6 +85,7 @@ async fn decide(
         invalid(format!("invalid `settings`: {:.500}", error.to_string()))
             .hint("`GET /openapi.json` describes the API")
     })?;
+    super::platform::resolve(scope.store, &mut after.settings).await?;
     let valid = validated(app, &after, request)?;
     after.name = valid.name;
     after.resources.vcpus = valid.resources.vcpus;
@@ -271,12 +272,15 @@ async fn check_node(scope: &Scope<'_>, before: &VmRecord, after: &VmRecord) -> R
     }
     let name = &before.placed.node;
     let node = scope.store.node(name).await?;
-    let features = node.map(|node| node.view().features).unwrap_or_default();
+    let features = node.as_ref().map(|node| node.view().features).unwrap_or_default();
     if !features.contains(VM_UPDATE) {
         return Err(
             precondition(format!("the agent of node {name} is too old to change a VM"))
                 .hint("upgrade the agent; its guests keep running"),
         );
+    }
+    if let Some(node) = &node {
+        super::platform::check_change(before, after, node)?;
     }
     let (had, needs) = (
         required_features(&before.settings),

@@ -46,6 +46,7 @@ pub(crate) fn vm(view: &VmView, domain: &str) -> VmDetails {
     details.cdroms = cdroms
         .map(|(drive, image)| Cdrom::new(*drive, image.display_name()))
         .collect();
+    details.platform = super::platform::of_vm(view);
     details.pending = super::pending::changes(view);
     if let Some(running) = view.running().filter(|running| !running.error.is_empty()) {
         let reason = || {

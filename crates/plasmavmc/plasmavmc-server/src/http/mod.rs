@@ -85,6 +85,7 @@ fn routes() -> OpenApiRouter<App> {
         .routes(routes!(nodes::list))
         .routes(routes!(nodes::get, nodes::update, nodes::delete))
         .routes(routes!(nodes::vms))
+        .routes(routes!(nodes::host))
         .routes(routes!(orphans::list))
         .routes(routes!(orphans::adopt))
         .routes(routes!(orphans::delete))

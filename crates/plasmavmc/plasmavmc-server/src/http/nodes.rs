@@ -5,12 +5,13 @@ use axum::http::StatusCode;
 use hearth_api::{Json, ListQuery, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
+use plasmavmc_client::host::NodeHost;
 use plasmavmc_client::types::{Node, NodeList, NodeUpdate, NodeVm, NodeVmList};
 
 use super::idempotency::KeyHeader;
 use super::response::{Page, Tagged, etag, page_of};
 use crate::app::once::RequestKey;
-use crate::app::{App, node};
+use crate::app::{App, node, platform};
 
 /// List nodes
 ///
@@ -44,6 +45,23 @@ pub(super) async fn get(
 ) -> Result<Tagged<Node>, ApiError> {
     let node = node::get(&app, &ctx, &node).await?;
     Ok((etag(&(node.schedulable, node.draining, &node.labels)), Json(node)))
+}
+
+/// Get node host features
+///
+/// Returns the node's QEMU version, machine types and CPU models, the optional features that it has or lacks, and the CPU
+/// models that all nodes have.
+#[utoipa::path(
+    get, path = "/v1/nodes/{node}/host", operation_id = "get_node_host", tag = "nodes",
+    params(("node" = String, Path, description = "Name of the node")),
+    responses((status = 200, body = NodeHost))
+)]
+pub(super) async fn host(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path(node): Path<String>,
+) -> Result<Json<NodeHost>, ApiError> {
+    platform::of_node(&app, &ctx, &node).await.map(Json)
 }
 
 /// List VMs on node

@@ -79,6 +79,7 @@ pub(crate) fn node_record(
                 memory_bytes: cell.memory_bytes,
             })
             .collect(),
+        host: status.host.as_ref().map(super::platform::host),
         images: status.images.iter().take(MAX_IMAGES).cloned().collect(),
         storage_classes: status
             .storage_classes
@@ -121,6 +122,7 @@ pub(crate) fn observed_record(seen: &agent::Observed, reporter: &str) -> Result<
             sent_bytes: meter.sent_bytes,
         }),
         running: seen.running.as_ref().map(Into::into),
+        platform: seen.platform.as_ref().map(super::platform::running),
         accepted_at_ms: now_ms(),
     })
 }
@@ -262,6 +264,7 @@ fn spec(vm: &VmRecord, config: &PlasmaConfig) -> VmSpec {
         user_data: vm.user_data.clone(),
         boot_volume: vm.boot_volume().map(volume_of_vm),
         movable: vm.ha,
+        pinned_machine_type: vm.pinned_machine_type.clone(),
         restart: restart.into(),
         rescue: vm.rescue.as_ref().map(image),
         cdroms: vm

@@ -9,6 +9,7 @@ mod dns;
 mod guest;
 mod holdings;
 mod identity;
+mod platform;
 mod service;
 mod session;
 mod snapshots;

@@ -81,6 +81,7 @@ pub(super) fn vm_record(held: &Assignment, node: &Name) -> Option<VmRecord> {
         stop_timeout_s: held.graceful_stop_timeout_s,
         generation: held.generation,
         paused: held.paused,
+        pinned_machine_type: spec.pinned_machine_type.clone(),
         resets: held.resets,
         power_generation: power_generation(held),
         placed: Placed {

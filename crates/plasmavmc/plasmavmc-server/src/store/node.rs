@@ -42,6 +42,7 @@ impl NodeSnapshot {
             },
             features: self.features(),
             images: self.info.value.images.clone(),
+            host: self.info.value.host.clone().map(std::sync::Arc::new),
         }
     }
 }

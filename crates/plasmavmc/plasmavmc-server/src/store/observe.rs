@@ -51,7 +51,7 @@ impl Store {
                 Ok(effects) => effects,
                 Err(refused) => return Ok(Observed::Refused(refused)),
             };
-            if self.settle_update(&record, seen).await? {
+            if self.settle_update(&record, seen).await? || self.pin_machine_type(&record, seen).await? {
                 continue;
             }
             let done = if effects.release {
@@ -70,6 +70,29 @@ impl Store {
         Err(StoreError::Contended {
             doing: "accepting an observation",
         })
+    }
+
+    /// Records the machine type that a guest runs with, so that other nodes start it with the same. True if the record must be
+    /// read again.
+    async fn pin_machine_type(
+        &self,
+        vm: &Stored<VmRecord>,
+        seen: &ObservedRecord,
+    ) -> Result<bool, StoreError> {
+        let running = seen.platform.as_ref().map(|platform| &platform.machine_type);
+        if running.is_none() || running == vm.value.pinned_machine_type.as_ref() {
+            return Ok(false);
+        }
+        let key = keys::vm(vm.value.project_id, vm.value.id);
+        let pinned = VmRecord {
+            pinned_machine_type: running.cloned(),
+            ..vm.value.clone()
+        };
+        let txn = Txn::new()
+            .when([unchanged(&key, vm.revision)])
+            .then([encode(&key, &pinned)?]);
+        self.txn("pinning a machine type", txn).await?;
+        Ok(true)
     }
 
     /// Writes an observation and the published name; true when it stands.

@@ -163,6 +163,9 @@ pub(crate) struct VmRecord {
     pub(crate) settings: VmSettings,
     #[serde(default, skip_serializing_if = "UpdateState::is_default")]
     pub(crate) updates: UpdateState,
+    /// The machine type that it last ran with. Written when that is first reported.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) pinned_machine_type: Option<String>,
 }
 
 /// A migration under way.
@@ -363,6 +366,9 @@ pub(crate) struct ObservedRecord {
     pub(crate) running: Option<RunningRecord>,
     /// When it was accepted, by this server's clock: for people and for noticing what is stuck.
     pub(crate) accepted_at_ms: i64,
+    /// The CPU model, machine type and QEMU of the running guest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) platform: Option<plasmavmc_core::platform::Running>,
 }
 
 impl Record for ObservedRecord {
@@ -461,6 +467,9 @@ pub(crate) struct NodeRecord {
     /// Where it can keep volumes.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) storage_classes: BTreeSet<StorageClass>,
+    /// Its QEMU and CPU.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) host: Option<plasmavmc_core::platform::Host>,
 }
 
 impl NodeRecord {

@@ -291,6 +291,7 @@ impl Talk {
             } else {
                 Vec::new()
             },
+            host: crate::platform::host(&self.features),
             ..NodeStatus::default()
         };
         let incarnation = uuid::Uuid::now_v7().to_string();
@@ -346,6 +347,9 @@ impl Talk {
             volumes: volumes(guest, state),
             volumes_known: matches!(state, VmState::Running | VmState::Stopped),
             passage: passage(guest),
+            platform: (guest.assignment.spec.as_ref())
+                .filter(|_| state == VmState::Running)
+                .and_then(|spec| crate::platform::running(&self.features, spec)),
             snapshots: crate::snapshots::report(&guest.assignment),
             running: (state == VmState::Running
                 && self.features.iter().any(|feature| feature == "vm_update"))

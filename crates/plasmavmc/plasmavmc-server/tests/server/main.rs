@@ -30,6 +30,7 @@ mod networks;
 mod openapi;
 mod operations;
 mod placement;
+mod platform;
 mod project_images;
 mod races;
 mod restarts;

@@ -90,6 +90,7 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         | "unpublish_image"
         | "list_nodes"
         | "get_node"
+        | "get_node_host"
         | "delete_node"
         | "list_node_vms"
         | "list_orphans"
@@ -247,6 +248,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         get_node         401         401         403         403         403         403         404-node
         delete_node      401         401         403         403         403         403         404-node
         update_node      401         401         403         403         403         403         404-node
+        get_node_host    401         401         403         403         403         403         404-node
         get_node_metrics 401         401         403         403         403         403         404-node
         list_node_vms    401         401         403         403         403         403         404-node
         list_orphans     401         401         403         403         403         403         200

@@ -1,0 +1,75 @@
+//! A node's QEMU, CPU models and optional features, as `hearth node show` and `hearth doctor` print them.
+
+use plasmavmc_client::PlasmaClient;
+use plasmavmc_client::host::{NodeHost, VmPlatform};
+
+/// `None` if the server or the node's agent is too old to report it.
+pub(crate) async fn fetch(client: &PlasmaClient, node: &str) -> Option<NodeHost> {
+    let host = client.get_node_host(&node.parse().ok()?).await.ok()?;
+    Some(host).filter(|host| !host.features.is_empty())
+}
+
+/// The rows of `hearth node show`.
+pub(crate) fn rows(host: &NodeHost) -> Vec<(&'static str, String)> {
+    let machine_types = match &host.machine_types[..] {
+        [oldest, .., newest] => format!("{oldest} to {newest}"),
+        few => few.join(""),
+    };
+    // The JSON output has every version of each model.
+    let is_version = |model: &str| {
+        let version = model
+            .rsplit_once("-v")
+            .filter(|(_, number)| number.parse::<u8>().is_ok());
+        version.is_some_and(|(family, _)| host.cpu_models.iter().any(|known| known == family))
+    };
+    let models: Vec<&str> = host
+        .cpu_models
+        .iter()
+        .map(String::as_str)
+        .filter(|model| !is_version(model))
+        .collect();
+    let (available, missing): (Vec<_>, Vec<_>) = host.features.iter().partition(|feature| feature.available);
+    let available: Vec<&str> = available.iter().map(|feature| feature.name.as_str()).collect();
+    let mut rows = vec![
+        ("qemu", host.qemu_version.clone()),
+        ("machine types", machine_types),
+        ("cpu models", models.join(", ")),
+        ("cluster cpu baseline", host.cluster_cpu_baseline.clone()),
+        ("agent features", host.agent_features.join(", ")),
+        ("host features", available.join(", ")),
+    ];
+    rows.extend(
+        missing
+            .iter()
+            .map(|feature| ("missing", format!("{}: {}", feature.name, feature.reason))),
+    );
+    rows
+}
+
+/// The rows of `hearth vm show`.
+pub(crate) fn vm_rows(platform: &VmPlatform) -> Vec<(&'static str, String)> {
+    let qemu = match (&platform.qemu_version, platform.confined) {
+        (version, _) if version.is_empty() => String::new(),
+        (version, true) => format!("{version}, confined"),
+        (version, false) => format!("{version}, not confined"),
+    };
+    vec![("machine type", platform.machine_type.clone()), ("qemu", qemu)]
+}
+
+/// What an operator can do about a missing feature.
+pub(crate) fn remedy(feature: &str) -> &'static str {
+    match feature {
+        "confinement" => {
+            "QEMU can read the node's keys and all disks; run the agent as root, with the packaged systemd unit"
+        }
+        "cgroup" => {
+            "guests have no resource limits; boot with cgroup v2 and run the agent as root, with the packaged systemd unit"
+        }
+        "vhost-net" => {
+            "guest networking is slower; enable KVM, run `modprobe vhost_net` and restart the agent"
+        }
+        "multiqueue" => "guest networking uses one queue; run the agent as root",
+        "direct-io" => "disks are cached twice; move the data directory to a file system such as ext4 or XFS",
+        _ => "install the package qemu-system-x86, version 7.2 or later",
+    }
+}

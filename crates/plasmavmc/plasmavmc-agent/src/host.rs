@@ -1,0 +1,63 @@
+//! What this node's QEMU and CPU offer: keeps that current, and translates it for the control plane.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use plasmavmc_client::agent::{HostFeature, HostInfo, RunningPlatform, VmSpec};
+use plasmavmc_hypervisor::{Hypervisor, Machine, Platform};
+
+use crate::node::Node;
+
+/// How soon an upgraded QEMU is noticed. The KVM probe has its own, longer back-off.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Runs until the agent stops.
+pub(crate) async fn keep_current(node: Arc<Node>) {
+    let refresh = async {
+        loop {
+            tokio::time::sleep(REFRESH_INTERVAL).await;
+            for hypervisor in node.registry.iter() {
+                hypervisor.refresh().await;
+            }
+        }
+    };
+    tokio::select! {
+        () = refresh => {}
+        () = node.tasks.stopping() => {}
+    }
+}
+
+pub(crate) fn info(hypervisor: &dyn Hypervisor) -> Option<HostInfo> {
+    let host = hypervisor.host_info()?;
+    let features = host.features.iter().map(|feature| HostFeature {
+        name: feature.name.to_owned(),
+        missing: feature.missing.clone(),
+    });
+    Some(HostInfo {
+        qemu_version: host.qemu_version.clone(),
+        machine_types: host.machine_types.clone(),
+        cpu_models: host.cpu_models.clone(),
+        cpu_vendor: host.cpu_vendor.clone(),
+        cpu_flags: host.cpu_flags.clone(),
+        features: features.collect(),
+    })
+}
+
+pub(crate) fn running(machine: &dyn Machine) -> Option<RunningPlatform> {
+    let guest = machine.platform()?.clone();
+    Some(RunningPlatform {
+        cpu_model: guest.cpu_model,
+        machine_type: guest.machine_type,
+        qemu_version: guest.qemu_version,
+        confined: guest.confined,
+    })
+}
+
+/// The user's choice of a machine type overrides the pinned one.
+pub(crate) fn platform(spec: &VmSpec) -> Platform {
+    let settings = spec.settings().unwrap_or_default();
+    Platform {
+        cpu_model: settings.cpu_model,
+        machine_type: settings.machine_type.or_else(|| spec.pinned_machine_type.clone()),
+    }
+}

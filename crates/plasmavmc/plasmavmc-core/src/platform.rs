@@ -1,0 +1,275 @@
+//! CPU models, machine types and QEMU versions: what a node offers, what a guest needs, and what all nodes share.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+/// The CPU model that passes the node's own CPU through. It is the default.
+pub const HOST_CPU: &str = "host";
+/// The levels of the x86-64 psABI, best first.
+const LEVELS: [&str; 5] = [
+    "x86-64-v4",
+    "x86-64-v3",
+    "x86-64-v2-AES",
+    "x86-64-v2",
+    "x86-64-v1",
+];
+/// Missing CPU flags that a refusal names.
+const NAMED_FLAGS: usize = 6;
+
+/// What a node's QEMU and CPU offer.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Host {
+    /// Such as `7.2.22`.
+    pub qemu_version: String,
+    /// Oldest first.
+    pub machine_types: Vec<String>,
+    /// The models that it runs without leaving out a flag.
+    pub cpu_models: BTreeSet<String>,
+    /// The vendor of [`HOST_CPU`].
+    pub cpu_vendor: String,
+    /// The flags of [`HOST_CPU`]; none under emulation.
+    pub cpu_flags: BTreeSet<String>,
+    /// Optional features, with the reason for each that is missing.
+    pub features: BTreeMap<String, Option<String>>,
+}
+
+/// What a running guest was started with.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Running {
+    /// Its CPU model.
+    pub cpu_model: String,
+    /// Its machine type.
+    pub machine_type: String,
+    /// The version of its QEMU process.
+    pub qemu_version: String,
+    /// It runs as its own user.
+    pub confined: bool,
+}
+
+/// What a VM needs of a node's QEMU and CPU. The default is nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Requirement {
+    cpu_model: Option<String>,
+    machine_type: Option<String>,
+    /// QEMU does not promise that an older version can load the state of a newer one.
+    min_qemu_version: Option<String>,
+    /// The vendor and flags that a running guest with [`HOST_CPU`] has seen.
+    host_cpu: Option<(String, BTreeSet<String>)>,
+}
+
+/// Why a node cannot run a VM.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Mismatch {
+    /// It reports no [`Host`].
+    #[error("its agent is too old to report its CPU models and machine types")]
+    Unknown,
+    /// It lacks the model.
+    #[error("it cannot run the CPU model {0}")]
+    CpuModel(String),
+    /// It lacks the machine type.
+    #[error("its QEMU {version} does not have the machine type {wanted}")]
+    MachineType {
+        /// The node's QEMU.
+        version: String,
+        /// The VM's machine type.
+        wanted: String,
+    },
+    /// Its QEMU is older than the guest's.
+    #[error("its QEMU {version} is older than the guest's QEMU {running}")]
+    OlderQemu {
+        /// The node's QEMU.
+        version: String,
+        /// The guest's.
+        running: String,
+    },
+    /// It has another vendor's CPU.
+    #[error(
+        "its CPU vendor is not {0}, which the guest's CPU model `host` needs (`--cpu-model baseline` runs on every node)"
+    )]
+    Vendor(String),
+    /// Its CPU lacks flags.
+    #[error(
+        "its CPU lacks {0}, which the guest's CPU model `host` has (`--cpu-model baseline` runs on every node)"
+    )]
+    Flags(String),
+}
+
+impl Requirement {
+    /// To boot a VM.
+    #[must_use]
+    pub fn to_boot(cpu_model: Option<&str>, machine_type: Option<&str>) -> Self {
+        Self {
+            cpu_model: cpu_model.filter(|model| *model != HOST_CPU).map(str::to_owned),
+            machine_type: machine_type.map(str::to_owned),
+            ..Self::default()
+        }
+    }
+
+    /// To take over a guest that runs on `source`. A guest can see the flags of each node that it has come to, so those of
+    /// its current node count.
+    #[must_use]
+    pub fn to_migrate(guest: &Running, source: Option<&Host>) -> Self {
+        let source = source.filter(|source| guest.cpu_model == HOST_CPU && !source.cpu_flags.is_empty());
+        Self {
+            min_qemu_version: Some(guest.qemu_version.clone()),
+            host_cpu: source.map(|source| (source.cpu_vendor.clone(), source.cpu_flags.clone())),
+            ..Self::to_boot(Some(&guest.cpu_model), Some(&guest.machine_type))
+        }
+    }
+
+    /// Everything that `host` lacks.
+    #[must_use]
+    pub fn mismatches(&self, host: Option<&Host>) -> Vec<Mismatch> {
+        let Some(host) = host else {
+            return Vec::from_iter((*self != Self::default()).then_some(Mismatch::Unknown));
+        };
+        let mut found = Vec::new();
+        if let Some(model) = self
+            .cpu_model
+            .as_ref()
+            .filter(|model| !host.cpu_models.contains(*model))
+        {
+            found.push(Mismatch::CpuModel(model.clone()));
+        }
+        if let Some(wanted) = self
+            .machine_type
+            .as_ref()
+            .filter(|name| !host.machine_types.contains(name))
+        {
+            found.push(Mismatch::MachineType {
+                version: host.qemu_version.clone(),
+                wanted: wanted.clone(),
+            });
+        }
+        if let Some(running) = self
+            .min_qemu_version
+            .as_ref()
+            .filter(|min| release(&host.qemu_version) < release(min))
+        {
+            found.push(Mismatch::OlderQemu {
+                version: host.qemu_version.clone(),
+                running: running.clone(),
+            });
+        }
+        match &self.host_cpu {
+            Some((vendor, _)) if *vendor != host.cpu_vendor => found.push(Mismatch::Vendor(vendor.clone())),
+            Some((_, flags)) if !flags.is_subset(&host.cpu_flags) => {
+                let missing: Vec<&str> = flags.difference(&host.cpu_flags).map(String::as_str).collect();
+                found.push(Mismatch::Flags(abridged(&missing)));
+            }
+            _ => {}
+        }
+        found
+    }
+}
+
+/// Major and minor version. Stable updates of one release migrate in both directions.
+fn release(version: &str) -> [u32; 2] {
+    let mut numbers = version.split('.').map(|number| number.parse().unwrap_or(0));
+    [numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)]
+}
+
+fn abridged(flags: &[&str]) -> String {
+    match flags.split_at_checked(NAMED_FLAGS) {
+        Some((named, more)) if !more.is_empty() => {
+            format!("{} and {} more flags", named.join(" "), more.len())
+        }
+        _ => flags.join(" "),
+    }
+}
+
+/// The named CPU models that every host runs.
+#[must_use]
+pub fn common_cpu_models<'a>(hosts: &[&'a Host]) -> Vec<&'a str> {
+    let candidates = hosts.first().into_iter().flat_map(|host| &host.cpu_models);
+    let common = candidates
+        .filter(|model| *model != HOST_CPU && hosts.iter().all(|host| host.cpu_models.contains(*model)));
+    common.map(String::as_str).collect()
+}
+
+/// The best x86-64 level that every host runs.
+#[must_use]
+pub fn cpu_baseline(hosts: &[&Host]) -> Option<&'static str> {
+    let common = common_cpu_models(hosts);
+    LEVELS.into_iter().find(|level| common.contains(level))
+}
+
+/// The newest machine type that every host has.
+#[must_use]
+pub fn latest_machine_type<'a>(hosts: &[&'a Host]) -> Option<&'a str> {
+    let mut newest_first = hosts.first()?.machine_types.iter().rev();
+    let common = newest_first.find(|name| hosts.iter().all(|host| host.machine_types.contains(name)));
+    common.map(String::as_str)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn host(version: &str, machine_types: &str, models: &str, vendor: &str, flags: &str) -> Host {
+        let words = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
+        Host {
+            qemu_version: version.to_owned(),
+            machine_types: words(machine_types),
+            cpu_models: words(models).into_iter().collect(),
+            cpu_vendor: vendor.to_owned(),
+            cpu_flags: words(flags).into_iter().collect(),
+            features: BTreeMap::new(),
+        }
+    }
+
+    #[test]
+    fn guests_migrate_only_to_hosts_that_have_what_they_use() {
+        let old = host("7.2.22", "q7", "host x86-64-v2", "Intel", "sse");
+        let patched = host("7.2.3", "q7", "host x86-64-v2", "Intel", "sse");
+        let new = host(
+            "10.0.2",
+            "q7 q10",
+            "host x86-64-v2 x86-64-v3",
+            "Intel",
+            "sse a b c d e f g h",
+        );
+        let amd = host("10.0.2", "q7 q10", "host x86-64-v2 x86-64-v3", "AMD", "sse");
+        let mut table = String::new();
+        for (source, model, machine_type, target) in [
+            (&old, "host", "q7", Some(&new)),
+            (&old, "host", "q7", Some(&patched)),
+            (&old, "x86-64-v2", "q7", Some(&amd)),
+            (&old, "host", "q7", Some(&amd)),
+            (&old, "host", "q7", None),
+            (&new, "host", "q7", Some(&old)),
+            (&new, "x86-64-v3", "q10", Some(&old)),
+        ] {
+            let guest = Running {
+                cpu_model: model.to_owned(),
+                machine_type: machine_type.to_owned(),
+                qemu_version: source.qemu_version.clone(),
+                confined: true,
+            };
+            let found = Requirement::to_migrate(&guest, Some(source)).mismatches(target);
+            table += &format!(
+                "{:?}\n",
+                found.iter().map(ToString::to_string).collect::<Vec<_>>()
+            );
+        }
+        expect_test::expect![[r#"
+            []
+            []
+            []
+            ["its CPU vendor is not Intel, which the guest's CPU model `host` needs (`--cpu-model baseline` runs on every node)"]
+            ["its agent is too old to report its CPU models and machine types"]
+            ["its QEMU 7.2.22 is older than the guest's QEMU 10.0.2", "its CPU lacks a b c d e f and 2 more flags, which the guest's CPU model `host` has (`--cpu-model baseline` runs on every node)"]
+            ["it cannot run the CPU model x86-64-v3", "its QEMU 7.2.22 does not have the machine type q10", "its QEMU 7.2.22 is older than the guest's QEMU 10.0.2"]
+        "#]]
+        .assert_eq(&table);
+        assert_eq!(Requirement::to_boot(Some("host"), None).mismatches(None), []);
+
+        assert_eq!(cpu_baseline(&[&new, &amd]), Some("x86-64-v3"));
+        assert_eq!(cpu_baseline(&[&new, &old]), Some("x86-64-v2"));
+        assert_eq!(cpu_baseline(&[]), None);
+        assert_eq!(latest_machine_type(&[&new, &amd]), Some("q10"));
+        assert_eq!(latest_machine_type(&[&new, &old]), Some("q7"));
+    }
+}

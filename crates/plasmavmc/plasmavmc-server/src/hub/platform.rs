@@ -1,0 +1,30 @@
+//! What agents report of their QEMU and CPU, as records.
+
+use plasmavmc_client::agent::{HostInfo, RunningPlatform};
+use plasmavmc_core::platform::{Host, Running};
+
+/// Most entries of each list that are kept. QEMU 10 has about 200 CPU models and 400 flags.
+const MAX_NAMES: usize = 1024;
+
+pub(super) fn host(info: &HostInfo) -> Host {
+    let features = info.features.iter().take(MAX_NAMES);
+    Host {
+        qemu_version: info.qemu_version.clone(),
+        machine_types: info.machine_types.iter().take(MAX_NAMES).cloned().collect(),
+        cpu_models: info.cpu_models.iter().take(MAX_NAMES).cloned().collect(),
+        cpu_vendor: info.cpu_vendor.clone(),
+        cpu_flags: info.cpu_flags.iter().take(MAX_NAMES).cloned().collect(),
+        features: features
+            .map(|feature| (feature.name.clone(), feature.missing.clone()))
+            .collect(),
+    }
+}
+
+pub(super) fn running(guest: &RunningPlatform) -> Running {
+    Running {
+        cpu_model: guest.cpu_model.clone(),
+        machine_type: guest.machine_type.clone(),
+        qemu_version: guest.qemu_version.clone(),
+        confined: guest.confined,
+    }
+}

@@ -1,0 +1,155 @@
+//! CPU models, machine types and QEMU versions decide where a VM may run.
+
+use plasmavmc_client::agent::{HostFeature, HostInfo, RunningPlatform, VmSpec};
+use plasmavmc_client::settings::VmConfig;
+use plasmavmc_client::types::{OperationState, VmCreate, VmMigrate};
+use serde_json::{Value, json};
+
+use crate::agent::{SMALL, SimAgent, Size};
+use crate::harness::{Cluster, name, until};
+use crate::lifecycle::settled;
+use crate::migration::{ended, nodes};
+
+/// The simulated agent takes its host from these two pseudo-features.
+const OLD: Size = Size {
+    features: &["migration", "disk_mirror", "vm_update", "old_host"],
+    ..SMALL
+};
+const NEW: Size = Size {
+    features: &["migration", "disk_mirror", "vm_update", "new_host"],
+    ..SMALL
+};
+
+pub(crate) fn host(features: &[String]) -> Option<HostInfo> {
+    let (version, machine_types, models, flags) =
+        features.iter().find_map(|feature| match feature.as_str() {
+            "old_host" => Some(("7.2.0", "pc-q35-7.2", "host x86-64-v2", "sse4.2")),
+            "new_host" => Some((
+                "10.0.0",
+                "pc-q35-7.2 pc-q35-10.0",
+                "host x86-64-v2 x86-64-v3",
+                "sse4.2 avx2",
+            )),
+            _ => None,
+        })?;
+    let words = |text: &str| text.split(' ').map(str::to_owned).collect();
+    Some(HostInfo {
+        qemu_version: version.to_owned(),
+        machine_types: words(machine_types),
+        cpu_models: words(models),
+        cpu_vendor: "GenuineIntel".to_owned(),
+        cpu_flags: words(flags),
+        features: vec![HostFeature {
+            name: "vhost-net".to_owned(),
+            missing: Some("no such device".to_owned()),
+        }],
+    })
+}
+
+pub(crate) fn running(features: &[String], spec: &VmSpec) -> Option<RunningPlatform> {
+    let (mut host, settings) = (host(features)?, spec.settings().unwrap());
+    let machine_type = settings.machine_type.or_else(|| spec.pinned_machine_type.clone());
+    Some(RunningPlatform {
+        cpu_model: settings.cpu_model.unwrap_or_else(|| "host".to_owned()),
+        machine_type: machine_type.or_else(|| host.machine_types.pop())?,
+        qemu_version: host.qemu_version,
+        confined: true,
+    })
+}
+
+fn config(vm: &str, node: &str, settings: Value) -> VmConfig {
+    let body =
+        json!({ "name": vm, "image": "tiny", "node_selector": { "rack": node }, "settings": settings });
+    serde_json::from_value(body).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_vm_keeps_its_machine_type_and_goes_only_where_it_can_run() {
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.ready().await;
+    let hub = vec![server.endpoint()];
+    let _old = SimAgent::start(&cluster, "old", hub.clone(), OLD).await;
+    nodes(&client, 1).await;
+    client
+        .create_vm(&project, &VmCreate::new("web", "tiny"), None)
+        .await
+        .unwrap();
+    settled(&client, &project, "web").await;
+    let new = SimAgent::start(&cluster, "new", hub, NEW).await;
+    nodes(&client, 2).await;
+
+    let host = client.get_node_host(&name("new")).await.unwrap();
+    assert_eq!(
+        (&*host.qemu_version, &*host.cluster_cpu_baseline),
+        ("10.0.0", "x86-64-v2")
+    );
+    assert_eq!(
+        (host.features[0].available, &*host.features[0].reason),
+        (false, "no such device")
+    );
+
+    // The newer node is told the machine type with which the VM first ran.
+    let (web, anywhere) = (name("web"), VmMigrate::default());
+    let begun = client.migrate_vm(&project, &web, &anywhere).await.unwrap();
+    assert_eq!(ended(&client, &project, &begun).await.state, OperationState::Done);
+    let spec = new.guests()[0].assignment.spec.clone().unwrap();
+    assert_eq!(spec.pinned_machine_type.as_deref(), Some("pc-q35-7.2"));
+    until("the new node reports the guest", async || {
+        let platform = client.get_vm_details(&project, &web).await.unwrap().platform;
+        (platform.qemu_version == "10.0.0").then(|| assert_eq!(platform.machine_type, "pc-q35-7.2"))
+    })
+    .await;
+
+    let refused = client
+        .migrate_vm(&project, &web, &anywhere)
+        .await
+        .unwrap_err()
+        .to_string();
+    let stays = client.node_vms(&name("new")).await.unwrap().items[0]
+        .stays
+        .clone()
+        .unwrap();
+    for why in [refused, stays] {
+        assert!(
+            why.contains("its QEMU 7.2.0 is older than the guest's QEMU 10.0.0"),
+            "{why}"
+        );
+        assert!(why.contains("its CPU lacks avx2"), "{why}");
+    }
+
+    let common = config(
+        "db",
+        "old",
+        json!({ "cpu_model": "baseline", "machine_type": "latest" }),
+    );
+    let settings = client.create_vm_from(&project, &common).await.unwrap().settings;
+    assert_eq!(settings.cpu_model.as_deref(), Some("x86-64-v2"));
+    assert_eq!(settings.machine_type.as_deref(), Some("pc-q35-7.2"));
+    let change = serde_json::from_value(json!({ "settings": { "cpu_model": "x86-64-v3" } })).unwrap();
+    let refused = client
+        .update_vm(&project, &name("db"), &change, None)
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        refused.contains("cannot run the CPU model x86-64-v3"),
+        "{refused}"
+    );
+    for (settings, expected) in [
+        (
+            json!({ "cpu_model": "x86-64-v3" }),
+            "old: it cannot run the CPU model x86-64-v3",
+        ),
+        (
+            json!({ "machine_type": "pc-q35-10.0" }),
+            "does not have the machine type pc-q35-10.0",
+        ),
+        (json!({ "cpu_model": "host,+vmx" }), "invalid CPU model"),
+    ] {
+        let refused = client
+            .create_vm_from(&project, &config("bad", "old", settings))
+            .await;
+        let refused = refused.unwrap_err().to_string();
+        assert!(refused.contains(expected), "{refused}");
+    }
+}
