@@ -11,6 +11,7 @@ use plasmavmc_hypervisor::rbd::RbdImage;
 
 use super::TransferError;
 use crate::disks::volume_ready;
+use crate::error::VmError;
 use crate::node::Node;
 use crate::volumes::{DISK, Ready};
 
@@ -40,14 +41,13 @@ pub(crate) fn item_volume<'a>(
 pub(super) enum Disk {
     /// The root disk in this VM directory. The VM's lease protects it.
     Root(PathBuf),
-    Volume(Box<Ready>),
+    Volume(Box<Ready>, Box<Volume>),
 }
 
 impl Disk {
     pub(super) async fn of_volume(node: &Node, volume: &Volume) -> Result<Self, TransferError> {
-        Ok(Self::Volume(Box::new(
-            Box::pin(volume_ready(node, volume)).await?,
-        )))
+        let ready = Box::pin(volume_ready(node, volume)).await?;
+        Ok(Self::Volume(Box::new(ready), Box::new(volume.clone())))
     }
 
     pub(super) async fn of_vm(
@@ -64,21 +64,21 @@ impl Disk {
     pub(super) fn volume_id(&self) -> Option<&str> {
         match self {
             Self::Root(_) => None,
-            Self::Volume(ready) => Some(ready.disk.id.as_str()),
+            Self::Volume(ready, _) => Some(ready.disk.id.as_str()),
         }
     }
 
     pub(super) fn path(&self) -> PathBuf {
         match self {
             Self::Root(directory) => directory.join(DISK),
-            Self::Volume(ready) => ready.disk.path.clone(),
+            Self::Volume(ready, _) => ready.disk.path.clone(),
         }
     }
 
     fn rbd(&self) -> Option<&RbdImage> {
         match self {
             Self::Root(_) => None,
-            Self::Volume(ready) => ready.disk.rbd.as_ref(),
+            Self::Volume(ready, _) => ready.disk.rbd.as_ref(),
         }
     }
 
@@ -97,10 +97,16 @@ impl Disk {
     }
 
     /// Replaces the contents by a self-contained qcow2 file beside [`Self::path`], which is gone afterwards.
-    pub(super) async fn replace(&self, staged: &Path) -> Result<(), TransferError> {
+    pub(super) async fn replace(&self, node: &Node, staged: &Path) -> Result<(), TransferError> {
         let Some(rbd) = self.rbd() else {
             return Ok(volume_file::put(staged, &self.path())?);
         };
+        if let (Self::Volume(_, volume), Some(ceph)) = (self, &node.volumes.ceph) {
+            // The lock is local to this node, and another may have been given the volume since it was claimed.
+            ceph.claim(volume)
+                .await
+                .map_err(|error| VmError::Volume(error.into()))?;
+        }
         rbd.overwrite(staged).await?;
         super::staging::remove(staged)
     }

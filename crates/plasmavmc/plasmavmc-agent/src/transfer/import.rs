@@ -138,7 +138,7 @@ impl Target {
     fn for_disk(node: &Node, disk: &Disk, size_bytes: u64, root_bytes: u64) -> Result<Self, TransferError> {
         let (least, most) = match disk {
             Disk::Root(_) => (root_bytes, MAX_VOLUME_BYTES),
-            Disk::Volume(ready) => (ready.size_bytes, ready.size_bytes),
+            Disk::Volume(ready, _) => (ready.size_bytes, ready.size_bytes),
         };
         if size_bytes > most {
             let message = format!("{size_bytes} bytes do not fit into a disk of {most} bytes");

@@ -165,6 +165,7 @@ impl Staging {
         if self.record.vm_directory.is_some() {
             self.record.committed = true;
             self.save()?;
+            node.fail_points.reach("agent.import.committed").await;
         }
         self.apply(node, disks).await
     }
@@ -199,7 +200,7 @@ impl Staging {
         for disk in disks {
             let staged = staged_path(node, disk);
             if staged.try_exists().map_err(TransferError::write(&staged))? {
-                disk.replace(&staged).await?;
+                disk.replace(node, &staged).await?;
             }
             node.fail_points.reach("agent.import.replaced").await;
         }
