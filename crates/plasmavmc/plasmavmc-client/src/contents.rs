@@ -174,7 +174,11 @@ impl PlasmaClient {
         progress: &mut (dyn FnMut(u64, u64) + Send),
     ) -> Result<u64, ClientError> {
         let unwritable = |error| ClientError::Setup(format!("cannot write `{}`: {error}", path.display()));
-        let invalid = |error: crate::sparse::InvalidStream| self.transport(error);
+        let invalid = |error| {
+            self.transport(format!(
+                "the download failed on the node or on the way ({error}); try again"
+            ))
+        };
         let request = self
             .rest
             .streaming_request(Method::GET, &contents_path(project, volume));
@@ -182,7 +186,8 @@ impl PlasmaClient {
             .send(request.query(&VolumeDownloadQuery { sparse: true }))
             .await?;
         let mut decoder = Decoder::default();
-        while let Some(bytes) = response.chunk().await.map_err(|error| self.transport(error))? {
+        // A body that breaks off is reported below, as a truncated stream.
+        while let Ok(Some(bytes)) = response.chunk().await {
             decoder.push(&bytes);
             while let Some((offset, data)) = decoder.extent().map_err(invalid)? {
                 file.write_all_at(&data, offset).map_err(unwritable)?;

@@ -262,7 +262,11 @@ async fn use_every_feature(node: &Node, first: &KvmBackend, second: &KvmBackend)
     let machine = first.start(&spec).await.unwrap();
     let machine_type = machine.platform().unwrap().machine_type.clone();
     let line = command_line(&*machine);
-    assert!(line.contains(r#""iothread":"io0""#), "{line}");
+    assert_eq!(
+        line.contains(r#""iothread":"io0""#),
+        first.host_info().unwrap().has("iothread"),
+        "{line}"
+    );
     assert_eq!(
         line.contains(r#""direct":true"#),
         first.host_info().unwrap().has("direct-io"),
@@ -363,12 +367,14 @@ async fn a_guest_without_the_optional_devices_migrates_without_them() {
     };
     let spec = with_boot_volume(&node, "bare").await;
     let shell = Shell::open(node.backend("a", bare).start(&spec).await.unwrap()).await;
-    let mut shell = migrate(shell, &node.backend("b", Settings::default()), &spec).await;
+    let target = node.backend("b", Settings::default());
+    let mut shell = migrate(shell, &target, &spec).await;
     let line = command_line(&*shell.machine);
-    assert!(
-        line.contains("iothread") && !line.contains("balloon") && !line.contains("i6300esb"),
-        "{line}"
+    assert_eq!(
+        line.contains("iothread"),
+        target.host_info().unwrap().has("iothread")
     );
+    assert!(!line.contains("balloon") && !line.contains("i6300esb"), "{line}");
     assert!(shell.machine.platform().unwrap().confined);
     assert_eq!(
         shell.run("echo kept >/data/f && sync && cat /data/f").await,

@@ -99,7 +99,9 @@ impl Disk {
     /// Replaces the contents by a self-contained qcow2 file beside [`Self::path`], which is gone afterwards.
     pub(super) async fn replace(&self, node: &Node, staged: &Path) -> Result<(), TransferError> {
         let Some(rbd) = self.rbd() else {
-            return Ok(volume_file::put(staged, &self.path())?);
+            let (volume, active) = (None, self.path());
+            volume_file::put(staged, &active)?;
+            return Ok(layers::LayeredDisk { volume, active }.repair_aliases()?);
         };
         if let (Self::Volume(_, volume), Some(ceph)) = (self, &node.volumes.ceph) {
             // The lock is local to this node, and another may have been given the volume since it was claimed.

@@ -150,7 +150,10 @@ impl HostProbe {
             ),
             (VHOST_NET, vhost_net.and_then(|()| can_open("/dev/vhost-net"))),
             (MULTIQUEUE, can_open("/dev/net/tun")),
-            (IOTHREAD, runs),
+            (
+                IOTHREAD,
+                runs.and_then(|()| exports_from_iothread(&info.qemu_version)),
+            ),
             (DIRECT_IO, self.direct_io()),
             (BALLOON, device("virtio-balloon-pci")),
             (WATCHDOG, device("i6300esb")),
@@ -190,6 +193,17 @@ impl HostProbe {
             }
             // Without O_TMPFILE this says nothing; each disk is checked again when it is opened.
             _ => Ok(()),
+        }
+    }
+}
+
+/// Before 9.0, QEMU closes an NBD client in the disk's iothread. Since the fix of CVE-2024-7409 that fails an assertion,
+/// so every backup of a running guest would kill it.
+fn exports_from_iothread(qemu_version: &str) -> Result<(), String> {
+    match qemu_version.split('.').next().map(str::parse::<u32>) {
+        Some(Ok(9..)) => Ok(()),
+        _ => {
+            Err("it needs QEMU 9.0 or later; earlier versions abort when such a disk is backed up".to_owned())
         }
     }
 }

@@ -35,7 +35,7 @@ pub(super) fn of(file: &Path) -> Result<PathBuf, HypervisorError> {
 
 impl LayeredDisk {
     /// Points each alias at its inode's present name, and removes those whose file is gone.
-    pub(super) fn repair_aliases(&self) -> Result<(), HypervisorError> {
+    pub fn repair_aliases(&self) -> Result<(), HypervisorError> {
         let mut files = BTreeMap::new();
         // The active layer last: it wins over a second link that an interrupted snapshot left.
         for path in self
