@@ -128,6 +128,7 @@ fn a_guest_agent_through_pauses_crashes_and_a_migration() -> Result<()> {
         commands(platform).context("commands")?;
         prometheus(platform).context("Prometheus")?;
         clock_and_migration(platform).context("clock and migration")?;
+        snapshot(platform, "frozen", true).context("a snapshot")?;
         thawed_after_a_crash(platform).context("thaw")?;
         hung_agent(platform).context("a hung guest agent")
     })
@@ -261,6 +262,16 @@ fn clock_and_migration(platform: &Platform) -> Result<()> {
     Ok(())
 }
 
+fn snapshot(platform: &Platform, name: &str, is_consistent: bool) -> Result<()> {
+    platform
+        .hearth(&format!("vm snapshot create web {name} --wait"))
+        .limit_s(300)
+        .ok()?;
+    let shown = platform.json(&format!("vm snapshot show web {name}"))?;
+    ensure!(shown["consistent"] == is_consistent, "{shown}");
+    Ok(())
+}
+
 fn thawed_after_a_crash(platform: &Platform) -> Result<()> {
     // The state in which a crash between freeze and thaw leaves the guest and its agent.
     let mut console = Console::open(platform.hearth("vm console web"))?;
@@ -293,6 +304,7 @@ fn hung_agent(platform: &Platform) -> Result<()> {
             .says(&["not responding"])
             .map(drop)
     })?;
+    snapshot(platform, "hung", false)?;
     for action in ["pause", "resume", "stop"] {
         platform.hearth(&format!("vm {action} web --wait")).ok()?;
     }

@@ -32,7 +32,6 @@ mod control;
 mod disks;
 mod error;
 mod fencing;
-#[allow(dead_code, reason = "snapshots and exports are being added")]
 mod guest;
 mod hardware;
 mod holdings;

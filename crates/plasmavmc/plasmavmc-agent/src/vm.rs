@@ -17,7 +17,6 @@
 
 mod cdrom;
 mod disk_files;
-#[allow(dead_code, reason = "snapshots and exports are being added")]
 mod disk_loan;
 mod guest;
 mod hotplug;

@@ -1,7 +1,7 @@
 //! The running guests of this node, as seen through their guest agents.
 //!
-//! A VM's task only publishes what the hypervisor observes. Everything that waits for a guest runs in other tasks, so a
-//! hung or malicious guest agent cannot delay the reconciliation of its VM.
+//! A VM's task only publishes what the hypervisor observes. Everything that waits for a guest runs in other tasks, except
+//! the freeze for a snapshot, so a hung or malicious guest agent cannot keep its VM from being stopped or deleted.
 
 mod calls;
 mod exec;
@@ -76,6 +76,7 @@ pub(crate) struct Guest {
 #[derive(Debug, Default)]
 struct State {
     probe: GuestProbe,
+    size: Option<(u32, u64)>,
     freeze: FreezeState,
     commands: exec::Commands,
     /// The guest was paused, and its clock has not been set since.
@@ -128,6 +129,15 @@ impl Guests {
 impl Guest {
     pub(crate) fn probe(&self) -> GuestProbe {
         lock(&self.state).probe.clone()
+    }
+
+    /// The vCPUs and memory that it runs with, without pending changes.
+    pub(crate) fn size(&self) -> Option<(u32, u64)> {
+        lock(&self.state).size
+    }
+
+    pub(crate) fn set_size(&self, size: Option<(u32, u64)>) {
+        lock(&self.state).size = size;
     }
 
     /// Takes a new observation from the VM's task.

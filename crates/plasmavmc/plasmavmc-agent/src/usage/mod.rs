@@ -36,6 +36,7 @@ pub(crate) fn counters(node: &Node, vm_ids: &[String]) -> Vec<UsageCounters> {
 fn vm_counters(node: &Node, id: &MachineId) -> Option<UsageCounters> {
     let (guest, spec) = (node.guests.get(id).ok()?, node.vms.spec(id)?);
     let disks = guest.probe().disks;
+    let (vcpus, memory_bytes) = guest.size().unwrap_or((spec.vcpus, spec.memory_bytes));
     // User-mode networking counts nothing.
     let has_tap = node.network.has_firewall();
     let traffic = has_tap.then(|| node.network.traffic(&node.vms.port(id)));
@@ -44,9 +45,9 @@ fn vm_counters(node: &Node, id: &MachineId) -> Option<UsageCounters> {
         name: spec.name,
         project: spec.project,
         cpu_ms: Some(cpu_time_ms(guest.pid)?),
-        cpus: Some(spec.vcpus.into()),
+        cpus: Some(vcpus.into()),
         memory_used_bytes: host::resident_bytes(guest.pid),
-        memory_total_bytes: Some(spec.memory_bytes),
+        memory_total_bytes: Some(memory_bytes),
         disk_read_bytes: disks.map(|disks| disks.read_bytes),
         disk_written_bytes: disks.map(|disks| disks.written_bytes),
         disk_reads: disks.map(|disks| disks.reads),

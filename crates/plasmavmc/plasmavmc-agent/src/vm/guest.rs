@@ -1,28 +1,24 @@
-//! Publishes what the hypervisor sees of the guest, and freezes it without blocking the VM's task.
+//! Publishes what the hypervisor sees of the guest, and freezes it for snapshots.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_service::tasks::{Kind, chain};
-use plasmavmc_client::agent::VmState;
+use hearth_service::tasks::chain;
+use plasmavmc_client::agent::{Power, VmState};
 use plasmavmc_hypervisor::BootProgress;
-use tokio::sync::oneshot;
-use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::Instant;
 
 use super::VmTask;
-use crate::guest::{Freeze, Guest, GuestError};
+use crate::guest::{Freeze, Guest};
 
 /// How often a guest is probed while its firmware runs.
 const FIRMWARE_POLL: Duration = Duration::from_millis(200);
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub(super) struct GuestLink {
     guest: Option<Arc<Guest>>,
     boot_failure: Option<&'static str>,
-    freezing: Option<oneshot::Receiver<Freeze>>,
-    /// The last step asked for the freeze.
-    freeze_wanted: bool,
 }
 
 impl GuestLink {
@@ -38,9 +34,6 @@ impl GuestLink {
 impl VmTask {
     /// Probes the guest after a step. Returns when the next step is due, at the latest at `wait`.
     pub(super) async fn watch_guest(&mut self, wait: Instant) -> Instant {
-        if !std::mem::take(&mut self.guest_link.freeze_wanted) {
-            self.guest_link.freezing = None;
-        }
         let pid = self.machine.as_ref().map(|machine| machine.info().pid);
         let reported = self.guest_link.boot_failure;
         if self
@@ -63,6 +56,12 @@ impl VmTask {
             Ok(probe) => guest.update(probe),
             Err(error) => tracing::debug!(vm = %self.id, error = %chain(&error), "cannot probe the guest"),
         }
+        guest.set_size(
+            self.progress
+                .running
+                .as_ref()
+                .map(|running| (running.vcpus, running.memory_bytes)),
+        );
         let probe = guest.probe();
         link.boot_failure = match probe.boot {
             BootProgress::Failed(why) => Some(why),
@@ -88,37 +87,19 @@ impl VmTask {
         self.guest_link = GuestLink::default();
     }
 
-    /// Starts to freeze the guest, and returns the freeze once that has succeeded or failed. Until then every step must call
-    /// this, about every 100 ms; a step that does not abandons the freeze.
-    pub(super) fn poll_freeze(&mut self) -> Option<Freeze> {
-        let Some(machine) = &self.machine else {
-            return Some(Freeze::skipped(GuestError::NotRunning));
-        };
-        let link = &mut self.guest_link;
-        // A guest that was just started or adopted has not been probed yet.
-        link.guest
-            .as_ref()
-            .filter(|guest| guest.pid == machine.info().pid)?;
-        link.freeze_wanted = true;
-        let freezing = link.freezing.get_or_insert_with(|| {
-            let (done, freezing) = oneshot::channel();
-            let (node, id) = (self.node.clone(), self.id.clone());
-            self.node.tasks.spawn("freeze", Kind::Background, async move {
-                tokio::select! {
-                    // If nobody waits any more, dropping the freeze thaws the guest.
-                    freeze = node.guests.freeze(&id) => drop(done.send(freeze)),
-                    () = node.tasks.stopping() => {}
-                }
-                Ok(())
-            });
-            freezing
-        });
-        let freeze = match freezing.try_recv() {
-            Ok(freeze) => freeze,
-            Err(TryRecvError::Empty) => return None,
-            Err(TryRecvError::Closed) => Freeze::skipped("the node's agent is stopping"),
-        };
-        link.freezing = None;
-        Some(freeze)
+    /// Freezes the guest for a step of the VM's task. A hung guest agent delays that step by at most [`FREEZE_TIMEOUT`], and a
+    /// request to stop or delete the VM not at all.
+    pub(super) async fn freeze_guest(&mut self) -> Freeze {
+        // A guest that was just adopted or resumed has not been probed yet.
+        self.watch_guest(Instant::now()).await;
+        let mut desired = self.desired.clone();
+        tokio::select! {
+            biased;
+            freeze = self.node.guests.freeze(&self.id) => freeze,
+            _ = desired.wait_for(|wanted| wanted.delete || wanted.power() != Power::On) => {
+                Freeze::skipped("the VM is being stopped")
+            }
+            () = tokio::time::sleep(FREEZE_TIMEOUT) => Freeze::skipped("freezing timed out"),
+        }
     }
 }

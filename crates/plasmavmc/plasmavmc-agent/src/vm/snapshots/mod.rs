@@ -20,17 +20,14 @@ use plasmavmc_client::agent::{
     Assignment, Rollback, SnapshotGoal, SnapshotReport, SnapshotSeen, SnapshotSpec, SnapshotStatus, VmSpec,
 };
 use plasmavmc_hypervisor::{DiskId, RunState};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::{Next, Stopping, VmTask};
 use crate::error::VmError;
-use crate::guest::{Consistency, Freeze};
+use crate::guest::Consistency;
 pub(crate) use clone::CloneRequest;
 use disk_set::{Capture, DiskSet};
 use reclaim::Reclaim;
-
-/// A guest that takes longer to freeze gets a crash-consistent snapshot.
-const FREEZE_LIMIT: Duration = Duration::from_secs(20);
 
 /// What the task knows of the VM's snapshots in the current epoch.
 #[derive(Debug, Default)]
@@ -197,11 +194,10 @@ impl VmTask {
     async fn capture(&mut self, disks: &DiskSet, id: &DiskId) -> Result<(Capture, bool), VmError> {
         // Before the guest is frozen, so that little is left to write while it waits.
         disks.flush().await?;
+        let freeze = self.freeze_guest().await;
         let Some(machine) = self.machine.as_mut() else {
             return Ok((disks.capture(id, None).await?, true));
         };
-        let freeze = timeout(FREEZE_LIMIT, self.node.guests.freeze(&self.id)).await;
-        let freeze = freeze.unwrap_or_else(|_| Freeze::skipped("freezing timed out"));
         // One QMP transaction covers only files.
         if disks.has_rbd() && machine.status().await? == RunState::Running {
             self.save_paused(true)?;
