@@ -111,6 +111,7 @@ impl<'a> Fixture<'a> {
 
     fn console(&self, vm: &str) -> Result<Console> {
         let mut console = Console::open(self.platform.hearth(&format!("vm console {vm}")))?;
+        console.expect("login:", 600)?;
         console.log_in(vm)?;
         console.run(DATA_DISK)?;
         Ok(console)
@@ -126,8 +127,11 @@ impl<'a> Fixture<'a> {
     }
 
     fn write(&self, vm: &str, volume: &str, line: &str) -> Result<()> {
-        let mut console = self.console(vm)?;
-        let device = self.device(&mut console, volume)?;
+        self.write_on(&mut self.console(vm)?, volume, line)
+    }
+
+    fn write_on(&self, console: &mut Console, volume: &str, line: &str) -> Result<()> {
+        let device = self.device(console, volume)?;
         console.run(&format!("echo {line} | dd of=/dev/{device} conv=sync,fsync"))?;
         let stored = self.first_line(volume)?;
         ensure!(stored == line, "Ceph has `{stored}` instead of `{line}`");
@@ -251,9 +255,10 @@ fn a_guest_migrates_and_fails_over_and_its_old_qemu_cannot_write() -> Result<()>
         ceph.hearth("vm migrate web --wait")?;
         let second = ceph.field("vm show web", "node")?;
         ensure!(second != first);
-        ceph.write("web", "data", "migrated")?;
+        // The shell is still open, and the new node has no history with a login prompt.
+        let mut console = Console::open(ceph.platform.hearth("vm console web"))?;
+        ceph.write_on(&mut console, "data", "migrated")?;
 
-        let mut console = ceph.console("web")?;
         console.run("echo kept > /data/note; sync")?;
         let device = ceph.device(&mut console, "data")?;
         console.run(&format!(

@@ -221,6 +221,34 @@ fn summary(stderr: &str) -> String {
 /// The error number in a message of `rados` ("...: (2) No such file or directory") or `ceph` ("[errno 13] ..."), which exit with 1.
 fn errno_in(stderr: &str) -> Option<i32> {
     let last = stderr.trim_end().lines().next_back()?;
+    if last.starts_with("failed to fetch mon config") {
+        let denied = stderr.contains("handle_auth_bad_method");
+        return Some(if denied { Errno::EACCES } else { Errno::ETIMEDOUT } as i32);
+    }
     let (_, rest) = last.rsplit_once(": (").or_else(|| last.split_once("[errno "))?;
     rest.split([')', ']']).next()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_messages_of_ceph_16_are_told_apart() {
+        let denied = "2026-12-26T09:35:41.013+0000 7efc -1 monclient(hunting): handle_auth_bad_method server allowed_methods [2]\n\n";
+        let no_config = "failed to fetch mon config (--no-mon-config to skip)\n";
+        for (stderr, errno) in [
+            (" error stat-ing vms/x: (2) No such file or directory\n", Some(2)),
+            (
+                "[errno 110] RADOS timed out (error connecting to the cluster)\n",
+                Some(110),
+            ),
+            (no_config, Some(110)),
+            (&format!("{denied}{no_config}"), Some(13)),
+            ("Segmentation fault", None),
+        ] {
+            assert_eq!(errno_in(stderr), errno, "{stderr}");
+        }
+        assert_eq!(summary(&format!("{denied}rbd: no\n")), "rbd: no");
+    }
 }
