@@ -397,6 +397,7 @@ impl VmTask {
         };
         let soon = match machine.status().await? {
             RunState::PoweredOff | RunState::Gone => None,
+            _ if self.cdrom_delay.is_none() && self.hotplug.is_settled_on_rbd(wanted) => None,
             RunState::Running | RunState::Paused(_) => {
                 if let Some(spec) = &wanted.spec {
                     self.cdrom_delay = cdrom::reconcile(&self.node, &mut **machine, spec).await;

@@ -123,10 +123,6 @@ impl Hotplug {
     ) -> Result<Option<Duration>, VmError> {
         self.poll_copies(machine).await;
         let volumes = wanted_volumes(wanted);
-        // Listing an RBD disk makes QEMU read from it in its main loop, which would freeze the guest while Ceph is down.
-        if volumes.iter().any(|volume| volume.class == ceph::CLASS) && self.is_settled(wanted, &volumes) {
-            return Ok(None);
-        }
         let mut attached = machine.disks().await?;
         if attached.is_empty() && volumes.is_empty() {
             self.clear(wanted);
@@ -174,15 +170,18 @@ impl Hotplug {
         Ok((waits || !self.copies.is_empty()).then_some(POLL_INTERVAL))
     }
 
-    /// Whether the guest was last seen with exactly the volumes of this assignment.
-    fn is_settled(&self, wanted: &Assignment, volumes: &[&Volume]) -> bool {
+    /// Whether the guest has RBD volumes and was last seen with exactly the volumes of this assignment. Its disks are then not
+    /// polled: listing them makes QEMU read from Ceph in its main loop, which would freeze the guest during an outage.
+    pub(crate) fn is_settled_on_rbd(&self, wanted: &Assignment) -> bool {
+        let volumes = wanted_volumes(wanted);
         let done = |(seen, volume): (&VolumeSeen, &&Volume)| {
             seen.plugged && seen.trouble.is_empty() && seen.epoch == volume.epoch
         };
         self.generation == Some(wanted.generation)
+            && volumes.iter().any(|volume| volume.class == ceph::CLASS)
             && self.copies.is_empty()
             && self.seen.len() == volumes.len()
-            && self.seen.iter().zip(volumes).all(done)
+            && self.seen.iter().zip(&volumes).all(done)
     }
 
     async fn request_unplug(
