@@ -188,7 +188,7 @@ pub(crate) struct VmCreate {
     /// Boot from this volume instead of a root disk; it is kept when the VM is deleted
     #[arg(long, conflicts_with_all = ["image", "disk", "volume_class"])]
     pub(crate) boot_volume: Option<String>,
-    /// Storage class of the root disk; a `shared` disk survives an HA restart on another node
+    /// Storage class of the root disk: shared or rbd (Ceph). Either survives an HA restart on another node
     #[arg(long)]
     pub(crate) volume_class: Option<String>,
     /// Virtual CPUs (default: what the image asks for, else 1)

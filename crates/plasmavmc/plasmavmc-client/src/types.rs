@@ -33,7 +33,7 @@ pub struct VmCreate {
     /// Name of an existing volume to boot from instead of an image. The volume outlives the VM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub boot_volume: Option<String>,
-    /// `shared` makes the root disk a shared volume that is named after the VM and deleted with it. Default: a disk on
+    /// `shared` or `rbd` makes the root disk a volume that is named after the VM and deleted with it. Default: a disk on
     /// the VM's node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume_class: Option<String>,
