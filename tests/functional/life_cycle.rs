@@ -8,7 +8,7 @@ use hearth_tests::{Platform, backup_target, cloud_image, exec, leaks, store};
 #[test]
 fn the_tiny_guest() -> Result<()> {
     Platform::scenario(&[store::NEED], |platform| {
-        platform.up("--no-first-vm")?;
+        platform.up("--no-first-vm --nodes 1")?;
         whole_life(
             platform,
             "--image tiny --memory 192MiB --disk 128MiB",
@@ -26,7 +26,7 @@ fn a_debian_guest() -> Result<()> {
     // Before the sandbox: its packages come over the machine's network.
     let image = cloud_image("bookworm")?;
     Platform::scenario(&[store::NEED], |platform| {
-        platform.up("--no-first-vm")?;
+        platform.up("--no-first-vm --nodes 1")?;
         platform
             .hearth("image import --name debian")
             .arg(&image)

@@ -186,7 +186,9 @@ pub(crate) fn check(packages: &[Package]) -> Vec<Finding> {
 
 fn edge(name: &str, from: (Layer, &str), dependency: &str, to: (Layer, &str)) -> Vec<Finding> {
     let mut findings = vec![];
-    if to.0 > from.0 || to.0 == Layer::Top {
+    // The benchmarks drive guests as the black-box tests do.
+    let test_support = (name, dependency) == ("xtask", "hearth-tests");
+    if to.0 > from.0 || (to.0 == Layer::Top && !test_support) {
         findings.push(format!(
             "`{name}` -> `{dependency}` points up (invariant 1): arrows point down only"
         ));
