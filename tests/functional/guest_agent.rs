@@ -135,7 +135,7 @@ fn a_guest_agent_through_pauses_crashes_and_a_migration() -> Result<()> {
 }
 
 fn refused(command: Cmd, code: i32, words: &[&str]) -> Result<Output> {
-    let output = command.refused()?;
+    let output = command.run()?;
     ensure!(output.code == Some(code), "{output:?}");
     output.says(words)?;
     Ok(output)
