@@ -106,7 +106,7 @@ fn a_guest_agent_through_pauses_crashes_and_a_migration() -> Result<()> {
         Need::Program("curl", "curl"),
     ];
     Platform::scenario(&needs, |platform| {
-        platform.up("--no-first-vm")?;
+        platform.up("--no-first-vm --nodes 2")?;
         let key = platform.sandbox().path().join("key");
         Cmd::new("ssh-keygen")
             .words("-q -t ed25519 -N")
@@ -318,7 +318,7 @@ fn a_guest_with_nothing_to_boot_says_so() -> Result<()> {
         return Ok(());
     }
     Platform::scenario(&[], |platform| {
-        platform.up("--no-first-vm")?;
+        platform.up("--no-first-vm --nodes 1")?;
         for firmware in ["bios", "uefi"] {
             let create = format!("vm create {firmware} --disk 64MiB --firmware {firmware} --wait-for guest");
             refused(platform.hearth(&create).limit_s(400), 8, &["no bootable device"])?;
@@ -326,9 +326,7 @@ fn a_guest_with_nothing_to_boot_says_so() -> Result<()> {
             start.ok()?.says(&["warning", "no bootable device"])?;
         }
         // The next agent process finds it out again.
-        for node in ["node01", "node02", "node03"] {
-            send(platform.pid(&format!("agent-{node}"))?, Signal::SIGKILL);
-        }
+        send(platform.pid("agent-node01")?, Signal::SIGKILL);
         for name in ["bios", "uefi"] {
             wait::until_ok("the failure is reported", 120, || {
                 let vm = platform.vm(name)?;
