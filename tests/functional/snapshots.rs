@@ -140,7 +140,12 @@ impl<'a> Guest<'a> {
         let line = format!(
             "for d in /dev/vda /dev/vdb; do until [ -b $d ]; do sleep 1; done; {command}; done; echo"
         );
-        wait::until_ok("the console answers", 120, || self.console()?.run(&line))
+        let mut output = String::new();
+        wait::until_ok("the console answers", 120, || {
+            output = self.console()?.run(&line)?;
+            Ok(())
+        })?;
+        Ok(output)
     }
 
     fn write(&self, mark: char) -> Result<()> {
@@ -161,7 +166,7 @@ impl<'a> Guest<'a> {
     fn restarts(&self, cause: impl FnOnce() -> Result<()>) -> Result<()> {
         self.on_both_disks("echo previous-boot")?;
         cause()?;
-        let mut console = wait::until_ok("it has booted", 180, || {
+        wait::until_ok("it has booted", 180, || {
             let mut console = self.console()?;
             console.expect("kernel is up", 10)?;
             let text = console.text();
@@ -169,9 +174,9 @@ impl<'a> Guest<'a> {
                 text.rfind("kernel is up") > text.rfind("previous-boot"),
                 "not yet"
             );
-            Ok(console)
+            Ok(())
         })?;
-        console.log_in(self.name)
+        self.console()?.log_in(self.name)
     }
 
     fn agent_dir(&self) -> Result<PathBuf> {
