@@ -28,4 +28,5 @@ pub(crate) mod snapshots;
 pub(crate) mod tunnels;
 pub(crate) mod upgrade;
 pub(crate) mod vm_update;
+mod volume_contents;
 pub(crate) mod volumes;

@@ -1,0 +1,166 @@
+//! Volume uploads and downloads and images of VMs, with a simulated agent whose disks are in memory.
+
+use std::process::Command;
+
+use iam_client::{Node, Role};
+use plasmavmc_client::types::{VmCreate, VolumeState};
+use sha2::{Digest, Sha256};
+
+use crate::agent::{KEEPS, SimAgent, Size};
+use crate::harness::{Cluster, name};
+use crate::lifecycle::settled;
+use crate::volumes::{is, wanted};
+
+const MIB: usize = 1 << 20;
+const TRANSFERS: Size = Size {
+    features: &["volumes", "disk_transfer"],
+    ..KEEPS
+};
+
+fn disk() -> Vec<u8> {
+    let mut disk = vec![0; 9 * MIB];
+    for at in [1, MIB - 1, 5 * MIB + 77, 6 * MIB] {
+        disk[at..at + 3].copy_from_slice(b"\x01\x02\x03");
+    }
+    disk
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn contents_travel_through_another_server_and_bad_uploads_change_nothing() {
+    let cluster = Cluster::start().await;
+    let (home, client, project) = cluster.ready().await;
+    let agent = SimAgent::start(&cluster, "node01", vec![home.endpoint()], TRANSFERS).await;
+    client
+        .create_volume(&project, &wanted("data", "local", 9))
+        .await
+        .unwrap();
+    is(&client, &project, "data", VolumeState::Available).await;
+    let hub = format!(r#"{{"version":1,"address":"{}"}}"#, home.address);
+    cluster.store.put("/plasmavmc/v1/hubs/node01", hub).await.unwrap();
+    let other = cluster.server("vmc-2").await;
+
+    let tls = plasmavmc_client::tls_from_ca(cluster.ca_pem().as_bytes()).unwrap();
+    let http = reqwest::Client::builder().tls_backend_preconfigured(rustls::ClientConfig::clone(&tls));
+    let (http, token) = (
+        http.build().unwrap(),
+        cluster.user("olga", Role::Admin, Node::Root),
+    );
+    let url = format!(
+        "https://{}/v1/projects/default/volumes/data/contents",
+        other.address
+    );
+    let put = async |query: &str, body: Vec<u8>| {
+        let response = http
+            .put(format!("{url}?{query}"))
+            .bearer_auth(&token)
+            .body(body)
+            .send()
+            .await
+            .unwrap();
+        (response.status().as_u16(), response.text().await.unwrap())
+    };
+    let get = async || {
+        http.get(&url)
+            .bearer_auth(&token)
+            .send()
+            .await
+            .unwrap()
+            .bytes()
+            .await
+            .unwrap()
+    };
+
+    let short = disk()[..6 * MIB + 3].to_vec();
+    let sha256 = format!("sha256={}", hex::encode(Sha256::digest(&short)));
+    assert_eq!(put(&sha256, short).await.0, 200);
+    assert!(get().await == disk());
+    let fixed_vhd = [vec![1; MIB - 100], b"conectix".to_vec(), vec![0; 504]].concat();
+    for (query, body, why) in [
+        (sha256.as_str(), vec![1; MIB], "SHA-256 is"),
+        ("", vec![1; 9 * MIB + 1], "volume resize data 10MiB"),
+        ("", Vec::new(), "is empty"),
+        ("", b"<!DOCTYPE html><html>404</html>".to_vec(), "an HTML page"),
+        ("", b"7z\xbc\xaf\x27\x1c....".to_vec(), "a 7z archive"),
+        ("", b"QFI\xfb\0\0\0\x03".to_vec(), "qcow2"),
+        ("", b"\x1f\x8b\x08 cut".to_vec(), "gzip"),
+        ("", fixed_vhd, "fixed VHD"),
+        ("sparse=true", vec![1; MIB], "HSPARSE1"),
+    ] {
+        let (status, message) = put(query, body).await;
+        assert!(
+            status == 400 && message.contains(why),
+            "{why}: {status} {message}"
+        );
+    }
+    assert!(get().await == disk());
+    assert_eq!(put("raw=true", b"QFI\xfb".to_vec()).await.0, 200);
+    assert!(get().await == [&b"QFI\xfb"[..], &vec![0; 9 * MIB - 4]].concat());
+    let incoming = cluster.folder_of("vmc-2").join("images/incoming");
+    assert_eq!(std::fs::read_dir(incoming).unwrap().count(), 0);
+    drop(agent);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_image_of_a_vm_is_a_qcow2_file_that_qemu_reads_as_the_disk() {
+    if Command::new("qemu-img").arg("--version").output().is_err() {
+        return test_env::skip(format_args!("qemu-img is not installed"));
+    }
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.ready().await;
+    let agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], TRANSFERS).await;
+    client
+        .create_vm(&project, &VmCreate::new("web", "tiny"), None)
+        .await
+        .unwrap();
+    let vm = settled(&client, &project, "web").await;
+    agent
+        .memory
+        .lock()
+        .unwrap()
+        .disks
+        .insert(format!("{}/root", vm.id), disk());
+
+    let (keyed, golden) = (client.with_idempotency_key("once"), "golden".parse().unwrap());
+    let image = keyed.create_image(&project, &golden, "web").await.unwrap();
+    assert!(!image.public && image.size_bytes < MIB as u64, "{image:?}");
+    assert!(
+        image
+            .warnings
+            .iter()
+            .any(|warning| warning.contains("was running"))
+    );
+    assert_eq!(keyed.create_image(&project, &golden, "web").await.unwrap(), image);
+    let taken = client.create_image(&project, &golden, "web").await.unwrap_err();
+    assert!(taken.to_string().contains("already exists"), "{taken}");
+
+    let file = cluster.folder_of("vmc-1").join("images").join(&image.sha256);
+    let raw = file.with_file_name("expected");
+    std::fs::write(&raw, disk()).unwrap();
+    assert!(
+        Command::new("qemu-img")
+            .args(["check", "-q"])
+            .arg(&file)
+            .status()
+            .unwrap()
+            .success()
+    );
+    let compare = Command::new("qemu-img")
+        .args(["compare", "-q", "-F", "raw"])
+        .args([&file, &raw])
+        .status();
+    assert!(compare.unwrap().success());
+
+    client
+        .create_volume(&project, &wanted("data", "local", 9))
+        .await
+        .unwrap();
+    is(&client, &project, "data", VolumeState::Available).await;
+    client
+        .attach_volume(&project, &name("data"), "web")
+        .await
+        .unwrap();
+    let in_use = client
+        .upload_volume(&project, &name("data"), &raw, false, |_, _| {})
+        .await;
+    assert!(in_use.unwrap_err().to_string().contains("is not stopped"));
+}
