@@ -37,17 +37,7 @@ async fn jobs_survive_the_death_of_their_server() {
             .await
         };
         reached.await.unwrap();
-        let election = it
-            .cluster
-            .store
-            .list("/plasmavmc/v1/backupleader")
-            .await
-            .unwrap()
-            .kvs
-            .remove(0);
         it.server = it.cluster.replace(it.server, "vmc-1", it.config.clone()).await;
-        // Spares the wait for the dead runner's lease, which may also have expired by now.
-        let _ = it.cluster.store.lease_revoke(election.lease).await;
         it.done(&job).await;
         assert_eq!(
             (it.root_filling("web").await, it.volume_filling("data").await),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use chainfire_client::{Compare, WatchOptions};
+use chainfire_client::{Client, Compare, WatchOptions};
 use futures::future::BoxFuture;
 use hearth_service::error::ApiError;
 use hearth_service::tasks::chain;
@@ -30,11 +30,21 @@ const MINUTE_MS: i64 = 60_000;
 
 /// Runs until it is dropped.
 pub(crate) async fn run(app: &App, address: SocketAddr) {
+    // Without this, the lease expires.
+    let _ = depose_predecessor(app.0.store.client(), address).await;
     loop {
         if let Err(error) = lead(app, address).await {
             tracing::warn!(error = %chain(&error), "the backup job runner was interrupted; retrying");
         }
         sleep(RETRY).await;
+    }
+}
+
+/// A runner with this server's address is dead, because this process has its port. Its jobs need not wait for its lease.
+async fn depose_predecessor(client: &Client, address: SocketAddr) -> Result<(), chainfire_client::Error> {
+    match client.get(backups::LEADER).await? {
+        Some(runner) if runner.value == address.to_string() => client.lease_revoke(runner.lease).await,
+        _ => Ok(()),
     }
 }
 
