@@ -117,7 +117,7 @@ impl<'a> History<'a> {
             backups: Vec::new(),
             ids: BTreeSet::new(),
         };
-        history.run("vm create web --image tiny --memory 192MiB --disk 64MiB --wait-for guest")?;
+        history.run("vm create web --image tiny --memory 192MiB --wait-for guest")?;
         history.run("volume create data --size 64MiB")?;
         history.run("volume attach data web")?;
         exec::eventually(platform, "web", "ls /dev/vdb", "/dev/vdb", LIMIT_S)?;

@@ -11,7 +11,7 @@ fn the_tiny_guest() -> Result<()> {
         platform.up("--no-first-vm --nodes 1")?;
         whole_life(
             platform,
-            "--image tiny --memory 192MiB --disk 128MiB",
+            "--image tiny --memory 192MiB --disk 512MiB",
             "/data",
             180,
         )
