@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::Child;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::guest::Console;
+use hearth_tests::guest::{Console, answers_echo};
 use hearth_tests::{Cmd, Need, Platform, is_running, root, send, wait};
 use nix::sys::signal::Signal;
 use serde_json::Value;
@@ -110,6 +110,8 @@ impl<'a> Fixture<'a> {
     }
 
     fn console(&self, vm: &str) -> Result<Console> {
+        // Until the guest is up, the console's history may end with the prompt of an earlier boot.
+        answers_echo(self.platform.address(vm)?, 600)?;
         let mut console = Console::open(self.platform.hearth(&format!("vm console {vm}")))?;
         console.expect("login:", 600)?;
         console.log_in(vm)?;
@@ -359,7 +361,7 @@ fn volumes_are_found_again_after_a_restore_of_chainfire() -> Result<()> {
         wait::until_ok("the newer volume is an orphan", 120, || {
             platform.hearth("orphan list").ok()?.says(&[&newer]).map(drop)
         })?;
-        ceph.hearth(&format!("orphan adopt {newer} --name newer"))?;
+        ceph.hearth(&format!("orphan adopt {newer} --name newer --project default"))?;
         // Both are refused unless their records have caught up with the epochs in Ceph.
         for volume in ["known", "newer"] {
             ceph.hearth(&format!("volume delete {volume} --wait"))?;
