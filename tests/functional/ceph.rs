@@ -400,7 +400,7 @@ fn a_volume_is_uploaded_and_downloaded_and_a_vm_is_backed_up() -> Result<()> {
         let [upload, download, target, passphrase] = ["up.raw", "down", "backups", "passphrase"].map(path);
         fs::write(&upload, "uploaded\n".repeat(1 << 18))?;
         ceph.hearth("volume create data --size 4MiB --class rbd --wait")?;
-        ceph.hearth(&format!("volume upload data {upload}"))?;
+        ceph.hearth(&format!("volume upload data {upload} --raw"))?;
         ensure!(ceph.first_line("data")? == "uploaded");
         ceph.hearth(&format!("volume download data {download}"))?;
         Cmd::new("qemu-img")
