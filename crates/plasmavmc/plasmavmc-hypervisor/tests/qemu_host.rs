@@ -12,6 +12,7 @@ use plasmavmc_hypervisor::{
     Passage, VolumeDisk, tap,
 };
 use serde_json::json;
+use tokio::io::AsyncWriteExt;
 use tokio::time::sleep;
 
 use crate::shell::{LIMIT, Shell};
@@ -223,6 +224,10 @@ async fn crash(machine: &mut dyn Machine) -> &'static str {
 /// Live-migrates a guest that boots from a volume.
 async fn migrate(shell: Shell, to: &KvmBackend, spec: &MachineSpec) -> Shell {
     let mut source = shell.machine;
+    // Before 9.0, TCG does not track every write to memory during a migration.
+    if source.platform().unwrap().qemu_version.starts_with(['7', '8']) {
+        source.pause().await.unwrap();
+    }
     let (mut target, mut into) = to.receive(spec, &source.portrait().await.unwrap()).await.unwrap();
     tokio::io::copy(&mut source.send().await.unwrap(), &mut into)
         .await
@@ -253,8 +258,17 @@ fn use_tap(spec: &mut MachineSpec, name: &str) {
     spec.nic = serde_json::from_value(nic).unwrap();
 }
 
-/// Boots on `first` with every feature, migrates to `second`, and panics there.
-async fn use_every_feature(node: &Node, first: &KvmBackend, second: &KvmBackend) {
+/// A command that crashes the guest, and the reason that must be reported.
+type Crash = (&'static str, &'static str);
+const PANIC: Crash = ("echo c >/proc/sysrq-trigger", "the guest's kernel panicked");
+/// The tiny guest has no driver, so this selects the fast clock and arms the timer in the device's configuration space.
+const WATCHDOG: Crash = (
+    r"cd /sys/bus/pci/devices/*:1a.0; printf '\7\0' | dd of=config bs=2 seek=48; printf '\2' | dd of=config bs=1 seek=104",
+    "the guest's watchdog expired",
+);
+
+/// Boots on `first` with every feature, migrates to `second`, and crashes there.
+async fn use_every_feature(node: &Node, first: &KvmBackend, second: &KvmBackend, (command, reason): Crash) {
     let mut spec = with_boot_volume(node, "features").await;
     spec.vcpus = 2;
     spec.platform.cpu_model = Some("x86-64-v2-AES".to_owned());
@@ -272,7 +286,8 @@ async fn use_every_feature(node: &Node, first: &KvmBackend, second: &KvmBackend)
         first.host_info().unwrap().has("direct-io"),
         "{line}"
     );
-    let shell = Shell::open(machine).await;
+    let mut shell = Shell::open(machine).await;
+    shell.run("modprobe -a virtio_balloon pvpanic-mmio").await;
 
     use_tap(&mut spec, "second0");
     let mut shell = migrate(shell, second, &spec).await;
@@ -290,10 +305,19 @@ async fn use_every_feature(node: &Node, first: &KvmBackend, second: &KvmBackend)
         .await;
     assert_eq!(watchdogs, "1");
     shell.machine.plug(&node.volume(8).await).await.unwrap();
+    shell.run("until [ -b /dev/vdb ]; do sleep 0.1; done").await;
     shell
-        .run("until [ -b /dev/vdb ]; do sleep 0.1; done; { (sleep 1; echo c >/proc/sysrq-trigger) & }")
-        .await;
-    assert_eq!(crash(&mut *shell.machine).await, "the guest's kernel panicked");
+        .console
+        .write_all(format!("{command}\n").as_bytes())
+        .await
+        .unwrap();
+    // The guest stops while nobody reads its console.
+    let mut output = tokio::io::sink();
+    let (_, reported) = tokio::join!(
+        tokio::io::copy(&mut shell.console, &mut output),
+        crash(&mut *shell.machine)
+    );
+    assert_eq!(reported, reason);
     first.delete(&spec.id).await.unwrap();
     second.delete(&spec.id).await.unwrap();
 }
@@ -310,7 +334,7 @@ async fn a_guest_has_every_feature_keeps_it_across_a_migration_and_reports_its_p
         node.backend("a", Settings::default()),
         node.backend("b", Settings::default()),
     );
-    use_every_feature(&node, &first, &second).await;
+    use_every_feature(&node, &first, &second, PANIC).await;
 }
 
 #[tokio::test]
@@ -341,8 +365,8 @@ async fn qemu_10_takes_every_option_and_a_guest_of_the_installed_qemu() {
         newer.host_info()
     );
     enter_network_namespace();
-    use_every_feature(&node, &newer, &also_newer).await;
-    use_every_feature(&node, &node.backend("c", Settings::default()), &newer).await;
+    use_every_feature(&node, &newer, &also_newer, WATCHDOG).await;
+    use_every_feature(&node, &node.backend("c", Settings::default()), &newer, PANIC).await;
 }
 
 #[tokio::test]
