@@ -17,11 +17,14 @@ use crate::{AcceleratorKind, HostInfo, HypervisorError};
 const LIMIT: Duration = Duration::from_secs(30);
 pub(crate) const Q35: &str = "pc-q35-";
 
+const OPTIONAL_DEVICES: [&str; 3] = ["virtio-balloon-pci", "i6300esb", "pvpanic"];
+
 /// What QEMU supports.
 #[derive(Debug, Default)]
 pub(super) struct Supported {
     /// Without `features`.
     pub(super) info: HostInfo,
+    /// Those of [`OPTIONAL_DEVICES`] that it has.
     pub(super) devices: Vec<String>,
 }
 
@@ -78,9 +81,18 @@ async fn ask(
     let is_kvm = accelerator == AcceleratorKind::Kvm;
     let best = json!({ "type": "static", "model": { "name": if is_kvm { "host" } else { "max" } } });
     let cpu = qmp.execute("query-cpu-model-expansion", best, LIMIT).await?;
-    let devices = qmp
-        .execute("qom-list-types", json!({ "implements": "device" }), LIMIT)
-        .await?;
+    let mut devices = Vec::new();
+    // One by one, because listing all devices would load every module of QEMU.
+    for name in OPTIONAL_DEVICES {
+        let described = qmp
+            .execute("device-list-properties", json!({ "typename": name }), LIMIT)
+            .await;
+        match described {
+            Ok(_) => devices.push(name.to_owned()),
+            Err(HypervisorError::Monitor(_)) if !qmp.is_closed() => {}
+            Err(error) => return Err(error),
+        }
+    }
 
     let properties = cpu["model"]["props"].as_object().into_iter().flatten();
     let flags: Vec<String> = properties
@@ -103,10 +115,7 @@ async fn ask(
             .to_owned();
         info.cpu_flags = flags;
     }
-    Ok(Supported {
-        info,
-        devices: names(&devices, |_| true),
-    })
+    Ok(Supported { info, devices })
 }
 
 /// The result of `query-version` as text.
