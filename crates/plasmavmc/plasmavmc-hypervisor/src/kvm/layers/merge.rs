@@ -139,6 +139,10 @@ impl KvmMachine {
 
     /// Brings the files in line with what the job has made of QEMU's chain.
     async fn finish_merge(&mut self, job: Option<&Value>) -> Result<(), HypervisorError> {
+        // First: a concluded job still holds its nodes, and QEMU 7.2 crashes if a streamed node is deleted under it.
+        if job.is_some() {
+            self.ask("job-dismiss", json!({ "id": JOB })).await?;
+        }
         if let Some(Merge { disk, commit }) = self.read_record(RECORD)? {
             let volume = disk.volume.as_ref();
             for node in self.nodes_of(volume).await?.iter().skip(1) {
@@ -163,9 +167,6 @@ impl KvmMachine {
             for layer in Chain::read(&disk.active)?.frozen {
                 self.grant(&disk.path(&layer), Access::Read)?;
             }
-        }
-        if job.is_some() {
-            self.ask("job-dismiss", json!({ "id": JOB })).await?;
         }
         remove_file(&self.folder().join(RECORD))
     }
