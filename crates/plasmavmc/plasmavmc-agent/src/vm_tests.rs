@@ -488,6 +488,31 @@ async fn a_guest_that_is_never_restarted_stays_off_whether_an_agent_saw_its_cras
 }
 
 #[tokio::test]
+async fn a_panicked_guest_follows_its_restart_policy() {
+    let Some(world) = World::new().await else { return };
+    world.assign(with_policy(Restart::OnFailure, 1)).unwrap();
+    let first = world.observed(VmState::Running).await;
+    world.host.panic(&id());
+    let failed = world.observed(VmState::Failed).await;
+    assert_eq!(failed.reason, "the guest's kernel panicked");
+    world
+        .observed_with(VmState::Running, |o| o.pid != first.pid)
+        .await;
+
+    world.assign(with_policy(Restart::Never, 2)).unwrap();
+    world
+        .observed_with(VmState::Running, |o| o.observed_generation == 2)
+        .await;
+    world.host.panic(&id());
+    let off = world.observed(VmState::Stopped).await;
+    assert_eq!(
+        off.reason,
+        "the guest's kernel panicked; the restart policy is `never`"
+    );
+    world.stop_agent().await;
+}
+
+#[tokio::test]
 async fn a_rescue_takes_one_new_start_also_when_the_agent_ends_in_the_middle() {
     let Some(mut world) = World::new().await else {
         return;

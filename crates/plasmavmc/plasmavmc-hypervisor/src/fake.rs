@@ -147,6 +147,13 @@ impl FakeHost {
         }
     }
 
+    /// The guest's kernel panics; its process stays.
+    pub fn panic(&self, id: &MachineId) {
+        if let Some(machine) = self.state().machines.get_mut(id) {
+            machine.state = RunState::Paused("guest-panicked".to_owned());
+        }
+    }
+
     /// The process vanishes.
     pub fn crash(&self, id: &MachineId) {
         if let Some(machine) = self.state().machines.get_mut(id) {
@@ -293,6 +300,7 @@ impl Machine for FakeRunning {
                 let how = match machine.state {
                     RunState::PoweredOff => Ended::PoweredOff,
                     RunState::Gone => Ended::Crashed,
+                    _ if machine.state.crash_reason().is_some() => Ended::Crashed,
                     RunState::Running | RunState::Paused(_) => Ended::Forced,
                 };
                 machine.state = RunState::Gone;

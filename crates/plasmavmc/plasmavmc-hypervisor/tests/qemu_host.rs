@@ -304,8 +304,24 @@ async fn use_every_feature(node: &Node, first: &KvmBackend, second: &KvmBackend,
         .run("grep -l 0x25ab /sys/bus/pci/devices/*/device | wc -l")
         .await;
     assert_eq!(watchdogs, "1");
-    shell.machine.plug(&node.volume(8).await).await.unwrap();
+    let extra = node.volume(8).await;
+    shell.machine.plug(&extra).await.unwrap();
     shell.run("until [ -b /dev/vdb ]; do sleep 0.1; done").await;
+    let (pid, begin) = (shell.machine.info().pid, Instant::now());
+    assert!(can_read(pid, &extra.path));
+    while shell
+        .machine
+        .disks()
+        .await
+        .unwrap()
+        .iter()
+        .any(|disk| disk.id == extra.id)
+    {
+        assert!(begin.elapsed() < LIMIT, "the volume is not detached");
+        shell.machine.unplug(&extra.id).await.unwrap();
+        sleep(Duration::from_millis(200)).await;
+    }
+    assert!(!can_read(pid, &extra.path));
     shell
         .console
         .write_all(format!("{command}\n").as_bytes())

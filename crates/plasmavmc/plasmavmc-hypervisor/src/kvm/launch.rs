@@ -11,7 +11,7 @@ use super::machine::KvmMachine;
 use super::profile::{GuestProfile, Profile};
 use super::sandbox::{self, Access, Cgroups, Grant};
 use crate::intent::Intent;
-use crate::{Hypervisor, HypervisorError, MachineSpec, RunningPlatform};
+use crate::{DiskId, Hypervisor, HypervisorError, MachineSpec, RunningPlatform};
 
 impl KvmBackend {
     /// Chooses the profile of a process that is about to start, and creates its cgroup.
@@ -53,6 +53,15 @@ impl KvmMachine {
     pub(super) fn grant(&self, path: &Path, access: Access) -> Result<String, HypervisorError> {
         self.grant_all(&[Grant::new(path, access)])?;
         utf8(path).map(str::to_owned)
+    }
+
+    /// Takes away QEMU's access to a volume that it has closed.
+    pub(super) fn revoke_volume(&self, id: &DiskId) -> Result<(), HypervisorError> {
+        if !self.profile().confined {
+            return Ok(());
+        }
+        sandbox::release_volume(self.pid(), id)
+            .map_err(HypervisorError::io("shrink the sandbox of", self.folder()))
     }
 
     fn grant_all(&self, grants: &[Grant]) -> Result<(), HypervisorError> {

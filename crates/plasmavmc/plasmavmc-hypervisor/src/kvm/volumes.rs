@@ -170,11 +170,11 @@ impl KvmMachine {
                 .ask("blockdev-del", json!({ "node-name": node["node-name"] }))
                 .await
             {
-                Err(HypervisorError::Monitor(why)) if why.contains(STILL_HELD) => break,
+                Err(HypervisorError::Monitor(why)) if why.contains(STILL_HELD) => return Ok(()),
                 closed => drop(closed?),
             }
         }
-        Ok(())
+        self.revoke_volume(id)
     }
 
     pub(super) async fn grow_disk(&mut self, id: &DiskId, size_bytes: u64) -> Result<(), HypervisorError> {

@@ -165,6 +165,10 @@ fn changed_labels(labels: &Labels, changes: &BTreeMap<String, Option<String>>) -
 
 fn grow_root_disk(app: &App, vm: &mut VmRecord, disk_bytes: u64) -> Result<(), ApiError> {
     let name = &vm.name;
+    let max = match vm.boot_volume() {
+        Some(_) => MAX_VOLUME_BYTES,
+        None => app.config().limits().max_disk_bytes,
+    };
     let size = match vm.volumes.iter_mut().find(|volume| volume.boot) {
         Some(volume) if !volume.own && volume.size_bytes != disk_bytes => {
             let volume = &volume.name;
@@ -184,7 +188,6 @@ fn grow_root_disk(app: &App, vm: &mut VmRecord, disk_bytes: u64) -> Result<(), A
         );
         return Err(invalid(message).hint("give the new total size, not the increase"));
     }
-    let max = app.config().limits().max_disk_bytes.min(MAX_VOLUME_BYTES);
     if disk_bytes > max || !disk_bytes.is_multiple_of(MIB) {
         return Err(invalid(format!("invalid disk size of {disk_bytes} bytes"))
             .hint(format!("use a whole number of MiB, at most {} GiB", max >> 30)));

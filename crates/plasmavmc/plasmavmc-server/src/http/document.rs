@@ -94,7 +94,7 @@ fn constraints() -> Vec<(&'static str, &'static str, Value)> {
             "memory_bytes",
             mebibytes(limits.min_memory_bytes, limits.max_memory_bytes),
         ),
-        ("VmUpdate", "disk_bytes", mebibytes(MIB, MAX_VOLUME_BYTES)),
+        ("VmUpdate", "disk_bytes", mebibytes(MIB, limits.max_disk_bytes)),
         ("VmUpdate", "ssh_keys", at_most(limits.max_ssh_keys)),
         ("VmReboot", "timeout_s", range(1, MAX_STOP_TIMEOUT_S.into())),
         ("VmStop", "timeout_s", range(1, MAX_STOP_TIMEOUT_S.into())),

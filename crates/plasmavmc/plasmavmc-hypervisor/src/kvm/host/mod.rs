@@ -31,6 +31,8 @@ const OPTIONAL: [&str; 8] = [
     CGROUP, VHOST_NET, MULTIQUEUE, IOTHREAD, DIRECT_IO, BALLOON, WATCHDOG, PVPANIC,
 ];
 
+const TRIAL_FAILED: &str = "QEMU does not start as another user";
+
 /// The result is valid for one QEMU binary and one accelerator.
 type CacheKey = (Option<(PathBuf, SystemTime)>, AcceleratorKind);
 
@@ -79,7 +81,7 @@ impl HostProbe {
         let before = self.cached();
         if let Some((_, info)) = before
             .as_ref()
-            .filter(|(known, info)| *known == key && !info.qemu_version.is_empty())
+            .filter(|(known, info)| *known == key && is_final(info))
         {
             return info.clone();
         }
@@ -181,7 +183,7 @@ impl HostProbe {
         }
         let command = sandbox::trial_command(&self.settings.program, &self.root, accelerator)?;
         let answers = query::run(command, accelerator).await;
-        answers.map_err(|why| format!("QEMU does not start as another user: {why}"))
+        answers.map_err(|why| format!("{TRIAL_FAILED}: {why}"))
     }
 
     fn direct_io(&self) -> Result<(), String> {
@@ -206,6 +208,14 @@ fn exports_from_iothread(qemu_version: &str) -> Result<(), String> {
             Err("it needs QEMU 9.0 or later; earlier versions abort when such a disk is backed up".to_owned())
         }
     }
+}
+
+/// A run of QEMU may have failed only because the host was busy, which must not leave guests unconfined for good.
+fn is_final(info: &HostInfo) -> bool {
+    info.has(QEMU)
+        && !info
+            .missing(CONFINEMENT)
+            .is_some_and(|why| why.starts_with(TRIAL_FAILED))
 }
 
 fn can_open(device: &str) -> Result<(), String> {

@@ -28,7 +28,7 @@ use crate::{AcceleratorKind, HypervisorError};
 pub(crate) use cgroup::{Cgroup, Cgroups};
 use entry::{Confined, Entry};
 pub(crate) use grant::{Access, Grant};
-pub(super) use namespace::release_deleted;
+pub(super) use namespace::{release_deleted, release_volume};
 
 /// What the agent needs to start a confined process and to manage it afterwards, with the numbers of `capabilities(7)`.
 const CAPABILITIES: [(&str, u32); 10] = [

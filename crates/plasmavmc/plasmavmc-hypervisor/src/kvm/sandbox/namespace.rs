@@ -18,6 +18,8 @@ use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::stat::{Mode, SFlag, mknod, umask};
 use nix::unistd::{chdir, pivot_root};
 
+use crate::DiskId;
+
 /// What programs need, where it exists. None of it is secret, and `/etc/ceph`, `/run` and `/var` are left out.
 const SYSTEM: [&str; 22] = [
     "/usr",
@@ -140,20 +142,34 @@ pub(super) fn extend(namespace: &File, paths: &[PathBuf]) -> io::Result<()> {
     })
 }
 
-/// Unmounts the files that were deleted on the host, whose blocks the mounts would keep allocated.
+/// Unmounts the files that were deleted on the host, whose blocks the mounts would keep allocated. System files stay: a
+/// replaced `resolv.conf` is better than none.
 pub(crate) fn release_deleted(pid: u32) -> io::Result<()> {
+    unmount(pid, &|source, point| {
+        source.ends_with("//deleted") && !SYSTEM.contains(&point)
+    })
+}
+
+/// Unmounts the directory of a volume that was detached.
+pub(crate) fn release_volume(pid: u32, id: &DiskId) -> io::Result<()> {
+    unmount(pid, &|_, point| Path::new(point).ends_with(id.as_str()))
+}
+
+/// Unmounts what `chosen` selects by its source and its mount point.
+fn unmount(pid: u32, chosen: &dyn Fn(&str, &str) -> bool) -> io::Result<()> {
     let table = fs::read_to_string(format!("/proc/{pid}/mountinfo"))?;
-    let deleted: Vec<String> = table.lines().filter_map(deleted_mount_point).collect();
-    if deleted.is_empty() {
+    let mounts = table.lines().filter_map(source_and_point);
+    let mounts: Vec<_> = mounts.filter(|(source, point)| chosen(source, point)).collect();
+    if mounts.is_empty() {
         return Ok(());
     }
     let namespace = of_process(pid)?;
     in_private_namespace(|| {
         setns(&namespace, CloneFlags::CLONE_NEWNS)?;
         let flags = MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW;
-        Ok(deleted
+        Ok(mounts
             .iter()
-            .try_for_each(|path| umount2(path.as_str(), flags))?)
+            .try_for_each(|(_, point)| umount2(point.as_str(), flags))?)
     })
 }
 
@@ -161,8 +177,8 @@ pub(super) fn of_process(pid: u32) -> io::Result<File> {
     File::open(format!("/proc/{pid}/ns/mnt"))
 }
 
-/// Reads a line of `proc_pid_mountinfo(5)`. System files stay: a replaced `resolv.conf` is better than none.
-fn deleted_mount_point(line: &str) -> Option<String> {
+/// Reads a line of `proc_pid_mountinfo(5)`.
+fn source_and_point(line: &str) -> Option<(&str, String)> {
     let mut fields = line.split(' ').skip(3);
     let (source, point) = (fields.next()?, fields.next()?);
     let point = point
@@ -170,7 +186,7 @@ fn deleted_mount_point(line: &str) -> Option<String> {
         .replace("\\011", "\t")
         .replace("\\012", "\n")
         .replace("\\134", "\\");
-    (source.ends_with("//deleted") && !SYSTEM.contains(&point.as_str())).then_some(point)
+    Some((source, point))
 }
 
 fn open_all(paths: &[PathBuf]) -> io::Result<Vec<Tree>> {
