@@ -14,6 +14,8 @@ const BLOCK_MIB: u32 = 32;
 const DISK_MIB: u32 = 1024;
 const NETWORK_MIB: u32 = 256;
 const SNAPSHOT_SIZES_GIB: [u32; 2] = [1, 10];
+/// A VM has at most 32 snapshots.
+const MAX_SNAPSHOT_ROUNDS: usize = 16;
 
 /// A volume, deleted on drop.
 struct Volume<'a>(Hearth<'a>);
@@ -169,14 +171,11 @@ fn snapshots(hearth: Hearth<'_>, guest: &mut Guest<'_>, rounds: usize) -> Result
         }
         written_gib = size_gib;
         let mut times = Vec::new();
-        for round in 0..rounds {
-            let snapshot = |action: &str| {
-                hearth.command(&format!("vm snapshot {action} {NAME} s{size_gib}-{round} --wait"))
-            };
+        for round in 0..rounds.min(MAX_SNAPSHOT_ROUNDS) {
+            let snapshot = hearth.command(&format!("vm snapshot create {NAME} s{size_gib}-{round} --wait"));
             let begin = Instant::now();
-            snapshot("create").ok()?;
+            snapshot.ok()?;
             times.push(begin.elapsed().as_secs_f64() * 1000.0);
-            snapshot("delete").ok()?;
         }
         let what = format!("{size_gib} GiB written");
         println!(
