@@ -183,6 +183,7 @@ impl Row for VmUsage {
         "cpu used h",
         "received",
         "sent",
+        "size",
     ];
 
     /// Of its first month.
@@ -202,6 +203,12 @@ impl Row for VmUsage {
             format!("{:.2}", hours(month.cpu_s)),
             bytes(month.received_bytes),
             bytes(month.sent_bytes),
+            format!(
+                "{} cpus, {}, {} disk",
+                self.vcpus,
+                bytes(self.memory_bytes),
+                bytes(self.disk_bytes)
+            ),
         ]
     }
 }
