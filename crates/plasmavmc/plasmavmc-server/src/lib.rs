@@ -29,7 +29,6 @@ mod restore;
 mod run;
 mod store;
 mod takeover;
-#[allow(dead_code, unused_imports, reason = "for backups and volume transfers")]
 mod transfer;
 mod trim;
 mod turns;

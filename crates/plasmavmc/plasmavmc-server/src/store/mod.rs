@@ -5,7 +5,6 @@
 
 pub(crate) mod backups;
 pub(crate) mod changes;
-#[allow(dead_code, reason = "for backups")]
 pub(crate) mod hold;
 mod hubs;
 pub(crate) mod image;

@@ -68,7 +68,7 @@ impl Hub {
                 name: checkpoint.name,
                 since: checkpoint.since.unwrap_or_default(),
             }),
-            ..vm_request(vm)
+            ..vm_request(vm)?
         };
         Export::open(self, &vm.placed.node, request).await
     }

@@ -19,7 +19,7 @@ impl Hub {
     pub(crate) async fn import_vm(&self, vm: &VmRecord, items: &[(Item, u64)]) -> Result<Import, ApiError> {
         let request = TransferRequest {
             items: items.iter().map(|(item, size)| item.to_wire(*size)).collect(),
-            ..vm_request(vm)
+            ..vm_request(vm)?
         };
         Import::open(self, &vm.placed.node, request).await
     }

@@ -77,13 +77,18 @@ impl ItemInfo {
     }
 }
 
-fn vm_request(vm: &VmRecord) -> TransferRequest {
-    TransferRequest {
+fn vm_request(vm: &VmRecord) -> Result<TransferRequest, ApiError> {
+    // The disks of an unfinished clone or rollback are not the VM's yet. It ends by itself, so callers may retry.
+    vm.check_disks_idle().map_err(|mut busy| {
+        busy.kind = ErrorKind::Unavailable;
+        busy
+    })?;
+    Ok(TransferRequest {
         vm_id: vm.id.to_string(),
         epoch: vm.placed.epoch,
         generation: vm.generation,
         ..TransferRequest::default()
-    }
+    })
 }
 
 fn volume_request(volume: &VolumeRecord) -> TransferRequest {
