@@ -112,7 +112,7 @@ pub(crate) struct Restore {
     /// Storage class of the restored volumes (default: as in the backup)
     #[arg(long)]
     pub(crate) volume_class: Option<String>,
-    /// Ignore the node labels and features that the VM required
+    /// Ignore the node labels, features, CPU model and machine type that the VM required
     #[arg(long)]
     pub(crate) any_node: bool,
     #[command(flatten)]

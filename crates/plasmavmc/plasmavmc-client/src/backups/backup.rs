@@ -65,7 +65,7 @@ pub struct BackupRestore {
     /// Storage class of all restored volumes. Default: their classes in the backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume_class: Option<String>,
-    /// Ignore the node labels and features that the VM required.
+    /// Ignore the node labels, features, CPU model and machine type that the VM required.
     #[serde(default)]
     pub any_node: bool,
 }

@@ -38,6 +38,8 @@ pub(super) struct Metadata {
     pub(super) read_bytes: u64,
     /// A [`VmConfig`]. It is parsed only for a restore, so that a build can list backups whose settings it does not know.
     pub(super) config: Value,
+    /// The machine type that the VM was pinned to.
+    pub(super) machine_type: Option<String>,
     /// In the order in which they were attached.
     pub(super) volumes: Vec<SavedVolume>,
     /// The rules that the VM's security groups had.

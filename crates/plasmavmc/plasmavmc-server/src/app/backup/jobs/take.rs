@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use hearth_backup::{BackupError, BackupWriter, Manifest, Repository};
 use hearth_service::error::ApiError;
-use plasmavmc_core::DEFAULT_GROUP;
 use plasmavmc_core::backup::Retention;
+use plasmavmc_core::{DEFAULT_GROUP, Hypervisor};
 use uuid::Uuid;
 
 use super::attempt::Job;
@@ -160,6 +160,10 @@ async fn describe_vm(
         incremental: false,
         read_bytes: 0,
         config: serde_json::json!(vm.config()),
+        machine_type: vm
+            .pinned_machine_type
+            .clone()
+            .filter(|_| vm.hypervisor == Hypervisor::KVM),
         volumes: volumes.collect(),
         security_rules: groups
             .into_iter()

@@ -15,9 +15,9 @@ use crate::store::power::Wanted;
 use crate::store::records::VmRecord;
 use crate::store::vm::VmView;
 
-/// The settings of a backup, for a VM whose root disk does not shrink.
-pub(super) fn settings_for(vm: &VmRecord, mut config: VmConfig, root_bytes: u64) -> VmConfig {
-    config.disk_bytes = vm.resources.disk_bytes.max(root_bytes);
+/// The settings of a backup, with the size that its root disk really had.
+pub(super) fn settings_for(mut config: VmConfig, root_bytes: u64) -> VmConfig {
+    config.disk_bytes = root_bytes;
     config
 }
 
@@ -69,7 +69,7 @@ impl Request<'_> {
             self.app,
             self.scope,
             view,
-            &settings_for(vm, self.config.clone(), self.root_bytes),
+            &settings_for(self.config.clone(), self.root_bytes),
         )
         .await?;
         let plan = Plan {

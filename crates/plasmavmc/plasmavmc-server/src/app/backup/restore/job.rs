@@ -77,7 +77,7 @@ async fn restored_record(
             &job.app,
             &job.scope(),
             view,
-            &in_place::settings_for(before, config, root_bytes),
+            &in_place::settings_for(config, root_bytes),
         )
         .await;
     }

@@ -65,6 +65,13 @@ impl Request<'_> {
         config.disk_bytes = self.root_bytes.next_multiple_of(1 << 20);
         (config.name, config.image, config.boot_volume, config.start) =
             (name.to_string(), String::new(), None, false);
+        // The guest sees the same hardware as before, whichever QEMU the node has.
+        if config.settings.machine_type.is_none() {
+            config
+                .settings
+                .machine_type
+                .clone_from(&self.metadata.machine_type);
+        }
         // The job sets it at the end, so that the VM of a failed restore can be deleted.
         config.settings.deletion_protection = false;
         Ok(config)
@@ -198,5 +205,6 @@ impl Request<'_> {
 fn clear_node_constraints(config: &mut VmConfig) {
     config.node_selector = Labels::default();
     config.features.clear();
+    (config.settings.cpu_model, config.settings.machine_type) = (None, None);
     (config.network_mode, config.one_numa_cell) = (None, false);
 }

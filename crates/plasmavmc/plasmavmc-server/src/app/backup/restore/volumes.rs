@@ -14,7 +14,7 @@ use crate::app::backup::{contended, parse_name, precondition};
 use crate::app::vm::now_ms;
 use crate::app::volume::{admitted, claimed, keeper, new_id, refused, takes_volumes, vm_with};
 use crate::store::backups::RestoredVolume;
-use crate::store::records::{VERSION, VmVolume, VolumeRecord};
+use crate::store::records::{VERSION, VmRecord, VmVolume, VolumeRecord};
 use crate::store::requests::Along;
 use crate::store::volume::VolumeChange;
 
@@ -198,7 +198,12 @@ pub(super) async fn create(job: &Job, planned: &RestoredVolume) -> Result<(), Ap
         created_at_ms: now_ms(),
         operation: None,
     };
-    takes_volumes(&scope, vm, &record).await?;
+    // The hold is this job's own.
+    let unheld = VmRecord {
+        hold: None,
+        ..vm.clone()
+    };
+    takes_volumes(&scope, &unheld, &record).await?;
     let (quota, used) = admitted(&scope, 1, planned.size_bytes).await?;
     let alloc = if planned.class == StorageClass::Local {
         Some(claimed(&job.app, &scope, node, &record).await?)
