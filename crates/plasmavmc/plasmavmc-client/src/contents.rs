@@ -19,6 +19,8 @@ use crate::{ClientError, PlasmaClient};
 
 /// Bytes of a file that are read at once.
 const READ_BYTES: u64 = 1 << 20;
+/// While only zeros are read, something is sent at multiples of this.
+const KEEP_ALIVE_BYTES: u64 = 64 << 20;
 
 /// The parameters of an upload into a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
@@ -98,7 +100,10 @@ impl FileEncoder {
         };
         let mut data = vec![0; usize::try_from(length).map_err(io::Error::other)?];
         self.file.read_exact_at(&mut data, self.offset)?;
-        let encoded = encoder.extent(self.offset, &data);
+        let mut encoded = encoder.extent(self.offset, &data);
+        if encoded.is_empty() && self.offset.is_multiple_of(KEEP_ALIVE_BYTES) {
+            encoded = encoder.keep_alive(self.offset);
+        }
         self.offset += length;
         Ok(Some(encoded))
     }

@@ -65,8 +65,9 @@ impl<'a> Blocks<'a> {
         }
     }
 
-    /// The next block that is not all zeros. `None` once the whole body has been received and verified.
+    /// The next block. Zeros are skipped, but not for so long that the node would give up. `None` once the whole body has been received and verified.
     pub(super) async fn next(&mut self) -> Result<Option<(u64, Bytes)>, ApiError> {
+        let since = tokio::time::Instant::now();
         while let Some((start, block)) = self.next_block().await? {
             if self.returned != start {
                 self.tail.clear();
@@ -78,7 +79,7 @@ impl<'a> Blocks<'a> {
             );
             self.tail.drain(..self.tail.len().saturating_sub(TAIL_BYTES));
             self.returned = start + block.len() as u64;
-            if !is_zero(&block) {
+            if !is_zero(&block) || since.elapsed() > MAX_SILENCE {
                 return Ok(Some((start, block.into())));
             }
         }
