@@ -276,7 +276,9 @@ fn thawed_after_a_crash(platform: &Platform) -> Result<()> {
     // The state in which a crash between freeze and thaw leaves the guest and its agent.
     let mut console = Console::open(platform.hearth("vm console web"))?;
     console.log_in("web")?;
-    console.run("fsfreeze --freeze /data; touch /run/qga.state.isfrozen; kill -9 $(cat /run/qemu-ga.pid)")?;
+    console.run(
+        "fsfreeze --freeze /data; touch /run/qga.state.isfrozen; kill -9 $(pidof ld-linux-x86-64.so.2)",
+    )?;
     wait::until_ok("the guest agent is frozen", 120, || {
         platform
             .hearth("vm exec web -- true")
@@ -296,7 +298,7 @@ fn thawed_after_a_crash(platform: &Platform) -> Result<()> {
 
 fn hung_agent(platform: &Platform) -> Result<()> {
     let mut console = Console::open(platform.hearth("vm console web"))?;
-    console.type_line("kill -STOP $(cat /run/qemu-ga.pid)")?;
+    console.type_line("kill -STOP $(pidof ld-linux-x86-64.so.2)")?;
     wait::until_ok("the guest agent hangs", 120, || {
         platform
             .hearth("vm show web")
