@@ -21,8 +21,8 @@ fn a_guest_reads_its_bytes_after_rollbacks_migration_and_cloning() -> Result<()>
         platform.up("--no-first-vm --nodes 2")?;
         let clean = leaks::Traces::of(platform)?;
         for command in [
-            "vm create web --image tiny --memory 128MiB --disk 256MiB --wait",
-            "volume create data --size 256MiB --class shared --wait",
+            "vm create web --image tiny --memory 128MiB --disk 576MiB --wait",
+            "volume create data --size 576MiB --class shared --wait",
             "volume attach data web --wait",
         ] {
             platform.hearth(command).ok()?;
@@ -150,14 +150,14 @@ impl<'a> Guest<'a> {
 
     fn write(&self, mark: char) -> Result<()> {
         self.on_both_disks(&format!(
-            "echo {mark} | dd of=$d bs=1M seek=240 conv=fsync 2>/dev/null"
+            "echo {mark} | dd of=$d bs=1M seek=520 conv=fsync 2>/dev/null"
         ))
         .map(drop)
     }
 
     fn reads(&self, marks: &str) -> Result<()> {
         let read =
-            self.on_both_disks("dd if=$d bs=1M skip=240 count=1 iflag=direct 2>/dev/null | head -c 1")?;
+            self.on_both_disks("dd if=$d bs=1M skip=520 count=1 iflag=direct 2>/dev/null | head -c 1")?;
         ensure!(read.ends_with(marks), "the guest reads `{read}`, not `{marks}`");
         Ok(())
     }

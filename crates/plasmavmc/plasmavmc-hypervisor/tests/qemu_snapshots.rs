@@ -19,8 +19,8 @@ use crate::{sweep, tiny};
 
 const MIB: u64 = 1 << 20;
 /// Where the test writes, in MiB: beyond the end of the image.
-const MARK: u64 = 240;
-const BULK: u64 = 244;
+const MARK: u64 = 520;
+const BULK: u64 = 524;
 
 fn id(number: usize) -> DiskId {
     DiskId::try_from(format!("0199c2f2-7d3c-7a53-9b7e-{number:012}")).unwrap()
@@ -136,11 +136,11 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
         active: dir.path().join("volume/disk.qcow2"),
     };
     volume.create_dir().unwrap();
-    volume_file::make(&volume.active, 256 * MIB, None).await.unwrap();
+    volume_file::make(&volume.active, 576 * MIB, None).await.unwrap();
     let attached: VolumeDisk =
         serde_json::from_value(serde_json::json!({ "id": id(0), "path": volume.active })).unwrap();
     let mut spec = spec("snapshots", &image, vec![attached]);
-    spec.disk.size_bytes = 256 * MIB;
+    spec.disk.size_bytes = 576 * MIB;
     let disks = [backend.root_disk(&spec.id).unwrap(), volume];
     let root = &disks[0];
     let mut guest = Shell::open(backend.start(&spec).await.unwrap()).await;
@@ -182,8 +182,9 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
     }
 
     // TRIM frees the active layer at once, and a frozen one when it is merged.
-    let fill =
-        format!("yes | dd of=/dev/vda bs=1M seek={BULK} count=8 iflag=fullblock conv=fsync 2>/dev/null");
+    let fill = format!(
+        "dd if=/dev/urandom of=/dev/vda bs=1M seek={BULK} count=8 iflag=fullblock conv=fsync 2>/dev/null"
+    );
     let trim = format!("blkdiscard -o {} -l {} /dev/vda; sync", BULK * MIB, 8 * MIB);
     let empty = allocated(root);
     guest.run(&fill).await;
@@ -205,11 +206,11 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
     }
 
     guest.write_marks('f').await;
-    guest.machine.grow(&id(0), 260 * MIB).await.unwrap();
+    guest.machine.grow(&id(0), 580 * MIB).await.unwrap();
     guest.unplugged(&id(0)).await;
     assert_eq!(
         volume_file::size(&disks[1].active).await.unwrap(),
-        Some(260 * MIB)
+        Some(580 * MIB)
     );
     guest.machine.end().await.unwrap();
     assert_eq!((mark(&root.active), mark(&disks[1].active)), (b'f', b'f'));
