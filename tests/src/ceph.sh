@@ -29,6 +29,8 @@ cluster_addr = 127.0.0.1
 osd_objectstore = memstore
 memstore_device_bytes = 1073741824
 osd_op_num_shards = 1
+# The data of deleted snapshots is otherwise freed at two objects in five seconds.
+osd_snap_trim_sleep = 0.001
 END
 trap 'jobs -p | xargs -r kill -KILL; wait' EXIT
 trap exit TERM
