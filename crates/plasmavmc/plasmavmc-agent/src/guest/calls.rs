@@ -54,7 +54,9 @@ fn failure(error: &GuestError) -> GuestFailure {
         GuestError::NoAgent => guest_failure::Kind::NoAgent,
         GuestError::UnknownCommand(_) => guest_failure::Kind::NotFound,
         GuestError::Busy => guest_failure::Kind::Busy,
-        GuestError::Agent(GuestAgentError::Timeout) => guest_failure::Kind::Timeout,
+        GuestError::Agent(GuestAgentError::Timeout) | GuestError::Disconnected => {
+            guest_failure::Kind::Timeout
+        }
         _ => guest_failure::Kind::Rejected,
     };
     GuestFailure {
@@ -93,35 +95,37 @@ async fn respond(node: &Arc<Node>, call: GuestCall) -> Result<GuestReply, GuestE
             report.network_active = node.network.traffic(&node.vms.port(&guest.id)).1 > 0;
             reply.info = Some(report);
         }
-        Request::ExecStart(start) => {
+        request => {
             let (guest, _permit) = admit()?;
-            reply.exec = Some(guest.start_command(start).await?);
-        }
-        Request::ExecPoll(poll) => {
-            let (guest, _permit) = admit()?;
-            reply.exec = Some(guest.poll_command(poll).await?);
-        }
-        Request::FileRead(read) => {
-            let (guest, _permit) = admit()?;
-            let length = FILE_CHUNK_BYTES.min(read.length as usize);
-            reply.data = guest
-                .agent()
-                .await?
-                .read_file(&read.path, read.offset, length)
-                .await?;
-        }
-        Request::FileWrite(write) => {
-            let (guest, _permit) = admit()?;
-            let mut agent = guest.agent().await?;
-            agent
-                .write_file(&write.path, write.offset, &write.data, write.mode)
-                .await?;
+            return guest.while_connected(guest.respond(request)).await;
         }
     }
     Ok(reply)
 }
 
 impl Guest {
+    async fn respond(&self, request: &Request) -> Result<GuestReply, GuestError> {
+        let mut reply = GuestReply::default();
+        match request {
+            Request::ExecStart(start) => reply.exec = Some(self.start_command(start).await?),
+            Request::ExecPoll(poll) => reply.exec = Some(self.poll_command(poll).await?),
+            Request::FileRead(read) => {
+                let (mut agent, length) = (self.agent().await?, FILE_CHUNK_BYTES.min(read.length as usize));
+                reply.data = agent.read_file(&read.path, read.offset, length).await?;
+            }
+            Request::FileWrite(write) => {
+                let mut agent = self.agent().await?;
+                agent
+                    .write_file(&write.path, write.offset, &write.data, write.mode)
+                    .await?;
+            }
+            Request::Info(_) | Request::Counters(_) | Request::History(_) => {
+                return Err(GuestError::Unsupported);
+            }
+        }
+        Ok(reply)
+    }
+
     async fn report(&self) -> GuestReport {
         let mut report = GuestReport::default();
         report.set_boot(match self.probe().boot {

@@ -106,7 +106,10 @@ impl Freeze {
 impl Guests {
     /// Freezes a guest's file systems if its guest agent can. Returns at once if there is none.
     pub(crate) async fn freeze(&self, id: &MachineId) -> Freeze {
-        let frozen = async { self.get(id)?.freeze().await };
+        let frozen = async {
+            let guest = self.get(id)?;
+            guest.while_connected(guest.clone().freeze()).await
+        };
         frozen.await.map_or_else(Freeze::skipped, |hold| Freeze(Ok(hold)))
     }
 }

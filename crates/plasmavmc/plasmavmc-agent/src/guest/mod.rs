@@ -42,6 +42,8 @@ pub(crate) enum GuestError {
     NoChannel,
     #[error("the guest agent is not running")]
     NoAgent,
+    #[error("the guest agent stopped before it responded")]
+    Disconnected,
     #[error("the guest agent is busy")]
     Busy,
     #[error("{0} commands are already running in the guest")]
@@ -70,6 +72,8 @@ pub(crate) struct Guest {
     calls: Arc<Semaphore>,
     /// Wakes the maintenance task.
     wake: Notify,
+    /// Signalled when the guest closes the channel.
+    closed: Notify,
     ended: CancellationToken,
 }
 
@@ -99,6 +103,7 @@ impl Guests {
             agent: tokio::sync::Mutex::default(),
             calls: Arc::new(Semaphore::new(MAX_CALLS)),
             wake: Notify::new(),
+            closed: Notify::new(),
             ended: CancellationToken::new(),
         });
         lock(&self.0).insert(id.clone(), guest.clone());
@@ -144,11 +149,25 @@ impl Guest {
     pub(crate) fn update(&self, probe: GuestProbe) {
         let mut state = lock(&self.state);
         let last = std::mem::replace(&mut state.probe, probe.clone());
+        if matches!(last.channel, AgentChannel::Open(_)) && probe.channel != last.channel {
+            self.closed.notify_waiters();
+        }
         // A guest that is booting reads the hardware clock by itself.
         state.clock_is_behind = matches!(probe.channel, AgentChannel::Open(_))
             && (state.clock_is_behind || probe.resumes != last.resumes);
         if state.clock_is_behind || (probe.running, &probe.channel) != (last.running, &last.channel) {
             self.wake.notify_one();
+        }
+    }
+
+    /// Abandons `work` when the guest agent exits. Its reply will never come, and its successor would have to wait.
+    async fn while_connected<T>(
+        &self,
+        work: impl Future<Output = Result<T, GuestError>>,
+    ) -> Result<T, GuestError> {
+        tokio::select! {
+            result = work => result,
+            () = self.closed.notified() => Err(GuestError::Disconnected),
         }
     }
 
@@ -202,7 +221,7 @@ impl Guest {
             };
             if is_idle || self.channel().is_err() {
                 self.wake.notified().await;
-            } else if is_due && let Err(error) = self.do_due_work().await {
+            } else if is_due && let Err(error) = self.while_connected(self.do_due_work()).await {
                 tracing::debug!(vm = %self.id, %error, "guest agent maintenance failed; retrying");
                 tokio::time::sleep(RETRY_INTERVAL).await;
             } else {

@@ -149,3 +149,23 @@ async fn a_paused_guest_is_not_frozen_and_gets_its_clock_set_when_resumed() {
     fixture.guest.update(probe);
     fixture.until(|state| state.clock_sets == 1).await;
 }
+
+#[tokio::test]
+async fn a_request_ends_when_the_guest_agent_exits() {
+    let fixture = Fixture::new(Simulated {
+        loses_reply: true,
+        ..Simulated::default()
+    });
+    let exit = async {
+        fixture.until(|state| state.frozen).await;
+        fixture.guest.update(GuestProbe {
+            channel: AgentChannel::Closed,
+            ..fixture.guest.probe()
+        });
+    };
+    let (freeze, ()) = tokio::join!(fixture.freeze(), exit);
+    assert_eq!(
+        freeze.thaw().await,
+        Consistency::Crash(GuestError::Disconnected.to_string())
+    );
+}

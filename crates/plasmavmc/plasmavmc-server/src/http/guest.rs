@@ -109,13 +109,19 @@ pub(super) struct ReadQuery {
     path: String,
 }
 
+/// The bytes of a file.
+#[derive(utoipa::ToSchema)]
+#[schema(value_type = String, format = Binary)]
+#[expect(dead_code, reason = "it only describes a response")]
+struct FileContents(Vec<u8>);
+
 /// Read file in guest
 ///
 /// Streams the file. If the transfer fails midway, the response is aborted.
 #[utoipa::path(
     get, path = "/v1/projects/{project}/vms/{vm}/file", operation_id = "read_guest_file", tag = "guests",
     params(ReadQuery, ("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM")),
-    responses((status = 200, description = "The file's contents", content_type = "application/octet-stream", body = String))
+    responses((status = 200, description = "The file's contents", content_type = "application/octet-stream", body = FileContents))
 )]
 pub(super) async fn read_file(
     ctx: OpContext,

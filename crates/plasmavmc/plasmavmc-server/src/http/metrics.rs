@@ -1,7 +1,7 @@
 //! The usage of VMs and nodes: history as JSON, and current values for Prometheus.
 
 use axum::extract::State;
-use axum::http::header;
+use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
 use hearth_api::{Json, Path, Query};
 use hearth_service::error::ApiError;
@@ -65,16 +65,16 @@ pub(super) async fn of_node(
 #[utoipa::path(
     get, path = "/v1/projects/{project}/metrics", operation_id = "scrape_project_metrics", tag = "metrics",
     params(("project" = String, Path, description = "Name of the project")),
-    responses((status = 200, description = "OpenMetrics text", content_type = "application/openmetrics-text", body = String))
+    responses((status = 200, description = "OpenMetrics text", content((String = "text/plain"), (String = "application/openmetrics-text"))))
 )]
 pub(super) async fn scrape_project(
     ctx: OpContext,
     State(app): State<App>,
     Path(project): Path<String>,
+    headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    metrics::scrape_project(&app, &ctx, &project)
-        .await
-        .map(open_metrics)
+    let text = metrics::scrape_project(&app, &ctx, &project).await?;
+    Ok(open_metrics(&headers, text))
 }
 
 #[derive(Deserialize, utoipa::IntoParams)]
@@ -90,18 +90,27 @@ pub(super) struct ScrapeQuery {
 #[utoipa::path(
     get, path = "/v1/metrics", operation_id = "scrape_cluster_metrics", tag = "metrics",
     params(ScrapeQuery),
-    responses((status = 200, description = "OpenMetrics text", content_type = "application/openmetrics-text", body = String))
+    responses((status = 200, description = "OpenMetrics text", content((String = "text/plain"), (String = "application/openmetrics-text"))))
 )]
 pub(super) async fn scrape_cluster(
     ctx: OpContext,
     State(app): State<App>,
     Query(query): Query<ScrapeQuery>,
+    headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let text = metrics::scrape_cluster(&app, &ctx, query.node.as_deref()).await?;
-    Ok(open_metrics(text))
+    Ok(open_metrics(&headers, text))
 }
 
-fn open_metrics(text: String) -> Response {
-    let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+/// Prometheus asks for OpenMetrics by name. Browsers and generated clients know it only as plain text.
+fn open_metrics(request: &HeaderMap, text: String) -> Response {
+    let accept = request
+        .get(header::ACCEPT)
+        .and_then(|accept| accept.to_str().ok());
+    let content_type = if accept.is_some_and(|accept| accept.contains("application/openmetrics-text")) {
+        "application/openmetrics-text; version=1.0.0; charset=utf-8"
+    } else {
+        "text/plain; charset=utf-8"
+    };
     ([(header::CONTENT_TYPE, content_type)], text).into_response()
 }
