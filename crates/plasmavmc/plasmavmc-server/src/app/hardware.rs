@@ -1,6 +1,6 @@
 //! A VM's firmware and devices: their defaults at creation, and their validation.
 
-use hearth_service::error::ApiError;
+use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
 use plasmavmc_client::hardware::{
     BootDevice, DiskBus, Firmware, GuestOs, ImageDefaults, MAX_CDROM_DRIVES, NicModel,
@@ -43,7 +43,10 @@ pub(crate) async fn with_defaults(
     let mut boots = Some(request.image.as_str()).filter(|image| !image.is_empty());
     if let Some(name) = &request.boot_volume {
         // A missing volume or image is reported by the creation.
-        let volume = super::volume::find(&scope, name).await.ok();
+        let volume = match super::volume::find(&scope, name).await {
+            Err(error) if error.kind == ErrorKind::NotFound => None,
+            found => Some(found?),
+        };
         if let Some(origin) = volume.and_then(|volume| volume.value.image)
             && let Some(image) = image::resolve(&scope, origin.name.as_str()).await?
             && image.value.id == origin.id
@@ -58,7 +61,12 @@ pub(crate) async fn with_defaults(
     {
         of_image = image.value.defaults;
     }
-    Ok(completed(request, &of_image))
+    let request = completed(request, &of_image);
+    if request.data_disks.is_some() {
+        // They can be detached, and then outlive the VM.
+        app.in_project(ctx, "vmc.volume.create", project)?;
+    }
+    Ok(request)
 }
 
 fn completed(mut request: VmConfig, of_image: &ImageDefaults) -> VmConfig {
