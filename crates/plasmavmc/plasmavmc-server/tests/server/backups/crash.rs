@@ -1,9 +1,11 @@
 //! The server is killed at each step of a backup and a restore; its successor finishes the job.
 
 use serde_json::json;
+use tokio::time::timeout;
 
 use super::{Fixture, body};
 use crate::crash::insist;
+use crate::harness::PATIENCE;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn jobs_survive_the_death_of_their_server() {
@@ -36,7 +38,7 @@ async fn jobs_survive_the_death_of_their_server() {
             })
             .await
         };
-        reached.await.unwrap();
+        timeout(PATIENCE, reached).await.unwrap().unwrap();
         it.server = it.cluster.replace(it.server, "vmc-1", it.config.clone()).await;
         it.done(&job).await;
         assert_eq!(

@@ -2,9 +2,10 @@
 
 use plasmavmc_client::types::{VmState, VolumeState};
 use serde_json::json;
+use tokio::time::timeout;
 
 use super::{Fixture, MIB, anywhere, body, refused};
-use crate::harness::name;
+use crate::harness::{PATIENCE, name};
 use crate::lifecycle::{gone, settled};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -139,7 +140,7 @@ async fn a_cancelled_restore_leaves_no_vm_and_no_volume() {
 
     let stuck = it.server.fail_points.arm("restore.copied");
     let job = it.restore(&backup, json!({"name": "copy"})).await.unwrap();
-    stuck.await.unwrap();
+    timeout(PATIENCE, stuck).await.unwrap().unwrap();
     refused(client.start_vm(project, &name("copy")).await, "is being restored");
     refused(
         client.delete_backup(project, &backup, &anywhere()).await,
