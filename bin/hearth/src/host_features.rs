@@ -69,6 +69,7 @@ pub(crate) fn remedy(feature: &str) -> &'static str {
             "guest networking is slower; enable KVM, run `modprobe vhost_net` and restart the agent"
         }
         "multiqueue" => "guest networking uses one queue; run the agent as root",
+        "iothread" => "disks are slower under heavy load; install QEMU 9.0 or later, such as Debian 13's",
         "direct-io" => "disks are cached twice; move the data directory to a file system such as ext4 or XFS",
         _ => "install the package qemu-system-x86, version 7.2 or later",
     }

@@ -271,7 +271,7 @@ const WATCHDOG: Crash = (
 async fn use_every_feature(node: &Node, first: &KvmBackend, second: &KvmBackend, (command, reason): Crash) {
     let mut spec = with_boot_volume(node, "features").await;
     spec.vcpus = 2;
-    spec.platform.cpu_model = Some("x86-64-v2-AES".to_owned());
+    spec.platform.cpu_model = Some("x86-64-v3".to_owned());
     use_tap(&mut spec, "first0");
     let machine = first.start(&spec).await.unwrap();
     let machine_type = machine.platform().unwrap().machine_type.clone();
@@ -294,7 +294,7 @@ async fn use_every_feature(node: &Node, first: &KvmBackend, second: &KvmBackend,
     assert_eq!(shell.machine.platform().unwrap().machine_type, machine_type);
     assert_eq!(shell.run("ls /sys/class/net/eth0/queues | grep -c rx").await, "2");
     let flags = shell.run("grep -m1 ^flags /proc/cpuinfo").await;
-    assert!(flags.contains(" aes ") && !flags.contains(" avx "), "{flags}");
+    assert!(flags.contains(" avx2 ") && !flags.contains(" rdrand "), "{flags}");
     // Bit 5 is VIRTIO_BALLOON_F_REPORTING.
     let negotiated = shell
         .run("cut -c6 /sys/bus/virtio/drivers/virtio_balloon/virtio*/features")

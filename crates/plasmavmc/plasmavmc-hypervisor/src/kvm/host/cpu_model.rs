@@ -13,7 +13,11 @@ const LEVELS: [(&str, &str); 5] = [
     ("x86-64-v1", ""),
     ("x86-64-v2", "cx16 lahf-lm popcnt pni sse4.1 sse4.2 ssse3"),
     ("x86-64-v2-AES", "aes pclmulqdq"),
-    ("x86-64-v3", "abm avx avx2 bmi1 bmi2 f16c fma movbe xsave"),
+    // Every such CPU has `xsaveopt`. Without it, Linux hangs under TCG when it enables XSAVE.
+    (
+        "x86-64-v3",
+        "abm avx avx2 bmi1 bmi2 f16c fma movbe xsave xsaveopt",
+    ),
     ("x86-64-v4", "avx512bw avx512cd avx512dq avx512f avx512vl"),
 ];
 
@@ -57,7 +61,7 @@ mod tests {
     fn a_level_needs_every_level_below_it() {
         let reached = |flags: &str| levels(&flags.split(' ').map(str::to_owned).collect::<Vec<_>>()).last();
         let v2 = "cx16 lahf-lm popcnt pni sse4.1 sse4.2 ssse3";
-        let v3 = "abm avx avx2 bmi1 bmi2 f16c fma movbe xsave";
+        let v3 = "abm avx avx2 bmi1 bmi2 f16c fma movbe xsave xsaveopt";
         assert_eq!(reached("cx16").unwrap(), "x86-64-v1");
         assert_eq!(reached(&format!("{v2} {v3}")).unwrap(), "x86-64-v2");
         assert_eq!(reached(&format!("{v2} {v3} aes pclmulqdq")).unwrap(), "x86-64-v3");
