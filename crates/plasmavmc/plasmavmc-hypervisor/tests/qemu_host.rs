@@ -209,6 +209,23 @@ async fn the_machine_type_is_pinned_and_unknown_models_are_refused() {
     assert!(error.contains("cannot run the CPU model `x86-64-v4`"), "{error}");
 }
 
+#[tokio::test]
+async fn user_mode_networking_keeps_only_the_capability_for_its_low_ports() {
+    let Some(node) = Node::new().await else { return };
+    enter_network_namespace();
+    let mut spec = node.spec("ports");
+    let user = json!({ "forwards": [{ "host": "0.0.0.0:22", "guest_port": 22 }], "outbound": false });
+    spec.nic =
+        serde_json::from_value(json!({ "mac": "02:00:00:00:00:09", "backend": { "user": user } })).unwrap();
+    let mut machine = node
+        .backend("vms", Settings::default())
+        .start(&spec)
+        .await
+        .unwrap();
+    assert_eq!(status_field(machine.info().pid, "CapPrm"), "0000000000000400");
+    machine.end().await.unwrap();
+}
+
 async fn crash(machine: &mut dyn Machine) -> &'static str {
     let begin = Instant::now();
     loop {

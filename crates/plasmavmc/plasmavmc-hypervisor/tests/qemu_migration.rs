@@ -2,6 +2,7 @@
 //! and stays where it is when something comes between.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -70,12 +71,14 @@ pub(crate) fn spec(dir: &Path, epoch: u64, volumes: &[VolumeDisk]) -> MachineSpe
 
 /// How many processes have a file open for writing, as the kernel says it.
 fn writers(file: &Path) -> usize {
-    let file = file.canonicalize().unwrap();
+    // By inode, because a confined QEMU may have it under another name.
+    let inode = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino()));
+    let file = inode(file).unwrap();
     let mut found = 0;
     for process in fs::read_dir("/proc").unwrap().flatten() {
         let handles = fs::read_dir(process.path().join("fd")).into_iter().flatten();
         found += usize::from(handles.flatten().any(|handle| {
-            fs::read_link(handle.path()).is_ok_and(|target| target == file) && {
+            inode(&handle.path()).is_ok_and(|target| target == file) && {
                 let info = process.path().join("fdinfo").join(handle.file_name());
                 let info = fs::read_to_string(info).unwrap_or_default();
                 let flags = info.lines().find_map(|line| line.strip_prefix("flags:"));

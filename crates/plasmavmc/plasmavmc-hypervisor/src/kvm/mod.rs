@@ -261,7 +261,18 @@ async fn spawn(
     }
     let folder = qemu.folder;
     let errors = folder.join(ERRORS);
-    let command = sandbox.command_inheriting(program, &qemu.args, &qemu.grants, &errors, qemu.inherited)?;
+    // User-mode networking opens its forwarded ports itself, and takes no descriptors for them.
+    let binds_low_ports = match qemu.spec.nic.as_ref().map(|nic| &nic.backend) {
+        Some(crate::NetBackend::User { forwards, .. }) => {
+            forwards.iter().any(|forward| forward.host.port() < 1024)
+        }
+        _ => false,
+    };
+    let inherited = sandbox::Inherited {
+        descriptors: qemu.inherited,
+        binds_low_ports,
+    };
+    let command = sandbox.command_inheriting(program, &qemu.args, &qemu.grants, &errors, inherited)?;
     launch(command, PROGRAM, (folder, &errors), intent, async |intent| {
         // QEMU opens its monitor last but one.
         wait_for_socket(&crate::serial::socket_path(folder, MONITOR)).await?;

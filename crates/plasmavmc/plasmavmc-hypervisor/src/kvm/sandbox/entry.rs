@@ -5,7 +5,9 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
 
+use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
+use nix::libc;
 use nix::sched::{CloneFlags, setns};
 use nix::unistd::{Gid, Uid, chdir, setgid, setgroups, setsid, setuid};
 use tokio::process::Command;
@@ -21,6 +23,8 @@ pub(super) struct Confined {
     pub(super) directory: CString,
     /// Its user and group.
     pub(super) user: u32,
+    /// It keeps `CAP_NET_BIND_SERVICE`.
+    pub(super) binds_low_ports: bool,
 }
 
 /// Everything is opened beforehand, because the child of a threaded process must not allocate.
@@ -64,8 +68,30 @@ impl Entry {
         chdir(confined.directory.as_c_str())?;
         setgroups(&[Gid::from_raw(READERS)])?;
         setgid(Gid::from_raw(confined.user))?;
-        // This drops every capability.
+        nix::sys::prctl::set_keepcaps(confined.binds_low_ports)?;
+        // Otherwise this drops every capability.
         setuid(Uid::from_raw(confined.user))?;
+        if confined.binds_low_ports {
+            keep_only_net_bind_service()?;
+        }
         Ok(nix::sys::prctl::set_no_new_privs()?)
     }
+}
+
+/// Drops all other capabilities, and makes this one ambient so that it survives `exec` (`capabilities(7)`).
+#[expect(unsafe_code, reason = "`capset` has no wrapper in nix")]
+fn keep_only_net_bind_service() -> io::Result<()> {
+    const VERSION_3: u32 = 0x2008_0522;
+    const NET_BIND_SERVICE: u32 = 10;
+    let mut header = [VERSION_3, 0];
+    // Effective, permitted and inheritable: the low halves, then the high halves.
+    let only = 1_u32 << NET_BIND_SERVICE;
+    let sets = [only, only, only, 0, 0, 0];
+    // SAFETY: both arrays have the layout of the kernel's structs and outlive the call.
+    Errno::result(unsafe { libc::syscall(libc::SYS_capset, header.as_mut_ptr(), sets.as_ptr()) })?;
+    let [raise, capability, unused] =
+        [libc::PR_CAP_AMBIENT_RAISE.cast_unsigned(), NET_BIND_SERVICE, 0].map(libc::c_ulong::from);
+    // SAFETY: the arguments are plain numbers.
+    Errno::result(unsafe { libc::prctl(libc::PR_CAP_AMBIENT, raise, capability, unused, unused) })?;
+    Ok(())
 }

@@ -44,6 +44,15 @@ const CAPABILITIES: [(&str, u32); 10] = [
     ("CAP_MKNOD", 27),
 ];
 
+/// What a process takes over from the agent.
+#[derive(Debug, Default)]
+pub(super) struct Inherited {
+    /// Open files, under the numbers that they have here.
+    pub(super) descriptors: Vec<OwnedFd>,
+    /// The right to listen on ports below 1024.
+    pub(super) binds_low_ports: bool,
+}
+
 /// Where the processes of one VM run.
 #[derive(Debug)]
 pub(crate) struct Sandbox {
@@ -95,31 +104,33 @@ impl Sandbox {
         grants: &[Grant],
         log: &Path,
     ) -> Result<Command, HypervisorError> {
-        self.command_inheriting(program, args, grants, log, Vec::new())
+        self.command_inheriting(program, args, grants, log, Inherited::default())
     }
 
-    /// As [`Sandbox::command`]; the program also gets `inherited`, under the numbers that they have here.
+    /// As [`Sandbox::command`]; the program also gets `inherited`.
     pub(super) fn command_inheriting(
         &self,
         program: &str,
         args: &[String],
         grants: &[Grant],
         log: &Path,
-        inherited: Vec<OwnedFd>,
+        inherited: Inherited,
     ) -> Result<Command, HypervisorError> {
         create_missing(grants)?;
         let executable = find_program(program).map_err(HypervisorError::io("find the program", program))?;
         let mut entry = Entry::new(self.cgroup.as_ref())
             .map_err(HypervisorError::io("join the cgroup of", &self.folder))?;
-        entry.inherited = inherited;
+        entry.inherited = inherited.descriptors;
         let mut command = Command::new(&executable);
         command.arg0(program).args(args).current_dir(&self.folder);
         if let Some(user) = self.user {
             let paths = permissions::apply(&self.folder, user, grants).map_err(not_granted)?;
             let directory = self.folder.join(SOCKETS);
             let confined = confine(&executable, paths, &directory, user, self.accelerator);
-            entry.confined =
-                Some(confined.map_err(HypervisorError::io("create the sandbox of", &self.folder))?);
+            entry.confined = Some(Confined {
+                binds_low_ports: inherited.binds_low_ports,
+                ..confined.map_err(HypervisorError::io("create the sandbox of", &self.folder))?
+            });
             command.env_clear();
         }
         let stderr = File::create(log).map_err(HypervisorError::io("make", log))?;
@@ -203,6 +214,7 @@ fn confine(
     Ok(Confined {
         namespace: namespace::create(&paths, kvm_user)?,
         directory: namespace::c_path(directory)?,
+        binds_low_ports: false,
         user,
     })
 }
