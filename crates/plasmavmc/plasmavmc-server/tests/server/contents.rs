@@ -3,11 +3,12 @@
 use std::process::Command;
 
 use iam_client::{Node, Role};
+use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::types::{VmCreate, VolumeState};
 use sha2::{Digest, Sha256};
 
 use crate::agent::{KEEPS, SimAgent, Size};
-use crate::harness::{Cluster, name};
+use crate::harness::{Cluster, Server, name, until};
 use crate::lifecycle::settled;
 use crate::volumes::{is, wanted};
 
@@ -16,6 +17,15 @@ const TRANSFERS: Size = Size {
     features: &["volumes", "disk_transfer"],
     ..KEEPS
 };
+
+async fn node(cluster: &Cluster, server: &Server, client: &PlasmaClient) -> SimAgent {
+    let agent = SimAgent::start(cluster, "node01", vec![server.endpoint()], TRANSFERS).await;
+    until("the node is there", async || {
+        (!client.list_nodes().await.unwrap().items.is_empty()).then_some(())
+    })
+    .await;
+    agent
+}
 
 fn disk() -> Vec<u8> {
     let mut disk = vec![0; 9 * MIB];
@@ -29,7 +39,7 @@ fn disk() -> Vec<u8> {
 async fn contents_travel_through_another_server_and_bad_uploads_change_nothing() {
     let cluster = Cluster::start().await;
     let (home, client, project) = cluster.ready().await;
-    let agent = SimAgent::start(&cluster, "node01", vec![home.endpoint()], TRANSFERS).await;
+    let agent = node(&cluster, &home, &client).await;
     client
         .create_volume(&project, &wanted("data", "local", 9))
         .await
@@ -107,7 +117,7 @@ async fn an_image_of_a_vm_is_a_qcow2_file_that_qemu_reads_as_the_disk() {
     }
     let cluster = Cluster::start().await;
     let (server, client, project) = cluster.ready().await;
-    let agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], TRANSFERS).await;
+    let agent = node(&cluster, &server, &client).await;
     client
         .create_vm(&project, &VmCreate::new("web", "tiny"), None)
         .await
