@@ -30,7 +30,7 @@ fn a_guest_grows_moves_and_reboots_with_its_changes() -> Result<()> {
         says(
             platform,
             "web",
-            "until grep -q /data /proc/mounts; do sleep 1; done; echo kept >/data/file && sync && echo written",
+            "until [ -s /data/boots ]; do sleep 1; done; echo kept >/data/file && sync && echo written",
             "written",
         )?;
         platform.hearth("vm snapshot create web early --wait").ok()?;

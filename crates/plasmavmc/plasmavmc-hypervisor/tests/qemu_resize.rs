@@ -33,6 +33,12 @@ async fn what_was_hot_plugged_survives_adoption_and_migration() {
     volume_file::make(&first.disk.image, 1 << 20, None).await.unwrap();
     let [source, target] = ["a", "b"].map(|name| Host::new(dir.path(), name).backend);
     let mut machine = source.start(&first).await.unwrap();
+    // QEMU lists the disk behind a root port only once the firmware has configured the port.
+    let started = Instant::now();
+    while let Err(error) = machine.portrait().await {
+        assert!(started.elapsed() < LIMIT, "{error}");
+        sleep(Duration::from_millis(50)).await;
+    }
     machine.pause().await.unwrap();
     for (wanted, reached) in [
         (size(2, 256), size(2, 256)),
