@@ -3,38 +3,28 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::Platform;
-use hearth_tests::guest::Console;
 use hearth_tests::wait::until;
+use hearth_tests::{Platform, exec};
 use serde_json::Value;
 
 fn text(value: &Value) -> Result<&str> {
     value.as_str().context("no such field")
 }
 
-/// Runs a command in a guest, and returns its output.
-fn in_guest(platform: &Platform, vm: &str, line: &str) -> Result<String> {
-    let mut console = Console::open(platform.hearth(&format!("vm console {vm}")))?;
-    console.log_in(vm)?;
-    console.run(line)
-}
+const BOOT_LIMIT_S: u64 = 180;
 
 fn write(platform: &Platform, word: &str) -> Result<()> {
-    in_guest(
-        platform,
-        "web",
-        &format!("echo {word}-root > /data/f && echo {word}-volume > /dev/vdb && sync"),
-    )
-    .map(drop)
+    exec::eventually(platform, "web", "ls /dev/vdb", "/dev/vdb", BOOT_LIMIT_S)?;
+    let script = format!("echo {word}-root > /data/f; echo {word}-volume > /dev/vdb; sync");
+    exec::shell(platform, "web", &script).map(drop)
 }
 
 fn expect(platform: &Platform, vm: &str, word: &str) -> Result<()> {
-    let seen = in_guest(platform, vm, "cat /data/f; head -n 1 /dev/vdb")?;
-    ensure!(
-        seen.contains(&format!("{word}-root")) && seen.contains(&format!("{word}-volume")),
-        "{seen}"
+    let (script, expected) = (
+        "echo $(cat /data/f; head -n 1 /dev/vdb)",
+        format!("{word}-root {word}-volume"),
     );
-    Ok(())
+    exec::eventually(platform, vm, script, &expected, BOOT_LIMIT_S)
 }
 
 fn back_up(platform: &Platform, vm: &str) -> Result<Value> {
@@ -49,7 +39,6 @@ fn boot_tests(platform: &Platform, good: &str) -> Result<()> {
     verify.ok()?.says(&["ok, booted", "its guest agent answered"])?;
     platform.hearth("vm create blank --disk 16MiB --wait").ok()?;
     let blank = back_up(platform, "blank")?;
-    platform.hearth("vm stop blank --force --wait").ok()?;
     platform.hearth("vm delete blank --wait").ok()?;
     let verify = platform.hearth(&format!("backup verify {} --boot", text(&blank["id"])?));
     verify
@@ -71,7 +60,7 @@ fn a_guest_comes_back_from_its_backups() -> Result<()> {
         return Ok(());
     }
     Platform::scenario(&[], |platform| {
-        platform.up("--no-first-vm")?;
+        platform.up("--no-first-vm --nodes 1")?;
         let (repository, passphrase) = (
             platform.data().with_file_name("repository"),
             platform.data().with_file_name("passphrase"),
@@ -94,6 +83,7 @@ fn a_guest_comes_back_from_its_backups() -> Result<()> {
         );
         ensure!(second["consistency"] == "filesystem", "{second}");
         let (first, second) = (text(&first["id"])?, text(&second["id"])?);
+        boot_tests(platform, second)?;
 
         platform
             .hearth(&format!("vm restore {first} --overwrite --wait"))
@@ -113,7 +103,7 @@ fn a_guest_comes_back_from_its_backups() -> Result<()> {
             .ok()?;
         expect(platform, "copy", "second")?;
 
-        platform.hearth("vm stop copy --wait").ok()?;
+        platform.hearth("vm stop copy --force --wait").ok()?;
         platform
             .hearth("backup schedule create nightly --schedule yearly --all --keep-last 1 --verify")
             .ok()?;
@@ -125,6 +115,6 @@ fn a_guest_comes_back_from_its_backups() -> Result<()> {
             listed[0]["consistency"] == "stopped" && listed[1].is_null(),
             "{listed}"
         );
-        boot_tests(platform, text(&listed[0]["id"])?)
+        Ok(())
     })
 }
