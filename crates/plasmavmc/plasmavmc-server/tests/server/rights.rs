@@ -302,8 +302,8 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         delete_vm        401         401         403         404-vm      404-vm      404-project 404-vm
         update_vm        401         401         403         404-vm      404-vm      404-project 404-vm
         back_up_vm       401         401         403         404-vm      404-vm      404-project 404-vm
-        eject_cdrom      401         401         403         404-vm      404-vm      404-project 404-vm
         insert_cdrom     401         401         403         404-vm      404-vm      404-project 404-vm
+        eject_cdrom      401         401         403         404-vm      404-vm      404-project 404-vm
         clone_vm         401         401         403         404-vm      404-vm      404-project 404-vm
         open_console     401         401         403         404-vm      404-vm      404-project 404-vm
         start_exec       401         401         403         404-vm      404-vm      404-project 404-vm
