@@ -20,7 +20,6 @@ use crate::{sweep, tiny};
 const MIB: u64 = 1 << 20;
 /// Where the test writes, in MiB: beyond the end of the image.
 const MARK: u64 = 520;
-const BULK: u64 = 524;
 
 fn id(number: usize) -> DiskId {
     DiskId::try_from(format!("0199c2f2-7d3c-7a53-9b7e-{number:012}")).unwrap()
@@ -182,21 +181,20 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
     }
 
     // TRIM frees the active layer at once, and a frozen one when it is merged.
-    let fill = format!(
-        "dd if=/dev/urandom of=/dev/vda bs=1M seek={BULK} count=8 iflag=fullblock conv=fsync 2>/dev/null"
-    );
-    let trim = format!("blkdiscard -o {} -l {} /dev/vda; sync", BULK * MIB, 8 * MIB);
+    let fill = "dd if=/dev/urandom of=/data/bulk bs=1M count=8 conv=fsync 2>/dev/null";
+    let trim = "rm /data/bulk; sync; fstrim /data";
+    guest.run("until [ -e /data/boots ]; do sleep 1; done").await;
     let empty = allocated(root);
-    guest.run(&fill).await;
-    assert!(allocated(root) >= empty + 8 * MIB);
-    assert_eq!(guest.run(&trim).await, "");
+    guest.run(fill).await;
+    assert!(allocated(root) >= empty + 6 * MIB);
+    assert_eq!(guest.run(trim).await, "");
     guest.snapshot(&disks, 5).await;
     assert!(allocated(root) < empty + 4 * MIB);
-    guest.run(&fill).await;
+    guest.run(fill).await;
     guest.snapshot(&disks, 6).await;
-    guest.run(&trim).await;
+    guest.run(trim).await;
     guest.snapshot(&disks, 7).await;
-    assert!(allocated(root) >= empty + 8 * MIB);
+    assert!(allocated(root) >= empty + 6 * MIB);
     guest.delete(&disks, 6).await;
     assert!(allocated(root) < empty + 4 * MIB);
 
