@@ -127,6 +127,8 @@ fn a_guest_agent_through_pauses_crashes_and_a_migration() -> Result<()> {
         files(platform).context("files")?;
         commands(platform).context("commands")?;
         prometheus(platform).context("Prometheus")?;
+        // For the later steps: the login prompt does not migrate with the guest.
+        Console::open(platform.hearth("vm console web"))?.log_in("web")?;
         clock_and_migration(platform).context("clock and migration")?;
         snapshot(platform, "frozen", true).context("a snapshot")?;
         thawed_after_a_crash(platform).context("thaw")?;
@@ -275,7 +277,6 @@ fn snapshot(platform: &Platform, name: &str, is_consistent: bool) -> Result<()> 
 fn thawed_after_a_crash(platform: &Platform) -> Result<()> {
     // The state in which a crash between freeze and thaw leaves the guest and its agent.
     let mut console = Console::open(platform.hearth("vm console web"))?;
-    console.log_in("web")?;
     console.run(
         "fsfreeze --freeze /data; touch /run/qga.state.isfrozen; kill -9 $(pidof ld-linux-x86-64.so.2)",
     )?;
@@ -298,7 +299,7 @@ fn thawed_after_a_crash(platform: &Platform) -> Result<()> {
 
 fn hung_agent(platform: &Platform) -> Result<()> {
     let mut console = Console::open(platform.hearth("vm console web"))?;
-    console.type_line("kill -STOP $(pidof ld-linux-x86-64.so.2)")?;
+    console.run("kill -STOP $(pidof ld-linux-x86-64.so.2)")?;
     wait::until_ok("the guest agent hangs", 120, || {
         platform
             .hearth("vm show web")
