@@ -146,11 +146,14 @@ impl Console {
                 Err(_) => {}
             }
         }
-        self.expect(&marker, 90)?;
-        let text = self.text();
-        let (shown, _) = text.split_once(&marker).context("no end")?;
-        let (_, printed) = shown.rsplit_once(&begin).context("no begin")?;
-        Ok(printed.trim().to_owned())
+        // An attempt whose start was lost may have printed the marker already.
+        let printed = wait::until(&format!("`{marker}` on the console"), 90, || {
+            let text = self.text();
+            let after = text.split_once(&begin).map_or("", |(_, after)| after);
+            let shown = after.split_once(&marker).map(|(shown, _)| shown);
+            Ok(shown.and_then(|shown| Some(shown.rsplit(&begin).next()?.trim().to_owned())))
+        });
+        printed.with_context(|| format!("shown so far:\n{}\nerrors:\n{}", self.text(), self.errors()))
     }
 
     fn errors(&self) -> String {
