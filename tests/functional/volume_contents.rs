@@ -170,9 +170,9 @@ impl Test<'_> {
         self.volume_is("new")?;
         self.hearth("image create cold --from-vm web").ok()?;
         self.hearth("image delete cold").ok()?;
-        self.hearth("vm start web --wait").ok()?;
-        Console::open(self.hearth("vm console web"))?.log_in("web")?;
-        ensure!(self.guest("web", "head -c 3 /dev/vdb; echo")?.trim() == "new");
+        self.hearth("vm start web --wait --wait-for guest").ok()?;
+        let read = self.hearth("vm exec web -- head -c 3 /dev/vdb").ok()?.stdout;
+        ensure!(read == "new", "the guest reads `{read}`");
         Ok(())
     }
 }
