@@ -3,19 +3,34 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use plasmavmc_hypervisor::kvm::{firmware, state_files};
 use plasmavmc_hypervisor::{
-    Accelerator, AcceleratorKind, DiskSpec, Firmware, Hardware, Hypervisor, ImageFormat, KvmBackend,
+    Accelerator, AcceleratorKind, DiskSpec, Firmware, Hardware, Hypervisor, ImageFormat, KvmBackend, Machine,
     MachineSpec, Medium,
 };
 use serde_json::json;
 
-use crate::shell::Shell;
 use crate::sweep::Sweep;
 
 /// A UEFI program without a signature, from the package ipxe.
 const UNSIGNED: &str = "/boot/ipxe.efi";
+
+/// On an overloaded machine, emulated OVMF takes minutes to reach a loader.
+const BOOT_LIMIT: Duration = Duration::from_secs(600);
+
+async fn shown_until(machine: &dyn Machine, marker: &str) -> String {
+    let begin = Instant::now();
+    loop {
+        let shown = String::from_utf8_lossy(&machine.console_history(64 << 10).unwrap()).into_owned();
+        if shown.contains(marker) {
+            return shown;
+        }
+        assert!(begin.elapsed() < BOOT_LIMIT, "no `{marker}` in time: {shown}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
 
 fn unsigned_cd(directory: &Path) -> Medium {
     let script = format!(
@@ -71,24 +86,19 @@ async fn secure_boot_refuses_an_unsigned_loader_that_plain_uefi_starts() {
         cdroms: vec![Some(cd.clone()), None],
     };
     let vm_directory = backend.folder(&spec.id);
-    let boot = async |spec: &MachineSpec| {
-        let machine = backend.start(spec).await.unwrap();
-        let console = machine.console().await.unwrap();
-        Shell::of(machine, console, 0)
-    };
 
-    let mut guest = boot(&spec).await;
-    let shown = guest.until("Access Denied").await;
+    let mut machine = backend.start(&spec).await.unwrap();
+    let shown = shown_until(&*machine, "Access Denied").await;
     assert!(!shown.contains("iPXE"), "{shown}");
     assert_eq!(tpm_processes(&vm_directory), 1);
 
     let name = Some("unsigned".to_owned());
-    assert_eq!(guest.machine.media().await.unwrap(), [name.clone(), None]);
-    guest.machine.change_medium(0, None).await.unwrap();
-    guest.machine.change_medium(1, Some(&cd)).await.unwrap();
-    assert_eq!(guest.machine.media().await.unwrap(), [None, name]);
+    assert_eq!(machine.media().await.unwrap(), [name.clone(), None]);
+    machine.change_medium(0, None).await.unwrap();
+    machine.change_medium(1, Some(&cd)).await.unwrap();
+    assert_eq!(machine.media().await.unwrap(), [None, name]);
 
-    guest.machine.end().await.unwrap();
+    machine.end().await.unwrap();
     assert_eq!(tpm_processes(&vm_directory), 0);
     let names: Vec<_> = state_files::list(&vm_directory)
         .iter()
@@ -97,7 +107,9 @@ async fn secure_boot_refuses_an_unsigned_loader_that_plain_uefi_starts() {
     assert_eq!(names, ["efivars-secure.fd", "tpm2-00.permall"]);
 
     spec.hardware.firmware = Firmware::Uefi;
-    boot(&spec).await.until("iPXE").await;
+    let machine = backend.start(&spec).await.unwrap();
+    shown_until(&*machine, "iPXE").await;
+    drop(machine);
     backend.delete(&spec.id).await.unwrap();
     assert_eq!(tpm_processes(&vm_directory), 0);
 }
