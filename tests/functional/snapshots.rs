@@ -117,7 +117,7 @@ fn clones<'a>(web: &Guest<'a>) -> Result<Guest<'a>> {
     copy.reads("dd").map(|()| copy)
 }
 
-/// A guest that keeps a one-letter mark on both its disks, beyond the end of the image.
+/// A guest that keeps a one-letter mark in unused space on both its disks.
 struct Guest<'a> {
     platform: &'a Platform,
     name: &'static str,
@@ -138,7 +138,7 @@ impl<'a> Guest<'a> {
 
     fn on_both_disks(&self, command: &str) -> Result<String> {
         let line = format!(
-            "for d in /dev/vda /dev/vdb; do until [ -b $d ]; do sleep 1; done; {command}; done; echo"
+            "for d in /dev/vda /dev/vdb; do until [ -b $d -a -e /data/boots ]; do sleep 1; done; {command}; done; echo"
         );
         let mut output = String::new();
         wait::until_ok("the console answers", 120, || {

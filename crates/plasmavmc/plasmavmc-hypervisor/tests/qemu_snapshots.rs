@@ -18,7 +18,7 @@ use crate::shell::{LIMIT, Shell};
 use crate::{sweep, tiny};
 
 const MIB: u64 = 1 << 20;
-/// Where the test writes, in MiB: beyond the end of the image.
+/// Where the test writes, in MiB: in free space of the guest's file system.
 const MARK: u64 = 520;
 
 fn id(number: usize) -> DiskId {
@@ -143,6 +143,7 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
     let disks = [backend.root_disk(&spec.id).unwrap(), volume];
     let root = &disks[0];
     let mut guest = Shell::open(backend.start(&spec).await.unwrap()).await;
+    guest.run("until [ -e /data/boots ]; do sleep 1; done").await;
 
     for (snapshot, mark) in [(1, 'a'), (2, 'b'), (3, 'c'), (4, 'd')] {
         guest.write_marks(mark).await;
@@ -183,7 +184,6 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
     // TRIM frees the active layer at once, and a frozen one when it is merged.
     let fill = "dd if=/dev/urandom of=/data/bulk bs=1M count=8 conv=fsync 2>/dev/null";
     let trim = "rm /data/bulk; sync; fstrim /data";
-    guest.run("until [ -e /data/boots ]; do sleep 1; done").await;
     let empty = allocated(root);
     guest.run(fill).await;
     assert!(allocated(root) >= empty + 6 * MIB);
@@ -193,6 +193,8 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
     guest.run(fill).await;
     guest.snapshot(&disks, 6).await;
     guest.run(trim).await;
+    // The mark was trimmed too.
+    guest.write_marks('e').await;
     guest.snapshot(&disks, 7).await;
     assert!(allocated(root) >= empty + 6 * MIB);
     guest.delete(&disks, 6).await;
