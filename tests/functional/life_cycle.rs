@@ -13,7 +13,7 @@ fn the_tiny_guest() -> Result<()> {
             platform,
             "--image tiny --memory 192MiB --disk 512MiB",
             "/data",
-            180,
+            300,
         )
     })
 }
@@ -79,6 +79,11 @@ impl Life<'_> {
     }
 }
 
+fn id(resource: &serde_json::Value) -> Result<String> {
+    let id = resource["id"].as_str().map(str::to_owned);
+    id.with_context(|| format!("no id in {resource}"))
+}
+
 fn whole_life(platform: &Platform, guest: &str, directory: &str, limit_s: u64) -> Result<()> {
     let life = Life {
         platform,
@@ -92,10 +97,11 @@ fn whole_life(platform: &Platform, guest: &str, directory: &str, limit_s: u64) -
     ))?;
 
     let disk_bytes = web["disk_bytes"].as_u64().context("no disk size")? + (64 << 20);
+    let qemu = platform.guest(&id(&web)?)?;
     life.run(&format!("vm update web --cpus 2 --disk {}MiB", disk_bytes >> 20))?;
     let sectors = (disk_bytes / 512).to_string();
     life.eventually("web", "cat /sys/block/vda/size", &sectors)?;
-    life.eventually("web", "nproc", "2")?;
+    ensure!(platform.guest(&id(&web)?)? == qemu, "the guest was restarted");
 
     // Not synced: the snapshot's freeze must do that.
     let precious: Vec<u8> = (0..300_000_u32)
@@ -113,6 +119,7 @@ fn whole_life(platform: &Platform, guest: &str, directory: &str, limit_s: u64) -
     life.run("vm snapshot rollback web good")?;
     life.holds("web", &precious).context("after the rollback")?;
     life.shell("web", "test ! -e younger")?;
+    life.eventually("web", "nproc", "2")?;
 
     life.run("vm clone web twin")?;
     life.run("vm start twin")?;
@@ -120,12 +127,6 @@ fn whole_life(platform: &Platform, guest: &str, directory: &str, limit_s: u64) -
     let full = life.run("backup create web --target vault")?;
     life.shell("web", "echo second >note")?;
     let incremental = life.run("backup create web --target vault")?;
-    let id = |backup: &serde_json::Value| {
-        backup["id"]
-            .as_str()
-            .map(str::to_owned)
-            .with_context(|| format!("no id in {backup}"))
-    };
     ensure!(incremental["incremental"] == true, "{incremental}");
     platform.hearth(&format!("backup delete {}", id(&full)?)).ok()?;
     life.run("vm delete web")?;

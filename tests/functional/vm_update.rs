@@ -23,7 +23,7 @@ fn a_guest_grows_moves_and_reboots_with_its_changes() -> Result<()> {
         }
         platform.up("--no-first-vm --nodes 2")?;
         let clean = leaks::Traces::of(platform)?;
-        let create = "vm create web --image tiny --memory 256MiB --max-memory 1GiB --wait";
+        let create = "vm create web --image tiny --memory 256MiB --max-memory 1GiB --max-cpus 4 --wait";
         platform.hearth(create).ok()?;
         let id = text(platform, "web", "id")?;
         Console::open(platform.hearth("vm console web"))?.log_in("web")?;

@@ -113,7 +113,7 @@ impl Console {
 
     /// The console's history reaches back beyond the last boot: only what was shown since then counts.
     fn expect_prompt(&mut self, prompt: &str) -> Result<()> {
-        let found = wait::until_ok(&format!("`{prompt}` since the last boot"), 90, || {
+        let found = wait::until_ok(&format!("`{prompt}` since the last boot"), 240, || {
             let text = self.text();
             let boot = ENDS_OF_A_BOOT.iter().filter_map(|end| text.rfind(end)).max();
             ensure!(

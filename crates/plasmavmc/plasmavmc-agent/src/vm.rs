@@ -527,7 +527,12 @@ impl VmTask {
         let machine_spec = MachineSpec {
             rescue,
             hardware: hardware::of(spec, &media)?,
-            ..machine_spec((&self.id, wanted, spec), all_disks, attachment)
+            ..machine_spec(
+                (&self.id, wanted, spec),
+                all_disks,
+                attachment,
+                hypervisor.accelerator().kind,
+            )
         };
         self.hotplug.invalidate();
         self.save_running(Running::started(spec))?;
@@ -790,6 +795,7 @@ fn machine_spec(
     (id, wanted, spec): (&MachineId, &Assignment, &VmSpec),
     (disk, boot_volume, volumes): (DiskSpec, Option<VolumeDisk>, Vec<VolumeDisk>),
     attachment: Attachment,
+    accelerator: plasmavmc_hypervisor::AcceleratorKind,
 ) -> MachineSpec {
     MachineSpec {
         id: id.clone(),
@@ -798,7 +804,7 @@ fn machine_spec(
         name: spec.name.clone(),
         vcpus: spec.vcpus,
         memory_mib: spec.memory_bytes >> 20,
-        hotplug: update::hotplug_limits(spec),
+        hotplug: update::hotplug_limits(spec, accelerator),
         disk,
         seed: attachment.seed,
         seed_url: attachment.seed_url,

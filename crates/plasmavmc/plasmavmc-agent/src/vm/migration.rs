@@ -595,7 +595,12 @@ impl Taking<'_> {
         let others = others.collect::<Result<_, _>>()?;
         Ok(MachineSpec {
             hardware: crate::hardware::of(spec, &self.media)?,
-            ..machine_spec((self.id, self.wanted, spec), (disk, boot, others), attachment)
+            ..machine_spec(
+                (self.id, self.wanted, spec),
+                (disk, boot, others),
+                attachment,
+                self.hypervisor.accelerator().kind,
+            )
         })
     }
 }

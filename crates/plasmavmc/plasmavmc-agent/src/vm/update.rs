@@ -4,7 +4,7 @@
 
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, RunningConfig, VmSpec};
-use plasmavmc_hypervisor::{HotplugLimits, MachineSize, RunState};
+use plasmavmc_hypervisor::{AcceleratorKind, HotplugLimits, MachineSize, RunState};
 
 use super::VmTask;
 use crate::error::VmError;
@@ -18,17 +18,19 @@ pub(super) struct LiveChanges {
     error: String,
 }
 
-pub(super) fn hotplug_limits(spec: &VmSpec) -> HotplugLimits {
+pub(super) fn hotplug_limits(spec: &VmSpec, accelerator: AcceleratorKind) -> HotplugLimits {
     // Only QEMU's q35 has the devices for it.
     if !matches!(spec.hypervisor.as_str(), "" | "kvm") {
         return HotplugLimits::default();
     }
     let settings = spec.settings().unwrap_or_default();
     let max_memory_mib = settings.max_memory_bytes.map(|bytes| bytes >> 20);
+    // Room for more vCPUs slows an emulated guest down, so it gets that only on request.
+    let default_max_vcpus = (accelerator == AcceleratorKind::Tcg).then_some(spec.vcpus);
     HotplugLimits::new(
         spec.vcpus,
         spec.memory_bytes >> 20,
-        settings.max_vcpus,
+        settings.max_vcpus.or(default_max_vcpus),
         max_memory_mib,
     )
 }
