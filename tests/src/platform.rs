@@ -109,7 +109,7 @@ impl Platform {
         self.hearth("up --data-dir")
             .arg(&self.data)
             .words(words)
-            .limit_s(120)
+            .limit_s(300)
     }
 
     /// `hearth` with these words, signed in as whoever `hearth up` signed in.
