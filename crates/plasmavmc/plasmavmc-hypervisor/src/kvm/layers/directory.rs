@@ -246,7 +246,8 @@ impl LayeredDisk {
                 return self.sync().and_then(|()| self.repair_aliases());
             }
             Step::Flatten => {
-                return rebase(&self.active, &self.base()?, &["-t", "writeback"], MERGE_LIMIT).await;
+                // `qemu-img` rewrites the header without flushing first.
+                return rebase(&self.active, &self.base()?, &["-t", "writethrough"], MERGE_LIMIT).await;
             }
             Step::Commit { parent, child } => (parent, self.path(child)),
             Step::MergeActive(parent) => (parent, self.active.clone()),

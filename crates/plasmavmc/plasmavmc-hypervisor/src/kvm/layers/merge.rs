@@ -29,6 +29,8 @@ struct Merge {
     disk: LayeredDisk,
     /// The parent and child of a commit.
     commit: Option<(LayerName, LayerName)>,
+    /// The number of frozen layers in the chain before the merge.
+    depth: usize,
 }
 
 impl KvmMachine {
@@ -71,10 +73,15 @@ impl KvmMachine {
                 .position(|name| name == layer)
                 .ok_or_else(differs)
         };
-        let mut job = json!({ "job-id": JOB, "device": active, "auto-dismiss": false });
+        // A stream is finalized by `poll_merge_job`, after a flush. It must not linger then: QEMU 7.2 crashes on
+        // `query-named-block-nodes` while a concluded stream job exists.
+        let streams = !matches!(step, Step::Commit { .. });
+        let mut job =
+            json!({ "job-id": JOB, "device": active, "auto-finalize": !streams, "auto-dismiss": streams });
         let mut merge = Merge {
             disk: disk.clone(),
             commit: None,
+            depth: chain.frozen.len(),
         };
         let (base, backing) = match step {
             Step::Remove(_) => return Err(differs()),
@@ -106,13 +113,34 @@ impl KvmMachine {
 
     pub(super) async fn poll_merge_job(&mut self) -> Result<bool, HypervisorError> {
         let job = self.job(JOB).await?;
+        let merge: Option<Merge> = self.read_record(RECORD)?;
+        if let (Some(job), Some(merge)) = (&job, &merge)
+            && job["status"] == "pending"
+            && merge.commit.is_none()
+        {
+            // Finalizing drops the parent from the header but leaves the streamed clusters' mappings in QEMU's cache,
+            // where a crash would lose them. QMP has no flush command.
+            let active = self.active_name(merge.disk.volume.as_ref()).await?;
+            let flush = json!({ "command-line": format!("qemu-io {active} flush") });
+            let complaint = self.ask("human-monitor-command", flush).await?;
+            if complaint != "" {
+                return Err(HypervisorError::Monitor(format!(
+                    "cannot flush the merged layer: {complaint}"
+                )));
+            }
+            self.ask("job-finalize", json!({ "id": JOB })).await?;
+        }
         if job.as_ref().is_some_and(|job| job["status"] != "concluded") {
             return Ok(false);
         }
         self.finish_merge(job.as_ref()).await?;
-        match job.unwrap_or_default()["error"].as_str() {
-            Some(why) => Err(HypervisorError::Monitor(format!("the merge failed: {why}"))),
-            None => Ok(true),
+        match merge {
+            Some(merge) if Chain::read(&merge.disk.active)?.frozen.len() >= merge.depth => {
+                let job = job.unwrap_or_default();
+                let why = job["error"].as_str().unwrap_or("check the free space");
+                Err(HypervisorError::Monitor(format!("the merge failed: {why}")))
+            }
+            _ => Ok(true),
         }
     }
 
@@ -139,11 +167,11 @@ impl KvmMachine {
 
     /// Brings the files in line with what the job has made of QEMU's chain.
     async fn finish_merge(&mut self, job: Option<&Value>) -> Result<(), HypervisorError> {
-        // First: a concluded job still holds its nodes, and QEMU 7.2 crashes if a streamed node is deleted under it.
+        // First: a concluded job still holds its nodes.
         if job.is_some() {
             self.ask("job-dismiss", json!({ "id": JOB })).await?;
         }
-        if let Some(Merge { disk, commit }) = self.read_record(RECORD)? {
+        if let Some(Merge { disk, commit, .. }) = self.read_record(RECORD)? {
             let volume = disk.volume.as_ref();
             for node in self.nodes_of(volume).await?.iter().skip(1) {
                 // Refused for the nodes that are still in the chain.
