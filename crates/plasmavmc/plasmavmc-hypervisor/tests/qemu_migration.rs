@@ -210,7 +210,7 @@ async fn a_guest_goes_to_another_host_and_back_and_writes_all_the_time() {
         Some(true.into())
     );
     let older = serde_json::from_value(older).unwrap();
-    let (mut machine, _) = a.backend.receive(&third, &older).await.unwrap();
+    let (mut machine, _open) = a.backend.receive(&third, &older).await.unwrap();
     let channel = machine.probe_guest().await.unwrap().channel;
     assert_eq!(channel, plasmavmc_hypervisor::AgentChannel::Absent);
     drop(machine);
