@@ -84,8 +84,8 @@ enum What {
     Flaredb,
     /// Decisions of PlasmaVMC's scheduler; only --seconds counts.
     Scheduler,
-    /// From a request to a running guest, beside the bare QEMU command, on the platform that runs here; only --rounds and
-    /// --hearth count.
+    /// A VM's start, disk and network beside bare QEMU, and its snapshots, on the cluster that runs here. Needs root and
+    /// 12 GiB of disk; only --rounds and --hearth count.
     Vm,
 }
 
