@@ -3,7 +3,8 @@
 # The program is DIRECTORY/bin/qemu-system-x86_64. The directory cannot be moved afterwards.
 set -euo pipefail
 
-readonly HERE=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
+HERE=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
+readonly HERE
 readonly SUITE=${HEARTH_DEBIAN_SUITE:-trixie}
 
 # shellcheck source=images/debian.sh
@@ -11,7 +12,8 @@ readonly SUITE=${HEARTH_DEBIAN_SUITE:-trixie}
 
 [ $# -eq 1 ] || die "usage: build.sh DIRECTORY"
 need mmdebstrap mmdebstrap "it fetches the packages of another release"
-readonly OUT=$(realpath -m "$1")
+OUT=$(realpath -m "$1")
+readonly OUT
 readonly ROOT=$OUT/root LIBRARIES=$OUT/root/usr/lib/x86_64-linux-gnu
 rm -rf "$ROOT"
 mkdir -p "$OUT/bin"
