@@ -210,7 +210,7 @@ async fn try_kvm(image: &Path, memory: &Path) -> Result<Accelerator, HypervisorE
         "driver": "qcow2", "node-name": "root", "read-only": true,
         "file": { "driver": "file", "filename": image },
     });
-    let child = Command::new("qemu-system-x86_64")
+    let child = dying_with_parent("qemu-system-x86_64")
         .args([
             "-nodefaults",
             "-no-user-config",
@@ -281,6 +281,16 @@ async fn try_kvm(image: &Path, memory: &Path) -> Result<Accelerator, HypervisorE
     let _ = fs::remove_file(&serial);
     let _ = fs::remove_file(&errors);
     Ok(accelerator)
+}
+
+/// A probe that hangs burns a core, so it must not outlive an agent that is killed.
+#[expect(unsafe_code, reason = "a hook between fork and exec")]
+fn dying_with_parent(program: &str) -> Command {
+    let mut command = Command::new(program);
+    let hook = || Ok(nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGKILL)?);
+    // SAFETY: the hook makes one system call. It takes no lock and does not allocate.
+    unsafe { command.pre_exec(hook) };
+    command
 }
 
 #[cfg(test)]
