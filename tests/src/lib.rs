@@ -59,10 +59,10 @@ fn programs() -> Result<PathBuf> {
     }
 }
 
-/// The folder of built programs: the test's own program lies in its `deps`.
+/// The folder of built programs: the test's own program lies in its `deps`, and `xtask` in the folder itself.
 fn target_dir() -> Result<PathBuf> {
     let own = std::env::current_exe().context("cannot find the test program")?;
-    let dir = own.parent().and_then(|deps| deps.parent());
+    let dir = own.ancestors().skip(1).find(|dir| !dir.ends_with("deps"));
     Ok(dir.context("the test program lies in no folder")?.to_path_buf())
 }
 
