@@ -121,6 +121,17 @@ const fn rule(name: &'static str) -> Action {
 /// Every permission, sorted by name. Public images, nodes, users and groups live on the root; machines, records, other
 /// images and service accounts in a project. Whoever adds one also extends the picture in `tests/roles.rs`.
 pub const ACTIONS: &[Action] = &[
+    rule("cluster.backup.create"),
+    rule("cluster.backup.delete"),
+    read("cluster.backup.list"),
+    rule("cluster.backup.set"),
+    read("cluster.health.get"),
+    Action {
+        name: "cluster.log.read",
+        least_role: Role::Admin,
+        mutates: false,
+        everyone: false,
+    },
     rule("db.certificate.create"),
     read("db.database.get"),
     Action {
@@ -130,12 +141,19 @@ pub const ACTIONS: &[Action] = &[
         everyone: false,
     },
     run("db.key.write"),
+    rule("dns.key.create"),
+    rule("dns.key.delete"),
+    read("dns.key.list"),
     run("dns.record.create"),
     run("dns.record.delete"),
     read("dns.record.list"),
+    rule("dns.zone.approve"),
+    rule("dns.zone.create"),
+    rule("dns.zone.delete"),
     read("dns.zone.get"),
     read("dns.zone.list"),
     rule("dns.zone.sign"),
+    rule("dns.zone.update"),
     Action {
         name: "iam.audit.read",
         least_role: Role::Admin,
