@@ -2,16 +2,19 @@
 //!
 //! It does not know any service, and only tests and benchmarks depend on it.
 //!
-//! Entry points: [`free_port`], [`keep_port`], [`size`], [`requires_full`], [`skip`], [`unsupported`], [`S3Server`].
+//! Entry points: [`free_port`], [`keep_port`], [`size`], [`requires_full`], [`skip`], [`unsupported`], [`S3Server`],
+//! [`run_in_guest`].
 //!
 //! Invariants:
 //! - no two port leases at one time are of the same port, and a lease leaves nothing behind;
 //! - `HEARTH_TEST_LEVEL` is the only variable that changes how much a test does.
 
+mod guest;
 mod level;
 mod ports;
 mod s3;
 
+pub use guest::{is_in_guest, run_in_guest};
 pub use level::{Level, requires_full, size, skip, unsupported};
 pub use ports::{PortLease, free_port, keep_port};
 pub use s3::S3Server;

@@ -187,7 +187,15 @@ mod tests {
         };
         let cgroups = Cgroups::new(&settings);
         if let Err(why) = cgroups.enable(dir.path()) {
-            return test_env::unsupported(why);
+            assert!(!test_env::is_in_guest(), "{why}");
+            let test = "kvm::sandbox::cgroup::tests::the_kernel_accepts_the_limits_and_the_cgroup_is_removed_with_its_processes";
+            if let Some(console) = test_env::run_in_guest(test) {
+                assert!(
+                    console.contains("riops=50") && console.contains("ok. 1 passed"),
+                    "{console}"
+                );
+            }
+            return;
         }
         let group = cgroups.create(dir.path(), 2, 1024).unwrap();
         let mut command = tokio::process::Command::new("sleep");
