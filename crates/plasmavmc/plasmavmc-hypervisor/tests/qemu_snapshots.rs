@@ -212,6 +212,17 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
         volume_file::size(&disks[1].active).await.unwrap(),
         Some(580 * MIB)
     );
+    // The mark is streamed into the active layer, and QEMU is killed before the guest or QEMU would flush again.
+    guest.snapshot(&disks[..1], 8).await;
+    guest.delete(&disks[..1], 8).await;
+    let pid = guest.machine.info().pid.to_string();
+    assert!(
+        Command::new("sh")
+            .args(["-c", "kill -9 $0", &pid])
+            .status()
+            .unwrap()
+            .success()
+    );
     guest.machine.end().await.unwrap();
     assert_eq!((mark(&root.active), mark(&disks[1].active)), (b'f', b'f'));
 
