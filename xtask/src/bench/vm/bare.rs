@@ -1,4 +1,6 @@
 //! The tiny guest under a plain QEMU command: q35, qcow2 on virtio-blk, virtio-net on a tap, and QEMU's defaults.
+//!
+//! It has two data disks: `vdb` with direct I/O, as Hearth opens disks, and `vdc` through the host's page cache.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -35,11 +37,13 @@ impl Bare {
             .arg(image.canonicalize()?)
             .arg("root.qcow2")
             .ok()?;
-        create().words("data.qcow2 1G").ok()?;
+        create().words("direct.qcow2 1G").ok()?;
+        create().words("cached.qcow2 1G").ok()?;
         let accelerator = if kvm { "-accel kvm -cpu host" } else { TCG };
         let arguments = format!(
             "-machine q35 {accelerator} -m 256M -nodefaults -display none -pidfile qemu.pid -device virtio-rng-pci \
-             -drive file=root.qcow2,if=virtio -drive file=data.qcow2,if=virtio"
+             -drive file=root.qcow2,if=virtio -drive file=direct.qcow2,if=virtio,cache=none,aio=native \
+             -drive file=cached.qcow2,if=virtio"
         );
         Ok(Self { directory, arguments })
     }

@@ -31,6 +31,7 @@ impl Drop for Volume<'_> {
 struct Guest<'a> {
     console: Console,
     address: String,
+    disk: &'static str,
     /// Makes a shell that reaches the guest.
     shell: &'a dyn Fn() -> Result<Cmd>,
 }
@@ -62,7 +63,8 @@ impl Guest<'_> {
     /// Writes the given GiB of the volume, and flushes it.
     fn write(&mut self, gib: u32) -> Result<f64> {
         let (first, last) = (gib * DISK_MIB, (gib + 1) * DISK_MIB - 1);
-        let dd = "dd if=/tmp/block of=/dev/vdb bs=1M seek=$i oflag=direct conv=fsync 2>/dev/null";
+        let disk = self.disk;
+        let dd = format!("dd if=/tmp/block of={disk} bs=1M seek=$i oflag=direct conv=fsync 2>/dev/null");
         let seconds = self.time(&format!(
             "(for i in $(seq {first} {BLOCK_MIB} {last}); do {dd} || exit; done)"
         ))?;
@@ -70,7 +72,8 @@ impl Guest<'_> {
     }
 
     fn read(&mut self) -> Result<f64> {
-        let dd = format!("dd if=/dev/vdb of=/dev/null bs=1M count={DISK_MIB} iflag=direct 2>/dev/null");
+        let disk = self.disk;
+        let dd = format!("dd if={disk} of=/dev/null bs=1M count={DISK_MIB} iflag=direct 2>/dev/null");
         Ok(f64::from(DISK_MIB) / self.time(&dd)?)
     }
 
@@ -119,30 +122,48 @@ pub(super) fn run(hearth: Hearth<'_>, bare: &Bare, rounds: usize) -> Result<()> 
             .as_str()
             .context("the VM has no address")?
             .to_owned(),
+        disk: "/dev/vdb",
         shell: &|| Ok(Cmd::new("bash").arg("-c")),
     };
     let mut theirs = Guest {
         console: bare.boot()?,
         address: bare::ADDRESS.to_owned(),
+        disk: "/dev/vdb",
         shell: &|| bare.shell(),
     };
     ours.prepare()?;
     theirs.prepare()?;
-    compare(&mut ours, &mut theirs, rounds)?;
+    compare("throughput, median MiB/s", &LOADS, &mut ours, &mut theirs, rounds)?;
+    theirs.disk = "/dev/vdc";
+    theirs.write(0)?;
+    compare(
+        "bare QEMU with the page cache",
+        &LOADS[..2],
+        &mut ours,
+        &mut theirs,
+        rounds,
+    )?;
     drop(theirs);
     snapshots(hearth, &mut ours, rounds)
 }
 
-fn compare(ours: &mut Guest<'_>, theirs: &mut Guest<'_>, rounds: usize) -> Result<()> {
-    type Load = fn(&mut Guest<'_>) -> Result<f64>;
-    let loads: [(&str, Load); 4] = [
-        ("disk, write and flush", |guest| guest.write(0)),
-        ("disk, read", |guest| guest.read()),
-        ("TCP, to the guest", |guest| guest.network(true)),
-        ("TCP, from the guest", |guest| guest.network(false)),
-    ];
-    println!("\nthroughput, median MiB/s      Hearth     bare   ratio (least to most)");
-    for (what, load) in loads {
+type Load = (&'static str, fn(&mut Guest<'_>) -> Result<f64>);
+const LOADS: [Load; 4] = [
+    ("disk, write and flush", |guest| guest.write(0)),
+    ("disk, read", |guest| guest.read()),
+    ("TCP, to the guest", |guest| guest.network(true)),
+    ("TCP, from the guest", |guest| guest.network(false)),
+];
+
+fn compare(
+    title: &str,
+    loads: &[Load],
+    ours: &mut Guest<'_>,
+    theirs: &mut Guest<'_>,
+    rounds: usize,
+) -> Result<()> {
+    println!("\n{title:<29} Hearth     bare   ratio (least to most)");
+    for &(what, load) in loads {
         let pairs = (0..rounds).map(|_| Ok((load(ours)?, load(theirs)?)));
         let (ours, theirs): (Vec<f64>, Vec<f64>) = pairs.collect::<Result<_>>().context(what)?;
         let ratios: Vec<f64> = ours
