@@ -45,6 +45,17 @@ impl Sandbox {
         let private = MsFlags::MS_REC | MsFlags::MS_PRIVATE;
         mount(None::<&str>, "/", None::<&str>, private, None::<&str>)
             .context("cannot make the mounts private")?;
+        // Tests stop and kill guards, which must not reset the real machine.
+        if Path::new("/dev/watchdog").exists() {
+            mount(
+                Some("/dev/null"),
+                "/dev/watchdog",
+                None::<&str>,
+                MsFlags::MS_BIND,
+                None::<&str>,
+            )
+            .context("cannot hide the watchdog")?;
+        }
         // /sys goes on showing the network outside, as under `unshare --net`: nothing may rely on it.
         Cmd::new("ip").words("link set lo up").ok()?;
         // A short path: sockets below it have names of at most 107 bytes.

@@ -53,6 +53,9 @@ pub(crate) struct GuardStanding {
     pub(crate) movable_guests: u64,
     pub(crate) guests_still: u64,
     pub(crate) trouble: String,
+    /// Empty for an older guard.
+    #[serde(default)]
+    pub(crate) watchdog: String,
 }
 
 impl GuardStanding {
@@ -68,7 +71,10 @@ impl GuardStanding {
             (all, 0) => format!("{all} HA guests"),
             (all, still) => format!("{all} HA guests, {still} paused"),
         };
-        format!("{lease}; {guests}")
+        match self.watchdog.as_str() {
+            "" | "off (not configured)" => format!("{lease}; {guests}"),
+            watchdog => format!("{lease}; {guests}; watchdog {watchdog}"),
+        }
     }
 }
 

@@ -339,6 +339,7 @@ pub static ROLES: &[Role] = &[
         exposed: false,
         store: StoreAccess::Node,
         settings: guard,
+        newer_keys: &["watchdog"],
         ..SERVICE
     },
     Role {
@@ -602,6 +603,8 @@ fn guard(layout: &Layout, process: &Process) -> Value {
     json!({
         "node": process.node,
         "agent_data_dir": layout.state(&format!("agent-{}", process.node)),
+        // A single machine has no other to fail over to.
+        "watchdog": layout.spec.address.map(|_| "/dev/watchdog"),
     })
 }
 

@@ -29,4 +29,8 @@ pub struct GuardConfig {
     pub node: Name,
     /// Data directory of the node's agent, which holds the records of its VMs.
     pub agent_data_dir: PathBuf,
+    /// Watchdog device that resets the machine if the guard hangs while HA guests run. Empty: none. Machines with an
+    /// `address` use `/dev/watchdog`.
+    #[serde(default)]
+    pub watchdog: PathBuf,
 }

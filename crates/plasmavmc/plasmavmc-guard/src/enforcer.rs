@@ -58,6 +58,7 @@ impl Enforcer {
         self.machines.retain(|machine| machine.process.is_alive());
         still.retain(ProcessIdentity::is_alive);
         self.shared.note(level, still, self.machines.len(), killed);
+        self.shared.watchdog.tick(!self.machines.is_empty());
     }
 }
 

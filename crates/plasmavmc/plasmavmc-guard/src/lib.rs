@@ -16,7 +16,8 @@
 //! Invariants:
 //! * Only machines whose record says `movable` are ever touched.
 //! * The enforcer waits for nothing: not for the store, not for a disk that it does not need to read.
-//! * Its end, in whatever way, touches no guest; the next one goes on counting where it stopped.
+//! * Its end, in whatever way, touches no guest; the next one goes on counting where it stopped. If it was killed and no
+//!   other starts within 10 s, a watchdog resets the machine.
 
 mod clock;
 mod config;
@@ -26,6 +27,7 @@ mod memory;
 mod rounds;
 mod shared;
 mod status;
+mod watchdog;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -95,7 +97,10 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<GuardError> {
         let memory = memory::lock();
         tracing::info!(memory, "guard of node {node}");
         let socket = status::bind(&data_dir).map_err(in_data_dir)?;
-        let shared = Arc::new(Shared::open(&data_dir));
+        let shared = Arc::new(Shared::open(
+            &data_dir,
+            watchdog::Watchdog::open(&config.guard.watchdog),
+        ));
 
         let enforcer = enforcer::start(shared.clone(), config.guard.agent_data_dir.clone());
         let ended = enforcer.map_err(GuardError::Thread)?;
@@ -128,9 +133,10 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<GuardError> {
             tokio::select! { () = writing => {}, () = stopping.stopping() => {} }
             Ok(())
         });
-        let serving = status::serve(socket, shared, node, memory, tasks.clone());
+        let serving = status::serve(socket, shared.clone(), node, memory, tasks.clone());
         tasks.spawn("status", Kind::Critical, async move { Ok(serving.await?) });
         tasks.stopping().await;
+        shared.watchdog.close();
         Ok(())
     })
 }

@@ -11,6 +11,7 @@ use plasmavmc_core::fence::{Guard, GuardInput, Level, Said, TIMES};
 use plasmavmc_hypervisor::{ProcessIdentity, host_boot_id};
 
 use crate::clock::now_ms;
+use crate::watchdog::Watchdog;
 
 /// How often the file is compared with what is.
 const WRITE_EVERY: Duration = Duration::from_millis(100);
@@ -32,6 +33,7 @@ struct Inner {
 pub(crate) struct Shared {
     inner: Mutex<Inner>,
     boot_id: String,
+    pub(crate) watchdog: Watchdog,
 }
 
 /// What people are told.
@@ -46,11 +48,12 @@ pub(crate) struct Standing {
     pub(crate) guests_killed: u64,
     /// Why there is no lease; empty when there is one.
     pub(crate) trouble: String,
+    pub(crate) watchdog: String,
 }
 
 impl Shared {
     /// Goes on where an earlier guard of this boot has stopped.
-    pub(crate) fn open(data_dir: &Path) -> Self {
+    pub(crate) fn open(data_dir: &Path, watchdog: Watchdog) -> Self {
         let boot_id = host_boot_id();
         let earlier = guard::read_state(data_dir).filter(|state| state.boot_id == boot_id);
         let earlier = earlier.unwrap_or_default();
@@ -71,6 +74,7 @@ impl Shared {
         Self {
             inner: Mutex::new(inner),
             boot_id,
+            watchdog,
         }
     }
 
@@ -128,6 +132,7 @@ impl Shared {
     }
 
     pub(crate) fn standing(&self) -> Standing {
+        let watchdog = self.watchdog.status();
         let inner = self.lock();
         let now = now_ms();
         let level = match inner.level {
@@ -144,6 +149,7 @@ impl Shared {
             guests_still: inner.still.len(),
             guests_killed: inner.killed,
             trouble: inner.trouble.clone(),
+            watchdog,
         }
     }
 

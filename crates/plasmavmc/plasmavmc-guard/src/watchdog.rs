@@ -1,0 +1,185 @@
+//! The host's watchdog device, which resets the machine when the guard hangs or dies while HA guests run.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// Guests run for at most 8 s after the last renewal and are restarted elsewhere after 20 s, so the reset comes first.
+const TIMEOUT_S: i32 = 10;
+
+/// Armed only while there are guests to fence.
+#[derive(Debug)]
+pub(crate) struct Watchdog(Mutex<State>);
+
+#[derive(Debug)]
+enum State {
+    Idle(PathBuf),
+    Armed(PathBuf, File),
+    /// With the reason.
+    Unused(String),
+}
+
+/// `WDIOC_SETTIMEOUT` of `linux/watchdog.h`. Returns the timeout that the device has chosen.
+#[expect(unsafe_code, reason = "the watchdog interface is an ioctl")]
+fn set_timeout(device: &File, mut seconds: i32) -> io::Result<i32> {
+    nix::ioctl_readwrite!(wdioc_settimeout, b'W', 6, i32);
+    // SAFETY: the descriptor is open, and the kernel reads and writes one `int` through the pointer.
+    unsafe { wdioc_settimeout(device.as_raw_fd(), &raw mut seconds) }?;
+    Ok(seconds)
+}
+
+fn arm(path: &Path) -> io::Result<File> {
+    let device = File::options().write(true).open(path)?;
+    let timeout = set_timeout(&device, TIMEOUT_S);
+    if timeout.as_ref().is_ok_and(|seconds| *seconds <= TIMEOUT_S) {
+        return Ok(device);
+    }
+    // Nothing is written to a file that is not a watchdog.
+    if timeout.err().and_then(|error| error.raw_os_error()) != Some(nix::libc::ENOTTY) {
+        disarm(device);
+    }
+    Err(io::Error::other(format!("it has no timeout of {TIMEOUT_S} s")))
+}
+
+/// Closing the device stops it only after this "magic" character.
+fn disarm(mut device: File) {
+    if let Err(error) = device.write_all(b"V") {
+        tracing::error!(%error, "cannot disarm the watchdog; it will reset the machine");
+    }
+}
+
+/// Arms and disarms the device. That also stops one that a killed guard has left armed.
+fn probe(path: &Path) -> io::Result<()> {
+    let name = path
+        .canonicalize()?
+        .file_name()
+        .unwrap_or_default()
+        .to_string_lossy()
+        .into_owned();
+    let name = if name == "watchdog" { "watchdog0" } else { &name };
+    if fs::read_to_string(format!("/sys/class/watchdog/{name}/nowayout"))
+        .is_ok_and(|value| value.trim() == "1")
+    {
+        return Err(io::Error::other("it could never be disarmed (nowayout)"));
+    }
+    arm(path).map(disarm)
+}
+
+fn unusable(path: &Path, error: &io::Error) -> State {
+    tracing::warn!(device = %path.display(), %error, "fencing works without a watchdog");
+    State::Unused(format!("cannot use {}: {error}", path.display()))
+}
+
+impl Watchdog {
+    /// Tries the device. An empty path means none.
+    pub(crate) fn open(path: &Path) -> Self {
+        Self(Mutex::new(if path.as_os_str().is_empty() {
+            State::Unused("not configured".to_owned())
+        } else {
+            probe(path).map_or_else(|error| unusable(path, &error), |()| State::Idle(path.to_owned()))
+        }))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Arms and feeds the device while it is `needed`, and disarms it otherwise.
+    pub(crate) fn tick(&self, needed: bool) {
+        let mut state = self.lock();
+        *state = match std::mem::replace(&mut *state, State::Unused(String::new())) {
+            State::Idle(path) if needed => match arm(&path) {
+                Ok(device) => State::Armed(path, device),
+                Err(error) => unusable(&path, &error),
+            },
+            State::Armed(path, mut device) if needed => {
+                if let Err(error) = device.write_all(b".") {
+                    tracing::error!(%error, "cannot feed the watchdog");
+                }
+                State::Armed(path, device)
+            }
+            State::Armed(path, device) => {
+                disarm(device);
+                State::Idle(path)
+            }
+            unchanged => unchanged,
+        };
+    }
+
+    /// Disarms the device permanently: an orderly stop of the guard must not reset the machine.
+    pub(crate) fn close(&self) {
+        let closed = State::Unused("the guard is stopping".to_owned());
+        if let State::Armed(_, device) = std::mem::replace(&mut *self.lock(), closed) {
+            disarm(device);
+        }
+    }
+
+    /// `armed`, `idle`, or why it is not used.
+    pub(crate) fn status(&self) -> String {
+        match &*self.lock() {
+            State::Idle(_) => "idle".to_owned(),
+            State::Armed(..) => "armed".to_owned(),
+            State::Unused(why) => format!("off ({why})"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread::sleep;
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn a_device_that_is_no_watchdog_is_reported_and_not_used() {
+        let watchdog = Watchdog::open(Path::new("/dev/null"));
+        watchdog.tick(true);
+        assert_eq!(
+            watchdog.status(),
+            "off (cannot use /dev/null: it has no timeout of 10 s)"
+        );
+        assert_eq!(Watchdog::open(Path::new("")).status(), "off (not configured)");
+    }
+
+    #[test]
+    fn only_a_hung_guard_with_guests_resets_the_machine() {
+        if test_env::is_in_guest() {
+            return fed_disarmed_closed_and_hung();
+        }
+        let Some(console) =
+            test_env::run_in_guest("watchdog::tests::only_a_hung_guard_with_guests_resets_the_machine")
+        else {
+            return;
+        };
+        let (_, after) = console
+            .split_once("the guard hangs")
+            .unwrap_or_else(|| panic!("{console}"));
+        assert!(after.contains("softdog: Initiating system reboot"), "{console}");
+    }
+
+    fn fed_disarmed_closed_and_hung() {
+        let (device, past_timeout) = (Path::new("/dev/watchdog"), Duration::from_secs(12));
+        let watchdog = Watchdog::open(device);
+        for (needed, status) in [(true, "armed"), (false, "idle")] {
+            for _ in 0..12 {
+                watchdog.tick(needed);
+                sleep(past_timeout / 12);
+            }
+            assert_eq!(watchdog.status(), status);
+        }
+        watchdog.tick(true);
+        watchdog.close();
+        watchdog.tick(true);
+        sleep(past_timeout);
+        // A guard is killed, and the next one finds no guests.
+        Watchdog::open(device).tick(true);
+        let watchdog = Watchdog::open(device);
+        sleep(past_timeout);
+        watchdog.tick(true);
+        println!("the guard hangs");
+        sleep(past_timeout);
+    }
+}
