@@ -33,6 +33,7 @@ pub mod guest;
 pub mod hardware;
 pub mod host;
 pub mod images;
+pub mod maintenance;
 pub mod metrics;
 pub mod names;
 mod network_types;

@@ -1,22 +1,24 @@
 //! Drains nodes: on the replica that holds the election, the VMs of every node that is to be empty go to other nodes,
-//! a few at a time.
+//! a few at a time. After a node's maintenance they come back the same way.
 //!
-//! It remembers nothing. What cannot go now is looked at again, so room that comes later is used.
+//! It keeps nothing in memory. What cannot go now is looked at again, so room that comes later is used.
 
 use std::time::Duration;
 
 use chainfire_client::Leadership;
-use hearth_service::error::ApiError;
+use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::chain;
+use hearth_types::Name;
 use plasmavmc_core::{Desired, Phase};
 
 use crate::app::migrate::Mover;
 use crate::app::vm::now_ms;
 use crate::nodes::NodeBook;
-use crate::store::Store;
+use crate::store::maintenance::{MaintenanceRecord, replacing};
 use crate::store::node::NodeSnapshot;
 use crate::store::requests::Along;
 use crate::store::vm::VmView;
+use crate::store::{Store, Stored};
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// VMs of one node that are on their way at once: they share its network.
@@ -38,6 +40,11 @@ pub(crate) async fn run(store: &Store, nodes: &NodeBook, leadership: &Leadership
                 tracing::warn!(node = %node.name, error = %chain(&error), "cannot drain the node; retrying");
             }
         }
+        for (node, record) in store.maintenances().await.unwrap_or_default() {
+            if let Err(error) = end_maintenance(&mover, &node, &record, leadership).await {
+                tracing::warn!(%node, error = %chain(&error), "cannot return the node's VMs; retrying");
+            }
+        }
     }
 }
 
@@ -52,25 +59,105 @@ async fn drain(mover: &Mover<'_>, node: &NodeSnapshot, leadership: &Leadership) 
         if free == 0 {
             break;
         }
-        // What is being started or stopped goes afterwards, and nobody's request is cut short.
-        let runs = view.phase() == Phase::Running && view.record.value.desired == Desired::Running;
-        if !(runs || view.is_off())
-            || view.record.value.migration.is_some()
-            || mover.store.open_operation(&view.record.value).await?.is_some()
+        if !is_settled(mover.store, &view).await?
             || mover.obstacle(&view, node).await?.is_some()
             || has_just_failed(mover.store, &view).await?
         {
             continue;
         }
-        let leading = |_: &VmView| {
-            Ok(Along {
-                guards: vec![leadership.guard()],
-                writes: Vec::new(),
-            })
-        };
-        free -= usize::from(mover.begin(&view, node, None, leading).await?.is_some());
+        free -= usize::from(
+            mover
+                .begin(&view, node, None, as_leader(leadership))
+                .await?
+                .is_some(),
+        );
     }
     Ok(())
+}
+
+/// Migrates VMs back to a node whose maintenance is over, and forgets those that are back or cannot return.
+async fn end_maintenance(
+    mover: &Mover<'_>,
+    name: &Name,
+    record: &Stored<MaintenanceRecord>,
+    leadership: &Leadership,
+) -> Result<(), ApiError> {
+    let (store, mut left) = (mover.store, record.value.clone());
+    // An uncordon during maintenance cancels the return, and so does a cordon during the return.
+    let node = store.node(name).await?;
+    match node.filter(|node| node.info.value.schedulable == left.returning) {
+        None => left.vms.clear(),
+        Some(node) if !(left.returning && node.alive) => return Ok(()),
+        Some(_) => {
+            let mut free = AT_ONCE;
+            for (vm, project) in &record.value.vms {
+                if free == 0 {
+                    break;
+                }
+                match store.vm(*project, *vm).await? {
+                    Some(view) if bring_back(mover, &view, name, leadership).await? => free -= 1,
+                    _ => drop(left.vms.remove(vm)),
+                }
+            }
+        }
+    }
+    if left != record.value || left.vms.is_empty() {
+        let change = replacing(
+            name,
+            record.revision,
+            Some(&left).filter(|left| !left.vms.is_empty()),
+        )?;
+        store.advance_maintenance(change, leadership.guard()).await?;
+    }
+    Ok(())
+}
+
+/// Whether the VM is still on its way to `home`.
+async fn bring_back(
+    mover: &Mover<'_>,
+    view: &VmView,
+    home: &Name,
+    leadership: &Leadership,
+) -> Result<bool, ApiError> {
+    let vm = &view.record.value;
+    if vm.migration.is_some() {
+        return Ok(true);
+    }
+    let source = mover.store.node(&vm.placed.node).await?;
+    let Some(source) = source.filter(|source| source.name != *home) else {
+        return Ok(false);
+    };
+    let why = match mover.obstacle(view, &source).await? {
+        Some(obstacle) => obstacle,
+        None if has_just_failed(mover.store, view).await? => "its migration failed".to_owned(),
+        None if !is_settled(mover.store, view).await? => return Ok(true),
+        None => match mover
+            .begin(view, &source, Some(home), as_leader(leadership))
+            .await
+        {
+            Err(error) if error.kind == ErrorKind::ResourceExhausted => error.message,
+            begun => return begun.map(|_| true),
+        },
+    };
+    tracing::warn!(vm = %vm.id, node = %home, why, "the VM does not return after maintenance");
+    Ok(false)
+}
+
+/// A VM that is being started or stopped moves afterwards, so that nobody's request is cut short.
+async fn is_settled(store: &Store, view: &VmView) -> Result<bool, ApiError> {
+    let vm = &view.record.value;
+    let runs = view.phase() == Phase::Running && vm.desired == Desired::Running;
+    Ok((runs || view.is_off()) && vm.migration.is_none() && store.open_operation(vm).await?.is_none())
+}
+
+fn as_leader(leadership: &Leadership) -> impl FnOnce(&VmView) -> Result<Along, ApiError> + use<> {
+    let guards = vec![leadership.guard()];
+    |_| {
+        Ok(Along {
+            guards,
+            writes: Vec::new(),
+        })
+    }
 }
 
 async fn has_just_failed(store: &Store, view: &VmView) -> Result<bool, ApiError> {

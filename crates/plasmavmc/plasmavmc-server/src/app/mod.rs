@@ -14,6 +14,7 @@ pub(crate) mod image;
 mod image_contents;
 pub(crate) mod image_create;
 pub(crate) mod image_import;
+pub(crate) mod maintenance;
 mod media;
 pub(crate) mod metrics;
 pub(crate) mod migrate;

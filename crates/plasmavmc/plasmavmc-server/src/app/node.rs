@@ -107,7 +107,7 @@ pub(crate) async fn delete(app: &App, ctx: &OpContext, node: &str, key: &Request
     Err(contended(node))
 }
 
-fn contended(node: &str) -> ApiError {
+pub(super) fn contended(node: &str) -> ApiError {
     let message = format!("too many concurrent changes to node `{node}`");
     ApiError::new(ErrorKind::Unavailable, message).hint("try again")
 }

@@ -86,6 +86,7 @@ fn routes() -> OpenApiRouter<App> {
         .routes(routes!(nodes::get, nodes::update, nodes::delete))
         .routes(routes!(nodes::vms))
         .routes(routes!(nodes::host))
+        .routes(routes!(nodes::get_maintenance, nodes::set_maintenance))
         .routes(routes!(orphans::list))
         .routes(routes!(orphans::adopt))
         .routes(routes!(orphans::delete))

@@ -6,12 +6,13 @@ use hearth_api::{Json, ListQuery, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::host::NodeHost;
+use plasmavmc_client::maintenance::{Maintenance, MaintenanceUpdate};
 use plasmavmc_client::types::{Node, NodeList, NodeUpdate, NodeVm, NodeVmList};
 
 use super::idempotency::KeyHeader;
 use super::response::{Page, Tagged, etag, page_of};
 use crate::app::once::RequestKey;
-use crate::app::{App, node, platform};
+use crate::app::{App, maintenance, node, platform};
 
 /// List nodes
 ///
@@ -117,4 +118,41 @@ pub(super) async fn delete(
 ) -> Result<StatusCode, ApiError> {
     node::delete(&app, &ctx, &node, &key).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// Get node maintenance mode
+///
+/// Returns the phase, and the number of VMs that are to return to the node.
+#[utoipa::path(
+    get, path = "/v1/nodes/{node}/maintenance", operation_id = "get_maintenance", tag = "nodes",
+    params(("node" = String, Path, description = "Name of the node")),
+    responses((status = 200, body = Maintenance))
+)]
+pub(super) async fn get_maintenance(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path(node): Path<String>,
+) -> Result<Json<Maintenance>, ApiError> {
+    maintenance::get(&app, &ctx, &node).await.map(Json)
+}
+
+/// Set node maintenance mode
+///
+/// Enabling it drains the node. Disabling it uncordons the node and migrates the same VMs back.
+#[utoipa::path(
+    put, path = "/v1/nodes/{node}/maintenance", operation_id = "set_maintenance", tag = "nodes",
+    params(("node" = String, Path, description = "Name of the node"), KeyHeader),
+    request_body = MaintenanceUpdate,
+    responses((status = 200, body = Maintenance))
+)]
+pub(super) async fn set_maintenance(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path(node): Path<String>,
+    key: RequestKey,
+    Json(change): Json<MaintenanceUpdate>,
+) -> Result<Json<Maintenance>, ApiError> {
+    maintenance::set(&app, &ctx, &node, change.enabled, &key)
+        .await
+        .map(Json)
 }

@@ -9,6 +9,7 @@ pub(crate) const VMS: &str = "/plasmavmc/v1/vms/";
 pub(crate) const OBSERVED: &str = "/plasmavmc/v1/observed/";
 pub(crate) const ASSIGN: &str = "/plasmavmc/v1/assign/";
 pub(crate) const NODES: &str = "/plasmavmc/v1/nodes/";
+pub(crate) const MAINTENANCE: &str = "/plasmavmc/v1/maintenance/";
 pub(crate) const SESSIONS: &str = "/plasmavmc/v1/sessions/";
 pub(crate) const ADDRESSES: &str = "/plasmavmc/v1/addresses/";
 pub(crate) const VM_NAMES: &str = "/plasmavmc/v1/vmnames/";
@@ -74,6 +75,10 @@ pub(crate) fn assigned_to(node: &Name) -> String {
 
 pub(crate) fn node_info(node: &Name) -> String {
     format!("{NODES}{node}/info")
+}
+
+pub(crate) fn maintenance(node: &Name) -> String {
+    format!("{MAINTENANCE}{node}")
 }
 
 pub(crate) fn node_alloc(node: &Name) -> String {

@@ -9,6 +9,7 @@ pub(crate) mod hold;
 mod hubs;
 pub(crate) mod image;
 pub(crate) mod keys;
+pub(crate) mod maintenance;
 pub(crate) mod migration;
 pub(crate) mod network;
 pub(crate) mod node;

@@ -394,3 +394,67 @@ async fn a_drained_node_keeps_only_what_cannot_leave() {
     let node = client.update_node(&name("node1"), &open).await.unwrap();
     assert!(node.schedulable && !node.draining);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn vms_leave_for_maintenance_and_return_afterwards() {
+    use plasmavmc_client::maintenance::{Maintenance, MaintenanceState};
+
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.ready().await;
+    let (hub, node1) = (vec![server.endpoint()], name("node1"));
+    let _a = SimAgent::start(&cluster, "node1", hub.clone(), MOVES).await;
+    nodes(&client, 1).await;
+    for vm in ["one", "two", "three", "deleted"] {
+        client.create_vm(&project, &on_shared(vm), None).await.unwrap();
+        settled(&client, &project, vm).await;
+    }
+    let _b = SimAgent::start(&cluster, "node2", hub, MOVES).await;
+    nodes(&client, 2).await;
+    let empty = async || {
+        client
+            .node_vms(&node1)
+            .await
+            .unwrap()
+            .items
+            .is_empty()
+            .then_some(())
+    };
+    let over =
+        async || (client.get_maintenance(&node1).await.unwrap() == Maintenance::default()).then_some(());
+
+    client.set_maintenance(&node1, true).await.unwrap();
+    until("the node is empty", empty).await;
+    // Repeating the request forgets nothing.
+    let again = client.set_maintenance(&node1, true).await.unwrap();
+    assert_eq!(again, Maintenance::new(MaintenanceState::On, 4));
+    client
+        .create_vm(&project, &on_shared("later"), None)
+        .await
+        .unwrap();
+    client.delete_vm(&project, &name("deleted")).await.unwrap();
+    client.set_maintenance(&node1, false).await.unwrap();
+    until("the VMs are back", over).await;
+    for (vm, node) in [
+        ("one", "node1"),
+        ("two", "node1"),
+        ("three", "node1"),
+        ("later", "node2"),
+    ] {
+        assert_eq!(settled(&client, &project, vm).await.node.unwrap(), node, "{vm}");
+    }
+
+    // An uncordon ends maintenance and leaves the VMs where they are.
+    client.set_maintenance(&node1, true).await.unwrap();
+    until("the node is empty", empty).await;
+    let schedulable = |value| NodeUpdate {
+        schedulable: Some(value),
+        ..NodeUpdate::default()
+    };
+    client.update_node(&node1, &schedulable(true)).await.unwrap();
+    until("maintenance is over", over).await;
+    assert_eq!(empty().await, Some(()));
+    // Without maintenance, disabling it lifts no cordon.
+    client.update_node(&node1, &schedulable(false)).await.unwrap();
+    client.set_maintenance(&node1, false).await.unwrap();
+    assert!(!client.get_node(&node1).await.unwrap().schedulable);
+}

@@ -36,6 +36,7 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         "attach_volume" => ("", Some(r#"{"vm": "ghost"}"#)),
         "resize_volume" => ("", Some(r#"{"size_bytes": 1048576}"#)),
         "update_vm" | "set_quota" | "update_node" | "adopt_orphan" => ("", Some("{}")),
+        "set_maintenance" => ("", Some(r#"{"enabled": false}"#)),
         "rescue_vm" | "insert_cdrom" => ("", Some(r#"{"image": "none"}"#)),
         "create_vm" => ("", Some(r#"{"name": "x", "image": "none"}"#)),
         "import_image" | "import_project_image" => (
@@ -249,6 +250,8 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         delete_node      401         401         403         403         403         403         404-node
         update_node      401         401         403         403         403         403         404-node
         get_node_host    401         401         403         403         403         403         404-node
+        get_maintenance  401         401         403         403         403         403         404-node
+        set_maintenance  401         401         403         403         403         403         404-node
         get_node_metrics 401         401         403         403         403         403         404-node
         list_node_vms    401         401         403         403         403         403         404-node
         list_orphans     401         401         403         403         403         403         200
