@@ -10,6 +10,7 @@ pub(crate) mod cloud_image;
 pub(crate) mod etcd_tools;
 pub(crate) mod first_start;
 pub(crate) mod guest_agent;
+mod host;
 mod images;
 mod install;
 pub(crate) mod life_cycle;

@@ -33,6 +33,9 @@ use crate::failure::fail;
 
 const FORMAT: Format = Format::new("the context file", 1);
 
+/// The kinds of files that a context keeps next to the context file.
+const SIBLINGS: [&str; 2] = ["audit", "nodes"];
+
 /// The whole file.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -199,7 +202,30 @@ impl Context {
         let name = self.chosen(&file);
         file.contexts.insert(name.clone(), settings.clone());
         file.current.get_or_insert(name);
-        let text = toml::to_string(&file).context("cannot write the context file")?;
+        self.write(&file)
+    }
+
+    /// Deletes the contexts that trust this CA file, and the context file if no other is left.
+    pub(crate) fn remove_with_ca(&self, ca: &std::path::Path) -> Result<()> {
+        let _lock = self.lock()?;
+        let mut file = self.read()?;
+        for (name, _) in file.contexts.extract_if(.., |_, settings| settings.ca == ca) {
+            let context = Self::new(Some(name));
+            for kind in SIBLINGS {
+                let _ = fs::remove_file(context.sibling_file(kind)?);
+            }
+        }
+        file.current = file.current.filter(|name| file.contexts.contains_key(name));
+        self.write(&file)?;
+        if file.contexts.is_empty() {
+            fs::remove_file(&self.path)?;
+            fs::remove_file(self.path.with_added_extension("lock"))?;
+        }
+        Ok(())
+    }
+
+    fn write(&self, file: &Contexts) -> Result<()> {
+        let text = toml::to_string(file).context("cannot write the context file")?;
         Ok(hearth_service::pki::write_private(&self.path, text.as_bytes())?)
     }
 

@@ -71,6 +71,12 @@ enum Command {
         #[arg(long)]
         data_dir: PathBuf,
     },
+    /// Undo a stopped agent's changes to the host's network (used by `hearth down`)
+    #[command(hide = true)]
+    RestoreHost {
+        #[arg(long)]
+        agent_dir: PathBuf,
+    },
     /// Work on stopped Chainfire members (used by `hearth chainfire`)
     #[command(subcommand, hide = true)]
     ChainfireTool(chainfire_tool::Tool),
@@ -124,6 +130,12 @@ fn run() -> Result<ExitCode> {
             spec_only,
         } => launch::validate(&node, data_dir.as_deref(), spec_only)?,
         Command::Plan { data_dir } => supervise::print_plan(&data_dir)?,
+        Command::RestoreHost { agent_dir } => {
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()?;
+            runtime.block_on(plasmavmc_agent::restore_host(&agent_dir))?;
+        }
         Command::ChainfireTool(tool) => {
             // It has already reported the reason to the program that called it.
             if !chainfire_tool::run(tool)? {

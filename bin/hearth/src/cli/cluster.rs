@@ -26,6 +26,9 @@ pub(crate) struct ClusterOptions {
     /// DNS domain of the cluster (default: `hearth.internal`; cannot be changed later)
     #[arg(long)]
     pub(crate) domain: Option<String>,
+    /// Address range of guests, which must not overlap this machine's networks (default: 10.77.0.0/16)
+    #[arg(long, value_name = "CIDR")]
+    pub(crate) guest_network: Option<ipnet::Ipv4Net>,
     /// Use consecutive ports from this one instead of the standard ports
     #[arg(long)]
     pub(crate) base_port: Option<u16>,

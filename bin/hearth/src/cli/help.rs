@@ -10,7 +10,7 @@ use super::Cli;
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
     (
         "This machine",
-        &["up", "join", "down", "status", "doctor", "config"],
+        &["up", "join", "down", "reset", "status", "doctor", "config"],
     ),
     ("Session", &["login", "logout", "whoami"]),
     (

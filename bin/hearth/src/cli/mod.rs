@@ -94,6 +94,12 @@ pub(crate) enum Command {
         #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..=3600))]
         guest_timeout: u64,
     },
+    /// Stop this machine's VMs and services, and delete all of their data
+    Reset {
+        /// Do not prompt for confirmation
+        #[arg(short, long)]
+        yes: bool,
+    },
     /// Show the status of this machine's services
     Status,
     /// Check this machine for common problems

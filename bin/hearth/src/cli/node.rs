@@ -36,6 +36,9 @@ pub(crate) enum Node {
         #[command(flatten)]
         wait: Wait,
     },
+    /// Drain a node for a reboot or repair, and return its VMs afterwards
+    #[command(subcommand)]
+    Maintenance(NodeMaintenance),
     /// Set a node's labels, overriding those of its agent
     Label {
         name: Name,
@@ -43,6 +46,24 @@ pub(crate) enum Node {
         #[arg(required = true, value_parser = label_change)]
         labels: Vec<(String, Option<String>)>,
     },
+}
+
+#[derive(Subcommand)]
+pub(crate) enum NodeMaintenance {
+    /// Cordon the node and migrate its VMs away
+    Enable {
+        name: Name,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Uncordon the node and migrate its VMs back
+    Disable {
+        name: Name,
+        #[command(flatten)]
+        wait: Wait,
+    },
+    /// Show whether a node is in maintenance
+    Show { name: Name },
 }
 
 #[derive(Subcommand)]

@@ -1,9 +1,9 @@
-//! `hearth down`: shuts the guests down, stops every process, and verifies that all are gone.
+//! `hearth down`: shuts the guests down, stops every process, verifies that all are gone, and restores the host's network.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use futures::future::join_all;
 use hearth_types::ErrorKind;
 use nix::sys::signal::Signal;
@@ -53,6 +53,7 @@ pub(crate) async fn run(data: &Path, guest_deadline: Duration) -> Result<()> {
     }
     drop(progress);
     verify(&layout)?;
+    restore_host(&layout)?;
     note(format!(
         "all services have stopped; the data remains in {}",
         layout.data.display()
@@ -103,6 +104,36 @@ pub(super) async fn wait_gone(process: Known, limit: Duration) -> bool {
         tokio::time::sleep(POLL).await;
     }
     true
+}
+
+/// Undoes the agents' routes, rules and kernel settings.
+fn restore_host(layout: &Layout) -> Result<()> {
+    let agents = layout.processes_of("agent").into_iter();
+    for directory in agents
+        .map(|agent| layout.state(&agent.name))
+        .filter(|directory| directory.exists())
+    {
+        let mut command = std::process::Command::new(super::up::hearthd()?);
+        let output = command
+            .args(["restore-host", "--agent-dir"])
+            .arg(directory)
+            .output();
+        let output = output.context("cannot run `hearthd restore-host`")?;
+        if !output.status.success() {
+            let said = String::from_utf8_lossy(&output.stderr);
+            return Err(fail(
+                ErrorKind::FailedPrecondition,
+                format!(
+                    "all services have stopped, but: {}",
+                    said.trim().trim_start_matches("error: ")
+                ),
+                "run `hearth down` again as root; a reboot also undoes Hearth's network changes",
+            ));
+        }
+    }
+    // The parent of the guests' cgroups. The kernel refuses while it is in use.
+    let _ = std::fs::remove_dir("/sys/fs/cgroup/hearth");
+    Ok(())
 }
 
 /// Nothing of ours may be left, guests included.

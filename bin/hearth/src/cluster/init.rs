@@ -42,6 +42,7 @@ pub(crate) fn run(data: &Path, options: &ClusterOptions) -> Result<(Layout, bool
         }
         layout.spec.address.map(is_own).transpose()?;
         ports_are_free(&layout)?;
+        super::guest_network::check(&layout.spec)?;
     }
     complete(&layout)?;
     Ok((layout, is_new))
@@ -69,6 +70,7 @@ fn new_spec(options: &ClusterOptions) -> Result<NodeSpec> {
     spec.local_members = if spec.local_nodes >= 3 { 3 } else { 1 };
     spec.domain = options.domain.clone().unwrap_or(spec.domain);
     spec.base_port = options.base_port;
+    spec.networks.routed = options.guest_network.unwrap_or(spec.networks.routed);
     spec.address = options.address;
     spec.public.name.clone_from(&options.public_name);
     if !options.only.is_empty() {
@@ -111,6 +113,12 @@ fn check_options(layout: &Layout, options: &ClusterOptions) -> Result<()> {
         ("--nodes", None, text(options.nodes), text(Some(spec.local_nodes))),
         ("--domain", None, options.domain.clone(), text(Some(&spec.domain))),
         ("--base-port", None, text(options.base_port), text(spec.base_port)),
+        (
+            "--guest-network",
+            Some("networks.routed"),
+            text(options.guest_network),
+            text(Some(spec.networks.routed)),
+        ),
         ("--only", Some("roles"), list(&options.only), list(&spec.roles)),
         (
             "--public-name",

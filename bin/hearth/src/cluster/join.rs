@@ -148,6 +148,13 @@ async fn admitted(data: &Path, options: &Options) -> Result<Layout> {
         check_spec(given, &layout.spec)?;
     }
     init::ports_are_free(&layout)?;
+    if let Some(settings) = &plan.settings {
+        layout.spec.networks.routed = settings
+            .routed_network
+            .parse()
+            .context("the cluster's guest range")?;
+    }
+    super::guest_network::check(given.as_ref().unwrap_or(&layout.spec))?;
     let request = JoinRequest {
         node: token.node.clone(),
         secret: token.secret.clone(),

@@ -17,6 +17,7 @@ mod guest;
 mod guest_data;
 mod iam;
 mod image;
+mod maintenance;
 mod man;
 mod metal;
 mod metrics;
@@ -83,6 +84,7 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         Command::Up(options) => up::run(&data, &up_options(options), &env.context).await,
         Command::Join(options) => join_cluster(&data, options, &env.context).await,
         Command::Down { guest_timeout } => down::run(&data, Duration::from_secs(guest_timeout)).await,
+        Command::Reset { yes } => crate::cluster::reset::run(&data, yes, &env.context).await,
         Command::Config(command) => config::run(&data, command, env.out).await,
         Command::Status => status::run(&data, env.out).await,
         Command::Doctor(options) => doctor::run(&data, &options, &env.context, env.out).await,

@@ -157,9 +157,7 @@ async fn remove(env: &Env, client: &PlasmaClient, name: &Name, force: bool) -> R
     if node.is_some() {
         forget(client, name).await?;
     }
-    note(format!(
-        "removed `{name}`; on that machine, run `hearth down` and delete the data directory"
-    ));
+    note(format!("removed `{name}`; on that machine, run `hearth reset`"));
     Ok(())
 }
 
@@ -186,6 +184,15 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     };
     match command {
         Command::Token(NodeToken::Create { name, ttl, roles }) => {
+            if let Some(name) = &name
+                && let Ok(node) = client.get_node(name).await
+                && node.vms > 0
+            {
+                note(format!(
+                    "warning: the new machine takes over the {} VMs of `{name}`; local disks that are not restored start from their images",
+                    node.vms
+                ));
+            }
             let request = TokenRequest {
                 node: name,
                 ttl_s: Some(ttl),
@@ -214,6 +221,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::Cordon { name } => show(env, client.update_node(&name, &cordon(false)).await?).await,
         Command::Uncordon { name } => show(env, client.update_node(&name, &cordon(true)).await?).await,
         Command::Drain { name, wait } => drain(env, &client, &name, &wait).await,
+        Command::Maintenance(command) => super::maintenance::run(env, &client, command).await,
         Command::Label { name, labels } => {
             let change = NodeUpdate {
                 labels: labels.into_iter().collect(),
@@ -239,7 +247,7 @@ impl Row for NodeVm {
 }
 
 /// Begins, and shows what is left; with `--wait` until only those are left that cannot leave.
-async fn drain(env: &Env, client: &PlasmaClient, name: &Name, wait: &Wait) -> Result<()> {
+pub(super) async fn drain(env: &Env, client: &PlasmaClient, name: &Name, wait: &Wait) -> Result<()> {
     let change = NodeUpdate {
         draining: Some(true),
         ..NodeUpdate::default()

@@ -227,6 +227,16 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
     })
 }
 
+/// Undoes the changes that the agent of `data_dir` has made to the host's network. Its guests must have stopped.
+///
+/// # Errors
+/// [`AgentError::Locked`] while the agent runs; [`AgentError::Start`] when a change cannot be undone.
+pub async fn restore_host(data_dir: &Path) -> Result<(), AgentError> {
+    let _lock = lock(data_dir)?;
+    let restored = net::restore_host(data_dir).await;
+    restored.map_err(start_error("restore the host's network"))
+}
+
 /// One agent per data folder: two would each think that the guests are theirs.
 fn lock(data_dir: &Path) -> Result<nix::fcntl::Flock<fs::File>, AgentError> {
     let path = data_dir.join("agent.lock");

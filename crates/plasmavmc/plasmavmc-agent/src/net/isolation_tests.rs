@@ -257,7 +257,7 @@ fn neighbour(id: &str, last: u8) -> Guest {
 }
 
 /// Runs a test of this file in a network namespace of its own.
-fn in_namespace(inner: &str) {
+pub(super) fn in_namespace(inner: &str) {
     let possible = Command::new("unshare")
         .args(["--net", "nft", "list", "tables"])
         .output();
@@ -266,9 +266,9 @@ fn in_namespace(inner: &str) {
     }
     let script = "ip link set lo up && exec \"$0\" --exact \"$1\" --ignored --nocapture";
     let output = Command::new("unshare")
-        .args(["--net", "sh", "-c", script])
+        .args(["--net", "--mount", "sh", "-c", script])
         .arg(std::env::current_exe().unwrap())
-        .arg(format!("net::isolation_tests::{inner}"))
+        .arg(format!("net::{inner}"))
         .output()
         .unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
@@ -283,12 +283,12 @@ fn in_namespace(inner: &str) {
 
 #[test]
 fn guests_are_kept_apart() {
-    in_namespace("guests_are_kept_apart_inside");
+    in_namespace("isolation_tests::guests_are_kept_apart_inside");
 }
 
 #[test]
 fn networks_reach_from_machine_to_machine() {
-    in_namespace("two_machines_inside");
+    in_namespace("isolation_tests::two_machines_inside");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -12,8 +12,8 @@ use rtnetlink::packet_route::route::RouteScope;
 use rtnetlink::{Handle, RouteMessageBuilder};
 
 use super::error::NetError;
+use super::host::{GuestRoute, Host, forwarding_setting};
 use super::layout;
-use super::sysctl::write_sysctl;
 use crate::config::LanConfig;
 
 /// This machine's end of the link.
@@ -92,13 +92,19 @@ async fn interface(netlink: &Handle, address: IpAddr) -> Result<Link, NetError> 
 }
 
 /// Sets the link up for guests. Done again it changes nothing.
-pub(super) async fn join(netlink: &Handle, lan: &LanConfig) -> Result<Link, NetError> {
+pub(super) async fn join(netlink: &Handle, host: &mut Host, lan: &LanConfig) -> Result<Link, NetError> {
     let link = interface(netlink, lan.address).await?;
     let name = &link.name;
-    write_sysctl(&format!("net/ipv4/conf/{name}/forwarding"), "1")?;
-    write_sysctl(&format!("net/ipv4/conf/{name}/proxy_arp"), "1")?;
+    host.record_route(GuestRoute {
+        network: lan.guests,
+        prefix: lan.guests_prefix,
+        interface: name.clone(),
+    });
+    host.forward_for_guests().await?;
+    host.set(&forwarding_setting(name), "1")?;
+    host.set(&format!("net/ipv4/conf/{name}/proxy_arp"), "1")?;
     // Else the kernel waits up to a second before it answers for somebody else.
-    write_sysctl(&format!("net/ipv4/neigh/{name}/proxy_delay"), "0")?;
+    host.set(&format!("net/ipv4/neigh/{name}/proxy_delay"), "0")?;
     let route = RouteMessageBuilder::<Ipv4Addr>::new()
         .destination_prefix(lan.guests, lan.guests_prefix)
         .output_interface(link.index)

@@ -17,6 +17,17 @@ pub(super) fn tunnel_device(network: u16) -> String {
     format!("{TUNNEL_PREFIX}{network}")
 }
 
+pub(super) fn is_tunnel(interface: &str) -> bool {
+    interface
+        .strip_prefix(TUNNEL_PREFIX)
+        .is_some_and(|number| number.parse::<u16>().is_ok())
+}
+
+/// Whether an interface is a guest's tap or a tunnel.
+pub(super) fn is_ours(interface: &str) -> bool {
+    interface.starts_with("hv") || is_tunnel(interface)
+}
+
 /// The packet mark and routing table of a private network.
 pub(super) const fn mark(network: u16) -> u32 {
     MARK | network as u32

@@ -6,6 +6,10 @@ mod dns;
 mod error;
 mod groups;
 mod guest;
+mod host;
+mod host_firewall;
+#[cfg(test)]
+mod host_tests;
 mod identity;
 #[cfg(test)]
 mod isolation_tests;
@@ -14,6 +18,7 @@ mod layout;
 mod metadata;
 mod own;
 mod resolvers;
+mod restore;
 mod routed;
 mod rules;
 mod seed;
@@ -32,7 +37,9 @@ use plasmavmc_hypervisor::MachineId;
 use crate::config::{AgentConfig, NetworkPreference};
 pub(crate) use error::NetError;
 pub(crate) use guest::{Attachment, Guest};
+pub(crate) use host_firewall::HostFinding;
 use resolvers::Resolvers;
+pub(crate) use restore::restore_host;
 use routed::Routed;
 use user::UserNetwork;
 
@@ -170,6 +177,30 @@ impl Network {
             Self::Routed(_) => true,
             Self::User(user) => !user.outbound,
         }
+    }
+
+    /// What is wrong with the host's own network for guests: other firewalls, and overlapping addresses.
+    pub(crate) async fn host_findings(&self) -> Vec<HostFinding> {
+        let Self::Routed(routed) = self else {
+            return Vec::new();
+        };
+        let subnet = routed.shared_subnet().await;
+        let guest = subnet.map(|(network, _)| (network.to_bits() + 2).into());
+        let mut findings = host_firewall::findings(guest).await.unwrap_or_else(|error| {
+            tracing::warn!(error = %chain(&error), "cannot check the host's firewall");
+            Vec::new()
+        });
+        let overlap = subnet.and_then(|subnet| own::overlap_with_host(subnet).ok()?);
+        findings.extend(overlap.map(|overlap| {
+            HostFinding {
+                check: "network-overlap",
+                cause: format!("the guests' range {overlap}"),
+                cure: "give that interface other addresses, or delete the VMs of the shared network and run \
+                   `hearth config set networks.routed CIDR` on every node"
+                    .to_owned(),
+            }
+        }));
+        findings
     }
 
     /// Packets of or to a guest that were dropped, by reason.

@@ -25,6 +25,13 @@ fn overlap((one, prefix): layout::Subnet, (other, other_prefix): layout::Subnet)
 /// Fails when this machine has neighbours with addresses of the network. Its gateway's address becomes this machine's own with
 /// the first guest: whoever has it in truth, perhaps another machine of the cluster, could not be reached any more.
 pub(super) fn check_addresses(subnet: layout::Subnet) -> Result<(), NetError> {
+    overlap_with_host(subnet)?.map_or(Ok(()), |overlap| {
+        Err(NetError::Invalid(format!("{overlap}; use other addresses")))
+    })
+}
+
+/// Describes the first of the host's subnets that overlaps `subnet`.
+pub(super) fn overlap_with_host(subnet: layout::Subnet) -> Result<Option<String>, NetError> {
     let all = getifaddrs().map_err(|error| NetError::Io {
         action: "list this machine's addresses",
         source: error.into(),
@@ -33,7 +40,7 @@ pub(super) fn check_addresses(subnet: layout::Subnet) -> Result<(), NetError> {
     for one in all {
         let name = one.interface_name;
         // Guests' gateways, and the ways to their neighbours.
-        if name.starts_with("hv") || name.starts_with(layout::TUNNEL_PREFIX) {
+        if layout::is_ours(&name) {
             continue;
         }
         let (Some(address), Some(mask)) = (ipv4(one.address), ipv4(one.netmask)) else {
@@ -42,12 +49,12 @@ pub(super) fn check_addresses(subnet: layout::Subnet) -> Result<(), NetError> {
         let prefix = u8::try_from(mask.to_bits().count_ones()).unwrap_or(32);
         if overlap(subnet, (address, prefix)) {
             let (first, length) = subnet;
-            return Err(NetError::Invalid(format!(
-                "{first}/{length} overlaps {address}/{prefix} of this node's `{name}`; use other addresses"
+            return Ok(Some(format!(
+                "{first}/{length} overlaps {address}/{prefix} of this node's `{name}`"
             )));
         }
     }
-    Ok(())
+    Ok(None)
 }
 
 /// Priority of the rules of one node: several may be in one network namespace, and each cares for its own.

@@ -27,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 use super::error::NetError;
 use super::groups::{self, Groups};
 use super::guest::{Attachment, Guest};
+use super::host::{Host, forwarding_setting};
 use super::resolvers::Resolvers;
 use super::rules::GuestRules;
 use super::sysctl::write_sysctl;
@@ -69,6 +70,7 @@ struct State {
     tunnels: Option<Tunnels>,
     groups: Groups,
     table: Table,
+    host: Host,
     /// The tables could not be made what they should be.
     behind: bool,
 }
@@ -128,6 +130,9 @@ impl State {
 
     /// Reads the counters. What somebody else has removed from the tables is written again.
     async fn look(&mut self) -> Result<Drops, NetError> {
+        if let Err(error) = self.host.check().await {
+            tracing::warn!(error = %chain(&error), "cannot enable forwarding for guests; retrying");
+        }
         if self.behind {
             self.settle().await?;
         }
@@ -236,8 +241,7 @@ impl Routed {
             }
             Ok(())
         });
-        let name = format!("hearth_{}", node.replace('-', "_"));
-        let mut table = Table::open(name).await?;
+        let mut table = Table::open(table::name_of(node)).await?;
         for tap in table.strangers() {
             if nix::net::if_::if_nametoindex(tap.as_str()).is_err() {
                 table.forget(&tap);
@@ -249,6 +253,7 @@ impl Routed {
             tunnels: None,
             groups: Groups::open(data_dir),
             table,
+            host: Host::open(node, data_dir)?,
             behind: false,
         };
         let routed = Self {
@@ -261,15 +266,25 @@ impl Routed {
             drops: Arc::default(),
         };
         routed.try_all(node).await?;
+        routed.state.lock().await.host.forward_for_guests().await?;
         routed.keep_looking();
         Ok(routed)
     }
 
     /// Reaches the guests of other machines, and lets those reach the ones here.
     pub(super) async fn join(&self, lan: &LanConfig) -> Result<(), NetError> {
-        let link = lan::join(&self.netlink, lan).await?;
-        self.state.lock().await.tunnels = Some(Tunnels::new(self.netlink.clone(), link));
+        let mut state = self.state.lock().await;
+        let link = lan::join(&self.netlink, &mut state.host, lan).await?;
+        state.tunnels = Some(Tunnels::new(self.netlink.clone(), link));
         Ok(())
+    }
+
+    /// The range of the shared network, if this node knows it.
+    pub(super) async fn shared_subnet(&self) -> Option<layout::Subnet> {
+        let state = self.state.lock().await;
+        let mut guests = state.attached.values().map(|attached| &attached.guest);
+        let shared = guests.find(|guest| guest.network == 0).map(Guest::subnet);
+        shared.or(state.host.guests())
     }
 
     fn keep_looking(&self) {
@@ -313,7 +328,7 @@ impl Routed {
                 action: "serve DHCP on a tap",
                 source,
             })?;
-            write_sysctl("net/ipv4/ip_forward", "1")?;
+            write_sysctl(&forwarding_setting(&trial), "1")?;
             let trial_rules = GuestRules {
                 tap: trial.clone(),
                 mac: "02:00:00:00:00:01".to_owned(),
@@ -362,6 +377,7 @@ impl Routed {
         state.attached.remove(&guest.id);
         self.make_tap(&tap, guest.multiqueue).await?;
         let made = async {
+            state.host.forward_for_guests().await?;
             self.configure(&tap, guest).await?;
             let mut now = self.serve(
                 &tap,
@@ -498,7 +514,7 @@ impl Routed {
         // The guest may sit in a larger network than its link: questions for other members of it are
         // answered by this machine, which routes to them.
         write_sysctl(&format!("net/ipv4/conf/{tap}/proxy_arp"), "1")?;
-        write_sysctl(&format!("net/ipv4/conf/{tap}/forwarding"), "1")?;
+        write_sysctl(&forwarding_setting(tap), "1")?;
         // Absent where the kernel has no IPv6; the rules drop it anyway.
         if let Err(error) = write_sysctl(&format!("net/ipv6/conf/{tap}/disable_ipv6"), "1") {
             tracing::debug!(%error, tap, "IPv6 stays on");

@@ -62,6 +62,11 @@ const TUNNEL_MAPS: [(&str, &str); 4] = [
     ("arp", "speaks"),
 ];
 
+/// The name of a node's tables.
+pub(super) fn name_of(node: &str) -> String {
+    format!("hearth_{}", node.replace('-', "_"))
+}
+
 /// The text of a guest's part.
 pub(super) fn guest_text(table: &str, guest: &GuestRules, groups: Option<&[String]>) -> String {
     let tap = &guest.tap;
@@ -366,14 +371,14 @@ impl Table {
     }
 }
 
-fn objects<'a>(listed: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Value> {
+pub(super) fn objects<'a>(listed: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Value> {
     let all = listed.get("nftables").and_then(Value::as_array);
     all.into_iter()
         .flatten()
         .filter_map(move |object| object.get(kind))
 }
 
-fn text<'a>(object: &'a Value, key: &str) -> &'a str {
+pub(super) fn text<'a>(object: &'a Value, key: &str) -> &'a str {
     object.get(key).and_then(Value::as_str).unwrap_or_default()
 }
 
@@ -411,7 +416,7 @@ pub(super) async fn apply(script: &str) -> Result<(), NetError> {
     ))
 }
 
-async fn run(arguments: &[&str], input: &str) -> Result<Output, NetError> {
+pub(super) async fn run(arguments: &[&str], input: &str) -> Result<Output, NetError> {
     let io = |action| move |source: io::Error| NetError::Io { action, source };
     let mut child = Command::new("nft")
         .args(arguments)

@@ -1,0 +1,124 @@
+//! Refuses a range for guests that this machine already reaches another way.
+
+use std::net::Ipv4Addr;
+
+use anyhow::Result;
+use hearth_node::NodeSpec;
+use hearth_types::ErrorKind;
+use ipnet::Ipv4Net;
+
+use crate::failure::fail;
+
+#[derive(Debug)]
+struct Route<'a> {
+    interface: &'a str,
+    network: Ipv4Net,
+    has_gateway: bool,
+}
+
+/// Checks the range of a node that is being created.
+pub(crate) fn check(spec: &NodeSpec) -> Result<()> {
+    // Only a privileged agent routes.
+    if !spec.runs("agent") || !nix::unistd::geteuid().is_root() {
+        return Ok(());
+    }
+    let table = std::fs::read_to_string("/proc/self/net/route").unwrap_or_default();
+    let (routes, guests) = (parse(&table), spec.networks.routed);
+    let Some(route) = conflict(&routes, guests, has_address_in) else {
+        return Ok(());
+    };
+    let hint = if spec.joined {
+        "the range is the same on all nodes; give this machine's network other addresses".to_owned()
+    } else {
+        let candidates = (78..=99).map(|n| [10, n]).chain((20..=31).map(|n| [172, n]));
+        let free = candidates
+            .map(|[a, b]| Ipv4Net::new_assert(Ipv4Addr::new(a, b, 0, 0), 16))
+            .find(|candidate| conflict(&routes, *candidate, has_address_in).is_none());
+        let free = free.map_or_else(|| "CIDR".to_owned(), |free| free.to_string());
+        format!("choose another with `hearth up --guest-network {free}`")
+    };
+    let message = format!(
+        "the guests' range {guests} overlaps {} on `{}`",
+        route.network, route.interface
+    );
+    Err(fail(ErrorKind::FailedPrecondition, message, hint))
+}
+
+fn has_address_in(route: &Route<'_>) -> bool {
+    let mut addresses = nix::ifaddrs::getifaddrs().into_iter().flatten();
+    addresses.any(|own| {
+        let address = own
+            .address
+            .and_then(|address| Some(address.as_sockaddr_in()?.ip()));
+        own.interface_name == route.interface
+            && address.is_some_and(|address| route.network.contains(&address))
+    })
+}
+
+/// Reads `/proc/net/route`.
+fn parse(table: &str) -> Vec<Route<'_>> {
+    let address = |hex| Some(Ipv4Addr::from(u32::from_str_radix(hex, 16).ok()?.to_ne_bytes()));
+    let routes = table.lines().filter_map(|line| {
+        let columns: Vec<&str> = line.split_whitespace().collect();
+        let [interface, destination, gateway, _, _, _, _, mask, ..] = columns[..] else {
+            return None;
+        };
+        Some(Route {
+            interface,
+            network: Ipv4Net::with_netmask(address(destination)?, address(mask)?).ok()?,
+            has_gateway: !address(gateway)?.is_unspecified(),
+        })
+    });
+    routes.collect()
+}
+
+fn conflict<'a>(
+    routes: &'a [Route<'a>],
+    guests: Ipv4Net,
+    is_attached: impl Fn(&Route<'_>) -> bool,
+) -> Option<&'a Route<'a>> {
+    routes.iter().find(|route| {
+        if route.interface.starts_with("hv") {
+            // A guest of another cluster on this machine.
+            false
+        } else if route.network.contains(&guests) && !(route.network == guests && route.has_gateway) {
+            // A default or summary route, or the one that an earlier version of Hearth left, unless it is a subnet.
+            route.network.prefix_len() >= 8 && is_attached(route)
+        } else {
+            guests.contains(&route.network)
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn subnets_and_specific_routes_conflict_and_summary_routes_do_not() {
+        let guests = "10.77.0.0/16".parse().unwrap();
+        for (interface, network, has_gateway, attached, expected) in [
+            ("eth0", "10.77.0.0/24", false, true, true),
+            ("eth0", "10.77.0.0/16", false, true, true),
+            ("eth0", "10.0.0.0/8", false, true, true),
+            ("eth0", "10.77.9.0/24", true, false, true),
+            ("eth0", "10.77.0.0/16", true, false, true),
+            ("eth0", "10.77.0.0/16", false, false, false),
+            ("eth0", "10.78.0.0/16", false, true, false),
+            ("eth0", "0.0.0.0/0", true, true, false),
+            ("tun0", "10.0.0.0/8", true, false, false),
+            ("hv0123", "10.77.0.2/32", false, false, false),
+        ] {
+            let routes = [Route {
+                interface,
+                network: network.parse().unwrap(),
+                has_gateway,
+            }];
+            assert_eq!(
+                conflict(&routes, guests, |_| attached).is_some(),
+                expected,
+                "{routes:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! `hearth reset`: stops the node and deletes everything that Hearth keeps on this machine.
+
+use std::collections::BTreeSet;
+use std::io::{self, IsTerminal};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::Duration;
+use std::{fs, iter};
+
+use anyhow::{Context as _, Result};
+use hearth_types::ErrorKind;
+
+use super::down;
+use super::layout::Layout;
+use crate::context::Context;
+use crate::failure::fail;
+use crate::output::note;
+
+/// What a data directory holds besides `conf/`, `shared/` and one directory for each process.
+const ENTRIES: &[&str] = &[
+    "accelerator",
+    "admin-credentials",
+    "first-vm",
+    "log",
+    "metal",
+    "pki",
+    "probe.qcow2",
+    "restored",
+    "restored-specs",
+    "restoring",
+    "run",
+];
+/// The guests are deleted anyway.
+const GUEST_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(crate) async fn run(data: &Path, yes: bool, context: &Context) -> Result<()> {
+    let layout = Layout::load(data).or_else(|_| Layout::as_created(data))?;
+    if !yes {
+        confirm(&layout)?;
+    }
+    down::run(data, GUEST_TIMEOUT).await?;
+    context.remove_with_ca(&layout.pki("ca.crt"))?;
+    // `conf/` goes last, so that an interrupted reset can be repeated.
+    for name in own_entries(&layout)
+        .into_iter()
+        .chain(iter::once("conf".to_owned()))
+    {
+        let path = layout.data.join(name);
+        remove(&path).with_context(|| format!("cannot delete `{}`", path.display()))?;
+    }
+    // Both fail if something else is there.
+    let _ = fs::remove_dir(layout.shared());
+    let _ = fs::remove_dir(&layout.data);
+    note(format!("deleted the node `{}`", layout.spec.name));
+    for kept in fs::read_dir(&layout.data).into_iter().flatten().flatten() {
+        note(format!("kept {}", kept.path().display()));
+    }
+    if !layout.spec.peers.is_empty() {
+        note(format!(
+            "if it is still in `hearth node list`, run `hearth node remove {}` on another machine",
+            layout.spec.name
+        ));
+    }
+    Ok(())
+}
+
+fn confirm(layout: &Layout) -> Result<()> {
+    let name = layout.spec.name.as_str();
+    let loss = format!(
+        "this deletes the VMs, disks, images, databases and keys in `{}`",
+        layout.data.display()
+    );
+    if !io::stdin().is_terminal() {
+        return Err(fail(
+            ErrorKind::InvalidArgument,
+            loss,
+            "add --yes, or run the command in a terminal",
+        ));
+    }
+    eprint!("{loss}\nType the node's name ({name}) to continue: ");
+    let mut typed = String::new();
+    io::stdin().read_line(&mut typed)?;
+    if typed.trim() == name {
+        return Ok(());
+    }
+    Err(fail(
+        ErrorKind::InvalidArgument,
+        "the name does not match",
+        "nothing was deleted",
+    ))
+}
+
+/// The data directory may hold other things too, such as a backup target.
+fn own_entries(layout: &Layout) -> BTreeSet<String> {
+    let current = layout.processes().into_iter().map(|process| process.name);
+    // Every process that ever ran has a log.
+    let logs = fs::read_dir(layout.data.join("log"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let former = logs.filter_map(|log| Some(log.file_name().to_str()?.strip_suffix(".log")?.to_owned()));
+    let former =
+        former.filter(|name| !name.is_empty() && !name.starts_with('.') && layout.conf(name).exists());
+    // On a machine with peers, or on a mount, the shared volumes may belong to other machines.
+    let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
+    let is_local = layout.spec.address.is_none() && device(&layout.shared()) == device(&layout.data);
+    let fixed = ENTRIES.iter().copied().chain(is_local.then_some("shared"));
+    fixed.map(str::to_owned).chain(current).chain(former).collect()
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    let removed = if path.is_dir() {
+        fs::remove_dir_all(path)
+    } else {
+        fs::remove_file(path)
+    };
+    match removed {
+        // A mount point is emptied and stays.
+        Err(error)
+            if matches!(
+                error.kind(),
+                io::ErrorKind::NotFound | io::ErrorKind::ResourceBusy
+            ) =>
+        {
+            Ok(())
+        }
+        removed => removed,
+    }
+}

@@ -1,0 +1,69 @@
+//! `hearth node maintenance`.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use hearth_types::{ErrorKind, Name};
+use plasmavmc_client::PlasmaClient;
+use plasmavmc_client::maintenance::{Maintenance, MaintenanceState};
+
+use super::{Env, node};
+use crate::cli::{NodeMaintenance, Wait};
+use crate::failure::fail;
+use crate::output::{Progress, note};
+
+const POLL: Duration = Duration::from_millis(500);
+
+pub(super) async fn run(env: &Env, client: &PlasmaClient, command: NodeMaintenance) -> Result<()> {
+    match command {
+        NodeMaintenance::Enable { name, wait } => {
+            client.set_maintenance(&name, true).await?;
+            node::drain(env, client, &name, &wait).await?;
+            note(format!(
+                "reboot `{name}` once it has no VMs and `hearth status` shows no fault; then run `hearth node maintenance disable {name}`"
+            ));
+            Ok(())
+        }
+        NodeMaintenance::Disable { name, wait } => {
+            let begun = client.set_maintenance(&name, false).await?;
+            show(env, &returned(client, &name, begun, &wait).await?)
+        }
+        NodeMaintenance::Show { name } => show(env, &client.get_maintenance(&name).await?),
+    }
+}
+
+async fn returned(
+    client: &PlasmaClient,
+    name: &Name,
+    mut now: Maintenance,
+    wait: &Wait,
+) -> Result<Maintenance> {
+    let (begin, mut progress) = (Instant::now(), Progress::new());
+    while wait.wait && now.state == MaintenanceState::Returning {
+        if begin.elapsed().as_secs() >= wait.timeout {
+            return Err(fail(
+                ErrorKind::DeadlineExceeded,
+                format!(
+                    "{} VMs had not returned to `{name}` after {} s",
+                    now.vms_to_return, wait.timeout
+                ),
+                "they return once the node is ready; check it with `hearth node list`",
+            ));
+        }
+        progress.show(format!("{name}: {} VMs left to return", now.vms_to_return));
+        tokio::time::sleep(POLL).await;
+        match client.get_maintenance(name).await {
+            Err(error) if error.kind() == Some(ErrorKind::Unavailable) => {}
+            read => now = read?,
+        }
+    }
+    Ok(now)
+}
+
+fn show(env: &Env, maintenance: &Maintenance) -> Result<()> {
+    let fields = [
+        ("maintenance", format!("{:?}", maintenance.state).to_lowercase()),
+        ("vms to return", maintenance.vms_to_return.to_string()),
+    ];
+    env.out.one(maintenance, &fields)
+}

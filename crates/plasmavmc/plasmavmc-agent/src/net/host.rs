@@ -1,0 +1,214 @@
+//! The agent's changes to the host's own interfaces, recorded before they are made so that `restore` can undo them.
+//!
+//! `net.ipv4.ip_forward` belongs to the host. While it is 0, forwarding is enabled interface by interface, and a rule limits it to
+//! guests' traffic. Once the administrator or a program such as Docker sets it to 1, that rule is removed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use hearth_service::format::Format;
+use plasmavmc_hypervisor::host_boot_id;
+use serde::{Deserialize, Serialize};
+
+use super::error::NetError;
+use super::layout::{Subnet, is_ours};
+use super::sysctl::{read_sysctl, write_sysctl};
+use super::table;
+
+const FILE: &str = "host-changes.json";
+const FORMAT: Format = Format::new("the record of host network changes", 1);
+
+/// The route to the guests of other machines.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct GuestRoute {
+    pub(super) network: Ipv4Addr,
+    pub(super) prefix: u8,
+    pub(super) interface: String,
+}
+
+/// What the agent has changed since the host booted.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Changes {
+    boot_id: String,
+    pub(super) node: String,
+    /// Interfaces that did not forward before.
+    pub(super) forwarding: BTreeSet<String>,
+    /// The original values of other settings, by their path below `/proc/sys`.
+    pub(super) settings: BTreeMap<String, String>,
+    pub(super) route: Option<GuestRoute>,
+}
+
+impl Changes {
+    pub(super) fn path(data_dir: &Path) -> PathBuf {
+        data_dir.join(FILE)
+    }
+
+    /// The record in `data_dir`, unless a reboot has undone it.
+    pub(super) fn read(data_dir: &Path) -> Result<Option<Self>, NetError> {
+        let path = Self::path(data_dir);
+        let read = || {
+            let fields: serde_json::Value = serde_json::from_slice(&fs::read(&path)?)?;
+            let version = fields["version"].as_u64().unwrap_or(1);
+            FORMAT.check(path.display(), version).map_err(io::Error::other)?;
+            io::Result::Ok(Self::deserialize(fields)?)
+        };
+        match read() {
+            Ok(changes) => Ok(Some(changes).filter(|changes| changes.boot_id == host_boot_id())),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(source) => Err(NetError::Io {
+                action: "read `host-changes.json` in the agent's data directory",
+                source,
+            }),
+        }
+    }
+}
+
+/// The host's interfaces and settings.
+#[derive(Debug)]
+pub(super) struct Host {
+    path: PathBuf,
+    changes: Changes,
+    /// The rules that were written last.
+    rules: Option<String>,
+}
+
+/// Whether the host forwards packets for its own purposes.
+pub(super) fn is_router() -> bool {
+    read_sysctl("net/ipv4/ip_forward").is_some_and(|value| value != "0")
+}
+
+pub(super) fn forwarding_setting(interface: &str) -> String {
+    format!("net/ipv4/conf/{interface}/forwarding")
+}
+
+/// The interfaces of this network namespace, without loopback.
+pub(super) fn interfaces() -> BTreeSet<String> {
+    let entries = fs::read_dir("/proc/sys/net/ipv4/conf").into_iter().flatten();
+    entries
+        .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
+        .filter(|name| !matches!(name.as_str(), "all" | "default" | "lo"))
+        .collect()
+}
+
+/// The script that replaces a node's table `ip hearth_NODE`. Without interfaces, it removes the table.
+pub(super) fn rules(node: &str, interfaces: &BTreeSet<String>, guests: Option<Subnet>) -> String {
+    let table = format!("ip {}", table::name_of(node));
+    let removal = format!("add table {table}\ndelete table {table}\n");
+    if interfaces.is_empty() {
+        return removal;
+    }
+    let guests = guests.map_or_else(String::new, |(network, prefix)| {
+        format!("ip daddr {network}/{prefix} accept\n")
+    });
+    // A packet that leaves where it came in reaches nothing new, and br_netfilter shows bridged frames that way.
+    let drops: Vec<String> = interfaces
+        .iter()
+        .map(|name| format!("iifname \"{name}\" oifname != \"{name}\" counter drop\n"))
+        .collect();
+    format!(
+        "{removal}table {table} {{\nchain guests_only {{\ntype filter hook forward priority 0; policy accept;\n\
+         oifname \"hv*\" accept\noifname \"hx*\" accept\n{guests}{}}}\n}}\n",
+        drops.concat()
+    )
+}
+
+impl Host {
+    /// Continues the record of an earlier agent. Changes nothing.
+    pub(super) fn open(node: &str, data_dir: &Path) -> Result<Self, NetError> {
+        Ok(Self {
+            path: Changes::path(data_dir),
+            changes: Changes::read(data_dir)?.unwrap_or_else(|| Changes {
+                boot_id: host_boot_id(),
+                node: node.to_owned(),
+                ..Changes::default()
+            }),
+            rules: None,
+        })
+    }
+
+    /// The guests' range, on a machine that has peers.
+    pub(super) fn guests(&self) -> Option<Subnet> {
+        let route = self.changes.route.as_ref()?;
+        Some((route.network, route.prefix))
+    }
+
+    fn record(&mut self, change: impl FnOnce(&mut Changes)) {
+        let before = self.changes.clone();
+        change(&mut self.changes);
+        if self.changes == before && self.path.exists() {
+            return;
+        }
+        let bytes = serde_json::to_vec(&self.changes).map_err(io::Error::other);
+        // A full disk must not keep guests off the network.
+        if let Err(error) =
+            bytes.and_then(|bytes| hearth_service::fs::write_atomic(&self.path, &bytes, 0o600))
+        {
+            tracing::warn!(%error, "cannot record a change of the host's network; only a reboot will undo it");
+        }
+    }
+
+    /// Changes a setting of one of the host's interfaces.
+    pub(super) fn set(&mut self, setting: &str, value: &str) -> Result<(), NetError> {
+        if let Some(original) = read_sysctl(setting).filter(|original| original != value) {
+            self.record(|changes| {
+                changes.settings.entry(setting.to_owned()).or_insert(original);
+            });
+        }
+        write_sysctl(setting, value)
+    }
+
+    pub(super) fn record_route(&mut self, route: GuestRoute) {
+        self.record(|changes| changes.route = Some(route));
+    }
+
+    /// Lets replies to guests in through every interface, including new ones.
+    pub(super) async fn forward_for_guests(&mut self) -> Result<(), NetError> {
+        let present = if is_router() {
+            BTreeSet::new()
+        } else {
+            interfaces()
+        };
+        // nft has no way to quote these characters.
+        let is_off = |name: &&String| {
+            !is_ours(name)
+                && !name.contains(['"', '\\', '*'])
+                && read_sysctl(&forwarding_setting(name)).is_some_and(|value| value == "0")
+        };
+        let off: Vec<String> = present.iter().filter(is_off).cloned().collect();
+        self.record(|changes| {
+            changes.forwarding.retain(|name| present.contains(name));
+            changes.forwarding.extend(off.iter().cloned());
+        });
+        let rules = rules(&self.changes.node, &self.changes.forwarding, self.guests());
+        if self.rules.as_ref() != Some(&rules) {
+            table::apply(&rules).await?;
+            self.rules = Some(rules);
+        }
+        if off.is_empty() {
+            return Ok(());
+        }
+        // Setting `ip_forward` to 0 turns forwarding off on the taps too.
+        for name in off.iter().chain(present.iter().filter(|name| is_ours(name))) {
+            let setting = forwarding_setting(name);
+            match write_sysctl(&setting, "1") {
+                Err(error) if read_sysctl(&setting).is_some() => return Err(error),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::forward_for_guests`], and restores the rule if it was flushed.
+    pub(super) async fn check(&mut self) -> Result<(), NetError> {
+        if !self.changes.forwarding.is_empty() {
+            let name = table::name_of(&self.changes.node);
+            let listed = table::run(&["list", "chain", "ip", &name, "guests_only"], "").await?;
+            if !String::from_utf8_lossy(&listed.stdout).contains("drop") {
+                self.rules = None;
+            }
+        }
+        self.forward_for_guests().await
+    }
+}

@@ -1,0 +1,169 @@
+//! The host's forwarding and firewall, with real packets between network namespaces.
+
+use std::path::Path;
+use std::process::{Child, Command};
+
+use super::host::Host;
+use super::isolation_tests::in_namespace;
+use super::{host_firewall, restore_host};
+
+const LAN: &str = "192.0.2.2";
+const SECOND: &str = "198.51.100.2";
+const GUEST: &str = "10.77.0.2";
+
+fn sh(script: &str) -> String {
+    let output = Command::new("sh").args(["-ec", script]).output().unwrap();
+    assert!(output.status.success(), "{script}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// Another host, whose default route leads through this one.
+struct Neighbor(Child);
+
+impl Neighbor {
+    fn plug(interface: &str, address: &str) -> Self {
+        let holder = Command::new("unshare").args(["--net", "sleep", "900"]).spawn();
+        let neighbor = Self(holder.unwrap());
+        let (pid, gateway) = (
+            neighbor.0.id(),
+            address.strip_suffix('2').unwrap().to_owned() + "1",
+        );
+        sh(&format!(
+            "while [ $(readlink /proc/{pid}/ns/net) = $(readlink /proc/$$/ns/net) ]; do sleep 0.05; done
+             ip link add {interface} up type veth peer name eth0 netns {pid}
+             ip address add {gateway}/24 dev {interface}
+             nsenter -t {pid} -n sh -ec 'ip address add {address}/24 dev eth0; ip link set eth0 up
+                 ip route add default via {gateway}'"
+        ));
+        neighbor
+    }
+
+    fn pings(&self, address: &str, seconds: u32) -> bool {
+        let pid = self.0.id();
+        sh(&format!(
+            "nsenter -t {pid} -n ping -q -c 1 -i 0.2 -w {seconds} {address} || true"
+        ))
+        .contains(", 0% packet loss")
+            || seconds > 1 && self.pings(address, seconds / 2)
+    }
+
+    fn reaches(&self, address: &str) -> bool {
+        self.pings(address, 16)
+    }
+
+    fn is_cut_off_from(&self, address: &str) -> bool {
+        !self.pings(address, 1)
+    }
+}
+
+impl Drop for Neighbor {
+    fn drop(&mut self) {
+        self.0.kill().unwrap();
+        self.0.wait().unwrap();
+    }
+}
+
+#[test]
+fn only_guests_are_forwarded_and_other_firewalls_are_named() {
+    if Command::new("iptables").arg("--version").output().is_err() {
+        return test_env::skip("needs `iptables` (apt-get install iptables)");
+    }
+    in_namespace("host_tests::inside");
+}
+
+#[tokio::test]
+#[ignore = "run by the test above in a network namespace of its own"]
+async fn inside() {
+    let dir = tempfile::tempdir().unwrap();
+    let ip_forward = |value| sh(&format!("echo {value} >/proc/sys/net/ipv4/ip_forward"));
+    ip_forward(0);
+    let (_lan, guest) = (Neighbor::plug("eth0", LAN), Neighbor::plug("hv0", GUEST));
+    let mut host = Host::open("node01", dir.path()).unwrap();
+    host.check().await.unwrap();
+    let second = Neighbor::plug("eth1", SECOND);
+    host.check().await.unwrap();
+    assert!(guest.reaches(LAN) && guest.reaches(SECOND) && second.is_cut_off_from(LAN));
+
+    sh("nft flush ruleset");
+    assert!(second.reaches(LAN), "it is the rule that stops the packet");
+    host = Host::open("node01", dir.path()).unwrap();
+    host.check().await.unwrap();
+    assert!(second.is_cut_off_from(LAN));
+
+    // Docker starts, or the administrator makes the host a router, and later stops that.
+    ip_forward(1);
+    host.check().await.unwrap();
+    assert!(second.reaches(LAN));
+    ip_forward(0);
+    host.check().await.unwrap();
+    assert!(guest.reaches(LAN) && second.is_cut_off_from(LAN));
+
+    firewalls(&guest, dir.path()).await;
+
+    host.check().await.unwrap();
+    restore_host(dir.path()).await.unwrap();
+    assert_eq!(
+        sh("cd /proc/sys/net/ipv4/conf; cat eth0/forwarding eth1/forwarding; nft list ruleset"),
+        "0\n0\n"
+    );
+}
+
+/// Each firewall blocks the guest and is named, and the suggested commands let the guest through.
+async fn firewalls(guest: &Neighbor, dir: &Path) {
+    let findings = async || host_firewall::findings(GUEST.parse().ok()).await.unwrap();
+    let docker =
+        "iptables -N DOCKER-USER; iptables -A DOCKER-USER -j RETURN; iptables -A FORWARD -j DOCKER-USER
+                  iptables -A FORWARD -i docker0 -j ACCEPT; iptables -P FORWARD DROP";
+    let own = "nft 'add table inet mine; add chain inet mine pass { type filter hook forward priority 10; }
+               add rule inet mine pass ct state invalid drop; add rule inet mine pass tcp dport 22 accept
+               add rule inet mine pass counter reject'";
+    let mut cases = vec![
+        ("the FORWARD chain of iptables", "iptables -P FORWARD DROP", LAN),
+        (
+            "the INPUT chain of iptables",
+            "iptables -P INPUT DROP",
+            "10.77.0.1",
+        ),
+        ("Docker's FORWARD chain", docker, LAN),
+        ("the nftables chain `inet mine pass`", own, LAN),
+        (
+            "the FORWARD chain of iptables-legacy",
+            "iptables-legacy -P FORWARD DROP",
+            LAN,
+        ),
+    ];
+    if !test_env::requires_full("ufw") {
+        // Its configuration is a copy, which also keeps it from loading modules and changing kernel settings.
+        let copy = dir.display();
+        sh(&format!(
+            "cp -a /etc/ufw {copy}/
+             grep -v ^IPT_ /etc/default/ufw >{copy}/default
+             mount --bind {copy}/ufw /etc/ufw; mount --bind {copy}/default /etc/default/ufw
+             sed -i '/icmp/d' /etc/ufw/before.rules"
+        ));
+        cases.push(("ufw", "ufw --force enable", LAN));
+    }
+    assert_eq!(findings().await, []);
+    for (firewall, setup, target) in cases {
+        sh(setup);
+        assert!(guest.is_cut_off_from(target), "{firewall}");
+        let found = findings().await;
+        println!("{found:#?}");
+        assert!(!found.is_empty(), "{firewall}");
+        for finding in found {
+            assert!(
+                finding.cause.starts_with(&format!("{firewall} drops")),
+                "{finding:?}"
+            );
+            sh(finding.cure.strip_prefix("run: ").unwrap());
+        }
+        assert!(guest.reaches(target), "{firewall}");
+        assert_eq!(findings().await, [], "{firewall}");
+        sh("nft flush ruleset");
+    }
+    sh(
+        "iptables -P FORWARD DROP; iptables -A FORWARD -s 10.77.0.0/16 -j ACCEPT; iptables -A FORWARD -d 10.77.0.0/16 -j ACCEPT",
+    );
+    assert_eq!(findings().await, [], "the guests are allowed by address");
+    sh("nft flush ruleset");
+}

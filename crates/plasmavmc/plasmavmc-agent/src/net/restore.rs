@@ -1,0 +1,80 @@
+//! Undoes a stopped agent's changes to the host's network.
+
+use std::net::Ipv4Addr;
+use std::path::Path;
+
+use nix::net::if_::if_nametoindex;
+use rtnetlink::packet_route::route::RouteScope;
+use rtnetlink::{Handle, RouteMessageBuilder};
+
+use super::error::NetError;
+use super::host::{self, Changes};
+use super::sysctl::{read_sysctl, write_sysctl};
+use super::table::{self, Table};
+use super::{layout, own};
+
+/// Removes the agent's devices, routes and rules, and resets the kernel settings that it changed. Safe to repeat.
+/// The agent's guests must have stopped.
+pub(crate) async fn restore_host(data_dir: &Path) -> Result<(), NetError> {
+    if let Some(changes) = Changes::read(data_dir)? {
+        let (connection, netlink, _) = rtnetlink::new_connection().map_err(|source| NetError::Io {
+            action: "open netlink",
+            source,
+        })?;
+        tokio::select! {
+            undone = undo(&netlink, &changes) => undone?,
+            () = connection => return Err(NetError::Io { action: "use netlink", source: std::io::ErrorKind::BrokenPipe.into() }),
+        }
+    }
+    match std::fs::remove_file(Changes::path(data_dir)) {
+        Err(source) if source.kind() != std::io::ErrorKind::NotFound => Err(NetError::Io {
+            action: "remove the record of host network changes",
+            source,
+        }),
+        _ => Ok(()),
+    }
+}
+
+async fn undo(netlink: &Handle, changes: &Changes) -> Result<(), NetError> {
+    // Forwarding goes off before the rule that limits it goes away.
+    let forwarding = changes.forwarding.iter().filter(|_| !host::is_router());
+    let forwarding = forwarding.map(|name| (host::forwarding_setting(name), "0".to_owned()));
+    for (setting, original) in forwarding.chain(changes.settings.clone()) {
+        if read_sysctl(&setting).is_some() {
+            write_sysctl(&setting, &original)?;
+        }
+    }
+    let name = table::name_of(&changes.node);
+    let mut devices = Table::open(name.clone()).await?.strangers();
+    if let Some(route) = &changes.route {
+        devices.extend(
+            host::interfaces()
+                .into_iter()
+                .filter(|name| layout::is_tunnel(name)),
+        );
+        if let Ok(index) = if_nametoindex(route.interface.as_str()) {
+            let route = RouteMessageBuilder::<Ipv4Addr>::new()
+                .destination_prefix(route.network, route.prefix)
+                .output_interface(index)
+                .scope(RouteScope::Link);
+            // The kernel removes it when the interface goes down.
+            if let Err(error) = netlink.route().del(route.build()).execute().await {
+                tracing::debug!(%error, "the route to other machines' guests is already gone");
+            }
+        }
+    }
+    for device in devices {
+        if let Ok(index) = if_nametoindex(device.as_str()) {
+            let deleted = netlink.link().del(index).execute().await;
+            deleted.map_err(|error| NetError::Tap {
+                action: "delete",
+                tap: device,
+                reason: error.to_string(),
+            })?;
+        }
+    }
+    own::Rules::new(netlink.clone(), &changes.node)
+        .set(&[].into(), false)
+        .await?;
+    table::apply(&(table::removal(&name) + &host::rules(&changes.node, &[].into(), None))).await
+}

@@ -1,0 +1,77 @@
+//! Hearth on its host: the guests' range, what `down` undoes, and what `reset` deletes.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use hearth_tests::machines::{Machine, Machines};
+use hearth_tests::{guest::Console, wait};
+
+/// Everything of the host's network that Hearth may change.
+fn network(machine: &Machine) -> Result<String> {
+    let script = "ip -4 -o address; ip -o link | cut -d: -f2; ip -4 route show table all; ip rule; nft list ruleset
+                  cd /proc/sys/net/ipv4 && grep . ip_forward conf/*/forwarding conf/*/proxy_arp neigh/*/proxy_delay";
+    Ok(machine.run("sh").arg("-ec").arg(script).ok()?.stdout)
+}
+
+#[test]
+fn down_and_reset_leave_the_host_as_it_was_found() -> Result<()> {
+    Machines::scenario(2, &[], |machines| {
+        let (host, router) = (machines.get(1)?, machines.get(2)?);
+        host.run("sh")
+            .arg("-c")
+            .arg("echo 0 >/proc/sys/net/ipv4/ip_forward")
+            .ok()?;
+        host.run("ip").words("address add 10.77.0.9/24 dev eth0").ok()?;
+        let found = network(host)?;
+        let up = format!("up --no-first-vm --address {}", host.address);
+        let refusal = host.hearth(&up).refused()?;
+        refusal.says(&[
+            "10.77.0.0/16 overlaps 10.77.0.0/24 on `eth0`",
+            "--guest-network 10.78.0.0/16",
+        ])?;
+        ensure!(!host.data().exists());
+
+        host.hearth(&format!("{up} --guest-network 10.78.0.0/16")).ok()?;
+        host.done("network create back --subnet 10.20.0.0/24")?;
+        for vm in ["web", "db --network back"] {
+            host.done(&format!("vm create {vm} --image tiny --memory 96MiB --wait"))?;
+        }
+        let running = network(host)?;
+        for change in [
+            "10.78.0.2",
+            "fwmark",
+            "hx",
+            "guests_only",
+            "ip_forward:0",
+            "eth0/proxy_arp:1",
+        ] {
+            ensure!(running.contains(change), "no `{change}` in {running}");
+        }
+        if !test_env::requires_full("a guest's connection through the host") {
+            let mut console = Console::open(host.hearth("vm console web"))?;
+            console.log_in("web")?;
+            wait::until_ok("the guest reaches the LAN", 120, || {
+                let said = console.run(&format!("ping -c 1 -W 5 {}", router.address))?;
+                ensure!(said.contains(" 0% packet loss"), "{said}");
+                Ok(())
+            })?;
+        }
+        host.hearth("down --guest-timeout 1").ok()?;
+        let left = network(host)?;
+        ensure!(left == found, "before:\n{found}\nafter:\n{left}");
+
+        host.hearth("reset")
+            .refused()?
+            .says(&["deletes the VMs", "--yes"])?;
+        let notes = host.data().join("agent-notes");
+        fs::write(&notes, "not Hearth's")?;
+        host.hearth("reset --yes").ok()?.says(&["agent-notes"])?;
+        let left: Vec<_> = fs::read_dir(host.data())?
+            .flatten()
+            .map(|entry| entry.path())
+            .collect();
+        ensure!(left == [notes], "{left:?}");
+        ensure!(!host.data().with_file_name("config.toml").exists());
+        Ok(())
+    })
+}
