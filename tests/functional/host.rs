@@ -38,7 +38,7 @@ fn down_and_reset_leave_the_host_as_it_was_found() -> Result<()> {
         }
         let running = network(host)?;
         for change in [
-            "10.78.0.2",
+            "10.78.0.1/32",
             "fwmark",
             "hx",
             "guests_only",

@@ -172,6 +172,8 @@ fn verdict(
                 }
                 "counter" | "log" => {}
                 "match" if always_matches(value, probe, guest) => {}
+                // The rest of the chain may not see the guests' packets.
+                _ if rule["expr"].as_array()?.last()?.get("return").is_some() => return None,
                 // The rule applies to some of the guests' packets at most.
                 _ => break,
             }

@@ -92,6 +92,7 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         | "list_nodes"
         | "get_node"
         | "get_node_host"
+        | "get_maintenance"
         | "delete_node"
         | "list_node_vms"
         | "list_orphans"
