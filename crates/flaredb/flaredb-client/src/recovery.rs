@@ -3,9 +3,24 @@
 use crate::wire::own::recovery_client::RecoveryClient;
 use crate::wire::own::{
     AdoptOrphanRequest, Database, DeleteOrphanRequest, ListOrphansReply, ListOrphansRequest,
-    ReconcileRequest, Rules,
+    ReconcileRequest, RecoverRegionsReply, RecoverRegionsRequest, Rules,
 };
 use crate::{Pd, Result};
+
+/// The first `conf_ver` of a region that replaces one without a quorum. All others begin at 1.
+pub const REBUILT_CONF_VER: u64 = 0;
+
+/// How often a region's keys were recovered: the upper half of its version.
+#[must_use]
+pub const fn rebuild_count(version: u64) -> u64 {
+    version >> 32
+}
+
+/// The version of a region's replacement, beyond any that its lost replicas can have reached.
+#[must_use]
+pub const fn rebuilt_version(version: u64) -> u64 {
+    (rebuild_count(version) + 1) << 32
+}
 
 /// True for the answer of a placement driver whose release has no recovery service.
 fn is_unsupported(status: &tonic::Status) -> bool {
@@ -42,6 +57,18 @@ impl Pd {
     pub async fn adopt_orphan(&self, request: &AdoptOrphanRequest) -> Result<Database> {
         let reply = self
             .once(|channel| async move { RecoveryClient::new(channel).adopt_orphan(request.clone()).await })
+            .await?;
+        Ok(reply.into_inner())
+    }
+
+    /// Gives up lost stores, and replaces the regions that have no quorum without them.
+    pub async fn recover_regions(&self, request: &RecoverRegionsRequest) -> Result<RecoverRegionsReply> {
+        let reply = self
+            .call(|channel| async move {
+                RecoveryClient::new(channel)
+                    .recover_regions(request.clone())
+                    .await
+            })
             .await?;
         Ok(reply.into_inner())
     }

@@ -11,11 +11,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use chainfire_client::{Client, KeepAlive, LeaseState};
+use flaredb_client::recovery::REBUILT_CONF_VER;
 use flaredb_client::wire::own::{
     AdoptOrphanRequest, ChangeRequest, ChangeStoreReply, ChangeStoreRequest, CreateRequest, HeartbeatReply,
     HeartbeatRequest, JoinReply, JoinRequest, ReconcileRequest, RegionReport, Rules, SettleReply,
     SettleRequest, StoreAddress,
 };
+use flaredb_client::wire::own::{RecoverRegionsReply, RecoverRegionsRequest};
 use flaredb_core::deadlock::Waits;
 use flaredb_core::keys::{BUILT_IN, KeyspaceId};
 use flaredb_core::map::{Entry, Report};
@@ -74,6 +76,7 @@ pub(crate) enum Event {
     Reconcile(Box<ReconcileRequest>, Reply<Rules>),
     AdoptOrphan(AdoptOrphanRequest, Reply<KeyspaceId>),
     DeleteOrphan(KeyspaceId, Reply<()>),
+    RecoverRegions(RecoverRegionsRequest, Reply<RecoverRegionsReply>),
 }
 
 pub(crate) type Reply<T> = oneshot::Sender<Result<T, Status>>;
@@ -319,6 +322,7 @@ impl Owner {
                 Event::Reconcile(request, reply) => answer(reply, self.reconcile(*request).await)?,
                 Event::AdoptOrphan(request, reply) => answer(reply, self.adopt_orphan(request).await)?,
                 Event::DeleteOrphan(id, reply) => answer(reply, self.delete_orphan(id).await)?,
+                Event::RecoverRegions(request, reply) => answer(reply, self.recover_regions(request).await)?,
             }
         }
         Ok(())
@@ -384,7 +388,10 @@ impl Owner {
             bootstrapped: cluster.record.bootstrapped,
             // Only those that nobody has led yet: a store that comes later gets its replicas as snapshots.
             regions: own
-                .filter(|entry| entry.region.epoch.version == 1 && entry.region.epoch.conf_ver == 1)
+                .filter(|entry| {
+                    let epoch = entry.region.epoch;
+                    (epoch.version, epoch.conf_ver) == (1, 1) || epoch.conf_ver == REBUILT_CONF_VER
+                })
                 .map(|entry| Bytes::from(entry.region.encode_to_vec()))
                 .collect(),
             stores: addresses(&cluster),

@@ -35,6 +35,7 @@ mod gc;
 mod http;
 mod keep;
 mod leader;
+mod lost_stores;
 mod orphans;
 mod pd;
 mod placement;

@@ -8,7 +8,8 @@
 use flaredb_client::wire::own::recovery_server::Recovery;
 use flaredb_client::wire::own::{
     AdoptOrphanRequest, CreateRequest, Database, DatabaseState, DeleteOrphanReply, DeleteOrphanRequest,
-    ListOrphansReply, ListOrphansRequest, OrphanDatabase, ReconcileRequest, Rules,
+    ListOrphansReply, ListOrphansRequest, OrphanDatabase, ReconcileRequest, RecoverRegionsReply,
+    RecoverRegionsRequest, Rules,
 };
 use flaredb_core::keys::KeyspaceId;
 use hearth_service::clock::now_ms;
@@ -70,6 +71,18 @@ impl Recovery for DatabaseService {
         let id = KeyspaceId(request.into_inner().keyspace);
         self.shared.ask(|reply| Event::DeleteOrphan(id, reply)).await?;
         Ok(Response::new(DeleteOrphanReply {}))
+    }
+
+    async fn recover_regions(
+        &self,
+        request: Request<RecoverRegionsRequest>,
+    ) -> Result<Response<RecoverRegionsReply>, Status> {
+        self.check_operator(&request)?;
+        let request = request.into_inner();
+        self.shared
+            .ask(|reply| Event::RecoverRegions(request, reply))
+            .await
+            .map(Response::new)
     }
 }
 

@@ -40,6 +40,7 @@ mod peers;
 #[cfg(feature = "planted-bugs")]
 mod planted;
 mod raw;
+mod rebuild;
 mod record;
 mod refused;
 mod rules;

@@ -173,6 +173,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
             looked_asleep: 0,
         };
         let merger = Merger::new(store.clone(), identity.clone(), addresses.clone());
+        crate::rebuild::spawn(&tasks, store.clone(), join.clone(), dir.clone());
         let heart = Heart {
             store: store.clone(),
             pd: pd.clone(),
@@ -280,6 +281,7 @@ async fn open(
         let state = dir.join("state");
         let engine = Engine::open(&state, &engine).map_err(StorageError::from)?;
         let tables = Tables::open(engine)?;
+        crate::rebuild::finish(&dir, node, &tables).map_err(|error| ServerError::State(error.to_string()))?;
         let shared = std::sync::Arc::new(Shared::default());
         let regions = tables.regions()?;
         let running = regions.iter().map(|region| region.id).collect();

@@ -1,0 +1,227 @@
+//! Replaces the regions that have lost their quorum together with some stores.
+//!
+//! Each is replaced by a new region with the same keys and a single replica: on a store that still has a replica of it, which
+//! keeps that data, or else on any store, empty. Stores learn of these regions when they join (`rebuild.rs` in the store), and
+//! the plan replicates them again. The new region's version makes every later report of the old one stale.
+
+use std::collections::BTreeSet;
+
+use flaredb_client::recovery::{REBUILT_CONF_VER, rebuilt_version};
+use flaredb_client::wire::own::{LostRegion, RecoverRegionsReply, RecoverRegionsRequest};
+use flaredb_core::map::Entry;
+use flaredb_core::region::{Epoch, Region, Replica};
+use tonic::Status;
+
+use crate::cluster::{Cluster, SILENT, StoreRecord};
+use crate::keep::KeepError;
+use crate::leader::Owner;
+
+/// The named stores, or all that are not responding.
+fn lost_stores(cluster: &Cluster, named: &[String]) -> Result<BTreeSet<u64>, Status> {
+    let silent = || cluster.stores.values().filter(|store| !store.lives());
+    if named.is_empty() {
+        return Ok(silent().map(|store| store.record.id).collect());
+    }
+    let find = |wanted: &String| {
+        let mut records = silent().map(|store| &store.record);
+        let found = records.find(|record| record.name == *wanted || wanted.parse() == Ok(record.id));
+        found.map(|record| record.id).ok_or_else(|| {
+            Status::invalid_argument(format!(
+                "`{wanted}` is not an unresponsive store; `hearth db status` lists the stores"
+            ))
+        })
+    };
+    named.iter().map(find).collect()
+}
+
+fn has_quorum(region: &Region, lost: &BTreeSet<u64>) -> bool {
+    let voters = || region.replicas.iter().filter(|replica| !replica.learner);
+    2 * voters().filter(|voter| !lost.contains(&voter.store)).count() > voters().count()
+}
+
+/// The remaining replica that is likely to have the most data.
+fn survivor(entry: &Entry, lost: &BTreeSet<u64>) -> Option<u64> {
+    let replicas = entry.region.replicas.iter();
+    replicas
+        .filter(|replica| !lost.contains(&replica.store))
+        .max_by_key(|replica| (replica.store == entry.leader, !replica.learner))
+        .map(|replica| replica.store)
+}
+
+/// The regions to replace, each with its survivor and the store of its replacement.
+fn plan(cluster: &Cluster, lost: &BTreeSet<u64>) -> Result<Vec<(Region, Option<u64>, u64)>, Status> {
+    let living = cluster.stores.values().filter(|store| store.lives());
+    let spare = living
+        .min_by_key(|store| store.record.draining)
+        .map(|store| store.record.id);
+    let spare =
+        spare.ok_or_else(|| Status::invalid_argument("no store is running; start one with `hearth up`"))?;
+    let broken = cluster
+        .regions
+        .iter()
+        .filter(|entry| !has_quorum(&entry.region, lost));
+    broken
+        .map(|entry| match survivor(entry, lost) {
+            Some(id) if !cluster.stores.get(&id).is_some_and(|store| store.lives()) => {
+                Err(Status::invalid_argument(format!(
+                    "store {id} has a replica of region {} and is not responding; start it, or name it as lost too",
+                    entry.region.id
+                )))
+            }
+            survivor => Ok((entry.region.clone(), survivor, survivor.unwrap_or(spare))),
+        })
+        .collect()
+}
+
+impl Owner {
+    pub(crate) async fn recover_regions(
+        &mut self,
+        request: RecoverRegionsRequest,
+    ) -> Result<Result<RecoverRegionsReply, Status>, KeepError> {
+        if self.term.began.elapsed() < SILENT {
+            return Ok(Err(Status::unavailable("the stores have not all reported yet")));
+        }
+        let planned = {
+            let cluster = self.term.cluster();
+            lost_stores(&cluster, &request.stores).and_then(|lost| {
+                let regions = plan(&cluster, &lost)?;
+                Ok((describe(&cluster, &lost, &regions), regions))
+            })
+        };
+        let (reply, regions) = match planned {
+            Ok(planned) => planned,
+            Err(status) => return Ok(Err(status)),
+        };
+        if request.dry_run {
+            return Ok(Ok(reply));
+        }
+        for (old, _, store) in regions {
+            match self.alloc(1).await? {
+                Ok(id) => self.replace_region(&old, id, store).await?,
+                Err(status) => return Ok(Err(status)),
+            }
+        }
+        for store in &reply.stores {
+            self.retire_store(*store).await?;
+        }
+        // Stores ask for their new regions whenever the rules change.
+        self.term.cluster().rules_revision += 1;
+        Ok(Ok(reply))
+    }
+
+    async fn replace_region(&self, old: &Region, id: u64, store: u64) -> Result<(), KeepError> {
+        let region = Region {
+            id,
+            start: old.start.clone(),
+            end: old.end.clone(),
+            epoch: Epoch {
+                conf_ver: REBUILT_CONF_VER,
+                version: rebuilt_version(old.epoch.version),
+            },
+            replicas: vec![Replica {
+                store,
+                learner: false,
+            }],
+            ..Region::default()
+        };
+        self.keep
+            .regions(std::slice::from_ref(&region), &[old.id])
+            .await?;
+        tracing::warn!(
+            old = old.id,
+            new = id,
+            store,
+            "replaced a region that lost its quorum"
+        );
+        self.term.cluster().regions.take(Entry {
+            region,
+            ..Entry::default()
+        });
+        Ok(())
+    }
+
+    /// Removes a lost store, or drains it while regions that kept their quorum still list it.
+    async fn retire_store(&mut self, id: u64) -> Result<(), KeepError> {
+        let listed = {
+            let cluster = self.term.cluster();
+            let is_listed = cluster
+                .regions
+                .iter()
+                .any(|entry| entry.region.replica(id).is_some());
+            cluster
+                .stores
+                .get(&id)
+                .filter(|_| is_listed)
+                .map(|store| store.record.clone())
+        };
+        if let Some(record) = listed {
+            return self
+                .note_store(StoreRecord {
+                    draining: true,
+                    ..record
+                })
+                .await;
+        }
+        self.settle_store(id, 0).await?;
+        self.keep.forget_store(id).await?;
+        self.term.cluster().stores.remove(&id);
+        Ok(())
+    }
+}
+
+fn describe(
+    cluster: &Cluster,
+    lost: &BTreeSet<u64>,
+    regions: &[(Region, Option<u64>, u64)],
+) -> RecoverRegionsReply {
+    let keyspaces = cluster.keyspaces();
+    let regions = regions.iter().map(|(region, survivor, _)| {
+        let keyspace = region.keyspace().map(|(_, id)| id);
+        let database = keyspaces.iter().find(|(_, id)| Some(*id) == keyspace);
+        LostRegion {
+            region: region.id,
+            database: database.map(|(name, _)| name.clone()).unwrap_or_default(),
+            survivor: survivor.unwrap_or(0),
+        }
+    });
+    RecoverRegionsReply {
+        stores: lost.iter().copied().collect(),
+        regions: regions.collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entry(voters: &[u64], learners: &[u64], leader: u64) -> Entry {
+        let replicas = voters.iter().chain(learners).map(|store| Replica {
+            store: *store,
+            learner: learners.contains(store),
+        });
+        Entry {
+            region: Region {
+                replicas: replicas.collect(),
+                ..Region::default()
+            },
+            leader,
+            ..Entry::default()
+        }
+    }
+
+    #[test]
+    fn only_a_region_without_a_majority_of_voters_is_replaced() {
+        let lost = BTreeSet::from([1, 2]);
+        assert!(has_quorum(&entry(&[2, 3, 4], &[1], 0).region, &lost));
+        assert!(!has_quorum(&entry(&[1, 2, 3], &[4, 5], 0).region, &lost));
+        assert!(!has_quorum(&entry(&[2, 3], &[], 0).region, &lost));
+    }
+
+    #[test]
+    fn the_last_leader_survives_before_a_voter_and_a_voter_before_a_learner() {
+        let lost = BTreeSet::from([1, 2, 3]);
+        assert_eq!(survivor(&entry(&[1, 2, 3, 4, 5], &[6], 4), &lost), Some(4));
+        assert_eq!(survivor(&entry(&[1, 2, 4], &[6], 1), &lost), Some(4));
+        assert_eq!(survivor(&entry(&[1, 2, 3], &[], 1), &lost), None);
+    }
+}

@@ -1,0 +1,163 @@
+//! Creates the regions that `hearth db recover` has placed on this store.
+//!
+//! ```text
+//!   no replica of those keys here --> the region is created at once, empty
+//!   an old replica is here -------> file `rebuild` --restart--> its whole log is applied --> the new region takes over its data
+//! ```
+//!
+//! The old replica's log may hold acknowledged writes that it never saw committed. Only a stopped Raft host can apply those.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io};
+
+use flaredb_client::recovery::{REBUILT_CONF_VER, rebuild_count};
+use flaredb_client::wire::own::{JoinReply, JoinRequest};
+use flaredb_core::region::Region;
+use hearth_service::tasks::{Kind, Tasks};
+use kv_engine::Batch;
+use prost::Message;
+use raft_host::offline::{self, OfflineError};
+use raft_host::{DefaultFileSystem, HostConfig};
+
+use crate::groups;
+use crate::outbox::Addresses;
+use crate::store::{MAX_ENTRY_BYTES, Store};
+use crate::tables::{StorageError, Tables};
+
+/// The placement driver's reply, kept across the restart.
+const FILE: &str = "rebuild";
+const POLL: Duration = Duration::from_secs(1);
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RebuildError {
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+    #[error("cannot read or write the file `{FILE}`: {0}")]
+    File(#[from] io::Error),
+    #[error("cannot apply the log of a replica that lost its quorum: {0}")]
+    Log(#[from] OfflineError),
+    #[error("restarting to recover regions from this store's replicas")]
+    Restart,
+}
+
+fn overlap(a: &Region, b: &Region) -> bool {
+    a.overlaps(&b.start, &b.end)
+}
+
+/// The replacement regions in `reply` that do not exist here yet, and the old replicas of their keys.
+fn pending(tables: &Tables, reply: &JoinReply) -> Result<(Vec<Region>, Vec<Region>), StorageError> {
+    let mut local = tables.regions()?;
+    let mut new = Vec::new();
+    for bytes in &reply.regions {
+        let region = Region::decode(bytes.clone()).map_err(|_| StorageError::Damaged("recovered region"))?;
+        // A region that was split off a replacement looks like one, and may be known to the driver first.
+        let is_here = |own: &Region| {
+            overlap(own, &region) && rebuild_count(own.epoch.version) >= rebuild_count(region.epoch.version)
+        };
+        if region.epoch.conf_ver == REBUILT_CONF_VER
+            && !local.iter().any(is_here)
+            && tables.gone(region.id)?.is_none()
+        {
+            new.push(region);
+        }
+    }
+    local.retain(|own| new.iter().any(|region| overlap(own, region)));
+    Ok((new, local))
+}
+
+/// Replaces the records only: all regions of a store share its tables, so the data stays where it is.
+fn replace(tables: &Tables, new: &[Region], old: &[Region]) -> Result<(), StorageError> {
+    let mut batch = Batch::new();
+    old.iter()
+        .for_each(|region| tables.delete_region(&mut batch, region));
+    for region in new {
+        let collected = old
+            .iter()
+            .filter(|own| overlap(own, region))
+            .map(|own| own.collected)
+            .max();
+        tables.put_region(
+            &mut batch,
+            &Region {
+                collected: collected.unwrap_or(0),
+                ..region.clone()
+            },
+        );
+    }
+    tables.engine.write(batch)?;
+    tracing::warn!(
+        regions = new.len(),
+        from_replicas = old.len(),
+        "recovered regions"
+    );
+    Ok(tables.engine.persist()?)
+}
+
+/// Asks for replacement regions whenever the rules change.
+pub(crate) fn spawn(tasks: &Tasks, store: Store, join: JoinRequest, directory: PathBuf) {
+    let stop = tasks.clone();
+    tasks.spawn("rebuild", Kind::Critical, async move {
+        let mut seen = None;
+        while tokio::time::timeout(POLL, stop.stopping()).await.is_err() {
+            let revision = Some(store.rules.revision());
+            if revision == seen || !store.tables.is_bootstrapped()? {
+                continue;
+            }
+            let reply = tokio::select! {
+                reply = store.pd.join(&join) => reply,
+                () = stop.stopping() => break,
+            };
+            if let Ok(reply) = reply {
+                begin(&store, &reply, &directory)?;
+                seen = revision;
+            }
+        }
+        Ok(())
+    });
+}
+
+fn begin(store: &Store, reply: &JoinReply, directory: &Path) -> Result<(), RebuildError> {
+    if reply.regions.is_empty() {
+        return Ok(());
+    }
+    let (new, old) = pending(&store.tables, reply)?;
+    if !old.is_empty() {
+        hearth_service::fs::write_atomic(&directory.join(FILE), &reply.encode_to_vec(), 0o600)?;
+        return Err(RebuildError::Restart);
+    }
+    if !new.is_empty() {
+        replace(&store.tables, &new, &[])?;
+        new.iter().for_each(|region| store.shared.set(region));
+    }
+    Ok(())
+}
+
+/// Completes a recovery that needed a restart. Call it before any Raft group is opened.
+pub(crate) fn finish(directory: &Path, store: u64, tables: &Tables) -> Result<(), RebuildError> {
+    let path = directory.join(FILE);
+    let reply = match fs::read(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        bytes => JoinReply::decode(bytes?.as_slice()).map_err(io::Error::other)?,
+    };
+    let host = HostConfig {
+        node: store,
+        log_dir: directory.join("raft"),
+        max_proposal_bytes: MAX_ENTRY_BYTES,
+        ..HostConfig::default()
+    };
+    for region in pending(tables, &reply)?.1 {
+        let group = groups::config(&region, tables, &Arc::default(), &Addresses::default())?;
+        match offline::settle(&host, Arc::new(DefaultFileSystem), group) {
+            Ok(_) | Err(OfflineError::NoGroup(_)) => {}
+            Err(error @ OfflineError::Open(_)) => return Err(error.into()),
+            // What was applied until then is still the best copy that there is.
+            Err(error) => tracing::error!(region = region.id, %error, "the last writes to a region are lost"),
+        }
+    }
+    // Again, because the logs may have split or merged regions.
+    let (new, old) = pending(tables, &reply)?;
+    replace(tables, &new, &old)?;
+    Ok(fs::remove_file(path)?)
+}
