@@ -40,7 +40,7 @@ pub(crate) fn answer(node: &Node, request: &JoinRequest) -> Result<JoinReply, St
         check_token(expected, &request.token)?;
     }
     if request.cluster != node.config.cluster_id() {
-        return Err(Refusal::Cluster.status());
+        return Err(super::adopt::refusal(&node.config));
     }
     let table = node.shared.members();
     if request.level < table.level() {
@@ -169,7 +169,11 @@ fn hopeless(error: &Status, own: &str) -> Option<ServerError> {
         .then(|| ServerError::Unjoined(format!("{own} is refused: {}", error.message())))
 }
 
-async fn ask_one(endpoint: &str, identity: &Identity, request: &JoinRequest) -> Result<JoinReply, Status> {
+pub(super) async fn ask_one(
+    endpoint: &str,
+    identity: &Identity,
+    request: &JoinRequest,
+) -> Result<JoinReply, Status> {
     let channel = connect(endpoint, identity).map_err(|error| Status::invalid_argument(error.to_string()))?;
     let mut peer = PeerClient::new(channel).max_decoding_message_size(MAX_FRAME_BYTES);
     match timeout(ATTEMPT, peer.join(request.clone())).await {
@@ -178,7 +182,7 @@ async fn ask_one(endpoint: &str, identity: &Identity, request: &JoinRequest) -> 
     }
 }
 
-fn token(file: Option<&Path>) -> Result<String, ServerError> {
+pub(super) fn token(file: Option<&Path>) -> Result<String, ServerError> {
     let Some(path) = file else {
         return Ok(String::new());
     };
