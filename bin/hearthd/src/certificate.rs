@@ -1,10 +1,12 @@
-//! Gets a process the certificate that it lacks: its role is new on this node, or the public name has changed.
+//! Gets a process the certificate that it lacks: its role is new on this node, the public name has changed, or the one that it
+//! has is outside its validity because the machine was off or its clock was wrong.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use hearth_node::{Layout, Process, pki, roles};
 use hearth_service::pki::{signing_request, write_private};
+use hearth_service::tasks::{Kind, Tasks};
 use hearth_service::tls::Identity;
 use iam_client::AegisClient;
 use iam_client::wire::{IssueRequest, RenewRequest};
@@ -13,8 +15,63 @@ use iam_client::wire::{IssueRequest, RenewRequest};
 const AEGIS_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How often a running process compares its certificate with the clock.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Replaces a lapsed certificate without Aegis, which would refuse it.
+async fn renew_lapsed(layout: &Layout, identity: &Identity) -> Result<()> {
+    if !pki::is_lapsed(layout, identity) {
+        return Ok(());
+    }
+    if pki::has_ca_key(layout) {
+        pki::renew_lapsed(layout)?;
+    } else {
+        let urls = layout
+            .endpoints(roles::KINDLING)
+            .into_iter()
+            .map(|endpoint| format!("https://{endpoint}"));
+        kindling_client::renewal::reissue(&Vec::from_iter(urls).join(","), identity).await?;
+    }
+    tracing::warn!("replaced a certificate that was not valid at this machine's time or address");
+    Ok(())
+}
+
+/// Keeps the certificate valid when the clock is set while the process runs.
+pub(crate) fn spawn_lapse_check(layout: Layout, process: &Process, tasks: &Tasks) {
+    let Ok(identity) = Identity::load(&layout.tls(&process.name)) else {
+        return;
+    };
+    let stop = tasks.clone();
+    tasks.spawn("certificate-lapse-check", Kind::Background, async move {
+        let mut has_failed = false;
+        while tokio::time::timeout(CHECK_INTERVAL, stop.stopping())
+            .await
+            .is_err()
+        {
+            let outcome = tokio::select! {
+                outcome = renew_lapsed(&layout, &identity) => outcome,
+                () = stop.stopping() => break,
+            };
+            if let (Err(error), false) = (&outcome, has_failed) {
+                tracing::error!(
+                    error = format!("{error:#}"),
+                    "the certificate is not valid now; check the clock"
+                );
+            }
+            has_failed = outcome.is_err();
+        }
+        Ok(())
+    });
+}
+
 /// Fails only if the process is left without any certificate.
 pub(crate) async fn ensure(layout: &Layout, process: &Process) -> Result<()> {
+    if let Err(error) = pki::renew_lapsed(layout) {
+        tracing::warn!(
+            error = hearth_service::tasks::chain(&error),
+            "cannot replace a lapsed certificate"
+        );
+    }
     let has_one = Identity::load(&layout.tls(&process.name)).is_ok();
     // Renewing is the job of the running process.
     if has_one && (!process.role.public || pki::is_current(layout, process)) {
@@ -52,7 +109,7 @@ pub(crate) async fn ensure(layout: &Layout, process: &Process) -> Result<()> {
     Ok(())
 }
 
-/// A joined node has no CA key. Aegis issues any service's certificate to Kindling, and a node's to that node.
+/// A node that has just joined has no CA key. Aegis issues any service's certificate to Kindling, and a node's to that node.
 async fn request(layout: &Layout, process: &Process) -> Result<()> {
     let (key, csr) = signing_request(&process.identity)?;
     let client = |certificate: &str| {

@@ -153,6 +153,9 @@ impl Job<'_> {
             if let Some(node) = node.filter(|_| supervised && self.role.name == supervise::KINDLING) {
                 supervise::spawn_added_roles(&node.layout.data, &tasks);
             }
+            if let Some(node) = node.filter(|node| node.layout.tls(&node.process.name) == tls) {
+                certificate::spawn_lapse_check(node.layout.clone(), &node.process, &tasks);
+            }
             start(&tasks);
             tasks
                 .run_until_signal(Duration::from_secs(service.shutdown_grace_s))

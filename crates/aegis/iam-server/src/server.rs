@@ -148,6 +148,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         .sealed(secrets.sealer.request_key().as_ref());
         let store = Store::Chainfire(ChainfireStore::new(client, secrets.sealer.clone()));
         let aegis = open(store, authorizer, settings, &secrets, &tasks).await?;
+        let aegis = aegis.at(config.service.address);
         let in_files = secrets
             .ca_key
             .as_ref()
@@ -161,6 +162,9 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
             .map(|url| url.trim_end_matches('/'));
         tend_first(&aegis, &mut witness, previous_issuer, &tasks).await?;
 
+        if let Err(error) = tend_key_file(&aegis, &config.aegis.ca_key).await {
+            tracing::warn!(error = %chain(&error), "cannot store the CA key; retrying later");
+        }
         let health = Health::new(&config.service.name);
         health.register(|registry| aegis.metrics().register(registry));
         watch_readiness(&aegis, &health, &tasks);
@@ -276,11 +280,10 @@ async fn tend_first(
     }
 }
 
-/// On the first machine `hearth up` signs with this file what has run out while everything was off.
+/// Every control-plane node signs with this file the certificates that have expired while everything was off. It is no more
+/// secret than the seal key beside it, which opens the same key in Chainfire.
 async fn tend_key_file(aegis: &Aegis, file: &Path) -> Result<(), ApiError> {
-    let Ok(known) = std::fs::read_to_string(file) else {
-        return Ok(());
-    };
+    let known = std::fs::read_to_string(file).unwrap_or_default();
     let (authority, _) = aegis.signing_authority().await?;
     // Never a key that the machine does not trust for one that it does.
     let trusted = std::fs::read_to_string(file.with_extension("crt")).unwrap_or_default();

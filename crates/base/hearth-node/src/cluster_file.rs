@@ -1,6 +1,6 @@
 //! `conf/cluster.toml`: the choices that a node was created with, in the format of release 0.1.0.
 //!
-//! It is written once and last, so it marks a finished node. It is the source of the spec of a 0.1.0 node, and the
+//! It is written last, and again only when the address changes, so it marks a finished node. It is the source of the spec of a 0.1.0 node, and the
 //! record that the spec's immutable settings are checked against.
 
 use std::net::IpAddr;
@@ -82,6 +82,10 @@ impl ClusterFile {
             .map(|machine| &machine.node)
             .or(self.name.as_ref());
         name.ok_or_else(|| NodeError::invalid("name", "the node name in conf/cluster.toml is damaged"))
+    }
+
+    pub(crate) fn machine_name(self) -> Option<String> {
+        self.machine.map(|machine| machine.name)
     }
 
     pub(crate) fn of(layout: &Layout) -> Self {

@@ -10,10 +10,12 @@
 //! Entry points: [`NodeSpec`], [`roles::ROLES`], [`Layout::load`], [`Layout::processes`], [`Layout::config`],
 //! [`Layout::sync`], [`SpecFile`].
 //!
-//! Invariants: only [`Layout::sync`], [`Layout::save_spec`], [`Layout::drop_edits`] and [`pki`] write files; an edit in
+//! Invariants: only [`Layout::sync`], [`Layout::save_spec`], [`Layout::save_address`],
+//! [`Layout::drop_edits`] and [`pki`] write files; an edit in
 //! `conf/` is never lost; the files that release 0.1.0 reads get no key and no role that it does not know, so a
 //! rollback starts.
 
+mod address;
 mod cluster_file;
 mod document;
 mod error;

@@ -1,4 +1,5 @@
-//! A node's certificates: which names they carry, and issuing them on the node that has the CA key.
+//! A node's certificates: which names they carry, and issuing them on a node that has the CA key, as every
+//! control-plane node has once its Aegis has run.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -15,6 +16,8 @@ use crate::{Layout, NodeError, Process};
 /// A certificate with less time left is issued again: its process was off too long to renew it.
 const RENEW_BELOW: Duration = Duration::from_secs(3 * 24 * 3600);
 
+const OPERATOR: &str = "operator/root";
+
 fn names(layout: &Layout, certificate: &str) -> Option<PeerNames> {
     let leaf = CertificateDer::from_pem_file(layout.tls(certificate).cert).ok()?;
     Some(PeerNames::of(&leaf))
@@ -25,10 +28,12 @@ fn names(layout: &Layout, certificate: &str) -> Option<PeerNames> {
 #[must_use]
 pub fn machine_name(layout: &Layout) -> String {
     let assigned = names(layout, &layout.operator()).and_then(|names| names.machine().map(str::to_owned));
-    assigned.unwrap_or_else(|| {
-        // It is a DNS label, too.
-        format!("{:.57}-first", layout.spec.name.as_str())
-    })
+    assigned
+        .or_else(|| layout.recorded_machine_name())
+        .unwrap_or_else(|| {
+            // It is a DNS label, too.
+            format!("{:.57}-first", layout.spec.name.as_str())
+        })
 }
 
 fn public_name<'a>(layout: &'a Layout, process: &Process) -> Option<&'a String> {
@@ -44,7 +49,57 @@ pub fn is_current(layout: &Layout, process: &Process) -> bool {
 
 fn is_valid(layout: &Layout, certificate: &str) -> bool {
     let identity = Identity::load(&layout.tls(certificate));
-    identity.is_ok_and(|identity| identity.validity().1 > SystemTime::now() + RENEW_BELOW)
+    identity.is_ok_and(|identity| {
+        !is_lapsed(layout, &identity) && identity.validity().1 > SystemTime::now() + RENEW_BELOW
+    })
+}
+
+/// Whether peers refuse a certificate now: it has expired, a wrong clock has dated it ahead, or it lacks the node's address.
+#[must_use]
+pub fn is_lapsed(layout: &Layout, identity: &Identity) -> bool {
+    let (not_before, not_after) = identity.validity();
+    !(not_before..not_after).contains(&SystemTime::now())
+        || layout
+            .spec
+            .address
+            .is_some_and(|address| !identity.names().ips.contains(&address))
+}
+
+/// Whether this node can issue its own certificates.
+#[must_use]
+pub fn has_ca_key(layout: &Layout) -> bool {
+    layout.pki("ca.key").exists()
+}
+
+/// Issues the node's lapsed certificates again, if it has the CA key. They keep their machine name, so a machine that was
+/// removed stays refused.
+///
+/// # Errors
+/// As [`ensure_process`].
+pub fn renew_lapsed(layout: &Layout) -> Result<(), NodeError> {
+    let needs_renewal = |name: &str| {
+        has_ca_key(layout)
+            && Identity::load(&layout.tls(name)).is_ok_and(|identity| is_lapsed(layout, &identity))
+    };
+    for process in layout
+        .processes()
+        .iter()
+        .filter(|process| needs_renewal(&process.name))
+    {
+        ensure_process(layout, process)?;
+    }
+    if needs_renewal("root") {
+        ensure_operator(layout)?;
+    }
+    Ok(())
+}
+
+/// Issues the operator's certificate of a new first node under the machine name that its other certificates will get too.
+///
+/// # Errors
+/// As [`ensure_process`].
+pub fn name_machine(layout: &Layout, machine: &str) -> Result<(), NodeError> {
+    issue(layout, machine, "root", OPERATOR, None)
 }
 
 /// Issues a process's certificate with the CA key in `pki/`, unless it [`is_current`].
@@ -58,6 +113,7 @@ pub fn ensure_process(layout: &Layout, process: &Process) -> Result<(), NodeErro
     }
     issue(
         layout,
+        &machine_name(layout),
         &process.name,
         &process.identity,
         public_name(layout, process),
@@ -73,11 +129,12 @@ pub fn ensure_operator(layout: &Layout) -> Result<(), NodeError> {
     if is_valid(layout, "root") {
         return Ok(());
     }
-    issue(layout, "root", "operator/root", None)
+    name_machine(layout, &machine_name(layout))
 }
 
 fn issue(
     layout: &Layout,
+    machine: &str,
     certificate: &str,
     identity: &str,
     public_name: Option<&String>,
@@ -88,9 +145,7 @@ fn issue(
     };
     let authority = Authority::load(&read("ca.crt")?, &read("ca.key")?)?;
     let spec = &layout.spec;
-    let machine = spec
-        .address
-        .map(|_| machines::dns_name(&machine_name(layout), &spec.domain));
+    let machine = spec.address.map(|_| machines::dns_name(machine, &spec.domain));
     let request = LeafRequest {
         trust_domain: spec.domain.clone(),
         path: identity.to_owned(),

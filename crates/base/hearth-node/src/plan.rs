@@ -5,12 +5,20 @@ use std::path::{Path, PathBuf};
 use hearth_service::config::TlsConfig;
 use serde::{Deserialize, Serialize};
 
-use crate::{Layout, NodeError, document};
+use crate::{Layout, NodeError, Process, document};
 
 /// The supervisor reloads its plan when this file in the data directory appears, and then removes it.
 pub const RELOAD_FILE: &str = "run/reload";
 /// A copy of the pid file of a supervisor that follows the node spec; that of release 0.1.0 does not write it.
 pub const FOLLOWS_SPEC_FILE: &str = "run/supervisor.follows-spec";
+
+/// While this file is in the data directory, `hearth cluster restore` has not filled the databases yet, and only
+/// [`RESTORE_ROLES`] run.
+pub const RESTORING_FILE: &str = "restoring";
+/// Replaces [`RESTORING_FILE`]. In Kindling's data directory, it says that the recorded machines are lost.
+pub const RESTORED_FILE: &str = "restored";
+/// The roles that a restore needs before all others.
+pub const RESTORE_ROLES: [&str; 3] = ["chainfire", "flaredb-pd", "flaredb-server"];
 
 /// The contents of `conf/processes.toml`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,6 +70,13 @@ impl Plan {
         layout.sync()?;
         let mut plan = Self::read(data)?;
         plan.add_missing(Self::derive(&layout).process);
+        // The readiness probes need a valid certificate before any process runs. Each process reports its own failure.
+        let _ = crate::pki::renew_lapsed(&layout);
+        if data.join(RESTORING_FILE).exists() {
+            let is_needed = |process: Process| RESTORE_ROLES.contains(&process.role.name);
+            plan.process
+                .retain(|entry| layout.process(&entry.name).is_some_and(is_needed));
+        }
         Ok(plan)
     }
 

@@ -29,13 +29,14 @@ pub struct NodeSpec {
     /// DNS domain of the cluster, and the trust domain of its certificates. Cannot be changed.
     #[serde(default = "default_domain")]
     pub domain: String,
-    /// Address at which other machines reach this one. Without it, everything listens on loopback only. Cannot be changed.
+    /// Address at which other machines reach this one. Without it, everything listens on loopback only. Change it with
+    /// `hearth up --address`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<IpAddr>,
     /// What the node runs: any of `control-plane`, `compute`, `store`, `dns`, `database` and `identity`.
     #[serde(default = "default_roles")]
     pub roles: Vec<RoleSet>,
-    /// Whether the node joined an existing cluster. Such a node has no CA key. Cannot be changed.
+    /// Whether the node joined an existing cluster. Cannot be changed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub joined: bool,
     /// Issuer of user tokens while `[public]` sets none. Default: the URL of this node's Aegis.

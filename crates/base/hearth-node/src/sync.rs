@@ -43,11 +43,15 @@ impl Layout {
         }
         self.write_plan()?;
         if !Self::exists(&self.data) {
-            let path = ClusterFile::path(&self.data);
-            let header = ClusterFile::header(&self.spec.name);
-            write_table(&path, &header, &table(&path, &ClusterFile::of(self))?, &[])?;
+            self.write_cluster_file()?;
         }
         Ok(())
+    }
+
+    pub(crate) fn write_cluster_file(&self) -> Result<(), NodeError> {
+        let path = ClusterFile::path(&self.data);
+        let header = ClusterFile::header(&self.spec.name);
+        write_table(&path, &header, &table(&path, &ClusterFile::of(self))?, &[])
     }
 
     /// Writes `self.spec` to `conf/node.toml`, keeping the comments there. [`Layout::sync`] should follow.
@@ -137,7 +141,7 @@ impl Layout {
         Ok(Some(directory))
     }
 
-    fn write_spec(&self, file: &SpecFile) -> Result<(), NodeError> {
+    pub(crate) fn write_spec(&self, file: &SpecFile) -> Result<(), NodeError> {
         let path = SpecFile::path(&self.data);
         if document::read(&path)?.as_deref() == Some(file.text()) {
             return Ok(());

@@ -14,6 +14,7 @@ pub mod cluster;
 pub mod manifest;
 pub mod metal;
 pub mod release;
+pub mod renewal;
 mod rest;
 mod token;
 pub mod types;

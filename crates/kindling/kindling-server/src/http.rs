@@ -39,6 +39,7 @@ fn api() -> Api<App> {
         .routes(routes!(create_token))
         .routes(routes!(get_join_plan))
         .routes(routes!(join))
+        .routes(routes!(crate::reissue::reissue_certificate))
         .routes(routes!(get_seal_key))
         .routes(routes!(get_membership))
         .routes(routes!(list_machines))

@@ -92,11 +92,20 @@ impl App {
         loop {
             retry.attempt().await?;
             let machines = self.store.machines().await?;
+            // The name of a removed node carries its VMs and volumes, so it is given out only when asked for.
+            let revoked = self.store.revoked().await?;
+            let was_used = |name: &Name| {
+                revoked.iter().any(|machine| {
+                    machine
+                        .rsplit_once('-')
+                        .is_some_and(|(node, _)| node == name.as_str())
+                })
+            };
             let node = match name {
                 Some(node) => node.clone(),
                 None => (1..=MAX_NUMBERED)
                     .filter_map(|number| format!("node{number:02}").parse().ok())
-                    .find(|name| !machines.contains_key(name))
+                    .find(|name| !machines.contains_key(name) && !was_used(name))
                     .ok_or_else(|| invalid("all numbered node names are taken; choose one with --name"))?,
             };
             let before = machines.get(&node);
@@ -201,7 +210,7 @@ impl App {
     }
 
     /// Two machines at one address could impersonate each other.
-    async fn check_address_is_free(&self, node: &Name, address: IpAddr) -> Result<(), ApiError> {
+    pub(crate) async fn check_address_is_free(&self, node: &Name, address: IpAddr) -> Result<(), ApiError> {
         let machines = self.store.machines().await?;
         let other = machines
             .iter()
@@ -216,7 +225,7 @@ impl App {
         )))
     }
 
-    async fn issue_certificates(
+    pub(crate) async fn issue_certificates(
         &self,
         machine: &str,
         address: IpAddr,

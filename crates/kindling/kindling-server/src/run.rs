@@ -96,8 +96,10 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         let (stop, node) = (tasks.clone(), config.kindling.node.clone());
         let (own, file, ready) = (store.clone(), refused_file(&config.tls.ca), health.clone());
         let roster = config.service.data_dir.join(crate::roster::FILE);
+        let data_dir = config.service.data_dir.clone();
         tasks.spawn("machines", Kind::Background, async move {
             let work = async {
+                crate::restored::remove_lost_machines(&own, &data_dir, &machine).await;
                 register(&own, &node, machine, address, roles).await;
                 refused::run(own.clone(), file, roster, ready).await;
             };
@@ -135,7 +137,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
     })
 }
 
-/// Writes the record of the first machine, which needed no token, and keeps the roles in this machine's record current.
+/// Writes the record of the first machine, which needed no token, and keeps the roles and address in this machine's record current.
 async fn register(store: &Store, node: &Name, machine: String, address: IpAddr, roles: Option<Roles>) {
     let first = MachineRecord {
         v: VERSION,
@@ -153,21 +155,18 @@ async fn register(store: &Store, node: &Name, machine: String, address: IpAddr, 
             let Some(stored) = store.machine(node).await? else {
                 return store.put(node, 0, &first).await;
             };
-            match roles.clone() {
-                Some(roles) if stored.value.machine == first.machine && stored.value.roles != roles => {
-                    store
-                        .put(
-                            node,
-                            stored.revision,
-                            &MachineRecord {
-                                roles,
-                                ..stored.value
-                            },
-                        )
-                        .await
-                }
-                _ => Ok(true),
+            let mut current = stored.value.clone();
+            current.roles = roles.clone().unwrap_or(current.roles);
+            if let Stage::Joined {
+                address: recorded, ..
+            } = &mut current.stage
+            {
+                *recorded = address;
             }
+            if current.machine != first.machine || current == stored.value {
+                return Ok(true);
+            }
+            store.put(node, stored.revision, &current).await
         }
         .await;
         match entered {

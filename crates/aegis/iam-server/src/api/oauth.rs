@@ -254,7 +254,7 @@ pub(super) fn server_metadata(issuer: &str) -> serde_json::Value {
 #[utoipa::path(get, path = "/.well-known/openid-configuration", tag = "oauth",
     responses((status = 200, description = "The metadata", body = serde_json::Value)))]
 pub(super) async fn discovery(aegis: Aegis) -> Json<serde_json::Value> {
-    Json(server_metadata(aegis.issuer()))
+    Json(aegis.with_issuer(server_metadata(aegis.base_url())))
 }
 
 /// Get OAuth server metadata
@@ -263,7 +263,7 @@ pub(super) async fn discovery(aegis: Aegis) -> Json<serde_json::Value> {
 #[utoipa::path(get, path = "/.well-known/oauth-authorization-server", tag = "oauth",
     responses((status = 200, description = "The metadata", body = serde_json::Value)))]
 pub(super) async fn metadata(aegis: Aegis) -> Json<serde_json::Value> {
-    Json(server_metadata(aegis.issuer()))
+    Json(aegis.with_issuer(server_metadata(aegis.base_url())))
 }
 
 /// Get token signing keys

@@ -107,7 +107,7 @@ impl Aegis {
             )
             .put(device_key(&handle), &record);
         self.store().commit(commit).await?;
-        let verification_uri = format!("{}/device", self.issuer());
+        let verification_uri = format!("{}/device", self.base_url());
         Ok(DeviceAuthorization {
             device_code: secret.reveal(),
             verification_uri_complete: format!("{verification_uri}?user_code={code}"),

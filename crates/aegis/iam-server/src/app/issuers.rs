@@ -80,6 +80,9 @@ impl Aegis {
         let mut accepted = self.accepted_issuers().into_iter();
         Self {
             inner: self.inner.clone(),
+            address: self.address,
+            node_url: super::node_url::node_url(&self.settings().public_url, self.address, host)
+                .map(Arc::from),
             issuer: accepted
                 .find(|url| is_same_origin(url, &requested))
                 .map(Arc::from),

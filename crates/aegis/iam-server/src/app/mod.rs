@@ -17,6 +17,7 @@ mod keys;
 mod limiter;
 mod metrics;
 mod mutate;
+mod node_url;
 pub mod openid;
 mod passkeys;
 mod paths;
@@ -82,6 +83,10 @@ pub struct Aegis {
     inner: SyncArc<Inner>,
     /// The published issuer that the current request was addressed to; `None`: `public_url`.
     issuer: Option<Arc<str>>,
+    /// Where other machines reach this node.
+    address: Option<std::net::IpAddr>,
+    /// This node's URL for the current request, if the issuer is another node's address.
+    node_url: Option<Arc<str>>,
 }
 
 struct Inner {

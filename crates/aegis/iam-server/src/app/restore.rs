@@ -61,6 +61,9 @@ const SEALED_FOR: &str = "witness";
 /// Records that change in one transaction; a group can have 60 KiB, and a request 1.5 MiB.
 const TOGETHER: usize = 20;
 
+/// `hearth cluster restore` leaves this file beside the witness: the operator trusts the backup's credentials.
+const KEEP_CREDENTIALS: &str = "keep-credentials";
+
 type Records = BTreeMap<String, Value>;
 
 /// What a server knows apart from the store.
@@ -109,7 +112,16 @@ impl Aegis {
             .transpose()?;
         let home = home.map(|home| home.cluster_id);
         if home != Some(cluster_id) {
-            let testimony = self.testimony(&witness.file)?;
+            let mut testimony = self.testimony(&witness.file)?;
+            if testimony.is_none() && witness.file.with_file_name(KEEP_CREDENTIALS).exists() {
+                let (generation, records) = (self.policy().await?.0, self.lasting().await?);
+                testimony = Some(Testimony {
+                    v: VERSION,
+                    cluster_id,
+                    generation,
+                    records,
+                });
+            }
             let before = home
                 .or(testimony.as_ref().map(|said| said.cluster_id))
                 .unwrap_or(cluster_id);
@@ -174,6 +186,8 @@ impl Aegis {
         write_private(&witness.file, &bytes)
             .map_err(|error| ApiError::internal("writing the revocation snapshot", error))?;
         witness.written_at = at;
+        // The witness takes precedence from now on, so a marker that stays does no harm.
+        let _ = std::fs::remove_file(witness.file.with_file_name(KEEP_CREDENTIALS));
         Ok(())
     }
 

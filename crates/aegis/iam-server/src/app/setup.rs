@@ -115,6 +115,8 @@ impl Aegis {
         };
         Ok(Self {
             issuer: None,
+            address: None,
+            node_url: None,
             inner: SyncArc::new(Inner {
                 archive: Archive::new(store.clone(), settings.audit_database.clone()),
                 store,

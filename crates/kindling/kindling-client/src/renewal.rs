@@ -1,0 +1,73 @@
+//! Replaces a certificate that has expired, is not valid yet, or lacks the machine's address, on a machine without the CA key.
+
+use std::fs;
+use std::time::UNIX_EPOCH;
+
+use hearth_service::fs::write_atomic;
+use hearth_service::rest::RestError;
+use hearth_service::tls::Identity;
+use reqwest::Method;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::KindlingClient;
+
+/// Request for a new certificate with the key and identity of an old one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ReissueRequest {
+    /// The old certificate in PEM format.
+    #[schema(max_length = 8192)]
+    pub certificate: String,
+    /// A time at which it is valid, in seconds since the Unix epoch.
+    pub valid_at: u64,
+    /// PKCS#10 request in PEM format, signed with the old certificate's key.
+    #[schema(max_length = 8192)]
+    pub csr: String,
+}
+
+/// A new certificate.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ReissuedCertificate {
+    /// The certificate in PEM format.
+    pub certificate: String,
+}
+
+/// Why a certificate was not replaced.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ReissueError {
+    /// Kindling is unreachable or refuses the machine.
+    #[error(transparent)]
+    Kindling(#[from] RestError),
+    /// A file in `pki/` is unusable.
+    #[error("cannot read or write the certificate's files")]
+    File(#[from] std::io::Error),
+}
+
+/// Gets a new certificate for `identity` from the first of the comma-separated `urls` that responds, and stores it.
+///
+/// # Errors
+/// [`ReissueError`]; the old certificate is unchanged then.
+pub async fn reissue(urls: &str, identity: &Identity) -> Result<(), ReissueError> {
+    let files = identity.files();
+    let csr = rcgen::KeyPair::from_pem(&fs::read_to_string(&files.key)?)
+        .and_then(|key| rcgen::CertificateParams::default().serialize_request(&key)?.pem());
+    let not_before = identity
+        .validity()
+        .0
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
+    let request = ReissueRequest {
+        certificate: fs::read_to_string(&files.cert)?,
+        valid_at: not_before.as_secs() + 1,
+        csr: csr.map_err(std::io::Error::other)?,
+    };
+    let rest = KindlingClient::new(urls, &files.ca, None)?.rest;
+    let reissued: ReissuedCertificate = rest
+        .json(rest.request(Method::POST, "/v1/join/reissue").json(&request))
+        .await?;
+    Ok(write_atomic(&files.cert, reissued.certificate.as_bytes(), 0o600)?)
+}

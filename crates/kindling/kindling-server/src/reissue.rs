@@ -1,0 +1,115 @@
+//! Certificates for machines that were off until theirs expired, and for compute-only machines that have a new address.
+//!
+//! An expired certificate counts only together with its key, from the recorded address of a machine that is still a member.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{ConnectInfo, State};
+use hearth_api::Json;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::machines::PeerNames;
+use hearth_service::pki::requested_key;
+use hearth_service::tls::{peer_identity, roots};
+use kindling_client::renewal::{ReissueRequest, ReissuedCertificate};
+use kindling_client::types::SigningRequest;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+
+use crate::app::App;
+use crate::record::Stage;
+use crate::signing::Requested;
+
+fn refused(why: &str) -> ApiError {
+    ApiError::new(
+        ErrorKind::PermissionDenied,
+        format!("cannot reissue the certificate: {why}"),
+    )
+    .hint("remove the node with `hearth node remove`, delete its data directory and join it again")
+}
+
+/// Reissue certificate
+///
+/// Replaces the expired certificate of a machine that is still a member. The request must come from the machine's address,
+/// unless the machine is compute-only and its certificate is still valid: then its address is changed.
+#[utoipa::path(post, path = "/v1/join/reissue", tag = "joining", request_body = ReissueRequest,
+    responses((status = 200, body = ReissuedCertificate), (status = 403, description = "The certificate is not a member's")))]
+pub(crate) async fn reissue_certificate(
+    State(app): State<App>,
+    ConnectInfo(source): ConnectInfo<SocketAddr>,
+    Json(request): Json<ReissueRequest>,
+) -> Result<Json<ReissuedCertificate>, ApiError> {
+    let mut reissued = ReissuedCertificate::default();
+    reissued.certificate = app.reissue(request, source.ip().to_canonical()).await?;
+    Ok(Json(reissued))
+}
+
+impl App {
+    fn is_valid_at(&self, certificate: &CertificateDer<'_>, time: UnixTime) -> bool {
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let verifier = roots(&self.identity.files().ca).ok().and_then(|roots| {
+            WebPkiClientVerifier::builder_with_provider(roots.into(), provider)
+                .build()
+                .ok()
+        });
+        verifier.is_some_and(|verifier| verifier.verify_client_cert(certificate, &[], time).is_ok())
+    }
+
+    async fn reissue(&self, request: ReissueRequest, source: IpAddr) -> Result<String, ApiError> {
+        let valid_at = UnixTime::since_unix_epoch(Duration::from_secs(request.valid_at));
+        let old = CertificateDer::from_pem_slice(request.certificate.as_bytes()).ok();
+        let old = old.filter(|old| self.is_valid_at(old, valid_at));
+        let old = old.ok_or_else(|| refused("it was not signed by this cluster's CA"))?;
+        let keys = ParsedCertificate::try_from(&old)
+            .ok()
+            .zip(requested_key(&request.csr).ok());
+        if !keys.is_some_and(|(old, key)| old.subject_public_key_info().ends_with(&key)) {
+            return Err(refused("the signing request is for another key"));
+        }
+        let (names, path) = (
+            PeerNames::of(&old),
+            peer_identity(&old).map(|identity| identity.path),
+        );
+        let machines = self.store.machines().await?;
+        let member = machines
+            .iter()
+            .find(|(_, stored)| names.machine() == Some(stored.value.machine.as_str()));
+        let (node, stored) = member.ok_or_else(|| refused("its machine was removed from the cluster"))?;
+        let mut record = stored.value.clone();
+        let granted = record.roles.processes(node);
+        let path = path.filter(|path| {
+            granted
+                .iter()
+                .any(|role| role.identity_on(node.as_str()) == *path)
+        });
+        let path = path.ok_or_else(|| refused("its identity is not one of this machine's"))?;
+        if record.address() != Some(source) {
+            let may_move = !record.roles.has_control_plane() && self.is_valid_at(&old, UnixTime::now());
+            match &mut record.stage {
+                Stage::Joined { address, .. } if may_move => *address = source,
+                _ => return Err(refused("the request does not come from the machine's address")),
+            }
+            self.check_address_is_free(node, source).await?;
+            if !self.store.put(node, stored.revision, &record).await? {
+                return Err(
+                    ApiError::new(ErrorKind::Unavailable, "the machine changed meanwhile").hint("try again"),
+                );
+            }
+        }
+        let signing = SigningRequest {
+            process: String::new(),
+            csr: request.csr,
+        };
+        let requested = Requested {
+            certificates: vec![(&signing, path)],
+            keys: String::new(),
+        };
+        let issued = self
+            .issue_certificates(&record.machine, source, &requested)
+            .await?;
+        tracing::info!(%node, %source, "reissued a certificate");
+        Ok(issued.into_iter().map(|issued| issued.certificate).collect())
+    }
+}
