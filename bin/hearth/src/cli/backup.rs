@@ -142,9 +142,18 @@ pub(crate) enum Target {
 }
 
 #[derive(Args)]
-#[command(group(ArgGroup::new("location").required(true).args(["directory", "s3_endpoint"])))]
 pub(crate) struct TargetCreate {
     pub(crate) name: String,
+    #[command(flatten)]
+    pub(crate) location: TargetLocation,
+    /// Offer the target only to this project (repeatable; default: all projects)
+    #[arg(long, value_name = "PROJECT")]
+    pub(crate) allow_project: Vec<String>,
+}
+
+#[derive(Args)]
+#[command(group(ArgGroup::new("location").required(true).args(["directory", "s3_endpoint"])))]
+pub(crate) struct TargetLocation {
     /// Absolute path of a directory that all control-plane machines share
     #[arg(long, value_name = "DIR", conflicts_with_all = ["s3_bucket", "s3_prefix", "s3_region", "s3_ca_file", "s3_access_key"])]
     pub(crate) directory: Option<String>,
@@ -168,12 +177,9 @@ pub(crate) struct TargetCreate {
     /// File with the passphrase that encrypts the backups. Keep a copy outside the cluster
     #[arg(long, value_name = "FILE")]
     pub(crate) passphrase_file: PathBuf,
-    /// Offer the target only to this project (repeatable; default: all projects)
-    #[arg(long, value_name = "PROJECT")]
-    pub(crate) allow_project: Vec<String>,
 }
 
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub(crate) struct S3Credentials {
     /// Access key ID
     #[arg(long, value_name = "KEY", requires = "s3_secret_key_file")]
@@ -253,7 +259,13 @@ pub(crate) struct ScheduleOptions {
     /// Verify each backup before older ones are deleted
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     pub(crate) verify: Option<bool>,
-    /// Keep the newest N backups of each VM. Without any --keep option, all are kept
+    #[command(flatten)]
+    pub(crate) keep: Keep,
+}
+
+#[derive(Args)]
+pub(crate) struct Keep {
+    /// Keep the newest N backups of each VM, or of the cluster. Without any --keep option, all are kept
     #[arg(long, value_name = "N")]
     pub(crate) keep_last: Option<u32>,
     /// Then keep one backup for each of N hours

@@ -32,7 +32,7 @@ pub(crate) struct ClusterOptions {
     /// Use consecutive ports from this one instead of the standard ports
     #[arg(long)]
     pub(crate) base_port: Option<u16>,
-    /// Address at which other machines can join this one (cannot be changed later)
+    /// Address at which other machines can join this one; `hearth up` also changes it
     #[arg(long)]
     pub(crate) address: Option<IpAddr>,
 }
@@ -82,6 +82,13 @@ pub(crate) struct Up {
 pub(crate) enum Cluster {
     /// Create the node spec, certificates and configuration files without starting anything
     Init(ClusterOptions),
+    /// Back up the whole cluster, now or on a schedule
+    #[command(subcommand)]
+    Backup(super::cluster_backup::ClusterBackup),
+    /// Restore a lost cluster onto this empty machine, and start it
+    Restore(Box<super::cluster_backup::ClusterRestore>),
+    /// Show what a cluster restore still waits for, and what it could not restore
+    RestoreStatus,
     /// Show which build of `hearthd` each machine runs
     Releases,
     /// Upgrade one machine at a time; a machine that fails rolls back and stops the upgrade

@@ -25,6 +25,17 @@ pub(crate) enum Db {
         #[arg(long, value_name = "SECONDS", default_value_t = 600)]
         seconds: u32,
     },
+    /// Give up lost stores, so that the regions without a quorum serve again
+    ///
+    /// Each such region continues from a remaining replica, or empty if it has none. Without --yes, only shows the plan.
+    Recover {
+        /// A lost store, by ID or name (repeatable; default: all that are not responding)
+        #[arg(long)]
+        store: Vec<String>,
+        /// Carry out the plan. This cannot be undone
+        #[arg(long)]
+        yes: bool,
+    },
     /// Drain and remove stores
     #[command(subcommand)]
     Store(DbStore),

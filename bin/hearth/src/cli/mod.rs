@@ -3,6 +3,7 @@
 pub(crate) mod backup;
 pub(crate) mod chainfire;
 pub(crate) mod cluster;
+pub(crate) mod cluster_backup;
 pub(crate) mod config;
 pub(crate) mod db;
 pub(crate) mod dns;

@@ -31,11 +31,20 @@ enum Readiness {
 
 /// The placement drivers, as the operator of this machine.
 pub(crate) fn placement_driver(layout: &Layout) -> Result<Pd> {
+    connect(layout, CALL_LIMIT)
+}
+
+/// The same for calls that wait for an election, or change many regions.
+pub(crate) fn patient_placement_driver(layout: &Layout) -> Result<Pd> {
+    connect(layout, READY_LIMIT)
+}
+
+fn connect(layout: &Layout, limit: Duration) -> Result<Pd> {
     let identity = Identity::load(&layout.tls(layout.database_operator()))?;
     Ok(Pd::with_deadline(
         &layout.placement_drivers(),
         Some(identity),
-        CALL_LIMIT,
+        limit,
     )?)
 }
 
@@ -66,7 +75,7 @@ pub(crate) async fn wait_ready(layout: &Layout) -> Result<()> {
                         READY_LIMIT.as_secs()
                     ),
                     format!(
-                        "a majority of the stores must run with their data: `hearth db status` shows them, and their logs are in {}",
+                        "a majority of the stores must run with their data: `hearth db status` shows them, and their logs are in {}; if their disks are lost, run `hearth db recover`",
                         layout.data.join("log").display()
                     ),
                 ));

@@ -33,7 +33,7 @@ use kindling_client::{KindlingClient, Token};
 use super::init;
 use super::layout::Layout;
 use super::up;
-use crate::context::{Context, Settings};
+use crate::context::Context;
 use crate::failure::fail;
 use crate::output::{Progress, note, print, table};
 
@@ -83,24 +83,18 @@ fn known(data: &Path, token: &Token) -> Result<Layout> {
 /// Starts a machine that has its certificates. `hearth up` does the same.
 pub(crate) async fn start(layout: &Layout, image: Option<&Path>, context: &Context) -> Result<()> {
     if context.settings().is_err() {
-        context.save(&Settings {
-            aegis: layout.url(roles::AEGIS),
-            plasmavmc: layout.url(roles::PLASMAVMC),
-            flashdns: Some(layout.url(roles::FLASHDNS_API)),
-            flaredb: Some(layout.url(roles::FLAREDB_GATEWAY)),
-            ca: layout.pki("ca.crt"),
-            project: super::sign_in::PROJECT.to_owned(),
-            session: None,
-        })?;
+        context.save(&super::sign_in::settings(layout, None))?;
     }
     if layout.spec.runs("agent") {
         super::tiny_image::provide(layout, image)?;
     }
+    super::services::renew_lapsed_certificates(layout).await?;
     let is_member = layout.spec.runs("chainfire");
     if is_member {
         add_learner(layout).await?;
     }
     up::start_supervisor(layout)?;
+    super::address::announce(layout).await?;
     if is_member {
         promote(layout).await?;
     }

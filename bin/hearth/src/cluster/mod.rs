@@ -1,5 +1,6 @@
 //! The node on this machine: creating, configuring, starting and stopping it.
 
+mod address;
 pub(crate) mod config;
 pub(crate) mod control;
 pub(crate) mod database;
@@ -13,6 +14,8 @@ pub(crate) mod layout;
 pub(crate) mod metal;
 pub(crate) mod orphans;
 pub(crate) mod reset;
+pub(crate) mod restore;
+mod services;
 pub(crate) mod sign_in;
 pub(crate) mod status;
 mod tiny_image;

@@ -32,25 +32,33 @@ pub(crate) fn credentials_file(layout: &Layout) -> PathBuf {
 /// Makes the administrator when there is none and signs the command line in. False when that needs
 /// the user (the password was changed).
 pub(crate) async fn run(layout: &Layout, context: &Context) -> Result<bool> {
+    if layout.data.join(hearth_node::plan::RESTORED_FILE).exists() && !credentials_file(layout).exists() {
+        note("this node does not know the administrator's password: sign in with `hearth login`");
+        return Ok(false);
+    }
     let aegis = AegisClient::new(&layout.url(roles::AEGIS), &layout.pki("ca.crt"))?;
     let password = password(layout)?;
     let Some(session) = session(layout, &aegis, &password).await? else {
         note("the administrator's password was changed: sign in with `hearth login`");
         return Ok(false);
     };
-    let settings = Settings {
+    context.save(&settings(layout, Some(session)))?;
+    project(context).await?;
+    wait_until_known(layout, context).await?;
+    Ok(true)
+}
+
+/// The context of a node's own services.
+pub(super) fn settings(layout: &Layout, session: Option<Session>) -> Settings {
+    Settings {
         aegis: layout.url(roles::AEGIS),
         plasmavmc: layout.url(roles::PLASMAVMC),
         flashdns: Some(layout.url(roles::FLASHDNS_API)),
         flaredb: Some(layout.url(roles::FLAREDB_GATEWAY)),
         ca: layout.pki("ca.crt"),
         project: PROJECT.to_owned(),
-        session: Some(session),
-    };
-    context.save(&settings)?;
-    project(context).await?;
-    wait_until_known(layout, context).await?;
-    Ok(true)
+        session,
+    }
 }
 
 /// The password in the credentials file, made and kept before it is used: a start that is cut short

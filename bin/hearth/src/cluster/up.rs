@@ -40,6 +40,10 @@ pub(crate) struct Options {
 
 pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Result<()> {
     let begin = Instant::now();
+    super::restore::check_finished(data)?;
+    if let Some(address) = options.cluster.address {
+        super::address::change(data, address).await?;
+    }
     let (layout, new) = init::run(data, &options.cluster)?;
     if new {
         note(format!("created a new cluster in {}", layout.data.display()));
@@ -54,6 +58,7 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
         None
     };
     start_supervisor(&layout)?;
+    super::address::announce(&layout).await?;
     wait_ready(&layout).await?;
     super::database::wait_ready(&layout).await?;
     note(format!(

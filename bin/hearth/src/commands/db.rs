@@ -30,6 +30,9 @@ pub(crate) async fn run(env: &Env, command: Db) -> Result<()> {
     match command {
         Db::Status { regions } => status(env, &pd()?, regions).await,
         Db::LeaveAlone { region, seconds } => Ok(pd()?.cancel(region, seconds).await?),
+        Db::Recover { store, yes } => {
+            super::db_recover::run(&Layout::load(&data_dir(&env.global))?, env.out, store, yes).await
+        }
         Db::Store(command) => change_store(&pd()?, command).await,
         Db::Create {
             name,

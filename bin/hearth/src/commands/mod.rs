@@ -1,7 +1,7 @@
 //! One file per subject of the command line.
 
 mod audit;
-mod backup;
+pub(crate) mod backup;
 mod backup_chain;
 mod backups;
 mod cdrom;
@@ -9,6 +9,7 @@ mod chainfire;
 mod console;
 mod databases;
 mod db;
+mod db_recover;
 mod dns;
 mod events;
 mod fetch;
@@ -101,6 +102,13 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
                 layout.data.display()
             ));
             Ok(())
+        }
+        Command::Cluster(Cluster::Backup(command)) => backup::cluster::run(&env, command).await,
+        Command::Cluster(Cluster::Restore(options)) => {
+            Box::pin(crate::cluster::restore::run(&data, *options, &env)).await
+        }
+        Command::Cluster(Cluster::RestoreStatus) => {
+            backup::cluster::show_restore(env.out, &env.plasmavmc().await?.cluster_restore().await?)
         }
         Command::Cluster(Cluster::Releases) => upgrade::list(&env).await,
         Command::Cluster(Cluster::Upgrade { program }) => upgrade::upgrade(&env, &program).await,

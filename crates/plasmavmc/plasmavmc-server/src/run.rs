@@ -12,6 +12,7 @@ use hearth_service::tls::{ClientAuth, Identity, TlsError};
 use iam_client::{Authorizer, AuthorizerConfig, StartError};
 
 use crate::app::App;
+use crate::app::backup::{Repositories, cluster};
 use crate::config::{Config, PlasmaConfig};
 use crate::copies::Copies;
 use crate::hub::{Hub, Reach};
@@ -44,6 +45,9 @@ pub enum RunError {
         /// What the system said.
         source: std::io::Error,
     },
+    /// The records cannot be prepared for `hearth cluster restore`.
+    #[error("cannot continue the cluster restore")]
+    Restore(#[source] hearth_service::error::ApiError),
     /// The listener failed.
     #[error("the listener failed")]
     Serve(#[source] std::io::Error),
@@ -121,13 +125,17 @@ pub async fn serve(parts: Parts, listener: Listener, tasks: Tasks) -> Result<(),
         aegis_url: own_aegis.unwrap_or_else(|| config.aegis_url.clone()),
         address: address.map(|ip| (ip, listener.local_addr().port()).into()),
     };
+    let store = Store::new(chainfire.clone(), fail_points);
+    let repositories = Repositories::new(config.seal_key_file.clone());
+    Box::pin(cluster::restore::prepare(&store, &repositories, &data_dir))
+        .await
+        .map_err(RunError::Restore)?;
     let images = ImageFiles::open(&data_dir, config.image_limits())
         .await
         .map_err(|source| RunError::Images {
             path: data_dir,
             source,
         })?;
-    let store = Store::new(chainfire.clone(), fail_points);
     let copies = Copies {
         store: store.clone(),
         files: images.clone(),

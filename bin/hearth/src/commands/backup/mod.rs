@@ -1,8 +1,9 @@
 //! `hearth backup` and `hearth vm restore`: backups that the cluster takes and stores.
 
+pub(crate) mod cluster;
 mod schedule;
 mod secret_file;
-mod target;
+pub(crate) mod target;
 
 use std::time::{Duration, Instant};
 

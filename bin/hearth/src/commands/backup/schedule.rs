@@ -13,7 +13,7 @@ use plasmavmc_client::backups::{
 
 use super::pause;
 use crate::cli::Wait;
-use crate::cli::backup::{Schedule as Command, ScheduleOptions};
+use crate::cli::backup::{Keep, Schedule as Command, ScheduleOptions};
 use crate::commands::Env;
 use crate::failure::fail;
 use crate::output::{Row, note};
@@ -60,7 +60,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
         Command::Create { name, options } => {
             let mut request = BackupScheduleCreate::default();
             (request.selection, request.retention) =
-                (selection(&options)?.unwrap_or_default(), retention(&options));
+                (selection(&options)?.unwrap_or_default(), retention(&options.keep));
             (request.name, request.target) = (name, options.target);
             request.schedule = options.schedule.unwrap_or_default();
             request.verify = options.verify.unwrap_or(false);
@@ -74,7 +74,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             enabled,
         } => {
             let mut update = BackupScheduleUpdate::default();
-            (update.selection, update.retention) = (selection(&options)?, retention(&options));
+            (update.selection, update.retention) = (selection(&options)?, retention(&options.keep));
             (update.target, update.schedule) = (options.target, options.schedule);
             (update.verify, update.enabled) = (options.verify, enabled);
             client.update_backup_schedule(project, &name, &update).await?
@@ -99,7 +99,7 @@ fn selection(options: &ScheduleOptions) -> Result<Option<BackupSelection>> {
     Ok((selection != BackupSelection::default()).then_some(selection))
 }
 
-fn retention(options: &ScheduleOptions) -> BackupRetention {
+pub(super) fn retention(options: &Keep) -> BackupRetention {
     let mut keep = BackupRetention::default();
     (keep.keep_last, keep.keep_hourly) = (options.keep_last, options.keep_hourly);
     (keep.keep_daily, keep.keep_weekly) = (options.keep_daily, options.keep_weekly);
@@ -129,7 +129,7 @@ async fn run_now(client: &PlasmaClient, project: &Name, name: &Name, wait: &Wait
     Ok(schedule)
 }
 
-fn kept(keep: BackupRetention) -> String {
+pub(super) fn kept(keep: BackupRetention) -> String {
     let options = [
         ("last", keep.keep_last),
         ("hourly", keep.keep_hourly),

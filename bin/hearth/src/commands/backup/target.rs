@@ -13,7 +13,7 @@ use plasmavmc_core::decode_text;
 
 use super::{pause, secret_file};
 use crate::cli::Wait;
-use crate::cli::backup::{S3Credentials, Target as Command, TargetCreate};
+use crate::cli::backup::{S3Credentials, Target as Command, TargetCreate, TargetLocation};
 use crate::commands::Env;
 use crate::commands::guest_data::{read, refused};
 use crate::failure::fail;
@@ -104,20 +104,27 @@ async fn visible(client: &PlasmaClient, project: &Name) -> Result<Vec<BackupTarg
 }
 
 fn creation(args: TargetCreate) -> Result<BackupTargetCreate> {
+    let mut request = at(&args.location)?;
+    (request.name, request.projects) = (args.name, args.allow_project);
+    Ok(request)
+}
+
+/// A target without a name, with the secrets read from their files.
+pub(crate) fn at(args: &TargetLocation) -> Result<BackupTargetCreate> {
     let mut request = BackupTargetCreate::default();
-    (request.name, request.directory, request.projects) = (args.name, args.directory, args.allow_project);
+    request.directory.clone_from(&args.directory);
     let ca_certificate = args.s3_ca_file.as_deref().map(certificate).transpose()?;
-    request.s3 = args.s3_endpoint.map(|endpoint| {
+    request.s3 = args.s3_endpoint.clone().map(|endpoint| {
         let mut s3 = BackupS3Bucket::default();
-        (s3.endpoint, s3.bucket) = (endpoint, args.s3_bucket.unwrap_or_default());
+        (s3.endpoint, s3.bucket) = (endpoint, args.s3_bucket.clone().unwrap_or_default());
         (s3.prefix, s3.region) = (
-            args.s3_prefix.unwrap_or_default(),
-            args.s3_region.unwrap_or_default(),
+            args.s3_prefix.clone().unwrap_or_default(),
+            args.s3_region.clone().unwrap_or_default(),
         );
         s3.ca_certificate = ca_certificate;
         s3
     });
-    request.s3_credentials = credentials(args.credentials)?;
+    request.s3_credentials = credentials(args.credentials.clone())?;
     request.passphrase = secret_file::load(PASSPHRASE_FILE, &args.passphrase_file)?;
     Ok(request)
 }

@@ -1,6 +1,7 @@
 //! Backups that the cluster takes and stores: targets, backups and schedules, with the client's calls.
 
 mod backup;
+pub mod cluster;
 mod rest;
 mod schedule;
 mod target;

@@ -12,7 +12,7 @@ use crate::rest::{ClientError, KEY_HEADER, PlasmaClient};
 use crate::types::Operation;
 
 /// An id is part of the path, so characters that no id has are not sent.
-fn path_segment(id: &str) -> String {
+pub(super) fn path_segment(id: &str) -> String {
     id.replace(|c: char| !c.is_ascii_alphanumeric() && c != '-', "_")
 }
 

@@ -1,5 +1,7 @@
 //! `/v1/projects/{project}/backups`.
 
+mod cluster;
+
 use axum::extract::State;
 use axum::http::StatusCode;
 use hearth_api::{Json, ListQuery, Pagination, Path, Query};
@@ -19,6 +21,7 @@ use crate::app::once::RequestKey;
 
 pub(super) fn routes() -> OpenApiRouter<App> {
     OpenApiRouter::new()
+        .merge(cluster::routes())
         .routes(routes!(create, list))
         .routes(routes!(get, delete))
         .routes(routes!(verify))

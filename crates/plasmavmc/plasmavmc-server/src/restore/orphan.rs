@@ -133,7 +133,7 @@ impl Store {
     }
 
     /// Changes the claims on a node, if they are as they are read now.
-    pub(super) async fn claiming(
+    pub(crate) async fn claiming(
         &self,
         node: &Name,
         change: impl FnOnce(&mut Alloc),

@@ -45,6 +45,9 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         ),
         "create_backup_target" => ("", Some(r#"{"name": "X", "passphrase": "x"}"#)),
         "create_backup_schedule" => ("", Some(r#"{"name": "X", "schedule": "daily", "selection": {}}"#)),
+        "create_cluster_backup" => ("", Some("{}")),
+        "set_cluster_backup_schedule" => ("", Some(r#"{"schedule": "daily"}"#)),
+        id if id.contains("_cluster_backup") || id == "get_cluster_restore" => ("", None),
         "create_backup" => ("", Some(r#"{"vm": "ghost"}"#)),
         "update_backup_target" | "update_backup_schedule" | "restore_backup" | "verify_backup" => {
             ("", Some("{}"))

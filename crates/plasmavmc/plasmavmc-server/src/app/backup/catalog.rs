@@ -8,6 +8,7 @@ use hearth_api::Pagination;
 use hearth_backup::{BackupError, Manifest, Repository};
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{OpContext, ResourceRef};
+use plasmavmc_client::backups::cluster::format::NAMESPACE_PREFIX;
 use plasmavmc_client::backups::{
     Backup, BackupDisk, BackupFilter, BackupList, BackupLocator, BackupVerification,
 };
@@ -74,7 +75,10 @@ impl<'a> Catalog<'a> {
             Vec::new()
         };
         Ok(std::iter::once(own.clone())
-            .chain(all.into_iter().filter(|other| *other != own))
+            .chain(
+                all.into_iter()
+                    .filter(|other| *other != own && !other.starts_with(NAMESPACE_PREFIX)),
+            )
             .collect())
     }
 

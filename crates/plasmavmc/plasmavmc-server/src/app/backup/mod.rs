@@ -9,6 +9,7 @@
 //! later project of the same name does not see them; passphrases and S3 keys are stored sealed and never reach a node.
 
 pub(crate) mod catalog;
+pub(crate) mod cluster;
 mod garbage;
 pub(crate) mod jobs;
 mod metadata;
@@ -37,6 +38,7 @@ pub(crate) fn spawn(app: &App, address: SocketAddr) {
         tokio::select! {
             () = jobs::runner::run(&server, address) => {}
             () = probe::answer_forever(&server.0.store, address) => {}
+            () = cluster::publish_spec_forever(&server) => {}
             () = server.tasks().stopping() => {}
         }
         Ok(())

@@ -9,6 +9,7 @@ use std::time::Duration;
 use hearth_backup::{BackupError, Location, Repository, S3Location, Sealer};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
+use plasmavmc_client::backups::cluster::format::NAMESPACE_PREFIX;
 use plasmavmc_client::backups::{BackupS3Credentials, BackupSecret};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -47,7 +48,7 @@ impl Repositories {
         self.address.get_or_init(|| address);
     }
 
-    async fn seal_key(&self) -> Result<Vec<u8>, ApiError> {
+    pub(super) async fn seal_key(&self) -> Result<Vec<u8>, ApiError> {
         let hint = "set `plasmavmc.seal_key_file` to a file of 32 random bytes that all control-plane machines share";
         let Some(path) = &self.seal_key_file else {
             return Err(
@@ -68,6 +69,15 @@ impl Repositories {
         let address = self.address.get().map(ToString::to_string).unwrap_or_default();
         Ok(format!(
             "{address} of cluster {:.8}",
+            hex::encode(cluster.finalize())
+        ))
+    }
+
+    /// The namespace of this cluster's own backups. The seal key outlives restores, and differs between clusters.
+    pub(super) async fn cluster_namespace(&self) -> Result<String, ApiError> {
+        let cluster = Sha256::new_with_prefix("cluster backups").chain_update(self.seal_key().await?);
+        Ok(format!(
+            "{NAMESPACE_PREFIX}{:.16}",
             hex::encode(cluster.finalize())
         ))
     }

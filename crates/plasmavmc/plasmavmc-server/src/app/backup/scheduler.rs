@@ -55,6 +55,9 @@ pub(super) async fn advance(
             change = change.and(queue_next(&Scope { store, project }, &schedule, &mut run, jobs).await?);
             schedule.run = Some(run);
         }
+        None if super::schedules::is_from_the_future(schedule.handled_at_ms, now_ms()) => {
+            schedule.handled_at_ms = now_ms()
+        }
         None => {
             let (now, cron) = (
                 now_ms(),

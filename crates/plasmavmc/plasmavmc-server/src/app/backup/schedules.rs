@@ -44,7 +44,12 @@ async fn find(scope: &Scope<'_>, name: &str) -> Result<Stored<ScheduleRecord>, A
         .ok_or_else(missing)
 }
 
-fn cron(text: &str) -> Result<String, ApiError> {
+/// Whether a time was recorded by a clock that was far ahead. The schedule would otherwise wait for that date.
+pub(super) const fn is_from_the_future(recorded_ms: i64, now_ms: i64) -> bool {
+    recorded_ms > now_ms + 3_600_000
+}
+
+pub(super) fn cron(text: &str) -> Result<String, ApiError> {
     text.parse::<Cron>()
         .map_err(|error: CronError| invalid(error.to_string()))?;
     Ok(Vec::from_iter(text.split_whitespace()).join(" "))
@@ -68,7 +73,7 @@ async fn selection(scope: &Scope<'_>, asked: &BackupSelection) -> Result<Selecti
     }
 }
 
-fn retention(asked: BackupRetention, before: Retention) -> Result<Retention, ApiError> {
+pub(super) fn retention(asked: BackupRetention, before: Retention) -> Result<Retention, ApiError> {
     let keep = |asked: Option<u32>, before| match asked {
         Some(count) if count > MAX_KEEP => Err(invalid(format!(
             "a retention option can be at most {MAX_KEEP}, not {count}"
@@ -97,6 +102,23 @@ fn authorize(ctx: &OpContext, schedule: &ScheduleRecord) -> Result<(), ApiError>
     Ok(())
 }
 
+pub(super) fn show_retention(retention: Retention) -> BackupRetention {
+    let (mut keep, set) = (BackupRetention::default(), |count| {
+        Some(count).filter(|count| *count > 0)
+    });
+    let Retention {
+        last,
+        hourly,
+        daily,
+        weekly,
+        monthly,
+        yearly,
+    } = retention;
+    (keep.keep_last, keep.keep_hourly, keep.keep_daily) = (set(last), set(hourly), set(daily));
+    (keep.keep_weekly, keep.keep_monthly, keep.keep_yearly) = (set(weekly), set(monthly), set(yearly));
+    keep
+}
+
 fn show(schedule: &ScheduleRecord, vms: &[VmRecord]) -> BackupSchedule {
     let mut shown = BackupSchedule::default();
     (shown.name, shown.target) = (schedule.name.to_string(), schedule.target.to_string());
@@ -112,19 +134,7 @@ fn show(schedule: &ScheduleRecord, vms: &[VmRecord]) -> BackupSchedule {
             shown.selection.vms = named.iter().map(|(id, name)| current(*id, name)).collect();
         }
     }
-    let (keep, set) = (&mut shown.retention, |count| {
-        Some(count).filter(|count| *count > 0)
-    });
-    let Retention {
-        last,
-        hourly,
-        daily,
-        weekly,
-        monthly,
-        yearly,
-    } = schedule.retention;
-    (keep.keep_last, keep.keep_hourly, keep.keep_daily) = (set(last), set(hourly), set(daily));
-    (keep.keep_weekly, keep.keep_monthly, keep.keep_yearly) = (set(weekly), set(monthly), set(yearly));
+    shown.retention = show_retention(schedule.retention);
     let cron = schedule.cron.parse::<Cron>().ok().filter(|_| schedule.enabled);
     shown.next_run_at = cron
         .and_then(|cron| cron.next_after(schedule.handled_at_ms))

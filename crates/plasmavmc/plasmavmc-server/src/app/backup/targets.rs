@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use chainfire_client::{Compare, Op, Retry};
-use hearth_backup::Repository;
+use chainfire_client::{Compare, Op, Retry, Txn};
+use hearth_backup::{Repository, Sealer};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, ProjectId};
 use iam_client::OpContext;
@@ -272,6 +272,29 @@ pub(crate) async fn create(
     Err(contended())
 }
 
+/// Points a target at the location and secrets that a cluster restore was given, sealed for `context`.
+pub(super) async fn relocate(
+    store: &Store,
+    repositories: &super::Repositories,
+    context: &str,
+    sealed: &str,
+) -> Result<Name, ApiError> {
+    let opened = Sealer::new(&repositories.seal_key().await?).open(context, sealed);
+    let request: BackupTargetCreate = opened
+        .and_then(|json| serde_json::from_slice(&json).ok())
+        .ok_or_else(|| precondition("the restore was sealed with another seal key"))?;
+    let mut target = find(store, &request.name).await?.value;
+    target.location = requested_location(&request)?;
+    let secrets = Secrets {
+        passphrase: request.passphrase,
+        s3: request.s3_credentials,
+    };
+    target.secrets = repositories.seal(&target.name, &secrets).await?;
+    let put = Txn::new().then([encode(&target_key(&target.name), &target)?]);
+    store.txn("relocating a backup target", put).await?;
+    Ok(target.name)
+}
+
 pub(crate) async fn list(app: &App, ctx: &OpContext) -> Result<Vec<BackupTarget>, ApiError> {
     let store = app.in_cluster(ctx, "vmc.backuptarget.list")?;
     let mut shown = Vec::new();
@@ -435,6 +458,7 @@ pub(crate) async fn delete(app: &App, ctx: &OpContext, name: &str, key: &Request
         let revision = listing.map_err(while_doing("reading backup targets"))?.revision;
         let target = find(store, name).await?.value.name;
         check_unused(app, store, &target).await?;
+        super::cluster::api::check_unused(store, &target).await?;
         let mut change = once.along(&())?;
         // No target, schedule or job was written since.
         change

@@ -26,13 +26,13 @@ const BUSY_LIMIT: Duration = Duration::from_secs(20);
 const BUSY_POLL: Duration = Duration::from_millis(100);
 
 /// Who opens a volume for a transfer.
-enum Opener {
+pub(crate) enum Opener {
     Vm(Box<VmRecord>),
     Node(Name),
 }
 
 /// Finds the VM that a volume is attached to, or else gives a node a new epoch in which to open it.
-async fn open(scope: &Scope<'_>, name: &str) -> Result<(VolumeRecord, Opener), ApiError> {
+pub(crate) async fn open(scope: &Scope<'_>, name: &str) -> Result<(VolumeRecord, Opener), ApiError> {
     let deadline = Instant::now() + BUSY_LIMIT;
     loop {
         if let Some(opened) = try_open(scope, name).await? {

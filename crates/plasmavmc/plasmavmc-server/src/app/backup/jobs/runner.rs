@@ -15,7 +15,7 @@ use uuid::Uuid;
 
 use super::attempt::Job;
 use crate::app::App;
-use crate::app::backup::{garbage, scheduler};
+use crate::app::backup::{cluster, garbage, scheduler};
 use crate::app::vm::now_ms;
 use crate::reconcile::changed;
 use crate::store::backups::{self, JobRecord, ScheduleRecord, Task};
@@ -70,14 +70,16 @@ async fn lead(app: &App, address: SocketAddr) -> Result<(), StoreError> {
         () = alive.lost() => return Ok(()),
     };
     tracing::info!("this server runs the backup jobs");
+    let leader = leadership.guard();
     let mut runner = Runner {
         app,
-        leader: leadership.guard(),
+        leader: leader.clone(),
         tasks: JoinSet::new(),
         running: BTreeMap::new(),
     };
     tokio::select! {
         () = runner.run() => Ok(()),
+        () = Box::pin(cluster::run(app, &leader)) => Ok(()),
         () = alive.lost() => Ok(()),
         lost = leadership.lost() => lost.map_err(while_doing("leading")),
     }

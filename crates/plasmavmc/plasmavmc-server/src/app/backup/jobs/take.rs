@@ -12,7 +12,7 @@ use super::attempt::Job;
 use super::verify;
 use crate::app::backup::metadata::{self, Metadata, ROOT_FILE, STATE_PREFIX, SavedVolume, VOLUME_PREFIX};
 use crate::app::backup::repositories::api_error;
-use crate::app::backup::{contended, precondition, size_text};
+use crate::app::backup::{cluster, contended, precondition, size_text};
 use crate::app::vm::now_ms;
 use crate::store::backups::BackupTask;
 use crate::store::records::VmRecord;
@@ -103,6 +103,7 @@ async fn write(job: &mut Job, task: &BackupTask, repository: &Repository) -> Res
         since: base.as_ref().map(|(_, metadata)| metadata.checkpoint.clone()),
     };
     let vm = job.vm().await?.record.value;
+    cluster::restore::check_has_disks(&vm)?;
     let mut metadata = describe_vm(job, task, &vm, checkpoint.name.clone()).await?;
     let options = ExportOptions {
         checkpoint: Some(checkpoint),

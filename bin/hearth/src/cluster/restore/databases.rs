@@ -1,0 +1,103 @@
+//! Fills FlareDB while nothing else runs. The restored records name stores that are gone, so their regions are replaced first.
+
+use std::io::BufReader;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use flaredb_client::backup::{Backup, BackupError, Subject};
+use flaredb_client::wire::own::RecoverRegionsRequest;
+use flaredb_client::{KeyspaceId, METRICS, Pd};
+use hearth_backup::scratch_file;
+use hearth_node::plan::RESTORE_ROLES;
+use hearth_service::tasks::chain;
+use hearth_service::tls::Identity;
+use hearth_types::ErrorKind;
+use plasmavmc_client::backups::cluster::format::database_file;
+
+use super::source::{Source, failed};
+use crate::cluster::layout::Layout;
+use crate::cluster::{database, up};
+use crate::failure::fail;
+use crate::output::Progress;
+
+const STORES_LIMIT: Duration = Duration::from_secs(180);
+const POLL: Duration = Duration::from_millis(500);
+
+/// Returns what could not be restored.
+pub(super) async fn restore(layout: &Layout, source: &Source) -> Result<Vec<String>> {
+    let mut processes = layout.processes();
+    processes.retain(|process| RESTORE_ROLES.contains(&process.role.name));
+    up::start_supervisor(layout)?;
+    up::wait_for(layout, &processes).await?;
+    let pd = database::patient_placement_driver(layout)?;
+    let (begin, mut progress) = (Instant::now(), Progress::new());
+    while let Err(error) = replace_stores(&pd, layout.processes_of("flaredb-server").len()).await {
+        if begin.elapsed() > STORES_LIMIT {
+            return Err(fail(
+                ErrorKind::Unavailable,
+                format!("cannot recover FlareDB: {error:#}"),
+                "run the command again to continue",
+            ));
+        }
+        progress.show("waiting for FlareDB's new stores");
+        tokio::time::sleep(POLL).await;
+    }
+    let identity = Identity::load(&layout.tls(layout.database_operator()))?;
+    let mut lost = Vec::new();
+    for keyspace in pd
+        .status()
+        .await?
+        .keyspaces
+        .into_iter()
+        .filter(|keyspace| keyspace.id != METRICS.0)
+    {
+        progress.show(format!("restoring database {}", keyspace.name));
+        let subject = Subject {
+            pd: pd.clone(),
+            identity: Some(identity.clone()),
+            keyspace: KeyspaceId(keyspace.id),
+        };
+        let problem = fill(layout, source, &subject).await?;
+        lost.extend(problem.map(|why| format!("the keys of database {}: {why}", keyspace.name)));
+    }
+    Ok(lost)
+}
+
+/// Gives up every store but this machine's `new` ones.
+async fn replace_stores(pd: &Pd, new: usize) -> Result<()> {
+    let (own, old): (Vec<_>, Vec<_>) = pd
+        .status()
+        .await?
+        .stores
+        .into_iter()
+        .partition(|store| store.silent_s.is_some());
+    anyhow::ensure!(own.len() >= new, "{} of {new} stores have reported", own.len());
+    if !old.is_empty() {
+        let stores = old.iter().map(|store| store.store.to_string()).collect();
+        pd.recover_regions(&RecoverRegionsRequest {
+            stores,
+            dry_run: false,
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+/// Returns why a database stays incomplete, if trying again would not help.
+async fn fill(layout: &Layout, source: &Source, subject: &Subject) -> Result<Option<String>> {
+    let name = database_file(subject.keyspace.0);
+    if source.manifest.file(&name).is_none() {
+        return Ok(Some("they are not in the backup".to_owned()));
+    }
+    let mut file = scratch_file(&layout.data).map_err(failed)?;
+    match source.extract(&name, &mut file).await {
+        Err(error @ hearth_backup::BackupError::Damaged { .. }) => return Ok(Some(error.to_string())),
+        extracted => extracted.map_err(failed)?,
+    }
+    let restored = async { Backup::open(BufReader::new(file))?.restore(subject, |_| {}).await };
+    match restored.await {
+        Ok(_) => Ok(None),
+        Err(BackupError::Database(error @ flaredb_client::Error::Unavailable(_))) => Err(error.into()),
+        Err(error) => Ok(Some(chain(&error))),
+    }
+}

@@ -1,0 +1,244 @@
+//! `hearth cluster restore`: makes an empty machine the first node of a cluster that is lost, from a cluster backup.
+//!
+//! ```text
+//!   keys, spec ─> Chainfire ─> Chainfire and FlareDB run: databases ─> everything runs: PlasmaVMC restores images and disks
+//!   └───────────────────────── DATA/restoring ──────────────────────┘└─────────────────── DATA/restored ─────────────────────
+//! ```
+//!
+//! The command can be interrupted anywhere and run again. The other machines join afterwards, under their old names.
+
+mod databases;
+mod node;
+mod source;
+
+use std::fs;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use hearth_backup::Sealer;
+use hearth_node::plan::{RESTORED_FILE, RESTORING_FILE};
+use hearth_node::roles;
+use hearth_service::fs::rename_durably;
+use hearth_service::pki::write_private;
+use hearth_service::rest::{RestClient, Server};
+use hearth_service::tls::Identity;
+use hearth_types::ErrorKind;
+use plasmavmc_client::backups::BackupTargetCreate;
+use plasmavmc_client::backups::cluster::ClusterRestore;
+use plasmavmc_client::backups::cluster::format::{HANDOVER_FILE, Handover, VERSION};
+use serde::{Deserialize, Serialize};
+
+use self::source::Source;
+use super::layout::Layout;
+use super::{database, first_vm, services, sign_in, tiny_image, up};
+use crate::cli::cluster_backup::ClusterRestore as Options;
+use crate::commands::Env;
+use crate::commands::backup::cluster::show_restore;
+use crate::commands::backup::target;
+use crate::failure::fail;
+use crate::output::{Progress, note};
+
+const POLL: Duration = Duration::from_millis(500);
+/// How long everything that is left for this machine may keep failing.
+const STUCK_LIMIT: Duration = Duration::from_secs(180);
+const CALL_LIMIT: Duration = Duration::from_secs(30);
+
+/// The contents of `DATA/restoring` and `DATA/restored`: the choices that a repeated command keeps.
+#[derive(Serialize, Deserialize)]
+struct Choices {
+    /// Makes this cluster differ from any other that is restored from the same backup.
+    id: String,
+    backup: String,
+    single_node: bool,
+    keep_shared_volumes: bool,
+    revoke_credentials: bool,
+    not_restored: Vec<String>,
+}
+
+impl Choices {
+    fn read(data: &Path) -> Option<Self> {
+        let bytes = fs::read(data.join(RESTORING_FILE)).or_else(|_| fs::read(data.join(RESTORED_FILE)));
+        serde_json::from_slice(&bytes.ok()?).ok()
+    }
+}
+
+/// Refuses to start a node whose restore has not filled its databases.
+pub(crate) fn check_finished(data: &Path) -> Result<()> {
+    if !data.join(RESTORING_FILE).exists() {
+        return Ok(());
+    }
+    Err(fail(
+        ErrorKind::FailedPrecondition,
+        format!("a restore into `{}` was interrupted", data.display()),
+        "run the same `hearth cluster restore` command again",
+    ))
+}
+
+pub(crate) async fn run(data: &Path, options: Options, env: &Env) -> Result<()> {
+    let mut target = target::at(&options.location)?;
+    let repository = source::open(&mut target).await?;
+    if options.list {
+        return env.out.list(&source::list(&repository).await?);
+    }
+    let resumed = Choices::read(data).filter(|_| Layout::exists(data));
+    let is_other = |choices: &Choices| {
+        options
+            .backup
+            .as_ref()
+            .is_some_and(|backup| *backup != choices.backup)
+    };
+    let is_used =
+        Layout::exists(data) || (data.join("pki/ca.crt").exists() && !data.join(RESTORING_FILE).exists());
+    if is_used && resumed.as_ref().is_none_or(is_other) {
+        return Err(fail(
+            ErrorKind::AlreadyExists,
+            format!(
+                "the data directory `{}` already belongs to a cluster",
+                data.display()
+            ),
+            "a restore needs an empty one: run `hearth down`, then move the directory away or use --data-dir",
+        ));
+    }
+    let wanted = resumed
+        .as_ref()
+        .map(|choices| choices.backup.as_str())
+        .or(options.backup.as_deref());
+    let source = Source::choose(repository, wanted).await?;
+    let summary = source.metadata.summary(&source.manifest.id, 0);
+    note(format!(
+        "restoring the backup {} of {}",
+        summary.id, summary.created_at
+    ));
+    let (layout, choices) = match resumed {
+        Some(choices) => (Layout::load(data)?, choices),
+        None => node::create(data, &options, &source).await?,
+    };
+    if layout.data.join(RESTORING_FILE).exists() {
+        node::restore_chainfire(&layout, &source, &choices.id).await?;
+        let lost = databases::restore(&layout, &source).await?;
+        services::stop(&layout).await?;
+        hand_over(&layout, &source, &choices, target, lost)?;
+    }
+    start(&layout, &options, env).await?;
+    let (restore, is_stuck) = wait_for_data(&layout).await?;
+    show_restore(env.out, &restore)?;
+    next_steps(&layout, &source, &choices);
+    if is_stuck {
+        let hint = "the cluster keeps trying; remove the cause above and see `hearth cluster restore-status`";
+        return Err(fail(
+            ErrorKind::FailedPrecondition,
+            "the cluster runs, but some data is not restored yet",
+            hint,
+        ));
+    }
+    Ok(())
+}
+
+/// Tells the services that have not run yet what has happened, and lets them start.
+fn hand_over(
+    layout: &Layout,
+    source: &Source,
+    choices: &Choices,
+    mut target: BackupTargetCreate,
+    lost: Vec<String>,
+) -> Result<()> {
+    target.name.clone_from(&source.metadata.target);
+    let sealer = Sealer::new(&fs::read(layout.pki("seal.key")).context("cannot read the seal key")?);
+    let mut handover = Handover::default();
+    (handover.version, handover.id, handover.backup) = (VERSION, choices.id.clone(), choices.backup.clone());
+    handover.created_at_ms = source.metadata.created_at_ms;
+    handover.files = source
+        .manifest
+        .files
+        .iter()
+        .map(|file| (file.name.clone(), file.size_bytes))
+        .collect();
+    handover.target = sealer.seal(HANDOVER_FILE, &serde_json::to_vec(&target)?)?;
+    handover.move_to = choices.single_node.then(|| layout.spec.name.to_string());
+    handover.keep_shared_volumes = choices.keep_shared_volumes;
+    handover.not_restored = [choices.not_restored.clone(), lost].concat();
+    let mut files = vec![
+        ("plasmavmc", HANDOVER_FILE, serde_json::to_vec(&handover)?),
+        ("kindling", RESTORED_FILE, Vec::new()),
+    ];
+    // Without this file, and without a revocation snapshot, Aegis revokes every key and secret.
+    files.extend((!choices.revoke_credentials).then_some(("aegis", "keep-credentials", Vec::new())));
+    for (process, name, contents) in files {
+        let directory = layout.state(process);
+        fs::create_dir_all(&directory).with_context(|| format!("cannot create `{}`", directory.display()))?;
+        write_private(&directory.join(name), &contents)?;
+    }
+    first_vm::note_decided(layout)?;
+    rename_durably(
+        &layout.data.join(RESTORING_FILE),
+        &layout.data.join(RESTORED_FILE),
+    )
+    .context("cannot mark the node as restored")
+}
+
+async fn start(layout: &Layout, options: &Options, env: &Env) -> Result<()> {
+    if layout.spec.runs("agent") {
+        tiny_image::provide(layout, options.tiny_image.as_deref())?;
+    }
+    up::start_supervisor(layout)?;
+    up::wait_ready(layout).await?;
+    database::wait_ready(layout).await?;
+    env.context.save(&sign_in::settings(layout, None))?;
+    sign_in::run(layout, &env.context).await.map(drop)
+}
+
+/// Waits for everything that needs no other machine. Also returns whether some of that keeps failing.
+async fn wait_for_data(layout: &Layout) -> Result<(ClusterRestore, bool)> {
+    let tls = rustls::ClientConfig::clone(&Identity::load(&layout.tls("root"))?.client_config());
+    let server = Server {
+        name: "PlasmaVMC",
+        hint: "`hearth status` shows whether it is running",
+    };
+    let rest = RestClient::new(server, &layout.url(roles::PLASMAVMC), tls, None, CALL_LIMIT)?;
+    let (nodes, mut progress, mut working_at) = (layout.spec.node_names(), Progress::new(), Instant::now());
+    loop {
+        tokio::time::sleep(POLL).await;
+        let restore: ClusterRestore = match rest
+            .json(rest.request(reqwest::Method::GET, "/v1/cluster/restore"))
+            .await
+        {
+            Err(_) if working_at.elapsed() < STUCK_LIMIT => continue,
+            restore => restore?,
+        };
+        let own = || {
+            restore
+                .pending
+                .iter()
+                .filter(|item| item.node.as_ref().is_none_or(|node| nodes.contains(node)))
+        };
+        let left = own().count();
+        if let Some(item) = own().find(|item| item.error.is_none()) {
+            working_at = Instant::now();
+            progress.show(format!("restoring {} ({left} left)", item.name));
+        }
+        if left == 0 || working_at.elapsed() > STUCK_LIMIT {
+            return Ok((restore, left > 0));
+        }
+    }
+}
+
+fn next_steps(layout: &Layout, source: &Source, choices: &Choices) {
+    if !choices.revoke_credentials {
+        note(
+            "warning: passwords, API keys and permissions are as in the backup; revoke again what was revoked since",
+        );
+    }
+    let Some(address) = layout.spec.address.filter(|_| !choices.single_node) else {
+        return;
+    };
+    for (node, roles) in source
+        .nodes()
+        .into_iter()
+        .filter(|(node, _)| node != layout.spec.name.as_str())
+    {
+        note(format!(
+            "to bring back {node}: `hearth node token create --name {node} --roles {roles}`, then on an empty machine `hearth join {address} --token TOKEN`"
+        ));
+    }
+}

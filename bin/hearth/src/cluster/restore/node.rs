@@ -1,0 +1,240 @@
+//! Creates the restored node: its keys, its spec and its Chainfire member.
+
+use std::fs::{self, File};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::path::{Component, Path};
+
+use anyhow::{Context, Result};
+use hearth_node::plan::RESTORING_FILE;
+use hearth_node::{NodeSpec, RoleSet, pki};
+use hearth_service::format::parse_toml;
+use hearth_service::pki::write_private;
+use hearth_types::ErrorKind;
+use plasmavmc_client::backups::cluster::format::{
+    CHAINFIRE_FILE, NODE_FILE_PREFIX, PUBLIC_CERTIFICATE_FILES,
+};
+
+use super::source::{Source, failed};
+use super::{Choices, Options};
+use crate::cli::cluster_backup::SharedVolumes;
+use crate::cluster::layout::Layout;
+use crate::cluster::{guest_network, init, up};
+use crate::failure::fail;
+
+/// Where the specs of all control-plane nodes are left for the operator.
+const SPECS_DIRECTORY: &str = "restored-specs";
+
+fn parse_specs(source: &Source) -> Result<Vec<NodeSpec>> {
+    let parse = |(node, text): (&String, &String)| {
+        parse_toml(text).with_context(|| {
+            format!("cannot read the spec of `{node}`; restore with the release that took the backup")
+        })
+    };
+    source.metadata.specs.iter().map(parse).collect()
+}
+
+/// The spec of the node that this machine replaces.
+fn choose_spec(specs: &[NodeSpec], options: &Options) -> Result<NodeSpec> {
+    let wanted = specs
+        .iter()
+        .filter(|spec| options.node.as_ref().is_none_or(|node| spec.name == *node));
+    wanted.min_by_key(|spec| spec.joined).cloned().ok_or_else(|| {
+        let names = Vec::from_iter(specs.iter().map(|spec| spec.name.as_str())).join(", ");
+        fail(
+            ErrorKind::NotFound,
+            "the backup has no such control-plane node",
+            format!("use --node with one of: {names}"),
+        )
+    })
+}
+
+/// Makes `spec` that of a first node on this machine. Returns what it had to drop.
+fn adapt(spec: &mut NodeSpec, options: &Options, single_node: bool) -> Result<Vec<String>> {
+    let (mut dropped, old_address) = (Vec::new(), spec.address);
+    spec.address = options.address.or(spec.address);
+    if let Some(address) = spec.address {
+        init::is_own(address).context("pass this machine's address with --address")?;
+        (spec.local_members, spec.base_port) = (1, None);
+    }
+    if single_node {
+        spec.local_nodes = 1;
+        if !spec.roles.contains(&RoleSet::Compute) {
+            spec.roles.push(RoleSet::Compute);
+        }
+    }
+    (spec.joined, spec.issuer, spec.peers) = (false, None, Vec::new());
+    if spec.address != old_address && spec.public.name.is_none() && spec.public.url.is_none() {
+        dropped.push(
+            "the token issuer: it is this machine's address now; update OIDC clients and identity providers"
+                .to_owned(),
+        );
+    }
+    for (target, mut settings) in std::mem::take(&mut spec.overrides) {
+        // Its files are not in the backup, and Kindling does not start without its address.
+        if settings.remove("netboot").is_some() {
+            dropped.push("network boot: publish it again with `hearth metal publish`".to_owned());
+        }
+        if settings.is_empty() {
+            continue;
+        }
+        spec.overrides.insert(target.clone(), settings);
+        if spec.validate().is_err() {
+            spec.overrides.remove(&target);
+            dropped.push(format!(
+                "the settings of process {target}: this node has no such process"
+            ));
+        }
+    }
+    spec.validate()?;
+    Ok(dropped)
+}
+
+fn keeps_shared_volumes(layout: &Layout, options: &Options, source: &Source) -> Result<bool> {
+    let mut entries = fs::read_dir(layout.shared()).into_iter().flatten().flatten();
+    let has_files = entries.any(|entry| !entry.file_name().to_string_lossy().starts_with('.'));
+    match options.shared_volumes {
+        Some(choice) => Ok(choice == SharedVolumes::Keep),
+        None if has_files || source.metadata.has_rbd_volumes => Err(fail(
+            ErrorKind::FailedPrecondition,
+            "the volumes in Ceph or in the shared directory may be newer than the backup",
+            "pass `--shared-volumes keep` if that storage has survived, or `--shared-volumes restore` to overwrite them",
+        )),
+        None => Ok(false),
+    }
+}
+
+/// Checks everything first, so that a refusal leaves the data directory as it is.
+pub(super) async fn create(data: &Path, options: &Options, source: &Source) -> Result<(Layout, Choices)> {
+    let specs = parse_specs(source)?;
+    let before = Layout::new(data, choose_spec(&specs, options)?)?;
+    let mut layout = before.clone();
+    // A machine with an address is one node.
+    let single_node = options.single_node || (options.address.is_some() && before.spec.local_nodes > 1);
+    let mut not_restored = adapt(&mut layout.spec, options, single_node)?;
+    for other in specs
+        .iter()
+        .filter(|other| other.name != layout.spec.name && !other.overrides.is_empty())
+    {
+        let file = layout
+            .data
+            .join(SPECS_DIRECTORY)
+            .join(format!("{}.toml", other.name));
+        not_restored.push(format!(
+            "the overrides of node {}: copy them from {} once it has joined",
+            other.name,
+            file.display()
+        ));
+    }
+    not_restored.push("stored metrics and logs: backups do not include them".to_owned());
+    let choices = Choices {
+        id: format!("{:016x}", rand::random::<u64>()),
+        backup: source.manifest.id.clone(),
+        single_node,
+        keep_shared_volumes: keeps_shared_volumes(&layout, options, source)?,
+        revoke_credentials: options.revoke_credentials,
+        not_restored,
+    };
+    init::ports_are_free(&layout)?;
+    guest_network::check(&layout.spec)?;
+
+    if layout.data.join(RESTORING_FILE).exists() {
+        // What an interrupted attempt has left may be of another backup.
+        for directory in ["pki", "conf"] {
+            let _ = fs::remove_dir_all(layout.data.join(directory));
+        }
+    }
+    // As the old node, which marked its shared directory if it was the only machine.
+    init::directories(&before)?;
+    write_private(&layout.data.join(RESTORING_FILE), &serde_json::to_vec(&choices)?)?;
+    write_files(&mut layout, source).await?;
+    download_chainfire(&layout, source).await?;
+    if layout.spec.address.is_some() {
+        // The old machine's name is revoked.
+        pki::name_machine(
+            &layout,
+            &format!("{:.54}-{:08x}", layout.spec.name.as_str(), rand::random::<u32>()),
+        )?;
+    }
+    layout.save_spec()?;
+    init::complete(&layout)?;
+    Ok((layout, choices))
+}
+
+async fn write_files(layout: &mut Layout, source: &Source) -> Result<()> {
+    for file in &source.manifest.files {
+        let Some(path) = file.name.strip_prefix(NODE_FILE_PREFIX).map(Path::new) else {
+            continue;
+        };
+        anyhow::ensure!(
+            path.components().all(|part| matches!(part, Component::Normal(_))),
+            "the backup has an invalid file name"
+        );
+        let mut contents = Vec::new();
+        source.extract(&file.name, &mut contents).await.map_err(failed)?;
+        write_private(&layout.data.join(path), &contents)?;
+    }
+    fs::set_permissions(layout.pki("ca.crt"), fs::Permissions::from_mode(0o644))
+        .context("the backup has no CA certificate")?;
+    let [certificate, key] = PUBLIC_CERTIFICATE_FILES.map(|file| layout.data.join(file));
+    let has_own = layout.spec.public.certificate.is_some() && certificate.exists() && key.exists();
+    (layout.spec.public.certificate, layout.spec.public.key) =
+        (has_own.then_some(certificate), has_own.then_some(key));
+    let directory = layout.data.join(SPECS_DIRECTORY);
+    fs::create_dir_all(&directory).with_context(|| format!("cannot create `{}`", directory.display()))?;
+    for (spec, text) in parse_specs(source)?.iter().zip(source.metadata.specs.values()) {
+        write_private(&directory.join(format!("{}.toml", spec.name)), text.as_bytes())?;
+    }
+    Ok(())
+}
+
+fn chainfire_file(layout: &Layout) -> std::path::PathBuf {
+    layout.data.join("run/chainfire.backup")
+}
+
+async fn download_chainfire(layout: &Layout, source: &Source) -> Result<()> {
+    let path = chainfire_file(layout);
+    let cannot = || format!("cannot write `{}`", path.display());
+    let mut file = File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(&path)
+        .with_context(cannot)?;
+    source.extract(CHAINFIRE_FILE, &mut file).await.map_err(failed)?;
+    file.sync_all().with_context(cannot)
+}
+
+/// Does nothing to members that an earlier attempt has restored.
+pub(super) async fn restore_chainfire(layout: &Layout, source: &Source, token: &str) -> Result<()> {
+    let file = chainfire_file(layout);
+    if !file.exists() {
+        download_chainfire(layout, source).await?;
+    }
+    let mut command = tokio::process::Command::new(up::hearthd()?);
+    command
+        .args(["chainfire-tool", "restore", "--token", token])
+        .arg(&file);
+    for member in layout.processes_of("chainfire") {
+        command.arg("--config").arg(layout.conf(&member.name));
+    }
+    let output = command
+        .kill_on_drop(true)
+        .output()
+        .await
+        .context("cannot run `hearthd`");
+    let _ = fs::remove_file(&file);
+    let output = output?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let reply: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+    let why = reply["error"]
+        .as_str()
+        .map_or_else(|| String::from_utf8_lossy(&output.stderr), Into::into);
+    Err(fail(
+        ErrorKind::FailedPrecondition,
+        format!("cannot restore Chainfire: {}", why.trim()),
+        "",
+    ))
+}

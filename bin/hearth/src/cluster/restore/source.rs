@@ -1,0 +1,159 @@
+//! Finds a cluster backup in a repository, without a running cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Context, Result};
+use hearth_backup::{BackupError, Location, Manifest, Repository, S3Location};
+use hearth_types::ErrorKind;
+use plasmavmc_client::backups::BackupTargetCreate;
+use plasmavmc_client::backups::cluster::ClusterBackup;
+use plasmavmc_client::backups::cluster::format::{Metadata, NAMESPACE_PREFIX};
+
+use crate::failure::fail;
+use crate::output::note;
+
+const LIST_HINT: &str = "the same command with --list shows the backups";
+
+pub(super) struct Source {
+    pub(super) repository: Repository,
+    pub(super) manifest: Manifest,
+    pub(super) metadata: Metadata,
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "for `map_err`")]
+pub(super) fn failed(error: BackupError) -> anyhow::Error {
+    let (kind, hint) = match &error {
+        BackupError::Invalid(_) | BackupError::WrongPassphrase(_) => (ErrorKind::InvalidArgument, ""),
+        BackupError::NoRepository(_) | BackupError::NotFound(_) => (ErrorKind::NotFound, ""),
+        BackupError::Damaged { .. } => (ErrorKind::DataLoss, "restore another backup; --list shows them"),
+        error if error.is_transient() => (ErrorKind::Unavailable, "run the command again to continue"),
+        _ => (ErrorKind::FailedPrecondition, ""),
+    };
+    fail(kind, error.to_string(), hint)
+}
+
+/// Opens the repository. A relative directory is made absolute in `target`, which the servers get too.
+pub(super) async fn open(target: &mut BackupTargetCreate) -> Result<Repository> {
+    let location = if let Some(bucket) = target.s3.clone() {
+        let credentials = target.s3_credentials.clone().unwrap_or_default();
+        Location::S3(S3Location {
+            endpoint: bucket.endpoint,
+            bucket: bucket.bucket,
+            prefix: bucket.prefix,
+            region: Some(bucket.region)
+                .filter(|region| !region.is_empty())
+                .unwrap_or_else(|| "us-east-1".to_owned()),
+            secret_key: credentials.secret_key.expose().to_owned(),
+            access_key: credentials.access_key,
+            ca_certificate: bucket.ca_certificate,
+        })
+    } else {
+        let given = target.directory.clone().unwrap_or_default();
+        let directory = std::fs::canonicalize(&given)
+            .or_else(|_| std::path::absolute(&given))
+            .context("invalid --directory")?;
+        target.directory = Some(directory.display().to_string());
+        Location::Directory(directory)
+    };
+    Repository::open(&location, target.passphrase.expose(), "hearth cluster restore")
+        .await
+        .map_err(failed)
+}
+
+/// The readable cluster backups, oldest first, and the number of unreadable ones.
+async fn all(repository: &Repository) -> Result<(Vec<(Manifest, Metadata)>, usize)> {
+    let (mut backups, mut problems) = (Vec::new(), Vec::new());
+    for namespace in repository.namespaces().await.map_err(failed)? {
+        if !namespace.starts_with(NAMESPACE_PREFIX) {
+            continue;
+        }
+        let listing = repository.list(&namespace).await.map_err(failed)?;
+        problems.extend(listing.unreadable.iter().map(|(_, error)| error.to_string()));
+        for manifest in listing.backups {
+            match Metadata::parse(&manifest.id, &manifest.metadata) {
+                Ok(metadata) => backups.push((manifest, metadata)),
+                Err(error) => problems.push(error.to_string()),
+            }
+        }
+    }
+    problems
+        .iter()
+        .for_each(|problem| note(format!("warning: {problem}")));
+    backups.sort_by_key(|(_, metadata)| metadata.created_at_ms);
+    Ok((backups, problems.len()))
+}
+
+pub(super) async fn list(repository: &Repository) -> Result<Vec<ClusterBackup>> {
+    let summary = |(manifest, metadata): &(Manifest, Metadata)| {
+        metadata.summary(
+            &manifest.id,
+            manifest.files.iter().map(|file| file.stored_bytes).sum(),
+        )
+    };
+    Ok(all(repository).await?.0.iter().map(summary).collect())
+}
+
+impl Source {
+    /// The backup `wanted`, or else the newest if that is beyond doubt.
+    pub(super) async fn choose(repository: Repository, wanted: Option<&str>) -> Result<Self> {
+        let (mut backups, unreadable) = all(&repository).await?;
+        backups.retain(|(manifest, _)| wanted.is_none_or(|wanted| manifest.id == wanted));
+        let clusters = BTreeSet::from_iter(backups.iter().map(|(manifest, _)| &manifest.namespace)).len();
+        let Some((manifest, metadata)) = backups.pop() else {
+            let message = match wanted {
+                Some(wanted) => format!("the repository has no readable cluster backup `{wanted}`"),
+                None => "the repository has no readable cluster backup".to_owned(),
+            };
+            return Err(fail(ErrorKind::NotFound, message, LIST_HINT));
+        };
+        let is_ahead = u64::try_from(metadata.created_at_ms)
+            .is_ok_and(|at| at > hearth_service::clock::now_ms() + 3_600_000);
+        let doubts = [
+            (clusters > 1, "the repository has backups of several clusters"),
+            (
+                unreadable > 0,
+                "the repository has unreadable backups, which may be newer",
+            ),
+            (metadata.is_corrupt(), "the newest backup is corrupt"),
+            (
+                is_ahead,
+                "the newest backup is dated ahead of this machine's clock",
+            ),
+        ];
+        if let Some((_, doubt)) = doubts.iter().find(|(holds, _)| *holds && wanted.is_none()) {
+            return Err(fail(
+                ErrorKind::FailedPrecondition,
+                *doubt,
+                format!("name the backup to restore; {LIST_HINT}"),
+            ));
+        }
+        Ok(Self {
+            repository,
+            manifest,
+            metadata,
+        })
+    }
+
+    pub(super) async fn extract(
+        &self,
+        name: &str,
+        out: &mut (dyn std::io::Write + Send),
+    ) -> Result<(), BackupError> {
+        self.repository.extract(&self.manifest, name, out).await
+    }
+
+    /// The roles of each node of the lost cluster, as `hearth node token create` takes them.
+    pub(super) fn nodes(&self) -> BTreeMap<String, &'static str> {
+        let (control, compute) = (&self.metadata.specs, &self.metadata.compute_nodes);
+        let roles = |node: &String| match (control.contains_key(node), compute.contains(node)) {
+            (true, true) => "control-plane,compute",
+            (true, false) => "control-plane",
+            (false, _) => "compute",
+        };
+        control
+            .keys()
+            .chain(compute)
+            .map(|node| (node.clone(), roles(node)))
+            .collect()
+    }
+}

@@ -1,0 +1,68 @@
+//! Stopping a node's services without its guests, and starting a node whose certificates have lapsed.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use hearth_node::pki;
+use hearth_service::tls::Identity;
+use hearth_types::ErrorKind;
+use nix::sys::signal::Signal;
+
+use super::down::wait_gone;
+use super::layout::Layout;
+use super::up;
+use crate::failure::fail;
+use crate::output::Progress;
+use crate::processes::Known;
+
+const STOP_LIMIT: Duration = Duration::from_secs(120);
+const REISSUE_LIMIT: Duration = Duration::from_secs(120);
+const POLL: Duration = Duration::from_millis(500);
+
+/// Stops the supervisor and every process. Guests keep running.
+pub(super) async fn stop(layout: &Layout) -> Result<()> {
+    let processes = layout.processes().into_iter().rev().map(|process| process.name);
+    for name in std::iter::once("supervisor".to_owned()).chain(processes) {
+        let Some(process) = Known::from_file(&layout.pid_file(&name)) else {
+            continue;
+        };
+        process.signal(Signal::SIGTERM);
+        if !wait_gone(process, STOP_LIMIT).await {
+            let message = format!("{name} (pid {}) does not stop", process.pid);
+            return Err(fail(
+                ErrorKind::FailedPrecondition,
+                message,
+                "run `hearth down`, then this command again",
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Makes the certificate that readiness is checked with valid. Without the CA key, its process has to ask the cluster.
+pub(super) async fn renew_lapsed_certificates(layout: &Layout) -> Result<()> {
+    pki::renew_lapsed(layout)?;
+    let name = layout.operator();
+    let is_lapsed =
+        || Identity::load(&layout.tls(&name)).is_ok_and(|identity| pki::is_lapsed(layout, &identity));
+    if !is_lapsed() {
+        return Ok(());
+    }
+    up::start_supervisor(layout)?;
+    let (begin, mut progress) = (Instant::now(), Progress::new());
+    while is_lapsed() {
+        if begin.elapsed() > REISSUE_LIMIT {
+            return Err(fail(
+                ErrorKind::Unavailable,
+                "this node's certificates are not valid at its time or address, and the cluster has not replaced them",
+                format!(
+                    "check the clock and start a majority of the control-plane nodes; the reason is in {}",
+                    layout.log(&name).display()
+                ),
+            ));
+        }
+        progress.show("waiting for the cluster to replace this node's certificates");
+        tokio::time::sleep(POLL).await;
+    }
+    Ok(())
+}

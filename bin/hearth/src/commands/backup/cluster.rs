@@ -1,0 +1,214 @@
+//! `hearth cluster backup` and `hearth cluster restore-status`.
+
+use anyhow::{Context, Result};
+use hearth_types::ErrorKind;
+use plasmavmc_client::PlasmaClient;
+use plasmavmc_client::backups::cluster::{
+    ClusterBackup, ClusterBackupCreate, ClusterBackupRun, ClusterBackupSchedule, ClusterBackupStatus,
+    ClusterRestore,
+};
+
+use super::{POLL, schedule, warn};
+use crate::cli::cluster_backup::{ClusterBackup as Command, ClusterSchedule};
+use crate::commands::Env;
+use crate::failure::{self, fail};
+use crate::output::{Output, Progress, Row, bytes, note};
+
+/// Polls that may fail in a row while a server restarts.
+const MAX_FAILED_POLLS: u32 = 60;
+
+impl Row for ClusterBackup {
+    const HEADER: &'static [&'static str] =
+        &["id", "target", "created", "size", "disks", "state", "description"];
+
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.id.clone(),
+            self.target.clone(),
+            self.created_at.clone(),
+            bytes(self.stored_bytes),
+            yes_or_no(self.disks),
+            self.state.clone(),
+            if self.scheduled {
+                "(scheduled)"
+            } else {
+                &self.description
+            }
+            .to_owned(),
+        ]
+    }
+}
+
+fn yes_or_no(value: bool) -> String {
+    if value { "yes" } else { "no" }.to_owned()
+}
+
+pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
+    let client = &env.plasmavmc().await?;
+    match command {
+        Command::Create {
+            target,
+            disks,
+            description,
+            wait,
+        } => {
+            let mut request = ClusterBackupCreate::default();
+            (request.target, request.disks, request.description) = (target, disks, description);
+            let run = client.create_cluster_backup(&request).await?;
+            if wait {
+                return follow(env, client, &run).await;
+            }
+            note("started; follow it with `hearth cluster backup status`");
+            env.out.one(
+                &run,
+                &[("backup", run.backup.clone()), ("target", run.target.clone())],
+            )
+        }
+        Command::List => {
+            let list = client.list_cluster_backups().await?;
+            warn(&list.warnings);
+            env.out.list(&list.items)
+        }
+        Command::Show { backup } => show(env, &client.get_cluster_backup(&backup).await?),
+        Command::Verify { backup } => {
+            follow(env, client, &client.verify_cluster_backup(&backup).await?).await
+        }
+        Command::Delete { backup } => {
+            client.delete_cluster_backup(&backup).await?;
+            note(format!("deleted the cluster backup {backup}"));
+            Ok(())
+        }
+        Command::Status => show_status(env, &client.cluster_backup_status().await?),
+        Command::Cancel => {
+            client.cancel_cluster_backup().await?;
+            note("cancelled");
+            Ok(())
+        }
+        Command::Schedule(ClusterSchedule::Set {
+            schedule,
+            target,
+            disks,
+            keep,
+        }) => {
+            let mut request = ClusterBackupSchedule::default();
+            (request.schedule, request.target) = (schedule, target);
+            (request.disks, request.retention) = (disks, schedule::retention(&keep));
+            show_status(env, &client.set_cluster_backup_schedule(&request).await?)
+        }
+        Command::Schedule(ClusterSchedule::Delete) => {
+            client.delete_cluster_backup_schedule().await?;
+            note("deleted the cluster backup schedule; its backups were kept");
+            Ok(())
+        }
+    }
+}
+
+/// Waits for the end of a run, and shows its backup.
+async fn follow(env: &Env, client: &PlasmaClient, started: &ClusterBackupRun) -> Result<()> {
+    let (mut progress, mut failures) = (Progress::new(), 0);
+    let ended = loop {
+        tokio::time::sleep(POLL).await;
+        let runs = match client.cluster_backup_status().await.map_err(anyhow::Error::from) {
+            Err(error)
+                if failure::kind(&error) == Some(ErrorKind::Unavailable) && failures < MAX_FAILED_POLLS =>
+            {
+                failures += 1;
+                continue;
+            }
+            status => status?.runs,
+        };
+        let run = runs
+            .into_iter()
+            .find(|run| run.id == started.id)
+            .context("the run is no longer listed")?;
+        if run.state != "running" {
+            break run;
+        }
+        failures = 0;
+        progress.show(run.step);
+    };
+    drop(progress);
+    if ended.state != "failed" {
+        show(env, &client.get_cluster_backup(&ended.backup).await?)?;
+    }
+    ended.error.map_or(Ok(()), |error| {
+        Err(fail(ErrorKind::FailedPrecondition, error, ""))
+    })
+}
+
+fn show(env: &Env, backup: &ClusterBackup) -> Result<()> {
+    let mut rows = vec![
+        ("id", backup.id.clone()),
+        ("target", backup.target.clone()),
+        ("created", backup.created_at.clone()),
+        ("description", backup.description.clone()),
+        ("scheduled", yes_or_no(backup.scheduled)),
+        ("nodes", backup.nodes.join(", ")),
+        ("databases", backup.databases.join(", ")),
+        ("disks", yes_or_no(backup.disks)),
+        ("size", bytes(backup.stored_bytes)),
+        ("state", backup.state.clone()),
+        ("verified", backup.verified_at.clone().unwrap_or_default()),
+    ];
+    rows.extend(backup.omitted.iter().map(|what| ("omitted", what.clone())));
+    env.out.one(backup, &rows)
+}
+
+fn show_status(env: &Env, status: &ClusterBackupStatus) -> Result<()> {
+    let mut rows = match &status.schedule {
+        None => vec![("schedule", "none".to_owned())],
+        Some(set) => vec![
+            ("schedule", format!("{} (UTC)", set.schedule)),
+            ("target", set.target.clone().unwrap_or_default()),
+            ("disks", yes_or_no(set.disks)),
+            ("keep", schedule::kept(set.retention)),
+            ("next run", status.next_run_at.clone().unwrap_or_default()),
+            ("overdue", yes_or_no(status.overdue)),
+        ],
+    };
+    rows.push((
+        "last backup",
+        status
+            .last_success_at
+            .clone()
+            .unwrap_or_else(|| "never".to_owned()),
+    ));
+    rows.extend(status.runs.iter().map(|run| {
+        let detail = run
+            .error
+            .as_ref()
+            .or((run.state == "running").then_some(&run.step));
+        let detail = detail.map(|detail| format!(": {detail}")).unwrap_or_default();
+        (
+            run.kind.as_str(),
+            format!("{} {} {}{detail}", run.started_at, run.backup, run.state),
+        )
+    }));
+    env.out.one(status, &rows)
+}
+
+pub(crate) fn show_restore(out: Output, restore: &ClusterRestore) -> Result<()> {
+    let state = if restore.pending.is_empty() {
+        "complete"
+    } else {
+        "incomplete"
+    };
+    let mut rows = vec![("backup", restore.backup.clone()), ("state", state.to_owned())];
+    rows.extend(restore.pending.iter().map(|pending| {
+        (
+            "pending",
+            format!(
+                "{}: {}",
+                pending.name,
+                pending.error.as_deref().unwrap_or("in progress")
+            ),
+        )
+    }));
+    rows.extend(
+        restore
+            .not_restored
+            .iter()
+            .map(|what| ("not restored", what.clone())),
+    );
+    out.one(restore, &rows)
+}

@@ -1,0 +1,89 @@
+//! Plain files in a backup, for callers that do not work with sparse ranges.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::stream::{self, BoxStream, StreamExt};
+
+use crate::crypto::random;
+use crate::error::{BackupError, Result, blocking};
+use crate::{BackupWriter, CHUNK_BYTES, Manifest, Repository};
+
+fn local(action: &str, name: &str, error: &io::Error) -> BackupError {
+    BackupError::Unavailable(format!("cannot {action} `{name}`: {error}"))
+}
+
+/// A temporary file in `directory`. It has no name, so a crash leaves nothing behind.
+pub fn scratch_file(directory: &Path) -> Result<File> {
+    let path = directory.join(format!(".scratch-{}", hex::encode(random::<8>()?)));
+    let mut options = File::options();
+    let created = options
+        .read(true)
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&path);
+    created
+        .and_then(|file| fs::remove_file(&path).map(|()| file))
+        .map_err(|error| local("create a temporary file in", &directory.to_string_lossy(), &error))
+}
+
+impl BackupWriter {
+    /// Adds the whole of `source` as the file `name`.
+    pub async fn add_file(&mut self, name: &str, source: File) -> Result<()> {
+        let size = source
+            .metadata()
+            .map_err(|error| local("read", name, &error))?
+            .len();
+        let source = Arc::new(source);
+        let mut file = self.file(name, size, None).await?;
+        for offset in (0..size).step_by(CHUNK_BYTES) {
+            let (source, name) = (source.clone(), name.to_owned());
+            let chunk = blocking(move || {
+                let mut chunk = vec![0; chunk_length(size - offset)];
+                let read = source.read_exact_at(&mut chunk, offset);
+                read.map(|()| chunk).map_err(|error| local("read", &name, &error))
+            });
+            file.write(offset, &chunk.await?).await?;
+        }
+        file.finish().await
+    }
+}
+
+fn chunk_length(remaining: u64) -> usize {
+    usize::try_from(remaining).map_or(CHUNK_BYTES, |remaining| remaining.min(CHUNK_BYTES))
+}
+
+impl Repository {
+    /// The verified contents of a file from its first byte to its last, including zeroes.
+    pub async fn read_all(&self, backup: &Manifest, name: &str) -> Result<BoxStream<'static, Result<Bytes>>> {
+        let chunks = self.read(backup, name).await?;
+        let end = (backup.file(name).map_or(0, |file| file.size_bytes), Bytes::new());
+        let mut position = 0;
+        let filled = chunks.chain(stream::iter([Ok(end)])).flat_map(move |chunk| {
+            let (offset, data) = match chunk {
+                Ok(chunk) => chunk,
+                Err(error) => return stream::iter([Err(error)]).boxed(),
+            };
+            let gap = (position..offset).step_by(CHUNK_BYTES);
+            position = offset + data.len() as u64;
+            let zeroes = gap.map(move |at| Bytes::from(vec![0; chunk_length(offset - at)]));
+            stream::iter(zeroes.chain([data]).map(Ok)).boxed()
+        });
+        Ok(filled.boxed())
+    }
+
+    /// Writes the verified contents of a file to `out`.
+    pub async fn extract(&self, backup: &Manifest, name: &str, out: &mut (dyn Write + Send)) -> Result<()> {
+        let mut contents = self.read_all(backup, name).await?;
+        while let Some(data) = contents.next().await {
+            out.write_all(&data?)
+                .map_err(|error| local("write", name, &error))?;
+        }
+        Ok(())
+    }
+}

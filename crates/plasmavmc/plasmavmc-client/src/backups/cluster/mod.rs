@@ -1,0 +1,156 @@
+//! Backups of the whole cluster: REST types, the client's calls, and the stored format.
+
+pub mod format;
+mod rest;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::backups::BackupRetention;
+
+/// Request for a cluster backup.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ClusterBackupCreate {
+    /// Name of the backup target. Default: the only one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub target: Option<String>,
+    /// Whether to include the disks of all VMs, and all volumes.
+    pub disks: bool,
+    /// Free text.
+    #[schema(max_length = 1024)]
+    pub description: String,
+}
+
+/// A backup of the whole cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ClusterBackup {
+    /// Its id.
+    pub id: String,
+    /// The target that holds it.
+    pub target: String,
+    /// When it was started, in RFC 3339 format.
+    pub created_at: String,
+    /// Free text.
+    pub description: String,
+    /// Whether the schedule took it. Retention deletes only such backups.
+    pub scheduled: bool,
+    /// Whether it includes VM disks and volumes.
+    pub disks: bool,
+    /// The control-plane nodes whose specs it holds.
+    pub nodes: Vec<String>,
+    /// The databases that it holds.
+    pub databases: Vec<String>,
+    /// Its compressed size, including data that it shares with other backups.
+    pub stored_bytes: u64,
+    /// What could not be backed up, and why.
+    pub omitted: Vec<String>,
+    /// `unverified`, `ok`, `partial` (intact, but something is omitted) or `corrupt`.
+    pub state: String,
+    /// When it was last read back, in RFC 3339 format.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verified_at: Option<String>,
+}
+
+/// Cluster backups, oldest first.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ClusterBackupList {
+    /// The backups.
+    pub items: Vec<ClusterBackup>,
+    /// Targets and backups that could not be read.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+    /// Pass this as `page_token` to get the next page. Absent on the last page.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_page_token: Option<String>,
+}
+
+/// One run that takes or verifies a cluster backup.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ClusterBackupRun {
+    /// Its id.
+    pub id: String,
+    /// `backup` or `verify`.
+    pub kind: String,
+    /// The id of the backup.
+    pub backup: String,
+    /// The target.
+    pub target: String,
+    /// `running`, `succeeded`, `partial` (the backup omits something) or `failed`.
+    pub state: String,
+    /// What it is doing, or did last.
+    pub step: String,
+    /// When it was started, in RFC 3339 format.
+    pub started_at: String,
+    /// Why it failed, or what the backup omits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+/// The schedule of cluster backups.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ClusterBackupSchedule {
+    /// A cron expression in UTC, or a word such as `daily`.
+    #[schema(max_length = 256)]
+    pub schedule: String,
+    /// Name of the backup target. Default: the only one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target: Option<String>,
+    /// Whether to include the disks of all VMs, and all volumes.
+    #[serde(default)]
+    pub disks: bool,
+    /// How many scheduled backups to keep. Default: all.
+    #[serde(default)]
+    pub retention: BackupRetention,
+}
+
+/// The schedule and the recent runs of cluster backups.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ClusterBackupStatus {
+    /// The schedule, if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schedule: Option<ClusterBackupSchedule>,
+    /// The next scheduled run, in RFC 3339 format.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_run_at: Option<String>,
+    /// When the last complete backup was started, in RFC 3339 format.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_success_at: Option<String>,
+    /// Whether a scheduled backup since then has failed, or is more than six hours late.
+    pub overdue: bool,
+    /// The last ten runs, newest first.
+    pub runs: Vec<ClusterBackupRun>,
+}
+
+/// The progress and result of `hearth cluster restore`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ClusterRestore {
+    /// The id of the backup.
+    pub backup: String,
+    /// Images, VMs and volumes whose data is still to be restored.
+    pub pending: Vec<PendingRestore>,
+    /// What could not be restored, and why.
+    pub not_restored: Vec<String>,
+}
+
+/// Something whose data is still to be restored.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct PendingRestore {
+    /// What it is, such as `VM default/web`.
+    pub name: String,
+    /// The node that must be up for it. Absent if any node will do.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+    /// Why the last attempt failed. It is retried.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}

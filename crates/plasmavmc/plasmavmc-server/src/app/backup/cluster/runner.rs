@@ -1,0 +1,267 @@
+//! Carries out the active run, on the server that runs backup jobs. A run whose server died is started again by the next.
+
+use std::time::Duration;
+
+use chainfire_client::Compare;
+use hearth_backup::{BackupError, Manifest, Repository};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::tasks::chain;
+use plasmavmc_client::backups::cluster::format::Metadata;
+use plasmavmc_core::backup::Retention;
+use tokio::time::sleep;
+
+use super::state::{self, Outcome, Run, Task};
+use super::{api, restore, take};
+use crate::app::App;
+use crate::app::backup::repositories::api_error;
+use crate::app::backup::{describe, precondition, targets};
+use crate::app::vm::now_ms;
+
+const POLL: Duration = Duration::from_secs(1);
+const RETRY: Duration = Duration::from_secs(10);
+const MAX_ATTEMPTS: u32 = 5;
+/// Bounds a message in the state record.
+const MAX_MESSAGE_CHARS: usize = 4000;
+
+/// Runs until it is dropped.
+pub(crate) async fn run(app: &App, leader: &Compare) {
+    let backups = async {
+        loop {
+            if let Err(error) = Box::pin(step(app, leader)).await {
+                tracing::warn!(error = %chain(&error), "the cluster backup was interrupted; retrying");
+                sleep(RETRY).await;
+            }
+            sleep(POLL).await;
+        }
+    };
+    tokio::join!(backups, Box::pin(restore::run(app, leader)));
+}
+
+async fn step(app: &App, leader: &Compare) -> Result<(), ApiError> {
+    let mut state = state::update(&app.0.store, Some(leader), &|state| state.advance(now_ms())).await?;
+    let Some(run) = state.active().cloned() else {
+        return Ok(());
+    };
+    let attempt = Attempt { app, leader, run };
+    attempt.update(&|run| run.attempts += 1).await?;
+    let result = tokio::select! {
+        result = Box::pin(attempt.execute()) => result,
+        () = attempt.cancelled() => return Ok(()),
+    };
+    let limited = |text: String| format!("{text:.MAX_MESSAGE_CHARS$}");
+    let outcome = match result {
+        Ok(omitted) if omitted.is_empty() => Outcome::Succeeded,
+        Ok(omitted) => Outcome::Partial(limited(format!("the backup omits {}", omitted.join("; ")))),
+        // Garbage collection holds the lock, for however long it takes.
+        Err(error) if error.kind == ErrorKind::Conflict => {
+            attempt
+                .update(&|run| run.attempts = run.attempts.saturating_sub(1))
+                .await?;
+            return Err(error);
+        }
+        Err(error) if error.kind == ErrorKind::Unavailable && attempt.run.attempts + 1 < MAX_ATTEMPTS => {
+            attempt.step(&format!("retrying: {}", error.message)).await?;
+            return Err(error);
+        }
+        Err(error) => Outcome::Failed(limited(describe(&error))),
+    };
+    attempt.finish(outcome).await
+}
+
+pub(super) struct Attempt<'a> {
+    pub(super) app: &'a App,
+    leader: &'a Compare,
+    pub(super) run: Run,
+}
+
+impl Attempt<'_> {
+    async fn update(&self, change: &(dyn Fn(&mut Run) + Sync)) -> Result<(), ApiError> {
+        state::update(&self.app.0.store, Some(self.leader), &|state| {
+            if let Some(run) = state.active().filter(|run| run.id == self.run.id) {
+                change(run);
+            }
+            Ok(())
+        })
+        .await
+        .map(drop)
+    }
+
+    pub(super) async fn step(&self, name: &str) -> Result<(), ApiError> {
+        self.update(&|run| name.clone_into(&mut run.step)).await
+    }
+
+    async fn cancelled(&self) {
+        loop {
+            sleep(POLL).await;
+            if let Ok(mut state) = state::load(&self.app.0.store).await
+                && state.value.active().is_none_or(|run| run.id != self.run.id)
+            {
+                return;
+            }
+        }
+    }
+
+    async fn finish(&self, outcome: Outcome) -> Result<(), ApiError> {
+        let store = &self.app.0.store;
+        let is_backup = matches!(self.run.task, Task::Backup { .. });
+        if is_backup && (self.run.attempts > 0 || matches!(outcome, Outcome::Failed(_))) {
+            store
+                .note_garbage(
+                    &self.run.target,
+                    &self.app.0.repositories.cluster_namespace().await?,
+                )
+                .await?;
+        }
+        tracing::info!(
+            backup = self.run.backup_id(),
+            ?outcome,
+            "cluster backup run ended"
+        );
+        state::update(store, Some(self.leader), &|state| {
+            if let Some(run) = state.active().filter(|run| run.id == self.run.id) {
+                run.outcome = Some(outcome.clone());
+                if is_backup && outcome == Outcome::Succeeded {
+                    state.last_success_at_ms = Some(self.run.started_at_ms);
+                }
+            }
+            Ok(())
+        })
+        .await
+        .map(drop)
+    }
+
+    /// Returns what a new backup omits.
+    async fn execute(&self) -> Result<Vec<String>, ApiError> {
+        if self.run.attempts >= MAX_ATTEMPTS {
+            return Err(precondition("the run was interrupted too often").hint("see PlasmaVMC's log"));
+        }
+        let repositories = &self.app.0.repositories;
+        let target = targets::find(&self.app.0.store, self.run.target.as_str()).await?;
+        let (repository, namespace) = (
+            repositories.open(&target.value).await?,
+            repositories.cluster_namespace().await?,
+        );
+        let id = self.run.backup_id();
+        let backup = match (repository.manifest(&namespace, &id).await, &self.run.task) {
+            (
+                Err(BackupError::NotFound(_)),
+                Task::Backup {
+                    disks,
+                    description,
+                    scheduled,
+                },
+            ) => {
+                let mut metadata = Metadata::default();
+                (metadata.disks, metadata.scheduled) = (*disks, *scheduled);
+                metadata.description.clone_from(description);
+                take::write(
+                    self,
+                    repository.begin(&namespace, &id).await.map_err(api_error)?,
+                    metadata,
+                )
+                .await?
+            }
+            (found, _) => found.map_err(api_error)?,
+        };
+        self.verify(&repository, &backup).await?;
+        if self.run.is_scheduled() {
+            self.prune(&repository, &namespace).await?;
+        }
+        Ok(match self.run.task {
+            Task::Backup { .. } => api::metadata(&backup)?.omitted,
+            Task::Verify { .. } => Vec::new(),
+        })
+    }
+
+    async fn verify(&self, repository: &Repository, backup: &Manifest) -> Result<(), ApiError> {
+        api::metadata(backup)?;
+        self.step("verifying").await?;
+        let problems = repository.verify(backup).await.map_err(api_error)?.problems;
+        let mut metadata = backup.metadata.clone();
+        metadata["verification"] = serde_json::json!((now_ms(), problems.is_empty()));
+        repository
+            .set_metadata(&backup.namespace, &backup.id, metadata)
+            .await
+            .map_err(api_error)?;
+        if problems.is_empty() {
+            return Ok(());
+        }
+        Err(ApiError::new(
+            ErrorKind::DataLoss,
+            format!("the backup is corrupt: {}", problems.join("; ")),
+        )
+        .hint("check the target's storage, then take a new backup"))
+    }
+
+    async fn prune(&self, repository: &Repository, namespace: &str) -> Result<(), ApiError> {
+        let store = &self.app.0.store;
+        let Some(schedule) = state::load(store).await?.value.schedule else {
+            return Ok(());
+        };
+        let listing = repository.list(namespace).await.map_err(api_error)?;
+        let backups = listing
+            .backups
+            .iter()
+            .filter_map(|backup| Some((backup.id.as_str(), api::metadata(backup).ok()?)));
+        let needed = restore::needed_backup(store).await?.map(|(_, id)| id);
+        let mut doomed = expired(backups.collect(), schedule.retention, now_ms());
+        doomed.retain(|id| Some(*id) != needed.as_deref());
+        for id in &doomed {
+            repository.delete(namespace, id).await.map_err(api_error)?;
+        }
+        if !doomed.is_empty() {
+            store.note_garbage(&self.run.target, namespace).await?;
+        }
+        Ok(())
+    }
+}
+
+/// The scheduled backups to delete. Corrupt backups and those that a wrong clock dated ahead displace none, and partial
+/// backups never displace the last complete one.
+fn expired(mut backups: Vec<(&str, Metadata)>, retention: Retention, now_ms: i64) -> Vec<&str> {
+    backups.retain(|(_, backup)| backup.scheduled && !backup.is_corrupt() && backup.created_at_ms <= now_ms);
+    let complete = backups.iter().filter(|(_, backup)| backup.omitted.is_empty());
+    let last_complete = complete
+        .max_by_key(|(_, backup)| backup.created_at_ms)
+        .map(|(id, _)| *id);
+    let times: Vec<i64> = backups.iter().map(|(_, backup)| backup.created_at_ms).collect();
+    let expired = retention
+        .expired(&times)
+        .into_iter()
+        .filter_map(|index| Some(backups.get(index)?.0));
+    expired.filter(|id| Some(*id) != last_complete).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retention_keeps_manual_backups_and_the_last_complete_one() {
+        let backup = |created_at_ms, scheduled, partial: bool| {
+            let mut backup = Metadata::default();
+            (backup.created_at_ms, backup.scheduled) = (created_at_ms, scheduled);
+            backup.omitted.extend(partial.then(String::new));
+            backup
+        };
+        let backups = vec![
+            ("manual", backup(1, false, false)),
+            ("old", backup(2, true, false)),
+            ("complete", backup(3, true, false)),
+            ("partial", backup(4, true, true)),
+            ("newest", backup(5, true, true)),
+            ("future", backup(99, true, false)),
+        ];
+        assert_eq!(
+            expired(
+                backups,
+                Retention {
+                    last: 1,
+                    ..Retention::default()
+                },
+                10
+            ),
+            ["partial", "old"]
+        );
+    }
+}
