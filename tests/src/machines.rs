@@ -145,13 +145,29 @@ impl Machine {
     /// The same with another data folder, whose name begins with `d` too.
     #[must_use]
     pub fn hearth_in(&self, data: &Path, words: &str) -> Cmd {
-        self.run(&self.hearth)
+        self.with_environment(self.run(&self.hearth), data)
+            .words(words)
+            .limit_s(240)
+    }
+
+    /// A shell script on this machine, in which `hearth` is the same as [`Machine::hearth`].
+    #[must_use]
+    pub fn shell(&self, script: &str) -> Cmd {
+        let inherited = std::env::var("PATH").unwrap_or_default();
+        let programs = self.hearth.parent().unwrap_or(&self.hearth);
+        self.with_environment(self.run("bash"), &self.data)
+            .env("PATH", format!("{}:{inherited}", programs.display()))
+            .words("-euo pipefail -c")
+            .arg(script)
+            .limit_s(600)
+    }
+
+    fn with_environment(&self, command: Cmd, data: &Path) -> Cmd {
+        command
             .env("HEARTH_CONFIG", self.home.join("config.toml"))
             .env("HEARTH_DATA_DIR", data)
             .env("HEARTH_TINY_IMAGE", &self.image)
             .env("HOME", &self.home)
-            .words(words)
-            .limit_s(240)
     }
 
     /// Runs `hearth` until the cluster answers: while members come and go it may say `not now`.

@@ -1,0 +1,139 @@
+//! Machines that were off for longer than their certificates last, and a clock that was wrong.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::machines::{Machine, Machines};
+use hearth_tests::{Cmd, wait};
+
+use super::runbook::Runbook;
+use super::{join, scenario};
+
+/// The command, and every process that it starts, with the clock offset that `file` holds at any moment.
+fn with_clock(command: Cmd, file: &Path) -> Cmd {
+    command
+        .env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1")
+        .env("FAKETIME_TIMESTAMP_FILE", file)
+        .env("FAKETIME_CACHE_DURATION", "1")
+        .env("FAKETIME_DONT_FAKE_MONOTONIC", "1")
+        .env("FAKETIME_DISABLE_SHM", "1")
+        .env("NO_FAKE_STAT", "1")
+}
+
+fn start_together(runbook: &Runbook, machines: &[&Machine], clock: &Path) -> Result<()> {
+    let commands = machines.iter().map(|machine| {
+        Ok(with_clock(
+            runbook.command("Start the machines", machine, &[])?,
+            clock,
+        ))
+    });
+    let commands = commands.collect::<Result<Vec<_>>>()?;
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = commands
+            .into_iter()
+            .map(|command| scope.spawn(|| command.ok()))
+            .collect();
+        threads
+            .into_iter()
+            .try_for_each(|thread| thread.join().ok().context("a thread panicked")?.map(drop))
+    })
+}
+
+fn works(on: &Machine, password: &str, clock: &Path, network: &str) -> Result<()> {
+    let script = format!(
+        "hearth login --username admin --password-stdin; hearth --idempotency-key {network} security-group create {network}; hearth -o json node show worker"
+    );
+    wait::until_ok(
+        "the cluster takes changes and the compute-only node is ready",
+        180,
+        || {
+            let node = with_clock(on.shell(&script), clock).stdin(password).ok()?;
+            node.says(&["\"state\": \"ready\""]).map(drop)
+        },
+    )
+}
+
+fn power_off(all: &[&Machine], machines: &Machines) -> Result<()> {
+    all.iter().try_for_each(|machine| machine.cut_power(machines))
+}
+
+#[test]
+fn a_majority_starts_after_40_days_and_2_years_and_a_wrong_clock_heals() -> Result<()> {
+    if test_env::requires_full("starting machines at other dates") {
+        return Ok(());
+    }
+    scenario(4, |machines| {
+        let (first, second, third, worker) = (
+            machines.get(1)?,
+            machines.get(2)?,
+            machines.get(3)?,
+            machines.get(4)?,
+        );
+        first
+            .hearth(&format!("up --no-first-vm --address {}", first.address))
+            .ok()?;
+        join(second, first, "")?;
+        join(third, first, "")?;
+        join(worker, first, "--name worker --roles compute")?;
+        super::wait_for_replicas(first, 3)?;
+        let (password, clock) = (first.password()?, machines.path().join("clock"));
+        let runbook = Runbook::open("certificates-and-clock")?;
+        for (offset, name) in [("+40d", "after-40-days"), ("+2y", "after-2-years")] {
+            power_off(&[first, second, third, worker], machines)?;
+            fs::write(&clock, offset)?;
+            start_together(&runbook, &[second, third], &clock).context(name)?;
+            start_together(&runbook, &[worker], &clock).context(name)?;
+            works(second, &password, &clock, name).context(name)?;
+        }
+        with_clock(second.hearth("node remove node01"), &clock).ok()?;
+        stays_out(first, second, &clock)?;
+
+        // The clock was wrong, and is corrected while everything runs.
+        fs::write(&clock, "+0")?;
+        works(second, &password, &clock, "corrected").context("after the clock was corrected")?;
+        runbook.finish()
+    })
+}
+
+/// The removed machine has the CA key and signs itself valid certificates, which open nothing.
+fn stays_out(removed: &Machine, member: &Machine, clock: &Path) -> Result<()> {
+    with_clock(removed.hearth("cluster init"), clock).ok()?;
+    let whoami = |from: &Machine| {
+        let script = format!(
+            "cd $HEARTH_DATA_DIR/pki; curl -sS --noproxy '*' --cacert ca.crt --cert plasmavmc.crt --key plasmavmc.key https://{}:8443/v1/whoami",
+            member.address
+        );
+        with_clock(from.shell(&script), clock).run()
+    };
+    whoami(member)?.says(&["service/plasmavmc"])?;
+    wait::until_ok("the removed machine is refused", 60, || {
+        let refused = whoami(removed)?;
+        ensure!(
+            refused.code != Some(0) && !refused.stderr.contains("expired"),
+            "{refused}"
+        );
+        Ok(())
+    })
+}
+
+#[test]
+fn one_start_with_the_clock_ahead_does_not_stop_the_next() -> Result<()> {
+    if test_env::requires_full("starting a machine at another date") {
+        return Ok(());
+    }
+    scenario(1, |machines| {
+        let (machine, clock) = (machines.get(1)?, machines.path().join("clock"));
+        machine
+            .shell("hearth up --no-first-vm --nodes 1; hearth down")
+            .ok()?;
+        fs::write(&clock, "+40d")?;
+        with_clock(machine.shell("hearth up; hearth down"), &clock).ok()?;
+        machine
+            .shell(
+                "hearth up; hearth db create shop; hearth vm create blank --disk 16MiB --memory 96MiB --wait",
+            )
+            .ok()
+            .map(drop)
+    })
+}

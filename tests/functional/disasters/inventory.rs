@@ -1,0 +1,177 @@
+//! One of everything: creating it, and checking that all of it is there.
+
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::machines::Machine;
+use hearth_tests::{Cmd, wait};
+use serde_json::Value;
+
+const BOOT_LIMIT_S: u64 = 300;
+const ZONE: &str = "default.hearth.internal";
+
+const CREATE: &str = r#"
+hearth iam project create blue
+echo a-long-password | hearth iam user create ada --password-stdin
+hearth db create shop --project blue
+hearth network create back --subnet 10.20.0.0/24
+hearth security-group create web --ingress tcp:80
+hearth group create spread --apart
+hearth config set plasmavmc.vcpu_percent 777
+printf 'mail 300 IN TXT "from before"\n' > "$HOME/zone"
+hearth dns import default.hearth.internal "$HOME/zone"
+hearth dns key create transfer.example
+ETCDCTL_API=3 etcdctl put /own/key from-before
+{ printf 'boot sector'; head -c 9000000 /dev/zero; printf 'after a hole'; head -c 433 /dev/zero; } | head -c 9437184 > "$HOME/own.raw"
+truncate -s 9M "$HOME/own.raw"
+hearth image import --name own --project blue "$HOME/own.raw"
+hearth volume create spare --size 9MiB --node node01 --wait
+hearth volume upload spare "$HOME/own.raw"
+hearth volume snapshot spare --as monday --wait
+"#;
+
+/// Lists that a restore must leave exactly as they are.
+const LISTS: [&str; 8] = [
+    "iam user list",
+    "iam project list",
+    "network list",
+    "security-group list",
+    "group list",
+    "dns key list",
+    "image list",
+    "image list --project blue",
+];
+
+pub(super) struct Inventory {
+    lists: Vec<Value>,
+    api_key: String,
+    vm: Value,
+    disk: Vec<u8>,
+    audit_records: Vec<String>,
+}
+
+fn json(on: &Machine, words: &str) -> Result<Value> {
+    on.done(&format!("-o json {words}"))?.json()
+}
+
+fn in_guest(on: &Machine, script: &str) -> Result<String> {
+    wait::until("the guest agent answers", BOOT_LIMIT_S, || {
+        let output = on.hearth("vm exec web -- sh -ec").arg(script).ok()?;
+        Ok(Some(output.stdout.trim().to_owned()))
+    })
+}
+
+pub(super) fn database_key(on: &Machine, api_key: &str, database: &str) -> Cmd {
+    on.run("curl")
+        .words("--silent --show-error --fail-with-body --noproxy * --cacert")
+        .arg(on.data().join("pki/ca.crt"))
+        .arg("--header")
+        .arg(format!("Authorization: Bearer {api_key}"))
+        .arg(format!(
+            "https://127.0.0.1:8448/v1/databases/{database}/keys/price"
+        ))
+}
+
+/// Creates an API key for the project `blue`, and writes `42` to its database `shop`.
+pub(super) fn fill_database(on: &Machine) -> Result<String> {
+    let key = json(on, "iam key create app --role operator --on project/blue")?;
+    let key = key["secret"].as_str().context("no secret")?.to_owned();
+    wait::until_ok("the database takes a key", 60, || {
+        database_key(on, &key, "shop")
+            .words("--request PUT --data-binary 42")
+            .ok()
+            .map(drop)
+    })?;
+    Ok(key)
+}
+
+pub(super) fn check_database(on: &Machine, api_key: &str) -> Result<()> {
+    wait::until_ok("the database has its key", 120, || {
+        let read = database_key(on, api_key, "shop").ok()?;
+        ensure!(read.stdout == "42", "{read}");
+        Ok(())
+    })
+}
+
+fn audit_records(on: &Machine) -> Result<Vec<String>> {
+    let file = on.data().with_file_name("audit");
+    on.hearth("audit export").arg(&file).ok()?;
+    let text = fs::read_to_string(file)?;
+    Ok(text
+        .lines()
+        .filter(|line| line.contains("project.create"))
+        .map(str::to_owned)
+        .collect())
+}
+
+impl Inventory {
+    /// The VM and its volume go to `node`.
+    pub(super) fn create(on: &Machine, node: &str) -> Result<Self> {
+        on.shell(CREATE).ok()?;
+        let api_key = fill_database(on)?;
+        wait::until_ok("the node has registered", 120, || {
+            on.hearth(&format!("node label {node} place=here")).ok().map(drop)
+        })?;
+        on.done("vm create web --image tiny --memory 96MiB --node-label place=here --wait")?;
+        on.done(&format!("volume create data --size 8MiB --node {node} --wait"))?;
+        on.done("volume attach data web --wait")?;
+        in_guest(
+            on,
+            "test -e /data/boots -a -b /dev/vdb; echo on-the-root-disk > /data/note; echo on-the-volume > /dev/vdb; sync",
+        )?;
+        on.done("vm snapshot create web tuesday --wait")?;
+        Ok(Self {
+            lists: LISTS.iter().map(|words| json(on, words)).collect::<Result<_>>()?,
+            api_key,
+            vm: json(on, "vm show web")?,
+            disk: fs::read(on.data().with_file_name("own.raw"))?,
+            audit_records: audit_records(on)?,
+        })
+    }
+
+    pub(super) fn check(&self, on: &Machine) -> Result<()> {
+        for (words, before) in LISTS.iter().zip(&self.lists) {
+            let now = json(on, words)?;
+            ensure!(now == *before, "`hearth {words}` was {before} and is {now}");
+        }
+        check_database(on, &self.api_key)?;
+        on.run("dig")
+            .words(&format!("@127.0.0.1 -p 5300 +short mail.{ZONE} TXT"))
+            .ok()?
+            .says(&["from before"])?;
+        on.shell("ETCDCTL_API=3 etcdctl get /own/key")
+            .ok()?
+            .says(&["from-before"])?;
+        on.done("config show plasmavmc")?.says(&["777"])?;
+        ensure!(
+            !self.audit_records.is_empty() && audit_records(on)? == self.audit_records,
+            "the audit log differs"
+        );
+        on.shell("HEARTH_CONFIG=$HOME/ada.toml hearth login --url https://127.0.0.1:8440 --ca $HEARTH_DATA_DIR/pki/ca.crt --username ada --password-stdin")
+            .stdin("a-long-password")
+            .ok()?;
+        on.done("volume create from-image --project blue --image own --wait")?;
+        for volume in ["spare", "monday", "from-image --project blue"] {
+            let file = on.data().with_file_name("download.raw");
+            on.hearth(&format!("volume download {volume}")).arg(&file).ok()?;
+            ensure!(fs::read(&file)? == self.disk, "volume {volume} differs");
+            fs::remove_file(file)?;
+        }
+        on.hearth("volume attach monday web")
+            .refused()?
+            .says(&["read-only"])?;
+        let read = in_guest(on, "cat /data/note; head -n 1 /dev/vdb")?;
+        ensure!(
+            read == "on-the-root-disk\non-the-volume",
+            "the guest reads `{read}`"
+        );
+        let vm = json(on, "vm show web")?;
+        ensure!(
+            ["id", "address", "node"]
+                .iter()
+                .all(|field| vm[field] == self.vm[field]),
+            "{vm}"
+        );
+        Ok(())
+    }
+}

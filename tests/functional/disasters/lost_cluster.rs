@@ -1,0 +1,240 @@
+//! Everything is lost but the backup and its passphrase.
+
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::machines::{Machine, Machines};
+use hearth_tests::wait;
+
+use super::inventory::Inventory;
+use super::runbook::Runbook;
+use super::{destroy, join, scenario, sign_in, wait_for_replicas};
+
+/// The backup directory and the passphrase file.
+struct Offsite(String, String);
+
+impl Offsite {
+    fn new(machines: &Machines) -> Result<Self> {
+        let [directory, passphrase] =
+            ["offsite", "passphrase"].map(|name| machines.path().join(name).display().to_string());
+        fs::write(&passphrase, "correct horse\n")?;
+        Ok(Self(directory, passphrase))
+    }
+
+    /// Moves the repository, as it would be mounted elsewhere after a disaster.
+    fn moved(self) -> Result<Self> {
+        let directory = format!("{}-moved", self.0);
+        fs::rename(&self.0, &directory)?;
+        Ok(Self(directory, self.1))
+    }
+
+    fn variables<'a>(&'a self, first: &'a Machine) -> [(&'a str, &'a str); 3] {
+        [
+            ("BACKUPS", &self.0),
+            ("PASSPHRASE_FILE", &self.1),
+            ("ADDRESS", &first.address),
+        ]
+    }
+
+    fn restore(&self) -> String {
+        format!(
+            "cluster restore --directory {} --passphrase-file {}",
+            self.0, self.1
+        )
+    }
+}
+
+#[test]
+fn a_cluster_comes_back_on_another_machine() -> Result<()> {
+    scenario(2, |machines| {
+        let (old, new) = (machines.get(1)?, machines.get(2)?);
+        let (runbook, offsite) = (Runbook::open("lost-cluster")?, Offsite::new(machines)?);
+        old.hearth(&format!("up --no-first-vm --address {}", old.address))
+            .ok()?;
+        let inventory = Inventory::create(old, "node01")?;
+        runbook.run("Before the disaster", old, &offsite.variables(old))?;
+        old.hearth("backup target delete offsite")
+            .refused()?
+            .says(&["cluster backups use"])?;
+        old.hearth(&offsite.restore())
+            .refused()?
+            .says(&["already belongs to a cluster"])?;
+        destroy(old, machines)?;
+
+        let offsite = offsite.moved()?;
+        refusals(new, &offsite, machines)?;
+        let restored = runbook.run("Restore the first machine", new, &offsite.variables(new))?;
+        restored.says(&[
+            "snapshot tuesday of VM default/web",
+            "stored metrics",
+            "token issuer",
+        ])?;
+        ensure!(!restored.stdout.contains("pending"), "{restored}");
+        runbook
+            .run("Check the result", new, &[])?
+            .says(&["daily 02:30"])?;
+        inventory.check(new)?;
+        let listed = new.done("-o json node machines")?.stdout;
+        ensure!(
+            listed.contains(&new.address) && !listed.contains(&old.address),
+            "{listed}"
+        );
+        ensure!(fs::read_to_string(new.data().join("pki/refused-machines"))?.contains("node01-first"));
+        life_cycle(new, &offsite)
+    })
+}
+
+/// None of these may leave anything in the way of the real restore.
+fn refusals(on: &Machine, offsite: &Offsite, machines: &Machines) -> Result<()> {
+    let wrong = machines.path().join("wrong").display().to_string();
+    fs::write(&wrong, "another passphrase\n")?;
+    on.hearth(&Offsite(offsite.0.clone(), wrong).restore())
+        .refused()?
+        .says(&["wrong passphrase"])?;
+    on.hearth(&offsite.restore()).refused()?.says(&["--address"])?;
+    on.hearth(&offsite.restore())
+        .arg("ghost")
+        .refused()?
+        .says(&["no readable cluster backup `ghost`"])?;
+    ensure!(!on.data().join("pki").exists());
+    Ok(())
+}
+
+/// The restored cluster finds its backup at the new location, notices damage, and deletes it.
+fn life_cycle(on: &Machine, offsite: &Offsite) -> Result<()> {
+    let listed = on.done("-o json cluster backup list")?.json()?;
+    ensure!(
+        listed[0]["state"] == "ok" && listed[0]["disks"] == true,
+        "{listed}"
+    );
+    let id = listed[0]["id"].as_str().context("no id")?;
+    on.shell(&format!(
+        "truncate -s -1 $(ls -S {}/chunks/cluster-*/*/* | sed -n 1p)",
+        offsite.0
+    ))
+    .ok()?;
+    on.hearth(&format!("cluster backup verify {id}"))
+        .refused()?
+        .says(&["corrupt"])?;
+    on.done(&format!("cluster backup delete {id}"))?;
+    on.hearth(&format!("cluster backup show {id}"))
+        .refused()?
+        .says(&["not found"])
+        .map(drop)
+}
+
+#[test]
+fn three_machines_come_back_at_other_addresses() -> Result<()> {
+    if test_env::requires_full("restoring three machines") {
+        return Ok(());
+    }
+    scenario(6, |machines| {
+        let (old, new) = (machines.get(1)?, machines.get(4)?);
+        let (runbook, offsite) = (Runbook::open("lost-cluster")?, Offsite::new(machines)?);
+        // It begins as a single machine.
+        old.hearth("up --no-first-vm --nodes 1").ok()?;
+        let growth = Runbook::open("address-change")?;
+        growth.run("Change the address", old, &[("ADDRESS", &old.address)])?;
+        growth.finish()?;
+        join(machines.get(2)?, old, "")?;
+        join(machines.get(3)?, old, "")?;
+        let (inventory, password) = (Inventory::create(old, "node02")?, old.password()?);
+        runbook.run("Before the disaster", old, &offsite.variables(old))?;
+        (1..=3).try_for_each(|number| destroy(machines.get(number)?, machines))?;
+
+        let restored = runbook.run("Restore the first machine", new, &offsite.variables(new))?;
+        restored.says(&["VM default/web", "pending", "--name node02", "--name node03"])?;
+        sign_in(new, &password)?;
+        new.hearth("vm start web")
+            .refused()?
+            .says(&["waiting for its disks"])?;
+        new.hearth("backup create web --wait")
+            .refused()?
+            .says(&["waiting for its disks"])?;
+        for (node, number) in [("node02", 5), ("node03", 6)] {
+            let token = runbook
+                .run("Create a token for each other machine", new, &[("NODE", node)])?
+                .stdout;
+            let variables = [("ADDRESS", new.address.as_str()), ("TOKEN", token.trim())];
+            runbook.run("Join each other machine", machines.get(number)?, &variables)?;
+        }
+        wait::until_ok("nothing is pending", 300, || {
+            let status = new.done("-o json cluster restore-status")?.json()?;
+            ensure!(status["pending"] == serde_json::json!([]), "{status}");
+            Ok(())
+        })?;
+        runbook.run("Check the result", new, &[])?;
+        inventory.check(new)?;
+        wait_for_replicas(new, 3)?;
+        runbook.finish()
+    })
+}
+
+#[test]
+fn a_scheduled_backup_without_disks_restores_onto_one_node() -> Result<()> {
+    if test_env::requires_full("waiting for scheduled cluster backups") {
+        return Ok(());
+    }
+    scenario(2, |machines| {
+        let (old, new, offsite) = (machines.get(1)?, machines.get(2)?, Offsite::new(machines)?);
+        old.hearth("up --no-first-vm --nodes 2").ok()?;
+        old.hearth(&format!("up --address {}", old.address))
+            .refused()?
+            .says(&["hearth cluster restore --address"])?;
+        old.done(&format!(
+            "backup target create offsite --directory {} --passphrase-file {}",
+            offsite.0, offsite.1
+        ))?;
+        old.done("node cordon node01")?;
+        old.done("vm create blank --disk 16MiB --memory 96MiB --wait")?;
+        old.done("node uncordon node01")?;
+        old.done("backup schedule create nightly --schedule yearly --all --keep-last 1")?;
+        let vm_backup = old.done("-o json backup create blank --wait")?.json()?;
+        old.hearth("cluster backup schedule set --keep-last 1 --schedule")
+            .arg("* * * * *")
+            .ok()?;
+        wait::until_ok("the second scheduled backup has replaced the first", 300, || {
+            let (runs, listed) = (
+                old.done("-o json cluster backup status")?.json()?["runs"].take(),
+                old.done("-o json cluster backup list")?.json()?,
+            );
+            ensure!(
+                runs[0]["state"] == "succeeded" && runs[1]["state"] == "succeeded",
+                "{runs}"
+            );
+            ensure!(
+                listed[0]["id"] == runs[0]["backup"] && listed[1].is_null(),
+                "{listed}"
+            );
+            Ok(())
+        })?;
+        destroy(old, machines)?;
+
+        let restore = format!("{} --address {}", offsite.restore(), new.address);
+        interrupt(new, &restore)?;
+        new.hearth("up").refused()?.says(&["was interrupted"])?;
+        new.hearth(&restore)
+            .limit_s(600)
+            .ok()?
+            .says(&["the disks of VM default/blank", "backup schedule nightly"])?;
+        ensure!(new.done("-o json backup schedule show nightly")?.json()?["enabled"] == false);
+        let nodes = new.done("-o json node list")?.json()?;
+        ensure!(nodes[0]["name"] == "node01" && nodes[1].is_null(), "{nodes}");
+        let vm = new.done("-o json vm show blank")?.json()?;
+        ensure!(vm["node"] == "node01" && vm["state"] != "running", "{vm}");
+        new.done(&format!(
+            "vm restore {} --overwrite --start --wait",
+            vm_backup["id"].as_str().context("no id")?
+        ))
+        .map(drop)
+    })
+}
+
+/// Kills the command once it has started the first services.
+fn interrupt(on: &Machine, restore: &str) -> Result<()> {
+    let mut child = on.hearth(restore).into_command().spawn()?;
+    let started = wait::until_ok("FlareDB runs", 300, || on.pid("flaredb-1").map(drop));
+    child.kill()?;
+    child.wait()?;
+    started
+}

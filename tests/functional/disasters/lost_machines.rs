@@ -1,0 +1,148 @@
+//! Machines move, one is lost, then a majority, then every replica of the database.
+
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::machines::{Machine, Machines};
+use hearth_tests::wait;
+
+use super::inventory::{check_database, database_key, fill_database};
+use super::runbook::Runbook;
+use super::{destroy, join, scenario, sign_in, wait_for_replicas};
+
+#[test]
+fn machines_move_and_are_lost_until_one_is_left() -> Result<()> {
+    if test_env::requires_full("losing machines one after the other") {
+        return Ok(());
+    }
+    scenario(5, |machines| {
+        let (first, second, third, worker) = (
+            machines.get(1)?,
+            machines.get(2)?,
+            machines.get(3)?,
+            machines.get(5)?,
+        );
+        first
+            .hearth(&format!("up --no-first-vm --address {}", first.address))
+            .ok()?;
+        join(second, first, "")?;
+        join(third, first, "")?;
+        first
+            .shell("hearth iam project create blue; hearth db create shop --project blue")
+            .ok()?;
+        let (api_key, password) = (fill_database(first)?, first.password()?);
+        wait_for_replicas(first, 3)?;
+        join(worker, first, "--name worker --roles compute")?;
+        for (machine, address) in [(worker, "10.90.0.105"), (first, "10.90.0.101")] {
+            change_address(machine, address, first).with_context(|| format!("moving to {address}"))?;
+        }
+        destroy(worker, machines)?;
+
+        destroy(first, machines)?;
+        sign_in(second, &password)?;
+        names_itself(second)?;
+        replace(machines.get(4)?, second).context("a lost machine")?;
+
+        destroy(third, machines)?;
+        destroy(machines.get(4)?, machines)?;
+        let runbook = Runbook::open("lost-quorum")?;
+        runbook
+            .run("Recover on the survivor", second, &[])?
+            .says(&["shop"])?;
+        sign_in(second, &password)?;
+        let left = runbook.run(
+            "Remove the lost nodes",
+            second,
+            &[("LOST_NODES", "node03 node04")],
+        )?;
+        ensure!(!left.stdout.contains("node03"), "{left}");
+        runbook.finish()?;
+        check_database(second, &api_key)?;
+
+        lose_all_replicas(second, machines, &api_key).context("lost database replicas")
+    })
+}
+
+/// The old address is gone before Hearth hears of the new one.
+fn change_address(machine: &Machine, address: &str, signed_in: &Machine) -> Result<()> {
+    machine
+        .shell(&format!(
+            "ip address del {}/24 dev eth0; ip address add {address}/24 dev eth0",
+            machine.address
+        ))
+        .ok()?;
+    Runbook::open("address-change")?.run("Change the address", machine, &[("ADDRESS", address)])?;
+    wait::until_ok("the cluster knows the address", 120, || {
+        signed_in.done("node machines")?.says(&[address])?;
+        let nodes = signed_in.done("-o json node list")?.json()?;
+        ensure!(
+            nodes
+                .as_array()
+                .into_iter()
+                .flatten()
+                .all(|node| node["state"] == "ready"),
+            "{nodes}"
+        );
+        Ok(())
+    })
+}
+
+/// Without the first machine, browsers and OIDC clients are sent to the node that they have reached.
+fn names_itself(node: &Machine) -> Result<()> {
+    let base = format!("https://{}:8440", node.address);
+    let curl = || {
+        node.run("curl")
+            .words("--silent --fail-with-body --noproxy * --cacert")
+            .arg(node.data().join("pki/ca.crt"))
+    };
+    let discovery = curl()
+        .arg(format!("{base}/.well-known/openid-configuration"))
+        .ok()?;
+    discovery.says(&[&format!("{base}/oauth2/token"), &format!("{base}/jwks.json")])?;
+    let endpoint = discovery.json()?["device_authorization_endpoint"].take();
+    let device = curl()
+        .words("--data client_id=hearth-cli")
+        .arg(endpoint.as_str().context("no device endpoint")?)
+        .ok()?;
+    device.says(&[&format!("{base}/device")]).map(drop)
+}
+
+fn replace(replacement: &Machine, survivor: &Machine) -> Result<()> {
+    let runbook = Runbook::open("lost-machine")?;
+    runbook.run("Remove it", survivor, &[("NODE", "node01")])?;
+    let token = runbook.run("Create a token", survivor, &[])?.stdout;
+    ensure!(
+        token.starts_with("node04."),
+        "the replacement takes a used name: {token}"
+    );
+    runbook.run(
+        "Join the replacement",
+        replacement,
+        &[("ADDRESS", &survivor.address), ("TOKEN", token.trim())],
+    )?;
+    wait_for_replicas(survivor, 3)?;
+    runbook.finish()
+}
+
+fn lose_all_replicas(on: &Machine, machines: &Machines, api_key: &str) -> Result<()> {
+    on.cut_power(machines)?;
+    fs::remove_dir_all(on.data().join("flaredb-1"))?;
+    on.hearth("up").run()?.says(&["hearth db recover"])?;
+    let runbook = Runbook::open("lost-database-replicas")?;
+    runbook
+        .run("See what would be lost", on, &[])?
+        .says(&["shop", "nothing was changed"])?;
+    runbook.run("Recover", on, &[])?.says(&["are lost"])?;
+    ensure!(
+        database_key(on, api_key, "shop")
+            .run()?
+            .stdout
+            .contains("not_found")
+    );
+    database_key(on, api_key, "shop")
+        .words("--request PUT --data-binary 42")
+        .ok()?;
+    check_database(on, api_key)?;
+    on.done("db create another")?;
+    runbook.finish()
+}

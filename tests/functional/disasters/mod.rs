@@ -1,0 +1,72 @@
+//! The disasters of `docs/runbooks`, each recovered from by the commands on its page.
+
+mod certificates;
+mod inventory;
+mod lost_cluster;
+mod lost_machines;
+mod runbook;
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use hearth_tests::machines::{Machine, Machines};
+use hearth_tests::{Need, store, wait};
+
+use super::machines::token;
+
+const NEEDS: [Need; 4] = [
+    store::NEED,
+    Need::Program("dig", "bind9-dnsutils"),
+    Need::Program("curl", "curl"),
+    Need::Program("faketime", "faketime"),
+];
+
+/// As [`Machines::scenario`], and the machines share the outcome of the KVM probe, which is slow where KVM hangs.
+fn scenario(count: u8, run: impl FnOnce(&Machines) -> Result<()>) -> Result<()> {
+    let verdict = hearth_tests::tiny_image()?.with_file_name("kvm-verdict.json");
+    Machines::scenario(count, &NEEDS, |machines| {
+        for number in (1..=count).filter(|_| verdict.exists()) {
+            let directory = machines.get(number.into())?.data().join("accelerator");
+            fs::create_dir_all(&directory)?;
+            fs::copy(&verdict, directory.join("kvm-verdict.json"))?;
+        }
+        run(machines)
+    })
+}
+
+fn join(machine: &Machine, first: &Machine, options: &str) -> Result<()> {
+    let token = token(first, options)?;
+    machine
+        .hearth(&format!("join {} --token {token}", first.address))
+        .ok()
+        .map(drop)
+}
+
+fn sign_in(on: &Machine, password: &str) -> Result<()> {
+    wait::until_ok("the administrator signs in", 120, || {
+        on.hearth("login --username admin --password-stdin")
+            .stdin(password)
+            .ok()
+            .map(drop)
+    })
+}
+
+fn wait_for_replicas(on: &Machine, count: usize) -> Result<()> {
+    wait::until_ok(&format!("every region has {count} replicas"), 300, || {
+        let status = on.hearth("-o json db status").ok()?.json()?;
+        let mut regions = status["regions"].as_array().into_iter().flatten();
+        let is_placed = regions.all(|region| {
+            region["stores"]
+                .as_array()
+                .is_some_and(|stores| stores.len() == count)
+        });
+        let is_settled = status["planned"].as_array().is_some_and(Vec::is_empty);
+        ensure!(is_placed && is_settled && status["covered"] == true, "{status}");
+        Ok(())
+    })
+}
+
+fn destroy(machine: &Machine, machines: &Machines) -> Result<()> {
+    machine.cut_power(machines)?;
+    Ok(fs::remove_dir_all(machine.data())?)
+}

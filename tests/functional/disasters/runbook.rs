@@ -1,0 +1,63 @@
+//! Runs the commands of a page in `docs/runbooks` as they are written.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::machines::Machine;
+use hearth_tests::{Cmd, Output};
+
+pub(super) struct Runbook {
+    /// The `sh` blocks below each heading.
+    sections: BTreeMap<String, String>,
+    used: RefCell<BTreeSet<String>>,
+}
+
+impl Runbook {
+    pub(super) fn open(name: &str) -> Result<Self> {
+        let text = std::fs::read_to_string(hearth_tests::root().join(format!("docs/runbooks/{name}.md")))?;
+        let mut sections = BTreeMap::new();
+        for section in text.split("\n## ") {
+            let blocks = section.split("```sh\n").skip(1);
+            let script: String = blocks
+                .filter_map(|block| Some(block.split_once("```")?.0))
+                .collect();
+            if !script.is_empty() {
+                sections.insert(section.lines().next().unwrap_or_default().to_owned(), script);
+            }
+        }
+        Ok(Self {
+            sections,
+            used: RefCell::default(),
+        })
+    }
+
+    pub(super) fn command(&self, heading: &str, on: &Machine, variables: &[(&str, &str)]) -> Result<Cmd> {
+        let script = self
+            .sections
+            .get(heading)
+            .with_context(|| format!("the runbook has no commands under `{heading}`"))?;
+        self.used.borrow_mut().insert(heading.to_owned());
+        Ok(variables.iter().fold(on.shell(script), |command, (name, value)| {
+            command.env(name, value)
+        }))
+    }
+
+    pub(super) fn run(&self, heading: &str, on: &Machine, variables: &[(&str, &str)]) -> Result<Output> {
+        self.command(heading, on, variables)?
+            .ok()
+            .with_context(|| heading.to_owned())
+    }
+
+    /// Fails if the page has commands that were not run.
+    pub(super) fn finish(self) -> Result<()> {
+        let used = self.used.into_inner();
+        let unused: Vec<_> = self
+            .sections
+            .keys()
+            .filter(|heading| !used.contains(*heading))
+            .collect();
+        ensure!(unused.is_empty(), "no test runs the sections {unused:?}");
+        Ok(())
+    }
+}
