@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::process::Command;
 
 use super::error::NetError;
@@ -157,6 +157,7 @@ fn verdict(
     let depth = depth.checked_sub(1)?;
     for rule in objects(listing, "rule").filter(|rule| text(rule, "chain") == chain) {
         let statements = rule["expr"].as_array().into_iter().flatten();
+        let statements = statements.map(|statement| mapped(statement, probe, guest).unwrap_or(statement));
         for (kind, value) in statements.filter_map(|statement| statement.as_object()?.iter().next()) {
             let target = || verdict(listing, text(value, "target"), probe, guest, depth);
             match kind.as_str() {
@@ -180,6 +181,19 @@ fn verdict(
         }
     }
     None
+}
+
+/// The verdict that a verdict map has for the probe.
+fn mapped<'a>(statement: &'a Value, probe: &Probe, guest: Option<Ipv4Addr>) -> Option<&'a Value> {
+    let map = statement.get("vmap")?;
+    let is_for_probe = |entry: &&Value| {
+        always_matches(
+            &json!({ "op": "==", "left": map["key"], "right": entry[0] }),
+            probe,
+            guest,
+        )
+    };
+    map["data"]["set"].as_array()?.iter().find(is_for_probe)?.get(1)
 }
 
 fn always_matches(condition: &Value, probe: &Probe, guest: Option<Ipv4Addr>) -> bool {

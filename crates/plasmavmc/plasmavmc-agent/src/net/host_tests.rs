@@ -165,5 +165,15 @@ async fn firewalls(guest: &Neighbor, dir: &Path) {
         "iptables -P FORWARD DROP; iptables -A FORWARD -s 10.77.0.0/16 -j ACCEPT; iptables -A FORWARD -d 10.77.0.0/16 -j ACCEPT",
     );
     assert_eq!(findings().await, [], "the guests are allowed by address");
+    sh(
+        "nft 'add table inet os; add chain inet os allow; add rule inet os allow iifname \"hv*\" accept
+        add chain inet os input { type filter hook input priority 0; policy drop; }
+        add rule inet os input ct state vmap { invalid : drop, established : accept, new : jump allow }'",
+    );
+    assert_eq!(
+        findings().await,
+        [],
+        "the guests are allowed behind a verdict map, as on NixOS"
+    );
     sh("nft flush ruleset");
 }

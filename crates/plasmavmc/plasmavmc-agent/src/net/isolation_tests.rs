@@ -554,7 +554,10 @@ async fn an_agent_that_comes_back_finds_all(counted: u64, [ann, bob, eve]: [&Wir
     }
     let left = Command::new("nft").args(["list", "tables"]).output().unwrap();
     // The table that limits the host's forwarding stays until `hearth down`.
-    assert_eq!(String::from_utf8_lossy(&left.stdout).replace("table ip hearth_node01\n", ""), "");
+    assert_eq!(
+        String::from_utf8_lossy(&left.stdout).replace("table ip hearth_node01\n", ""),
+        ""
+    );
     tasks.stop("test");
     assert!(tasks.finished(Duration::from_secs(20)).await);
 }
