@@ -34,7 +34,7 @@ pub(crate) fn provide(layout: &Layout, given: Option<&Path>) -> Result<Option<Pa
         if let Err(error) = build(&copy) {
             note(format!("warning: cannot build the tiny image: {error:#}"));
             note(
-                "Without it there is no first VM, and guests are emulated. Fix this, then run `hearth down` and `hearth up`.",
+                "Without it there is no first VM, and on a host that is itself a VM, guests are emulated. Fix this, then run `hearth down` and `hearth up`.",
             );
         }
     }

@@ -128,11 +128,21 @@ async fn remembered_or_tried(image: Option<&Path>, memory: &Path) -> Result<Acce
     }
     let Some(image) = image.filter(|i| i.is_file()) else {
         // Not remembered: with an image the next start decides better.
-        return Ok(tcg(
-            "/dev/kvm exists, but no image is configured to probe it with (`probe_image`)",
-        ));
+        return Ok(unprobed(&fs::read_to_string("/proc/cpuinfo").unwrap_or_default()));
     };
     probe_when_due(image, memory).await
+}
+
+/// Without an image to probe with, KVM is trusted on physical hardware: only nested hosts are known to hang.
+fn unprobed(cpuinfo: &str) -> Accelerator {
+    let flags = cpuinfo.lines().find(|line| line.starts_with("flags"));
+    if flags.is_some_and(|flags| !flags.split_whitespace().any(|flag| flag == "hypervisor")) {
+        return Accelerator {
+            kind: AcceleratorKind::Kvm,
+            reason: "the host is a physical machine; not probed".to_owned(),
+        };
+    }
+    tcg("/dev/kvm exists, but no image is configured to probe it with (`probe_image`)")
 }
 
 /// For [`Preference::Auto`] on a host that runs TCG: KVM, if it works now. Cheap unless a probe is due.
@@ -340,6 +350,14 @@ mod tests {
             retries.push(recall(dir.path()).unwrap().retries);
         }
         assert_eq!(retries, [0, 0, 1, 1, 2]);
+    }
+
+    #[test]
+    fn without_an_image_only_a_physical_host_gets_kvm() {
+        let kind = |cpuinfo| unprobed(cpuinfo).kind;
+        assert_eq!(kind("processor : 0\nflags : fpu vmx\n"), AcceleratorKind::Kvm);
+        assert_eq!(kind("flags : fpu vmx hypervisor\n"), AcceleratorKind::Tcg);
+        assert_eq!(kind(""), AcceleratorKind::Tcg);
     }
 
     #[tokio::test]
