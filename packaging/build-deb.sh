@@ -3,15 +3,18 @@
 #
 #   HEARTH_PROGRAMS     directory of `hearth` and `hearthd` (default: built here with the profile `dist`)
 #   HEARTH_TINY_IMAGE   the image `tiny`, with which agents try KVM (default: built here)
+#   HEARTH_MAINTAINER   name and mail address of whoever distributes the package
 #   HEARTH_COMPRESSION  as dpkg-deb's -Z: xz (default), or none for a quick one
 #
 # Needs dpkg-deb and binutils, as every Debian machine that has built the programs.
 set -euo pipefail
+umask 022
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 target=${CARGO_TARGET_DIR:-$here/target}
 programs=${HEARTH_PROGRAMS:-$target/dist}
 image=${HEARTH_TINY_IMAGE:-$target/images/tiny.qcow2}
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' "$here/Cargo.toml" | head -1)
+maintainer=${HEARTH_MAINTAINER:-The Hearth project <hearth@hearth.invalid>}
 architecture=$(dpkg --print-architecture)
 package=${1:-$target/hearth_${version}_$architecture.deb}
 
@@ -33,20 +36,26 @@ chmod 755 "$root"
 own=$root/usr/lib/hearth
 install -d "$own/bin" "$own/images" "$root/usr/bin" "$root/DEBIAN"
 for program in hearth hearthd; do
-  strip -o "$own/bin/$program" "$programs/$program"
+  strip --remove-section=.comment -o "$own/bin/$program" "$programs/$program"
   chmod 755 "$own/bin/$program"
   ln -s "../lib/hearth/bin/$program" "$root/usr/bin/$program"
 done
 install -m 644 "$image" "$own/images/tiny.qcow2"
 install -m 755 -t "$own" "$here/packaging/first-boot" "$here/packaging/start-units"
 install -D -m 644 -t "$root/usr/lib/systemd/system" "$here"/packaging/systemd/*
-install -D -m 644 "$here/LICENSE" "$root/usr/share/doc/hearth/copyright"
-install -m 644 "$here/README.md" "$here/CHANGELOG.md" "$root/usr/share/doc/hearth"
+install -D -m 644 -t "$root/usr/share/doc/hearth" "$here/README.md" "$here/packaging/copyright"
+gzip -9n <"$here/CHANGELOG.md" >"$root/usr/share/doc/hearth/NEWS.gz"
+printf 'hearth (%s) unstable; urgency=medium\n\n  * NEWS.gz lists the changes.\n\n -- %s  %s\n' "$version" "$maintainer" \
+  "$(date -u -R -d "@${SOURCE_DATE_EPOCH:-$(date +%s)}")" | gzip -9n >"$root/usr/share/doc/hearth/changelog.gz"
 install -D -m 644 -t "$root/usr/share/doc/hearth/guides" "$here"/docs/guides/*.md
+install -d "$root/usr/share/lintian/overrides"
+printf '%s\n' "# The package ships this target." "hearth: systemd-service-file-refers-to-unusual-wantedby-target hearth.target *" \
+  >"$root/usr/share/lintian/overrides/hearth"
 install -d "$root/usr/share/bash-completion/completions"
 "$own/bin/hearth" completion bash >"$root/usr/share/bash-completion/completions/hearth"
 "$own/bin/hearth" man "$root/usr/share/man/man1"
-gzip -9n "$root"/usr/share/man/man1/*.1
+install -D -m 644 -t "$root/usr/share/man/man8" "$here/packaging/hearthd.8"
+gzip -9n "$root"/usr/share/man/man*/*
 
 # The C library that the programs were built with, at least.
 glibc=$(objdump -T "$own/bin/hearth" "$own/bin/hearthd" | sed -n 's/.*GLIBC_\([0-9.]*\).*/\1/p' | sort -Vu | tail -1)
@@ -56,9 +65,9 @@ cat >"$root/DEBIAN/control" <<CONTROL
 Package: hearth
 Version: $version
 Architecture: $architecture
-Maintainer: The Hearth project <hearth@localhost>
+Maintainer: $maintainer
 Installed-Size: $(du -sk "$root/usr" | cut -f1)
-Depends: libc6 (>= $glibc), libgcc-s1, util-linux, $needs
+Depends: libc6 (>= $glibc), libgcc-s1, $needs
 Section: admin
 Priority: optional
 Description: private cloud with virtual machines, DNS, IAM and databases

@@ -25,6 +25,12 @@ fn a_packaged_machine_starts_by_itself_and_guests_outlive_its_units() -> Result<
         return Ok(());
     };
     let package = packed(&sandbox, &image)?;
+    if !test_env::requires_full("lintian") {
+        // This package is not compressed, to save time.
+        let lintian = Cmd::new("lintian").words("--allow-root --fail-on error,warning --suppress-tags");
+        let tags = "uses-no-compression-for-control-tarball,uses-no-compression-for-data-tarball";
+        lintian.arg(tags).arg(&package).limit_s(900).ok()?;
+    }
     Cmd::new("ip")
         .words("link add eth0 type veth peer name outside")
         .ok()?;
