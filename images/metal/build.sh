@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Makes what machines without a system are installed from, out of Debian packages and built programs, without root:
-#   build.sh [--kernel cloud] [--no-guests] [--fast] [--ssh-keys FILE] [--tiny-image FILE] PROGRAMS OUT
+#   build.sh [--kernel cloud] [--no-guests] [--no-firmware] [--fast] [--ssh-keys FILE] [--tiny-image FILE] PROGRAMS OUT
 # What comes out and what is inside stands in README.md.
 set -euo pipefail
 
@@ -8,25 +8,29 @@ readonly HERE=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 export SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-1700000000} LC_ALL=C TZ=UTC
 
 # Kernel modules, by extended regular expressions for their paths; what they depend on is found.
-readonly BOOT_MODULES='^kernel/(drivers/(ata|block|hv|message|mmc|nvme|scsi|virtio|usb/(host|storage)|net/(ethernet|phy|mdio|hyperv|vmxnet3|virtio_net)|char/hw_random|acpi/button)|fs/(ext4|fat|nls/nls_(ascii|cp437|utf8))|crypto/crc32c|arch/x86/crypto/crc32c)'
+readonly BOOT_MODULES='^kernel/(drivers/(ata|block|hv|message|mmc|nvme|scsi|virtio|pci/controller|usb/(host|storage)|net/(ethernet|phy|mdio|usb|hyperv|vmxnet3|virtio_net)|char/hw_random|acpi/button)|fs/(efivarfs|ext4|fat|nls/nls_(ascii|cp437|utf8))|crypto/crc32c|arch/x86/crypto/crc32c)'
 readonly NO_NODE_MODULES='^kernel/(sound|drivers/(accessibility|comedi|gpu|iio|infiniband|isdn|media|net/(can|wireless|wwan)|parport|pcmcia|staging|video)|fs/(ceph|cifs|gfs2|jfs|ocfs2|reiserfs|ubifs))/'
 # The packages of the installer's image, libraries included, and those of every node. The guests' have many libraries: apt
 # finds them.
 readonly INSTALLER_PACKAGES=(busybox libc6 libgcc-s1 fdisk libfdisk1 libsmartcols1 libblkid1 libuuid1 libreadline8 libtinfo6
-  e2fsprogs libext2fs2 libcom-err2 extlinux syslinux systemd-boot-efi)
+  e2fsprogs libext2fs2 libcom-err2 extlinux syslinux systemd-boot-efi dosfstools efibootmgr libefiboot1 libefivar1 libpopt0)
+# From Debian's component non-free-firmware: for network cards and host bus adapters that do not work without, and CPU microcode.
+readonly FIRMWARE_PACKAGES=(firmware-bnx2 firmware-bnx2x firmware-qlogic firmware-realtek)
+readonly MICROCODE_PACKAGES=(intel-microcode amd64-microcode)
 readonly NODE_PACKAGES=(busybox libc6 libgcc-s1)
 readonly GUEST_PACKAGES=(qemu-system-x86 qemu-utils nftables iproute2 genisoimage)
 
 # shellcheck source=images/debian.sh
 . "$HERE/../debian.sh"
 
-usage() { die "usage: build.sh [--kernel cloud] [--no-guests] [--fast] [--ssh-keys FILE] [--tiny-image FILE] PROGRAMS OUT"; }
+usage() { die "usage: build.sh [--kernel cloud] [--no-guests] [--no-firmware] [--fast] [--ssh-keys FILE] [--tiny-image FILE] PROGRAMS OUT"; }
 
-kernel=linux-image-amd64 guests=yes level=6 ssh_keys='' tiny=''
+kernel=linux-image-amd64 guests=yes firmware=yes level=6 ssh_keys='' tiny=''
 while [ $# -gt 2 ]; do
   case "$1" in
-  --kernel) [ "$2" = cloud ] || usage; kernel=linux-image-cloud-amd64; shift ;;
+  --kernel) [ "$2" = cloud ] || usage; kernel=linux-image-cloud-amd64 firmware=no; shift ;;
   --no-guests) guests=no ;;
+  --no-firmware) firmware=no ;;
   --fast) level=1 ;;
   --ssh-keys) ssh_keys=$2; shift ;;
   --tiny-image) tiny=$2; shift ;;
@@ -87,6 +91,42 @@ add_modules() { # root, kernel version, grep option, regular expression
   "$TMP/pkg/bin/busybox" depmod -b "$1" "$2"
 }
 
+# Fetches from the component non-free-firmware of the machine's Debian mirror, whether or not apt is configured for it.
+fetch_firmware() {
+  local source
+  # shellcheck disable=SC2016
+  source=$(apt-get indextargets --format '$(REPO_URI) $(RELEASE)' 'Origin: Debian' 'Label: Debian' 'Created-By: Packages' | sort -u | head -n 1)
+  mkdir -p "$TMP/apt/lists/partial"
+  echo "deb $source non-free-firmware" >"$TMP/apt/sources.list"
+  printf 'Dir::Etc::SourceList "%s"; Dir::Etc::SourceParts "-"; Dir::State::Lists "%s"; Dir::Cache "%s";\n' \
+    "$TMP/apt/sources.list" "$TMP/apt/lists" "$TMP/apt" >"$TMP/apt/config"
+  local -x APT_CONFIG=$TMP/apt/config
+  apt-get -q -q -o APT::Sandbox::User=root update || die "cannot read non-free-firmware from \`$source\`; --no-firmware builds without it"
+  fetch "$TMP/firmware" "${FIRMWARE_PACKAGES[@]}"
+  fetch "$TMP/microcode" "${MICROCODE_PACKAGES[@]}"
+}
+
+# Copies the firmware files that the modules in a root folder name.
+add_firmware() { # root
+  [ "$firmware" = yes ] || return 0
+  local file
+  find "$1/lib/modules" -name '*.ko' -exec grep -a -h -o 'firmware=[[:graph:]]*' {} + | cut -d = -f 2 | sort -u | while read -r file; do
+    [ ! -f "$TMP/firmware/lib/firmware/$file" ] || install -D -m 644 "$TMP/firmware/lib/firmware/$file" "$1/lib/firmware/$file"
+  done
+}
+
+# The kernel looks for microcode in an uncompressed archive at the start of the initrd.
+prepend_microcode() { # initrd
+  [ "$firmware" = yes ] || return 0
+  local early=$TMP/early/kernel/x86/microcode
+  mkdir -p "$early"
+  cat "$TMP"/microcode/lib/firmware/intel-ucode/* >"$early/GenuineIntel.bin"
+  cat "$TMP"/microcode/lib/firmware/amd-ucode/*.bin >"$early/AuthenticAMD.bin"
+  pack "$TMP/early" "$TMP/early.gz"
+  { gzip -dc "$TMP/early.gz" && cat "$1"; } >"$TMP/joined"
+  mv "$TMP/joined" "$1"
+}
+
 make_initrd() { # kernel version
   local root=$TMP/initrd
   mkdir -p "$root"
@@ -94,14 +134,19 @@ make_initrd() { # kernel version
   add_program "$root" "$TMP/pkg/bin/busybox" bin/busybox
   add_program "$root" "$TMP/pkg/sbin/sfdisk" sbin/sfdisk
   add_program "$root" "$TMP/pkg/sbin/mkfs.ext4" sbin/mkfs.ext4
+  add_program "$root" "$TMP/pkg/sbin/e2fsck" sbin/e2fsck
+  add_program "$root" "$TMP/pkg/sbin/mkfs.fat" sbin/mkfs.fat
+  add_program "$root" "$TMP/pkg/bin/efibootmgr" sbin/efibootmgr
   add_program "$root" "$TMP/pkg/usr/bin/extlinux" usr/bin/extlinux
   add_program "$root" "$PROGRAMS/kindling-installer" usr/bin/kindling-installer
   add_base "$root"
   install -D -m 644 "$TMP/pkg/usr/lib/SYSLINUX/gptmbr.bin" "$root/usr/share/hearth/gptmbr.bin"
   install -D -m 644 "$TMP/pkg/usr/lib/systemd/boot/efi/systemd-bootx64.efi" "$root/usr/share/hearth/systemd-bootx64.efi"
   add_modules "$root" "$1" only "$BOOT_MODULES"
-  chmod 755 "$root/init" "$root/etc/udhcpc"
+  add_firmware "$root"
+  chmod 755 "$root/init" "$root/etc/udhcpc" "$root/sbin/add-boot-entry"
   pack "$root" "$OUT/initrd.new"
+  prepend_microcode "$OUT/initrd.new"
 }
 
 make_system() { # kernel version
@@ -117,6 +162,7 @@ make_system() { # kernel version
   add_program "$root" "$PROGRAMS/hearthd" usr/bin/hearthd
   add_base "$root"
   if [ "$guests" = no ]; then add_modules "$root" "$1" only "$BOOT_MODULES"; else add_modules "$root" "$1" "all but" "$NO_NODE_MODULES"; fi
+  add_firmware "$root"
   if [ -n "$tiny" ]; then install -D -m 644 "$tiny" "$root/usr/share/hearth/tiny.qcow2"; fi
   if [ -n "$ssh_keys" ]; then
     install -D -m 600 "$ssh_keys" "$root/root/.ssh/authorized_keys"
@@ -137,6 +183,7 @@ main() {
   version=${package#linux-image-}
   fetch "$TMP/pkg" "$package" "${INSTALLER_PACKAGES[@]}"
   "$TMP/pkg/bin/busybox" depmod -b "$TMP/pkg" "$version" || die "cannot compute the kernel modules' dependencies"
+  [ "$firmware" = no ] || fetch_firmware
   cp "$TMP/pkg/boot/vmlinuz-$version" "$OUT/kernel.new"
   make_initrd "$version"
   make_system "$version"

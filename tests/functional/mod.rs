@@ -24,6 +24,7 @@ pub(crate) mod package;
 pub(crate) mod rack;
 pub(crate) mod rescue;
 pub(crate) mod restore;
+mod server_hardware;
 pub(crate) mod single_service;
 pub(crate) mod snapshots;
 pub(crate) mod tunnels;

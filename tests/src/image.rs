@@ -64,7 +64,15 @@ fn built(name: &str, suite: &str) -> Result<PathBuf> {
 /// # Errors
 /// When it cannot be built; the error has the builder's own words.
 pub fn metal_image() -> Result<PathBuf> {
-    metal("metal-image", &["--no-guests".as_ref()])
+    metal("metal-image", "--kernel cloud --no-guests", &[])
+}
+
+/// Like [`metal_image`], with Debian's full kernel, firmware and microcode.
+///
+/// # Errors
+/// When it cannot be built.
+pub fn metal_image_for_servers() -> Result<PathBuf> {
+    metal("metal-image-for-servers", "--no-guests", &[])
 }
 
 /// The same with what guests need, and the private key with which root logs in there.
@@ -89,10 +97,10 @@ pub fn metal_image_with_guests() -> Result<(PathBuf, PathBuf)> {
         "--tiny-image".as_ref(),
         tiny.as_os_str(),
     ];
-    Ok((metal("metal-image-with-guests", &options)?, key))
+    Ok((metal("metal-image-with-guests", "--kernel cloud", &options)?, key))
 }
 
-fn metal(name: &str, options: &[&OsStr]) -> Result<PathBuf> {
+fn metal(name: &str, flags: &str, options: &[&OsStr]) -> Result<PathBuf> {
     let folder = programs()?.join(name);
     let _lock = lock(&folder)?;
     let made = folder.join("system.tar.gz");
@@ -103,7 +111,9 @@ fn metal(name: &str, options: &[&OsStr]) -> Result<PathBuf> {
         newer = newer.arg(program(name)?);
     }
     if !made.is_file() || !newer.words("-newer").arg(&made).ok()?.stdout.is_empty() {
-        let build = Cmd::new(root().join("images/metal/build.sh")).words("--kernel cloud --fast");
+        let build = Cmd::new(root().join("images/metal/build.sh"))
+            .words(flags)
+            .arg("--fast");
         options
             .iter()
             .fold(build, Cmd::arg)

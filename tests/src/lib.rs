@@ -29,7 +29,9 @@ pub mod store;
 pub mod wait;
 
 pub use cmd::{Cmd, Output};
-pub use image::{cloud_image, installer_image, metal_image, metal_image_with_guests, tiny_image};
+pub use image::{
+    cloud_image, installer_image, metal_image, metal_image_for_servers, metal_image_with_guests, tiny_image,
+};
 pub use platform::Platform;
 pub use repeat::repeat;
 pub use sandbox::{Need, Sandbox, is_running, send};

@@ -33,8 +33,7 @@ pub fn lead_here(first: &Machine, files: &Path, dhcp: &str) -> Result<()> {
     first
         .hearth(&format!("up --no-first-vm --address {}", first.address))
         .ok()?;
-    let kernel =
-        "--kernel-args=console=ttyS0,115200 quiet loglevel=3 no_timer_check mitigations=off norandmaps";
+    let kernel = "--kernel-args=console=ttyS0,115200 quiet loglevel=3 no_timer_check mitigations=off norandmaps hearth.ntp=127.0.0.1";
     first.hearth("metal publish").arg(files).arg(kernel).ok()?;
     first
         .hearth(&format!("metal dhcp --serve --interface eth0 {dhcp}"))
@@ -51,11 +50,24 @@ pub enum Firmware {
     Uefi,
 }
 
+/// What a machine's disks are attached to.
+#[derive(Clone, Copy, Debug)]
+pub enum Controller {
+    /// virtio-blk.
+    Virtio,
+    /// NVMe, with 4 KiB sectors.
+    Nvme4Kn,
+    /// An LSI MegaRAID SAS 2108.
+    MegaRaid,
+}
+
 /// One machine.
 #[derive(Debug)]
 pub struct Metal {
     /// Its address on the link, and in the inventory.
     pub mac: String,
+    /// Of all its disks.
+    pub controller: Controller,
     name: String,
     folder: PathBuf,
     firmware: Firmware,
@@ -80,6 +92,7 @@ impl Metal {
             .ok()?;
         Ok(Metal {
             mac: format!("52:54:00:00:00:{number:02}"),
+            controller: Controller::Virtio,
             name,
             folder,
             firmware,
@@ -114,6 +127,14 @@ impl Metal {
             ))
             .arg("-serial")
             .arg(format!("file:{}", self.folder.join("console").display()));
+        let kind = match self.controller {
+            Controller::Virtio => "virtio-blk-pci",
+            Controller::Nvme4Kn => "nvme,logical_block_size=4096,physical_block_size=4096",
+            Controller::MegaRaid => {
+                qemu = qemu.words("-device megasas-gen2");
+                "scsi-hd"
+            }
+        };
         for serial in disks {
             let order = if disks.last() == Some(serial) {
                 ",bootindex=1"
@@ -121,10 +142,10 @@ impl Metal {
                 ""
             };
             let drive = format!(
-                "if=none,id={serial},format=raw,cache=unsafe,file={}",
+                "if=none,id={serial},format=raw,cache=unsafe,discard=unmap,file={}",
                 self.disk(serial)?.display()
             );
-            let device = format!("virtio-blk-pci,drive={serial},serial={serial}{order}");
+            let device = format!("{kind},drive={serial},serial={serial}{order}");
             qemu = qemu.arg("-drive").arg(drive).arg("-device").arg(device);
         }
         self.qemu = Some(

@@ -4,6 +4,8 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::Path;
 
+use nix::fcntl::{FallocateFlags, fallocate};
+
 /// How much of each end is looked at, and erased.
 const END: u64 = 1 << 20;
 /// Where the note stands: behind the partition table (34 sectors), before the first partition (at 1 MiB).
@@ -34,6 +36,15 @@ pub(crate) fn erase(device: &Path) -> io::Result<()> {
         file.seek(SeekFrom::Start(at))?;
         io::copy(&mut io::repeat(0).take(END.min(size)), &mut file)?;
     }
+    file.sync_all()
+}
+
+/// Makes all of it zeros: at once where the disk guarantees zeros for unmapped blocks, else by writing them.
+pub(crate) fn zero(device: &Path) -> io::Result<()> {
+    let mut file = OpenOptions::new().write(true).open(device)?;
+    let size = i64::try_from(file.seek(SeekFrom::End(0))?).map_err(io::Error::other)?;
+    let fill = |mode| fallocate(&file, mode | FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, size);
+    fill(FallocateFlags::FALLOC_FL_PUNCH_HOLE).or_else(|_| fill(FallocateFlags::FALLOC_FL_ZERO_RANGE))?;
     file.sync_all()
 }
 
@@ -92,5 +103,8 @@ mod tests {
         forget(&device).unwrap();
         assert_eq!(recall(&device), None);
         assert!(is_blank(&device).unwrap());
+        std::fs::write(&device, vec![1; 3 << 20]).unwrap();
+        zero(&device).unwrap();
+        assert!(std::fs::read(&device).unwrap() == vec![0; 3 << 20]);
     }
 }

@@ -75,7 +75,58 @@ impl Host {
             .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
             .collect();
         names.sort();
-        names.iter().filter_map(|name| self.disk(name)).collect()
+        let mut disks: Vec<Found> = names.iter().filter_map(|name| self.disk(name)).collect();
+        // The namespaces of an NVMe drive share its serial number, and some disks have none.
+        for fallback in [Self::wwid, Self::bus_path] {
+            let serials: Vec<String> = disks.iter().map(|found| found.disk.serial.clone()).collect();
+            for Found { disk, .. } in &mut disks {
+                if disk.serial.is_empty()
+                    || serials.iter().filter(|serial| **serial == disk.serial).count() > 1
+                {
+                    disk.serial = fallback(self, &disk.name).unwrap_or(disk.serial.clone());
+                }
+            }
+        }
+        disks
+    }
+
+    fn wwid(&self, name: &str) -> Option<String> {
+        let files = ["wwid", "device/wwid"].map(|file| word(&self.sys.join("block").join(name).join(file)));
+        files.into_iter().find(|wwid| !wwid.is_empty())
+    }
+
+    /// Where the disk is plugged in: its controller's PCI address, then its ATA port, SCSI address or NVMe namespace.
+    /// The numbers that the kernel gives to hosts and devices may differ between boots, and are left out.
+    fn bus_path(&self, name: &str) -> Option<String> {
+        let folder = self.sys.join("block").join(name);
+        let device = folder.join("device").canonicalize().ok()?;
+        let part = |path: &Path| path.file_name()?.to_str().map(str::to_owned);
+        let is_pci = |part: &String| part.matches(':').count() == 2 && part.contains('.');
+        let pci = device.ancestors().filter_map(part).find(is_pci)?;
+        let port = device.ancestors().find_map(|path| {
+            let port = part(path).filter(|part| part.starts_with("ata"))?;
+            Some(word(&path.join("ata_port").join(port).join("port_no")))
+        });
+        let scsi = part(&device).filter(|part| part.matches(':').count() == 3);
+        let scsi = scsi.and_then(|address| Some(address.split_once(':')?.1.to_owned()));
+        let parts = [
+            Some(format!("pci-{pci}")),
+            port,
+            scsi,
+            Some(word(&folder.join("nsid"))),
+        ];
+        Some(
+            parts
+                .into_iter()
+                .flatten()
+                .filter(|part| !part.is_empty())
+                .collect::<Vec<_>>()
+                .join("-"),
+        )
+    }
+
+    pub(crate) fn is_uefi(&self) -> bool {
+        self.sys.join("firmware/efi").exists()
     }
 
     fn disk(&self, name: &str) -> Option<Found> {
@@ -110,13 +161,12 @@ impl Host {
             .and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok());
         let cpus = fs::read_to_string(self.proc.join("cpuinfo")).unwrap_or_default();
         let cpus = cpus.lines().filter(|line| line.starts_with("processor")).count();
-        let uefi = self.sys.join("firmware/efi").exists();
         Facts {
             model: format!("{} {}", about("sys_vendor"), about("product_name"))
                 .trim()
                 .to_owned(),
             serial: about("product_serial"),
-            firmware: if uefi { "uefi" } else { "bios" }.to_owned(),
+            firmware: if self.is_uefi() { "uefi" } else { "bios" }.to_owned(),
             cpus: u32::try_from(cpus).unwrap_or(u32::MAX),
             memory_bytes: kib.unwrap_or(0) << 10,
             disks: self.disks().into_iter().map(|found| found.disk).collect(),
@@ -136,6 +186,30 @@ pub(crate) mod tests {
             fs::write(path, contents).unwrap();
         }
         Host::below(root)
+    }
+
+    #[test]
+    fn a_shared_or_missing_serial_number_gives_way_to_the_wwid_or_the_path() {
+        let dir = tempfile::tempdir().unwrap();
+        let sata = "sys/devices/pci0000:00/0000:00:1f.2/ata7";
+        let host = machine(
+            dir.path(),
+            &[
+                ("sys/block/nvme0n1/size", b"8"),
+                ("sys/block/nvme0n1/device/serial", b"TWIN"),
+                ("sys/block/nvme0n1/wwid", b"eui.01"),
+                ("sys/block/nvme0n2/size", b"8"),
+                ("sys/block/nvme0n2/device/serial", b"TWIN"),
+                ("sys/block/nvme0n2/wwid", b"eui.02"),
+                ("sys/block/sda/size", b"8"),
+                (&format!("{sata}/ata_port/ata7/port_no"), b"2"),
+                (&format!("{sata}/host6/target6:0:0/6:0:0:0/model"), b"disk"),
+            ],
+        );
+        let device = dir.path().join(sata).join("host6/target6:0:0/6:0:0:0");
+        std::os::unix::fs::symlink(device, dir.path().join("sys/block/sda/device")).unwrap();
+        let serials: Vec<String> = host.disks().into_iter().map(|found| found.disk.serial).collect();
+        assert_eq!(serials, ["eui.01", "eui.02", "pci-0000:00:1f.2-2-0:0:0"]);
     }
 
     #[test]

@@ -120,15 +120,8 @@ impl Installer<'_> {
     pub(crate) async fn erase(&self, serial: &str) -> Result<()> {
         self.step(Step::Erase, async {
             let found = with_serial(self.host.disks(), serial)?;
-            // Where the disk can forget everything, it does.
-            let discarded = run("blkdiscard", &[&text(&found.device)], "").is_ok();
-            disk::erase(&found.device)?;
-            let log = if discarded {
-                "discarded all blocks"
-            } else {
-                "zeroed the start and the end; the remaining data is still readable"
-            };
-            Ok(((), log.to_owned()))
+            disk::zero(&found.device).context("cannot zero the disk")?;
+            Ok(((), format!("zeroed all {} bytes", found.disk.size_bytes)))
         })
         .await
     }
@@ -194,12 +187,20 @@ impl Installer<'_> {
         fs::write(boot.join("loader/loader.conf"), "timeout 0\n")?;
         let uefi = format!("title Hearth\nlinux /{KERNEL}\ninitrd /{INITRD}\noptions {arguments}\n");
         fs::write(boot.join("loader/entries/hearth.conf"), uefi)?;
-        let log = run("extlinux", &["--install", &text(boot)], "")?;
+        let mut log = run("extlinux", &["--install", &text(boot)], "")?;
         let code = fs::read(BOOT_CODE).with_context(|| format!("cannot read `{BOOT_CODE}`"))?;
         ensure!(code.len() <= MAX_BOOT_CODE, "the boot code is too long");
         let mut disk = OpenOptions::new().write(true).open(device)?;
         disk.write_all(&code)?;
         disk.sync_all()?;
+        if self.host.is_uefi() {
+            // Most firmware boots the disk without an entry, and some cannot store one.
+            let added = run("add-boot-entry", &[&text(device)], "");
+            log = format!(
+                "{log}\n{}",
+                added.unwrap_or_else(|error| format!("warning: {error:#}"))
+            );
+        }
         Ok(log)
     }
 }
@@ -273,7 +274,12 @@ fn partition(device: &Path) -> Result<String> {
 }
 
 fn format_both(boot: &Path, root: &Path, id: &str) -> Result<String> {
-    let mut log = run("mkdosfs", &["-n", "HEARTH", &text(boot)], "")?;
+    // With larger clusters, a disk with 4 KiB sectors would have too few for FAT32, and firmware would not read it.
+    let mut log = run(
+        "mkfs.fat",
+        &["-F", "32", "-s", "1", "-n", "HEARTH", &text(boot)],
+        "",
+    )?;
     let root = text(root);
     log.push_str(&run(
         "mkfs.ext4",
