@@ -1,46 +1,55 @@
 #!/usr/bin/env bash
 # Runs a program as root under Debian's kernel in an emulated machine, and prints the console: run-in-guest.sh PROGRAM [WORD...]
-# The guest has cgroup v2, a software watchdog, and $TMPDIR on a virtio disk.
+# The guest sees this machine's files, and its changes to them are discarded. It has cgroup v2, a software watchdog, and $TMPDIR on
+# a virtio disk. HEARTH_GUEST_DEVICES holds further arguments for QEMU.
 set -euo pipefail
 
-export SOURCE_DATE_EPOCH=1700000000 LC_ALL=C
+export LC_ALL=C
 # shellcheck source=images/debian.sh
 . "$(dirname "${BASH_SOURCE[0]}")/debian.sh"
 
-program=$1
-shift
 TMP=$(mktemp -d)
 trap 'rm -rf "$TMP"' EXIT
 root=$TMP/root
-package=$(kernel_package linux-image-cloud-amd64)
+package=$(kernel_package linux-image-amd64)
 version=${package#linux-image-}
+modules=$TMP/pkg/lib/modules/$version
 fetch "$TMP/pkg" "$package" busybox-static
+rm -r "$modules"/kernel/{sound,drivers/{gpu,media,net}}
 "$TMP/pkg/bin/busybox" depmod -b "$TMP/pkg" "$version"
 
-mkdir -p "$root"/{bin,dev,proc,sys,mnt,modules}
+mkdir -p "$root"/{bin,host,scratch,new,modules}
 cp "$TMP/pkg/bin/busybox" "$root/bin/"
-cp "$program" "$root/program"
-ldd "$program" | grep -o '/[^ ]*' | xargs cp --dereference --parents --target-directory "$root"
 number=10
-for module in $(modules_in_order "$TMP/pkg/lib/modules/$version" virtio_pci virtio_blk softdog); do
-  cp "$TMP/pkg/lib/modules/$version/$module" "$root/modules/$((number++)).ko"
+for module in $(modules_in_order "$modules" virtio_pci virtio_blk 9pnet_virtio 9p overlay crc32c_generic ext4 vfat nls_cp437 nls_ascii nvme softdog); do
+  cp "$modules/$module" "$root/modules/$((number++)).ko"
 done
 cat >"$root/init" <<INIT
 #!/bin/busybox sh
 /bin/busybox --install -s /bin
-mount -t proc proc /proc
-mount -t sysfs sys /sys
-mount -t devtmpfs dev /dev
-mount -t cgroup2 cgroup /sys/fs/cgroup
 for module in /modules/*; do insmod \$module; done
-mount -t ext4 /dev/vda /mnt
-PATH=/bin TMPDIR=/mnt HEARTH_TEST_GUEST=1 /program ${*@Q}
-reboot -f
+mount -t 9p -o trans=virtio,version=9p2000.L,cache=loose,msize=524288,ro host /host
+mount -t tmpfs scratch /scratch
+mkdir /scratch/upper /scratch/work
+mount -t overlay -o lowerdir=/host,upperdir=/scratch/upper,workdir=/scratch/work root /new
+mount -t proc proc /new/proc
+mount -t sysfs sys /new/sys
+mount -t devtmpfs dev /new/dev
+mount -t tmpfs run /new/run
+mount -t cgroup2 cgroup /new/sys/fs/cgroup
+mkdir /new/run/disk
+mount -t ext4 /new/dev/vda /new/run/disk
+ln -s /proc/self/fd /new/dev/fd
+cp /run-program /bin/busybox /new/run/
+exec switch_root /new /bin/bash /run/run-program
 INIT
+echo "PATH=/usr/sbin:/usr/bin:/sbin:/bin TMPDIR=/run/disk HEARTH_TEST_GUEST=1 ${*@Q}; /run/busybox reboot -f" >"$root/run-program"
 chmod +x "$root/init"
 (cd "$root" && find . | cpio --quiet -o -H newc -R 0:0) >"$TMP/initrd"
 mke2fs -q -t ext4 "$TMP/disk" 64M
 
-timeout 900 qemu-system-x86_64 -machine q35 -accel tcg -cpu max -m 1G -nodefaults -display none -serial stdio -no-reboot \
+read -r -a devices <<<"${HEARTH_GUEST_DEVICES:-}"
+timeout 1800 qemu-system-x86_64 -machine q35 -accel tcg -cpu qemu64 -m 1G -nodefaults -display none -serial stdio -no-reboot \
   -kernel "$TMP/pkg/boot/vmlinuz-$version" -initrd "$TMP/initrd" -append 'console=ttyS0 quiet panic=1 mitigations=off' \
-  -drive "file=$TMP/disk,format=raw,if=virtio" </dev/null
+  -virtfs local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap -device virtio-rng-pci \
+  -drive "file=$TMP/disk,format=raw,if=none,id=scratch" -device virtio-blk-pci,drive=scratch "${devices[@]}" </dev/null

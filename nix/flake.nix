@@ -13,49 +13,24 @@
     { nixpkgs, disko, ... }:
     let
       system = "x86_64-linux";
-      inherit (nixpkgs) lib;
       pkgs = nixpkgs.legacyPackages.${system};
-      cluster = import ./cluster.nix;
       hearth = pkgs.callPackage ./package.nix { };
-
-      machines = lib.mapAttrs (
-        node: _:
-        lib.nixosSystem {
-          inherit system;
-          modules = [
-            disko.nixosModules.disko
-            ./nodes/${node}/configuration.nix
-          ];
-        }
-      ) cluster.nodes;
-
-      netboot = lib.nixosSystem {
-        inherit system;
-        modules = [
-          ./netboot/netboot-base.nix
-          { hearth.netboot.systems = lib.mapAttrs (_: machine: machine.config.system) machines; }
-        ];
+      mkCluster = import ./lib/cluster.nix { inherit nixpkgs disko; };
+      cluster = mkCluster {
+        inventory = import ./cluster.nix;
+        nodes = ./nodes;
       };
     in
     {
+      lib = { inherit mkCluster; };
+
       nixosModules.default = ./modules;
 
-      nixosConfigurations = machines // {
-        inherit netboot;
-      };
+      inherit (cluster) nixosConfigurations;
 
-      packages.${system} = {
+      packages.${system} = cluster.packages.${system} // {
         default = hearth;
         inherit hearth;
-        # Kernel, initramfs and iPXE script.
-        netboot = pkgs.symlinkJoin {
-          name = "hearth-netboot";
-          paths = [
-            netboot.config.system.build.kernel
-            netboot.config.system.build.netbootRamdisk
-            netboot.config.system.build.netbootIpxeScript
-          ];
-        };
       };
 
       checks.${system}.cluster = pkgs.testers.runNixOSTest (import ./tests/cluster.nix);

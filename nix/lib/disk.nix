@@ -1,12 +1,20 @@
 # Partitions of a machine's disk, for disko: one to start from, for UEFI, and one for the rest.
-node: {
+#
+# They are named by their disk. Labels would be the same on every machine's disk, and another one may be plugged in.
+node:
+{ config, ... }:
+let
+  device = import ./device.nix config.services.hearth.cluster.nodes.${node};
+in
+{
   disko.devices.disk.main = {
     type = "disk";
-    device = "/dev/disk/by-serial/${(import ../cluster.nix).nodes.${node}.diskSerial}";
+    inherit device;
     content = {
       type = "gpt";
       partitions = {
         boot = {
+          device = "${device}-part1";
           type = "EF00";
           size = "1G";
           content = {
@@ -17,6 +25,7 @@ node: {
           };
         };
         root = {
+          device = "${device}-part2";
           size = "100%";
           content = {
             type = "filesystem";

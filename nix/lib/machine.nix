@@ -1,4 +1,4 @@
-# What all machines of the cluster have in common. Particulars are in nodes/NODE/configuration.nix.
+# What all machines of the cluster have in common. Particulars are in its `modules`, or in nodes/NODE/configuration.nix.
 node:
 { config, lib, ... }:
 let
@@ -9,6 +9,7 @@ in
   imports = [
     ../modules
     ../modules/disks.nix
+    ../modules/hardware.nix
   ];
 
   services.hearth = {
@@ -21,12 +22,7 @@ in
     useDHCP = false;
     useNetworkd = true;
   };
-  systemd.network.networks."10-cluster" = {
-    matchConfig.MACAddress = own.mac;
-    address = [ "${own.address}/${toString cluster.network.prefixLength}" ];
-    gateway = [ cluster.network.gateway ];
-    dns = cluster.network.nameservers;
-  };
+  systemd.network = import ./network.nix lib cluster.network own;
 
   services.openssh = {
     enable = true;
@@ -41,14 +37,7 @@ in
   boot = {
     kernelParams = [
       "console=tty0"
-      "console=ttyS0,115200"
-    ];
-    initrd.availableKernelModules = [
-      "ahci"
-      "nvme"
-      "sd_mod"
-      "virtio_blk"
-      "virtio_pci"
+      "console=${own.console or cluster.console or "ttyS0,115200"}"
     ];
     loader = {
       systemd-boot.enable = true;
@@ -59,6 +48,7 @@ in
 
   # Certificates need clocks that agree.
   services.timesyncd.enable = lib.mkDefault true;
+  networking.timeServers = lib.mkIf (cluster.network ? timeServers) cluster.network.timeServers;
 
   system.stateVersion = "26.05";
 }

@@ -115,18 +115,30 @@ in
     networking.firewall = {
       # Guests have routes of their own to and from their machine.
       checkReversePath = "loose";
-      # Clients, and machines that join. Newer APIs are served on 8440 and need no entry here.
+      # Clients, and machines that boot from the network or join. Newer APIs are served on 8440 and need no entry.
       allowedTCPPorts = lib.optionals cfg.openFirewall [
         5300
         8440
         8443
         8444
         8445
+        8446
         8448
       ];
       allowedUDPPorts = lib.optionals cfg.openFirewall [ 5300 ];
+      # A drop in any table is final, so guests pass here, and the agent's tables limit what they reach.
+      extraReversePathFilterRules = ''
+        iifname "hv*" accept
+      '';
+      extraForwardRules = ''
+        iifname "hv*" accept
+        oifname "hv*" accept
+      '';
+      extraInputRules = ''
+        iifname "hv*" accept
+      ''
       # The cluster's machines trust each other: Chainfire, guest networks and live migration use further ports.
-      extraInputRules = lib.optionalString (cfg.openFirewall && others != [ ]) ''
+      + lib.optionalString (cfg.openFirewall && others != [ ]) ''
         ip saddr { ${lib.concatStringsSep ", " others} } accept
       '';
     };

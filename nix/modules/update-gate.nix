@@ -9,6 +9,8 @@
 let
   cfg = config.services.hearth;
   hasChainfire = if lib.elem "control-plane" cfg.spec.roles then "yes" else "no";
+  inherit (config.boot.loader) efi systemd-boot;
+  boot = lib.defaultTo efi.efiSysMountPoint systemd-boot.xbootldrMountPoint;
 in
 {
   options.services.hearth.updateGate = {
@@ -36,6 +38,7 @@ in
     environment.systemPackages = [
       (pkgs.writeShellScriptBin "hearth-try-system" ''
         HEARTH_HAS_CHAINFIRE=${hasChainfire}
+        HEARTH_BOOT_ENTRIES=${boot}/loader/entries
         ${builtins.readFile ../update/try-system.sh}
       '')
     ];

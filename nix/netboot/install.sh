@@ -7,12 +7,14 @@
 # kernel's command line.
 set -euo pipefail
 
-# One line for each machine: MAC NODE SERIAL SYSTEM, where SYSTEM has the script that makes its partitions.
+# One line for each machine: MAC NODE DISK SYSTEM. DISK is a serial number or a path; SYSTEM has the script that makes its partitions.
 machines=${HEARTH_MACHINES:-/etc/hearth/machines}
 command_line=${HEARTH_COMMAND_LINE:-/proc/cmdline}
 by_serial=${HEARTH_DISKS:-/dev/disk/by-serial}
 net=${HEARTH_NET:-/sys/class/net}
 target=${HEARTH_TARGET:-/mnt}
+# Exists once this boot has written to the disk, so that a failed attempt can be repeated.
+begun=${HEARTH_KINDLING_STATE:-/run/hearth}/begun
 
 say() { echo "hearth: $*" >&2; }
 
@@ -46,17 +48,26 @@ step() {
 
 # Whether somebody has said that what the disk holds may go.
 may_wipe() {
+  [ ! -e "$begun" ] || return 0
   case "$order" in
   alone) grep --quiet --line-regexp --fixed-strings "hearth.wipe=$node" < <(tr ' ' '\n' <"$command_line") ;;
   *) [ "$order" = "install $node $serial wipe" ] ;;
   esac
 }
 
-is_ours() {
+is_unique() {
   if [ ! -b "$disk" ]; then
-    echo "there is no disk with the serial number $serial; nothing was written; available disks: $(cd "$by_serial" && echo *)"
+    echo "there is no disk $serial; nothing was written; available disks: $(cd "$by_serial" && echo *)"
     return 1
   fi
+  if [ "$(lsblk --nodeps --noheadings --output SERIAL | grep --count --line-regexp --fixed-strings -e "$serial")" -gt 1 ]; then
+    echo "several disks have the serial number $serial; nothing was written. Set \`disk\` in the inventory to a link in /dev/disk/by-id"
+    return 1
+  fi
+}
+
+is_ours() {
+  is_unique || return 1
   if [ -n "$(wipefs --no-act --noheadings "$disk")" ] && ! may_wipe; then
     echo "disk $serial is not empty; nothing was written. To overwrite it, add hearth.wipe=$node to the kernel command" \
       "line; with Kindling, \`hearth metal wipe\` and then \`hearth metal approve --wipe\`"
@@ -64,7 +75,21 @@ is_ours() {
   fi
 }
 
-copy() { nixos-install --root "$target" --system "$system/toplevel" --no-root-passwd --no-channel-copy; }
+# Zeroes the whole disk. A discard alone does not promise that, so it is only the fast way where the disk guarantees zeros.
+erase() {
+  is_unique &&
+    { fallocate --punch-hole --offset 0 --length "$(blockdev --getsize64 "$disk")" "$disk" || blkdiscard --force --zeroout "$disk"; } &&
+    sync "$disk" && { blockdev --rereadpt "$disk" || true; }
+}
+
+# disko keeps a file system that it finds in a new partition, and wipes only partitions that exist. So the first run
+# creates them, and the second wipes what they uncovered.
+partition() {
+  mkdir -p "$(dirname "$begun")" && touch "$begun" && { "$system/partition" || true; } && "$system/partition"
+}
+
+# nix-env would cut a path inside the link farm down to the farm itself.
+copy() { nixos-install --root "$target" --system "$(readlink -f "$system/toplevel")" --no-root-passwd --no-channel-copy; }
 
 configure() {
   mkdir -p "$target/etc/hearth" &&
@@ -73,7 +98,12 @@ configure() {
 
 own=$(own_line)
 read -r _ node serial system <<<"$own"
-disk=$by_serial/$serial
+case "$serial" in
+/*) disk=$serial ;;
+*) disk=$by_serial/$serial ;;
+esac
+# Kindling knows the disk by the inventory's name for it.
+export HEARTH_DISK=$disk HEARTH_DISK_NAME=$serial
 
 while :; do
   order=$(hearth-kindling greet)
@@ -86,7 +116,8 @@ while :; do
     exit 0
     ;;
   "erase $serial")
-    step erase wipefs --all "$disk"
+    step erase erase
+    rm -f "$begun"
     ;;
   *)
     say "the approval (\`$order\`) differs from the inventory (\`install $node $serial\`); correct one of them"
@@ -96,7 +127,7 @@ while :; do
 done
 
 step disk is_ours
-step partition "$system/partition"
+step partition partition
 step copy copy
 step configure configure
 step finish umount --recursive "$target"

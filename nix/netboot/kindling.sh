@@ -21,7 +21,10 @@ mkdir -p "$state"
 # The certificate of the cluster's authority: believed for its hash, whoever sends it.
 trust() {
   [ ! -s "$state/ca.crt" ] || return 0
-  local hash
+  local hash time
+  # Certificates are not yet valid for a machine whose clock has never been set.
+  time=$(value hearth.time)
+  if [ -n "$time" ] && [ "$(date +%s)" -lt "$time" ]; then date --set "@$time" >/dev/null; fi
   curl --silent --show-error --fail --insecure --output "$state/ca.got" "https://$kindling/v1/authority"
   # Each certificate, written anew: what is trusted is exactly what the hash is of.
   while openssl x509 2>/dev/null; do :; done <"$state/ca.got" >"$state/ca.new"
@@ -56,6 +59,9 @@ disks() {
     jq --compact-output '.blockdevices[] | select(.type == "disk" and (.rm | not))' |
     while read -r disk; do
       name=$(jq --raw-output .name <<<"$disk")
+      if [ "$(readlink -f "${HEARTH_DISK:-/}")" = "/dev/$name" ]; then
+        disk=$(jq '.serial = env.HEARTH_DISK_NAME' <<<"$disk")
+      fi
       jq --arg signs "$(wipefs --no-act --noheadings "/dev/$name" 2>&1)" \
         '{name, serial: (.serial // ""), model: (.model // ""), size_bytes: .size, in_use: ($signs != "")}' <<<"$disk"
     done | jq --slurp .

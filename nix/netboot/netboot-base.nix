@@ -10,7 +10,7 @@
 let
   cfg = config.hearth.netboot;
 
-  # MAC, node, serial number of its disk, and a folder with its system and the script that makes its partitions.
+  # MAC, node, serial number or path of its disk, and a folder with its system and the script that makes its partitions.
   machine =
     node: system:
     let
@@ -26,12 +26,13 @@ let
         }
       ];
     in
-    "${own.mac} ${node} ${own.diskSerial} ${folder}";
+    "${own.mac} ${node} ${lib.removePrefix "/dev/disk/by-serial/" (import ../lib/device.nix own)} ${folder}";
 in
 {
   imports = [
     (modulesPath + "/installer/netboot/netboot-minimal.nix")
     ../modules/disks.nix
+    ../modules/hardware.nix
     ../modules/install-report.nix
   ];
 
@@ -66,7 +67,7 @@ in
 
     boot.kernelParams = [
       "console=tty0"
-      "console=ttyS0,115200"
+      "console=${cfg.cluster.console or "ttyS0,115200"}"
     ];
 
     environment.etc."hearth/machines".text =

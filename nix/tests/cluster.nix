@@ -26,14 +26,27 @@ let
     };
   };
 in
+{ hostPkgs, ... }:
+let
+  # The guest keeps its network up, and so answers pings, only if it gets an address and its metadata.
+  guest = hostPkgs.ipxe.override {
+    embedScript = hostPkgs.writeText "guest.ipxe" ''
+      #!ipxe
+      dhcp && imgfetch http://169.254.169.254/latest/meta-data/hostname || ifclose
+      sleep 100000
+    '';
+  };
+in
 {
   name = "hearth-cluster";
 
   nodes = builtins.mapAttrs (node: _: machine node) cluster.nodes;
 
   testScript = ''
+    import json
+
     start_all()
-    ready = "test -e /var/lib/hearth/first-boot-done && hearth status"
+    ready = "test -e /var/lib/hearth/first-boot-done && hearth status --local"
     node01.wait_until_succeeds(ready, timeout=900)
 
     # The administrator carries a token to each machine that joins.
@@ -47,9 +60,15 @@ in
         for machine in [node01, node02, node03]:
             machine.wait_until_succeeds("hearth chainfire status")
 
+    with subtest("a guest behind the firewall gets its address and metadata"):
+        node01.succeed("hearth image import ipxe ${guest}/ipxe.usb")
+        node01.succeed("hearth vm create web --image ipxe --memory 256MiB --wait")
+        address = json.loads(node01.succeed("hearth -o json vm show web"))["address"]
+        node01.wait_until_succeeds(f"ping -c 1 {address} && sleep 30 && ping -c 1 {address}")
+
     with subtest("a machine that was switched off comes back by itself"):
         node02.shutdown()
-        node01.succeed("hearth status")
+        node01.succeed("hearth status --local")
         node02.start()
         node02.wait_until_succeeds(ready, timeout=900)
   '';

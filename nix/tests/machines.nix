@@ -1,4 +1,4 @@
-# What the flake's machines come to: the derivations of their systems, and the assertions that fail. Needs checkouts of
+# Evaluates clusters with the flake's `mkCluster`: the flake's own, and one as a user's flake would define it. Needs checkouts of
 # nixpkgs and disko, and builds nothing.
 { nixpkgs, disko }:
 let
@@ -18,10 +18,46 @@ let
     };
     disko.nixosModules.disko = disko + "/module.nix";
   };
+
+  own = flake.lib.mkCluster {
+    inventory = import ../cluster.nix // {
+      first = "alpha";
+      nodes.alpha = {
+        mac = "52:54:00:90:00:0a";
+        bond = [ "52:54:00:90:00:0b" ];
+        vlan = 7;
+        address = "10.90.0.21";
+        disk = "/dev/disk/by-id/wwn-0x5000c500a1b2c3d4";
+        console = "ttyS1,115200";
+        modules = [ { services.hearth.spec.overrides.agent.labels.rack = "b"; } ];
+      };
+    };
+  };
+
+  describe =
+    { config, ... }:
+    {
+      failed = map (assertion: assertion.message) (lib.filter (assertion: !assertion.assertion) config.assertions);
+      mounts = lib.mapAttrs (_: mount: mount.device) config.fileSystems;
+      drivers = config.boot.initrd.availableKernelModules;
+      firmware = config.hardware.enableRedistributableFirmware;
+      kernelParams = config.boot.kernelParams;
+      networkUnits = lib.mapAttrs (_: unit: unit.text) config.systemd.network.units;
+      # Forces the rest of the configuration.
+      system = config.system.build.toplevel.drvPath;
+    };
+
+  node01 = flake.nixosConfigurations.node01.config;
 in
-lib.mapAttrs (_: machine: {
-  system = machine.config.system.build.toplevel.drvPath;
-  failed = map (assertion: assertion.message) (
-    lib.filter (assertion: !assertion.assertion) machine.config.assertions
-  );
-}) flake.nixosConfigurations
+{
+  machines = {
+    node01 = describe flake.nixosConfigurations.node01;
+    alpha = describe own.nixosConfigurations.alpha;
+    netboot = describe own.nixosConfigurations.netboot;
+  };
+  rollout = own.packages.x86_64-linux.rollout.drvPath;
+  vmTest = flake.checks.x86_64-linux.cluster.driver.drvPath;
+  # What the tests run for real.
+  partition = node01.disko.devices._disko;
+  firewall = node01.networking.nftables.tables.nixos-fw.content;
+}

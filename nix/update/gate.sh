@@ -30,7 +30,7 @@ if [ "$(readlink -f "$booted")" != "$(readlink -f "$(dirname "$profile")/system-
 fi
 
 # A compute-only node may not ask Chainfire about its members.
-is_healthy() { hearth status && { [ "${HEARTH_HAS_CHAINFIRE:-yes}" != yes ] || hearth chainfire status; }; }
+is_healthy() { hearth status --local && { [ "${HEARTH_HAS_CHAINFIRE:-yes}" != yes ] || hearth chainfire status; }; }
 
 begin=$SECONDS
 until is_healthy >/dev/null 2>&1; do

@@ -7,6 +7,7 @@ set -euo pipefail
 
 state=${HEARTH_UPDATE_STATE:-/var/lib/hearth-update}
 profile=${HEARTH_PROFILE_LINK:-/nix/var/nix/profiles/system}
+entries=${HEARTH_BOOT_ENTRIES:-/boot/loader/entries}
 
 refuse() {
   echo "error: $*" >&2
@@ -24,11 +25,18 @@ generation() {
   echo "${link%-link}"
 }
 
+# The id of the boot entry that starts a system. Entries are named by generation or by hash, and may end in a boot counter.
+entry() {
+  local file
+  file=$(grep --files-with-matches --fixed-strings "init=$(readlink -f "$1")/init" "$entries"/nixos*.conf | head -n 1)
+  [ -n "$file" ] && basename "$file" | sed -E 's/\+[0-9-]+\.conf$/.conf/'
+}
+
 new=${1:-}
 [ -x "$new/bin/switch-to-configuration" ] || refuse "\`$new\` is not a NixOS system"
 [ ! -e "$state/trial" ] || refuse "an update is already in progress: generation $(cat "$state/trial")"
 # Nothing else may be missing while this machine is away.
-hearth status >/dev/null || refuse "some services on this machine are not ready; see \`hearth status\`"
+hearth status --local >/dev/null || refuse "some services on this machine are not ready; see \`hearth status\`"
 ! has_chainfire || hearth chainfire status >/dev/null || refuse "a Chainfire member is down; see \`hearth chainfire status\`"
 
 old=$(generation)
@@ -38,9 +46,14 @@ trial=$(generation)
 mkdir -p "$state"
 echo "$old" >"$state/old"
 echo "$trial" >"$state/trial"
-"$new/bin/switch-to-configuration" boot
 # Both are kept by the firmware and go before what the boot manager's own file says.
-bootctl set-default "nixos-generation-$old.conf"
-bootctl set-oneshot "nixos-generation-$trial.conf"
+if ! { "$new/bin/switch-to-configuration" boot && old_entry=$(entry "$profile-$old-link") && new_entry=$(entry "$new") &&
+  bootctl set-default "$old_entry" && bootctl set-oneshot "$new_entry"; }; then
+  nix-env --profile "$profile" --switch-generation "$old"
+  "$profile/bin/switch-to-configuration" boot
+  bootctl set-default "" || true
+  rm -f "$state/trial" "$state/old"
+  refuse "cannot select the boot entries of generations $old and $trial in $entries; generation $old stays"
+fi
 echo "trying generation $trial; the machine rolls back to generation $old if it is not healthy"
 systemctl reboot

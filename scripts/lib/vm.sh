@@ -2,7 +2,7 @@
 # call `launch`; scripts/provision-net.sh makes the network. What the machines are stands in nix/cluster.nix.
 #
 #   HEARTH_VM_FIRMWARE   uefi (as absent) or bios
-#   HEARTH_VM_MEMORY     MiB; 2048
+#   HEARTH_VM_MEMORY     MiB; 6144, since the NixOS installer runs from memory. The Debian one needs 2048
 #   HEARTH_VM_CPUS       2
 #   HEARTH_VM_DISK       size of a disk that is made; 16G
 #   HEARTH_VM_DIR        where disks are kept; target/vms
@@ -96,7 +96,7 @@ launch() {
   local disk_order=1 net_order=2
   [ -z "$network" ] || disk_order=3
   local words=(
-    -name "$node" -machine q35 -accel "$accel" -m "${HEARTH_VM_MEMORY:-2048}" -smp "${HEARTH_VM_CPUS:-2}"
+    -name "$node" -machine q35 -accel "$accel" -m "${HEARTH_VM_MEMORY:-6144}" -smp "${HEARTH_VM_CPUS:-2}"
     -rtc clock=host -device virtio-rng-pci -display none -serial mon:stdio
     -blockdev "driver=qcow2,node-name=disk,discard=unmap,file.driver=file,file.filename=$disk"
     -device "virtio-blk-pci,drive=disk,serial=$serial,bootindex=$disk_order"

@@ -11,18 +11,11 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::{Cmd, Need, Output, Sandbox, program, root};
 use serde_json::{Map, Value, json};
 
+mod evaluated;
+mod update;
+
 /// The specs of all machines in the inventory `c`.
 const SPECS: &str = "builtins.mapAttrs (node: _: import ./lib/spec.nix c node) c.nodes";
-/// Names of disko's options that partitions are described with (disko's `lib/types`: disk, gpt, filesystem).
-const DISKO: &[(&str, &[&str])] = &[
-    ("disk", &["type", "device", "content"]),
-    ("gpt", &["type", "partitions"]),
-    ("partition", &["type", "size", "content", "priority", "label"]),
-    (
-        "filesystem",
-        &["type", "format", "mountpoint", "mountOptions", "extraArgs"],
-    ),
-];
 
 /// True, with a line that says so, where Debian's `nix-bin` is missing.
 fn is_left_out() -> bool {
@@ -37,6 +30,7 @@ fn instantiate(words: &str) -> Cmd {
     Cmd::new("nix-instantiate")
         // Nothing is built, and nothing is kept.
         .env("NIX_REMOTE", "dummy://")
+        .arg("--readonly-mode")
         .words(words)
         .dir(&root().join("nix"))
         .limit_s(120)
@@ -135,35 +129,13 @@ fn the_inventory_is_sound() -> Result<()> {
             "two machines have the same `{key}`: {different:?}"
         );
     }
-    for (node, machine) in nodes {
-        let disk = value(&format!("import ./nodes/{node}/disko.nix"))?;
-        let disk = &disk["disko"]["devices"]["disk"]["main"];
-        let serial = text(machine, "diskSerial")?;
-        ensure!(
-            text(disk, "device")? == format!("/dev/disk/by-serial/{serial}"),
-            "{disk}"
-        );
-        known_to_disko("disk", disk)?;
-        known_to_disko("gpt", &disk["content"])?;
-        for partition in object(&disk["content"]["partitions"])?.values() {
-            known_to_disko("partition", partition)?;
-            known_to_disko("filesystem", &partition["content"])?;
-        }
-    }
-    Ok(())
-}
-
-fn known_to_disko(kind: &str, value: &Value) -> Result<()> {
-    let (_, names) = DISKO
-        .iter()
-        .find(|(name, _)| *name == kind)
-        .context("unknown kind")?;
-    for key in object(value)?.keys() {
-        ensure!(
-            names.contains(&key.as_str()),
-            "disko's {kind} has no option `{key}`"
-        );
-    }
+    let device = |own: &str| value(&format!("import ./lib/device.nix {{ {own}; }}"));
+    ensure!(device(r#"diskSerial = "S1""#)? == "/dev/disk/by-serial/S1");
+    ensure!(device(r#"disk = "/dev/disk/by-id/wwn-0x1""#)? == "/dev/disk/by-id/wwn-0x1");
+    ensure!(
+        device(r#"disk = "/dev/sda""#).is_err(),
+        "an unstable name is accepted"
+    );
     Ok(())
 }
 
@@ -338,6 +310,7 @@ fn installing(folder: &Path, card: &str, disk: &str, command_line: &str) -> Resu
         .env("HEARTH_MACHINES", folder.join("machines"))
         .env("HEARTH_COMMAND_LINE", folder.join("command-line"))
         .env("HEARTH_DISKS", folder.join("disks"))
+        .env("HEARTH_KINDLING_STATE", folder.join("state"))
         .env("HEARTH_NET", folder.join("net"))
         .env("HEARTH_TARGET", folder.join("target"))
         .run()?;
@@ -383,7 +356,7 @@ fn the_installer_writes_to_no_disk_but_the_right_one() -> Result<()> {
 }
 
 #[test]
-fn modules_and_machines_evaluate() -> Result<()> {
+fn the_modules_evaluate() -> Result<()> {
     if is_left_out() {
         return Ok(());
     }
@@ -410,22 +383,5 @@ fn modules_and_machines_evaluate() -> Result<()> {
             && machine["spec"]["overrides"] == json!({ "agent": { "labels": { "rack": "b" }, "vcpus": 2 } }),
         "{machine:#}"
     );
-    let Some(disko) = std::env::var_os("HEARTH_DISKO").filter(|_| Path::new(&nixpkgs).join("nixos").is_dir())
-    else {
-        test_env::unsupported(
-            "machines are not evaluated: HEARTH_NIXPKGS has no `nixos`, or HEARTH_DISKO names no checkout",
-        );
-        return Ok(());
-    };
-    let machines = instantiate("--eval --strict --json tests/machines.nix --arg nixpkgs")
-        .arg(&nixpkgs)
-        .words("--arg disko")
-        .arg(disko)
-        .limit_s(600)
-        .ok()?
-        .json()?;
-    for (name, machine) in object(&machines)? {
-        ensure!(machine["failed"] == json!([]), "{name}: {machine:#}");
-    }
     Ok(())
 }

@@ -9,6 +9,8 @@ use kindling_client::metal::Mac;
 
 use super::node::JoinRoles;
 
+pub(crate) const DEFAULT_KERNEL_ARGS: &str = "console=tty0 console=ttyS0,115200";
+
 #[derive(Subcommand)]
 pub(crate) enum Metal {
     /// List the machines that have booted from the network
@@ -25,7 +27,7 @@ pub(crate) enum Metal {
         /// Name of the new node
         #[arg(long = "as", value_name = "NODE")]
         node: Name,
-        /// Serial number of the target disk (default: the only disk)
+        /// Serial number of the target disk, as `hearth metal show` lists it (default: the only disk)
         #[arg(long, value_name = "SERIAL")]
         disk: Option<String>,
         /// Approve only if the machine's console shows this fingerprint
@@ -57,13 +59,13 @@ pub(crate) enum Metal {
         /// Its MAC address
         machine: Option<Mac>,
     },
-    /// Serve the installer that `./hearth metal image` built
+    /// Serve the installer that `./hearth metal image` or `nix build ./nix#netboot` built
     Publish {
-        /// Directory with kernel, initrd and system.tar.gz
+        /// Directory with kernel, initrd and system.tar.gz, or with NixOS's netboot.ipxe
         #[arg(value_name = "DIRECTORY")]
         folder: PathBuf,
         /// Extra kernel arguments
-        #[arg(long, default_value = "console=tty0 console=ttyS0,115200")]
+        #[arg(long, default_value = DEFAULT_KERNEL_ARGS)]
         kernel_args: String,
     },
     /// Print or run a dnsmasq configuration for DHCP and PXE

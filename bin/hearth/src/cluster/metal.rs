@@ -9,10 +9,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use hearth_service::pki::write_private;
 use hearth_types::ErrorKind;
-use kindling_client::manifest::{ARTIFACTS, Artifact, MANIFEST, Manifest, ManifestKey, SIGNATURE};
+use kindling_client::manifest::{Artifact, MANIFEST, Manifest, ManifestKey, SIGNATURE};
 use nix::sys::signal::Signal;
 use sha2::{Digest, Sha256};
 
+use super::boot_image::BootImage;
 use super::init;
 use super::layout::Layout;
 use super::up;
@@ -42,15 +43,16 @@ pub(crate) async fn publish(data: &Path, from: &Path, kernel_args: &str) -> Resu
             "separate the arguments with spaces",
         ));
     }
-    for name in ARTIFACTS {
-        if !from.join(name).is_file() {
-            return Err(fail(
-                ErrorKind::NotFound,
-                format!("file `{}` not found", from.join(name).display()),
-                "`./hearth metal image` builds the files and publishes them",
-            ));
-        }
-    }
+    let image = BootImage::find(from)?;
+    // The last `console=` wins, and a NixOS image has the inventory's.
+    let is_default = kernel_args == crate::cli::metal::DEFAULT_KERNEL_ARGS && !image.kernel_args.is_empty();
+    let given = Some(kernel_args.to_owned()).filter(|_| !is_default);
+    let kernel_args = image
+        .kernel_args
+        .into_iter()
+        .chain(given)
+        .collect::<Vec<_>>()
+        .join(" ");
     let seed = layout.pki("metal.key");
     init::secret(&seed, &rand::random::<[u8; 32]>())?;
     let seed = fs::read(&seed).with_context(|| format!("cannot read `{}`", seed.display()))?;
@@ -60,8 +62,8 @@ pub(crate) async fn publish(data: &Path, from: &Path, kernel_args: &str) -> Resu
     fs::create_dir_all(&folder)
         .with_context(|| format!("cannot create the directory `{}`", folder.display()))?;
     let mut artifacts = vec![];
-    for name in ARTIFACTS {
-        artifacts.push(take_over(&from.join(name), &folder, name)?);
+    for (name, file) in &image.files {
+        artifacts.push(take_over(file, &folder, name)?);
     }
     // Last: a machine that finds another file than the list says asks again.
     let text = serde_json::to_vec_pretty(&Manifest::new(artifacts))?;
@@ -73,7 +75,7 @@ pub(crate) async fn publish(data: &Path, from: &Path, kernel_args: &str) -> Resu
             ("listen", SocketAddr::new(address, NETBOOT_PORT).to_string()),
             ("artifacts", folder.display().to_string()),
             ("key", key.public()),
-            ("kernel_args", kernel_args.to_owned()),
+            ("kernel_args", kernel_args),
         ]
         .map(|(key, value)| (key.to_owned(), value.into())),
     );
@@ -205,11 +207,19 @@ fn set_netboot(layout: &mut Layout, netboot: toml::Table) -> Result<bool> {
         .process("kindling")
         .context("this node does not run Kindling")?;
     let before = layout.config(&kindling)?;
-    let overrides = layout.spec.overrides.entry("kindling".to_owned()).or_default();
-    overrides.insert("netboot".to_owned(), netboot.into());
-    layout.save_spec()?;
-    // Release 0.1.0 wrote the table into conf/kindling.toml, where it would take precedence.
-    layout.drop_edits("kindling.netboot")?;
+    if hearth_node::SpecFile::path(&layout.data).is_symlink() {
+        // The spec is read-only, as on NixOS, so the table becomes an edit of Kindling's file.
+        layout.drop_edits("kindling.netboot")?;
+        let path = layout.conf(&kindling.name);
+        let text = fs::read_to_string(&path).with_context(|| format!("cannot read `{}`", path.display()))?;
+        write_private(&path, format!("{text}\n[kindling.netboot]\n{netboot}").as_bytes())?;
+    } else {
+        let overrides = layout.spec.overrides.entry("kindling".to_owned()).or_default();
+        overrides.insert("netboot".to_owned(), netboot.into());
+        layout.save_spec()?;
+        // Release 0.1.0 wrote the table into conf/kindling.toml, where it would take precedence.
+        layout.drop_edits("kindling.netboot")?;
+    }
     layout.sync()?;
     Ok(layout.config(&kindling)? != before)
 }
@@ -304,6 +314,27 @@ mod tests {
         let layout = Layout::load(dir.path()).unwrap();
         let config = layout.config(&layout.process("kindling").unwrap()).unwrap();
         assert_eq!(config["kindling"]["netboot"]["key"].as_str(), Some("new"));
+    }
+
+    #[test]
+    fn netboot_settings_survive_beside_a_linked_spec() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut spec = hearth_node::NodeSpec::new("first".parse().unwrap());
+        spec.address = Some([192, 0, 2, 1].into());
+        let mut layout = Layout::new(dir.path(), spec).unwrap();
+        layout.sync().unwrap();
+        let (link, stored) = (hearth_node::SpecFile::path(dir.path()), dir.path().join("stored"));
+        fs::rename(&link, &stored).unwrap();
+        std::os::unix::fs::symlink(&stored, &link).unwrap();
+        for (key, changed) in [("one", true), ("two", true), ("two", false)] {
+            let table = format!("key = '{key}'").parse().unwrap();
+            assert_eq!(set_netboot(&mut layout, table).unwrap(), changed);
+            let config = Layout::load(dir.path())
+                .unwrap()
+                .config(&layout.process("kindling").unwrap());
+            assert_eq!(config.unwrap()["kindling"]["netboot"]["key"].as_str(), Some(key));
+        }
+        assert!(link.is_symlink());
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! The node on this machine: creating, configuring, starting and stopping it.
 
+mod boot_image;
 pub(crate) mod config;
 pub(crate) mod control;
 pub(crate) mod database;

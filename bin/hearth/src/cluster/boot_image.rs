@@ -1,0 +1,93 @@
+//! The two kinds of installer that `hearth metal publish` takes: the Debian-based one, and that of `nix build ./nix#netboot`.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+use hearth_types::ErrorKind;
+use kindling_client::manifest::{ARTIFACTS, INITRD, KERNEL};
+
+use crate::failure::fail;
+
+const NIXOS_SCRIPT: &str = "netboot.ipxe";
+
+/// An installer's files.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct BootImage {
+    /// By the names that they are served under.
+    pub(super) files: Vec<(&'static str, PathBuf)>,
+    /// What the kernel needs to start it.
+    pub(super) kernel_args: Vec<String>,
+}
+
+impl BootImage {
+    pub(super) fn find(directory: &Path) -> Result<Self> {
+        let script = directory.join(NIXOS_SCRIPT);
+        let image = if script.is_file() {
+            let text = std::fs::read_to_string(&script)
+                .with_context(|| format!("cannot read `{}`", script.display()))?;
+            Self::of_nixos(directory, &text).ok_or_else(|| {
+                fail(
+                    ErrorKind::InvalidArgument,
+                    format!("`{}` has no `kernel` line with `init=`", script.display()),
+                    "publish the result of `nix build ./nix#netboot`",
+                )
+            })?
+        } else {
+            let files = ARTIFACTS.map(|name| (name, directory.join(name))).into();
+            Self {
+                files,
+                kernel_args: Vec::new(),
+            }
+        };
+        match image.files.iter().find(|(_, path)| !path.is_file()) {
+            None => Ok(image),
+            Some((_, path)) => Err(fail(
+                ErrorKind::NotFound,
+                format!("file `{}` not found", path.display()),
+                "`./hearth metal image` builds the files and publishes them",
+            )),
+        }
+    }
+
+    fn of_nixos(directory: &Path, script: &str) -> Option<Self> {
+        let mut words = script
+            .lines()
+            .find_map(|line| line.trim().strip_prefix("kernel "))?
+            .split_whitespace();
+        let kernel = directory.join(words.next()?);
+        // Kindling's script names the initrd itself, and sets no iPXE variable.
+        let words = words.filter(|word| !word.starts_with("initrd=") && !word.starts_with("${"));
+        let kernel_args: Vec<String> = words.map(str::to_owned).collect();
+        kernel_args
+            .iter()
+            .any(|word| word.starts_with("init="))
+            .then(|| Self {
+                files: vec![(KERNEL, kernel), (INITRD, directory.join(INITRD))],
+                kernel_args,
+            })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_nixos_image_brings_its_kernel_arguments() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |name, text| std::fs::write(dir.path().join(name), text).unwrap();
+        let error = || BootImage::find(dir.path()).unwrap_err().to_string();
+        write(NIXOS_SCRIPT, "#!ipxe\nkernel bzImage quiet\n");
+        assert!(error().contains("init="));
+        write(
+            NIXOS_SCRIPT,
+            "#!ipxe\n# the kernel line\nkernel bzImage init=/nix/store/x/init initrd=initrd root=fstab ${cmdline}\ninitrd initrd\nboot\n",
+        );
+        write("bzImage", "");
+        assert!(error().contains("initrd` not found"));
+        write("initrd", "");
+        let image = BootImage::find(dir.path()).unwrap();
+        assert_eq!(image.kernel_args, ["init=/nix/store/x/init", "root=fstab"]);
+        assert_eq!(image.files[0], (KERNEL, dir.path().join("bzImage")));
+    }
+}

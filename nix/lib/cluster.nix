@@ -1,0 +1,78 @@
+# Everything that follows from an inventory: each machine's system, the network boot image and the rollout command.
+{ nixpkgs, disko }:
+{
+  # The contents of a file like cluster.nix.
+  inventory,
+  # NixOS modules for every machine.
+  modules ? [ ],
+  # A directory in which NODE/configuration.nix, if it exists, replaces that machine's default modules.
+  nodes ? null,
+}:
+let
+  system = "x86_64-linux";
+  inherit (nixpkgs) lib;
+  pkgs = nixpkgs.legacyPackages.${system};
+
+  modulesOf =
+    node:
+    if nodes != null && builtins.pathExists (nodes + "/${node}/configuration.nix") then
+      [ (nodes + "/${node}/configuration.nix") ]
+    else
+      [
+        (import ./machine.nix node)
+        (import ./disk.nix node)
+      ];
+
+  machines = lib.mapAttrs (
+    node: own:
+    lib.nixosSystem {
+      inherit system;
+      modules = [
+        disko.nixosModules.disko
+        { services.hearth.cluster = inventory; }
+      ]
+      ++ modulesOf node
+      ++ modules
+      ++ own.modules or [ ];
+    }
+  ) inventory.nodes;
+
+  netboot = lib.nixosSystem {
+    inherit system;
+    modules = [
+      ../netboot/netboot-base.nix
+      {
+        hearth.netboot = {
+          cluster = inventory;
+          systems = lib.mapAttrs (_: machine: machine.config.system) machines;
+        };
+      }
+    ];
+  };
+
+  plan = lib.concatMapStrings (
+    node: "${node} ${inventory.nodes.${node}.address} ${machines.${node}.config.system.build.toplevel}\n"
+  ) (lib.attrNames machines);
+in
+{
+  nixosConfigurations = machines // {
+    inherit netboot;
+  };
+
+  packages.${system} = {
+    # Kernel, initramfs and iPXE script.
+    netboot = pkgs.symlinkJoin {
+      name = "hearth-netboot";
+      paths = [
+        netboot.config.system.build.kernel
+        netboot.config.system.build.netbootRamdisk
+        netboot.config.system.build.netbootIpxeScript
+      ];
+    };
+
+    rollout = pkgs.writeShellScriptBin "hearth-rollout" ''
+      HEARTH_PLAN=${pkgs.writeText "hearth-rollout-plan" plan}
+      ${builtins.readFile ../update/rollout.sh}
+    '';
+  };
+}

@@ -1,0 +1,7 @@
+# The system disk of an inventory entry: `disk` is a path below /dev/disk, `diskSerial` a serial number. Its partitions are
+# PATH-part1 and so on. Needs Nix's builtins only.
+own:
+if own ? disk && builtins.match "/dev/disk/by-(id|path|serial)/[^/ ]+" own.disk == null then
+  throw "the disk `${own.disk}` may be another one after a reboot; use its link in /dev/disk/by-id or /dev/disk/by-path"
+else
+  own.disk or "/dev/disk/by-serial/${own.diskSerial}"

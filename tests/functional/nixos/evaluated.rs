@@ -1,0 +1,197 @@
+//! The machines, evaluated against a full checkout of nixpkgs, and what evaluation yields, run for real.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+use hearth_tests::guest::Console;
+use hearth_tests::{Cmd, Need, Platform, Sandbox, root, wait};
+use serde_json::{Value, json};
+
+use super::{instantiate, object, text};
+
+/// The checkouts of nixpkgs and disko, or `None` with the skip reported.
+fn checkouts() -> Option<(String, String)> {
+    let both = std::env::var("HEARTH_NIXPKGS")
+        .ok()
+        .zip(std::env::var("HEARTH_DISKO").ok());
+    let both = both.filter(|(nixpkgs, _)| Path::new(nixpkgs).join("nixos").is_dir());
+    if both.is_none() {
+        test_env::unsupported("HEARTH_NIXPKGS and HEARTH_DISKO name no checkouts of nixpkgs and disko");
+    }
+    both
+}
+
+fn evaluate((nixpkgs, disko): &(String, String), attribute: &str) -> Result<Value> {
+    let command = instantiate("--eval --strict --json tests/machines.nix --arg nixpkgs").arg(nixpkgs);
+    command
+        .words("--arg disko")
+        .arg(disko)
+        .arg("--attr")
+        .arg(attribute)
+        .limit_s(900)
+        .ok()?
+        .json()
+}
+
+#[test]
+fn machines_evaluate_from_the_inventory_alone() -> Result<()> {
+    let Some(checkouts) = checkouts() else {
+        return Ok(());
+    };
+    let all = evaluate(&checkouts, "")?;
+    for (name, machine) in object(&all["machines"])? {
+        ensure!(
+            machine["failed"] == json!([]) && machine["firmware"] == true,
+            "{name}: {machine:#}"
+        );
+        for driver in ["megaraid_sas", "mpt3sas", "smartpqi", "vmd", "virtio_scsi"] {
+            ensure!(
+                machine["drivers"].to_string().contains(driver),
+                "{name} lacks {driver}"
+            );
+        }
+    }
+    let alpha = &all["machines"]["alpha"];
+    ensure!(
+        alpha["mounts"]["/"] == "/dev/disk/by-id/wwn-0x5000c500a1b2c3d4-part2",
+        "{alpha:#}"
+    );
+    ensure!(alpha["kernelParams"][1] == "console=ttyS1,115200", "{alpha:#}");
+    for (unit, line) in [
+        ("30-bond0-ports.network", "52:54:00:90:00:0a 52:54:00:90:00:0b"),
+        ("20-trunk.network", "Name=bond0"),
+        ("10-cluster.netdev", "Id=7"),
+        ("10-cluster.network", "Address=10.90.0.21/24"),
+    ] {
+        ensure!(
+            text(&alpha["networkUnits"], unit)?.contains(line),
+            "{unit}: {alpha:#}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn a_guest_behind_the_firewall_gets_its_address_metadata_and_dns() -> Result<()> {
+    let Some(checkouts) = checkouts() else {
+        return Ok(());
+    };
+    let firewall = evaluate(&checkouts, "firewall")?;
+    // Some kernels refuse this lookup in an empty set, which matches nothing.
+    let rules = firewall
+        .as_str()
+        .unwrap_or_default()
+        .replace("meta l4proto . th dport @temp-ports accept", "");
+    ensure!(rules.contains("policy drop"), "{rules}");
+    Platform::scenario(&[Need::Program("nft", "nftables")], |platform| {
+        Cmd::new("nft")
+            .words("-f -")
+            .stdin(format!("table inet nixos-fw {{\n{rules}}}\n"))
+            .ok()?;
+        platform.up("--nodes 1 --no-first-vm")?;
+        platform.hearth("vm create web --image tiny --wait").ok()?;
+        let address = platform.address("web")?.to_string();
+        let mut console = Console::open(platform.hearth("vm console web"))?;
+        console.log_in("web")?;
+        for (command, expected) in [
+            ("cat /run/address", address.as_str()),
+            (
+                "wget -q -O - http://169.254.169.254/latest/meta-data/local-ipv4; echo",
+                &address,
+            ),
+            ("nslookup web.default.hearth.internal", &address),
+        ] {
+            let said = console.run(command)?;
+            ensure!(said.contains(expected), "{command}: {said}");
+        }
+        let doctor = platform.hearth("doctor").run()?;
+        ensure!(!doctor.stdout.contains("nixos-fw"), "{doctor}");
+        Ok(())
+    })
+}
+
+#[test]
+fn disko_and_nixos_install_use_the_right_disk_and_an_erase_leaves_nothing() -> Result<()> {
+    let Some(checkouts) = checkouts() else {
+        return Ok(());
+    };
+    if test_env::requires_full("an installation in a guest") {
+        return Ok(());
+    }
+    let directory = tempfile::tempdir()?;
+    let path = |name: &str| directory.path().join(name).display().to_string();
+    // Nothing is copied to the Nix store, so disko's helper comes from its checkout.
+    let script = evaluate(&checkouts, "partition")?;
+    let script = script.as_str().unwrap_or_default();
+    let helper = script
+        .split(' ')
+        .find(|word| word.ends_with("/disk-deactivate"))
+        .unwrap_or("?");
+    let from_checkout = format!("{}/disk-deactivate/disk-deactivate", checkouts.1);
+    fs::write(path("partition"), script.replace(helper, &from_checkout))?;
+    let mut devices = String::new();
+    for (disk, device) in [
+        (
+            "hearth-node01",
+            "nvme,logical_block_size=4096,physical_block_size=4096",
+        ),
+        ("older", "virtio-blk-pci"),
+    ] {
+        fs::File::create(path(disk))?.set_len(1280 << 20)?;
+        devices += &format!(
+            " -drive file={},format=raw,if=none,id={disk},discard=unmap,cache=unsafe -device {device},drive={disk},serial={disk}",
+            path(disk)
+        );
+    }
+    let guest = Cmd::new(root().join("images/run-in-guest.sh"))
+        .env("HEARTH_GUEST_DEVICES", devices)
+        .arg(root().join("tests/functional/nixos/install-in-guest.sh"))
+        .arg(root())
+        .arg(&checkouts.0)
+        .arg(path("partition"));
+    guest.limit_s(2000).ok()?.says(&["is not empty", "ok: erased"])?;
+    Cmd::new("cmp")
+        .words("--bytes 1280M /dev/zero")
+        .arg(path("hearth-node01"))
+        .ok()
+        .map(drop)
+}
+
+/// Needs no nixpkgs: the files only have the names and the script that `nix build ./nix#netboot` gives.
+#[test]
+fn the_launch_network_serves_a_built_image() -> Result<()> {
+    let needs = [
+        Need::Program("dnsmasq", "dnsmasq-base"),
+        Need::Program("curl", "curl"),
+    ];
+    let Some(sandbox) = Sandbox::enter(&needs)? else {
+        return Ok(());
+    };
+    nix::mount::mount(
+        Some("tmpfs"),
+        "/run",
+        Some("tmpfs"),
+        nix::mount::MsFlags::empty(),
+        None::<&str>,
+    )?;
+    fs::write(sandbox.path().join("netboot.ipxe"), "#!ipxe\n")?;
+    let network = |words| Cmd::new(root().join("scripts/provision-net.sh")).words(words);
+    network("up").arg(sandbox.path()).ok()?;
+    let script = "http://10.90.0.1:8080/netboot.ipxe";
+    let dhcp = || fs::read_to_string("/run/hearth-provision/dnsmasq.conf");
+    ensure!(dhcp()?.contains(script));
+    wait::until_ok("the script is served", 60, || {
+        Cmd::new("curl")
+            .words("--silent --fail --noproxy *")
+            .arg(script)
+            .ok()?
+            .says(&["#!ipxe"])
+            .map(drop)
+    })?;
+    network("boot http://10.90.0.11:8446/boot.ipxe").ok()?;
+    ensure!(dhcp()?.contains("10.90.0.11:8446") && sandbox.interfaces()?.len() == 4);
+    network("down").ok()?;
+    ensure!(sandbox.interfaces()?.is_empty() && sandbox.processes().is_empty());
+    Ok(())
+}

@@ -1,0 +1,19 @@
+//! The rollout, the trial boot and the update gate, on a machine that is a directory.
+
+use anyhow::Result;
+use hearth_tests::{Cmd, root};
+
+#[test]
+fn a_rollout_keeps_a_healthy_system_and_stops_at_one_that_rolls_back() -> Result<()> {
+    if super::is_left_out() {
+        return Ok(());
+    }
+    let directory = tempfile::tempdir()?;
+    let script = Cmd::new("bash").arg(root().join("tests/functional/nixos/update.sh"));
+    script
+        .arg(root().join("nix/update"))
+        .dir(directory.path())
+        .ok()?
+        .says(&["all passed"])
+        .map(drop)
+}
