@@ -1,6 +1,7 @@
 //! The node on this machine: creating, configuring, starting and stopping it.
 
 mod address;
+mod boot_image;
 pub(crate) mod config;
 pub(crate) mod control;
 pub(crate) mod database;
