@@ -4,7 +4,7 @@
 //! and times are inputs; the nonce inside an ECDSA signature is the one exception), HTTP.
 //!
 //! Entry points: [`token::sign`] and [`token::verify`], [`password::hash`] and [`password::verify`], [`Secret`],
-//! [`device::user_code`], [`WorkloadPath`]; for programs that sign people in here: [`openid`], [`pkce`], [`redirect`], [`assertion`]; [`totp`] for a
+//! [`device::user_code`], [`WorkloadPath`], [`names`]; for programs that sign people in here: [`openid`], [`pkce`], [`redirect`], [`assertion`]; [`totp`] for a
 //! second factor; [`passkey`]; [`federation`] for what other issuers and VMs show; [`trail`] for proofs that a log is whole.
 //!
 //! Invariants: only ES256 with a known key and the header that we write ourselves is accepted; nothing of a secret but
@@ -13,6 +13,7 @@
 pub mod assertion;
 pub mod device;
 pub mod federation;
+pub mod names;
 pub mod openid;
 pub mod passkey;
 pub mod password;

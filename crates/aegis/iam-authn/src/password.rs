@@ -3,6 +3,9 @@
 use argon2::password_hash::phc::PasswordHash;
 use argon2::password_hash::{PasswordHasher, PasswordVerifier};
 use argon2::{Algorithm, Argon2, Params, Version};
+use unicode_normalization::UnicodeNormalization as _;
+
+use crate::names::FoldedName;
 
 /// Memory of one hash, in KiB. With two passes, the second of OWASP's recommended minima.
 const MEMORY_KIB: u32 = 19 * 1024;
@@ -43,10 +46,11 @@ pub fn check(password: &str, username: &str) -> Result<(), PasswordError> {
     if password.len() > MAX_LENGTH {
         return Err(PasswordError::TooLong);
     }
-    if password.chars().count() < MIN_LENGTH {
+    if password.nfc().count() < MIN_LENGTH {
         return Err(PasswordError::TooShort);
     }
-    if !username.is_empty() && password.to_lowercase().contains(username) {
+    let username = FoldedName::new(username);
+    if !username.as_str().is_empty() && FoldedName::new(password).as_str().contains(username.as_str()) {
         return Err(PasswordError::ContainsName);
     }
     let distinct: std::collections::BTreeSet<char> = password.chars().collect();
@@ -71,7 +75,7 @@ pub fn hash(password: &str, salt: &[u8; SALT_LENGTH]) -> Result<String, Password
         return Err(PasswordError::TooLong);
     }
     let hash: PasswordHash = argon2()?
-        .hash_password_with_salt(password.as_bytes(), salt)
+        .hash_password_with_salt(password.nfc().collect::<String>().as_bytes(), salt)
         .map_err(|_| PasswordError::Hash)?;
     Ok(hash.to_string())
 }
@@ -82,8 +86,19 @@ pub fn verify(password: &str, stored: Option<&str>) -> bool {
     if password.len() > MAX_LENGTH {
         return false;
     }
+    // Hashes are of the NFC form, but the first release hashed a password as it was typed.
+    let mut forms: Vec<String> = vec![
+        password.nfc().collect(),
+        password.to_owned(),
+        password.nfd().collect(),
+    ];
+    forms.dedup();
+    forms.iter().any(|form| verify_form(form, stored))
+}
+
+fn verify_form(password: &str, stored: Option<&str>) -> bool {
     let Some(parsed) = stored.and_then(|stored| PasswordHash::new(stored).ok()) else {
-        let _same_work = hash(password, &[0; SALT_LENGTH]);
+        let _same_work = hash("", &[0; SALT_LENGTH]);
         return false;
     };
     argon2().is_ok_and(|argon2| argon2.verify_password(password.as_bytes(), &parsed).is_ok())
@@ -105,6 +120,20 @@ mod tests {
         assert!(!verify("correct horse battery", Some("$argon2id$nonsense")));
         assert!(!verify(&"x".repeat(MAX_LENGTH + 1), Some(&stored)));
         assert_ne!(stored, hash("correct horse battery", &[8; SALT_LENGTH]).unwrap());
+    }
+
+    #[test]
+    fn the_unicode_form_does_not_count() {
+        let (composed, decomposed) = ("grüne Wiese", "gru\u{308}ne Wiese");
+        assert!(verify(
+            composed,
+            Some(&hash(decomposed, &[7; SALT_LENGTH]).unwrap())
+        ));
+        let as_typed: PasswordHash = argon2()
+            .unwrap()
+            .hash_password_with_salt(decomposed.as_bytes(), &[7; SALT_LENGTH])
+            .unwrap();
+        assert!(verify(composed, Some(&as_typed.to_string())));
     }
 
     #[test]

@@ -34,6 +34,8 @@ pub enum SecretKind {
     Browser,
     /// Opens every service by itself, in its holder's name.
     ApiKey,
+    /// In an invitation, password reset or email verification link.
+    UserLink,
 }
 
 impl SecretKind {
@@ -47,6 +49,7 @@ impl SecretKind {
             Self::AppRefresh => "hearth-ar",
             Self::Browser => "hearth-bs",
             Self::ApiKey => "hearth-ak",
+            Self::UserLink => "hearth-ul",
         }
     }
 }

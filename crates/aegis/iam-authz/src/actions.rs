@@ -154,6 +154,9 @@ pub const ACTIONS: &[Action] = &[
     read("dns.zone.list"),
     rule("dns.zone.sign"),
     rule("dns.zone.update"),
+    rule("iam.application.delete"),
+    read("iam.application.list"),
+    rule("iam.application.set"),
     Action {
         name: "iam.audit.read",
         least_role: Role::Admin,

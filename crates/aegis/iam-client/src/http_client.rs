@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use hearth_service::error::{ErrorBody, ErrorDetail, ErrorKind};
-use hearth_service::rest::{IDEMPOTENCY_KEY, RestClient, RestError, Server};
+use hearth_service::rest::{IDEMPOTENCY_KEY, RestClient, RestError, Server, segment};
 use hearth_service::tls::{Identity, TlsError, anonymous_client_config};
 use reqwest::{Method, RequestBuilder, StatusCode};
 use serde::de::DeserializeOwned;
@@ -488,7 +488,7 @@ impl AegisClient {
     /// [`ClientError`].
     pub async fn change_user(&self, name: &str, change: &UserChange) -> Result<UserView> {
         self.json(
-            self.request(Method::PATCH, &format!("/v1/users/{name}"))
+            self.request(Method::PATCH, &format!("/v1/users/{}", segment(name)))
                 .json(change),
         )
         .await
@@ -551,7 +551,7 @@ impl AegisClient {
     /// [`ClientError`].
     pub async fn put_group(&self, name: &str, members: &GroupMembers) -> Result<GroupView> {
         self.json(
-            self.request(Method::PUT, &format!("/v1/groups/{name}"))
+            self.request(Method::PUT, &format!("/v1/groups/{}", segment(name)))
                 .json(members),
         )
         .await
@@ -562,7 +562,7 @@ impl AegisClient {
     /// # Errors
     /// [`ClientError`].
     pub async fn delete_group(&self, name: &str) -> Result<()> {
-        self.delete(&format!("/v1/groups/{name}")).await
+        self.delete(&format!("/v1/groups/{}", segment(name))).await
     }
 
     /// The bindings on a place.

@@ -10,6 +10,8 @@ use iam_authz::{Cap, Condition, Node, PrincipalKind, RoleRef, Subject};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+pub use crate::profiles::{ProfileRecord, SIGN_IN_SETTINGS_KEY, SignInSettingsRecord, profile_key};
+
 /// Everything that the snapshot is made of.
 pub const PUBLIC_PREFIX: &str = "/aegis/v1/public/";
 /// Written by every transaction that changes anything under [`PUBLIC_PREFIX`].

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use hearth_service::format::Format;
-use hearth_types::DenyId;
+use hearth_types::{DenyId, PrincipalId};
 use iam_authn::federation::claimed_issuer;
 use iam_authn::token::KeySet;
 use iam_authz::{
@@ -16,7 +16,8 @@ use uuid::Uuid;
 
 use crate::records::{
     ApiKeyRecord, BindingRecord, DenyRecord, FolderRecord, GroupRecord, IssuerRecord, OrganisationRecord,
-    PUBLIC_PREFIX, PrincipalRecord, ProjectRecord, RoleRecord, SigningKeyRecord, VERSION,
+    PUBLIC_PREFIX, PrincipalRecord, ProfileRecord, ProjectRecord, RoleRecord, SignInSettingsRecord,
+    SigningKeyRecord, VERSION,
 };
 
 const FORMAT: Format = Format::new("the Aegis record", VERSION);
@@ -28,6 +29,8 @@ pub struct Snapshot {
     keys: KeySet,
     api_keys: BTreeMap<Uuid, Arc<ApiKeyRecord>>,
     issuers: BTreeMap<String, Arc<IssuerRecord>>,
+    profiles: BTreeMap<PrincipalId, Arc<ProfileRecord>>,
+    sign_in_settings: SignInSettingsRecord,
     revision: i64,
 }
 
@@ -72,6 +75,27 @@ impl Snapshot {
         others
             .find(|url| Some(*url) == claimed.as_deref())
             .unwrap_or(configured)
+    }
+
+    /// The profile of a user or a group, unless it is empty.
+    #[must_use]
+    pub fn profile(&self, id: PrincipalId) -> Option<&ProfileRecord> {
+        self.profiles.get(&id).map(Arc::as_ref)
+    }
+
+    /// The name of a principal or a group as people write it, such as `Jane.Doe@example.org`.
+    #[must_use]
+    pub fn name_of(&self, id: PrincipalId) -> Option<&str> {
+        let principal = self.world.principal(id).map(|principal| &principal.name);
+        let label = principal.or_else(|| self.world.group(id).map(|group| &group.name))?;
+        let name = self.profile(id).and_then(|profile| profile.name.as_deref());
+        Some(name.unwrap_or(label.as_str()))
+    }
+
+    /// The cluster's sign-in settings.
+    #[must_use]
+    pub const fn sign_in_settings(&self) -> &SignInSettingsRecord {
+        &self.sign_in_settings
     }
 
     /// An API key, whether it works or not.
@@ -134,6 +158,8 @@ impl Snapshot {
             "keys" => self.apply_key(id, value),
             "api-keys" => self.apply_api_key(id, value),
             "issuers" => self.apply_issuer(id, value),
+            "profiles" => self.apply_profile(id, value),
+            "settings" if id == "sign-in" => self.apply_sign_in_settings(value),
             _ => Some(()),
         };
         if let Err(error) = version {
@@ -171,6 +197,24 @@ impl Snapshot {
             },
         );
         Some(())
+    }
+
+    fn apply_profile(&mut self, id: &str, value: Option<&[u8]>) -> Option<()> {
+        let id = parse_id(id)?;
+        self.profiles.remove(&id);
+        let Some(value) = value else { return Some(()) };
+        let record = read(value);
+        let known = record.is_some();
+        self.profiles
+            .insert(id, Arc::new(record.unwrap_or_else(ProfileRecord::unreadable)));
+        known.then_some(())
+    }
+
+    fn apply_sign_in_settings(&mut self, value: Option<&[u8]>) -> Option<()> {
+        let record = value.map_or_else(|| Some(SignInSettingsRecord::default()), read);
+        let known = record.is_some();
+        self.sign_in_settings = record.unwrap_or_else(SignInSettingsRecord::unreadable);
+        known.then_some(())
     }
 
     fn apply_group(&mut self, id: &str, value: Option<&[u8]>) -> Option<()> {

@@ -3,12 +3,25 @@
 //! Subjects and scopes are named by paths: a subject is `user/NAME`, `service-account/PROJECT/NAME`, `group/NAME` or
 //! `workload/PATH`; a scope is `root`, `organisation/NAME`, `folder/ORGANISATION/NAME` or `project/NAME`.
 
+macro_rules! hide_secrets {
+    ($($type:ty => $name:literal),*) => {
+        // Requests with secrets in them must never end up in a log as they are.
+        $(impl std::fmt::Debug for $type {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.write_str(concat!($name, " { .. }"))
+            }
+        })*
+    };
+}
+
 mod audit;
 pub mod authzen;
 mod clients;
 mod condition;
 mod keys;
+pub mod people;
 mod rights;
+pub mod settings;
 mod sign_ins;
 mod trust;
 
@@ -259,17 +272,6 @@ pub struct PasswordChange {
     /// The new password: at least 10 characters and at most 256 bytes.
     #[schema(min_length = 10, max_length = 256, format = Password)]
     pub new_password: String,
-}
-
-macro_rules! hide_secrets {
-    ($($type:ty => $name:literal),*) => {
-        // Requests with secrets in them must never end up in a log as they are.
-        $(impl std::fmt::Debug for $type {
-            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                f.write_str(concat!($name, " { .. }"))
-            }
-        })*
-    };
 }
 
 hide_secrets!(

@@ -2,9 +2,10 @@
 //! `root`, `organisation/default`, `folder/default/prod`, `project/web`; and roles by their names.
 
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::{FolderId, OrganisationId};
+use hearth_types::{FolderId, Name, OrganisationId, PrincipalId};
 use iam_authn::WorkloadPath;
-use iam_authz::{Folder, Node, PolicyRef, Principal, PrincipalKind, Role, RoleRef, Subject};
+use iam_authn::names::FoldedName;
+use iam_authz::{Folder, Group, Node, PolicyRef, Principal, PrincipalKind, Role, RoleRef, Subject};
 use iam_client::Snapshot;
 use iam_client::wire::{BindingView, DenyView};
 
@@ -19,11 +20,35 @@ pub(crate) fn no_such(kind: &str, name: &str) -> ApiError {
     )
 }
 
+/// A user or a group is known by its name and by its label.
+pub(super) fn is_named(snapshot: &Snapshot, id: PrincipalId, label: &Name, name: &FoldedName) -> bool {
+    let full = || snapshot.profile(id).and_then(|profile| profile.name.as_deref());
+    label.as_str() == name.as_str() || full().is_some_and(|full| name.matches(full))
+}
+
+pub(crate) fn find_group<'a>(snapshot: &'a Snapshot, name: &str) -> Option<(PrincipalId, &'a Group)> {
+    let name = FoldedName::new(name);
+    let mut groups = snapshot.world().groups();
+    groups.find(|(id, group)| is_named(snapshot, *id, &group.name, &name))
+}
+
+/// The user who has this address, if it is verified.
+pub(crate) fn find_by_email<'a>(snapshot: &'a Snapshot, email: &str) -> Option<(PrincipalId, &'a Principal)> {
+    // Only ASCII case is ignored: under Unicode folding, other mailboxes than the user's would match.
+    let is_same = |stored: &str| stored.eq_ignore_ascii_case(email.trim());
+    snapshot.world().principals().find(|(id, _)| {
+        let profile = snapshot.profile(*id).filter(|profile| profile.email_verified);
+        profile
+            .and_then(|profile| profile.email.as_deref())
+            .is_some_and(is_same)
+    })
+}
+
 pub(crate) fn find_account<'a>(
     snapshot: &'a Snapshot,
     project: &str,
     name: &str,
-) -> Option<(hearth_types::PrincipalId, &'a Principal)> {
+) -> Option<(PrincipalId, &'a Principal)> {
     let project = snapshot.world().project_by_name(&project.parse().ok()?)?.0;
     let is_it = |principal: &Principal| {
         principal.kind == PrincipalKind::ServiceAccount
@@ -42,13 +67,9 @@ pub(crate) fn parse_subject(snapshot: &Snapshot, path: &str) -> Result<Subject, 
         Some(("user", name)) => find_user(snapshot, name)
             .map(|(id, _)| Subject::User(id))
             .ok_or_else(missing),
-        Some(("group", name)) => {
-            let found = snapshot
-                .world()
-                .groups()
-                .find(|(_, group)| group.name.as_str() == name);
-            found.map(|(id, _)| Subject::Group(id)).ok_or_else(missing)
-        }
+        Some(("group", name)) => find_group(snapshot, name)
+            .map(|(id, _)| Subject::Group(id))
+            .ok_or_else(missing),
         Some(("service-account", rest)) => {
             let (project, name) = rest.split_once('/').ok_or_else(missing)?;
             find_account(snapshot, project, name)
@@ -174,7 +195,7 @@ pub(crate) fn deny_view(snapshot: &Snapshot, deny: &iam_authz::Deny) -> DenyView
 pub(crate) fn subject_path(snapshot: &Snapshot, subject: &Subject) -> String {
     let world = snapshot.world();
     match subject {
-        Subject::User(id) => world.principal(*id).map(|user| format!("user/{}", user.name)),
+        Subject::User(id) => snapshot.name_of(*id).map(|name| format!("user/{name}")),
         Subject::ServiceAccount(id) => world.principal(*id).map(|account| {
             let project = account.project.and_then(|id| world.project(id));
             format!(
@@ -183,7 +204,7 @@ pub(crate) fn subject_path(snapshot: &Snapshot, subject: &Subject) -> String {
                 account.name
             )
         }),
-        Subject::Group(id) => world.group(*id).map(|group| format!("group/{}", group.name)),
+        Subject::Group(id) => snapshot.name_of(*id).map(|name| format!("group/{name}")),
         Subject::Workload(path) => Some(format!("workload/{path}")),
     }
     // What was deleted is shown by its id.

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
+use iam_authn::names::FoldedName;
 use iam_authn::password;
 use iam_authz::{Principal, PrincipalKind, Subject};
 use iam_client::wire::{PasswordChange, SessionRequest, TokenResponse};
@@ -12,6 +13,7 @@ use iam_client::{CLI_CLIENT, OpContext, Snapshot};
 use tokio::sync::Semaphore;
 
 use super::mutate::Plan;
+use super::paths::is_named;
 use super::session::Holder;
 use super::{Acting, Aegis, Caller, Revised, invalid, random};
 use crate::store::Commit;
@@ -97,12 +99,9 @@ fn wrong() -> ApiError {
 }
 
 pub(super) fn find_user<'a>(snapshot: &'a Snapshot, name: &str) -> Option<(PrincipalId, &'a Principal)> {
-    let is_it =
-        |principal: &Principal| principal.kind == PrincipalKind::User && principal.name.as_str() == name;
-    snapshot
-        .world()
-        .principals()
-        .find(|(_, principal)| is_it(principal))
+    let name = FoldedName::new(name);
+    let mut users = snapshot.world().principals();
+    users.find(|(id, user)| user.kind == PrincipalKind::User && is_named(snapshot, *id, &user.name, &name))
 }
 
 impl Aegis {

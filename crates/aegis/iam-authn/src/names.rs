@@ -1,0 +1,241 @@
+//! Names of users and groups: which are valid, which are the same, and which only look the same (Unicode TS #39).
+
+use caseless::Caseless as _;
+use hearth_types::{Name, PrincipalId};
+use unicode_normalization::UnicodeNormalization as _;
+use unicode_security::{
+    GeneralSecurityProfile as _, RestrictionLevel, RestrictionLevelDetection as _, skeleton,
+};
+
+/// The longest name in bytes, which is that of an email address.
+pub const MAX_LENGTH: usize = 254;
+/// The longest part of a label that is derived from the name.
+const MAX_SLUG_LENGTH: usize = 40;
+
+/// What is named.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NameKind {
+    /// A user.
+    User,
+    /// A group.
+    Group,
+}
+
+impl NameKind {
+    /// Never `/`, which separates the parts of a subject.
+    const fn punctuation(self) -> &'static str {
+        match self {
+            Self::User => ".-_@+'$#",
+            Self::Group => ".-_@+'$#&(),:! ",
+        }
+    }
+}
+
+/// Why a name is refused.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NameError {
+    /// It is empty or only punctuation.
+    #[error("the name must contain a letter or a digit")]
+    Empty,
+    /// It is longer than [`MAX_LENGTH`].
+    #[error("the name is longer than {MAX_LENGTH} bytes")]
+    TooLong,
+    /// It has a character that is not allowed, with the punctuation that is.
+    #[error("the name contains {0:?} (U+{code:04X}); use letters, digits and any of `{1}`", code = u32::from(*.0))]
+    Character(char, &'static str),
+    /// One word mixes scripts, such as Latin and Cyrillic.
+    #[error("`{0}` mixes alphabets and could be mistaken for another name; use one alphabet per word")]
+    MixedScripts(String),
+}
+
+/// Keyboards and word processors turn apostrophes into U+2019.
+fn plain_apostrophe(c: char) -> char {
+    if c == '\u{2019}' { '\'' } else { c }
+}
+
+/// Validates a new name and returns it as it is stored: in NFKC, with its case, without surplus spaces.
+///
+/// # Errors
+/// [`NameError`].
+pub fn validate(text: &str, kind: NameKind) -> Result<String, NameError> {
+    if text.len() > 4 * MAX_LENGTH {
+        return Err(NameError::TooLong);
+    }
+    let normalized: String = text.trim().nfkc().map(plain_apostrophe).collect();
+    let words = normalized.split(' ').filter(|word| !word.is_empty());
+    let name = Vec::from_iter(words).join(" ");
+    if name.len() > MAX_LENGTH {
+        return Err(NameError::TooLong);
+    }
+    let punctuation = kind.punctuation();
+    let is_allowed = |c: char| {
+        c.is_ascii_alphanumeric() || punctuation.contains(c) || !c.is_ascii() && c.identifier_allowed()
+    };
+    if let Some(refused) = name.chars().find(|c| !is_allowed(*c)) {
+        return Err(NameError::Character(refused, punctuation));
+    }
+    if !name.chars().any(char::is_alphanumeric) {
+        return Err(NameError::Empty);
+    }
+    let is_mixed = |word: &&str| !word.check_restriction_level(RestrictionLevel::HighlyRestrictive);
+    match name.split(|c| punctuation.contains(c)).find(is_mixed) {
+        Some(word) => Err(NameError::MixedScripts(word.to_owned())),
+        None => Ok(name),
+    }
+}
+
+/// A name without its case and Unicode form (the compatibility caseless match of Unicode section 3.13).
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct FoldedName(String);
+
+impl FoldedName {
+    /// Folds any text. Of one that is too long for a name, only the beginning counts.
+    #[must_use]
+    pub fn new(text: &str) -> Self {
+        let chars = text.trim().chars().take(4 * MAX_LENGTH).map(plain_apostrophe);
+        Self(
+            chars
+                .nfd()
+                .default_case_fold()
+                .nfkd()
+                .default_case_fold()
+                .nfkc()
+                .collect(),
+        )
+    }
+
+    /// The folded text.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// Whether a stored name is this name.
+    #[must_use]
+    pub fn matches(&self, stored: &str) -> bool {
+        if stored.is_ascii() {
+            self.0.eq_ignore_ascii_case(stored)
+        } else {
+            *self == Self::new(stored)
+        }
+    }
+}
+
+/// Whether a reader could take one name for the other.
+///
+/// Two DNS labels never count: `amie` and `arnie` have always been two valid names.
+#[must_use]
+pub fn confusable(one: &str, other: &str) -> bool {
+    let are_alike = |one: &str, other: &str| skeleton(one).eq(skeleton(other));
+    if one.is_ascii() && other.is_ascii() {
+        return are_alike(one, other) && (one.parse::<Name>().is_err() || other.parse::<Name>().is_err());
+    }
+    are_alike(one, other) || are_alike(FoldedName::new(one).as_str(), FoldedName::new(other).as_str())
+}
+
+/// The DNS label that stands for a name in the policy and in the API's `name` field. A name that is no label gets the end
+/// of its ID, so that `jane.doe` does not take the name `jane-doe` away.
+///
+/// # Errors
+/// None for a name that [`validate`] has returned.
+pub fn label(name: &str, id: PrincipalId) -> Result<Name, hearth_types::NameError> {
+    let folded = FoldedName::new(name);
+    folded.0.parse().or_else(|_| {
+        let ascii: String = folded
+            .0
+            .nfd()
+            .filter(char::is_ascii)
+            .take(MAX_SLUG_LENGTH)
+            .collect();
+        let words = ascii.split(|c: char| !c.is_ascii_alphanumeric());
+        let mut words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
+        if !words
+            .first()
+            .is_some_and(|word| word.starts_with(|c: char| c.is_ascii_lowercase()))
+        {
+            words.insert(0, "id");
+        }
+        let suffix = id.as_uuid().as_u128() & 0xffff_ffff;
+        format!("{}-{suffix:08x}", words.join("-")).parse()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn real_names_are_valid_and_get_a_label() {
+        let id = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d".parse().unwrap();
+        for (name, expected) in [
+            ("ada", "ada"),
+            ("Ada", "ada"),
+            ("Jane.Doe@example.org", "jane-doe-example-org-0a4b1c2d"),
+            ("j_doe", "j-doe-0a4b1c2d"),
+            ("jörg.müller", "jorg-muller-0a4b1c2d"),
+            ("o'brien", "o-brien-0a4b1c2d"),
+            ("a+b@example.org", "a-b-example-org-0a4b1c2d"),
+            ("1042", "id-1042-0a4b1c2d"),
+            ("田中", "id-0a4b1c2d"),
+            ("иван@example.org", "example-org-0a4b1c2d"),
+            ("x_corp.com#EXT#@t.example", "x-corp-com-ext-t-example-0a4b1c2d"),
+        ] {
+            assert_eq!(validate(name, NameKind::User).as_deref(), Ok(name));
+            assert_eq!(label(name, id).unwrap().as_str(), expected);
+        }
+        assert_eq!(
+            validate(" Site  Admins ", NameKind::Group).unwrap(),
+            "Site Admins"
+        );
+        assert!(label(&"x".repeat(MAX_LENGTH), id).is_ok());
+    }
+
+    #[test]
+    fn invisible_and_mixed_names_are_refused() {
+        for name in [
+            "",
+            "..",
+            "a b",
+            "a/b",
+            "a\nb",
+            "ad\u{200b}min",
+            "\u{202e}nimda",
+            "<b>",
+            "\u{430}dmin",
+        ] {
+            assert!(validate(name, NameKind::User).is_err(), "{name:?}");
+        }
+        assert_eq!(
+            validate(&"x".repeat(255), NameKind::User),
+            Err(NameError::TooLong)
+        );
+    }
+
+    #[test]
+    fn case_and_unicode_form_do_not_count() {
+        for (typed, stored) in [
+            ("Ada ", "ada"),
+            ("JO\u{308}RG", "jörg"),
+            ("\u{ff41}da", "Ada"),
+            ("O\u{2019}Brien", "o'brien"),
+            ("STRASSE", "straße"),
+        ] {
+            assert!(FoldedName::new(typed).matches(stored), "{typed}");
+        }
+        assert!(!FoldedName::new("jorg").matches("jörg"));
+    }
+
+    #[test]
+    fn look_alikes_are_found() {
+        for (one, other) in [
+            ("\u{430}\u{441}\u{435}", "ace"),
+            ("\u{410}\u{441}\u{435}", "ace"),
+            ("pauI", "paul"),
+        ] {
+            assert!(confusable(one, other), "{one}");
+        }
+        for (one, other) in [("amie", "arnie"), ("jörg", "jorg"), ("Ian", "Lan")] {
+            assert!(!confusable(one, other), "{one}");
+        }
+    }
+}

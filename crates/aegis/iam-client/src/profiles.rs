@@ -1,0 +1,100 @@
+//! The published records that describe users and groups, and the sign-in settings. They have keys of their own, which
+//! older builds ignore and so cannot truncate.
+
+use hearth_types::PrincipalId;
+use serde::{Deserialize, Serialize};
+
+/// The key of the [`SignInSettingsRecord`].
+pub const SIGN_IN_SETTINGS_KEY: &str = "/aegis/v1/public/settings/sign-in";
+
+/// The key of a user's or group's [`ProfileRecord`].
+#[must_use]
+pub fn profile_key(id: PrincipalId) -> String {
+    format!("/aegis/v1/public/profiles/{id}")
+}
+
+/// What is known about a user or a group besides its label. There is none while every field is empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ProfileRecord {
+    /// The format version.
+    pub v: u32,
+    /// The name, if it differs from the label.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// The full name for display.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub display_name: Option<String>,
+    /// The given name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub given_name: Option<String>,
+    /// The family name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub family_name: Option<String>,
+    /// The email address.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub email: Option<String>,
+    /// Whether the user, an administrator or a directory has confirmed the address. No two users share a verified one.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub email_verified: bool,
+    /// Whether the user, or every member of the group, needs a second factor to sign in.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub require_mfa: bool,
+    /// The LDAP directory that it comes from.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub directory: Option<String>,
+    /// The stable ID of its entry there.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub directory_id: Option<String>,
+    /// Whether the directory, and not an administrator, has disabled the user.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub disabled_by_directory: bool,
+    /// SCIM's `externalId`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub external_id: Option<String>,
+    /// SCIM's `emails` as they were provisioned.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub scim_emails: Vec<serde_json::Value>,
+}
+
+/// The cluster's sign-in settings.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct SignInSettingsRecord {
+    /// The format version.
+    pub v: u32,
+    /// The name on pages and in email.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub organisation_name: Option<String>,
+    /// The hash of the logo, if there is one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub logo_hash: Option<String>,
+    /// Whether every user needs a second factor to sign in.
+    pub require_mfa: bool,
+    /// Whether an SMTP server is configured.
+    pub sends_email: bool,
+}
+
+// A record that cannot be read may demand a second factor. Its version keeps Aegis from overwriting it.
+
+impl ProfileRecord {
+    pub(crate) fn unreadable() -> Self {
+        Self {
+            v: u32::MAX,
+            require_mfa: true,
+            ..Self::default()
+        }
+    }
+}
+
+impl SignInSettingsRecord {
+    pub(crate) fn unreadable() -> Self {
+        Self {
+            v: u32::MAX,
+            require_mfa: true,
+            ..Self::default()
+        }
+    }
+}

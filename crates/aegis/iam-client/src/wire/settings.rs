@@ -1,0 +1,183 @@
+//! The sign-in settings, the SMTP server and LDAP directories.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// The cluster's sign-in settings.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct SignInSettings {
+    /// The name on pages and in email.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub organisation_name: Option<String>,
+    /// Whether the pages show a logo.
+    pub has_logo: bool,
+    /// Whether every user needs a second factor.
+    pub require_mfa: bool,
+}
+
+/// An update of the sign-in settings. Absent fields stay.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct SignInSettingsUpdate {
+    /// The name on pages and in email. An empty string clears it.
+    #[schema(max_length = 200)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub organisation_name: Option<String>,
+    /// Whether every user needs a second factor.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub require_mfa: Option<bool>,
+}
+
+/// How the connection to an SMTP server is encrypted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum SmtpSecurity {
+    /// STARTTLS, which the server must offer. The default port is 587.
+    Starttls,
+    /// TLS from the start. The default port is 465.
+    Tls,
+    /// Not at all, for a relay on a trusted network. The default port is 25.
+    Plaintext,
+}
+
+/// The SMTP server that sends invitations and password reset links.
+#[derive(Clone, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct SmtpSettings {
+    /// The server's host name or IP address.
+    #[schema(min_length = 1, max_length = 253)]
+    pub host: String,
+    /// The port. The default depends on `security`.
+    #[schema(minimum = 1, maximum = 65535)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
+    /// The encryption. Default: `tls` on port 465, else `starttls`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub security: Option<SmtpSecurity>,
+    /// The sender, such as `Example <id@example.org>`.
+    #[schema(max_length = 500)]
+    pub from: String,
+    /// The username, if the server requires authentication.
+    #[schema(max_length = 254)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub username: Option<String>,
+    /// Its password. It is never returned.
+    #[schema(max_length = 1024, format = Password)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub password: Option<String>,
+    /// CA certificates of the server, in PEM format. Default: the system's.
+    #[schema(max_length = 32768)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca: Option<String>,
+}
+
+/// A request for a test message.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct TestEmail {
+    /// The recipient's address.
+    #[schema(max_length = 254)]
+    pub to: String,
+}
+
+/// The schema of an LDAP directory, which sets the default filters and attributes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum DirectoryKind {
+    /// OpenLDAP, 389 Directory Server and others with `inetOrgPerson` or `posixAccount` entries.
+    Ldap,
+    /// Active Directory or Samba.
+    ActiveDirectory,
+}
+
+/// How to connect to an LDAP directory and read it.
+#[derive(Clone, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct DirectorySettings {
+    /// `ldaps://HOST[:PORT]`, or `ldap://HOST[:PORT]` with StartTLS.
+    #[schema(max_length = 1024)]
+    pub url: String,
+    /// Do not use StartTLS with `ldap://`. Passwords then cross the network unencrypted.
+    #[serde(default)]
+    pub allow_plaintext: bool,
+    /// CA certificates of the server, in PEM format. Default: the system's.
+    #[schema(max_length = 32768)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca: Option<String>,
+    /// The account that searches the directory. Default: anonymous.
+    #[schema(max_length = 1024)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bind_dn: Option<String>,
+    /// Its password. It is never returned.
+    #[schema(max_length = 1024, format = Password)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bind_password: Option<String>,
+    /// The schema. Default: detected.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kind: Option<DirectoryKind>,
+    /// Where users are searched. Default: the directory's naming context.
+    #[schema(max_length = 1024)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub base_dn: Option<String>,
+    /// Which entries are users. The default depends on `kind`.
+    #[schema(max_length = 1024)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user_filter: Option<String>,
+    /// The attribute with the username. Default: `uid` or `sAMAccountName`.
+    #[schema(max_length = 64)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub username_attribute: Option<String>,
+    /// Where groups are searched. Default: `base_dn`.
+    #[schema(max_length = 1024)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group_base_dn: Option<String>,
+    /// Which entries are groups. The default depends on `kind`.
+    #[schema(max_length = 1024)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group_filter: Option<String>,
+    /// Seconds between synchronizations. Default: 900.
+    #[schema(minimum = 60, maximum = 604800)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sync_interval_s: Option<u64>,
+}
+
+/// The result of a synchronization.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct DirectorySync {
+    /// When it started, in milliseconds since 1970.
+    pub time_ms: u64,
+    /// The number of users in the directory.
+    pub users: usize,
+    /// The number of groups in the directory.
+    pub groups: usize,
+    /// The number of changes to users and groups.
+    pub changes: usize,
+    /// The first 100 entries that were left out, each with the reason.
+    pub skipped: Vec<String>,
+    /// Why it failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+/// An LDAP directory.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Directory {
+    /// The name.
+    pub name: String,
+    /// The settings, with the defaults filled in.
+    pub settings: DirectorySettings,
+    /// The last synchronization.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_sync: Option<DirectorySync>,
+}
+
+hide_secrets!(SmtpSettings => "SmtpSettings", DirectorySettings => "DirectorySettings");
