@@ -19,8 +19,8 @@ pub const ALGORITHMS: [&str; 4] = ["ES256", "RS256", "PS256", "EdDSA"];
 pub const MAX_LIFETIME_S: u64 = 3600;
 /// How far a client's clock may be off, in seconds.
 pub(crate) const CLOCK_SLACK_S: u64 = 60;
-/// Longest assertion that is looked at, in bytes.
-const MAX_LENGTH: usize = 8192;
+/// Longest assertion or ID token that is looked at, in bytes.
+pub(crate) const MAX_LENGTH: usize = 32 << 10;
 /// Longest `jti`, in bytes.
 const MAX_ID: usize = 256;
 /// Shortest RSA key, in bytes of its DER form: 2048 bits and what is around them.
@@ -155,9 +155,14 @@ pub fn claimed_client(assertion: &str) -> Option<String> {
 
 /// A claim of a token whose signature was not looked at.
 pub(crate) fn claimed(token: &str, name: &str) -> Option<String> {
+    Some(unverified_claims(token)?.get(name)?.as_str()?.to_owned())
+}
+
+/// The claims of a JWT, without a check of its signature.
+#[must_use]
+pub fn unverified_claims(token: &str) -> Option<serde_json::Map<String, serde_json::Value>> {
     let claims = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
-    let claims: serde_json::Value = serde_json::from_slice(&claims).ok()?;
-    Some(claims.get(name)?.as_str()?.to_owned())
+    serde_json::from_slice(&claims).ok()
 }
 
 /// Checks an assertion of `client` at `now_s` seconds since 1970. It must be meant for one of the `audiences`.

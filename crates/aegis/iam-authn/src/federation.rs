@@ -23,8 +23,6 @@ pub struct Vouched {
     pub nonce: Option<String>,
     /// When the person signed in there, in seconds since 1970.
     pub auth_time: Option<u64>,
-    /// What the person would like to be called. It proves nothing.
-    pub preferred_username: Option<String>,
 }
 
 /// What a VM's token says.

@@ -7,49 +7,142 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hearth_types::PrincipalId;
+use jsonwebtoken::jwk::Jwk;
+use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use crate::assertion::ClientKey;
 use crate::token::{KeySet, MAX_LIFETIME_S, SigningKey, TokenError, open_as, sign_as};
 
 /// An ID token is no `at+jwt`.
 const ID_TYPE: &str = "JWT";
 /// RFC 9068.
 const ACCESS_TYPE: &str = "at+jwt";
+/// OpenID Connect Back-Channel Logout section 2.4.
+const LOGOUT_TYPE: &str = "logout+jwt";
 
-/// What an ID token says (OpenID Connect Core section 2).
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct IdClaims {
-    /// Who issued it: Aegis's public URL.
-    pub iss: String,
-    /// Whom it is about; never reused.
-    pub sub: PrincipalId,
-    /// The program that it is meant for.
-    pub aud: String,
-    /// End of its life, in seconds since 1970.
+/// The claims of an ID token (OpenID Connect Core section 2).
+#[derive(Clone, Debug, Serialize)]
+pub struct IdClaims<'a, U> {
+    /// The issuer.
+    pub iss: &'a str,
+    /// The client's ID.
+    pub aud: &'a str,
+    /// Expiry time, in Unix seconds.
     pub exp: u64,
-    /// When it was issued, in seconds since 1970.
+    /// Issue time, in Unix seconds.
     pub iat: u64,
-    /// When the person last proved who they are, in seconds since 1970.
+    /// When the user last authenticated, in Unix seconds.
     pub auth_time: u64,
     /// `1`: one factor, `2`: two.
-    pub acr: String,
-    /// How (RFC 8176): `pwd`, `otp`, `pop` (a passkey), `mfa`.
-    pub amr: Vec<String>,
-    /// The browser's sign-in, for the end of it.
-    pub sid: String,
-    /// What the program sent along, unchanged.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub nonce: Option<String>,
+    pub acr: &'a str,
+    /// The authentication methods (RFC 8176).
+    pub amr: &'a [String],
+    /// The browser session's ID.
+    pub sid: &'a str,
+    /// The nonce of the authorization request.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub nonce: Option<&'a str>,
     /// Ties the access token to it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub at_hash: Option<String>,
-    /// The person's name, with the scope `profile`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub preferred_username: Option<String>,
-    /// The names of the groups that the person is in, with the scope `groups`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub groups: Option<Vec<String>>,
+    pub at_hash: String,
+    /// `sub`, and the claims about the user that the scopes release.
+    #[serde(flatten)]
+    pub user: U,
+}
+
+/// The session that a verified `id_token_hint` names.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+pub struct IdTokenHint {
+    iss: String,
+    /// The user.
+    pub sub: PrincipalId,
+    /// The client's ID.
+    pub aud: String,
+    /// The browser session's ID.
+    pub sid: String,
+    /// Logout tokens have the other claims too, but not this one.
+    auth_time: u64,
+}
+
+/// The claims of a logout token, without the fixed `events`.
+#[derive(Clone, Debug, Serialize)]
+pub struct LogoutClaims<'a> {
+    /// The issuer.
+    pub iss: &'a str,
+    /// The user.
+    pub sub: PrincipalId,
+    /// The client's ID.
+    pub aud: &'a str,
+    /// Expiry time, in Unix seconds.
+    pub exp: u64,
+    /// Issue time, in Unix seconds.
+    pub iat: u64,
+    /// The token's ID.
+    pub jti: String,
+    /// The browser session that has ended.
+    pub sid: &'a str,
+}
+
+/// An RSA key for the tokens that clients verify. The cluster's own tokens are never signed with it.
+pub struct RsaKey {
+    kid: String,
+    private: EncodingKey,
+    public: ClientKey,
+    jwk: serde_json::Value,
+}
+
+impl std::fmt::Debug for RsaKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("RsaKey").field(&self.kid).finish()
+    }
+}
+
+impl RsaKey {
+    /// Reads a private key in PEM format.
+    #[must_use]
+    pub fn from_pem(kid: &str, pem: &[u8]) -> Option<Self> {
+        let private = EncodingKey::from_rsa_pem(pem).ok()?;
+        let mut jwk = serde_json::to_value(Jwk::from_encoding_key(&private, Algorithm::RS256).ok()?).ok()?;
+        let members = jwk.as_object_mut()?;
+        members.insert("kid".to_owned(), kid.into());
+        members.insert("use".to_owned(), "sig".into());
+        Some(Self {
+            kid: kid.to_owned(),
+            private,
+            public: ClientKey::from_jwk(&jwk)?,
+            jwk,
+        })
+    }
+
+    /// The public key as a member of a JWKS document.
+    #[must_use]
+    pub const fn jwk(&self) -> &serde_json::Value {
+        &self.jwk
+    }
+}
+
+/// The key that signs one client's ID tokens and logout tokens.
+#[derive(Clone, Copy, Debug)]
+pub enum Signer<'a> {
+    /// The cluster's signing key.
+    Es256(&'a SigningKey),
+    /// Its RSA companion.
+    Rs256(&'a RsaKey),
+}
+
+impl Signer<'_> {
+    fn sign(self, typ: &str, claims: &impl Serialize) -> Result<String, TokenError> {
+        match self {
+            Self::Es256(key) => sign_as(typ, claims, key),
+            Self::Rs256(key) => {
+                let mut header = Header::new(Algorithm::RS256);
+                header.typ = Some(typ.to_owned());
+                header.kid = Some(key.kid.clone());
+                jsonwebtoken::encode(&header, claims, &key.private).map_err(|_| TokenError::Signature)
+            }
+        }
+    }
 }
 
 /// What a program's access token says.
@@ -82,8 +175,18 @@ pub struct AppClaims {
 ///
 /// # Errors
 /// [`TokenError::Signature`] when the key is not usable.
-pub fn sign_id(claims: &IdClaims, key: &SigningKey) -> Result<String, TokenError> {
-    sign_as(ID_TYPE, claims, key)
+pub fn sign_id(claims: &IdClaims<'_, impl Serialize>, signer: Signer<'_>) -> Result<String, TokenError> {
+    signer.sign(ID_TYPE, claims)
+}
+
+/// Signs a logout token.
+///
+/// # Errors
+/// [`TokenError::Signature`] when the key is not usable.
+pub fn sign_logout(claims: &LogoutClaims<'_>, signer: Signer<'_>) -> Result<String, TokenError> {
+    let mut claims = serde_json::to_value(claims).map_err(|_| TokenError::Malformed)?;
+    claims["events"] = serde_json::json!({"http://schemas.openid.net/event/backchannel-logout": {}});
+    signer.sign(LOGOUT_TYPE, &claims)
 }
 
 /// Signs a program's access token.
@@ -102,8 +205,16 @@ pub fn sign_access(claims: &AppClaims, key: &SigningKey) -> Result<String, Token
 ///
 /// # Errors
 /// [`TokenError`] for anything that this issuer did not sign as an ID token.
-pub fn verify_hint(token: &str, keys: &KeySet, issuer: &str) -> Result<IdClaims, TokenError> {
-    let claims: IdClaims = open_as(ID_TYPE, token, keys)?;
+pub fn verify_hint(
+    token: &str,
+    keys: &KeySet,
+    rsa_keys: &[&RsaKey],
+    issuer: &str,
+) -> Result<IdTokenHint, TokenError> {
+    let claims: IdTokenHint = match rsa_keys.iter().find_map(|key| key.public.open(token)) {
+        Some(claims) => claims,
+        None => open_as(ID_TYPE, token, keys)?,
+    };
     if claims.iss != issuer {
         return Err(TokenError::Issuer);
     }
@@ -128,7 +239,7 @@ pub fn verify_access(token: &str, keys: &KeySet, issuer: &str, now_s: u64) -> Re
     Ok(claims)
 }
 
-/// `at_hash` of an access token for ES256 (OpenID Connect Core section 3.1.3.6).
+/// `at_hash` of an access token for ES256 and RS256 (OpenID Connect Core section 3.1.3.6).
 #[must_use]
 pub fn at_hash(access_token: &str) -> String {
     let digest = Sha256::digest(access_token.as_bytes());

@@ -7,7 +7,8 @@
 use std::fmt;
 
 use aws_lc_rs::signature::{
-    ECDSA_P256_SHA256_ASN1, ED25519, RSA_PKCS1_2048_8192_SHA256, RsaPublicKeyComponents, UnparsedPublicKey,
+    ECDSA_P256_SHA256_ASN1, ED25519, ParsedPublicKey, RSA_PKCS1_2048_8192_SHA256, RsaPublicKeyComponents,
+    UnparsedPublicKey,
 };
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -91,6 +92,8 @@ struct DeviceData<'a> {
 
 const USER_PRESENT: u8 = 0x01;
 const USER_VERIFIED: u8 = 0x04;
+const BACKUP_ELIGIBLE: u8 = 0x08;
+const BACKED_UP: u8 = 0x10;
 const HAS_KEY: u8 = 0x40;
 
 fn check_client(expect: &Expectation<'_>, kind: &str, client_data: &[u8]) -> Result<(), PasskeyError> {
@@ -124,6 +127,9 @@ fn read_device<'a>(expect: &Expectation<'_>, data: &'a [u8]) -> Result<DeviceDat
     let (host, data) = split.ok_or(PasskeyError::Malformed)?;
     if host.as_slice() != Sha256::digest(expect.rp_id.as_bytes()).as_slice() {
         return Err(PasskeyError::Elsewhere);
+    }
+    if data.flags & (BACKUP_ELIGIBLE | BACKED_UP) == BACKED_UP {
+        return Err(PasskeyError::Malformed);
     }
     let needed = if expect.user_verified {
         USER_PRESENT | USER_VERIFIED
@@ -210,7 +216,12 @@ pub fn register(
     if !(1..=MAX_ID).contains(&id.len()) {
         return Err(PasskeyError::Malformed);
     }
-    let (_, after) = Parts::read(rest).ok_or(PasskeyError::Key)?;
+    let (parts, after) = Parts::read(rest).ok_or(PasskeyError::Key)?;
+    if let Parts::Es256 { x, y } = parts {
+        // A point that is not on the curve could never sign in.
+        ParsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, [[4].as_slice(), x, y].concat())
+            .map_err(|_| PasskeyError::Key)?;
+    }
     let key = rest.strip_suffix(after).unwrap_or(rest);
     Ok(NewPasskey {
         id: URL_SAFE_NO_PAD.encode(id),

@@ -4,10 +4,33 @@
 //! is nothing to trick. One part may differ: the port of a program on the person's own machine, which gets one from the
 //! system when it starts (RFC 8252 section 7.3).
 
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use std::net::IpAddr;
+
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 /// Longest address.
 const MAX_LENGTH: usize = 1024;
+/// Schemes that a browser interprets itself or that lead off the device, so no native application owns them.
+const RESERVED_SCHEMES: [&str; 16] = [
+    "about",
+    "blob",
+    "chrome",
+    "content",
+    "data",
+    "file",
+    "filesystem",
+    "ftp",
+    "intent",
+    "jar",
+    "javascript",
+    "mailto",
+    "vbscript",
+    "view-source",
+    "ws",
+    "wss",
+];
+/// Suffixes of names that do not resolve on the Internet.
+const PRIVATE_DOMAINS: [&str; 5] = [".home.arpa", ".internal", ".lan", ".local", ".localhost"];
 
 /// An address that no browser should be sent to.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -19,10 +42,12 @@ pub enum RedirectError {
     Text(String),
     /// No scheme that is safe.
     #[error(
-        "`{0}` must begin with https://, with http:// and a loopback address, or with a private scheme such as \
-         com.example.app:/"
+        "`{0}` must begin with https://, http:// or a native application's scheme, such as com.example.app:/"
     )]
     Scheme(String),
+    /// Plain HTTP to a host that may be on the Internet.
+    #[error("`{0}` uses http:// with a host that is not on a private network; use https://")]
+    Insecure(String),
     /// What readers of addresses disagree about.
     #[error("`{0}` must not have a fragment, a user name, a wildcard or dot segments")]
     Ambiguous(String),
@@ -40,10 +65,22 @@ fn host(uri: &str) -> Option<&str> {
     }
 }
 
+fn is_private(host: &str) -> bool {
+    match host.trim_start_matches('[').trim_end_matches(']').parse() {
+        Ok(IpAddr::V4(address)) => address.is_loopback() || address.is_private(),
+        Ok(IpAddr::V6(address)) => address.is_loopback() || address.is_unique_local(),
+        // Browsers read a label such as `134744072` or `0x8080808` as an address.
+        Err(_) if !host.contains('.') => {
+            host.starts_with(|c: char| c.is_ascii_alphabetic()) && !host.contains('%')
+        }
+        Err(_) => PRIVATE_DOMAINS.iter().any(|domain| host.ends_with(domain)),
+    }
+}
+
 /// Whether an address may be registered for a program.
 ///
 /// # Errors
-/// [`RedirectError`].
+/// [`RedirectError`]; [`RedirectError::Insecure`] only if nothing else is wrong.
 pub fn check(uri: &str) -> Result<(), RedirectError> {
     let plain = |byte: u8| byte.is_ascii_graphic() && !b"\"<>\\^`{|}".contains(&byte);
     if uri.len() > MAX_LENGTH || uri.is_empty() || !uri.bytes().all(plain) {
@@ -55,15 +92,19 @@ pub fn check(uri: &str) -> Result<(), RedirectError> {
         return Err(RedirectError::Ambiguous(uri.to_owned()));
     }
     let safe = match uri.split_once(':') {
-        Some(("https", _)) => host(uri).is_some_and(|host| !host.is_empty()),
-        Some(("http", _)) => {
-            host(uri).is_some_and(|host| ["127.0.0.1", "[::1]", "localhost"].contains(&host))
-        }
-        // RFC 8252 section 7.1: a reversed domain name, which no other program claims by chance. It also keeps
-        // `javascript:` and its like out.
+        Some((scheme @ ("http" | "https"), _)) => match host(uri).filter(|host| !host.is_empty()) {
+            Some(host) if scheme == "http" && !is_private(host) => {
+                return Err(RedirectError::Insecure(uri.to_owned()));
+            }
+            host => host.is_some(),
+        },
+        // RFC 8252 section 7.1 recommends a reversed domain name, but many applications use one word.
         Some((scheme, rest)) => {
-            let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '.' || c == '-';
-            scheme.contains('.') && scheme.chars().all(plain) && rest.starts_with('/')
+            let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "+-.".contains(c);
+            scheme.starts_with(|c: char| c.is_ascii_lowercase())
+                && scheme.chars().all(plain)
+                && !RESERVED_SCHEMES.contains(&scheme)
+                && rest.starts_with('/')
         }
         None => false,
     };
@@ -109,6 +150,13 @@ pub fn encode(text: &str) -> String {
     utf8_percent_encode(text, RESERVED).to_string()
 }
 
+/// Decodes one `application/x-www-form-urlencoded` value. `None` if the result is not UTF-8.
+#[must_use]
+pub fn decode(text: &str) -> Option<String> {
+    let text = text.replace('+', " ");
+    Some(percent_decode_str(&text).decode_utf8().ok()?.into_owned())
+}
+
 /// The address with parameters after those that it has.
 #[must_use]
 pub fn with_parameters(uri: &str, parameters: &[(&str, &str)]) -> String {
@@ -138,6 +186,13 @@ mod tests {
             "http://[::1]:1/cb",
             "http://localhost:8080/cb",
             "com.example.app:/cb",
+            "oc://android.owncloud.com",
+            "bitwarden://sso-callback",
+            "app.immich:///oauth-callback",
+            "http://192.168.1.10:3000/cb",
+            "http://[fd00::1]/cb",
+            "http://nas:8096/cb",
+            "http://wiki.home.arpa/cb",
         ] {
             assert_eq!(check(good), Ok(()), "{good}");
         }
@@ -162,6 +217,14 @@ mod tests {
             "data:text/html,x",
             "javascript.x:alert(1)",
             "file:///etc/passwd",
+            "javascript://x/%0Aalert(1)",
+            "JavaScript://x/",
+            "https:/cb",
+            "http://192.0.2.1/cb",
+            "http://3221225985/cb",
+            "http://evil%2Eexample/cb",
+            "http://10.0.0.1.evil.example/cb",
+            "http://wiki.lan.evil.example/cb",
         ] {
             assert!(check(bad).is_err(), "{bad}");
         }

@@ -248,7 +248,13 @@ pub fn verify(
 
 /// What a token of the type says, if one of the keys signed it. Its times, issuer and audience are not looked at.
 pub(crate) fn open_as<T: DeserializeOwned>(typ: &str, token: &str, keys: &KeySet) -> Result<T, TokenError> {
-    if token.len() > MAX_TOKEN_LENGTH {
+    // ID tokens list the user's groups.
+    let limit = if typ == TYPE {
+        MAX_TOKEN_LENGTH
+    } else {
+        crate::assertion::MAX_LENGTH
+    };
+    if token.len() > limit {
         return Err(TokenError::Malformed);
     }
     let mut parts = token.split('.');

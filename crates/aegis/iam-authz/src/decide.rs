@@ -10,7 +10,7 @@ use crate::{Attributes, Context, Node, PolicyRef, ResourceRef, RoleRef, Subject,
 pub struct Question<'a> {
     /// Who asks.
     pub subject: &'a Subject,
-    /// A name from [`crate::ACTIONS`].
+    /// A name from [`crate::ACTIONS`], or an application's permission.
     pub action: &'a str,
     /// To what.
     pub resource: &'a ResourceRef,
@@ -93,9 +93,9 @@ pub fn explain(world: &World, question: &Question<'_>) -> Explanation {
 }
 
 fn ask(world: &World, question: &Question<'_>, forbids: bool) -> Decision {
-    let Some(known) = action(question.action) else {
+    if action(question.action).is_none() && !world.is_application_action(question.action) {
         return Decision::NOTHING_PERMITS;
-    };
+    }
     // A group is nobody who could ask.
     if matches!(question.subject, Subject::Group(_)) {
         return Decision::NOTHING_PERMITS;
@@ -112,7 +112,7 @@ fn ask(world: &World, question: &Question<'_>, forbids: bool) -> Decision {
         disabled: principal.is_some_and(|principal| principal.disabled),
     };
     let target = Target {
-        action: known.name,
+        action: question.action,
         resource: question.resource,
         chain: &chain,
         attributes: question.attributes,
@@ -120,7 +120,7 @@ fn ask(world: &World, question: &Question<'_>, forbids: bool) -> Decision {
     let slice = slice(world, &subjects, &target, question.subject, forbids);
     let verdict = ENGINE.ask(world, &caller, &target, &question.context, &slice);
     let cap = question.context.cap;
-    let outside = cap.is_some_and(|cap| !world.within(&cap, known.name, &chain));
+    let outside = cap.is_some_and(|cap| !world.within(&cap, question.action, &chain));
     verdict.map_or(Decision::NOTHING_PERMITS, |verdict| capped(verdict, outside))
 }
 

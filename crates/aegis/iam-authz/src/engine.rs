@@ -40,6 +40,10 @@ pub const PLATFORM_POLICIES: &[(&str, &str)] = &[
     ),
 ];
 
+/// Cedar's one action for all permissions of applications. That suffices, because a slice holds only the roles and deny
+/// policies that cover the permission in question.
+pub(crate) const APPLICATION_ACTION: &str = "application";
+
 /// How the caller proved who it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum AuthenticatedBy {
@@ -204,11 +208,10 @@ fn deny_text(deny: &Deny) -> Option<String> {
     let actions: Vec<String> = ACTIONS
         .iter()
         .filter(|action| deny.covers(action.name))
-        .map(|action| format!("Iam::Action::\"{}\"", action.name))
+        .map(|action| action.name)
+        .chain([APPLICATION_ACTION])
+        .map(|name| format!("Iam::Action::\"{name}\""))
         .collect();
-    if actions.is_empty() {
-        return Some("forbid(principal, action, resource) when { false };".to_owned());
-    }
     let among = |subjects: &[Subject]| -> Option<String> {
         let uids = subjects
             .iter()
@@ -268,7 +271,7 @@ impl Engine {
         }
         let action_type = EntityTypeName::from_str("Iam::Action")?;
         let action_uid = |id: &str| EntityUid::from_type_name_and_id(action_type.clone(), EntityId::new(id));
-        let actions = ACTIONS
+        let mut actions: HashMap<_, _> = ACTIONS
             .iter()
             .map(|action| {
                 let mut parents: HashSet<EntityUid> = Role::ALL
@@ -285,6 +288,9 @@ impl Engine {
                 )
             })
             .collect();
+        let admin = HashSet::from([action_uid(&format!("role/{}", Role::Admin))]);
+        let of_applications = Entity::new_no_attrs(action_uid(APPLICATION_ACTION), admin);
+        actions.insert(APPLICATION_ACTION, of_applications);
         Ok(Self {
             authorizer: Authorizer::new(),
             nothing: Policy::parse(None, "forbid(principal, action, resource);")?,
@@ -293,6 +299,12 @@ impl Engine {
             types,
             actions,
         })
+    }
+
+    fn action(&self, name: &str) -> Option<&Entity> {
+        self.actions
+            .get(name)
+            .or_else(|| self.actions.get(APPLICATION_ACTION))
     }
 
     fn uid(&self, kind: &'static str, id: &str) -> Option<EntityUid> {
@@ -361,7 +373,7 @@ impl Engine {
         policies: &PolicySet,
         entities: &Entities,
     ) -> Option<Verdict> {
-        let action = self.actions.get(target.action)?.uid();
+        let action = self.action(target.action)?.uid();
         let context = cedar_context(context, &target.attributes)?;
         let principal = self.subject_uid(subject)?;
         let resource = self.resource_uid(target.resource)?;
@@ -393,7 +405,7 @@ impl Engine {
 
     /// The action with the groups that it is in: the built-in roles that have it, and these custom ones.
     pub(crate) fn action_entity(&self, action: &str, roles: &BTreeSet<RoleId>) -> Option<Entity> {
-        let known = self.actions.get(action)?;
+        let known = self.action(action)?;
         if roles.is_empty() {
             return Some(known.clone());
         }

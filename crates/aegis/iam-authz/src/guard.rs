@@ -31,7 +31,7 @@ pub enum Refusal {
     #[error("this would grant `{action}` on {node}, which you do not hold yourself")]
     NotHeld {
         /// The permission.
-        action: &'static str,
+        action: String,
         /// Where.
         node: Node,
     },
@@ -247,7 +247,10 @@ pub fn holds_outright(
     let chain = world.chain(node).unwrap_or_default();
     let binds = |deny: &Deny| deny.covers(action) && deny.hits(&subjects) && chain.contains(&deny.node);
     if world.denies().any(binds) {
-        return Err(Refusal::NotHeld { action, node });
+        return Err(Refusal::NotHeld {
+            action: action.to_owned(),
+            node,
+        });
     }
     holds(world, asker, &[], action, node, None)
 }
@@ -338,7 +341,9 @@ fn put_role(
     if old.owner != new.owner {
         return Err(Refusal::Fixed);
     }
-    let added: Vec<&'static str> = new.actions.difference(&old.actions).copied().collect();
+    let mut added: Vec<&str> = new.actions.difference(&old.actions).copied().collect();
+    let of_applications = new.application_actions.difference(&old.application_actions);
+    added.extend(of_applications.map(String::as_str));
     if added.is_empty() {
         return Ok(());
     }
@@ -402,7 +407,7 @@ fn holds(
     world: &World,
     asker: &Asker<'_>,
     grantees: &[Grantee],
-    action: &'static str,
+    action: &str,
     node: Node,
     condition: Option<&Condition>,
 ) -> Result<(), Refusal> {
@@ -415,7 +420,12 @@ fn holds(
     if is_root_shell {
         return Ok(());
     }
-    let missing = || Err(Refusal::NotHeld { action, node });
+    let missing = || {
+        Err(Refusal::NotHeld {
+            action: action.to_owned(),
+            node,
+        })
+    };
     let Some(subjects) = world.subjects_of(asker.subject) else {
         return missing();
     };

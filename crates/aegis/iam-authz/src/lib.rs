@@ -16,6 +16,7 @@
 //! condition does not know makes it false; nobody gives what they do not hold.
 
 mod actions;
+mod applications;
 mod change;
 mod condition;
 mod decide;
@@ -29,6 +30,7 @@ mod tests;
 mod world;
 
 pub use actions::{ACTIONS, Action, Role, RoleError, action};
+pub use applications::is_service_name;
 pub use change::Change;
 pub use condition::{Condition, ConditionError, Hours, MAX_NETWORKS, MAX_TAGS, MAX_TEXT, Network};
 pub use decide::{Decision, Explanation, Question, decide, explain, visible};

@@ -275,6 +275,8 @@ pub struct CustomRole {
     pub owner: Node,
     /// What it gives: names from [`crate::ACTIONS`].
     pub actions: BTreeSet<&'static str>,
+    /// The applications' permissions that it gives, while they are defined.
+    pub application_actions: BTreeSet<String>,
 }
 
 /// The most that somebody may do: what the role has, on the place and beneath it. It gives nothing by itself.

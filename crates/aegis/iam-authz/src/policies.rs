@@ -9,7 +9,7 @@ use cedar_policy::{Policy, Template};
 use hearth_types::{BindingId, DenyId, Name, RoleId};
 
 use crate::engine;
-use crate::{Binding, Cap, CustomRole, Deny, Node, RoleRef, Subject, World, action};
+use crate::{Binding, Cap, CustomRole, Deny, Node, Role, RoleRef, Subject, World, action};
 
 /// The records, each with its compiled form.
 #[derive(Clone, Debug, Default)]
@@ -20,6 +20,8 @@ pub(crate) struct Policies {
     index: HashMap<Subject, BTreeMap<Node, BTreeSet<BindingId>>>,
     denies: BTreeMap<DenyId, Arc<DenyEntry>>,
     denies_on: HashMap<Node, BTreeSet<DenyId>>,
+    /// Full names of permissions, by application.
+    pub(crate) applications: BTreeMap<String, Arc<BTreeSet<String>>>,
 }
 
 #[derive(Debug)]
@@ -182,22 +184,28 @@ impl World {
     #[must_use]
     pub fn role_has(&self, role: RoleRef, name: &str) -> bool {
         match role {
-            RoleRef::BuiltIn(role) => action(name).is_some_and(|action| action.least_role <= role),
-            RoleRef::Custom(id) => self
-                .role_entry(id)
-                .is_some_and(|entry| entry.role.actions.contains(name)),
+            RoleRef::BuiltIn(role) => match action(name) {
+                Some(action) => action.least_role <= role,
+                None => role == Role::Admin && self.is_application_action(name),
+            },
+            RoleRef::Custom(id) => self.role(id).is_some_and(|role| {
+                role.actions.contains(name)
+                    || role.application_actions.contains(name) && self.is_application_action(name)
+            }),
         }
     }
 
     /// The permissions that the role gives.
     #[must_use]
-    pub fn role_actions(&self, role: RoleRef) -> Vec<&'static str> {
+    pub fn role_actions(&self, role: RoleRef) -> Vec<&str> {
         match role {
+            RoleRef::BuiltIn(Role::Admin) => self.action_names().collect(),
             RoleRef::BuiltIn(role) => role.actions().map(|action| action.name).collect(),
-            RoleRef::Custom(id) => self
-                .role_entry(id)
-                .map(|entry| entry.role.actions.iter().copied().collect())
-                .unwrap_or_default(),
+            RoleRef::Custom(id) => self.role(id).map_or_else(Vec::new, |role| {
+                let of_applications = role.application_actions.iter().map(String::as_str);
+                let defined = of_applications.filter(|name| self.is_application_action(name));
+                defined.chain(role.actions.iter().map(|name| &**name)).collect()
+            }),
         }
     }
 

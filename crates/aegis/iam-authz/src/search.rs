@@ -6,8 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::world::subject_of;
 use crate::{
-    ACTIONS, Attributes, AuthenticatedBy, Change, Context, Node, Question, ResourceRef, Subject, World,
-    action, decide,
+    Attributes, AuthenticatedBy, Change, Context, Node, Question, ResourceRef, Subject, World, action, decide,
 };
 
 /// Most differences that a dry run shows.
@@ -22,7 +21,7 @@ pub struct Access {
     /// Who.
     pub subject: Subject,
     /// What.
-    pub action: &'static str,
+    pub action: String,
     /// Where.
     pub node: Node,
     /// The answer after the change; before it was the other one.
@@ -105,16 +104,15 @@ pub fn who_can(
 
 /// Every action that the subject may do to the resource.
 #[must_use]
-pub fn what_can(
-    world: &World,
+pub fn what_can<'a>(
+    world: &'a World,
     subject: &Subject,
     resource: &ResourceRef,
     context: Context,
     attributes: Attributes<'_>,
-) -> Vec<&'static str> {
-    ACTIONS
-        .iter()
-        .map(|action| action.name)
+) -> Vec<&'a str> {
+    world
+        .action_names()
         .filter(|name| may(world, subject, name, resource, context, attributes))
         .collect()
 }
@@ -164,27 +162,18 @@ pub fn difference(
     for (node, who) in &reach.pairs {
         let resource = node.as_resource();
         for subject in who {
-            for action in ACTIONS {
+            for action in after.action_names() {
                 if asked == MAX_QUESTIONS || found.len() == MAX_DIFFERENCES {
                     found.sort();
                     return (found, false);
                 }
                 asked += 1;
-                let ask = |world| {
-                    may(
-                        world,
-                        subject,
-                        action.name,
-                        &resource,
-                        context,
-                        Attributes::default(),
-                    )
-                };
+                let ask = |world| may(world, subject, action, &resource, context, Attributes::default());
                 let allowed = ask(after);
                 if ask(before) != allowed {
                     found.push(Access {
                         subject: subject.clone(),
-                        action: action.name,
+                        action: action.to_owned(),
                         node: *node,
                         allowed,
                     });

@@ -1,5 +1,6 @@
 //! The typed client's part about other programs that sign people in here, and about where people are signed in.
 
+use hearth_service::rest::segment;
 use reqwest::Method;
 
 use crate::AegisClient;
@@ -9,7 +10,7 @@ use crate::wire::{ClientSecret, ClientView, NewClient, NewClientSecret, PublicKe
 fn sessions(user: Option<&str>) -> String {
     user.map_or_else(
         || "/v1/whoami/sessions".to_owned(),
-        |user| format!("/v1/users/{user}/sessions"),
+        |user| format!("/v1/users/{}/sessions", segment(user)),
     )
 }
 
@@ -77,7 +78,7 @@ impl AegisClient {
     /// # Errors
     /// [`crate::ClientError`].
     pub async fn reset_factor(&self, user: &str) -> Result<()> {
-        self.delete(&format!("/v1/users/{user}/factor")).await
+        self.delete(&format!("/v1/users/{}/factor", segment(user))).await
     }
 
     /// Ends one of them.

@@ -30,6 +30,7 @@ mod actor;
 mod authorizer;
 pub mod certs;
 mod extract;
+mod http_applications;
 mod http_audit;
 mod http_client;
 mod http_keys;

@@ -20,6 +20,10 @@ pub const POLICY_KEY: &str = "/aegis/v1/public/policy";
 pub const API_KEYS: &str = "/aegis/v1/public/api-keys/";
 /// The issuers of the cluster's tokens. Builds from before issuers were published ignore this prefix.
 pub const ISSUERS: &str = "/aegis/v1/public/issuers/";
+/// Applications' definitions. Older builds ignore this prefix.
+pub const APPLICATIONS: &str = "/aegis/v1/public/applications/";
+/// Marks an application's permission in [`RoleRecord::actions`], so that it never becomes one that Hearth adds later.
+pub const APPLICATION_ACTION_PREFIX: &str = "app:";
 /// The version that is written.
 pub const VERSION: u32 = 1;
 
@@ -255,4 +259,34 @@ pub struct IssuerRecord {
     pub url: String,
     /// When it is no longer accepted, in seconds since 1970. Servers that use it move this forward.
     pub expires_s: u64,
+}
+
+/// An application that defines permissions, under [`APPLICATIONS`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ApplicationRecord {
+    /// [`VERSION`].
+    pub v: u32,
+    /// Its name.
+    pub name: Name,
+    /// The scope that its resources belong to.
+    pub node: Node,
+    /// Its actions, as `TYPE.VERB`.
+    pub actions: std::collections::BTreeSet<String>,
+    /// The resources that a search can find.
+    pub resources: Vec<crate::wire::ApplicationResource>,
+}
+
+impl ApplicationRecord {
+    /// An application on the root, without actions.
+    #[must_use]
+    pub fn new(name: Name) -> Self {
+        Self {
+            v: VERSION,
+            name,
+            node: Node::Root,
+            actions: std::collections::BTreeSet::new(),
+            resources: Vec::new(),
+        }
+    }
 }

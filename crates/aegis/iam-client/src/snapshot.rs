@@ -15,9 +15,9 @@ use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
 use crate::records::{
-    ApiKeyRecord, BindingRecord, DenyRecord, FolderRecord, GroupRecord, IssuerRecord, OrganisationRecord,
-    PUBLIC_PREFIX, PrincipalRecord, ProfileRecord, ProjectRecord, RoleRecord, SignInSettingsRecord,
-    SigningKeyRecord, VERSION,
+    APPLICATION_ACTION_PREFIX, ApiKeyRecord, ApplicationRecord, BindingRecord, DenyRecord, FolderRecord,
+    GroupRecord, IssuerRecord, OrganisationRecord, PUBLIC_PREFIX, PrincipalRecord, ProfileRecord,
+    ProjectRecord, RoleRecord, SignInSettingsRecord, SigningKeyRecord, VERSION,
 };
 
 const FORMAT: Format = Format::new("the Aegis record", VERSION);
@@ -29,6 +29,7 @@ pub struct Snapshot {
     keys: KeySet,
     api_keys: BTreeMap<Uuid, Arc<ApiKeyRecord>>,
     issuers: BTreeMap<String, Arc<IssuerRecord>>,
+    applications: BTreeMap<String, Arc<ApplicationRecord>>,
     profiles: BTreeMap<PrincipalId, Arc<ProfileRecord>>,
     sign_in_settings: SignInSettingsRecord,
     revision: i64,
@@ -98,6 +99,11 @@ impl Snapshot {
         &self.sign_in_settings
     }
 
+    /// The applications that define permissions, by name.
+    pub fn applications(&self) -> impl Iterator<Item = &ApplicationRecord> {
+        self.applications.values().map(Arc::as_ref)
+    }
+
     /// An API key, whether it works or not.
     #[must_use]
     pub fn api_key(&self, id: Uuid) -> Option<&ApiKeyRecord> {
@@ -157,6 +163,7 @@ impl Snapshot {
             "denies" => self.apply_deny(id, value),
             "keys" => self.apply_key(id, value),
             "api-keys" => self.apply_api_key(id, value),
+            "applications" => self.apply_application(id, value),
             "issuers" => self.apply_issuer(id, value),
             "profiles" => self.apply_profile(id, value),
             "settings" if id == "sign-in" => self.apply_sign_in_settings(value),
@@ -272,11 +279,23 @@ impl Snapshot {
         let RoleRecord {
             name, owner, actions, ..
         } = read(value)?;
+        let of_applications = actions
+            .iter()
+            .filter_map(|name| name.strip_prefix(APPLICATION_ACTION_PREFIX));
+        let application_actions = of_applications.map(str::to_owned).collect();
         let actions = actions
             .iter()
             .filter_map(|name| action(name).map(|action| action.name))
             .collect();
-        self.world.put_role(id, CustomRole { name, owner, actions });
+        self.world.put_role(
+            id,
+            CustomRole {
+                name,
+                owner,
+                actions,
+                application_actions,
+            },
+        );
         Some(())
     }
 
@@ -344,6 +363,16 @@ impl Snapshot {
         self.api_keys.remove(&id);
         let Some(value) = value else { return Some(()) };
         self.api_keys.insert(id, Arc::new(read(value)?));
+        Some(())
+    }
+
+    fn apply_application(&mut self, name: &str, value: Option<&[u8]>) -> Option<()> {
+        self.applications.remove(name);
+        self.world.put_application(name, []);
+        let Some(value) = value else { return Some(()) };
+        let record: ApplicationRecord = read(value)?;
+        self.world.put_application(name, &record.actions);
+        self.applications.insert(name.to_owned(), Arc::new(record));
         Some(())
     }
 

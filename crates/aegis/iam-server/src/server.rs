@@ -165,6 +165,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         health.register(|registry| aegis.metrics().register(registry));
         watch_readiness(&aegis, &health, &tasks);
         sweep_forever(&aegis, &tasks);
+        send_logout_tokens_forever(&aegis, &tasks);
         tend_forever(&aegis, witness, config.aegis.ca_key.clone(), &tasks);
         // Aegis renews its own certificate as every service does, at itself.
         let url = itself(config.aegis.listen);
@@ -329,6 +330,21 @@ fn sweep_forever(aegis: &Aegis, tasks: &Tasks) {
                 Err(error) => {
                     tracing::warn!(error = %chain(&error), "audit log maintenance failed; retrying later")
                 }
+            }
+        }
+    });
+}
+
+fn send_logout_tokens_forever(aegis: &Aegis, tasks: &Tasks) {
+    let (aegis, stop) = (aegis.clone(), tasks.clone());
+    tasks.spawn("aegis-logouts", Kind::Background, async move {
+        loop {
+            tokio::select! {
+                () = aegis.next_logout_scan() => {}
+                () = stop.stopping() => return Ok(()),
+            }
+            if let Err(error) = aegis.send_logout_tokens().await {
+                tracing::warn!(error = %chain(&error), "cannot send logout tokens; retrying later");
             }
         }
     });

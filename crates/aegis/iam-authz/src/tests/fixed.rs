@@ -3,7 +3,7 @@
 use cedar_policy::{Schema, ValidationMode, Validator};
 
 use super::random::{binding_id, deny_id, folder_id, group_id, organisation_id, principal_id, project_id};
-use crate::engine::{ENGINE, compile_binding, compile_boundary, compile_deny};
+use crate::engine::{APPLICATION_ACTION, ENGINE, compile_binding, compile_boundary, compile_deny};
 use crate::*;
 
 fn everything_tested() -> Condition {
@@ -19,8 +19,15 @@ fn policies_validate_strictly_against_the_schema() {
         .iter()
         .map(|role| format!("action \"role/{role}\";\n"))
         .collect();
+    let of_applications = Action {
+        name: APPLICATION_ACTION,
+        least_role: Role::Admin,
+        mutates: true,
+        everyone: false,
+    };
     let actions: String = ACTIONS
         .iter()
+        .chain([&of_applications])
         .map(|action| {
             let mut parents: Vec<String> = Role::ALL
                 .iter()

@@ -140,6 +140,7 @@ pub(super) fn custom_role(rng: &mut Rng, n: u64) -> CustomRole {
         name: format!("r{n}").parse().unwrap(),
         owner: Node::Root,
         actions,
+        application_actions: BTreeSet::new(),
     }
 }
 

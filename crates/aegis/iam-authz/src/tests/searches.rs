@@ -147,7 +147,7 @@ fn a_dry_run_shows_every_difference() {
                     let ask = |world| may(world, subject, action.name, &node.as_resource(), context);
                     let allowed = ask(&after);
                     if ask(&before) != allowed {
-                        let (subject, action) = (subject.clone(), action.name);
+                        let (subject, action) = (subject.clone(), action.name.to_owned());
                         brute.push(Access {
                             subject,
                             action,

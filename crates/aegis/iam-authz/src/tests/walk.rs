@@ -121,6 +121,7 @@ impl Walk {
             world.put_role(
                 role_id(n),
                 CustomRole {
+                    application_actions: BTreeSet::new(),
                     name,
                     owner: Node::Root,
                     actions,
@@ -674,6 +675,7 @@ fn the_walk_finds_every_gate_that_is_left_open() {
         Change::PutRole(
             role_id(0),
             CustomRole {
+                application_actions: BTreeSet::new(),
                 name: name(),
                 owner: Node::Root,
                 actions: BTreeSet::new(),

@@ -14,12 +14,15 @@ macro_rules! hide_secrets {
     };
 }
 
+mod applications;
 mod audit;
 pub mod authzen;
 mod clients;
 mod condition;
 mod keys;
+mod oauth_clients;
 pub mod people;
+mod providers;
 mod rights;
 pub mod settings;
 mod sign_ins;
@@ -30,9 +33,15 @@ use iam_authz::Condition;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+pub use applications::{Application, ApplicationResource, ApplicationSpec};
 pub use audit::{AuditChange, AuditQuery, AuditRecords, AuditState, AuditView};
 pub use clients::{ClientSecret, ClientView, NewClient, NewClientSecret, PublicKeys};
 pub use keys::{ApiKeyQuery, ApiKeyView, KeyRotation, NewApiKey, NewApiKeySecret};
+pub use oauth_clients::{
+    ClientSettings, IdTokenAlgorithm, OAuthClient, OAuthClientCreate, OAuthClientCredentials,
+    OAuthClientUpdate,
+};
+pub use providers::{GroupMapping, IdentityProvider, IdentityProviderSpec, ProviderSettings};
 pub use rights::{
     Boundary, DenyQuery, DenyView, Difference, FolderMove, FolderView, Found, Given, Limit, NewDeny,
     NewFolder, NewRole, OnWhich, ProjectMove, RoleChange, Simulate, Simulation, Trial, WhatCan, WhoCan,

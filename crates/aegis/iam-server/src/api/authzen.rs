@@ -4,23 +4,24 @@ use hearth_api::Json;
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use iam_client::wire::authzen::{
-    ActionName, Decision, Entity, Evaluation, Evaluations, EvaluationsAnswer, Found, Options, Tuple,
+    ActionName, Decision, Entity, Evaluation, EvaluationsAnswer, Found, Options, Tuple,
 };
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 use utoipa::ToSchema;
 
-use crate::app::Aegis;
+use crate::app::{AccessRequest, Aegis};
 
 /// Get AuthZEN metadata
 ///
 /// Lists the AuthZEN endpoints.
 #[utoipa::path(get, path = "/.well-known/authzen-configuration", tag = "authzen",
     responses((status = 200, description = "The metadata")))]
-pub(super) async fn configuration(aegis: Aegis) -> Json<serde_json::Value> {
+pub(super) async fn configuration(aegis: Aegis) -> Json<Value> {
     Json(metadata(aegis.issuer()))
 }
 
-pub(super) fn metadata(url: &str) -> serde_json::Value {
+pub(super) fn metadata(url: &str) -> Value {
     serde_json::json!({
         "policy_decision_point": url,
         "access_evaluation_endpoint": format!("{url}/access/v1/evaluation"),
@@ -40,7 +41,7 @@ pub(super) fn metadata(url: &str) -> serde_json::Value {
 pub(super) async fn evaluation(
     aegis: Aegis,
     context: OpContext,
-    Json(body): Json<Evaluation>,
+    Json(body): Json<AccessRequest>,
 ) -> Result<Json<Decision>, ApiError> {
     Ok(Json(aegis.evaluate(&context, &body)?))
 }
@@ -54,13 +55,23 @@ struct BatchRequest {
     action: Option<ActionName>,
     resource: Option<Entity>,
     #[schema(value_type = Option<Object>)]
-    context: Option<serde_json::Value>,
+    context: Option<Value>,
     #[schema(required = false, max_items = 100)]
     evaluations: Vec<Evaluation>,
     options: Option<Options>,
     /// Ignored. Put the defaults at the top level.
     #[schema(required = false)]
     defaults: Evaluation,
+}
+
+/// A batch whose items are not parsed yet: an invalid one must not fail the others.
+#[derive(Deserialize)]
+pub(super) struct Batch {
+    #[serde(default)]
+    evaluations: Vec<Map<String, Value>>,
+    options: Option<Options>,
+    #[serde(flatten)]
+    defaults: Map<String, Value>,
 }
 
 /// The decisions of a batch, or one decision if it has no evaluations.
@@ -73,7 +84,7 @@ pub(super) enum EvaluationsResult {
 
 /// Evaluate access in batch
 ///
-/// AuthZEN batch evaluation. Top-level fields are defaults for each evaluation.
+/// AuthZEN batch evaluation. Top-level fields are defaults for each evaluation. An invalid evaluation is denied.
 #[utoipa::path(post, path = "/access/v1/evaluations", tag = "authzen", security(("bearer" = [])),
     request_body = BatchRequest,
     responses(
@@ -82,16 +93,17 @@ pub(super) enum EvaluationsResult {
 pub(super) async fn evaluations(
     aegis: Aegis,
     context: OpContext,
-    Json(body): Json<Evaluations>,
+    Json(body): Json<Batch>,
 ) -> Result<Json<EvaluationsResult>, ApiError> {
+    let single = AccessRequest::parse(body.defaults.clone())?;
     if body.evaluations.is_empty() {
         return Ok(Json(EvaluationsResult::Single(
-            aegis.evaluate(&context, &body.defaults)?,
+            aegis.evaluate(&context, &single)?,
         )));
     }
-    Ok(Json(EvaluationsResult::Batch(
-        aegis.evaluate_all(&context, &body)?,
-    )))
+    let semantic = body.options.unwrap_or_default().evaluations_semantic;
+    let evaluations = aegis.evaluate_all(&context, &body.defaults, body.evaluations, semantic)?;
+    Ok(Json(EvaluationsResult::Batch(EvaluationsAnswer { evaluations })))
 }
 
 /// Search subjects
@@ -103,7 +115,7 @@ pub(super) async fn evaluations(
 pub(super) async fn search_subject(
     aegis: Aegis,
     context: OpContext,
-    Json(body): Json<Evaluation>,
+    Json(body): Json<AccessRequest>,
 ) -> Result<Json<Found<Tuple>>, ApiError> {
     Ok(Json(aegis.search_subjects(&context, &body)?))
 }
@@ -117,7 +129,7 @@ pub(super) async fn search_subject(
 pub(super) async fn search_resource(
     aegis: Aegis,
     context: OpContext,
-    Json(body): Json<Evaluation>,
+    Json(body): Json<AccessRequest>,
 ) -> Result<Json<Found<Tuple>>, ApiError> {
     Ok(Json(aegis.search_resources(&context, &body)?))
 }
@@ -131,7 +143,7 @@ pub(super) async fn search_resource(
 pub(super) async fn search_action(
     aegis: Aegis,
     context: OpContext,
-    Json(body): Json<Evaluation>,
+    Json(body): Json<AccessRequest>,
 ) -> Result<Json<Found<ActionName>>, ApiError> {
     Ok(Json(aegis.search_actions(&context, &body)?))
 }

@@ -4,24 +4,26 @@ use axum::response::{IntoResponse as _, Response};
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
-use iam_client::wire::{ClientSecret, ClientView, NewClient, NewClientSecret, Page, PublicKeys};
+use iam_client::wire::{
+    ClientSecret, OAuthClient, OAuthClientCreate, OAuthClientCredentials, OAuthClientUpdate, Page, PublicKeys,
+};
 
 use super::extract::{Unfiltered, page_of};
 use super::oauth::no_store;
 use super::{Created, Gone};
-use crate::app::Aegis;
+use crate::app::{Aegis, Revised};
 
 /// List OAuth clients
 ///
 /// Lists the applications that can use Hearth for single sign-on.
 #[utoipa::path(get, path = "/v1/clients", tag = "clients",
     params(Pagination, PageAlias),
-    responses((status = 200, description = "A page of clients", body = Page<ClientView>)))]
+    responses((status = 200, description = "A page of clients", body = Page<OAuthClient>)))]
 pub(super) async fn list_clients(
     aegis: Aegis,
     context: OpContext,
     query: ListQuery<Unfiltered>,
-) -> Result<Json<Page<ClientView>>, ApiError> {
+) -> Result<Json<Page<OAuthClient>>, ApiError> {
     let all = aegis.clients(&context).await?;
     Ok(page_of(query.page, all, |client| client.name.to_string()))
 }
@@ -30,15 +32,15 @@ pub(super) async fn list_clients(
 ///
 /// Registers an application for single sign-on.
 #[utoipa::path(post, path = "/v1/clients", tag = "clients",
-    request_body = NewClient,
+    request_body = OAuthClientCreate,
     responses(
-        (status = 201, description = "The client and its secret, which is shown only once", body = NewClientSecret),
+        (status = 201, description = "The client and its secret, which is shown only once", body = OAuthClientCredentials),
         (status = 409, description = "The name is in use"),
     ))]
 pub(super) async fn create_client(
     aegis: Aegis,
     context: OpContext,
-    Json(body): Json<NewClient>,
+    Json(body): Json<OAuthClientCreate>,
 ) -> Result<Response, ApiError> {
     Ok(no_store(
         Created(aegis.create_client(&context, &body).await?).into_response(),
@@ -52,13 +54,31 @@ pub(super) async fn create_client(
     params(
         ("client" = String, Path, description = "Name of the OAuth client", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
     ),
-    responses((status = 200, description = "The client", body = ClientView)))]
+    responses((status = 200, description = "The client", body = OAuthClient)))]
 pub(super) async fn get_client(
     aegis: Aegis,
     context: OpContext,
     Path(client): Path<String>,
-) -> Result<Json<ClientView>, ApiError> {
+) -> Result<Json<OAuthClient>, ApiError> {
     Ok(Json(aegis.client(&context, &client).await?))
+}
+
+/// Update OAuth client
+///
+/// Changes URIs and settings. Tighter access rules also apply to the tokens that the client already has.
+#[utoipa::path(patch, path = "/v1/clients/{client}", tag = "clients",
+    params(
+        ("client" = String, Path, description = "Name of the OAuth client", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    request_body = OAuthClientUpdate,
+    responses((status = 200, description = "The client", body = OAuthClient)))]
+pub(super) async fn update_client(
+    aegis: Aegis,
+    context: OpContext,
+    Path(client): Path<String>,
+    Json(body): Json<OAuthClientUpdate>,
+) -> Result<Revised<OAuthClient>, ApiError> {
+    aegis.update_client(&context, &client, &body).await
 }
 
 /// Delete OAuth client
@@ -86,7 +106,7 @@ pub(super) async fn delete_client(
     ),
     request_body = ClientSecret,
     responses(
-        (status = 201, description = "The new secret, which is shown only once", body = NewClientSecret),
+        (status = 201, description = "The new secret, which is shown only once", body = OAuthClientCredentials),
     ))]
 pub(super) async fn create_client_secret(
     aegis: Aegis,

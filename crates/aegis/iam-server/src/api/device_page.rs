@@ -9,10 +9,11 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::extract::Caller;
+use super::openid::scope_items;
 use super::pages::{PageForm, escape, failure, notice, page};
 use super::sign_in::{self, Then, browser};
 use crate::app::openid::Browser;
-use crate::app::{Aegis, Decision};
+use crate::app::{Aegis, Decision, DeviceSummary};
 
 /// The code, when the person followed the complete address.
 #[derive(Debug, Deserialize)]
@@ -26,29 +27,54 @@ pub(super) struct DecisionForm {
     user_code: String,
     /// The CSRF token.
     token: String,
-    /// `approve` or `deny`.
+    /// `review`, `approve` or `deny`.
     decision: String,
 }
 
 const DEVICE: &str = "device";
 
-/// What was typed is shown again, so the form's token does not cover it.
+/// Asks for the code. What was typed is shown again, so the form's token does not cover it.
 fn form(status: StatusCode, browser: &Browser, code: &str, problem: &str) -> Response {
     let body = format!(
-        "<p>You are signed in as <strong>{}</strong>. A device is requesting access to your account, with all your permissions. Approve \
-         only if you just started this sign-in and the device shows this code.</p>\n{}\
+        "<p>You are signed in as <strong>{}</strong>. Enter the code that your device shows.</p>\n{}\
          <form method=\"post\" action=\"/device\">\n\
          <input type=\"hidden\" name=\"token\" value=\"{}\">\n\
          <label>Code\n<input class=\"code\" name=\"user_code\" value=\"{}\" autocomplete=\"off\" spellcheck=\"false\" \
-         required></label>\n\
-         <p class=\"buttons\"><button name=\"decision\" value=\"approve\">Approve</button>\n\
-         <button class=\"other\" name=\"decision\" value=\"deny\">Deny</button></p>\n</form>\n",
+         required autofocus></label>\n\
+         <p class=\"buttons\"><button name=\"decision\" value=\"review\">Continue</button></p>\n</form>\n",
         escape(browser.name().as_str()),
         notice(problem),
         browser.form_token(DEVICE, ""),
         escape(code),
     );
-    page(status, "Approve this device?", &body)
+    page(status, "Sign in a device", &body)
+}
+
+/// Says who asks for what, and from where (RFC 8628 section 5.4). The form's token covers the code.
+fn review(browser: &Browser, code: &str, device: &DeviceSummary) -> Response {
+    let from = device
+        .address
+        .as_deref()
+        .map(|address| format!(" at <code>{}</code>", escape(address)));
+    let access = match device.scopes {
+        Some(scopes) => format!(":</p>\n<ul>\n{}</ul>", scope_items(scopes)),
+        None => " your account, with all your permissions.</p>".to_owned(),
+    };
+    let body = format!(
+        "<p>You are signed in as <strong>{}</strong>. <strong>{}</strong>{} is requesting access to{access}\n\
+         <p>Approve only if you just started this sign-in and the device shows the code <code>{code}</code>.</p>\n\
+         <form method=\"post\" action=\"/device\">\n\
+         <input type=\"hidden\" name=\"token\" value=\"{}\">\n\
+         <input type=\"hidden\" name=\"user_code\" value=\"{code}\">\n\
+         <p class=\"buttons\"><button name=\"decision\" value=\"approve\">Approve</button>\n\
+         <button class=\"other\" name=\"decision\" value=\"deny\">Deny</button></p>\n</form>\n",
+        escape(browser.name().as_str()),
+        escape(&device.client),
+        from.unwrap_or_default(),
+        browser.form_token(DEVICE, code),
+        code = escape(code),
+    );
+    page(StatusCode::OK, "Approve this device?", &body)
 }
 
 /// Show device approval page
@@ -61,12 +87,19 @@ fn form(status: StatusCode, browser: &Browser, code: &str, problem: &str) -> Res
     ))]
 pub(super) async fn show(
     aegis: Aegis,
+    caller: Caller,
     headers: HeaderMap,
     query: Result<Query<CodeQuery>, ApiError>,
 ) -> Response {
     let code = query.ok().and_then(|query| normalise(&query.0.user_code?));
     match browser(&aegis, &headers).await {
-        Ok(Some(browser)) => form(StatusCode::OK, &browser, code.as_deref().unwrap_or_default(), ""),
+        Ok(Some(browser)) => match &code {
+            None => form(StatusCode::OK, &browser, "", ""),
+            Some(code) => match aegis.device_summary(code, &caller).await {
+                Ok(device) => review(&browser, code, &device),
+                Err(error) => form(StatusCode::OK, &browser, code, &error.to_string()),
+            },
+        },
         Ok(None) => sign_in::form(&aegis, StatusCode::OK, &Then::Device(code), None, "", ""),
         Err(response) => *response,
     }
@@ -104,45 +137,23 @@ pub(super) async fn decide(
         }
         Err(response) => return *response,
     };
-    if !browser.made_form(DEVICE, "", &given.token) {
-        return form(
-            StatusCode::FORBIDDEN,
-            &browser,
-            &given.user_code,
-            "the page has expired; try again",
-        );
+    let code = normalise(&given.user_code).unwrap_or_else(|| given.user_code.clone());
+    let again = |status, problem: &str| form(status, &browser, &given.user_code, problem);
+    let is_reviewed = browser.made_form(DEVICE, &code, &given.token);
+    if !is_reviewed && !browser.made_form(DEVICE, "", &given.token) {
+        return again(StatusCode::FORBIDDEN, "the page has expired; try again");
     }
     let decision = match given.decision.as_str() {
-        "approve" => Decision::Approve,
-        "deny" => Decision::Deny,
-        _ => {
-            return form(
-                StatusCode::BAD_REQUEST,
-                &browser,
-                &given.user_code,
-                "choose Approve or Deny",
-            );
-        }
+        "approve" => Some(Decision::Approve),
+        "deny" => Some(Decision::Deny),
+        "review" => None,
+        _ => return again(StatusCode::BAD_REQUEST, "choose Approve or Deny"),
     };
-    match (
-        aegis
-            .device_decide(&given.user_code, &browser, decision, &caller)
-            .await,
-        decision,
-    ) {
-        (Ok(()), Decision::Approve) => page(
-            StatusCode::OK,
-            "Device approved",
-            "<p>You can close this page and return to the device.</p>\n",
-        ),
-        (Ok(()), Decision::Deny) => page(
-            StatusCode::OK,
-            "Device denied",
-            "<p>The device was not signed in.</p>\n",
-        ),
-        (Err(error), _) if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) => failure(error),
-        (Err(error), _) if error.kind == ErrorKind::Unauthenticated => {
-            let then = Then::Device(normalise(&given.user_code));
+    match submit(&aegis, &browser, (&code, is_reviewed), decision, &caller).await {
+        Ok(response) => response,
+        Err(error) if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) => failure(error),
+        Err(error) if error.kind == ErrorKind::Unauthenticated => {
+            let then = Then::Device(normalise(&code));
             sign_in::form(
                 &aegis,
                 StatusCode::UNAUTHORIZED,
@@ -152,11 +163,29 @@ pub(super) async fn decide(
                 &error.to_string(),
             )
         }
-        (Err(error), _) => form(
-            http_status(error.kind),
-            &browser,
-            &given.user_code,
-            &error.to_string(),
-        ),
+        Err(error) => again(http_status(error.kind), &error.to_string()),
     }
+}
+
+async fn submit(
+    aegis: &Aegis,
+    browser: &Browser,
+    (code, is_reviewed): (&str, bool),
+    decision: Option<Decision>,
+    caller: &Caller,
+) -> Result<Response, ApiError> {
+    let device = aegis.device_summary(code, caller).await?;
+    // Scripts written for the first release approve the CLI in one step. An OAuth client is always named first.
+    let Some(decision) = decision.filter(|_| is_reviewed || device.scopes.is_none()) else {
+        return Ok(review(browser, code, &device));
+    };
+    aegis.device_decide(code, browser, decision, caller).await?;
+    let (title, body) = match decision {
+        Decision::Approve => (
+            "Device approved",
+            "<p>You can close this page and return to the device.</p>\n",
+        ),
+        Decision::Deny => ("Device denied", "<p>The device was not signed in.</p>\n"),
+    };
+    Ok(page(StatusCode::OK, title, body))
 }

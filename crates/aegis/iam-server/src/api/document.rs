@@ -60,6 +60,13 @@ pub(super) fn complete(document: &mut Value) {
         let response = &mut document["paths"][path]["get"]["responses"]["200"];
         response["content"]["application/json"]["schema"] = schema_of(&sample);
     }
+    // The sample is an EC key; an RSA key has `n` and `e` in place of its coordinates.
+    let response = &mut document["paths"]["/jwks.json"]["get"]["responses"]["200"];
+    let key = &mut response["content"]["application/json"]["schema"]["properties"]["keys"]["items"];
+    key["required"] = json!(["alg", "kid", "kty", "use"]);
+    for member in ["n", "e"] {
+        key["properties"][member] = json!({"type": "string"});
+    }
     for (path, methods) in entries(&mut document["paths"]) {
         if let Some((_, errors)) = PROTOCOLS.iter().find(|(prefix, _)| path.starts_with(prefix)) {
             entries(methods).for_each(|(_, operation)| add_errors(&mut operation["responses"], *errors));

@@ -6,7 +6,9 @@ use hearth_api::{Json, ListQuery, Pagination, Path, Query};
 use hearth_service::error::ApiError;
 use iam_authn::redirect::encode;
 use iam_client::OpContext;
-use iam_client::wire::{Link, LinkQuery, NewProvider, NewVmToken, Page, ProviderView, VmToken};
+use iam_client::wire::{
+    IdentityProvider, IdentityProviderSpec, Link, LinkQuery, NewVmToken, Page, ProviderSettings, VmToken,
+};
 use serde::Deserialize;
 
 use super::Gone;
@@ -104,12 +106,12 @@ pub(super) async fn arrive(
 /// Lists the external OpenID Connect issuers.
 #[utoipa::path(get, path = "/v1/providers", tag = "federation",
     params(Pagination),
-    responses((status = 200, description = "A page of providers", body = Page<ProviderView>)))]
+    responses((status = 200, description = "A page of providers", body = Page<IdentityProvider>)))]
 pub(super) async fn list_providers(
     aegis: Aegis,
     context: OpContext,
     query: ListQuery,
-) -> Result<Json<Page<ProviderView>>, ApiError> {
+) -> Result<Json<Page<IdentityProvider>>, ApiError> {
     let all = aegis.providers(&context).await?;
     Ok(page_of(query.page, all, |one| one.name.to_string()))
 }
@@ -122,18 +124,36 @@ pub(super) async fn list_providers(
     params(
         ("provider" = String, Path, description = "Name of the identity provider", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
     ),
-    request_body = NewProvider,
+    request_body = IdentityProviderSpec,
     responses(
-        (status = 200, description = "The provider", body = ProviderView),
+        (status = 200, description = "The provider", body = IdentityProvider),
         (status = 412, description = "The issuer is unreachable, or differs from the stored one"),
     ))]
 pub(super) async fn set_provider(
     aegis: Aegis,
     context: OpContext,
     Path(provider): Path<String>,
-    Json(new): Json<NewProvider>,
-) -> Result<Revised<ProviderView>, ApiError> {
+    Json(new): Json<IdentityProviderSpec>,
+) -> Result<Revised<IdentityProvider>, ApiError> {
     aegis.set_provider(&context, &provider, new).await
+}
+
+/// Update identity provider settings
+///
+/// Mapping a group requires all of that group's permissions, and `link_by_email` requires those of `admin` on the root.
+#[utoipa::path(patch, path = "/v1/providers/{provider}", tag = "federation",
+    params(
+        ("provider" = String, Path, description = "Name of the identity provider", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+    ),
+    request_body = ProviderSettings,
+    responses((status = 200, description = "The provider", body = IdentityProvider)))]
+pub(super) async fn update_provider(
+    aegis: Aegis,
+    context: OpContext,
+    Path(provider): Path<String>,
+    Json(settings): Json<ProviderSettings>,
+) -> Result<Revised<IdentityProvider>, ApiError> {
+    aegis.update_provider(&context, &provider, &settings).await
 }
 
 /// Delete identity provider
@@ -223,11 +243,11 @@ pub(super) async fn create_vm_token(
     params(
         ("provider" = String, Path, description = "Name of the identity provider", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
     ),
-    responses((status = 200, description = "The identity provider", body = ProviderView)))]
+    responses((status = 200, description = "The identity provider", body = IdentityProvider)))]
 pub(super) async fn get_provider(
     aegis: Aegis,
     context: OpContext,
     Path(provider): Path<String>,
-) -> Result<Json<ProviderView>, ApiError> {
+) -> Result<Json<IdentityProvider>, ApiError> {
     aegis.get_provider(&context, &provider).await.map(Json)
 }

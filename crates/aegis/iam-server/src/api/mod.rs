@@ -5,14 +5,17 @@
 
 mod account;
 mod admin;
+mod applications;
 mod audit;
 mod authorities;
 mod authzen;
 mod clients;
+mod cors;
 mod device_page;
 mod document;
 mod extract;
 mod federation;
+mod form_post;
 mod grpc;
 mod issuers;
 mod keys;
@@ -125,7 +128,11 @@ fn endpoints() -> OpenApiRouter<Aegis> {
         .routes(routes!(people::delete_service_account))
         .routes(routes!(people::create_secret))
         .routes(routes!(clients::list_clients, clients::create_client))
-        .routes(routes!(clients::get_client, clients::delete_client))
+        .routes(routes!(
+            clients::get_client,
+            clients::update_client,
+            clients::delete_client
+        ))
         .routes(routes!(clients::create_client_secret))
         .routes(routes!(clients::get_client_keys, clients::set_client_keys))
         .routes(routes!(clients::get_account_keys, clients::set_account_keys))
@@ -147,6 +154,12 @@ fn endpoints() -> OpenApiRouter<Aegis> {
         .routes(routes!(rights::what_can))
         .routes(routes!(rights::on_which))
         .routes(routes!(rights::simulate))
+        .routes(routes!(applications::list_applications))
+        .routes(routes!(
+            applications::get_application,
+            applications::set_application,
+            applications::delete_application
+        ))
         .routes(routes!(authzen::configuration))
         .routes(routes!(authzen::evaluation))
         .routes(routes!(authzen::evaluations))
@@ -176,6 +189,7 @@ fn endpoints() -> OpenApiRouter<Aegis> {
         .routes(routes!(
             federation::get_provider,
             federation::set_provider,
+            federation::update_provider,
             federation::delete_provider
         ))
         .routes(routes!(
@@ -224,5 +238,6 @@ pub fn router(aegis: Aegis, requests: RequestStore, health: Router) -> Router {
         )
         .route("/pages.css", get(pages::style))
         .route("/passkeys.js", get(passkeys::script));
-    api().into_router(aegis, requests, others)
+    let cors = axum::middleware::from_fn_with_state(aegis.clone(), cors::handle);
+    api().into_router(aegis, requests, others).layer(cors)
 }

@@ -8,12 +8,15 @@ use base64::engine::general_purpose::STANDARD;
 use hearth_api::{Form, Json};
 use hearth_service::error::{ApiError, ErrorKind, http_status};
 use iam_authn::assertion::{ALGORITHMS, ASSERTION_TYPE, claimed_client};
+use iam_authn::redirect::decode;
 use iam_authn::{Secret, SecretKind, pkce};
 use iam_client::CLI_CLIENT;
 use iam_client::wire::{
-    ACCESS_TOKEN_TYPE, DEVICE_GRANT, DeviceAuthorization, DeviceRequest, EXCHANGE_GRANT, JWT_TOKEN_TYPE,
-    OAuthError, RevokeRequest, SIGN_IN_TOO_OLD, TokenRequest, TokenResponse,
+    ACCESS_TOKEN_TYPE, DEVICE_GRANT, DeviceAuthorization, EXCHANGE_GRANT, JWT_TOKEN_TYPE, OAuthError,
+    RevokeRequest, SIGN_IN_TOO_OLD, TokenRequest, TokenResponse,
 };
+use serde::Deserialize;
+use utoipa::ToSchema;
 
 use super::extract::Caller;
 use crate::app::openid::{Client, ClientProof, GrantError, SCOPES};
@@ -89,7 +92,8 @@ impl From<SessionError> for OAuthRefusal {
 impl From<GrantError> for OAuthRefusal {
     fn from(error: GrantError) -> Self {
         match error {
-            GrantError::Invalid => refusal("invalid_grant", error),
+            GrantError::Invalid | GrantError::OtherClient => refusal("invalid_grant", error),
+            GrantError::NotRevocable => refusal("unsupported_token_type", error),
             GrantError::Client => Self {
                 status: StatusCode::UNAUTHORIZED,
                 ..refusal("invalid_client", error)
@@ -107,7 +111,7 @@ pub(super) struct Credentials {
     assertion: Option<String>,
 }
 
-/// Attributes to assume in an authorization check. They affect only its result.
+/// The client credentials in a form.
 pub(super) struct Given<'a> {
     pub(super) id: Option<&'a str>,
     pub(super) secret: Option<&'a str>,
@@ -118,8 +122,10 @@ pub(super) struct Given<'a> {
 impl Credentials {
     pub(super) fn read(headers: &HeaderMap, form: &Given<'_>) -> Result<Self, OAuthRefusal> {
         let twice = || refusal("invalid_request", "use only one client authentication method");
-        let Given { id, secret, .. } = *form;
-        if let Some(assertion) = form.assertion {
+        // RFC 6749 section 3.2: a parameter without a value counts as omitted.
+        let [id, secret, assertion] =
+            [form.id, form.secret, form.assertion].map(|one| one.filter(|text| !text.is_empty()));
+        if let Some(assertion) = assertion {
             if form.assertion_type != Some(ASSERTION_TYPE) {
                 let message = format!("the client_assertion_type must be {ASSERTION_TYPE}");
                 return Err(refusal("invalid_request", message));
@@ -148,19 +154,24 @@ impl Credentials {
                 assertion: None,
             });
         };
-        // Ids and secrets have no character that would be percent-encoded.
         let pair = STANDARD
             .decode(encoded.trim())
             .ok()
             .and_then(|bytes| String::from_utf8(bytes).ok());
         let pair = pair.as_deref().and_then(|text| text.split_once(':'));
+        // RFC 6749 section 2.3.1: both are form-encoded before they are joined.
+        let pair = pair.and_then(|(user, password)| decode(user).zip(decode(password)));
         let (user, password) = pair.ok_or(GrantError::Client)?;
-        if secret.is_some() || id.is_some_and(|id| id != user) || given.next().is_some() {
+        // Some libraries repeat the same credentials in the form.
+        if secret.is_some_and(|secret| secret != password)
+            || id.is_some_and(|id| id != user)
+            || given.next().is_some()
+        {
             return Err(twice());
         }
         Ok(Self {
-            id: user.to_owned(),
-            secret: Some(password.to_owned()),
+            id: user,
+            secret: Some(password),
             assertion: None,
         })
     }
@@ -195,7 +206,7 @@ impl From<DeviceError> for OAuthRefusal {
             DeviceError::SlowDown => refusal("slow_down", error),
             DeviceError::Denied => refusal("access_denied", error),
             DeviceError::Expired => refusal("expired_token", error),
-            DeviceError::Client => refusal("invalid_client", error),
+            DeviceError::Disabled => refusal("unauthorized_client", error),
             DeviceError::Api(error) => error.into(),
         }
     }
@@ -227,12 +238,15 @@ pub(super) fn server_metadata(issuer: &str) -> serde_json::Value {
             "authorization_code", "refresh_token", "client_credentials", DEVICE_GRANT, EXCHANGE_GRANT
         ],
         "response_types_supported": ["code"],
-        "response_modes_supported": ["query"],
+        "response_modes_supported": ["query", "form_post"],
+        "acr_values_supported": ["1", "2"],
+        "backchannel_logout_supported": true,
+        "backchannel_logout_session_supported": true,
         "code_challenge_methods_supported": [pkce::METHOD],
         "authorization_response_iss_parameter_supported": true,
         "scopes_supported": SCOPES,
         "claims_supported": ["iss", "sub", "aud", "exp", "iat", "auth_time", "nonce", "acr", "amr", "sid",
-            "at_hash", "preferred_username", "groups"],
+            "at_hash", "preferred_username", "name", "given_name", "family_name", "email", "email_verified", "groups"],
         "prompt_values_supported": ["none", "login", "consent", "select_account"],
         "claims_parameter_supported": false,
         "request_parameter_supported": false,
@@ -244,7 +258,7 @@ pub(super) fn server_metadata(issuer: &str) -> serde_json::Value {
         "revocation_endpoint_auth_signing_alg_values_supported": ALGORITHMS,
         "introspection_endpoint_auth_signing_alg_values_supported": ALGORITHMS,
         "subject_types_supported": ["public"],
-        "id_token_signing_alg_values_supported": ["ES256"],
+        "id_token_signing_alg_values_supported": ["RS256", "ES256"],
     })
 }
 
@@ -272,26 +286,61 @@ pub(super) async fn metadata(aegis: Aegis) -> Json<serde_json::Value> {
 #[utoipa::path(get, path = "/jwks.json", tag = "oauth",
     responses((status = 200, description = "The key set", body = serde_json::Value)))]
 pub(super) async fn jwks(aegis: Aegis) -> Json<serde_json::Value> {
-    Json(aegis.jwks())
+    Json(aegis.jwks().await)
+}
+
+/// A device authorization request (RFC 8628 section 3.1).
+#[derive(Deserialize, ToSchema)]
+#[schema(as = DeviceRequest)]
+pub(super) struct DeviceForm {
+    /// An OAuth client's name, or `hearth-cli` for a session of the cluster.
+    #[serde(default)]
+    client_id: String,
+    /// Space-separated scopes, as in an authorization request. Ignored for `hearth-cli`.
+    scope: Option<String>,
+    /// Maximum seconds since the approving user last signed in.
+    max_age: Option<u64>,
+    /// A confidential client's secret. HTTP Basic authentication is accepted instead.
+    client_secret: Option<String>,
+    /// A signed JWT instead of a secret, as at the token endpoint.
+    client_assertion: Option<String>,
+    /// As at the token endpoint.
+    client_assertion_type: Option<String>,
 }
 
 /// Start device flow
 ///
 /// Returns a device code and a user code (RFC 8628).
 #[utoipa::path(post, path = "/oauth2/device_authorization", tag = "oauth",
-    request_body(content = DeviceRequest, content_type = "application/x-www-form-urlencoded"),
+    request_body(content = DeviceForm, content_type = "application/x-www-form-urlencoded"),
     responses(
         (status = 200, description = "The codes", body = DeviceAuthorization),
-        (status = 400, description = "Invalid request or client", body = OAuthError),
+        (status = 400, description = "Invalid request", body = OAuthError),
+        (status = 401, description = "Client authentication failed", body = OAuthError),
     ))]
 pub(super) async fn device_authorization(
     aegis: Aegis,
     caller: Caller,
-    form: Result<Form<DeviceRequest>, ApiError>,
+    headers: HeaderMap,
+    form: Result<Form<DeviceForm>, ApiError>,
 ) -> Result<Response, OAuthRefusal> {
     let Form(form) = form?;
-    let begun = aegis.device_begin(&form.client_id, form.max_age, caller.origin);
-    Ok(no_store(Json(begun.await?).into_response()))
+    let given = Given {
+        id: Some(&form.client_id),
+        secret: form.client_secret.as_deref(),
+        assertion: form.client_assertion.as_deref(),
+        assertion_type: form.client_assertion_type.as_deref(),
+    };
+    let credentials = Credentials::read(&headers, &given)?;
+    let begun = if credentials.id == CLI_CLIENT {
+        aegis.device_begin(form.max_age, caller.origin).await?
+    } else {
+        let (client, scope) = (credentials.client(&aegis).await?, form.scope.unwrap_or_default());
+        aegis
+            .client_device_begin(&client, &scope, form.max_age, caller.origin)
+            .await?
+    };
+    Ok(no_store(Json(begun).into_response()))
 }
 
 /// Request token
@@ -324,16 +373,21 @@ pub(super) async fn token(
         "authorization_code" => {
             let client = credentials.client(&aegis).await?;
             let code = form.code.as_deref().ok_or_else(|| needs("code"))?;
-            let verifier = form
-                .code_verifier
+            let uri = form
+                .redirect_uri
                 .as_deref()
-                .ok_or_else(|| needs("code_verifier"))?;
-            let uri = form.redirect_uri.as_deref();
+                .ok_or_else(|| needs("redirect_uri"))?;
+            let verifier = form.code_verifier.as_deref();
             aegis.redeem_code(&client, code, uri, verifier, &caller).await?
         }
         DEVICE_GRANT => {
             let code = form.device_code.as_deref().ok_or_else(|| needs("device_code"))?;
-            aegis.device_poll(code, &credentials.id, &caller).await?
+            if credentials.id == CLI_CLIENT {
+                aegis.device_poll(code, &credentials.id, &caller).await?
+            } else {
+                let client = credentials.client(&aegis).await?;
+                aegis.client_device_poll(&client, code, &caller).await?
+            }
         }
         "refresh_token" => {
             let token = form
@@ -419,7 +473,10 @@ async fn exchange(
 /// Ends the token's session (RFC 7009).
 #[utoipa::path(post, path = "/oauth2/revoke", tag = "oauth",
     request_body(content = RevokeRequest, content_type = "application/x-www-form-urlencoded"),
-    responses((status = 200, description = "Revoked, or the token was unknown")))]
+    responses(
+        (status = 200, description = "Revoked, or the token was not valid"),
+        (status = 400, description = "The token stays valid: it is another client's, or of a type that cannot be revoked", body = OAuthError),
+    ))]
 pub(super) async fn revoke(
     aegis: Aegis,
     caller: Caller,
@@ -435,11 +492,10 @@ pub(super) async fn revoke(
     };
     let credentials = Credentials::read(&headers, &given)?;
     // The cluster's own command line names itself or nobody.
-    if credentials.id.is_empty() || credentials.id == CLI_CLIENT {
-        aegis.revoke(&form.token, &caller).await?;
-    } else {
-        let client = credentials.client(&aegis).await?;
-        aegis.revoke_app(&client, &form.token, &caller).await?;
-    }
+    let client = match credentials.id.as_str() {
+        "" | CLI_CLIENT => None,
+        _ => Some(credentials.client(&aegis).await?),
+    };
+    aegis.revoke_token(client.as_ref(), &form.token, &caller).await?;
     Ok(StatusCode::OK)
 }

@@ -15,15 +15,19 @@ use super::pages::{PageForm, escape, failure, onward, page, redirect};
 use super::sign_in::{self, Then, ask_sign_out, browser, raw_query, signed_out};
 use crate::app::Aegis;
 use crate::app::openid::{
-    AuthorizationRequest, Browser, GrantError, Introspection, LogoutRequest, Next, Scopes, Step, UserInfo,
+    AuthorizationRequest, Browser, GrantError, Introspection, LogoutRequest, Next, Scopes, SignOut, Step,
+    UserInfo,
 };
 
 /// Longest query that is taken from a form into an address.
-const MAX_QUERY: usize = 8 * 1024;
+const MAX_QUERY: usize = 32 * 1024;
 const CONSENT: &str = "consent";
 
 /// Reads a query that a form carried. `None` when a parameter stands twice or is not what it must be.
 pub(super) fn query<T: DeserializeOwned>(text: &str) -> Option<T> {
+    // RFC 6749 section 3.1: a parameter without a value counts as omitted.
+    let has_value = |pair: &&str| pair.split_once('=').is_some_and(|(_, value)| !value.is_empty());
+    let text = text.split('&').filter(has_value).collect::<Vec<_>>().join("&");
     let uri = Uri::builder().path_and_query(format!("/?{text}")).build().ok()?;
     axum::extract::Query::try_from_uri(&uri).ok().map(|query| query.0)
 }
@@ -53,6 +57,15 @@ pub(super) async fn proceed(
     match (next, browser) {
         (Next::Go(to), _) if after_form => onward(&to),
         (Next::Go(to), _) => redirect(&to),
+        (Next::Post { action, fields }, _) => super::form_post::respond(&action, &fields),
+        (Next::SetUpFactor, _) => {
+            let body = format!(
+                "<p>This application requires two-factor authentication. Set it up on your \
+                 <a href=\"/account\">account page</a>, then <a href=\"/oauth2/authorize?{}\">continue</a>.</p>\n",
+                escape(text)
+            );
+            page(StatusCode::FORBIDDEN, "Two-factor authentication required", &body)
+        }
         (
             Next::Consent {
                 client,
@@ -63,21 +76,26 @@ pub(super) async fn proceed(
         ) => ask_consent(browser, text, &client, &redirect_uri, scopes),
         (Next::Consent { client, .. } | Next::SignIn { client }, _) => {
             let then = Then::Authorize(text.to_owned());
-            sign_in::form(aegis, StatusCode::OK, &then, Some(&client), "", "")
+            let username = request.login_hint.as_deref().unwrap_or_default();
+            sign_in::form(aegis, StatusCode::OK, &then, Some(&client), username, "")
         }
     }
 }
 
+/// What the scopes release, as list items.
+pub(super) fn scope_items(scopes: Scopes) -> String {
+    let items = scopes.iter().filter_map(|scope| match scope {
+        "profile" => Some("<li>your username and full name</li>\n"),
+        "email" => Some("<li>your email address</li>\n"),
+        "groups" => Some("<li>your group memberships</li>\n"),
+        "offline_access" => Some("<li>this information while you are not signed in</li>\n"),
+        _ => None,
+    });
+    std::iter::once("<li>your user ID</li>\n").chain(items).collect()
+}
+
 fn ask_consent(browser: &Browser, text: &str, client: &str, redirect_uri: &str, scopes: Scopes) -> Response {
-    let items: String = scopes
-        .iter()
-        .map(|scope| match scope {
-            "profile" => "<li>your username</li>\n",
-            "groups" => "<li>your group memberships</li>\n",
-            "offline_access" => "<li>this information while you are not signed in</li>\n",
-            _ => "<li>your user ID</li>\n",
-        })
-        .collect();
+    let items = scope_items(scopes);
     // Of the address, people judge the part before the path.
     let host = redirect_uri.splitn(4, '/').take(3).collect::<Vec<_>>().join("/");
     let body = format!(
@@ -99,7 +117,7 @@ fn ask_consent(browser: &Browser, text: &str, client: &str, redirect_uri: &str, 
 
 /// Start authorization
 ///
-/// The OAuth authorization endpoint, for the code flow with PKCE.
+/// The OAuth authorization endpoint, for the code flow.
 #[utoipa::path(get, path = "/oauth2/authorize", tag = "openid",
     params(AuthorizationRequest),
     responses(
@@ -209,26 +227,49 @@ pub(super) async fn logout(aegis: Aegis, caller: Caller, headers: HeaderMap, uri
         Ok(checked) => checked,
         Err(error) => return failure(error),
     };
+    if let Some(hint) = &checked.hint
+        && let Err(error) = aegis.sign_out_by_hint(hint, &caller).await
+    {
+        return failure(error);
+    }
     match browser {
-        None => signed_out(checked.then.as_deref(), false),
-        Some(browser) if checked.is_proven => match aegis.sign_out_browser(&browser, &caller).await {
-            Ok(()) => signed_out(checked.then.as_deref(), false),
-            Err(error) => failure(error),
-        },
-        Some(browser) => ask_sign_out(&browser, raw_query(&uri)),
+        Some(browser) if !checked.is_proven => ask_sign_out(&browser, raw_query(&uri)),
+        None if checked.hint.is_none() && request.id_token_hint.is_some() && checked.then.is_none() => {
+            failure(ApiError::new(
+                ErrorKind::InvalidArgument,
+                "the id_token_hint is not valid, so nobody was signed out",
+            ))
+        }
+        None if checked.hint.is_none() && checked.then.is_none() => page(
+            StatusCode::OK,
+            "Not signed in",
+            "<p>Nobody is signed in in this browser.</p>\n",
+        ),
+        _ => signed_out(checked.then.as_deref(), false),
     }
 }
 
 /// Start sign-out by form
 ///
-/// Redirects to the GET endpoint with the form as the query string.
+/// Ends the session that `id_token_hint` names, and redirects to the GET endpoint with the form as the query string.
 #[utoipa::path(post, path = "/oauth2/logout", tag = "openid",
     request_body(content = String, content_type = "application/x-www-form-urlencoded"),
     responses(
         (status = 303, description = "Redirect to the GET endpoint"),
         (status = 400, description = "The form is malformed or too long", content_type = "text/html"),
     ))]
-pub(super) async fn logout_form(body: Result<String, StringRejection>) -> Response {
+pub(super) async fn logout_form(
+    aegis: Aegis,
+    caller: Caller,
+    body: Result<String, StringRejection>,
+) -> Response {
+    // An application's server may not follow the redirect.
+    if let Some(request) = body.as_deref().ok().and_then(query::<LogoutRequest>)
+        && let Ok(SignOut { hint: Some(hint), .. }) = aegis.check_sign_out(&request, None).await
+        && let Err(error) = aegis.sign_out_by_hint(&hint, &caller).await
+    {
+        return failure(error);
+    }
     as_get("/oauth2/logout", body)
 }
 
@@ -236,7 +277,7 @@ pub(super) async fn logout_form(body: Result<String, StringRejection>) -> Respon
 fn not_told(error: GrantError) -> Response {
     match error {
         GrantError::Api(error) => error.into_response(),
-        GrantError::Client | GrantError::Invalid => {
+        _ => {
             let error = ApiError::new(
                 ErrorKind::Unauthenticated,
                 "the access token is not valid for this endpoint",
@@ -249,13 +290,20 @@ fn not_told(error: GrantError) -> Response {
     }
 }
 
-async fn tell(aegis: &Aegis, headers: &HeaderMap) -> Response {
+/// The token is in the header or in the form, never in both (RFC 6750 section 2).
+async fn tell(aegis: &Aegis, headers: &HeaderMap, in_form: Option<&str>) -> Response {
     let mut given = headers.get_all(header::AUTHORIZATION).iter();
-    let token = match (given.next(), given.next()) {
-        (Some(one), None) => one.to_str().ok().and_then(|text| text.split_once(' ')),
+    let token = match (given.next(), given.next(), in_form) {
+        (Some(one), None, None) => {
+            let parts = one.to_str().ok().and_then(|text| text.split_once(' '));
+            parts
+                .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
+                .map(|(_, token)| token)
+        }
+        (None, _, token) => token,
         _ => None,
     };
-    let Some((_, token)) = token.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")) else {
+    let Some(token) = token else {
         return not_told(GrantError::Invalid);
     };
     match aegis.user_info(token).await {
@@ -273,19 +321,32 @@ async fn tell(aegis: &Aegis, headers: &HeaderMap) -> Response {
         (status = 401, description = "The token is not a valid access token of an OAuth client"),
     ))]
 pub(super) async fn user_info(aegis: Aegis, headers: HeaderMap) -> Response {
-    tell(&aegis, &headers).await
+    tell(&aegis, &headers, None).await
+}
+
+/// An access token in a form.
+#[derive(Deserialize, ToSchema)]
+pub(super) struct UserInfoForm {
+    /// Instead of the `Authorization` header.
+    access_token: String,
 }
 
 /// Get user info by POST
 ///
-/// The same as the GET endpoint.
+/// The same as the GET endpoint. The token may be sent as the form field `access_token` instead.
 #[utoipa::path(post, path = "/oauth2/userinfo", tag = "openid", security(("bearer" = [])),
+    request_body(content = Option<UserInfoForm>, content_type = "application/x-www-form-urlencoded"),
     responses(
         (status = 200, description = "The user's claims", body = UserInfo),
         (status = 401, description = "The token is not a valid access token of an OAuth client"),
     ))]
-pub(super) async fn user_info_form(aegis: Aegis, headers: HeaderMap) -> Response {
-    tell(&aegis, &headers).await
+pub(super) async fn user_info_form(
+    aegis: Aegis,
+    headers: HeaderMap,
+    form: Result<Form<UserInfoForm>, ApiError>,
+) -> Response {
+    let in_form = form.ok().map(|form| form.0.access_token);
+    tell(&aegis, &headers, in_form.as_deref()).await
 }
 
 /// A token introspection request (RFC 7662 section 2.1).

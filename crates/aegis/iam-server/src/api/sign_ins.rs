@@ -53,7 +53,7 @@ pub(super) async fn end_own(
 /// Lists a user's sessions, oldest first.
 #[utoipa::path(get, path = "/v1/users/{user}/sessions", tag = "users",
     params(
-        ("user" = String, Path, description = "Name of the user", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+        ("user" = String, Path, description = "Name of the user"),
         Pagination, PageAlias,
     ),
     responses((status = 200, description = "A page of sessions", body = Page<SignInView>)))]
@@ -71,7 +71,7 @@ pub(super) async fn of_user(
 /// Access tokens already issued stay valid for up to 10 minutes.
 #[utoipa::path(delete, path = "/v1/users/{user}/sessions/{session}", tag = "users",
     params(
-        ("user" = String, Path, description = "Name of the user", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
+        ("user" = String, Path, description = "Name of the user"),
         ("session" = String, Path, description = "ID of the session", format = Uuid),
     ),
     responses((status = 204, description = "Ended")))]

@@ -56,12 +56,13 @@ pub(super) const fn would_come_by(subject: &Subject) -> AuthenticatedBy {
     }
 }
 
-pub(super) fn known_action(name: &str) -> Result<&'static str, ApiError> {
-    iam_authz::action(name).map(|action| action.name).ok_or_else(|| {
-        invalid(format!(
+fn known_action<'a>(snapshot: &Snapshot, name: &'a str) -> Result<&'a str, ApiError> {
+    if iam_authz::action(name).is_none() && !snapshot.world().is_application_action(name) {
+        return Err(invalid(format!(
             "unknown permission `{name}`; `hearth iam role list` shows them"
-        ))
-    })
+        )));
+    }
+    Ok(name)
 }
 
 /// Whether the caller may see who is bound on the place.
@@ -102,7 +103,7 @@ impl Aegis {
     /// 403, 404.
     pub fn check(&self, context: &OpContext, request: &CheckRequest) -> Result<CheckAnswer, ApiError> {
         let snapshot = self.authorizer().snapshot();
-        let action = known_action(&request.action)?;
+        let action = known_action(&snapshot, &request.action)?;
         self.authorizer().can_decide(action)?;
         let node = parse_place(&snapshot, &request.on)?;
         let given = request.given.clone().unwrap_or_default();
@@ -129,7 +130,7 @@ impl Aegis {
     /// 403, 404.
     pub fn who_can(&self, context: &OpContext, request: &WhoCan) -> Result<Found, ApiError> {
         let snapshot = self.authorizer().snapshot();
-        let action = known_action(&request.action)?;
+        let action = known_action(&snapshot, &request.action)?;
         let node = parse_place(&snapshot, &request.on)?;
         may_look(context, node, &request.on)?;
         let known = given_context(&request.given, AuthenticatedBy::Token);
@@ -172,7 +173,7 @@ impl Aegis {
     /// 404.
     pub fn on_which(&self, context: &OpContext, request: &OnWhich) -> Result<Found, ApiError> {
         let snapshot = self.authorizer().snapshot();
-        let action = known_action(&request.action)?;
+        let action = known_action(&snapshot, &request.action)?;
         let actor = context.actor();
         let (subject, known) = match request.subject.as_deref() {
             None => (actor.subject().clone(), actor.context()),
@@ -238,7 +239,7 @@ impl Aegis {
         let seen = |node: &Node| context.check("iam.binding.list", &node.as_resource()).is_ok();
         let shown = found.iter().filter(|one| seen(&one.node)).map(|one| Difference {
             subject: subject_path(&after, &one.subject),
-            action: one.action.to_owned(),
+            action: one.action.clone(),
             on: place_path(&after, &one.node),
             allowed: one.allowed,
         });
@@ -295,11 +296,7 @@ fn tried(context: &OpContext, snapshot: &Snapshot, trial: &Trial) -> Result<Chan
             let missing = || no_such("role", name.as_str());
             let (id, old) = world.role_by_name(&name).ok_or_else(missing)?;
             may_look(context, old.owner, "").map_err(|_| missing())?;
-            let mut role = old.clone();
-            role.actions = actions
-                .iter()
-                .map(|name| known_action(name))
-                .collect::<Result<_, _>>()?;
+            let role = super::roles::with_actions(world, (&old.name, old.owner), &actions)?;
             Ok(Change::PutRole(id, role))
         }
         Trial::MoveProject {

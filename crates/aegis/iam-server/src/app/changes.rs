@@ -6,9 +6,9 @@ use iam_authz::{
     Project, Refusal, Subject, World, holds_outright, needs, no_gain, refuse_stronger,
 };
 use iam_client::records::{
-    BindingRecord, DenyRecord, FolderRecord, GroupRecord, OrganisationRecord, PrincipalRecord, ProjectRecord,
-    RoleRecord, VERSION as V, binding_key, conditional_binding_key, deny_key, folder_key, group_key,
-    organisation_key, principal_key, project_key, role_key,
+    APPLICATION_ACTION_PREFIX, BindingRecord, DenyRecord, FolderRecord, GroupRecord, OrganisationRecord,
+    PrincipalRecord, ProjectRecord, RoleRecord, VERSION as V, binding_key, conditional_binding_key, deny_key,
+    folder_key, group_key, organisation_key, principal_key, project_key, role_key,
 };
 use iam_client::{CREDENTIALS_AUDIENCE, Denied, OpContext, Snapshot};
 use serde::Serialize;
@@ -129,11 +129,20 @@ fn binding_place(binding: &Binding) -> String {
 }
 
 fn role_record(role: &CustomRole) -> RoleRecord {
+    let of_applications = role
+        .application_actions
+        .iter()
+        .map(|action| format!("{APPLICATION_ACTION_PREFIX}{action}"));
     RoleRecord {
         v: V,
         name: role.name.clone(),
         owner: role.owner,
-        actions: role.actions.iter().map(|&action| action.to_owned()).collect(),
+        actions: role
+            .actions
+            .iter()
+            .map(|&action| action.to_owned())
+            .chain(of_applications)
+            .collect(),
     }
 }
 

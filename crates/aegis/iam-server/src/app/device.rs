@@ -16,12 +16,11 @@ use iam_client::CLI_CLIENT;
 use iam_client::wire::{DeviceAuthorization, TokenResponse};
 use uuid::Uuid;
 
-use super::openid::Browser;
+use super::openid::{Browser, Scopes};
 use super::session::Holder;
 use super::{Acting, Aegis, Caller, Origin, now_ms, random};
-use crate::store::records::{
-    DEVICES, DeviceRecord, DeviceState, UserCodeRecord, VERSION, device_key, user_code_key,
-};
+use crate::store::openid_records::ClientDeviceRecord;
+use crate::store::records::{DeviceRecord, DeviceState, UserCodeRecord, VERSION, device_key, user_code_key};
 use crate::store::{Commit, StoreError, Stored};
 
 /// Under this name, wrong user codes are counted for an address.
@@ -51,9 +50,9 @@ pub enum DeviceError {
     /// The code is unknown, used, or too old.
     #[error("the device code has expired; start again")]
     Expired,
-    /// The client is not known.
-    #[error("unknown client for the device flow; use `hearth-cli`")]
-    Client,
+    /// The client may not use this flow.
+    #[error("the device flow is turned off for this client")]
+    Disabled,
     /// Something else.
     #[error(transparent)]
     Api(#[from] ApiError),
@@ -65,57 +64,119 @@ impl From<StoreError> for DeviceError {
     }
 }
 
+/// A pending request, as the approval page describes it.
+#[derive(Clone, Debug)]
+pub struct DeviceSummary {
+    /// The client's name.
+    pub client: String,
+    /// What an OAuth client requests. `None` for the CLI, which gets all of the user's permissions.
+    pub scopes: Option<Scopes>,
+    /// The device's address, if it is known.
+    pub address: Option<String>,
+}
+
+enum PendingDevice {
+    Cli(DeviceRecord),
+    Client(Box<ClientDeviceRecord>),
+}
+
+/// The codes of a new request.
+pub(super) struct NewDevice {
+    pub(super) secret: Secret,
+    pub(super) user_code: String,
+    pub(super) end_ms: u64,
+}
+
+impl NewDevice {
+    pub(super) fn generate() -> Result<Self, ApiError> {
+        Ok(Self {
+            secret: Secret::new(SecretKind::DeviceCode, &Uuid::now_v7().to_string(), &random()?),
+            user_code: user_code(&random()?),
+            end_ms: now_ms() + LIFETIME_S * 1000,
+        })
+    }
+}
+
+pub(super) fn unknown_code() -> ApiError {
+    ApiError::new(ErrorKind::NotFound, "the code is invalid or has expired")
+        .hint("start the sign-in on the device again for a new one")
+}
+
+pub(super) fn check_session_age(browser: &Browser, max_age_s: Option<u64>) -> Result<(), ApiError> {
+    let age_s = (now_ms() / 1000).saturating_sub(browser.auth_at());
+    if max_age_s.is_some_and(|most| age_s > most) {
+        let message = "this application requires you to sign in again";
+        return Err(ApiError::new(ErrorKind::Unauthenticated, message));
+    }
+    Ok(())
+}
+
 impl Aegis {
-    /// Begins: codes for a device and its person.
+    /// Starts a device request of the CLI.
     ///
     /// # Errors
-    /// [`DeviceError::Client`], when the address begins too many, or when the store does not answer.
+    /// When the address starts too many, or the store is unavailable.
     pub async fn device_begin(
         &self,
-        client_id: &str,
         max_age_s: Option<u64>,
         origin: Origin,
     ) -> Result<DeviceAuthorization, DeviceError> {
-        if client_id != CLI_CLIENT {
-            return Err(DeviceError::Client);
-        }
+        let new = NewDevice::generate()?;
+        let record = DeviceRecord {
+            v: VERSION,
+            code: new.secret.hash(),
+            user_code: new.user_code.clone(),
+            client_id: CLI_CLIENT.to_owned(),
+            max_age_s,
+            address: Some(origin.address.to_string()),
+            end_ms: new.end_ms,
+            state: DeviceState::Pending,
+        };
+        let commit = Commit::default().put(device_key(new.secret.handle()), &record);
+        self.register_device(new, commit, origin).await
+    }
+
+    /// Stores a request, which `commit` writes, together with its user code.
+    pub(super) async fn register_device(
+        &self,
+        new: NewDevice,
+        commit: Commit,
+        origin: Origin,
+    ) -> Result<DeviceAuthorization, DeviceError> {
         let now = Instant::now();
         super::signin::refuse_when_limited(self.inner.begun.wait_address(origin.address, now))?;
         self.inner.begun.count(origin.address, now);
-        let handle = Uuid::now_v7().to_string();
-        let secret = Secret::new(SecretKind::DeviceCode, &handle, &random()?);
-        let code = user_code(&random()?);
-        let record = DeviceRecord {
+        let key = user_code_key(&new.user_code);
+        let lookup = UserCodeRecord {
             v: VERSION,
-            code: secret.hash(),
-            user_code: code.clone(),
-            client_id: client_id.to_owned(),
-            max_age_s,
-            end_ms: now_ms() + LIFETIME_S * 1000,
-            state: DeviceState::Pending,
+            device: new.secret.handle().to_owned(),
         };
-        let lookup = user_code_key(&code);
         // The guard on the user code makes a collision a conflict instead of a mix-up.
-        let commit = Commit::default()
-            .guard(&lookup, 0)
-            .put(
-                &lookup,
-                &UserCodeRecord {
-                    v: VERSION,
-                    device: handle.clone(),
-                },
-            )
-            .put(device_key(&handle), &record);
-        self.store().commit(commit).await?;
+        self.store()
+            .commit(commit.guard(&key, 0).put(&key, &lookup))
+            .await?;
         let verification_uri = format!("{}/device", self.issuer());
         Ok(DeviceAuthorization {
-            device_code: secret.reveal(),
-            verification_uri_complete: format!("{verification_uri}?user_code={code}"),
-            user_code: code,
+            device_code: new.secret.reveal(),
+            verification_uri_complete: format!("{verification_uri}?user_code={}", new.user_code),
+            user_code: new.user_code,
             verification_uri,
             expires_in: LIFETIME_S,
             interval: POLL_INTERVAL_S,
         })
+    }
+
+    pub(super) fn pace_poll(&self, device_code: &Secret) -> Result<(), DeviceError> {
+        // A little slack: the network may deliver two polls closer together than they were sent.
+        let interval = Duration::from_secs(POLL_INTERVAL_S).mul_f32(0.8);
+        if self
+            .inner
+            .polls
+            .too_fast(device_code.handle(), interval, Instant::now())
+        {
+            return Err(DeviceError::SlowDown);
+        }
+        Ok(())
     }
 
     /// One poll of the device.
@@ -139,15 +200,7 @@ impl Aegis {
         if !fits || now_ms() >= record.end_ms {
             return Err(DeviceError::Expired);
         }
-        let interval = Duration::from_secs(POLL_INTERVAL_S);
-        // A little slack: the network may deliver two polls closer together than they were sent.
-        if self
-            .inner
-            .polls
-            .too_fast(given.handle(), interval.mul_f32(0.8), Instant::now())
-        {
-            return Err(DeviceError::SlowDown);
-        }
+        self.pace_poll(&given)?;
         let gone = Commit::default()
             .guard(&stored.key, stored.mod_revision)
             .delete(&stored.key)
@@ -200,44 +253,36 @@ impl Aegis {
         decision: Decision,
         caller: &Caller,
     ) -> Result<(), ApiError> {
-        super::signin::refuse_when_limited(self.inner.failures.wait(
-            caller.origin.address,
-            LIMITED,
-            Instant::now(),
-        ))?;
-        let Some((stored, record)) = self.find_device(typed_code).await? else {
-            self.inner
-                .failures
-                .failed(caller.origin.address, LIMITED, Instant::now());
-            return Err(
-                ApiError::new(ErrorKind::NotFound, "the code is invalid or has expired")
-                    .hint("run `hearth login` again for a new one"),
-            );
-        };
-        let (act, state) = match decision {
-            Decision::Approve => {
-                let age_s = (now_ms() / 1000).saturating_sub(browser.auth_at());
-                if record.max_age_s.is_some_and(|most| age_s > most) {
-                    let message = "this application requires you to sign in again";
-                    return Err(ApiError::new(ErrorKind::Unauthenticated, message));
-                }
-                let approved = DeviceState::Approved {
-                    principal: browser.principal,
-                    epoch: browser.epoch,
-                    mfa_at: browser.mfa_at(),
-                    auth_at: Some(browser.auth_at()),
+        let (stored, pending) = self.pending_device(typed_code, caller).await?;
+        let commit = Commit::default().guard(&stored.key, stored.mod_revision);
+        let (commit, client) = match pending {
+            PendingDevice::Cli(mut record) => {
+                record.state = match decision {
+                    Decision::Approve => {
+                        check_session_age(browser, record.max_age_s)?;
+                        DeviceState::Approved {
+                            principal: browser.principal,
+                            epoch: browser.epoch,
+                            mfa_at: browser.mfa_at(),
+                            auth_at: Some(browser.auth_at()),
+                        }
+                    }
+                    Decision::Deny => DeviceState::Denied,
                 };
-                ("device.approve", approved)
+                (commit.put(&stored.key, &record), record.client_id)
             }
-            Decision::Deny => ("device.deny", DeviceState::Denied),
+            PendingDevice::Client(mut record) => {
+                self.decide_client_device(&mut record, browser, decision).await?;
+                (commit.put(&stored.key, &record), record.client_name.to_string())
+            }
         };
-        let target = format!("device/{}", stored.key.trim_start_matches(DEVICES));
-        let decided = DeviceRecord { state, ..record };
-        let commit = Commit::default()
-            .guard(&stored.key, stored.mod_revision)
-            .put(&stored.key, &decided)
-            .audit(&browser.acting(caller), act, &target, &decided.client_id);
-        self.commit(commit).await?;
+        let act = match decision {
+            Decision::Approve => "device.approve",
+            Decision::Deny => "device.deny",
+        };
+        let target = format!("device/{}", stored.key.rsplit('/').next().unwrap_or_default());
+        self.commit(commit.audit(&browser.acting(caller), act, &target, &client))
+            .await?;
         tracing::info!(
             user = browser.name().as_str(),
             ?decision,
@@ -246,7 +291,39 @@ impl Aegis {
         Ok(())
     }
 
-    async fn find_device(&self, typed_code: &str) -> Result<Option<(Stored, DeviceRecord)>, StoreError> {
+    /// Describes the pending request with this user code.
+    ///
+    /// # Errors
+    /// 404 for an unknown or expired code, 429 after too many of them from the same address.
+    pub async fn device_summary(&self, typed_code: &str, caller: &Caller) -> Result<DeviceSummary, ApiError> {
+        Ok(match self.pending_device(typed_code, caller).await?.1 {
+            PendingDevice::Cli(record) => DeviceSummary {
+                client: record.client_id,
+                scopes: None,
+                address: record.address,
+            },
+            PendingDevice::Client(record) => DeviceSummary {
+                client: record.client_name.to_string(),
+                scopes: Some(Scopes::parse(&record.scope)),
+                address: Some(record.address),
+            },
+        })
+    }
+
+    async fn pending_device(
+        &self,
+        typed_code: &str,
+        caller: &Caller,
+    ) -> Result<(Stored, PendingDevice), ApiError> {
+        let (failures, address) = (&self.inner.failures, caller.origin.address);
+        super::signin::refuse_when_limited(failures.wait(address, LIMITED, Instant::now()))?;
+        self.find_device(typed_code).await?.ok_or_else(|| {
+            failures.failed(address, LIMITED, Instant::now());
+            unknown_code()
+        })
+    }
+
+    async fn find_device(&self, typed_code: &str) -> Result<Option<(Stored, PendingDevice)>, StoreError> {
         let Some(code) = normalise(typed_code) else {
             return Ok(None);
         };
@@ -254,11 +331,15 @@ impl Aegis {
             return Ok(None);
         };
         let handle = lookup.read::<UserCodeRecord>()?.device;
+        if let Some((stored, record)) = self.client_device(&handle).await? {
+            let open = !record.denied && record.grant.is_none();
+            return Ok(open.then(|| (stored, PendingDevice::Client(Box::new(record)))));
+        }
         let Some(stored) = self.store().get(&device_key(&handle)).await? else {
             return Ok(None);
         };
         let record: DeviceRecord = stored.read()?;
         let open = record.state == DeviceState::Pending && now_ms() < record.end_ms;
-        Ok(open.then_some((stored, record)))
+        Ok(open.then_some((stored, PendingDevice::Cli(record))))
     }
 }

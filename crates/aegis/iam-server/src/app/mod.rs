@@ -1,5 +1,6 @@
 //! What Aegis does, without HTTP.
 
+mod applications;
 mod ask;
 mod assertion;
 mod audit;
@@ -44,7 +45,8 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::server::RequestId;
 use iam_client::{Allowed, Authorizer, OpContext};
 
-pub use device::{Decision, DeviceError};
+pub use authzen::AccessRequest;
+pub use device::{Decision, DeviceError, DeviceSummary};
 pub use exchange::Exchange;
 pub use factor::NewFactor;
 pub use federation::{Departure, Return};
@@ -94,6 +96,7 @@ struct Inner {
     /// The authority that the cluster began with, while this machine trusts it.
     first_authority: Option<AuthorityRecord>,
     upstream: federation::Upstream,
+    openid: openid::State,
     sealer: Arc<Sealer>,
     hashing: signin::Hashing,
     failures: limiter::Limiter,
@@ -133,18 +136,6 @@ impl Aegis {
     #[must_use]
     pub fn settings(&self) -> &Settings {
         &self.inner.settings
-    }
-
-    /// The keys that tokens may be signed with, as a JWKS document.
-    #[must_use]
-    pub fn jwks(&self) -> serde_json::Value {
-        let snapshot = self.inner.authorizer.snapshot();
-        let keys: Vec<_> = snapshot
-            .keys()
-            .iter()
-            .map(iam_authn::token::PublicKey::to_jwk)
-            .collect();
-        serde_json::json!({ "keys": keys })
     }
 
     /// For reads, and for writes that are nobody's act.

@@ -21,7 +21,9 @@ use super::mutate::CATCH_UP;
 use super::signing::new_key;
 use super::{Acting, Aegis, SetupError};
 use crate::seal::SealError;
-use crate::store::openid_records::{BROWSERS, CHAINS, CLIENTS, CODES, ClientRecord, HALF_BROWSERS};
+use crate::store::openid_records::{
+    BROWSERS, CHAINS, CLIENT_DEVICES, CLIENT_OPTIONS, CLIENTS, CODES, ClientRecord, HALF_BROWSERS,
+};
 use crate::store::records::{
     ACCOUNT_KEYS, ACCOUNT_SECRETS, BOOTSTRAP_KEY, BootstrapRecord, DEVICES, FACTORS, PASSKEYS, PASSWORDS,
     ROOT_KEY, RootRecord, SESSIONS, TRAIL_HEAD, USER_CODES, VERSION,
@@ -32,7 +34,7 @@ use crate::store::trust_records::{
 use crate::store::{Commit, FORMAT, StoreError};
 
 /// What says who somebody is and what they may do. A record of that kind under a new prefix belongs here.
-const LASTING: [&str; 12] = [
+const LASTING: [&str; 13] = [
     PUBLIC_PREFIX,
     ROOT_KEY,
     AUTHORITIES_KEY,
@@ -43,17 +45,19 @@ const LASTING: [&str; 12] = [
     ACCOUNT_SECRETS,
     ACCOUNT_KEYS,
     CLIENTS,
+    CLIENT_OPTIONS,
     PROVIDERS,
     LINKS,
 ];
 /// What people get again by signing in.
-const SIGN_INS: [&str; 7] = [
+const SIGN_INS: [&str; 8] = [
     SESSIONS,
     BROWSERS,
     HALF_BROWSERS,
     CODES,
     CHAINS,
     DEVICES,
+    CLIENT_DEVICES,
     USER_CODES,
 ];
 /// What the file is sealed for.

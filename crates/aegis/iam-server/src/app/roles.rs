@@ -3,10 +3,8 @@
 use std::collections::BTreeSet;
 
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::{DenyId, PrincipalId, RoleId};
-use iam_authz::{
-    ACTIONS, Cap, Change, CustomRole, Deny, Node, ResourceRef, Role, Subject, World, action, visible,
-};
+use hearth_types::{DenyId, Name, PrincipalId, RoleId};
+use iam_authz::{Cap, Change, CustomRole, Deny, Node, ResourceRef, Role, Subject, World, action, visible};
 use iam_client::wire::{Boundary, DenyView, Limit, NewDeny, NewRole, RoleChange, RoleView};
 use iam_client::{Denied, OpContext, Snapshot};
 use uuid::Uuid;
@@ -29,28 +27,46 @@ const MAX_ROLES: usize = 1000;
 const MAX_DENIES: usize = 1000;
 
 fn no_action(name: &str) -> ApiError {
-    invalid(format!("unknown permission `{name}`"))
-        .hint("the role `admin` in `hearth iam role list` has them all")
+    invalid(format!("unknown permission `{name}`")).hint(
+        "the role `admin` in `hearth iam role list` has them all; `hearth iam application set` defines more",
+    )
 }
 
-fn known_actions(names: &[String]) -> Result<BTreeSet<&'static str>, ApiError> {
-    let known = |name: &String| {
-        action(name)
-            .map(|action| action.name)
-            .ok_or_else(|| no_action(name))
-    };
-    let actions: BTreeSet<_> = names.iter().map(known).collect::<Result<_, _>>()?;
-    if actions.is_empty() {
+/// The role with exactly these permissions.
+pub(super) fn with_actions(
+    world: &World,
+    (name, owner): (&Name, Node),
+    names: &[String],
+) -> Result<CustomRole, ApiError> {
+    if names.is_empty() {
         return Err(invalid("a role requires at least one permission"));
     }
-    Ok(actions)
+    let (mut actions, mut application_actions) = (BTreeSet::new(), BTreeSet::new());
+    for name in names {
+        match action(name) {
+            Some(action) => actions.insert(action.name),
+            None if world.is_application_action(name) => application_actions.insert(name.clone()),
+            None => return Err(no_action(name)),
+        };
+    }
+    Ok(CustomRole {
+        name: name.clone(),
+        owner,
+        actions,
+        application_actions,
+    })
 }
 
 fn role_view(snapshot: &Snapshot, role: &CustomRole) -> RoleView {
     RoleView {
         name: role.name.to_string(),
         description: format!("made on {}", place_path(snapshot, &role.owner)),
-        actions: role.actions.iter().map(|&name| name.to_owned()).collect(),
+        actions: role
+            .actions
+            .iter()
+            .map(|&name| name.to_owned())
+            .chain(role.application_actions.iter().cloned())
+            .collect(),
         owner: Some(place_path(snapshot, &role.owner)),
     }
 }
@@ -106,7 +122,7 @@ pub(super) fn checked_deny(snapshot: &Snapshot, id: DenyId, new: &NewDeny) -> Re
             actions: vec![pattern.clone()],
             ..deny.clone()
         };
-        if !ACTIONS.iter().any(|action| alone.covers(action.name)) {
+        if !snapshot.world().action_names().any(|action| alone.covers(action)) {
             let message = format!("`{pattern}` matches no permission that a deny policy can deny");
             return Err(invalid(message).hint("use a permission, service.kind.*, service.* or *"));
         }
@@ -128,7 +144,12 @@ impl Aegis {
         let built_in = |role: Role| RoleView {
             name: role.to_string(),
             description: role.description().to_owned(),
-            actions: role.actions().map(|action| action.name.to_owned()).collect(),
+            actions: snapshot
+                .world()
+                .role_actions(role.into())
+                .into_iter()
+                .map(str::to_owned)
+                .collect(),
             owner: None,
         };
         let actor = context.actor();
@@ -170,11 +191,7 @@ impl Aegis {
             if !matches!(owner, Node::Root | Node::Organisation(_)) {
                 return Err(invalid("a role must be owned by the root or by an organisation"));
             }
-            let role = CustomRole {
-                name: new.name.clone(),
-                owner,
-                actions: known_actions(&new.actions)?,
-            };
+            let role = with_actions(snapshot.world(), (&new.name, owner), &new.actions)?;
             let change = Change::PutRole(id, role.clone());
             judge(context, snapshot, &change, place_denied(on))?;
             let world = snapshot.world();
@@ -238,10 +255,7 @@ impl Aegis {
     ) -> Result<Revised<RoleView>, ApiError> {
         self.mutate(context, |snapshot| {
             let (id, old) = Self::seen_role(context, snapshot, name)?;
-            let role = CustomRole {
-                actions: known_actions(&wanted.actions)?,
-                ..old.clone()
-            };
+            let role = with_actions(snapshot.world(), (&old.name, old.owner), &wanted.actions)?;
             let change = Change::PutRole(id, role.clone());
             judge(context, snapshot, &change, ApiError::from)?;
             Ok(Plan {

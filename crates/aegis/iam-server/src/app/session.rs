@@ -312,7 +312,8 @@ impl Aegis {
                     .await?;
                 return Err(SessionError::Ended);
             }
-            if self.current(record.principal, record.epoch)?.is_none() {
+            let lacks_mfa = record.mfa_at.is_none() && self.requires_mfa(record.principal);
+            if self.current(record.principal, record.epoch)?.is_none() || lacks_mfa {
                 self.end_session(&stored, &record, "session.end-revoked", caller)
                     .await?;
                 return Err(SessionError::Ended);
@@ -354,7 +355,7 @@ impl Aegis {
         record: &SessionRecord,
         act: &'static str,
         caller: &Caller,
-    ) -> Result<(), SessionError> {
+    ) -> Result<(), StoreError> {
         let subject = Subject::User(record.principal);
         let by = Acting::principal(&subject, "", caller);
         let target = stored.key.trim_start_matches(crate::store::records::SESSIONS);
@@ -372,7 +373,7 @@ impl Aegis {
     ///
     /// # Errors
     /// Only when the store does not answer.
-    pub async fn revoke(&self, token: &str, caller: &Caller) -> Result<(), SessionError> {
+    pub async fn revoke(&self, token: &str, caller: &Caller) -> Result<(), StoreError> {
         let Ok(given) = Secret::parse(SecretKind::Refresh, token) else {
             return Ok(());
         };

@@ -123,6 +123,7 @@ impl Aegis {
                 signing: Signing::read(&secrets.sealer, &root)?,
                 first_authority,
                 upstream: super::federation::Upstream::default(),
+                openid: super::openid::State::default(),
                 sealer: secrets.sealer.clone(),
                 hashing: Hashing::default(),
                 failures: limiter::Limiter::default(),

@@ -137,13 +137,12 @@ impl Aegis {
             SignInKind::Program => chain_key(id),
         };
         let detail = format!("of user/{person} {}", one.program);
-        let commit = Commit::default().delete(key).audit(
-            by,
-            "session.end",
-            &format!("session/{id}"),
-            detail.trim_end(),
-        );
+        let commit = self
+            .with_logout_of_chain(Commit::default().delete(key), id)
+            .await?
+            .audit(by, "session.end", &format!("session/{id}"), detail.trim_end());
         self.commit(commit).await?;
+        self.notify_session_ended();
         self.inner.metrics.session_ended("session.end");
         Ok(())
     }

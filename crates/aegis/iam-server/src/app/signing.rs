@@ -210,6 +210,6 @@ impl Aegis {
             .0
             .write()
             .unwrap_or_else(PoisonError::into_inner) = Arc::new(keys);
-        Ok(())
+        self.tend_rsa_keys().await
     }
 }

@@ -2,7 +2,8 @@
 
 use super::{Aegis, now_ms};
 use crate::store::openid_records::{
-    BROWSERS, BrowserRecord, CHAINS, CODES, ChainRecord, CodeRecord, HALF_BROWSERS,
+    BROWSERS, BrowserRecord, CHAINS, CLIENT_DEVICES, CODES, ChainRecord, ClientDeviceRecord, CodeRecord,
+    HALF_BROWSERS,
 };
 use crate::store::records::{
     ASSERTIONS, AssertionRecord, DEVICES, DeviceRecord, SESSIONS, SessionRecord, user_code_key,
@@ -57,16 +58,19 @@ impl Aegis {
                 ended(&stored);
             }
         }
+        let mut device_ended = |stored: &Stored, user_code: &str, end_ms: u64| {
+            if now >= end_ms {
+                let commit = Commit::default().guard(&stored.key, stored.mod_revision);
+                commits.push(commit.delete(&stored.key).delete(user_code_key(user_code)));
+            }
+        };
         for stored in self.store().list(DEVICES).await? {
             let record: DeviceRecord = stored.read()?;
-            if now >= record.end_ms {
-                let commit = Commit::default().guard(&stored.key, stored.mod_revision);
-                commits.push(
-                    commit
-                        .delete(&stored.key)
-                        .delete(user_code_key(&record.user_code)),
-                );
-            }
+            device_ended(&stored, &record.user_code, record.end_ms);
+        }
+        for stored in self.store().list(CLIENT_DEVICES).await? {
+            let record: ClientDeviceRecord = stored.read()?;
+            device_ended(&stored, &record.user_code, record.end_ms);
         }
         let mut swept = self.sweep_assertions(now).await?;
         for commit in commits.into_iter().take(MAX_SWEPT) {

@@ -15,7 +15,10 @@ pub use memory::MemoryStore;
 /// Most records that one listing reads.
 pub const MAX_LISTED: usize = 1000;
 
-pub(crate) const FORMAT: Format = Format::new("the Aegis record", records::VERSION);
+/// The version of a record with restrictions that builds which read only version 1 would ignore.
+pub const RESTRICTED_VERSION: u32 = 2;
+
+pub(crate) const FORMAT: Format = Format::new("the Aegis record", RESTRICTED_VERSION);
 
 /// A store. `Memory` loses everything at the end and serves one process: it is for tests.
 #[derive(Clone, Debug)]
@@ -275,10 +278,10 @@ mod tests {
     fn a_newer_format_is_refused() {
         let stored = Stored {
             key: "/k".to_owned(),
-            value: br#"{"v":2}"#.to_vec(),
+            value: br#"{"v":3}"#.to_vec(),
             mod_revision: 1,
         };
         let error = ApiError::from(stored.read::<serde_json::Value>().unwrap_err());
-        assert!(error.to_string().contains("`/k` has format version 2"), "{error}");
+        assert!(error.to_string().contains("`/k` has format version 3"), "{error}");
     }
 }

@@ -7,8 +7,11 @@ use std::collections::BTreeMap;
 
 use hearth_types::{Name, PrincipalId};
 use iam_authn::SecretHash;
+use iam_client::wire::IdTokenAlgorithm;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
+
+use crate::seal::Sealed;
 
 /// Programs that sign people in here.
 pub const CLIENTS: &str = "/aegis/v1/secret/clients/";
@@ -20,6 +23,26 @@ pub const HALF_BROWSERS: &str = "/aegis/v1/secret/half-browsers/";
 pub const CODES: &str = "/aegis/v1/secret/codes/";
 /// Programs' chains of tokens.
 pub const CHAINS: &str = "/aegis/v1/secret/chains/";
+/// OAuth clients' options, by the client's ID.
+pub const CLIENT_OPTIONS: &str = "/aegis/v1/secret/client-options/";
+/// Device requests of OAuth clients. Older builds would answer one under `devices/` with a session of the cluster.
+pub const CLIENT_DEVICES: &str = "/aegis/v1/secret/client-devices/";
+/// The clients to notify when a browser session ends.
+pub const LOGOUTS: &str = "/aegis/v1/secret/logouts/";
+/// RSA keys, by the ID of the signing key that each accompanies.
+pub const RSA_KEYS: &str = "/aegis/v1/secret/rsa-keys/";
+
+/// The key of a client's options.
+#[must_use]
+pub fn client_options_key(client: Uuid) -> String {
+    format!("{CLIENT_OPTIONS}{client}")
+}
+
+/// The key of a client's part in a browser session.
+#[must_use]
+pub fn logout_key(grant: &Grant) -> String {
+    format!("{LOGOUTS}{}/{}", grant.browser, grant.client)
+}
 
 /// The key of a program.
 #[must_use]
@@ -81,6 +104,52 @@ pub struct ClientRecord {
     pub keys: Vec<String>,
     /// Milliseconds since 1970.
     pub created_ms: u64,
+    /// The groups whose members may sign in; every user may if there are none. Requires version 2.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub allowed_groups: Vec<PrincipalId>,
+    /// Users must have shown a second factor. Requires version 2.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub require_mfa: bool,
+}
+
+/// The settings of a client that an older build can safely ignore. They have a record of their own, which it never rewrites.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientOptionsRecord {
+    /// [`super::records::VERSION`].
+    pub v: u32,
+    /// What signs its ID tokens and logout tokens.
+    pub algorithm: IdTokenAlgorithm,
+    /// Authorization requests must have a code challenge.
+    pub require_pkce: bool,
+    /// Users are not asked for consent.
+    pub first_party: bool,
+    /// It may use the device flow.
+    pub device_flow: bool,
+    /// Its URIs may use `http://` with any host.
+    pub allow_http: bool,
+    /// Origins for CORS besides those of the redirect URIs.
+    pub allowed_origins: Vec<String>,
+    /// Scopes that every request gets, separated by spaces.
+    pub default_scopes: String,
+    /// Where logout tokens are sent.
+    pub backchannel_logout_uri: Option<String>,
+}
+
+/// The options of a client that has no such record: one from before there were options.
+impl Default for ClientOptionsRecord {
+    fn default() -> Self {
+        Self {
+            v: super::records::VERSION,
+            algorithm: IdTokenAlgorithm::Es256,
+            require_pkce: true,
+            first_party: false,
+            device_flow: true,
+            allow_http: false,
+            allowed_origins: Vec::new(),
+            default_scopes: String::new(),
+            backchannel_logout_uri: None,
+        }
+    }
 }
 
 /// How and when a person proved who they are.
@@ -90,6 +159,14 @@ pub struct Proof {
     pub at_s: u64,
     /// As `amr` says it (RFC 8176).
     pub methods: Vec<String>,
+}
+
+impl Proof {
+    /// Whether more than one factor was shown.
+    #[must_use]
+    pub fn is_mfa(&self) -> bool {
+        self.methods.iter().any(|method| method == "mfa")
+    }
 }
 
 /// A browser that is signed in.
@@ -141,7 +218,7 @@ pub struct CodeRecord {
     pub grant: Grant,
     /// The address that it was sent to.
     pub redirect_uri: String,
-    /// Only whoever began can use it (RFC 7636).
+    /// Only whoever began can use it (RFC 7636). Empty for a request without PKCE.
     pub challenge: String,
     /// For the ID token.
     pub nonce: Option<String>,
@@ -166,6 +243,77 @@ pub struct ChainRecord {
     pub idle_end_ms: u64,
     /// When it ends in any case.
     pub end_ms: u64,
+    /// The last rotation. An older build drops it, which only ends the grace period early.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rotation: Option<Rotation>,
+}
+
+/// What lets parallel refreshes with one token all get the same next token.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Rotation {
+    /// Hash of the token that was replaced.
+    pub previous: SecretHash,
+    /// The current token is derived from this and the replaced token.
+    pub salt: [u8; 16],
+    /// End of the grace period.
+    pub until_ms: u64,
+}
+
+/// An OAuth client's device request.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ClientDeviceRecord {
+    /// [`super::records::VERSION`].
+    pub v: u32,
+    /// Hash of the device code.
+    pub code: SecretHash,
+    /// What the user types.
+    pub user_code: String,
+    /// [`ClientRecord::id`].
+    pub client: Uuid,
+    /// The client's name.
+    pub client_name: Name,
+    /// The requested scopes.
+    pub scope: String,
+    /// Maximum seconds since the user last authenticated.
+    pub max_age_s: Option<u64>,
+    /// The device's address.
+    pub address: String,
+    /// When it expires.
+    pub end_ms: u64,
+    /// The user has denied it.
+    pub denied: bool,
+    /// What the user has approved.
+    pub grant: Option<Grant>,
+}
+
+/// A client with a back-channel logout URI that has signed a user in.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct LogoutRecord {
+    /// [`super::records::VERSION`].
+    pub v: u32,
+    /// The client, the user and the browser session.
+    pub grant: Grant,
+    /// The issuer that the client knows.
+    pub issuer: String,
+    /// When the browser session expires.
+    pub session_end_ms: u64,
+    /// The sign-in has ended, and the client must be notified.
+    pub ended: bool,
+    /// Deliveries so far.
+    pub attempts: u32,
+    /// No delivery is attempted before this time.
+    pub retry_ms: u64,
+}
+
+/// An RSA key for ID tokens.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RsaKeyRecord {
+    /// [`super::records::VERSION`].
+    pub v: u32,
+    /// Its ID.
+    pub kid: String,
+    /// The private key (PEM).
+    pub key: Sealed,
 }
 
 /// What a person has let programs know: scopes by [`ClientRecord::id`].

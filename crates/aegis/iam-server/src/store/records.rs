@@ -290,6 +290,9 @@ pub struct DeviceRecord {
     /// Most seconds since the person's sign-in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_age_s: Option<u64>,
+    /// The device's address, for the approval page.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address: Option<String>,
     /// When it ends.
     pub end_ms: u64,
     /// How far it has come.

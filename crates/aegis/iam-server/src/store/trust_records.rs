@@ -75,6 +75,35 @@ pub struct ProviderRecord {
     pub ca: Option<String>,
     /// What Aegis is registered as there.
     pub client: Option<RegistrationRecord>,
+    /// Its multi-factor authentication counts here. An older build that ignores this only asks for more.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub trust_mfa: bool,
+    /// How its claims are used. Requires version 2.
+    #[serde(default, skip_serializing_if = "ClaimRules::is_default")]
+    pub rules: ClaimRules,
+}
+
+/// What Aegis requests from a provider, and what follows from its claims.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClaimRules {
+    /// Values of `acr` that mean multi-factor authentication.
+    pub mfa_acr_values: Vec<String>,
+    /// A verified email address links a new identity to the user who has it.
+    pub link_by_email: bool,
+    /// Scopes besides the standard ones.
+    pub extra_scopes: Vec<String>,
+    /// The claim with the user's groups, unless it is `groups`.
+    pub groups_claim: Option<String>,
+    /// Values of that claim, each with a group here.
+    pub group_mappings: Vec<(String, PrincipalId)>,
+}
+
+impl ClaimRules {
+    /// Whether nothing is set.
+    #[must_use]
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// What Aegis is registered as at another issuer.

@@ -23,8 +23,15 @@ const MAX_SUB: usize = 255;
 /// The permissions for users and for service accounts.
 const CHANGE: [&str; 2] = ["iam.user.update", "iam.serviceaccount.update"];
 
+pub(super) fn is_sub(text: &str) -> bool {
+    (1..=MAX_SUB).contains(&text.len()) && !text.contains(char::is_control)
+}
+
 impl Aegis {
-    async fn links_of(&self, holder: PrincipalId) -> Result<Vec<(Stored, LinkRecord)>, StoreError> {
+    pub(super) async fn links_of(
+        &self,
+        holder: PrincipalId,
+    ) -> Result<Vec<(Stored, LinkRecord)>, StoreError> {
         let mut links = Vec::new();
         for stored in self.store().list(LINKS).await? {
             let record: LinkRecord = stored.read()?;
@@ -57,9 +64,9 @@ impl Aegis {
     pub async fn create_link(&self, context: &OpContext, link: &Link) -> Result<Revised<()>, ApiError> {
         let (holder, id) =
             self.checked_principal(context, &self.authorizer().snapshot(), &link.subject, CHANGE)?;
-        if !(1..=MAX_SUB).contains(&link.sub.len()) || link.sub.contains('*') {
+        if !is_sub(&link.sub) || link.sub.contains('*') {
             return Err(invalid(format!(
-                "`sub` must have 1 to {MAX_SUB} bytes and no wildcard"
+                "`sub` must have 1 to {MAX_SUB} bytes and no wildcard or control character"
             )));
         }
         let account = matches!(holder, Subject::ServiceAccount(_)).then_some(id);

@@ -1,15 +1,21 @@
 //! Other issuers: people sign in there, and workloads bring tokens from there (decision 0064).
 //!
-//! Who somebody is here is decided by a link from the issuer's `sub` alone, never by a name or a mail address that its tokens carry.
+//! Who somebody is here is decided by a link from the issuer's `sub` alone, never by a name that its tokens carry. A verified
+//! email address creates a link only where an administrator has turned that on.
 
+mod accounts;
+mod claims;
 mod links;
 mod people;
+mod settings;
 mod upstream;
 mod workloads;
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
-use iam_client::wire::{NewProvider, ProviderClient, ProviderView, VM_PROVIDER};
+use iam_client::wire::{
+    IdentityProvider, IdentityProviderSpec, ProviderClient, ProviderSettings, ProviderView, VM_PROVIDER,
+};
 use iam_client::{OpContext, ResourceRef};
 use uuid::Uuid;
 
@@ -17,11 +23,12 @@ use super::changes::refuse_ordinary_token;
 use super::paths::no_such;
 use super::{Acting, Aegis, Revised, invalid};
 use crate::store::records::VERSION;
-use crate::store::trust_records::{LINKS, PROVIDERS, ProviderRecord, RegistrationRecord};
+use crate::store::trust_records::{ClaimRules, LINKS, PROVIDERS, ProviderRecord, RegistrationRecord};
 use crate::store::{Commit, StoreError, Stored};
 pub use people::{Departure, Return};
-pub(super) use upstream::Upstream;
+pub(super) use upstream::{Upstream, http_client};
 
+const SET: &str = "iam.provider.set";
 /// Most providers.
 const MAX_PROVIDERS: usize = 32;
 /// What their clients' secrets are sealed for.
@@ -49,19 +56,17 @@ impl Aegis {
         format!("{issuer}/federation/{}/callback", provider.name)
     }
 
-    fn provider_view(&self, provider: &ProviderRecord) -> ProviderView {
-        ProviderView {
+    fn provider_view(&self, provider: &ProviderRecord) -> IdentityProvider {
+        let view = ProviderView {
             name: provider.name.clone(),
             issuer: provider.issuer.clone(),
             redirect_uri: provider
                 .client
                 .as_ref()
                 .map(|_| Self::redirect_uri(&self.settings().public_url, provider)),
-            creates_users: provider
-                .client
-                .as_ref()
-                .is_some_and(|client| client.creates_users),
-        }
+            creates_users: provider.creates_users(),
+        };
+        IdentityProvider::new(view, provider.settings(&self.authorizer().snapshot()))
     }
 
     /// Reads again which providers the sign-in page offers.
@@ -79,7 +84,7 @@ impl Aegis {
     ///
     /// # Errors
     /// 403.
-    pub async fn providers(&self, context: &OpContext) -> Result<Vec<ProviderView>, ApiError> {
+    pub async fn providers(&self, context: &OpContext) -> Result<Vec<IdentityProvider>, ApiError> {
         context.check("iam.provider.list", &ResourceRef::Root)?;
         Ok(self
             .provider_records()
@@ -93,7 +98,7 @@ impl Aegis {
     ///
     /// # Errors
     /// 403, 404.
-    pub async fn get_provider(&self, context: &OpContext, name: &str) -> Result<ProviderView, ApiError> {
+    pub async fn get_provider(&self, context: &OpContext, name: &str) -> Result<IdentityProvider, ApiError> {
         context.check("iam.provider.list", &ResourceRef::Root)?;
         Ok(self.provider_view(&self.provider(name).await?))
     }
@@ -107,10 +112,9 @@ impl Aegis {
         &self,
         context: &OpContext,
         name: &str,
-        new: NewProvider,
-    ) -> Result<Revised<ProviderView>, ApiError> {
-        const ACTION: &str = "iam.provider.set";
-        context.check(ACTION, &ResourceRef::Root)?;
+        new: IdentityProviderSpec,
+    ) -> Result<Revised<IdentityProvider>, ApiError> {
+        context.check(SET, &ResourceRef::Root)?;
         refuse_ordinary_token(context)?;
         let name: Name = name
             .parse()
@@ -136,9 +140,11 @@ impl Aegis {
         }
         let key = format!("{PROVIDERS}{name}");
         let stored = self.store().get(&key).await?;
-        let id = match stored.as_ref().map(Stored::read::<ProviderRecord>).transpose()? {
-            None => Uuid::now_v7(),
-            Some(before) if before.issuer == new.issuer && before.ca == new.ca => before.id,
+        let (id, trust_mfa, rules) = match stored.as_ref().map(Stored::read::<ProviderRecord>).transpose()? {
+            None => (Uuid::now_v7(), true, ClaimRules::default()),
+            Some(before) if before.issuer == new.issuer && before.ca == new.ca => {
+                (before.id, before.trust_mfa, before.rules)
+            }
             Some(_) => {
                 let message = format!("`{name}` already exists with a different issuer or CA");
                 return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
@@ -149,27 +155,62 @@ impl Aegis {
             .client
             .map(|client| self.registration(context, client))
             .transpose()?;
-        let record = ProviderRecord {
+        let mut record = ProviderRecord {
             v: VERSION,
             id,
             name,
             issuer: new.issuer,
             ca: new.ca,
             client,
+            trust_mfa,
+            rules,
         };
+        record.apply(context, &self.authorizer().snapshot(), &new.settings)?;
         upstream::discover(&record)
             .await
             .map_err(|error| ApiError::new(ErrorKind::FailedPrecondition, error.message))?;
-        let commit = Commit::default()
-            .guard(&key, stored.map_or(0, |stored| stored.mod_revision))
-            .put(&key, &record);
+        let revision = stored.map_or(0, |stored| stored.mod_revision);
+        self.save_provider(context, &record, revision, &new.settings)
+            .await
+    }
+
+    /// Changes a provider's settings.
+    ///
+    /// # Errors
+    /// 400, 404; 401 with an ordinary token; 403, also for a mapping to a group whose permissions the caller lacks.
+    pub async fn update_provider(
+        &self,
+        context: &OpContext,
+        name: &str,
+        settings: &ProviderSettings,
+    ) -> Result<Revised<IdentityProvider>, ApiError> {
+        context.check(SET, &ResourceRef::Root)?;
+        refuse_ordinary_token(context)?;
+        let stored = self.store().get(&format!("{PROVIDERS}{name}")).await?;
+        let stored = stored.ok_or_else(|| no_such("provider", name))?;
+        let mut record: ProviderRecord = stored.read()?;
+        record.apply(context, &self.authorizer().snapshot(), settings)?;
+        self.save_provider(context, &record, stored.mod_revision, settings)
+            .await
+    }
+
+    async fn save_provider(
+        &self,
+        context: &OpContext,
+        record: &ProviderRecord,
+        read_at: i64,
+        changed: &ProviderSettings,
+    ) -> Result<Revised<IdentityProvider>, ApiError> {
+        let key = format!("{PROVIDERS}{}", record.name);
+        let commit = Commit::default().guard(&key, read_at).put(&key, record);
         let target = format!("provider/{}", record.name);
+        let detail = format!("{} with {}", record.issuer, serde_json::json!(changed));
         let revision = self
-            .commit(commit.audit(&Acting::of(context), ACTION, &target, &record.issuer))
+            .commit(commit.audit(&Acting::of(context), SET, &target, &detail))
             .await?;
         self.tend_providers().await?;
         Ok(Revised {
-            value: self.provider_view(&record),
+            value: self.provider_view(record),
             revision,
         })
     }

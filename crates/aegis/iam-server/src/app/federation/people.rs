@@ -7,27 +7,23 @@ use std::time::Instant;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::{Name, PrincipalId};
-use iam_authn::federation::Vouched;
+use iam_authn::assertion::unverified_claims;
 use iam_authn::pkce;
 use iam_authn::redirect::{encode, with_parameters};
-use iam_authz::Subject;
-use iam_client::records::principal_key;
 use serde::{Deserialize, Serialize};
-use uuid::Uuid;
+use serde_json::{Map, Value};
 
 use super::SEALED_FOR;
-use super::upstream::fetch;
-use crate::app::mutate::Plan;
+use super::claims::Claims;
+use super::links::is_sub;
+use super::upstream::{Endpoints, fetch};
 use crate::app::openid::{Browser, SignedIn};
 use crate::app::paths::no_such;
-use crate::app::setup::user_record;
-use crate::app::signin::{find_user, refuse_when_limited};
-use crate::app::{Acting, Aegis, Caller, now_ms, random};
+use crate::app::signin::refuse_when_limited;
+use crate::app::{Aegis, Caller, now_ms, random};
 use crate::seal::SealError;
 use crate::store::Commit;
-use crate::store::records::VERSION;
-use crate::store::trust_records::{LinkRecord, ProviderRecord, RegistrationRecord, link_key};
+use crate::store::trust_records::{ProviderRecord, RegistrationRecord};
 
 /// So long may a person be away, in seconds.
 const AWAY_S: u64 = 600;
@@ -55,6 +51,15 @@ pub struct Departure {
 pub struct Return {
     state: Option<String>,
     code: Option<String>,
+    error: Option<String>,
+    iss: Option<String>,
+}
+
+/// A verified ID token, and the access token that came with it.
+struct Identity {
+    sub: String,
+    id_token: Map<String, Value>,
+    access_token: Option<String>,
 }
 
 /// The cookie, before it is sealed for its provider.
@@ -67,7 +72,7 @@ struct Journey {
     begun_s: u64,
 }
 
-fn refused(message: impl Into<String>) -> ApiError {
+pub(super) fn refused(message: impl Into<String>) -> ApiError {
     ApiError::new(ErrorKind::Unauthenticated, message)
 }
 
@@ -76,6 +81,26 @@ fn client_of(provider: &ProviderRecord) -> Result<&RegistrationRecord, ApiError>
         .client
         .as_ref()
         .ok_or_else(|| no_such("provider", provider.name.as_str()))
+}
+
+/// Some providers reject a scope that they do not know.
+fn scopes(provider: &ProviderRecord, endpoints: &Endpoints) -> String {
+    let offers = |scope: &str| {
+        endpoints
+            .scopes_supported
+            .as_ref()
+            .map(|all| all.iter().any(|one| one == scope))
+    };
+    let mut scopes = vec!["openid", "profile"];
+    scopes.extend(offers("email").unwrap_or(true).then_some("email"));
+    let maps_groups = !provider.rules.group_mappings.is_empty();
+    scopes.extend((maps_groups && offers("groups").unwrap_or(false)).then_some("groups"));
+    for scope in &provider.rules.extra_scopes {
+        if !scopes.contains(&scope.as_str()) {
+            scopes.push(scope);
+        }
+    }
+    scopes.join(" ")
 }
 
 impl Aegis {
@@ -101,7 +126,7 @@ impl Aegis {
                 ("response_type", "code"),
                 ("client_id", &client.id),
                 ("redirect_uri", &Self::redirect_uri(self.issuer(), &provider)),
-                ("scope", "openid profile"),
+                ("scope", &scopes(&provider, &published.endpoints)),
                 ("state", &journey.state),
                 ("nonce", &journey.nonce),
                 ("max_age", &MAX_AGE_S.to_string()),
@@ -138,15 +163,31 @@ impl Aegis {
             .filter(|journey| brought.state.as_ref() == Some(&journey.state));
         let journey =
             journey.ok_or_else(|| refused("this sign-in has expired or was not started in this browser"))?;
-        let code = brought
-            .code
-            .as_deref()
-            .ok_or_else(|| refused(format!("`{}` did not sign you in", provider.name)))?;
+        // RFC 9207.
+        if brought
+            .iss
+            .as_ref()
+            .is_some_and(|issuer| *issuer != provider.issuer)
+        {
+            return Err(refused(format!("this response is not from `{}`", provider.name)));
+        }
+        let code = brought.code.as_deref().ok_or_else(|| {
+            let error = brought.error.as_deref().unwrap_or("no code");
+            refused(format!("`{}` did not sign you in ({error:.60})", provider.name))
+        })?;
         let (failures, address) = (&self.inner.failures, caller.origin.address);
         refuse_when_limited(failures.wait(address, LIMITED, Instant::now()))?;
-        let said = self.redeem(&provider, code, &journey).await;
-        let said = said.inspect_err(|_| failures.failed(address, LIMITED, Instant::now()))?;
-        let principal = self.linked_user(&provider, &said, caller).await?;
+        let identity = self.redeem(&provider, code, &journey).await;
+        let identity = identity.inspect_err(|_| failures.failed(address, LIMITED, Instant::now()))?;
+        let linked = self.linked_user(&provider, &identity.sub).await?;
+        let claims = self.claims(&provider, &identity, linked.is_none()).await?;
+        let principal = match linked {
+            Some(principal) => principal,
+            None => {
+                self.link_identity(&provider, &identity.sub, &claims, caller)
+                    .await?
+            }
+        };
         let epoch = self
             .authorizer()
             .snapshot()
@@ -155,11 +196,58 @@ impl Aegis {
             .map(|one| one.epoch);
         let person = self.current(principal, epoch.unwrap_or_default())?;
         let person = person.ok_or_else(|| refused("this account is disabled"))?;
+        self.sync_user(&provider, principal, &claims, caller).await?;
         let how = format!("by the provider {}", provider.name);
-        let signed_in = self
-            .after_first_factor(principal, &person, ("fed", &how), before, caller)
-            .await?;
+        let signed_in = if provider.trust_mfa && claims.is_mfa(&provider.rules) {
+            let (user, how) = ((principal, &person), format!("{how}, with its second factor"));
+            let started =
+                self.start_session(user, (&["fed", "mfa"], &how), before, Commit::default(), caller);
+            SignedIn::Wholly(started.await?)
+        } else {
+            self.after_first_factor(principal, &person, ("fed", &how), before, caller)
+                .await?
+        };
         Ok((signed_in, journey.then))
+    }
+
+    /// Adds the provider's userinfo, where OpenID Connect Core section 5.4 puts the profile.
+    async fn claims(
+        &self,
+        provider: &ProviderRecord,
+        identity: &Identity,
+        is_new: bool,
+    ) -> Result<Claims, ApiError> {
+        let mut claims = Claims {
+            id_token: identity.id_token.clone(),
+            ..Claims::default()
+        };
+        let published = self.inner.upstream.published(provider).await?;
+        let Some((url, token)) = published
+            .endpoints
+            .userinfo_endpoint
+            .as_ref()
+            .zip(identity.access_token.as_ref())
+        else {
+            return Ok(claims);
+        };
+        let rules = &provider.rules;
+        let decides =
+            !rules.group_mappings.is_empty() || is_new && (provider.creates_users() || rules.link_by_email);
+        match fetch::<Map<String, Value>>(published.http.get(url).bearer_auth(token)).await {
+            // Section 5.3.2.
+            Ok(userinfo) if userinfo.get("sub").is_none_or(|sub| *sub != identity.sub) => {
+                return Err(refused(format!(
+                    "the userinfo from `{}` is about another user",
+                    provider.name
+                )));
+            }
+            Ok(userinfo) => claims.userinfo = userinfo,
+            Err(error) if decides => return Err(error),
+            Err(error) => {
+                tracing::warn!(provider = %provider.name, %error, "cannot read userinfo; using the ID token")
+            }
+        }
+        Ok(claims)
     }
 
     fn journey(&self, provider: &ProviderRecord, cookie: &str) -> Option<Journey> {
@@ -176,10 +264,11 @@ impl Aegis {
         provider: &ProviderRecord,
         code: &str,
         journey: &Journey,
-    ) -> Result<Vouched, ApiError> {
+    ) -> Result<Identity, ApiError> {
         #[derive(Deserialize)]
         struct Tokens {
             id_token: String,
+            access_token: Option<String>,
         }
         let client = client_of(provider)?;
         let secret = self
@@ -188,20 +277,29 @@ impl Aegis {
             .open(SEALED_FOR, &client.secret)
             .map_err(|error| ApiError::internal("reading the secret", error))?;
         let published = self.inner.upstream.published(provider).await?;
-        let request = published
-            .http
-            .post(&published.endpoints.token_endpoint)
-            .basic_auth(
-                encode(&client.id),
-                Some(encode(&String::from_utf8_lossy(&secret))),
-            )
-            .form(&[
-                ("grant_type", "authorization_code"),
-                ("code", code),
-                ("redirect_uri", &Self::redirect_uri(self.issuer(), provider)),
-                ("code_verifier", &journey.verifier),
-            ]);
-        let tokens: Tokens = fetch(request).await?;
+        let (secret, redirect_uri) = (
+            String::from_utf8_lossy(&secret),
+            Self::redirect_uri(self.issuer(), provider),
+        );
+        let mut form = vec![
+            ("grant_type", "authorization_code"),
+            ("code", code),
+            ("redirect_uri", &redirect_uri),
+            ("code_verifier", &journey.verifier),
+        ];
+        let mut request = published.http.post(&published.endpoints.token_endpoint);
+        let methods = published
+            .endpoints
+            .token_endpoint_auth_methods_supported
+            .as_deref()
+            .unwrap_or_default();
+        let offers = |method: &str| methods.iter().any(|one| one == method);
+        if offers("client_secret_post") && !offers("client_secret_basic") {
+            form.extend([("client_id", client.id.as_str()), ("client_secret", &secret)]);
+        } else {
+            request = request.basic_auth(encode(&client.id), Some(encode(&secret)));
+        }
+        let tokens: Tokens = fetch(request.form(&form)).await?;
         let said = self
             .inner
             .upstream
@@ -209,71 +307,21 @@ impl Aegis {
             .await?;
         // Twice the age, for clocks that differ.
         let is_recent = |at_s: u64| journey.begun_s.saturating_sub(at_s) <= 2 * MAX_AGE_S;
-        said.filter(|said| {
-            said.nonce.as_ref() == Some(&journey.nonce) && said.auth_time.is_none_or(is_recent)
-        })
-        .ok_or_else(|| {
+        let said = said.filter(|said| {
+            said.nonce.as_ref() == Some(&journey.nonce)
+                && said.auth_time.is_none_or(is_recent)
+                && is_sub(&said.sub)
+        });
+        let (said, id_token) = said.zip(unverified_claims(&tokens.id_token)).ok_or_else(|| {
             refused(format!(
                 "the response from `{}` does not match this sign-in",
                 provider.name
             ))
+        })?;
+        Ok(Identity {
+            sub: said.sub,
+            id_token,
+            access_token: tokens.access_token,
         })
     }
-
-    /// Who the person is here: a new user, where the provider makes them.
-    async fn linked_user(
-        &self,
-        provider: &ProviderRecord,
-        said: &Vouched,
-        caller: &Caller,
-    ) -> Result<PrincipalId, ApiError> {
-        let key = link_key(provider.id, &said.sub, None);
-        if let Some(stored) = self.store().get(&key).await? {
-            return Ok(stored.read::<LinkRecord>()?.principal);
-        }
-        let unlinked = || {
-            refused(format!(
-                "you have no account here; ask an administrator to link one to `{}` of `{}`",
-                said.sub, provider.name
-            ))
-        };
-        let wanted = said.preferred_username.as_deref().and_then(name_for);
-        let creates_users = client_of(provider)?.creates_users;
-        let name = wanted.filter(|_| creates_users).ok_or_else(unlinked)?;
-        let principal = PrincipalId::from_uuid(Uuid::now_v7());
-        let link = LinkRecord {
-            v: VERSION,
-            provider: provider.name.to_string(),
-            sub: said.sub.clone(),
-            principal,
-        };
-        let by = Acting::principal(&Subject::User(principal), name.as_str(), caller);
-        let made = self.mutate_as(&by, |snapshot| {
-            if find_user(snapshot, name.as_str()).is_some() {
-                return Err(unlinked());
-            }
-            Ok(Plan {
-                value: principal,
-                commit: Commit::default()
-                    .guard(&key, 0)
-                    .put(&key, &link)
-                    .put(principal_key(principal), &user_record(&name)),
-                action: "iam.user.create",
-                target: format!("user/{principal}"),
-                detail: format!("{name}, who is {} of {}", said.sub, provider.name),
-            })
-        });
-        Ok(made.await?.value)
-    }
-}
-
-/// `ada-lovelace` for `Ada.Lovelace@example.org`.
-fn name_for(preferred: &str) -> Option<Name> {
-    preferred
-        .split('@')
-        .next()?
-        .to_ascii_lowercase()
-        .replace(['.', '_'], "-")
-        .parse()
-        .ok()
 }

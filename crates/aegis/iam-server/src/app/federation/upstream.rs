@@ -41,6 +41,9 @@ pub(super) struct Endpoints {
     pub(super) authorization_endpoint: String,
     #[serde(default)]
     pub(super) token_endpoint: String,
+    pub(super) userinfo_endpoint: Option<String>,
+    pub(super) scopes_supported: Option<Vec<String>>,
+    pub(super) token_endpoint_auth_methods_supported: Option<Vec<String>>,
 }
 
 /// What an issuer has published.
@@ -169,14 +172,17 @@ pub(super) async fn discover(provider: &ProviderRecord) -> Result<Published, Api
     })
 }
 
-fn client(ca: Option<&str>) -> reqwest::Result<reqwest::Client> {
+/// For requests to other servers: direct, and without following redirects.
+pub(in crate::app) fn http_client() -> reqwest::ClientBuilder {
     // Fails when there is one already, which is as good.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
-    let mut builder = reqwest::Client::builder()
-        .https_only(true)
+    reqwest::Client::builder()
         .redirect(reqwest::redirect::Policy::none())
         .no_proxy()
-        .timeout(TIMEOUT);
+}
+
+fn client(ca: Option<&str>) -> reqwest::Result<reqwest::Client> {
+    let mut builder = http_client().https_only(true).timeout(TIMEOUT);
     if let Some(ca) = ca {
         builder = builder.tls_certs_only(reqwest::Certificate::from_pem_bundle(ca.as_bytes())?);
     }

@@ -5,14 +5,17 @@ use std::time::Duration;
 
 use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
+use iam_authn::assertion::claimed_client;
 use iam_authn::{Secret, SecretKind, pkce, redirect};
 use serde::Deserialize;
 use utoipa::IntoParams;
 use uuid::Uuid;
 
-use super::{Browser, Scopes};
+use super::client_settings::AccessError;
+use super::origins::origin_of;
+use super::{Browser, Client, Scopes};
 use crate::app::{Aegis, Caller, ms, now_ms, random};
-use crate::store::openid_records::{ClientRecord, CodeRecord, ConsentsRecord, Grant, code_key, consents_key};
+use crate::store::openid_records::{ClientRecord, CodeRecord, ConsentsRecord, code_key, consents_key};
 use crate::store::records::VERSION;
 use crate::store::{Commit, StoreError};
 
@@ -36,13 +39,13 @@ pub struct AuthorizationRequest {
     pub redirect_uri: String,
     /// Must be `code`.
     pub response_type: String,
-    /// Space-separated: `openid` (required), `profile`, `groups`, `offline_access`.
+    /// Space-separated: `openid`, `profile`, `email`, `groups`, `offline_access`. Without `openid` there is no ID token.
     pub scope: String,
     /// Returned unchanged. At most 2048 bytes.
     pub state: Option<String>,
     /// Returned in the ID token. At most 2048 bytes.
     pub nonce: Option<String>,
-    /// The PKCE challenge.
+    /// The PKCE challenge. Required of public clients.
     pub code_challenge: Option<String>,
     /// Must be `S256`.
     pub code_challenge_method: Option<String>,
@@ -50,8 +53,14 @@ pub struct AuthorizationRequest {
     pub prompt: Option<String>,
     /// Maximum seconds since the user last signed in.
     pub max_age: Option<u64>,
-    /// Only `query` is supported.
+    /// `query` (the default) or `form_post`.
     pub response_mode: Option<String>,
+    /// Fills in the username.
+    pub login_hint: Option<String>,
+    /// An earlier ID token. Only its user can complete the request.
+    pub id_token_hint: Option<String>,
+    /// Space-separated. With `2` and without `1`, a second factor is required.
+    pub acr_values: Option<String>,
     /// Not supported.
     pub request: Option<String>,
     /// Not supported.
@@ -63,6 +72,15 @@ pub struct AuthorizationRequest {
 pub enum Next {
     /// Send the browser there.
     Go(String),
+    /// Make the browser post the response to the client (OAuth 2.0 Form Post Response Mode).
+    Post {
+        /// The redirect URI.
+        action: String,
+        /// The response parameters.
+        fields: Vec<(&'static str, String)>,
+    },
+    /// The client requires a second factor, and the user, who has just signed in, has none.
+    SetUpFactor,
     /// The person must sign in first.
     SignIn {
         /// The program's name.
@@ -98,7 +116,7 @@ struct Refusal(&'static str, &'static str);
 /// A request from a program that exists, to an address of it.
 struct Known<'a> {
     request: &'a AuthorizationRequest,
-    client: ClientRecord,
+    client: Client,
 }
 
 impl Known<'_> {
@@ -107,6 +125,46 @@ impl Known<'_> {
             .prompt
             .as_deref()
             .is_some_and(|prompt| prompt.split(' ').any(|word| word == what))
+    }
+
+    fn posts_response(&self) -> bool {
+        self.request.response_mode.as_deref() == Some("form_post")
+            && origin_of(&self.request.redirect_uri).is_some()
+    }
+
+    fn requests_mfa(&self) -> bool {
+        let accepts = |acr: &str| {
+            self.request
+                .acr_values
+                .iter()
+                .any(|all| all.split(' ').any(|one| one == acr))
+        };
+        accepts("2") && !accepts("1")
+    }
+
+    /// The hint only narrows who can complete the request, so its signature does not matter, and it outlives key rotations.
+    fn is_for(&self, browser: &Browser) -> bool {
+        let hint = self.request.id_token_hint.as_deref();
+        hint.is_none_or(|hint| claimed_client(hint) == Some(browser.principal.to_string()))
+    }
+
+    /// The PKCE challenge; empty if the client may and does omit it (RFC 9700 section 2.1.1).
+    fn challenge(&self) -> Result<&str, Refusal> {
+        let (challenge, method) = (&self.request.code_challenge, &self.request.code_challenge_method);
+        if challenge.is_none() && method.is_none() && !self.client.options.require_pkce {
+            return Ok("");
+        }
+        if method.as_deref() != Some(pkce::METHOD) {
+            return Err(Refusal(
+                "invalid_request",
+                "PKCE is required, with code_challenge_method=S256",
+            ));
+        }
+        let challenge = challenge.as_deref().filter(|text| pkce::is_challenge(text));
+        challenge.ok_or(Refusal(
+            "invalid_request",
+            "the code_challenge is not a valid S256 challenge",
+        ))
     }
 
     /// The challenge, when all parameters are as they must be.
@@ -134,29 +192,23 @@ impl Known<'_> {
             .response_mode
             .as_deref()
             .is_some_and(|mode| mode != "query")
+            && !self.posts_response()
         {
-            return Err(Refusal("invalid_request", "the only response_mode is `query`"));
+            return Err(Refusal(
+                "invalid_request",
+                "the response_mode must be `query`, or `form_post` with an http(s) redirect URI",
+            ));
         }
         let long = |text: &Option<String>| text.as_ref().is_some_and(|text| text.len() > MAX_TEXT);
         if long(&request.nonce) {
             return Err(Refusal("invalid_request", "the nonce is too long"));
         }
-        if request.code_challenge_method.as_deref() != Some(pkce::METHOD) {
-            return Err(Refusal(
-                "invalid_request",
-                "PKCE is required, with code_challenge_method=S256",
-            ));
-        }
-        let challenge = request
-            .code_challenge
+        if request
+            .id_token_hint
             .as_deref()
-            .filter(|text| pkce::is_challenge(text));
-        let challenge = challenge.ok_or(Refusal(
-            "invalid_request",
-            "the code_challenge is not a valid S256 challenge",
-        ))?;
-        if !Scopes::parse(&request.scope).has("openid") {
-            return Err(Refusal("invalid_scope", "the scope must contain `openid`"));
+            .is_some_and(|hint| claimed_client(hint).is_none())
+        {
+            return Err(Refusal("invalid_request", "the id_token_hint is not an ID token"));
         }
         if self.prompts("none") && request.prompt.as_deref() != Some("none") {
             return Err(Refusal(
@@ -164,16 +216,25 @@ impl Known<'_> {
                 "prompt=none cannot be combined with other values",
             ));
         }
-        Ok(challenge)
+        self.challenge()
     }
 
     /// Back to the program, which can tell from `iss` who answers (RFC 9207).
-    fn back(&self, issuer: &str, answer: &[(&str, &str)]) -> Next {
+    fn back(&self, issuer: &str, answer: &[(&'static str, &str)]) -> Next {
         let mut parameters = answer.to_vec();
         if let Some(state) = &self.request.state {
             parameters.push(("state", state));
         }
         parameters.push(("iss", issuer));
+        if self.posts_response() {
+            return Next::Post {
+                action: self.request.redirect_uri.clone(),
+                fields: parameters
+                    .iter()
+                    .map(|&(name, value)| (name, value.to_owned()))
+                    .collect(),
+            };
+        }
         Next::Go(redirect::with_parameters(&self.request.redirect_uri, &parameters))
     }
 
@@ -190,11 +251,11 @@ impl Aegis {
             ApiError::new(ErrorKind::InvalidArgument, message)
                 .hint("the application's administrator can check its settings with `hearth iam client show`")
         };
-        let (_, client) = self
-            .find_client(&request.client_id)
+        let client = self
+            .load_client(&request.client_id)
             .await?
             .ok_or_else(|| wrong("the application that sent you here is not registered"))?;
-        let uris = &client.redirect_uris;
+        let uris = &client.record.redirect_uris;
         if !uris
             .iter()
             .any(|uri| redirect::matches(uri, &request.redirect_uri))
@@ -227,26 +288,51 @@ impl Aegis {
         if step == Step::Refused {
             return Ok(known.refuse(issuer, &Refusal("access_denied", "the user denied the request")));
         }
-        let silent = known.prompts("none");
-        let must_sign_in = step == Step::Begun && (known.prompts("login") || known.prompts("select_account"));
+        let (client, silent) = (&known.client, known.prompts("none"));
+        let login_required = |why| known.refuse(issuer, &Refusal("login_required", why));
+        let sign_in = |why| {
+            let client = client.record.name.to_string();
+            if silent {
+                login_required(why)
+            } else {
+                Next::SignIn { client }
+            }
+        };
+        let forced = known.prompts("login") || known.prompts("select_account") || request.max_age == Some(0);
         let is_recent = |browser: &&Browser| {
             let age = (now_ms() / 1000).saturating_sub(browser.proof.at_s);
-            step >= Step::SignedIn || request.max_age.is_none_or(|most| age <= most)
+            step >= Step::SignedIn || !forced && request.max_age.is_none_or(|most| age <= most)
         };
-        let Some(browser) = browser.filter(|_| !must_sign_in).filter(is_recent) else {
-            return Ok(if silent {
-                known.refuse(issuer, &Refusal("login_required", "the user is not signed in"))
+        let Some(browser) = browser.filter(is_recent) else {
+            return Ok(sign_in("the user is not signed in"));
+        };
+        if !known.is_for(browser) {
+            let why = "another user is signed in than the one in id_token_hint";
+            return Ok(if step == Step::Begun {
+                sign_in(why)
             } else {
-                Next::SignIn {
-                    client: known.client.name.to_string(),
-                }
+                login_required(why)
             });
-        };
-        let scopes = Scopes::parse(&request.scope);
+        }
+        let admitted = client.admits(&self.authorizer().snapshot(), browser.principal, &browser.proof);
+        if admitted == Err(AccessError::NotInGroup) {
+            tracing::info!(user = %browser.name(), client = %client.record.name, "the user is not in an allowed group");
+            let why = "the user is not in a group that may use this application";
+            return Ok(known.refuse(issuer, &Refusal("access_denied", why)));
+        }
+        if admitted.is_err() || known.requests_mfa() && !browser.proof.is_mfa() {
+            return Ok(match step {
+                Step::SignedIn => Next::SetUpFactor,
+                _ => sign_in("the application requires two-factor authentication"),
+            });
+        }
+        let scopes = client.scopes(&request.scope);
+        let is_given =
+            client.options.first_party || self.has_consented(browser, &client.record, scopes).await?;
         if step == Step::Agreed {
-            self.remember_consent(browser, &known.client, scopes, caller)
+            self.remember_consent(browser, &client.record, scopes, caller)
                 .await?;
-        } else if known.prompts("consent") || !self.has_consented(browser, &known.client, scopes).await? {
+        } else if !is_given || known.prompts("consent") {
             return Ok(if silent {
                 known.refuse(
                     issuer,
@@ -254,7 +340,7 @@ impl Aegis {
                 )
             } else {
                 Next::Consent {
-                    client: known.client.name.to_string(),
+                    client: client.record.name.to_string(),
                     redirect_uri: request.redirect_uri.clone(),
                     scopes,
                 }
@@ -276,15 +362,7 @@ impl Aegis {
         let record = CodeRecord {
             v: VERSION,
             code: code.hash(),
-            grant: Grant {
-                client: known.client.id,
-                client_name: known.client.name.clone(),
-                principal: browser.principal,
-                epoch: browser.epoch,
-                proof: browser.proof.clone(),
-                scope: scopes.to_string(),
-                browser: browser.handle.clone(),
-            },
+            grant: browser.grant(&known.client, scopes.to_string()),
             redirect_uri: known.request.redirect_uri.clone(),
             challenge: challenge.to_owned(),
             nonce: known.request.nonce.clone(),

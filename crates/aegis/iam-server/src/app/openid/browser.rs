@@ -11,10 +11,10 @@ use iam_authn::{Secret, SecretKind};
 use iam_authz::{Principal, Subject};
 use uuid::Uuid;
 
-use crate::app::{Acting, Aegis, Caller, Origin, ShownPasskey, ms, now_ms, random};
-use crate::store::Commit;
-use crate::store::openid_records::{BrowserRecord, Proof, browser_key, half_browser_key};
+use crate::app::{Acting, Aegis, Caller, ShownPasskey, ms, now_ms, random};
+use crate::store::openid_records::{BrowserRecord, Grant, Proof, browser_key, half_browser_key};
 use crate::store::records::VERSION;
+use crate::store::{Commit, StoreError, Stored};
 
 /// A browser stays signed in for so long.
 pub(super) const LIFETIME: Duration = Duration::from_secs(12 * 3600);
@@ -59,8 +59,7 @@ impl Browser {
 
     /// When its person showed a second factor, in seconds since 1970.
     pub(in crate::app) fn mfa_at(&self) -> Option<u64> {
-        let has_shown = self.proof.methods.iter().any(|method| method == "mfa");
-        has_shown.then_some(self.proof.at_s)
+        self.proof.is_mfa().then_some(self.proof.at_s)
     }
 
     /// When its person signed in, in seconds since 1970.
@@ -76,6 +75,19 @@ impl Browser {
         }
     }
 
+    /// What its user grants to a client.
+    pub(super) fn grant(&self, client: &super::Client, scope: String) -> Grant {
+        Grant {
+            client: client.record.id,
+            client_name: client.record.name.clone(),
+            principal: self.principal,
+            epoch: self.epoch,
+            proof: self.proof.clone(),
+            scope,
+            browser: self.handle.clone(),
+        }
+    }
+
     fn first_method(&self) -> &str {
         self.proof.methods.first().map_or("pwd", String::as_str)
     }
@@ -88,6 +100,18 @@ impl Browser {
             "another provider"
         };
         format!("by {first} and {second}")
+    }
+
+    fn record(&self, lifetime: Duration, caller: &Caller) -> BrowserRecord {
+        BrowserRecord {
+            v: VERSION,
+            cookie: self.cookie.hash(),
+            principal: self.principal,
+            epoch: self.epoch,
+            proof: self.proof.clone(),
+            address: caller.origin.address.to_string(),
+            end_ms: now_ms() + ms(lifetime),
+        }
     }
 
     fn key(&self) -> hmac::Key {
@@ -115,45 +139,18 @@ impl Browser {
 pub enum SignedIn {
     /// All the way.
     Wholly(Browser),
-    /// A second factor is missing. The cookie is good for showing it and for nothing else.
+    /// A second factor is missing. The cookie is good for showing it, and for a session that the user already had.
     Half(Browser),
 }
 
-/// A browser with a new cookie, and the commit with its record.
-fn new_browser(
-    principal: PrincipalId,
-    person: &Principal,
-    methods: Vec<String>,
+/// A user who has just authenticated, and the session that the browser had before.
+struct Authentication {
+    /// With a new cookie.
+    browser: Browser,
+    /// Ends another user's session, or guards the one that continues.
     commit: Commit,
-    origin: Origin,
-    (key, lifetime): (fn(&str) -> String, Duration),
-) -> Result<(Browser, Commit), ApiError> {
-    let handle = Uuid::now_v7().to_string();
-    let cookie = Secret::new(SecretKind::Browser, &handle, &random()?);
-    let now = now_ms();
-    let proof = Proof {
-        at_s: now / 1000,
-        methods,
-    };
-    let record = BrowserRecord {
-        v: VERSION,
-        cookie: cookie.hash(),
-        principal,
-        epoch: person.epoch,
-        proof: proof.clone(),
-        address: origin.address.to_string(),
-        end_ms: now + ms(lifetime),
-    };
-    let key = key(&handle);
-    let browser = Browser {
-        handle,
-        principal,
-        epoch: person.epoch,
-        proof,
-        name: person.name.clone(),
-        cookie,
-    };
-    Ok((browser, commit.guard(&key, 0).put(&key, &record)))
+    /// The same user's session. It keeps its ID, so the applications that were signed in to from it stay so.
+    continued: Option<BrowserRecord>,
 }
 
 impl Aegis {
@@ -162,7 +159,82 @@ impl Aegis {
     /// # Errors
     /// When the store does not answer, or the rights are too old to say.
     pub async fn browser(&self, cookie: &str) -> Result<Option<Browser>, ApiError> {
-        self.browser_at(cookie, browser_key).await
+        let browser = self.browser_at(cookie, browser_key).await?;
+        Ok(browser.filter(|browser| browser.proof.is_mfa() || !self.requires_mfa(browser.principal)))
+    }
+
+    /// The browser that holds this cookie, if its user still has to show a second factor.
+    ///
+    /// # Errors
+    /// As [`Self::browser`].
+    pub async fn half_browser(&self, cookie: &str) -> Result<Option<Browser>, ApiError> {
+        self.browser_at(cookie, half_browser_key).await
+    }
+
+    /// The browser session with this ID, unless it has ended or expired.
+    pub(super) async fn browser_session(&self, handle: &str) -> Result<Option<BrowserRecord>, StoreError> {
+        let stored = self.store().get(&browser_key(handle)).await?;
+        let record = stored.as_ref().map(Stored::read::<BrowserRecord>).transpose()?;
+        Ok(record.filter(|record| now_ms() < record.end_ms))
+    }
+
+    async fn authenticated(
+        &self,
+        (principal, person): (PrincipalId, &Principal),
+        methods: &[&str],
+        previous: Option<&Browser>,
+        mut commit: Commit,
+    ) -> Result<Authentication, ApiError> {
+        let (mut handle, mut continued) = (Uuid::now_v7().to_string(), None);
+        if let Some(previous) = previous
+            && let Some(stored) = self.store().get(&browser_key(&previous.handle)).await?
+        {
+            let record: BrowserRecord = stored.read()?;
+            if record.principal == principal && record.epoch == person.epoch && now_ms() < record.end_ms {
+                // The guard keeps a concurrent sign-out from being undone.
+                commit = commit.guard(stored.key, stored.mod_revision);
+                (handle, continued) = (previous.handle.clone(), Some(record));
+            } else {
+                commit = commit.delete(stored.key);
+            }
+        }
+        let browser = Browser {
+            cookie: Secret::new(SecretKind::Browser, &handle, &random()?),
+            handle,
+            principal,
+            epoch: person.epoch,
+            proof: Proof {
+                at_s: now_ms() / 1000,
+                methods: methods.iter().map(|&method| method.to_owned()).collect(),
+            },
+            name: person.name.clone(),
+        };
+        Ok(Authentication {
+            browser,
+            commit,
+            continued,
+        })
+    }
+
+    /// Signs a browser in whose user has shown all the factors that are required. `how` is for the audit log.
+    pub(in crate::app) async fn start_session(
+        &self,
+        user: (PrincipalId, &Principal),
+        (methods, how): (&[&str], &str),
+        previous: Option<&Browser>,
+        commit: Commit,
+        caller: &Caller,
+    ) -> Result<Browser, ApiError> {
+        let Authentication { browser, commit, .. } =
+            self.authenticated(user, methods, previous, commit).await?;
+        let commit = commit.put(browser_key(&browser.handle), &browser.record(LIFETIME, caller));
+        let target = format!("browser/{}", browser.handle);
+        self.commit(commit.audit(&browser.acting(caller), "browser.sign-in", &target, how))
+            .await?;
+        if previous.is_some_and(|previous| previous.principal != browser.principal) {
+            self.notify_session_ended();
+        }
+        Ok(browser)
     }
 
     async fn browser_at(&self, cookie: &str, key: fn(&str) -> String) -> Result<Option<Browser>, ApiError> {
@@ -187,8 +259,8 @@ impl Aegis {
         }))
     }
 
-    /// Signs a browser in. It gets a cookie of its own whatever it had before, which ends: nobody can prepare one for
-    /// somebody else.
+    /// Signs a browser in. It always gets a new cookie, so nobody can prepare one for somebody else. Another user's
+    /// session in it ends.
     ///
     /// # Errors
     /// 401, or 429 after too many failures from the same address.
@@ -213,25 +285,63 @@ impl Aegis {
         before: Option<&Browser>,
         caller: &Caller,
     ) -> Result<SignedIn, ApiError> {
-        let origin = caller.origin;
-        let commit = match before {
-            Some(before) => Commit::default().delete(browser_key(&before.handle)),
-            None => Commit::default(),
-        };
-        let methods = vec![method.to_owned()];
-        if self.has_factor(principal).await? {
-            let key = half_browser_key;
-            let (half, commit) =
-                new_browser(principal, person, methods, commit, origin, (key, HALF_LIFETIME))?;
-            self.store().commit(commit).await?;
-            return Ok(SignedIn::Half(half));
+        let (user, methods) = ((principal, person), [method]);
+        if !self.requires_mfa(principal) && !self.has_factor(principal).await? {
+            let started = self.start_session(user, (&methods, how), before, Commit::default(), caller);
+            return Ok(SignedIn::Wholly(started.await?));
         }
-        let key = browser_key;
-        let (browser, commit) = new_browser(principal, person, methods, commit, origin, (key, LIFETIME))?;
-        let target = format!("browser/{}", browser.handle);
-        let commit = commit.audit(&browser.acting(caller), "browser.sign-in", &target, how);
-        self.commit(commit).await?;
-        Ok(SignedIn::Wholly(browser))
+        let Authentication {
+            browser: half,
+            mut commit,
+            continued,
+        } = self
+            .authenticated(user, &methods, before, Commit::default())
+            .await?;
+        if let Some(mut session) = continued {
+            // The session follows the cookie, and keeps its earlier authentication until the second factor is shown.
+            session.cookie = half.cookie.hash();
+            commit = commit.put(browser_key(&half.handle), &session);
+        }
+        let commit = commit.put(
+            half_browser_key(&half.handle),
+            &half.record(HALF_LIFETIME, caller),
+        );
+        self.store().commit(commit).await?;
+        Ok(SignedIn::Half(half))
+    }
+
+    /// Lets a browser whose user has just shown one factor add a second one. Its cookie stays the same.
+    ///
+    /// # Errors
+    /// When the store is unavailable.
+    pub async fn step_up(&self, browser: &Browser, caller: &Caller) -> Result<(), ApiError> {
+        let record = browser.record(HALF_LIFETIME, caller);
+        self.store()
+            .commit(Commit::default().put(half_browser_key(&browser.handle), &record))
+            .await?;
+        Ok(())
+    }
+
+    /// Completes the sign-in of a browser whose user has shown the second factor `method`, together with `commit`.
+    pub(in crate::app) async fn complete_sign_in(
+        &self,
+        half: &Browser,
+        method: &str,
+        commit: Commit,
+        caller: &Caller,
+    ) -> Result<Browser, ApiError> {
+        let person = self.current(half.principal, half.epoch)?;
+        let person = person.ok_or_else(|| ApiError::new(ErrorKind::FailedPrecondition, "sign in again"))?;
+        let (methods, how) = ([half.first_method(), method, "mfa"], half.and_by("code"));
+        let commit = commit.delete(half_browser_key(&half.handle));
+        self.start_session(
+            (half.principal, &person),
+            (&methods, &how),
+            Some(half),
+            commit,
+            caller,
+        )
+        .await
     }
 
     /// Signs a browser in whose person has shown the password before, and shows a second factor now.
@@ -246,24 +356,8 @@ impl Aegis {
             )
         })?;
         self.check_factor(half.principal, code).await?;
-        let person = self.current(half.principal, half.epoch)?;
-        let person = person.ok_or_else(|| ApiError::new(ErrorKind::FailedPrecondition, "sign in again"))?;
-        let methods = [half.first_method(), "otp", "mfa"].map(str::to_owned).to_vec();
-        let commit = Commit::default().delete(half_browser_key(&half.handle));
-        let key = browser_key;
-        let (browser, commit) = new_browser(
-            half.principal,
-            &person,
-            methods,
-            commit,
-            caller.origin,
-            (key, LIFETIME),
-        )?;
-        let target = format!("browser/{}", browser.handle);
-        let how = half.and_by("code");
-        let commit = commit.audit(&browser.acting(caller), "browser.sign-in", &target, &how);
-        self.commit(commit).await?;
-        Ok(browser)
+        self.complete_sign_in(&half, "otp", Commit::default(), caller)
+            .await
     }
 
     /// Signs a browser in with a passkey: alone, or after the password when `half` is the cookie of that. The device has
@@ -300,15 +394,8 @@ impl Aegis {
                 how = half.and_by("passkey");
             }
         }
-        if let Some(before) = before {
-            commit = commit.delete(browser_key(&before.handle));
-        }
-        let methods = methods.into_iter().map(str::to_owned).collect();
-        let place: (fn(&str) -> String, Duration) = (browser_key, LIFETIME);
-        let (browser, commit) = new_browser(principal, &person, methods, commit, caller.origin, place)?;
-        let target = format!("browser/{}", browser.handle);
-        self.commit(commit.audit(&browser.acting(caller), "browser.sign-in", &target, &how))
-            .await?;
+        let started = self.start_session((principal, &person), (&methods, &how), before, commit, caller);
+        let browser = started.await?;
         self.inner.metrics.sign_in(true);
         Ok(browser)
     }
@@ -318,15 +405,22 @@ impl Aegis {
     /// # Errors
     /// When the store does not answer.
     pub async fn sign_out_browser(&self, browser: &Browser, caller: &Caller) -> Result<(), ApiError> {
-        let by = browser.acting(caller);
-        let target = format!("browser/{}", browser.handle);
-        let commit = Commit::default().delete(browser_key(&browser.handle)).audit(
-            &by,
-            "browser.sign-out",
-            &target,
-            "",
-        );
-        self.commit(commit).await?;
+        self.end_browser_session(&browser.handle, &browser.acting(caller), "")
+            .await
+    }
+
+    pub(super) async fn end_browser_session(
+        &self,
+        handle: &str,
+        by: &Acting,
+        detail: &str,
+    ) -> Result<(), ApiError> {
+        let commit = Commit::default()
+            .delete(browser_key(handle))
+            .delete(half_browser_key(handle));
+        self.commit(commit.audit(by, "browser.sign-out", &format!("browser/{handle}"), detail))
+            .await?;
+        self.notify_session_ended();
         Ok(())
     }
 }

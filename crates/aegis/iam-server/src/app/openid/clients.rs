@@ -1,10 +1,14 @@
 //! The programs that sign people in here: who they are, and how they prove it.
 
+use std::collections::HashMap;
+
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
-use iam_authn::{Secret, SecretKind, redirect};
+use iam_authn::{Secret, SecretKind};
 use iam_authz::ResourceRef;
-use iam_client::wire::{ClientSecret, ClientView, NewClient, NewClientSecret};
+use iam_client::wire::{
+    ClientSecret, IdTokenAlgorithm, OAuthClient, OAuthClientCreate, OAuthClientCredentials, OAuthClientUpdate,
+};
 use iam_client::{CLI_CLIENT, OpContext};
 use uuid::Uuid;
 
@@ -12,12 +16,12 @@ use super::GrantError;
 use crate::app::mutate::Plan;
 use crate::app::paths::no_such;
 use crate::app::{Aegis, Revised, invalid, now_ms, random};
-use crate::store::openid_records::{CLIENTS, ClientRecord, client_key};
+use crate::store::openid_records::{
+    CLIENT_OPTIONS, CLIENTS, ClientOptionsRecord, ClientRecord, client_key, client_options_key,
+};
 use crate::store::records::VERSION;
 use crate::store::{Commit, StoreError, Stored};
 
-/// Most addresses of one kind that a program has.
-const MAX_URIS: usize = 20;
 /// Most programs.
 const MAX_CLIENTS: usize = 1000;
 /// A secret and the one before it.
@@ -27,6 +31,20 @@ const MAX_SECRETS: usize = 2;
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(super) record: ClientRecord,
+    pub(super) options: ClientOptionsRecord,
+    /// When the record was last written; 0 for a new client.
+    revision: i64,
+}
+
+impl Client {
+    /// Writes both records, unless the client was changed since it was read.
+    fn save(&self) -> Commit {
+        let key = client_key(self.record.name.as_str());
+        let commit = Commit::default()
+            .guard(&key, self.revision)
+            .put(&key, &self.record);
+        commit.put(client_options_key(self.record.id), &self.options)
+    }
 }
 
 /// What a program shows to prove that it is one.
@@ -46,25 +64,9 @@ impl std::fmt::Debug for ClientProof<'_> {
     }
 }
 
-fn view(record: ClientRecord) -> ClientView {
-    ClientView {
-        name: record.name,
-        public: record.public,
-        redirect_uris: record.redirect_uris,
-        logout_uris: record.logout_uris,
-        created_ms: record.created_ms,
-    }
-}
-
-fn check_uris(uris: &[String], what: &str) -> Result<(), ApiError> {
-    if uris.len() > MAX_URIS {
-        return Err(invalid(format!(
-            "an OAuth client has at most {MAX_URIS} {what} URIs"
-        )));
-    }
-    uris.iter()
-        .try_for_each(|uri| redirect::check(uri))
-        .map_err(|error| invalid(error.to_string()))
+fn no_redirect_uri() -> ApiError {
+    invalid("an OAuth client requires at least one redirect URI")
+        .hint("for a client that uses only the device flow, set `device_flow` (--device-flow)")
 }
 
 impl Aegis {
@@ -83,44 +85,138 @@ impl Aegis {
         Ok(Some((stored, record)))
     }
 
-    /// The programs.
-    ///
-    /// # Errors
-    /// 403.
-    pub async fn clients(&self, context: &OpContext) -> Result<Vec<ClientView>, ApiError> {
-        context.check("iam.client.list", &ResourceRef::Root)?;
-        let stored = self.store().list(CLIENTS).await?;
-        let records: Result<Vec<ClientRecord>, _> = stored.iter().map(Stored::read).collect();
-        Ok(records?.into_iter().map(view).collect())
+    /// A client with its options.
+    pub(super) async fn load_client(&self, name: &str) -> Result<Option<Client>, StoreError> {
+        let Some((stored, record)) = self.find_client(name).await? else {
+            return Ok(None);
+        };
+        let options = self.store().get(&client_options_key(record.id)).await?;
+        Ok(Some(Client {
+            record,
+            options: options
+                .as_ref()
+                .map(Stored::read)
+                .transpose()?
+                .unwrap_or_default(),
+            revision: stored.mod_revision,
+        }))
     }
 
-    /// One program.
-    ///
-    /// # Errors
-    /// 403, 404.
-    pub async fn client(&self, context: &OpContext, name: &str) -> Result<ClientView, ApiError> {
-        context.check("iam.client.get", &ResourceRef::Root)?;
-        let found = self.find_client(name).await?;
-        found
-            .map(|(_, record)| view(record))
+    async fn existing_client(&self, name: &str) -> Result<Client, ApiError> {
+        self.load_client(name)
+            .await?
             .ok_or_else(|| no_such("client", name))
     }
 
-    /// Adds a program; the answer has its secret, which is shown this once, unless it is public.
+    pub(super) async fn all_clients(&self) -> Result<Vec<Client>, StoreError> {
+        let records = self.store().list(CLIENTS).await?;
+        let options = self.store().list(CLIENT_OPTIONS).await?;
+        let options: HashMap<&str, &Stored> = options.iter().map(|one| (one.key.as_str(), one)).collect();
+        let read = |stored: &Stored| {
+            let record: ClientRecord = stored.read()?;
+            let options = options.get(client_options_key(record.id).as_str());
+            Ok(Client {
+                record,
+                options: options.map(|one| one.read()).transpose()?.unwrap_or_default(),
+                revision: stored.mod_revision,
+            })
+        };
+        records.iter().map(read).collect()
+    }
+
+    /// The OAuth clients.
     ///
     /// # Errors
-    /// As every change; 400 for an address that no browser should be sent to.
+    /// 403.
+    pub async fn clients(&self, context: &OpContext) -> Result<Vec<OAuthClient>, ApiError> {
+        context.check("iam.client.list", &ResourceRef::Root)?;
+        let clients = self.all_clients().await?;
+        let snapshot = self.authorizer().snapshot();
+        Ok(clients.iter().map(|client| client.view(&snapshot)).collect())
+    }
+
+    /// One OAuth client.
+    ///
+    /// # Errors
+    /// 403, 404.
+    pub async fn client(&self, context: &OpContext, name: &str) -> Result<OAuthClient, ApiError> {
+        context.check("iam.client.get", &ResourceRef::Root)?;
+        let client = self.existing_client(name).await?;
+        Ok(client.view(&self.authorizer().snapshot()))
+    }
+
+    async fn save_client(
+        &self,
+        context: &OpContext,
+        action: &'static str,
+        client: &Client,
+        detail: &str,
+    ) -> Result<Revised<OAuthClient>, ApiError> {
+        if client.options.algorithm == IdTokenAlgorithm::Rs256 {
+            self.publish_rsa_keys().await?;
+        }
+        self.mutate(context, |snapshot| {
+            context.check(action, &ResourceRef::Root)?;
+            Ok(Plan {
+                value: client.view(snapshot),
+                commit: client.save(),
+                action,
+                target: format!("client/{}", client.record.id),
+                detail: detail.to_owned(),
+            })
+        })
+        .await
+    }
+
+    fn with_secret(&self, saved: Revised<OAuthClient>, secret: &Secret) -> Revised<OAuthClientCredentials> {
+        let secret = (!saved.value.public).then(|| secret.reveal());
+        Revised {
+            value: OAuthClientCredentials::new(saved.value, self.settings().public_url.clone(), secret),
+            revision: saved.revision,
+        }
+    }
+
+    /// Creates an OAuth client. The result has its secret, unless it is public.
+    ///
+    /// # Errors
+    /// As every change; 400 for an unsafe URI or an invalid setting.
     pub async fn create_client(
         &self,
         context: &OpContext,
-        new: &NewClient,
-    ) -> Result<Revised<NewClientSecret>, ApiError> {
+        new: &OAuthClientCreate,
+    ) -> Result<Revised<OAuthClientCredentials>, ApiError> {
         context.check("iam.client.create", &ResourceRef::Root)?;
-        if new.redirect_uris.is_empty() {
-            return Err(invalid("an OAuth client requires at least one redirect URI"));
+        if new.redirect_uris.is_empty() && new.settings.device_flow != Some(true) {
+            return Err(no_redirect_uri());
         }
-        check_uris(&new.redirect_uris, "redirect")?;
-        check_uris(&new.logout_uris, "logout")?;
+        let secret = Secret::new(SecretKind::Client, new.name.as_str(), &random()?);
+        let mut client = Client {
+            record: ClientRecord {
+                v: VERSION,
+                id: Uuid::now_v7(),
+                name: new.name.clone(),
+                public: new.public,
+                redirect_uris: new.redirect_uris.clone(),
+                logout_uris: new.logout_uris.clone(),
+                secrets: if new.public {
+                    Vec::new()
+                } else {
+                    vec![secret.hash()]
+                },
+                keys: Vec::new(),
+                created_ms: now_ms(),
+                allowed_groups: Vec::new(),
+                require_mfa: false,
+            },
+            options: ClientOptionsRecord {
+                algorithm: IdTokenAlgorithm::Rs256,
+                require_pkce: new.public,
+                ..ClientOptionsRecord::default()
+            },
+            revision: 0,
+        };
+        self.catch_up().await?;
+        client.apply(&self.authorizer().snapshot(), &new.settings)?;
         let taken = || {
             let message = format!("client `{}` already exists", new.name);
             ApiError::new(ErrorKind::AlreadyExists, message)
@@ -132,62 +228,67 @@ impl Aegis {
             let message = format!("the limit of {MAX_CLIENTS} OAuth clients is reached");
             return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete some first"));
         }
-        let secret = Secret::new(SecretKind::Client, new.name.as_str(), &random()?);
-        let record = ClientRecord {
-            v: VERSION,
-            id: Uuid::now_v7(),
-            name: new.name.clone(),
-            public: new.public,
-            redirect_uris: new.redirect_uris.clone(),
-            logout_uris: new.logout_uris.clone(),
-            secrets: if new.public {
-                Vec::new()
-            } else {
-                vec![secret.hash()]
-            },
-            keys: Vec::new(),
-            created_ms: now_ms(),
-        };
-        let key = client_key(new.name.as_str());
-        let made = self
-            .mutate(context, |_| {
-                context.check("iam.client.create", &ResourceRef::Root)?;
-                Ok(Plan {
-                    value: NewClientSecret {
-                        client: view(record.clone()),
-                        issuer: self.settings().public_url.clone(),
-                        client_secret: (!new.public).then(|| secret.reveal()),
-                    },
-                    commit: Commit::default().guard(&key, 0).put(&key, &record),
-                    action: "iam.client.create",
-                    target: format!("client/{}", record.id),
-                    detail: format!("{} to {}", new.name, new.redirect_uris.join(" ")),
-                })
-            })
-            .await;
-        match made {
+        let settings = serde_json::json!(new.settings);
+        let detail = format!("{} to {} with {settings}", new.name, new.redirect_uris.join(" "));
+        match self
+            .save_client(context, "iam.client.create", &client, &detail)
+            .await
+        {
+            Ok(saved) => Ok(self.with_secret(saved, &secret)),
             // Somebody made it at the same moment.
             Err(error) if error.kind == ErrorKind::Conflict => {
                 let is_there = self.find_client(new.name.as_str()).await?.is_some();
                 Err(if is_there { taken() } else { error })
             }
-            other => other,
+            Err(other) => Err(other),
         }
     }
 
-    /// Gives a program a new secret. The one before it goes on only when asked to, until the next one.
+    /// Changes an OAuth client. Tighter access rules apply to its existing tokens too.
     ///
     /// # Errors
-    /// As every change; 412 for a public program.
+    /// As every change; 400 for an unsafe URI or an invalid setting.
+    pub async fn update_client(
+        &self,
+        context: &OpContext,
+        name: &str,
+        update: &OAuthClientUpdate,
+    ) -> Result<Revised<OAuthClient>, ApiError> {
+        context.check("iam.client.update", &ResourceRef::Root)?;
+        let mut client = self.existing_client(name).await?;
+        let record = &mut client.record;
+        if let Some(uris) = &update.redirect_uris {
+            record.redirect_uris.clone_from(uris);
+        }
+        if let Some(uris) = &update.logout_uris {
+            record.logout_uris.clone_from(uris);
+        }
+        if update.revoke_old_secret {
+            record.secrets.drain(..record.secrets.len().saturating_sub(1));
+        }
+        self.catch_up().await?;
+        client.apply(&self.authorizer().snapshot(), &update.settings)?;
+        if client.record.redirect_uris.is_empty() && !client.options.device_flow {
+            return Err(no_redirect_uri());
+        }
+        let detail = format!("{name}: {}", serde_json::json!(update));
+        self.save_client(context, "iam.client.update", &client, &detail)
+            .await
+    }
+
+    /// Rotates a client's secret. The previous one stays valid only if asked, until the next rotation.
+    ///
+    /// # Errors
+    /// As every change; 412 for a public client.
     pub async fn create_client_secret(
         &self,
         context: &OpContext,
         name: &str,
         request: &ClientSecret,
-    ) -> Result<Revised<NewClientSecret>, ApiError> {
+    ) -> Result<Revised<OAuthClientCredentials>, ApiError> {
         context.check("iam.client.update", &ResourceRef::Root)?;
-        let found = self.find_client(name).await?;
-        let (stored, mut record) = found.ok_or_else(|| no_such("client", name))?;
+        let mut client = self.existing_client(name).await?;
+        let record = &mut client.record;
         if record.public {
             let message = format!("`{name}` is a public client, which has no secret");
             return Err(ApiError::new(ErrorKind::FailedPrecondition, message));
@@ -196,23 +297,11 @@ impl Aegis {
         let kept = if request.keep_old { MAX_SECRETS - 1 } else { 0 };
         record.secrets.drain(..record.secrets.len().saturating_sub(kept));
         record.secrets.push(secret.hash());
-        self.mutate(context, |_| {
-            context.check("iam.client.update", &ResourceRef::Root)?;
-            Ok(Plan {
-                value: NewClientSecret {
-                    client: view(record.clone()),
-                    issuer: self.settings().public_url.clone(),
-                    client_secret: Some(secret.reveal()),
-                },
-                commit: Commit::default()
-                    .guard(&stored.key, stored.mod_revision)
-                    .put(&stored.key, &record),
-                action: "iam.client.update",
-                target: format!("client/{}", record.id),
-                detail: format!("a new secret; the old one is kept: {}", request.keep_old),
-            })
-        })
-        .await
+        let detail = format!("a new secret; the old one is kept: {}", request.keep_old);
+        let saved = self
+            .save_client(context, "iam.client.update", &client, &detail)
+            .await?;
+        Ok(self.with_secret(saved, &secret))
     }
 
     /// Removes a program. Its tokens are void at once.
@@ -229,7 +318,8 @@ impl Aegis {
                 value: (),
                 commit: Commit::default()
                     .guard(&stored.key, stored.mod_revision)
-                    .delete(&stored.key),
+                    .delete(&stored.key)
+                    .delete(client_options_key(record.id)),
                 action: "iam.client.delete",
                 target: format!("client/{}", record.id),
                 detail: name.to_owned(),
@@ -247,7 +337,8 @@ impl Aegis {
         name: &str,
         proof: ClientProof<'_>,
     ) -> Result<Client, GrantError> {
-        let (_, record) = self.find_client(name).await?.ok_or(GrantError::Client)?;
+        let client = self.load_client(name).await?.ok_or(GrantError::Client)?;
+        let record = &client.record;
         let proven = match proof {
             ClientProof::Nothing => record.public,
             ClientProof::Assertion(text) => self.accepts_assertion(name, &record.keys, text).await?,
@@ -256,6 +347,6 @@ impl Aegis {
                 !record.public && record.secrets.iter().any(|one| one.matches(&hash))
             }),
         };
-        proven.then_some(Client { record }).ok_or(GrantError::Client)
+        proven.then_some(client).ok_or(GrantError::Client)
     }
 }

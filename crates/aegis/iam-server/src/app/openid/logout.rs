@@ -1,13 +1,13 @@
 //! The end of a sign-in, asked for by a program (OpenID Connect RP-Initiated Logout 1.0).
 
 use hearth_service::error::{ApiError, ErrorKind};
-use iam_authn::openid::verify_hint;
+use iam_authn::openid::{IdTokenHint, verify_hint};
 use iam_authn::redirect;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::Browser;
-use crate::app::Aegis;
+use crate::app::{Aegis, Caller};
 
 /// Longest `state`.
 const MAX_STATE: usize = 2048;
@@ -35,9 +35,40 @@ pub struct SignOut {
     /// Whether the program has shown that the person is signed in to it here. Otherwise the person is asked: any site
     /// can send a browser here.
     pub is_proven: bool,
+    /// The session that a valid `id_token_hint` names.
+    pub hint: Option<IdTokenHint>,
 }
 
 impl Aegis {
+    pub(super) async fn verified_hint(&self, text: &str) -> Option<IdTokenHint> {
+        let rsa_keys = self.rsa_keys().await;
+        let rsa_keys: Vec<_> = rsa_keys.iter().map(AsRef::as_ref).collect();
+        verify_hint(
+            text,
+            self.authorizer().snapshot().keys(),
+            &rsa_keys,
+            &self.expected_issuer(text),
+        )
+        .ok()
+    }
+
+    /// Ends the session that an ID token names. The request needs no cookie, so an application's server can send it.
+    ///
+    /// # Errors
+    /// When the store is unavailable.
+    pub async fn sign_out_by_hint(&self, hint: &IdTokenHint, caller: &Caller) -> Result<(), ApiError> {
+        if self
+            .browser_session(&hint.sid)
+            .await?
+            .is_some_and(|session| session.principal == hint.sub)
+        {
+            let detail = format!("requested by {}", hint.aud);
+            self.end_browser_session(&hint.sid, &self.person(hint.sub, caller), &detail)
+                .await?;
+        }
+        Ok(())
+    }
+
     /// Checks a request to sign out. Nothing has happened yet.
     ///
     /// # Errors
@@ -48,10 +79,11 @@ impl Aegis {
         browser: Option<&Browser>,
     ) -> Result<SignOut, ApiError> {
         let refused = |message: &str| ApiError::new(ErrorKind::InvalidArgument, message);
-        let snapshot = self.authorizer().snapshot();
-        let hint = request.id_token_hint.as_deref();
-        // A hint of an old key or of somebody else proves nothing; the person is asked then.
-        let hint = hint.and_then(|text| verify_hint(text, snapshot.keys(), &self.expected_issuer(text)).ok());
+        // A hint signed with a retired key proves nothing; the user is asked then.
+        let hint = match &request.id_token_hint {
+            Some(text) => self.verified_hint(text).await,
+            None => None,
+        };
         let named = match (&request.client_id, &hint) {
             (Some(client), Some(hint)) if *client != hint.aud => {
                 return Err(refused("the ID token belongs to another application"));
@@ -85,8 +117,13 @@ impl Aegis {
             }
         };
         let is_proven = hint
+            .as_ref()
             .zip(browser)
             .is_some_and(|(hint, browser)| hint.sub == browser.principal && hint.sid == browser.handle);
-        Ok(SignOut { then, is_proven })
+        Ok(SignOut {
+            then,
+            is_proven,
+            hint,
+        })
     }
 }

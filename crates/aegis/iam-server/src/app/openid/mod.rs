@@ -7,24 +7,42 @@
 //! ```
 //!
 //! A code and a refresh token work once. What decides is one guarded transaction of the store; a second use proves that
-//! somebody else has them too, and ends the whole chain.
+//! somebody else has them too, and ends the whole chain. Only parallel refreshes get a few seconds of grace.
 
 mod authorize;
+mod backchannel;
 mod browser;
+mod claims;
+mod client_settings;
 mod clients;
+mod device;
+mod introspection;
 mod logout;
+mod origins;
+mod rsa_keys;
 mod tokens;
 
 use std::fmt;
 
 pub use authorize::{AuthorizationRequest, Next, Step};
 pub use browser::{Browser, SignedIn};
+pub use claims::UserInfo;
 pub use clients::{Client, ClientProof};
+pub use introspection::Introspection;
 pub use logout::{LogoutRequest, SignOut};
-pub use tokens::{GrantError, Introspection, UserInfo};
+pub use tokens::GrantError;
 
 /// What programs can ask for.
-pub const SCOPES: [&str; 4] = ["openid", "profile", "groups", "offline_access"];
+pub const SCOPES: [&str; 5] = ["openid", "profile", "email", "groups", "offline_access"];
+
+/// What one server keeps in memory for OAuth clients.
+#[derive(Default)]
+pub(super) struct State {
+    rsa_keys: rsa_keys::Cache,
+    origins: origins::Cache,
+    /// Wakes the task that sends logout tokens.
+    session_ended: tokio::sync::Notify,
+}
 
 /// A set of [`SCOPES`]. Others are left out, as OpenID Connect Core section 3.1.2.1 has it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -84,9 +102,9 @@ mod tests {
 
     #[test]
     fn scopes_are_those_that_we_know() {
-        let some = Scopes::parse("openid  email groups");
+        let some = Scopes::parse("openid  phone groups");
         assert_eq!(some.to_string(), "openid groups");
-        assert!(some.has("groups") && !some.has("email") && !some.has("profile"));
+        assert!(some.has("groups") && !some.has("phone") && !some.has("profile"));
         assert!(some.covers(Scopes::parse("groups")) && !some.covers(Scopes::parse("profile")));
         assert_eq!(Scopes::parse("").to_string(), "");
     }

@@ -1,28 +1,27 @@
-//! What programs get for codes and refresh tokens, and what they learn with it.
+//! The tokens that OAuth clients get for codes and refresh tokens.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
+use aws_lc_rs::hmac;
 use chainfire_client::Retry;
 use hearth_service::error::ApiError;
-use hearth_types::PrincipalId;
-use iam_authn::openid::{AppClaims, IdClaims, at_hash, sign_access, sign_id, verify_access};
-use iam_authn::token::{self, Expectation};
+use iam_authn::openid::{AppClaims, IdClaims, at_hash, sign_access, sign_id};
 use iam_authn::{Secret, SecretKind, pkce};
 use iam_authz::Subject;
-use iam_client::DEFAULT_AUDIENCE;
 use iam_client::wire::TokenResponse;
-use serde::Serialize;
-use utoipa::ToSchema;
 use uuid::Uuid;
 
-use super::{Client, Scopes};
-use crate::app::{Acting, Aegis, Caller, ms, now_ms, random};
+use super::{Client, Scopes, UserInfo};
+use crate::app::{Acting, Aegis, Caller, invalid, ms, now_ms, random};
 use crate::store::openid_records::{
-    BrowserRecord, ChainRecord, CodeRecord, Grant, browser_key, chain_key, code_key,
+    ChainRecord, CodeRecord, Grant, LogoutRecord, Rotation, chain_key, code_key, logout_key,
 };
 use crate::store::records::VERSION;
 use crate::store::{Commit, StoreError, Stored};
+use crate::trail::Audited;
 
+/// For this long, a refresh token that was just replaced returns the same next token again: applications refresh in parallel.
+const REFRESH_GRACE: Duration = Duration::from_secs(10);
 /// A chain that is not used for this long ends.
 const IDLE: Duration = Duration::from_secs(14 * 24 * 3600);
 /// A chain ends after this in any case.
@@ -39,6 +38,14 @@ pub enum GrantError {
     /// The code or token is unknown, was used before, has ended, or belongs to somebody else. One answer for all.
     #[error("the code or token is invalid or expired; the user must sign in again")]
     Invalid,
+    /// A revocation of another client's token.
+    #[error("the token was issued to another client, and was not revoked")]
+    OtherClient,
+    /// A revocation of something that stays valid.
+    #[error(
+        "only refresh tokens and OAuth clients' access tokens can be revoked here; for an API key, use `hearth iam key revoke`"
+    )]
+    NotRevocable,
     /// Something else.
     #[error(transparent)]
     Api(#[from] ApiError),
@@ -50,53 +57,39 @@ impl From<StoreError> for GrantError {
     }
 }
 
-/// Claims about the user (OpenID Connect Core section 5.3).
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
-pub struct UserInfo {
-    /// The user's ID, which is never reused.
-    #[schema(value_type = String)]
-    pub sub: PrincipalId,
-    /// The user's name. Requires the scope `profile`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub preferred_username: Option<String>,
-    /// Names of the user's groups. Requires the scope `groups`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub groups: Option<Vec<String>>,
+impl Rotation {
+    /// The token that replaces `previous`. Deriving it takes both that token and the stored salt.
+    fn next(&self, previous: &Secret) -> Secret {
+        let tag = hmac::sign(
+            &hmac::Key::new(hmac::HMAC_SHA256, &self.salt),
+            previous.reveal().as_bytes(),
+        );
+        let mut bytes = [0; 32];
+        bytes.copy_from_slice(tag.as_ref());
+        Secret::new(SecretKind::AppRefresh, previous.handle(), &bytes)
+    }
 }
 
-/// A token introspection response (RFC 7662 section 2.2). For an invalid token it has only `active`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, ToSchema)]
-pub struct Introspection {
-    /// Whether the token is valid.
-    pub active: bool,
-    /// ID of the token's subject.
-    #[schema(value_type = Option<String>)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub sub: Option<PrincipalId>,
-    /// Name of the token's subject.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub username: Option<String>,
-    /// The client that it was issued to.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub client_id: Option<String>,
-    /// The token's scopes.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub scope: Option<String>,
-    /// The audience.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub aud: Option<String>,
-    /// The issuer.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub iss: Option<String>,
-    /// Always `Bearer`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub token_type: Option<&'static str>,
-    /// Expiry time, in Unix seconds.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub exp: Option<u64>,
-    /// Issue time, in Unix seconds.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub iat: Option<u64>,
+impl ChainRecord {
+    /// The rotation that replaced this token, during its grace period.
+    fn just_replaced(&self, token: &Secret) -> Option<&Rotation> {
+        let rotation = self.rotation.as_ref()?;
+        (rotation.previous.matches(&token.hash()) && now_ms() < rotation.until_ms).then_some(rotation)
+    }
+
+    pub(super) fn accepts(&self, token: &Secret) -> bool {
+        self.current.matches(&token.hash()) || self.just_replaced(token).is_some()
+    }
+}
+
+/// A verifier for a request without a challenge means that somebody removed the challenge (RFC 9700 section 4.8.2).
+fn check_verifier(challenge: &str, verifier: Option<&str>) -> Result<(), GrantError> {
+    match (challenge, verifier) {
+        ("", None | Some("")) => Ok(()),
+        (_, None) => Err(invalid("this grant type requires `code_verifier`").into()),
+        (_, Some(verifier)) if pkce::fits(challenge, verifier) => Ok(()),
+        _ => Err(GrantError::Invalid),
+    }
 }
 
 impl Aegis {
@@ -109,8 +102,8 @@ impl Aegis {
         &self,
         client: &Client,
         code: &str,
-        redirect_uri: Option<&str>,
-        verifier: &str,
+        redirect_uri: &str,
+        verifier: Option<&str>,
         caller: &Caller,
     ) -> Result<TokenResponse, GrantError> {
         let given = Secret::parse(SecretKind::AuthorizationCode, code).map_err(|_| GrantError::Invalid)?;
@@ -127,44 +120,21 @@ impl Aegis {
                     .await?;
                 return Err(GrantError::Invalid);
             }
-            let is_here = redirect_uri.is_none_or(|uri| uri == record.redirect_uri);
-            if now_ms() >= record.end_ms || !is_here || !pkce::fits(&record.challenge, verifier) {
+            if now_ms() >= record.end_ms || redirect_uri != record.redirect_uri {
                 return Err(GrantError::Invalid);
             }
-            if self
-                .current(record.grant.principal, record.grant.epoch)?
-                .is_none()
-            {
-                return Err(GrantError::Invalid);
-            }
+            check_verifier(&record.challenge, verifier)?;
             let handle = Uuid::now_v7().to_string();
-            let refresh = Secret::new(SecretKind::AppRefresh, &handle, &random()?);
-            let now = now_ms();
-            let chain = ChainRecord {
-                v: VERSION,
-                current: refresh.hash(),
-                grant: record.grant.clone(),
-                offline: Scopes::parse(&record.grant.scope).has("offline_access"),
-                idle_end_ms: now + ms(IDLE),
-                end_ms: now + ms(LIFETIME),
-            };
             let used = CodeRecord {
                 chain: Some(handle.clone()),
                 ..record.clone()
             };
-            let detail = format!("to {}", record.grant.client_name);
             let commit = Commit::default()
                 .guard(&stored.key, stored.mod_revision)
-                .put(&stored.key, &used)
-                .put(chain_key(&handle), &chain)
-                .audit(
-                    &self.person(&record.grant, caller),
-                    "client.sign-in",
-                    &format!("chain/{handle}"),
-                    &detail,
-                );
-            // Signed first: when that fails, the code must stay good.
-            let tokens = self.app_tokens(&record.grant, &refresh, record.nonce)?;
+                .put(&stored.key, &used);
+            let nonce = record.nonce.as_deref();
+            let started = self.start_chain(client, (&handle, &record.grant), nonce, commit, caller);
+            let (tokens, commit) = started.await?;
             match self.commit(commit).await {
                 Ok(_) => return Ok(tokens),
                 // Somebody used the same code at the same moment: the next round sees it.
@@ -175,7 +145,54 @@ impl Aegis {
         Err(GrantError::Invalid)
     }
 
-    /// The next tokens of a chain. As with the cluster's own sessions, a token that is used twice ends all.
+    /// The first tokens of a grant, and the commit that makes them valid. Signing comes first, so that the code is not used
+    /// up if that fails.
+    pub(super) async fn start_chain(
+        &self,
+        client: &Client,
+        (handle, grant): (&str, &Grant),
+        nonce: Option<&str>,
+        mut commit: Commit,
+        caller: &Caller,
+    ) -> Result<(TokenResponse, Audited), GrantError> {
+        let session = self
+            .browser_session(&grant.browser)
+            .await?
+            .ok_or(GrantError::Invalid)?;
+        if !self.is_granted(client, grant)? {
+            return Err(GrantError::Invalid);
+        }
+        let (refresh, now) = (Secret::new(SecretKind::AppRefresh, handle, &random()?), now_ms());
+        let chain = ChainRecord {
+            v: VERSION,
+            current: refresh.hash(),
+            grant: grant.clone(),
+            offline: Scopes::parse(&grant.scope).has("offline_access"),
+            idle_end_ms: now + ms(IDLE),
+            end_ms: now + ms(LIFETIME),
+            rotation: None,
+        };
+        if client.options.backchannel_logout_uri.is_some() {
+            let logout = LogoutRecord {
+                v: VERSION,
+                grant: grant.clone(),
+                issuer: self.issuer().to_owned(),
+                session_end_ms: session.end_ms,
+                ended: false,
+                attempts: 0,
+                retry_ms: 0,
+            };
+            commit = commit.put(logout_key(grant), &logout);
+        }
+        let (target, detail) = (format!("chain/{handle}"), format!("to {}", grant.client_name));
+        let by = self.person(grant.principal, caller);
+        let commit = commit
+            .put(chain_key(handle), &chain)
+            .audit(&by, "client.sign-in", &target, &detail);
+        Ok((self.app_tokens(client, grant, &refresh, nonce).await?, commit))
+    }
+
+    /// The next tokens of a chain. A token that is used again after the grace period ends the chain.
     ///
     /// # Errors
     /// [`GrantError`].
@@ -193,26 +210,38 @@ impl Aegis {
             if record.grant.client != client.record.id {
                 return Err(GrantError::Invalid);
             }
-            if !record.current.matches(&given.hash()) {
+            let repeated = record.just_replaced(&given);
+            if !record.current.matches(&given.hash()) && repeated.is_none() {
                 self.end_chain(given.handle(), &record.grant, "client.refresh-reuse", caller)
                     .await?;
                 return Err(GrantError::Invalid);
             }
-            if !self.is_live(&record).await? {
+            if !self.is_live(client, &record).await? {
                 self.end_chain(given.handle(), &record.grant, "client.end-revoked", caller)
                     .await?;
                 return Err(GrantError::Invalid);
             }
-            let next = Secret::new(SecretKind::AppRefresh, given.handle(), &random()?);
+            if let Some(rotation) = repeated {
+                return Ok(self
+                    .app_tokens(client, &record.grant, &rotation.next(&given), None)
+                    .await?);
+            }
+            let rotation = Rotation {
+                previous: given.hash(),
+                salt: random()?,
+                until_ms: now_ms() + ms(REFRESH_GRACE),
+            };
+            let next = rotation.next(&given);
             let renewed = ChainRecord {
                 current: next.hash(),
+                rotation: Some(rotation),
                 idle_end_ms: now_ms() + ms(IDLE),
                 ..record.clone()
             };
             let commit = Commit::default()
                 .guard(&stored.key, stored.mod_revision)
                 .put(&stored.key, &renewed);
-            let tokens = self.app_tokens(&record.grant, &next, None)?;
+            let tokens = self.app_tokens(client, &record.grant, &next, None).await?;
             match self.store().commit(commit).await {
                 Ok(_) => return Ok(tokens),
                 Err(StoreError::Conflict) => {}
@@ -222,7 +251,10 @@ impl Aegis {
         Err(GrantError::Invalid)
     }
 
-    async fn chain(&self, handle: &str) -> Result<Option<(Stored, ChainRecord)>, StoreError> {
+    pub(in crate::app) async fn chain(
+        &self,
+        handle: &str,
+    ) -> Result<Option<(Stored, ChainRecord)>, StoreError> {
         let Some(stored) = self.store().get(&chain_key(handle)).await? else {
             return Ok(None);
         };
@@ -230,39 +262,40 @@ impl Aegis {
         Ok(Some((stored, record)))
     }
 
-    /// Whether a chain still gives tokens: its time is not over, the person may sign in, and has not signed out.
-    async fn is_live(&self, chain: &ChainRecord) -> Result<bool, ApiError> {
-        let now = now_ms();
-        if now >= chain.end_ms || now >= chain.idle_end_ms {
-            return Ok(false);
-        }
-        if self.current(chain.grant.principal, chain.grant.epoch)?.is_none() {
-            return Ok(false);
-        }
-        if chain.offline {
-            return Ok(true);
-        }
-        let Some(stored) = self.store().get(&browser_key(&chain.grant.browser)).await? else {
-            return Ok(false);
-        };
-        Ok(now < stored.read::<BrowserRecord>()?.end_ms)
-    }
-
-    fn person(&self, grant: &Grant, caller: &Caller) -> Acting {
+    /// Whether the grant is this client's, and its user may still sign in to it.
+    pub(super) fn is_granted(&self, client: &Client, grant: &Grant) -> Result<bool, ApiError> {
         let snapshot = self.authorizer().snapshot();
-        let person = snapshot.world().principal(grant.principal);
-        let name = person.map_or("", |person| person.name.as_str());
-        Acting::principal(&Subject::User(grant.principal), name, caller)
+        Ok(self.current(grant.principal, grant.epoch)?.is_some()
+            && grant.client == client.record.id
+            && (grant.proof.is_mfa() || !self.requires_mfa(grant.principal))
+            && client.admits(&snapshot, grant.principal, &grant.proof).is_ok())
     }
 
-    async fn end_chain(
+    /// Whether a chain still gives tokens: it has not expired, its grant holds, and the user has not signed out.
+    pub(super) async fn is_live(&self, client: &Client, chain: &ChainRecord) -> Result<bool, ApiError> {
+        if now_ms() >= chain.end_ms.min(chain.idle_end_ms) || !self.is_granted(client, &chain.grant)? {
+            return Ok(false);
+        }
+        Ok(chain.offline || self.browser_session(&chain.grant.browser).await?.is_some())
+    }
+
+    pub(super) fn person(&self, user: hearth_types::PrincipalId, caller: &Caller) -> Acting {
+        let snapshot = self.authorizer().snapshot();
+        Acting::principal(
+            &Subject::User(user),
+            snapshot.name_of(user).unwrap_or_default(),
+            caller,
+        )
+    }
+
+    pub(super) async fn end_chain(
         &self,
         handle: &str,
         grant: &Grant,
         act: &'static str,
         caller: &Caller,
     ) -> Result<(), StoreError> {
-        let by = self.person(grant, caller);
+        let by = self.person(grant.principal, caller);
         let detail = format!("to {}", grant.client_name);
         // Not guarded by the revision: whatever it has become, it ends.
         let commit =
@@ -280,32 +313,12 @@ impl Aegis {
         Ok(())
     }
 
-    fn known_as(&self, person: PrincipalId, scopes: Scopes) -> UserInfo {
-        let snapshot = self.authorizer().snapshot();
-        let world = snapshot.world();
-        let name = || world.principal(person).map(|person| person.name.to_string());
-        let groups = || {
-            let subjects = world.subjects_of(&Subject::User(person)).unwrap_or_default();
-            let named = subjects.iter().filter_map(|subject| match subject {
-                Subject::Group(id) => world.group(*id).map(|group| group.name.to_string()),
-                Subject::User(_) | Subject::ServiceAccount(_) | Subject::Workload(_) => None,
-            });
-            let mut named: Vec<String> = named.collect();
-            named.sort();
-            named
-        };
-        UserInfo {
-            sub: person,
-            preferred_username: scopes.has("profile").then(name).flatten(),
-            groups: scopes.has("groups").then(groups),
-        }
-    }
-
-    fn app_tokens(
+    async fn app_tokens(
         &self,
+        client: &Client,
         grant: &Grant,
         refresh: &Secret,
-        nonce: Option<String>,
+        nonce: Option<&str>,
     ) -> Result<TokenResponse, ApiError> {
         let settings = self.settings();
         let lifetime = settings.access_token_lifetime_s;
@@ -323,155 +336,36 @@ impl Aegis {
             chain: refresh.handle().to_owned(),
         };
         let access = self.signed(|key| sign_access(&access, key))?;
-        let known = self.known_as(grant.principal, Scopes::parse(&grant.scope));
-        let two = grant.proof.methods.len() > 1;
+        let scopes = Scopes::parse(&grant.scope);
         let id = IdClaims {
-            iss: self.issuer().to_owned(),
-            sub: grant.principal,
-            aud: grant.client_name.to_string(),
+            iss: self.issuer(),
+            aud: grant.client_name.as_str(),
             exp: iat + lifetime,
             iat,
             auth_time: grant.proof.at_s,
-            acr: if two { "2" } else { "1" }.to_owned(),
-            amr: grant.proof.methods.clone(),
-            sid: grant.browser.clone(),
+            acr: if grant.proof.is_mfa() { "2" } else { "1" },
+            amr: &grant.proof.methods,
+            sid: &grant.browser,
             nonce,
-            at_hash: Some(at_hash(&access)),
-            preferred_username: known.preferred_username,
-            groups: known.groups,
+            at_hash: at_hash(&access),
+            user: UserInfo::of(&self.authorizer().snapshot(), grant.principal, scopes),
+        };
+        let id_token = if scopes.has("openid") {
+            Some(
+                self.sign_for_client(client, |signer| sign_id(&id, signer))
+                    .await?,
+            )
+        } else {
+            None
         };
         Ok(TokenResponse {
             access_token: access,
             token_type: "Bearer".to_owned(),
             expires_in: lifetime,
             refresh_token: Some(refresh.reveal()),
-            id_token: Some(self.signed(|key| sign_id(&id, key))?),
+            id_token,
             scope: Some(grant.scope.clone()),
             issued_token_type: None,
         })
-    }
-
-    /// The claims of a program's access token, while all that it stands on is there.
-    async fn live_access(&self, token: &str) -> Result<Option<AppClaims>, ApiError> {
-        let snapshot = self.authorizer().snapshot();
-        let now_s = now_ms() / 1000;
-        let Ok(claims) = verify_access(token, snapshot.keys(), &self.expected_issuer(token), now_s) else {
-            return Ok(None);
-        };
-        let Some((_, chain)) = self.chain(&claims.chain).await? else {
-            return Ok(None);
-        };
-        let client = self.find_client(&claims.client_id).await?;
-        let is_there = client.is_some_and(|(_, client)| client.id == chain.grant.client);
-        Ok((is_there && self.is_live(&chain).await?).then_some(claims))
-    }
-
-    /// What the holder of a program's access token may know of the person.
-    ///
-    /// # Errors
-    /// [`GrantError::Invalid`].
-    pub async fn user_info(&self, token: &str) -> Result<UserInfo, GrantError> {
-        let claims = self.live_access(token).await?.ok_or(GrantError::Invalid)?;
-        Ok(self.known_as(claims.sub, Scopes::parse(&claims.scope)))
-    }
-
-    /// What a token is, for a program that was shown one.
-    ///
-    /// # Errors
-    /// When the store does not answer.
-    pub async fn introspect(&self, client: &Client, text: &str) -> Result<Introspection, GrantError> {
-        let issuer = self.expected_issuer(text);
-        let name = |id| self.known_as(id, Scopes::parse("profile")).preferred_username;
-        if let Some(claims) = self.live_access(text).await? {
-            return Ok(Introspection {
-                active: true,
-                sub: Some(claims.sub),
-                username: name(claims.sub),
-                client_id: Some(claims.client_id),
-                scope: Some(claims.scope),
-                aud: Some(claims.aud),
-                iss: Some(issuer),
-                token_type: Some("Bearer"),
-                exp: Some(claims.exp),
-                iat: Some(claims.iat),
-            });
-        }
-        if let Ok(secret) = Secret::parse(SecretKind::AppRefresh, text) {
-            return self.introspect_refresh(client, &secret).await;
-        }
-        // An access token of the cluster. The authorizer knows whether it opens anything.
-        if self.authorizer().authenticate(text, SystemTime::now()).is_err() {
-            return Ok(Introspection::default());
-        }
-        let expect = Expectation {
-            issuer: &issuer,
-            audience: DEFAULT_AUDIENCE,
-        };
-        let snapshot = self.authorizer().snapshot();
-        let Ok(claims) = token::verify(text, snapshot.keys(), expect, now_ms() / 1000) else {
-            return Ok(Introspection::default());
-        };
-        Ok(Introspection {
-            active: true,
-            sub: Some(claims.sub),
-            username: name(claims.sub),
-            client_id: Some(claims.client_id),
-            scope: claims.scope,
-            aud: Some(claims.aud),
-            iss: Some(issuer.clone()),
-            token_type: Some("Bearer"),
-            exp: Some(claims.exp),
-            iat: Some(claims.iat),
-        })
-    }
-
-    /// Of refresh tokens, a program learns about its own.
-    async fn introspect_refresh(
-        &self,
-        client: &Client,
-        secret: &Secret,
-    ) -> Result<Introspection, GrantError> {
-        let found = self.chain(secret.handle()).await?;
-        let Some((_, chain)) = found.filter(|(_, chain)| {
-            chain.grant.client == client.record.id && chain.current.matches(&secret.hash())
-        }) else {
-            return Ok(Introspection::default());
-        };
-        if !self.is_live(&chain).await? {
-            return Ok(Introspection::default());
-        }
-        Ok(Introspection {
-            active: true,
-            sub: Some(chain.grant.principal),
-            client_id: Some(chain.grant.client_name.to_string()),
-            scope: Some(chain.grant.scope),
-            iss: Some(self.issuer().to_owned()),
-            exp: Some(chain.end_ms.min(chain.idle_end_ms) / 1000),
-            ..Introspection::default()
-        })
-    }
-
-    /// Ends the chain of a program's refresh or access token. What is unknown, or another program's, is no error (RFC
-    /// 7009 section 2.2).
-    ///
-    /// # Errors
-    /// When the store does not answer.
-    pub async fn revoke_app(&self, client: &Client, text: &str, caller: &Caller) -> Result<(), GrantError> {
-        let (handle, hash) = match Secret::parse(SecretKind::AppRefresh, text) {
-            Ok(secret) => (secret.handle().to_owned(), Some(secret.hash())),
-            Err(_) => match self.live_access(text).await? {
-                Some(claims) => (claims.chain, None),
-                None => return Ok(()),
-            },
-        };
-        let Some((_, chain)) = self.chain(&handle).await? else {
-            return Ok(());
-        };
-        let is_its = hash.is_none_or(|hash| chain.current.matches(&hash));
-        if chain.grant.client == client.record.id && is_its {
-            self.end_chain(&handle, &chain.grant, "client.revoke", caller)
-                .await?;
-        }
-        Ok(())
     }
 }

@@ -2,97 +2,80 @@
 //!
 //! A subject is `{type: user|service-account|workload, id}` and a resource `{type: root|organisation|folder|project, id}`
 //! with the ids of paths (`web/deployer`, `default/prod`); any other type is a resource of the project that its
-//! `properties.project` names. What is not known is denied, not an error: a caller cannot tell what does not exist from
+//! `properties.project` names, or of the application that defines the type.
+//! What is not known is denied, not an error: a caller cannot tell what does not exist from
 //! what it may not see. About others, the caller must be allowed to see the bindings of the place.
 //!
 //! `properties` and `context` are what the asking program says; they serve conditions, and change nobody's rights.
 
-use std::collections::BTreeMap;
+mod target;
 
-use hearth_service::error::ApiError;
-use iam_authz::{
-    Attributes, Context, Node, Question, ResourceRef, Subject, decide, on_which, what_can, who_can,
-};
+use hearth_service::error::{ApiError, ErrorKind, http_status};
+use iam_authz::{Context, Node, Question, Subject, decide, on_which, what_can, who_can};
 use iam_client::wire::Given;
-use iam_client::wire::authzen::{
-    ActionName, Decision, Entity, Evaluation, Evaluations, EvaluationsAnswer, Found, Semantic, Tuple,
-};
-use iam_client::{Denied, OpContext, Snapshot};
+use iam_client::wire::authzen::{ActionName, Decision, Entity, Found, Semantic, Tuple};
+use iam_client::{Denied, OpContext};
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
 
+use self::target::{Target, find_subject, find_type};
+use super::applications::verbs;
 use super::ask::{given_context, would_come_by};
-use super::paths::{parse_place, parse_subject, place_path, reason, subject_path};
+use super::paths::{place_path, reason, subject_path};
 use super::{Aegis, invalid};
 
 /// Most questions in one request.
 const MAX_EVALUATIONS: usize = 100;
 /// Most results of a search.
 const MAX_RESULTS: usize = 1000;
-/// Kinds of resources that live in projects, as policies see them: one name, since no policy looks at it.
-const OTHER: &str = "resource";
 
-/// A resource that was found, with what was said of it.
-struct Target {
-    node: Node,
-    resource: ResourceRef,
-    name: Option<String>,
-    tags: Option<BTreeMap<String, String>>,
+/// An evaluation or a search. Unknown fields are ignored, as the specification demands.
+#[derive(Clone, Debug, Deserialize)]
+pub struct AccessRequest {
+    subject: Option<Entity>,
+    action: Option<Action>,
+    resource: Option<Entity>,
+    #[serde(default)]
+    context: Map<String, Value>,
 }
 
-impl Target {
-    fn attributes(&self) -> Attributes<'_> {
-        Attributes {
-            name: self.name.as_deref(),
-            tags: self.tags.as_ref(),
-        }
+#[derive(Clone, Debug, Deserialize)]
+struct Action {
+    name: String,
+    #[serde(default)]
+    properties: Map<String, Value>,
+}
+
+impl AccessRequest {
+    /// Reads a request.
+    ///
+    /// # Errors
+    /// 400 for a field of the wrong type.
+    pub fn parse(fields: Map<String, Value>) -> Result<Self, ApiError> {
+        serde_json::from_value(Value::Object(fields))
+            .map_err(|error| invalid(format!("invalid evaluation: {error}")))
     }
 }
 
-fn find_subject(snapshot: &Snapshot, entity: &Entity) -> Option<Subject> {
-    if entity.kind == "group" {
-        return None;
+/// The entities that are not being searched for must be identified.
+fn require_ids(inputs: &[&Entity]) -> Result<(), ApiError> {
+    match inputs.iter().find(|entity| entity.id.is_none()) {
+        Some(entity) => Err(invalid(format!(
+            "the `{:.60}` of this request requires an id",
+            entity.kind
+        ))),
+        None => Ok(()),
     }
-    parse_subject(snapshot, &format!("{}/{}", entity.kind, entity.id.as_deref()?)).ok()
-}
-
-fn find_target(snapshot: &Snapshot, entity: &Entity) -> Option<Target> {
-    let id = entity.id.as_deref()?;
-    let text = |key: &str| entity.properties.get(key).and_then(serde_json::Value::as_str);
-    let (node, resource) = match entity.kind.as_str() {
-        "root" => (Node::Root, ResourceRef::Root),
-        "organisation" | "folder" | "project" => {
-            let node = parse_place(snapshot, &format!("{}/{id}", entity.kind)).ok()?;
-            (node, node.as_resource())
-        }
-        _ => {
-            let project = snapshot
-                .world()
-                .project_by_name(&text("project")?.parse().ok()?)?
-                .0;
-            let child = ResourceRef::Child {
-                project,
-                kind: OTHER,
-                id: format!("{}/{id}", entity.kind),
-            };
-            (Node::Project(project), child)
-        }
-    };
-    let tags = entity.properties.get("tags").cloned();
-    Some(Target {
-        node,
-        resource,
-        name: text("name").map(str::to_owned),
-        tags: tags.and_then(|tags| serde_json::from_value(tags).ok()),
-    })
 }
 
 /// What the asking program says of the request. What it says in another form is not known.
-fn said(context: &serde_json::Map<String, serde_json::Value>) -> Given {
-    let number = |key: &str| context.get(key).and_then(serde_json::Value::as_u64);
+fn said(context: &Map<String, Value>) -> Given {
+    let number = |key: &str| context.get(key).and_then(Value::as_u64);
     Given {
         time_s: number("time_s"),
         source: context
             .get("source")
-            .and_then(serde_json::Value::as_str)
+            .and_then(Value::as_str)
             .and_then(|text| text.parse().ok()),
         mfa_age_s: number("mfa_age_s"),
         ..Given::default()
@@ -124,7 +107,7 @@ impl Aegis {
     ///
     /// # Errors
     /// 400 for a request without its parts, 403 for a question about others where the caller may not see bindings.
-    pub fn evaluate(&self, context: &OpContext, asked: &Evaluation) -> Result<Decision, ApiError> {
+    pub fn evaluate(&self, context: &OpContext, asked: &AccessRequest) -> Result<Decision, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let (Some(entity), Some(action), Some(resource)) = (&asked.subject, &asked.action, &asked.resource)
         else {
@@ -132,17 +115,19 @@ impl Aegis {
                 "an evaluation requires a subject, an action and a resource",
             ));
         };
-        if entity.id.is_none() || resource.id.is_none() {
-            return Err(invalid(
-                "the subject and the resource of an evaluation require an id",
-            ));
-        }
+        require_ids(&[entity, resource])?;
         let no = Decision {
             decision: false,
             context: None,
         };
-        let (subject, target) = (find_subject(&snapshot, entity), find_target(&snapshot, resource));
-        let Some(target) = target else { return Ok(no) };
+        let (subject, target) = (
+            find_subject(&snapshot, entity),
+            Target::find(&snapshot, resource, &action.name),
+        );
+        let Some(mut target) = target else { return Ok(no) };
+        target.add_properties("subject", &entity.properties);
+        target.add_properties("action", &action.properties);
+        let permission = target.permission(&action.name);
         let Some(()) = may_ask(context, subject.as_ref(), target.node)? else {
             return Ok(no);
         };
@@ -151,7 +136,7 @@ impl Aegis {
             attributes: target.attributes(),
             ..Question::new(
                 &subject,
-                &action.name,
+                &permission,
                 &target.resource,
                 known_by(context, &subject, &said(&asked.context)),
             )
@@ -162,39 +147,42 @@ impl Aegis {
         Ok(Decision {
             decision: decision.allowed,
             context: (!because.is_empty())
-                .then(|| serde_json::json!({"because": because, "revision": snapshot.revision()})),
+                .then(|| json!({"because": because, "revision": snapshot.revision()})),
         })
     }
 
-    /// Several decisions, in order; parts that a question lacks are those of the request.
+    /// Several decisions, in order. Each item takes the fields that it lacks from `defaults`; an invalid one is denied.
     ///
     /// # Errors
-    /// As [`Self::evaluate`]; 400 for more than a hundred.
+    /// 400 for more than a hundred; 403 as [`Self::evaluate`].
     pub fn evaluate_all(
         &self,
         context: &OpContext,
-        asked: &Evaluations,
-    ) -> Result<EvaluationsAnswer, ApiError> {
-        if asked.evaluations.len() > MAX_EVALUATIONS {
+        defaults: &Map<String, Value>,
+        items: Vec<Map<String, Value>>,
+        semantic: Semantic,
+    ) -> Result<Vec<Decision>, ApiError> {
+        if items.len() > MAX_EVALUATIONS {
             return Err(invalid(format!(
                 "at most {MAX_EVALUATIONS} evaluations are allowed in one request"
             )));
         }
-        let filled = |one: &Evaluation| Evaluation {
-            subject: one.subject.clone().or_else(|| asked.defaults.subject.clone()),
-            action: one.action.clone().or_else(|| asked.defaults.action.clone()),
-            resource: one.resource.clone().or_else(|| asked.defaults.resource.clone()),
-            context: if one.context.is_empty() {
-                asked.defaults.context.clone()
-            } else {
-                one.context.clone()
-            },
-        };
-        let semantic = asked.options.as_ref().map(|options| options.evaluations_semantic);
-        let mut answers = Vec::with_capacity(asked.evaluations.len());
-        for one in &asked.evaluations {
-            let answer = self.evaluate(context, &filled(one))?;
-            let is_last = match semantic.unwrap_or_default() {
+        let mut answers = Vec::with_capacity(items.len());
+        for item in items {
+            let mut fields = defaults.clone();
+            fields.extend(item.into_iter().filter(|(_, value)| !value.is_null()));
+            let answer = match AccessRequest::parse(fields)
+                .and_then(|request| self.evaluate(context, &request))
+            {
+                Err(error) if error.kind == ErrorKind::InvalidArgument => Decision {
+                    decision: false,
+                    context: Some(
+                        json!({"error": {"status": http_status(error.kind).as_u16(), "message": error.message}}),
+                    ),
+                },
+                other => other?,
+            };
+            let is_last = match semantic {
                 Semantic::ExecuteAll => false,
                 Semantic::DenyOnFirstDeny => !answer.decision,
                 Semantic::PermitOnFirstPermit => answer.decision,
@@ -204,14 +192,18 @@ impl Aegis {
                 break;
             }
         }
-        Ok(EvaluationsAnswer { evaluations: answers })
+        Ok(answers)
     }
 
     /// Subjects of a type that may do something.
     ///
     /// # Errors
     /// As [`Self::evaluate`].
-    pub fn search_subjects(&self, context: &OpContext, asked: &Evaluation) -> Result<Found<Tuple>, ApiError> {
+    pub fn search_subjects(
+        &self,
+        context: &OpContext,
+        asked: &AccessRequest,
+    ) -> Result<Found<Tuple>, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let (Some(entity), Some(action), Some(resource)) = (&asked.subject, &asked.action, &asked.resource)
         else {
@@ -219,16 +211,18 @@ impl Aegis {
                 "a subject search requires a subject type, an action and a resource",
             ));
         };
-        let Some(target) = find_target(&snapshot, resource) else {
+        require_ids(&[resource])?;
+        let Some(mut target) = Target::find(&snapshot, resource, &action.name) else {
             return Ok(Found::default());
         };
+        target.add_properties("action", &action.properties);
         let Some(()) = may_ask(context, None, target.node)? else {
             return Ok(Found::default());
         };
         let known = given_context(&said(&asked.context), iam_authz::AuthenticatedBy::Token);
         let found = who_can(
             snapshot.world(),
-            &action.name,
+            &target.permission(&action.name),
             &target.resource,
             known,
             target.attributes(),
@@ -237,14 +231,14 @@ impl Aegis {
         Ok(tuples(paths, &entity.kind))
     }
 
-    /// Places of a type where the subject may do something.
+    /// The scopes, or an application's listed resources, of a type on which the subject may do something.
     ///
     /// # Errors
     /// As [`Self::evaluate`].
     pub fn search_resources(
         &self,
         context: &OpContext,
-        asked: &Evaluation,
+        asked: &AccessRequest,
     ) -> Result<Found<Tuple>, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let (Some(entity), Some(action), Some(resource)) = (&asked.subject, &asked.action, &asked.resource)
@@ -253,6 +247,22 @@ impl Aegis {
                 "a resource search requires a subject, an action and a resource type",
             ));
         };
+        require_ids(&[entity])?;
+        if let Some((application, kind)) = find_type(&snapshot, &resource.kind, &action.name) {
+            let (mut one, mut found) = (asked.clone(), Found::default());
+            for listed in application.resources.iter().filter(|listed| listed.kind == kind) {
+                let (kind, id) = (resource.kind.clone(), listed.id.clone());
+                one.resource = Some(Entity {
+                    kind: kind.clone(),
+                    id: Some(id.clone()),
+                    properties: Map::new(),
+                });
+                if self.evaluate(context, &one)?.decision {
+                    found.results.push(Tuple { kind, id });
+                }
+            }
+            return Ok(found);
+        }
         let Some(subject) = find_subject(&snapshot, entity) else {
             return Ok(Found::default());
         };
@@ -276,16 +286,21 @@ impl Aegis {
     pub fn search_actions(
         &self,
         context: &OpContext,
-        asked: &Evaluation,
+        asked: &AccessRequest,
     ) -> Result<Found<ActionName>, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let (Some(entity), Some(resource)) = (&asked.subject, &asked.resource) else {
             return Err(invalid("an action search requires a subject and a resource"));
         };
-        let (subject, target) = (find_subject(&snapshot, entity), find_target(&snapshot, resource));
-        let Some(target) = target else {
+        require_ids(&[entity, resource])?;
+        let (subject, target) = (
+            find_subject(&snapshot, entity),
+            Target::find(&snapshot, resource, ""),
+        );
+        let Some(mut target) = target else {
             return Ok(Found::default());
         };
+        target.add_properties("subject", &entity.properties);
         let Some(()) = may_ask(context, subject.as_ref(), target.node)? else {
             return Ok(Found::default());
         };
@@ -293,13 +308,28 @@ impl Aegis {
             return Ok(Found::default());
         };
         let known = known_by(context, &subject, &said(&asked.context));
-        let found = what_can(
-            snapshot.world(),
-            &subject,
-            &target.resource,
-            known,
-            target.attributes(),
-        );
+        let may = |verb: &&str| {
+            let permission = target.permission(verb);
+            let question = Question::new(&subject, &permission, &target.resource, known);
+            decide(
+                snapshot.world(),
+                &Question {
+                    attributes: target.attributes(),
+                    ..question
+                },
+            )
+            .allowed
+        };
+        let found = match target.application {
+            Some((application, kind)) => verbs(application, kind).filter(may).collect(),
+            None => what_can(
+                snapshot.world(),
+                &subject,
+                &target.resource,
+                known,
+                target.attributes(),
+            ),
+        };
         let results = found.into_iter().map(|name| ActionName {
             name: name.to_owned(),
         });

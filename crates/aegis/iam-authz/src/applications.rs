@@ -1,0 +1,50 @@
+//! Permissions that applications define for themselves, named `APPLICATION.TYPE.VERB`.
+//!
+//! The built-in role `admin` has all of them, and a custom role has those that it lists. Hearth's services never check one.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crate::{ACTIONS, World};
+
+/// Whether Hearth's own permissions begin with this word, which no application can then have as its name.
+#[must_use]
+pub fn is_service_name(name: &str) -> bool {
+    ACTIONS
+        .iter()
+        .any(|action| action.name.split('.').next() == Some(name))
+}
+
+impl World {
+    /// Defines or replaces an application's permissions, given as `TYPE.VERB`. Without any, it is removed.
+    pub fn put_application<'a>(&mut self, name: &str, actions: impl IntoIterator<Item = &'a String>) {
+        let qualified = actions.into_iter().map(|action| format!("{name}.{action}"));
+        let actions: BTreeSet<String> = qualified.filter(|full| crate::action(full).is_none()).collect();
+        if actions.is_empty() {
+            self.policies.applications.remove(name);
+        } else {
+            self.policies
+                .applications
+                .insert(name.to_owned(), Arc::new(actions));
+        }
+    }
+
+    /// Whether an application defines this permission.
+    #[must_use]
+    pub fn is_application_action(&self, name: &str) -> bool {
+        let application = name.split('.').next().unwrap_or_default();
+        let actions = self.policies.applications.get(application);
+        actions.is_some_and(|actions| actions.contains(name))
+    }
+
+    /// Hearth's permissions, then those of the applications.
+    pub fn action_names(&self) -> impl Iterator<Item = &str> {
+        let defined = self
+            .policies
+            .applications
+            .values()
+            .flat_map(|actions| actions.iter());
+        let own = ACTIONS.iter().map(|action| action.name);
+        own.chain(defined.map(String::as_str))
+    }
+}

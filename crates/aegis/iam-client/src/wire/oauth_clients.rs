@@ -1,0 +1,199 @@
+//! OAuth clients with their settings. In JSON these types extend those of `clients.rs`, whose fields are frozen.
+
+use hearth_types::Name;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// The signature algorithm of a client's ID tokens and logout tokens.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub enum IdTokenAlgorithm {
+    /// RSA with SHA-256, which every OpenID Connect client supports.
+    #[serde(rename = "RS256")]
+    Rs256,
+    /// ECDSA with P-256 and SHA-256.
+    #[serde(rename = "ES256")]
+    Es256,
+}
+
+/// The settings of an OAuth client. In a request, an omitted setting keeps its value or its default.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ClientSettings {
+    /// The signature algorithm of ID tokens. Default: `RS256`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub id_token_algorithm: Option<IdTokenAlgorithm>,
+    /// Refuse authorization requests without PKCE. Always true for a public client. Default: false.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub require_pkce: Option<bool>,
+    /// Refuse users who did not sign in with a second factor. Default: false.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub require_mfa: Option<bool>,
+    /// Skip the consent page. Default: false.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub first_party: Option<bool>,
+    /// Allow the device flow (RFC 8628). Default: true.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub device_flow: Option<bool>,
+    /// Allow `http://` URIs outside private networks. Default: false.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allow_http: Option<bool>,
+    /// Names of the groups whose members may sign in. If empty, every user may.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_items = 100)]
+    pub allowed_groups: Option<Vec<String>>,
+    /// Origins for CORS, in addition to those of the redirect URIs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_items = 20)]
+    pub allowed_origins: Option<Vec<String>>,
+    /// Scopes that are added to every request: `profile`, `email` or `groups`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_items = 3)]
+    pub default_scopes: Option<Vec<String>>,
+    /// The URI that receives a logout token when a session ends. Empty for none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_length = 1024)]
+    pub backchannel_logout_uri: Option<String>,
+}
+
+impl ClientSettings {
+    /// Servers from before there were settings refuse the field, so it is sent only if it says something.
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// An OAuth client.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = ClientView)]
+#[non_exhaustive]
+pub struct OAuthClient {
+    /// The name, which is also the `client_id`.
+    #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
+    pub name: Name,
+    /// Whether it is a public client, such as a browser or native application, which has no secret.
+    pub public: bool,
+    /// Allowed redirect URIs after sign-in.
+    pub redirect_uris: Vec<String>,
+    /// Allowed redirect URIs after sign-out.
+    pub logout_uris: Vec<String>,
+    /// Creation time, in Unix milliseconds.
+    pub created_ms: u64,
+    /// Whether the secret from before the last rotation is still valid.
+    #[serde(default)]
+    pub has_old_secret: bool,
+    /// All of its settings.
+    #[serde(default)]
+    pub settings: ClientSettings,
+}
+
+impl OAuthClient {
+    /// A client with these settings and one secret at most.
+    #[must_use]
+    pub fn new(client: super::ClientView, settings: ClientSettings) -> Self {
+        Self {
+            name: client.name,
+            public: client.public,
+            redirect_uris: client.redirect_uris,
+            logout_uris: client.logout_uris,
+            created_ms: client.created_ms,
+            has_old_secret: false,
+            settings,
+        }
+    }
+}
+
+/// An OAuth client to create.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = NewClient)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct OAuthClientCreate {
+    /// The name, which becomes the `client_id`.
+    #[schema(value_type = String, pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
+    pub name: Name,
+    /// Create a public client, which gets no secret.
+    #[serde(default)]
+    pub public: bool,
+    /// Allowed redirect URIs after sign-in. They must match exactly, except for the port of `http://127.0.0.1` and
+    /// `http://[::1]`. At least one is required, unless `settings.device_flow` is set to true.
+    #[schema(max_items = 20)]
+    pub redirect_uris: Vec<String>,
+    /// Allowed redirect URIs after sign-out.
+    #[serde(default)]
+    #[schema(max_items = 20)]
+    pub logout_uris: Vec<String>,
+    /// The settings that differ from the defaults.
+    #[serde(default, skip_serializing_if = "ClientSettings::is_empty")]
+    pub settings: ClientSettings,
+}
+
+impl OAuthClientCreate {
+    /// A confidential client with the default settings.
+    #[must_use]
+    pub fn new(name: Name, redirect_uris: Vec<String>) -> Self {
+        Self {
+            name,
+            public: false,
+            redirect_uris,
+            logout_uris: Vec::new(),
+            settings: ClientSettings::default(),
+        }
+    }
+}
+
+/// Changes to an OAuth client. Omitted fields keep their values, and lists are replaced whole.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct OAuthClientUpdate {
+    /// Allowed redirect URIs after sign-in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_items = 20)]
+    pub redirect_uris: Option<Vec<String>>,
+    /// Allowed redirect URIs after sign-out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_items = 20)]
+    pub logout_uris: Option<Vec<String>>,
+    /// Revoke the secret that the last rotation kept valid.
+    #[serde(default)]
+    pub revoke_old_secret: bool,
+    /// The settings to change.
+    #[serde(default)]
+    pub settings: ClientSettings,
+}
+
+/// An OAuth client with its new secret, which is shown only once.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = NewClientSecret)]
+#[non_exhaustive]
+pub struct OAuthClientCredentials {
+    /// The client.
+    pub client: OAuthClient,
+    /// The issuer URL to configure in the application.
+    pub issuer: String,
+    /// The secret. Absent for a public client.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub client_secret: Option<String>,
+}
+
+impl OAuthClientCredentials {
+    /// What an application is configured with.
+    #[must_use]
+    pub const fn new(client: OAuthClient, issuer: String, client_secret: Option<String>) -> Self {
+        Self {
+            client,
+            issuer,
+            client_secret,
+        }
+    }
+}
+
+impl std::fmt::Debug for OAuthClientCredentials {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("OAuthClientCredentials")
+            .field("client", &self.client)
+            .finish_non_exhaustive()
+    }
+}

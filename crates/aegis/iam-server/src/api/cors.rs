@@ -1,0 +1,69 @@
+//! Cross-origin requests from applications that run in a browser.
+//!
+//! Credentials are never allowed: these endpoints read no cookie, and the pages that do get no CORS headers.
+
+use axum::extract::{Request, State};
+use axum::http::{HeaderValue, Method, StatusCode, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse as _, Response};
+use hearth_service::error::ApiError;
+
+use crate::app::Aegis;
+
+/// Any origin may read these.
+const PUBLIC: [&str; 3] = [
+    "/.well-known/openid-configuration",
+    "/.well-known/oauth-authorization-server",
+    "/jwks.json",
+];
+/// The origins of OAuth clients may call these.
+const FOR_CLIENTS: [&str; 4] = [
+    "/oauth2/token",
+    "/oauth2/userinfo",
+    "/oauth2/revoke",
+    "/oauth2/device_authorization",
+];
+
+pub(super) async fn handle(State(aegis): State<Aegis>, request: Request, next: Next) -> Response {
+    let is_public = PUBLIC.contains(&request.uri().path());
+    if !is_public && !FOR_CLIENTS.contains(&request.uri().path()) {
+        return next.run(request).await;
+    }
+    let allowed = match request.headers().get(header::ORIGIN).cloned() {
+        _ if is_public => Some(HeaderValue::from_static("*")),
+        None => None,
+        Some(origin) => match aegis.is_client_origin(origin.to_str().unwrap_or_default()).await {
+            Ok(is_registered) => is_registered.then_some(origin),
+            Err(error) => return ApiError::from(error).into_response(),
+        },
+    };
+    let is_preflight = request.method() == Method::OPTIONS
+        && request
+            .headers()
+            .contains_key(header::ACCESS_CONTROL_REQUEST_METHOD);
+    let mut response = if is_preflight {
+        let headers = [
+            (header::ACCESS_CONTROL_ALLOW_METHODS, "GET, POST"),
+            (
+                header::ACCESS_CONTROL_ALLOW_HEADERS,
+                "authorization, content-type, x-requested-with",
+            ),
+            (header::ACCESS_CONTROL_MAX_AGE, "600"),
+        ];
+        (StatusCode::NO_CONTENT, headers).into_response()
+    } else {
+        next.run(request).await
+    };
+    let headers = response.headers_mut();
+    if !is_public {
+        headers.append(header::VARY, HeaderValue::from_static("origin"));
+    }
+    if let Some(allowed) = allowed {
+        headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, allowed);
+        headers.insert(
+            header::ACCESS_CONTROL_EXPOSE_HEADERS,
+            HeaderValue::from_static("www-authenticate"),
+        );
+    }
+    response
+}

@@ -1,0 +1,39 @@
+//! The page that posts an authorization response to the client (OAuth 2.0 Form Post Response Mode).
+
+use aws_lc_rs::digest::{SHA256, digest};
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::Response;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+
+use super::pages::{escape, page};
+
+const SCRIPT: &str = "document.getElementById('response').submit()";
+
+pub(super) fn respond(action: &str, fields: &[(&str, String)]) -> Response {
+    let input = |(name, value): &(&str, String)| {
+        format!(
+            "<input type=\"hidden\" name=\"{name}\" value=\"{}\">\n",
+            escape(value)
+        )
+    };
+    let body = format!(
+        "<form id=\"response\" method=\"post\" action=\"{}\">\n{}\
+         <p class=\"buttons\"><button>Continue</button></p>\n</form>\n<script>{SCRIPT}</script>\n",
+        escape(action),
+        fields.iter().map(input).collect::<String>(),
+    );
+    let mut response = page(StatusCode::OK, "Returning to the application", &body);
+    // Without `form-action`: browsers would also apply it to wherever the application redirects next.
+    let policy = format!(
+        "default-src 'none'; style-src 'self'; img-src 'self'; script-src 'sha256-{}'; frame-ancestors 'none'; base-uri 'none'",
+        STANDARD.encode(digest(&SHA256, SCRIPT.as_bytes()))
+    );
+    let headers = response.headers_mut();
+    if let Ok(policy) = HeaderValue::try_from(policy) {
+        headers.insert(header::CONTENT_SECURITY_POLICY, policy);
+    }
+    // The application then sees our origin on the request, not `null`.
+    headers.insert(header::REFERRER_POLICY, HeaderValue::from_static("origin"));
+    response
+}

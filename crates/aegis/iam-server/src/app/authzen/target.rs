@@ -1,0 +1,142 @@
+//! Translates the entities of an AuthZEN request into subjects, resources and permissions.
+
+use std::collections::BTreeMap;
+
+use iam_authz::{Attributes, Node, ResourceRef, Subject};
+use iam_client::Snapshot;
+use iam_client::records::ApplicationRecord;
+use iam_client::wire::authzen::Entity;
+use serde_json::{Map, Value};
+
+use crate::app::applications::{find_application, verbs};
+use crate::app::paths::{parse_place, parse_subject};
+
+/// The kind of every resource in a project: no policy looks at it.
+const CHILD_KIND: &str = "resource";
+
+/// A resource, with what the request and the application's definition say about it.
+pub(super) struct Target<'a> {
+    pub(super) node: Node,
+    pub(super) resource: ResourceRef,
+    /// The application whose resource it is, and its type there.
+    pub(super) application: Option<(&'a ApplicationRecord, &'a str)>,
+    name: Option<String>,
+    tags: Option<BTreeMap<String, String>>,
+}
+
+pub(super) fn find_subject(snapshot: &Snapshot, entity: &Entity) -> Option<Subject> {
+    let id = entity.id.as_deref().filter(|_| entity.kind != "group")?;
+    // Applications know their users by `sub`. It comes first, so that no username can stand in for another user's ID.
+    let by_sub = id
+        .parse()
+        .ok()
+        .filter(|_| entity.kind == "user")
+        .map(Subject::User);
+    let by_sub = by_sub.filter(|user| snapshot.world().subjects_of(user).is_some());
+    by_sub.or_else(|| parse_subject(snapshot, &format!("{}/{id}", entity.kind)).ok())
+}
+
+/// The application that defines a resource type. If several do, the type or the action must begin with its name.
+pub(super) fn find_type<'a>(
+    snapshot: &'a Snapshot,
+    kind: &'a str,
+    action: &str,
+) -> Option<(&'a ApplicationRecord, &'a str)> {
+    if iam_authz::action(action).is_some() || is_scope(kind) {
+        return None;
+    }
+    let (named, kind) = match kind.split_once('.') {
+        Some((application, kind)) => (Some(application), kind),
+        None => (action.split_once('.').map(|(application, _)| application), kind),
+    };
+    let defines = |application: &&ApplicationRecord| verbs(application, kind).next().is_some();
+    if let Some(name) = named {
+        return Some((find_application(snapshot, name).filter(defines)?, kind));
+    }
+    let mut candidates = snapshot.applications().filter(defines);
+    Some((candidates.next().filter(|_| candidates.next().is_none())?, kind))
+}
+
+fn is_scope(kind: &str) -> bool {
+    matches!(kind, "root" | "organisation" | "folder" | "project")
+}
+
+/// The properties that are strings, numbers or booleans.
+fn scalars(properties: &Map<String, Value>) -> impl Iterator<Item = (&String, String)> {
+    properties.iter().filter_map(|(key, value)| match value {
+        Value::String(text) => Some((key, text.clone())),
+        Value::Bool(_) | Value::Number(_) => Some((key, value.to_string())),
+        _ => None,
+    })
+}
+
+impl<'a> Target<'a> {
+    pub(super) fn find(snapshot: &'a Snapshot, entity: &'a Entity, action: &str) -> Option<Self> {
+        let id = entity.id.as_deref()?;
+        let text = |key: &str| entity.properties.get(key).and_then(Value::as_str);
+        let application = find_type(snapshot, &entity.kind, action);
+        let node = match entity.kind.as_str() {
+            "root" => Node::Root,
+            kind if is_scope(kind) => parse_place(snapshot, &format!("{kind}/{id}")).ok()?,
+            _ => match text("project") {
+                Some(name) => Node::Project(snapshot.world().project_by_name(&name.parse().ok()?)?.0),
+                None => application?.0.node,
+            },
+        };
+        let resource = match node {
+            Node::Project(project) if !is_scope(&entity.kind) => ResourceRef::Child {
+                project,
+                kind: CHILD_KIND,
+                id: format!("{}/{id}", entity.kind),
+            },
+            scope => scope.as_resource(),
+        };
+        let mut name = text("name");
+        let given = entity.properties.get("tags").cloned();
+        let mut tags: Option<BTreeMap<String, String>> =
+            given.and_then(|tags| serde_json::from_value(tags).ok());
+        if let Some((application, kind)) = application {
+            let listed = application
+                .resources
+                .iter()
+                .find(|one| one.kind == kind && one.id == id);
+            let mut all = listed.map(|one| one.tags.clone()).unwrap_or_default();
+            all.extend(scalars(&entity.properties).map(|(key, value)| (key.clone(), value)));
+            all.extend(tags.into_iter().flatten());
+            // An application may let its users name a resource's properties.
+            all.retain(|key, _| !key.starts_with("subject.") && !key.starts_with("action."));
+            (name, tags) = (name.or(Some(id)), Some(all));
+        }
+        Some(Self {
+            node,
+            resource,
+            application,
+            name: name.map(str::to_owned),
+            tags,
+        })
+    }
+
+    /// Lets conditions on an application's resource test other properties, as tags named `PREFIX.KEY`.
+    pub(super) fn add_properties(&mut self, prefix: &str, properties: &Map<String, Value>) {
+        if let Some(tags) = self.tags.as_mut().filter(|_| self.application.is_some()) {
+            tags.extend(scalars(properties).map(|(key, value)| (format!("{prefix}.{key}"), value)));
+        }
+    }
+
+    /// The full name of an action; on an application's resource, the verb is enough.
+    pub(super) fn permission(&self, action: &str) -> String {
+        match self.application {
+            Some((application, kind)) if !action.contains('.') => {
+                format!("{}.{kind}.{action}", application.name)
+            }
+            _ => action.to_owned(),
+        }
+    }
+
+    pub(super) fn attributes(&self) -> Attributes<'_> {
+        Attributes {
+            name: self.name.as_deref(),
+            tags: self.tags.as_ref(),
+        }
+    }
+}

@@ -1,0 +1,189 @@
+//! The user that a provider's identity signs in as, and the profile and groups that follow the provider.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::PrincipalId;
+use iam_authn::names::{self, NameKind};
+use iam_authz::Subject;
+use iam_client::Snapshot;
+use uuid::Uuid;
+
+use super::claims::Claims;
+use super::people::refused;
+use crate::app::mutate::Plan;
+use crate::app::paths::find_by_email;
+use crate::app::provision::ExternalUser;
+use crate::app::{Acting, Aegis, Caller};
+use crate::store::Commit;
+use crate::store::records::VERSION;
+use crate::store::trust_records::{LinkRecord, ProviderRecord, link_key};
+
+fn unlinked(provider: &ProviderRecord, sub: &str, why: &str) -> ApiError {
+    refused(format!(
+        "{why}; ask an administrator to link an account to `{sub}` of `{}`",
+        provider.name
+    ))
+}
+
+fn link(provider: &ProviderRecord, sub: &str, principal: PrincipalId) -> Commit {
+    let record = LinkRecord {
+        v: VERSION,
+        provider: provider.name.to_string(),
+        sub: sub.to_owned(),
+        principal,
+    };
+    let key = link_key(provider.id, sub, None);
+    Commit::default().guard(&key, 0).put(&key, &record)
+}
+
+/// What has changed at the provider. A part of the profile that it does not send stays as it is.
+fn changes(
+    snapshot: &Snapshot,
+    provider: &ProviderRecord,
+    id: PrincipalId,
+    claims: &Claims,
+) -> Result<Commit, ApiError> {
+    let mut commit = Commit::default();
+    if provider.creates_users() {
+        let (mut user, old) = (claims.user(), snapshot.profile(id).cloned().unwrap_or_default());
+        user.display_name = user.display_name.or(old.display_name);
+        user.given_name = user.given_name.or(old.given_name);
+        user.family_name = user.family_name.or(old.family_name);
+        if user.email.is_none() || user.email == old.email && old.email_verified {
+            (user.email, user.email_verified) = (old.email, old.email_verified);
+        }
+        commit = commit.update_external_user(snapshot, id, &user);
+    }
+    commit.set_memberships(snapshot, id, &claims.memberships(&provider.rules))
+}
+
+impl ProviderRecord {
+    pub(super) fn creates_users(&self) -> bool {
+        self.client.as_ref().is_some_and(|client| client.creates_users)
+    }
+}
+
+impl Aegis {
+    pub(super) async fn linked_user(
+        &self,
+        provider: &ProviderRecord,
+        sub: &str,
+    ) -> Result<Option<PrincipalId>, ApiError> {
+        let stored = self.store().get(&link_key(provider.id, sub, None)).await?;
+        Ok(stored
+            .map(|stored| stored.read::<LinkRecord>())
+            .transpose()?
+            .map(|link| link.principal))
+    }
+
+    /// Links an identity at its first sign-in, as far as the provider's settings allow.
+    pub(super) async fn link_identity(
+        &self,
+        provider: &ProviderRecord,
+        sub: &str,
+        claims: &Claims,
+        caller: &Caller,
+    ) -> Result<PrincipalId, ApiError> {
+        let (user, snapshot) = (claims.user(), self.authorizer().snapshot());
+        let email = user
+            .email
+            .as_deref()
+            .filter(|_| provider.rules.link_by_email && user.email_verified);
+        if let Some((id, _)) = email.and_then(|email| find_by_email(&snapshot, email)) {
+            // Addresses are given out again; the identity that was linked first keeps the account.
+            if self
+                .links_of(id)
+                .await?
+                .iter()
+                .any(|(_, link)| link.provider == provider.name.as_str())
+            {
+                return Err(unlinked(
+                    provider,
+                    sub,
+                    "the account with your email address is linked to another identity",
+                ));
+            }
+            let by = Acting::principal(
+                &Subject::User(id),
+                snapshot.name_of(id).unwrap_or_default(),
+                caller,
+            );
+            let detail = format!("{sub} of {}, by email address", provider.name);
+            self.commit(link(provider, sub, id).audit(&by, "link.create", &format!("user/{id}"), &detail))
+                .await?;
+            return Ok(id);
+        }
+        if !provider.creates_users() {
+            return Err(unlinked(provider, sub, "you have no account here"));
+        }
+        let name = claims
+            .usernames()
+            .find(|name| names::validate(name, NameKind::User).is_ok());
+        let name = name.ok_or_else(|| {
+            unlinked(
+                provider,
+                sub,
+                "the provider sent nothing that is a valid username",
+            )
+        })?;
+        let principal = PrincipalId::from_uuid(Uuid::now_v7());
+        let user = ExternalUser {
+            name: name.to_owned(),
+            ..user
+        };
+        let by = Acting::principal(&Subject::User(principal), name, caller);
+        let created = self.mutate_as(&by, |snapshot| {
+            let created = link(provider, sub, principal).create_external_user(snapshot, principal, &user);
+            Ok(Plan {
+                value: principal,
+                commit: created?.0,
+                action: "iam.user.create",
+                target: format!("user/{principal}"),
+                detail: format!("{name}, who is {sub} of {}", provider.name),
+            })
+        });
+        created
+            .await
+            .map(|created| created.value)
+            .map_err(|error| match error.kind {
+                ErrorKind::AlreadyExists | ErrorKind::InvalidArgument => unlinked(
+                    provider,
+                    sub,
+                    &format!("your account cannot be created: {}", error.message),
+                ),
+                _ => error,
+            })
+    }
+
+    /// Brings the user's profile and mapped groups up to date.
+    pub(super) async fn sync_user(
+        &self,
+        provider: &ProviderRecord,
+        id: PrincipalId,
+        claims: &Claims,
+        caller: &Caller,
+    ) -> Result<(), ApiError> {
+        let snapshot = self.authorizer().snapshot();
+        if changes(&snapshot, provider, id, claims)?.is_empty() {
+            return Ok(());
+        }
+        let by = Acting::principal(
+            &Subject::User(id),
+            snapshot.name_of(id).unwrap_or_default(),
+            caller,
+        );
+        let synced = self.mutate_as(&by, |snapshot| {
+            snapshot
+                .world()
+                .principal(id)
+                .ok_or_else(|| refused("this account was deleted"))?;
+            Ok(Plan {
+                value: (),
+                commit: changes(snapshot, provider, id, claims)?,
+                action: "provider.sync-user",
+                target: format!("user/{id}"),
+                detail: format!("from {}", provider.name),
+            })
+        });
+        synced.await.map(drop)
+    }
+}

@@ -1,0 +1,146 @@
+//! The settings of an identity provider: validation and display.
+
+use hearth_service::error::ApiError;
+use hearth_types::{BindingId, PrincipalId};
+use iam_authz::{Binding, Change, Node, Role, Subject};
+use iam_client::wire::{GroupMapping, ProviderSettings};
+use iam_client::{OpContext, Snapshot};
+use uuid::Uuid;
+
+use super::claims::DEFAULT_GROUPS_CLAIM;
+use crate::app::changes::{judge, refuse_gain};
+use crate::app::invalid;
+use crate::app::paths::{find_group, no_such};
+use crate::store::RESTRICTED_VERSION;
+use crate::store::records::VERSION;
+use crate::store::trust_records::ProviderRecord;
+
+/// All of a user's changes of membership go into one transaction.
+const MAX_MAPPINGS: usize = 50;
+const MAX_VALUES: usize = 20;
+const MAX_TEXT: usize = 255;
+
+fn check_text(text: &str, what: &str) -> Result<(), ApiError> {
+    if text.is_empty() || text.len() > MAX_TEXT || text.contains(char::is_control) {
+        return Err(invalid(format!(
+            "{what} must have 1 to {MAX_TEXT} bytes and no control characters"
+        )));
+    }
+    Ok(())
+}
+
+fn checked_words(words: &[String], what: &str) -> Result<Vec<String>, ApiError> {
+    if words.len() > MAX_VALUES || words.iter().any(|word| word.contains(' ')) {
+        return Err(invalid(format!(
+            "give at most {MAX_VALUES} {what}, each without spaces"
+        )));
+    }
+    words.iter().try_for_each(|word| check_text(word, what))?;
+    Ok(words.to_vec())
+}
+
+/// The provider will add anybody to the group, so the caller must be allowed to do that.
+fn mapped_group(context: &OpContext, snapshot: &Snapshot, name: &str) -> Result<PrincipalId, ApiError> {
+    context.check("iam.group.update", &Node::Root.as_resource())?;
+    let (id, group) = find_group(snapshot, name).ok_or_else(|| no_such("group", name))?;
+    let mut group = group.clone();
+    group.members.push(anybody());
+    judge(context, snapshot, &Change::PutGroup(id, group), ApiError::from)?;
+    Ok(id)
+}
+
+/// A subject that no deny policy names.
+fn anybody() -> Subject {
+    Subject::Workload("anybody".to_owned())
+}
+
+/// With links by email, the provider can sign in as any user, so the caller must hold everything that any user can.
+fn check_link_by_email(context: &OpContext, snapshot: &Snapshot) -> Result<(), ApiError> {
+    let everything = Binding {
+        id: BindingId::from_uuid(Uuid::nil()),
+        subject: anybody(),
+        role: Role::Admin.into(),
+        node: Node::Root,
+        condition: None,
+    };
+    refuse_gain(context, snapshot, &Change::PutBinding(everything))
+}
+
+impl ProviderRecord {
+    /// Applies the settings that are given.
+    pub(super) fn apply(
+        &mut self,
+        context: &OpContext,
+        snapshot: &Snapshot,
+        settings: &ProviderSettings,
+    ) -> Result<(), ApiError> {
+        let rules = &mut self.rules;
+        self.trust_mfa = settings.trust_mfa.unwrap_or(self.trust_mfa);
+        rules.link_by_email = settings.link_by_email.unwrap_or(rules.link_by_email);
+        if settings.link_by_email == Some(true) {
+            check_link_by_email(context, snapshot)?;
+        }
+        if let Some(values) = &settings.mfa_acr_values {
+            rules.mfa_acr_values = checked_words(values, "`acr` values")?;
+        }
+        if let Some(scopes) = &settings.extra_scopes {
+            rules.extra_scopes = checked_words(scopes, "scopes")?;
+        }
+        if let Some(claim) = &settings.groups_claim {
+            check_text(claim, "the groups claim")?;
+            rules.groups_claim = Some(claim.clone()).filter(|claim| claim != DEFAULT_GROUPS_CLAIM);
+        }
+        // Another claim can select other members, so the existing mappings are checked again with it.
+        let existing = || {
+            settings
+                .groups_claim
+                .as_ref()
+                .map(|_| mappings(snapshot, &rules.group_mappings))
+        };
+        if let Some(mappings) = settings.group_mappings.clone().or_else(existing) {
+            if mappings.len() > MAX_MAPPINGS {
+                return Err(invalid(format!(
+                    "a provider has at most {MAX_MAPPINGS} group mappings"
+                )));
+            }
+            let check = |mapping: GroupMapping| {
+                check_text(&mapping.external, "the provider's group")?;
+                Ok((mapping.external, mapped_group(context, snapshot, &mapping.group)?))
+            };
+            rules.group_mappings = mappings.into_iter().map(check).collect::<Result<_, ApiError>>()?;
+        }
+        // An older build would leave users in groups that they have lost.
+        self.v = if rules.is_default() {
+            VERSION
+        } else {
+            RESTRICTED_VERSION
+        };
+        Ok(())
+    }
+
+    pub(super) fn settings(&self, snapshot: &Snapshot) -> ProviderSettings {
+        let (rules, mut settings) = (self.rules.clone(), ProviderSettings::default());
+        settings.trust_mfa = Some(self.trust_mfa);
+        settings.mfa_acr_values = Some(rules.mfa_acr_values);
+        settings.link_by_email = Some(rules.link_by_email);
+        settings.extra_scopes = Some(rules.extra_scopes);
+        settings.groups_claim = Some(
+            rules
+                .groups_claim
+                .unwrap_or_else(|| DEFAULT_GROUPS_CLAIM.to_owned()),
+        );
+        settings.group_mappings = Some(mappings(snapshot, &rules.group_mappings));
+        settings
+    }
+}
+
+/// Those of the groups that still exist.
+fn mappings(snapshot: &Snapshot, stored: &[(String, PrincipalId)]) -> Vec<GroupMapping> {
+    let named = |(external, id): &(String, PrincipalId)| {
+        Some(GroupMapping::new(
+            external.clone(),
+            snapshot.name_of(*id)?.to_owned(),
+        ))
+    };
+    stored.iter().filter_map(named).collect()
+}

@@ -1,0 +1,202 @@
+//! The settings of an OAuth client: validation, display, and who may sign in to it.
+
+use hearth_service::error::ApiError;
+use hearth_types::PrincipalId;
+use iam_authn::redirect::{self, RedirectError};
+use iam_authz::Subject;
+use iam_client::Snapshot;
+use iam_client::wire::{ClientSettings, ClientView, OAuthClient};
+
+use super::origins::origin_of;
+use super::{Client, Scopes};
+use crate::app::invalid;
+use crate::app::paths::{find_group, no_such};
+use crate::store::RESTRICTED_VERSION;
+use crate::store::openid_records::Proof;
+use crate::store::records::VERSION;
+
+/// Most URIs or origins of one kind.
+const MAX_URIS: usize = 20;
+const MAX_GROUPS: usize = 100;
+/// `openid` and `offline_access` change what is issued, so a client must request them itself.
+const CLAIM_SCOPES: [&str; 3] = ["profile", "email", "groups"];
+
+/// Why a user may not sign in to a client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum AccessError {
+    #[error("you are not in a group that may use this application")]
+    NotInGroup,
+    #[error("this application requires two-factor authentication")]
+    MfaRequired,
+}
+
+fn check_count(count: usize, limit: usize, what: &str) -> Result<(), ApiError> {
+    if count > limit {
+        return Err(invalid(format!("an OAuth client has at most {limit} {what}")));
+    }
+    Ok(())
+}
+
+fn checked_origin(text: &str) -> Result<String, ApiError> {
+    let is_bare = |text: &str| text.trim_end_matches('/').split('/').count() == 3 && !text.contains('?');
+    origin_of(text).filter(|_| is_bare(text)).ok_or_else(|| {
+        invalid(format!("`{text:.100}` is not an origin"))
+            .hint("use https://HOST or https://HOST:PORT, without a path")
+    })
+}
+
+impl Client {
+    /// Applies the settings that are given, then validates the whole client.
+    pub(super) fn apply(&mut self, snapshot: &Snapshot, settings: &ClientSettings) -> Result<(), ApiError> {
+        let (record, options) = (&mut self.record, &mut self.options);
+        options.algorithm = settings.id_token_algorithm.unwrap_or(options.algorithm);
+        for (setting, given) in [
+            (&mut options.require_pkce, settings.require_pkce),
+            (&mut options.first_party, settings.first_party),
+            (&mut options.device_flow, settings.device_flow),
+            (&mut options.allow_http, settings.allow_http),
+            (&mut record.require_mfa, settings.require_mfa),
+        ] {
+            *setting = given.unwrap_or(*setting);
+        }
+        if record.public && !options.require_pkce {
+            return Err(invalid(
+                "a public client always requires PKCE, because it has no secret",
+            ));
+        }
+        if let Some(names) = &settings.allowed_groups {
+            check_count(names.len(), MAX_GROUPS, "allowed groups")?;
+            // A deleted group is shown by its ID, and may be sent back.
+            let kept = |name: &str| name.parse().ok().filter(|id| record.allowed_groups.contains(id));
+            let find = |name: &String| {
+                let found = find_group(snapshot, name)
+                    .map(|(id, _)| id)
+                    .or_else(|| kept(name));
+                found.ok_or_else(|| no_such("group", name))
+            };
+            let mut groups = names.iter().map(find).collect::<Result<Vec<PrincipalId>, _>>()?;
+            groups.sort();
+            groups.dedup();
+            record.allowed_groups = groups;
+        }
+        if let Some(origins) = &settings.allowed_origins {
+            check_count(origins.len(), MAX_URIS, "allowed origins")?;
+            let check =
+                |text: &String| check_uri(text, options.allow_http).and_then(|()| checked_origin(text));
+            options.allowed_origins = origins.iter().map(check).collect::<Result<_, _>>()?;
+        }
+        if let Some(scopes) = &settings.default_scopes {
+            if let Some(other) = scopes
+                .iter()
+                .find(|scope| !CLAIM_SCOPES.contains(&scope.as_str()))
+            {
+                return Err(invalid(format!("`{other:.60}` cannot be a default scope"))
+                    .hint("use profile, email or groups"));
+            }
+            options.default_scopes = Scopes::parse(&scopes.join(" ")).to_string();
+        }
+        if let Some(uri) = &settings.backchannel_logout_uri {
+            if !uri.is_empty() && origin_of(uri).is_none() {
+                return Err(invalid(
+                    "the back-channel logout URI must be an https:// or http:// URL",
+                ));
+            }
+            options.backchannel_logout_uri = Some(uri.clone()).filter(|uri| !uri.is_empty());
+        }
+        // An older build would let everybody in.
+        let is_restricted = record.require_mfa || !record.allowed_groups.is_empty();
+        record.v = if is_restricted {
+            RESTRICTED_VERSION
+        } else {
+            VERSION
+        };
+
+        check_count(record.redirect_uris.len(), MAX_URIS, "redirect URIs")?;
+        check_count(record.logout_uris.len(), MAX_URIS, "logout URIs")?;
+        let uris = record.redirect_uris.iter().chain(&record.logout_uris);
+        uris.chain(&options.backchannel_logout_uri)
+            .try_for_each(|uri| check_uri(uri, options.allow_http))
+    }
+
+    pub(super) fn view(&self, snapshot: &Snapshot) -> OAuthClient {
+        let (record, options) = (self.record.clone(), self.options.clone());
+        let name = |id: &PrincipalId| {
+            snapshot
+                .name_of(*id)
+                .map_or_else(|| id.to_string(), str::to_owned)
+        };
+        let mut settings = ClientSettings::default();
+        settings.id_token_algorithm = Some(options.algorithm);
+        settings.require_pkce = Some(options.require_pkce);
+        settings.require_mfa = Some(record.require_mfa);
+        settings.first_party = Some(options.first_party);
+        settings.device_flow = Some(options.device_flow);
+        settings.allow_http = Some(options.allow_http);
+        settings.allowed_groups = Some(record.allowed_groups.iter().map(name).collect());
+        settings.allowed_origins = Some(options.allowed_origins);
+        settings.default_scopes = Some(
+            Scopes::parse(&options.default_scopes)
+                .iter()
+                .map(str::to_owned)
+                .collect(),
+        );
+        settings.backchannel_logout_uri = Some(options.backchannel_logout_uri.unwrap_or_default());
+        let client = ClientView {
+            name: record.name,
+            public: record.public,
+            redirect_uris: record.redirect_uris,
+            logout_uris: record.logout_uris,
+            created_ms: record.created_ms,
+        };
+        let mut view = OAuthClient::new(client, settings);
+        view.has_old_secret = record.secrets.len() > 1;
+        view
+    }
+
+    /// The scopes that a request gets. One without any gets a predefined set (RFC 6749 section 3.3).
+    pub(super) fn scopes(&self, requested: &str) -> Scopes {
+        let requested = if requested.trim().is_empty() {
+            "profile email"
+        } else {
+            requested
+        };
+        Scopes::parse(requested).and(Scopes::parse(&self.options.default_scopes))
+    }
+
+    /// Whether a user who authenticated in this way may use the client now.
+    pub(super) fn admits(
+        &self,
+        snapshot: &Snapshot,
+        user: PrincipalId,
+        proof: &Proof,
+    ) -> Result<(), AccessError> {
+        let allowed = &self.record.allowed_groups;
+        if !allowed.is_empty() {
+            let subjects = snapshot
+                .world()
+                .subjects_of(&Subject::User(user))
+                .unwrap_or_default();
+            if !allowed
+                .iter()
+                .any(|group| subjects.contains(&Subject::Group(*group)))
+            {
+                return Err(AccessError::NotInGroup);
+            }
+        }
+        if self.record.require_mfa && !proof.is_mfa() {
+            return Err(AccessError::MfaRequired);
+        }
+        Ok(())
+    }
+}
+
+fn check_uri(uri: &str, allow_http: bool) -> Result<(), ApiError> {
+    match redirect::check(uri) {
+        Ok(()) => Ok(()),
+        Err(RedirectError::Insecure(_)) if allow_http => Ok(()),
+        Err(error @ RedirectError::Insecure(_)) => {
+            Err(invalid(error.to_string()).hint("if the network is trusted, set `allow_http` (--allow-http)"))
+        }
+        Err(error) => Err(invalid(error.to_string())),
+    }
+}

@@ -1,0 +1,131 @@
+//! The device flow (RFC 8628) of OAuth clients. It yields the same tokens as a code does, never a session of the cluster.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_authn::{Secret, SecretKind};
+use iam_client::wire::{DeviceAuthorization, TokenResponse};
+use uuid::Uuid;
+
+use super::client_settings::AccessError;
+use super::{Browser, Client, GrantError};
+use crate::app::device::{NewDevice, check_session_age, unknown_code};
+use crate::app::{Aegis, Caller, Decision, DeviceError, Origin, now_ms};
+use crate::store::openid_records::{CLIENT_DEVICES, ClientDeviceRecord};
+use crate::store::records::{VERSION, user_code_key};
+use crate::store::{Commit, StoreError, Stored};
+
+impl Aegis {
+    /// Starts a client's device request.
+    ///
+    /// # Errors
+    /// [`DeviceError::Disabled`]; 429 when the address starts too many.
+    pub async fn client_device_begin(
+        &self,
+        client: &Client,
+        scope: &str,
+        max_age_s: Option<u64>,
+        origin: Origin,
+    ) -> Result<DeviceAuthorization, DeviceError> {
+        if !client.options.device_flow {
+            return Err(DeviceError::Disabled);
+        }
+        let new = NewDevice::generate()?;
+        let record = ClientDeviceRecord {
+            v: VERSION,
+            code: new.secret.hash(),
+            user_code: new.user_code.clone(),
+            client: client.record.id,
+            client_name: client.record.name.clone(),
+            scope: client.scopes(scope).to_string(),
+            max_age_s,
+            address: origin.address.to_string(),
+            end_ms: new.end_ms,
+            denied: false,
+            grant: None,
+        };
+        let commit = Commit::default().put(format!("{CLIENT_DEVICES}{}", new.secret.handle()), &record);
+        self.register_device(new, commit, origin).await
+    }
+
+    pub(in crate::app) async fn client_device(
+        &self,
+        handle: &str,
+    ) -> Result<Option<(Stored, ClientDeviceRecord)>, StoreError> {
+        let Some(stored) = self.store().get(&format!("{CLIENT_DEVICES}{handle}")).await? else {
+            return Ok(None);
+        };
+        let record: ClientDeviceRecord = stored.read()?;
+        Ok((now_ms() < record.end_ms).then_some((stored, record)))
+    }
+
+    /// One poll of a client's device.
+    ///
+    /// # Errors
+    /// [`DeviceError`].
+    pub async fn client_device_poll(
+        &self,
+        client: &Client,
+        device_code: &str,
+        caller: &Caller,
+    ) -> Result<TokenResponse, DeviceError> {
+        if !client.options.device_flow {
+            return Err(DeviceError::Disabled);
+        }
+        let given = Secret::parse(SecretKind::DeviceCode, device_code).map_err(|_| DeviceError::Expired)?;
+        let (stored, record) = self
+            .client_device(given.handle())
+            .await?
+            .ok_or(DeviceError::Expired)?;
+        if !record.code.matches(&given.hash()) || record.client != client.record.id {
+            return Err(DeviceError::Expired);
+        }
+        self.pace_poll(&given)?;
+        let gone = Commit::default()
+            .guard(&stored.key, stored.mod_revision)
+            .delete(&stored.key)
+            .delete(user_code_key(&record.user_code));
+        if record.denied {
+            self.store().commit(gone).await?;
+            return Err(DeviceError::Denied);
+        }
+        let grant = record.grant.ok_or(DeviceError::Pending)?;
+        let handle = Uuid::now_v7().to_string();
+        match self
+            .start_chain(client, (&handle, &grant), None, gone, caller)
+            .await
+        {
+            Ok((tokens, commit)) => {
+                self.commit(commit).await?;
+                Ok(tokens)
+            }
+            Err(GrantError::Api(error)) => Err(error.into()),
+            // The user has signed out or lost access since approving.
+            Err(_) => Err(DeviceError::Denied),
+        }
+    }
+
+    /// Records the user's decision in `record`.
+    pub(in crate::app) async fn decide_client_device(
+        &self,
+        record: &mut ClientDeviceRecord,
+        browser: &Browser,
+        decision: Decision,
+    ) -> Result<(), ApiError> {
+        if decision == Decision::Deny {
+            record.denied = true;
+            return Ok(());
+        }
+        let client = self.load_client(record.client_name.as_str()).await?;
+        let client = client
+            .filter(|client| client.record.id == record.client)
+            .ok_or_else(unknown_code)?;
+        check_session_age(browser, record.max_age_s)?;
+        let admitted = client.admits(&self.authorizer().snapshot(), browser.principal, &browser.proof);
+        admitted.map_err(|error| match error {
+            AccessError::NotInGroup => ApiError::new(ErrorKind::PermissionDenied, error.to_string()),
+            AccessError::MfaRequired => ApiError::new(ErrorKind::Unauthenticated, error.to_string())
+                .hint("sign in with your second factor, or first set one up on your account page"),
+        })?;
+        record.grant = Some(browser.grant(&client, record.scope.clone()));
+        Ok(())
+    }
+}

@@ -1,0 +1,204 @@
+//! What can be done with an issued token: userinfo, introspection (RFC 7662) and revocation (RFC 7009).
+
+use std::time::SystemTime;
+
+use hearth_service::error::ApiError;
+use hearth_types::PrincipalId;
+use iam_authn::openid::{AppClaims, verify_access};
+use iam_authn::token::{self, Expectation};
+use iam_authn::{Secret, SecretKind};
+use iam_client::DEFAULT_AUDIENCE;
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::{Client, GrantError, Scopes, UserInfo};
+use crate::app::{Aegis, Caller, now_ms};
+
+/// A token introspection response (RFC 7662 section 2.2). For an invalid token it has only `active`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, ToSchema)]
+pub struct Introspection {
+    /// Whether the token is valid.
+    pub active: bool,
+    /// ID of the token's subject.
+    #[schema(value_type = Option<String>)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sub: Option<PrincipalId>,
+    /// Name of the token's subject.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub username: Option<String>,
+    /// The client that it was issued to.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub client_id: Option<String>,
+    /// The token's scopes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scope: Option<String>,
+    /// The audience.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub aud: Option<String>,
+    /// The issuer.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub iss: Option<String>,
+    /// Always `Bearer`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub token_type: Option<&'static str>,
+    /// Expiry time, in Unix seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub exp: Option<u64>,
+    /// Issue time, in Unix seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub iat: Option<u64>,
+}
+
+impl Aegis {
+    /// The claims of a program's access token, while all that it stands on is there.
+    async fn live_access(&self, token: &str) -> Result<Option<AppClaims>, ApiError> {
+        let snapshot = self.authorizer().snapshot();
+        let now_s = now_ms() / 1000;
+        let Ok(claims) = verify_access(token, snapshot.keys(), &self.expected_issuer(token), now_s) else {
+            return Ok(None);
+        };
+        let Some((_, chain)) = self.chain(&claims.chain).await? else {
+            return Ok(None);
+        };
+        let Some(client) = self.load_client(&claims.client_id).await? else {
+            return Ok(None);
+        };
+        Ok(self.is_live(&client, &chain).await?.then_some(claims))
+    }
+
+    /// What the holder of a program's access token may know of the person.
+    ///
+    /// # Errors
+    /// [`GrantError::Invalid`].
+    pub async fn user_info(&self, token: &str) -> Result<UserInfo, GrantError> {
+        let claims = self.live_access(token).await?.ok_or(GrantError::Invalid)?;
+        Ok(UserInfo::of(
+            &self.authorizer().snapshot(),
+            claims.sub,
+            Scopes::parse(&claims.scope),
+        ))
+    }
+
+    /// What a token is, for a program that was shown one.
+    ///
+    /// # Errors
+    /// When the store does not answer.
+    pub async fn introspect(&self, client: &Client, text: &str) -> Result<Introspection, GrantError> {
+        let issuer = self.expected_issuer(text);
+        let name = |id| self.authorizer().snapshot().name_of(id).map(str::to_owned);
+        if let Some(claims) = self.live_access(text).await? {
+            return Ok(Introspection {
+                active: true,
+                sub: Some(claims.sub),
+                username: name(claims.sub),
+                client_id: Some(claims.client_id),
+                scope: Some(claims.scope),
+                aud: Some(claims.aud),
+                iss: Some(issuer),
+                token_type: Some("Bearer"),
+                exp: Some(claims.exp),
+                iat: Some(claims.iat),
+            });
+        }
+        if let Ok(secret) = Secret::parse(SecretKind::AppRefresh, text) {
+            return self.introspect_refresh(client, &secret).await;
+        }
+        // An access token of the cluster. The authorizer knows whether it opens anything.
+        if self.authorizer().authenticate(text, SystemTime::now()).is_err() {
+            return Ok(Introspection::default());
+        }
+        let expect = Expectation {
+            issuer: &issuer,
+            audience: DEFAULT_AUDIENCE,
+        };
+        let snapshot = self.authorizer().snapshot();
+        let Ok(claims) = token::verify(text, snapshot.keys(), expect, now_ms() / 1000) else {
+            return Ok(Introspection::default());
+        };
+        Ok(Introspection {
+            active: true,
+            sub: Some(claims.sub),
+            username: name(claims.sub),
+            client_id: Some(claims.client_id),
+            scope: claims.scope,
+            aud: Some(claims.aud),
+            iss: Some(issuer.clone()),
+            token_type: Some("Bearer"),
+            exp: Some(claims.exp),
+            iat: Some(claims.iat),
+        })
+    }
+
+    /// Of refresh tokens, a program learns about its own.
+    async fn introspect_refresh(
+        &self,
+        client: &Client,
+        secret: &Secret,
+    ) -> Result<Introspection, GrantError> {
+        let found = self.chain(secret.handle()).await?;
+        let Some((_, chain)) = found.filter(|(_, chain)| {
+            chain.grant.client == client.record.id && chain.current.matches(&secret.hash())
+        }) else {
+            return Ok(Introspection::default());
+        };
+        if !self.is_live(client, &chain).await? {
+            return Ok(Introspection::default());
+        }
+        Ok(Introspection {
+            active: true,
+            sub: Some(chain.grant.principal),
+            client_id: Some(chain.grant.client_name.to_string()),
+            scope: Some(chain.grant.scope),
+            iss: Some(self.issuer().to_owned()),
+            exp: Some(chain.end_ms.min(chain.idle_end_ms) / 1000),
+            ..Introspection::default()
+        })
+    }
+
+    /// Revokes a refresh token, or a client's access token, with the rest of its family. `client` is `None` for the CLI.
+    /// An invalid token is no error (RFC 7009 section 2.2); a token that stays valid is.
+    ///
+    /// # Errors
+    /// [`GrantError::OtherClient`], [`GrantError::NotRevocable`].
+    pub async fn revoke_token(
+        &self,
+        client: Option<&Client>,
+        text: &str,
+        caller: &Caller,
+    ) -> Result<(), GrantError> {
+        if Secret::parse(SecretKind::Refresh, text).is_ok() {
+            if client.is_some() {
+                return Err(GrantError::OtherClient);
+            }
+            return Ok(self.revoke(text, caller).await?);
+        }
+        let (handle, refresh) = if let Ok(secret) = Secret::parse(SecretKind::AppRefresh, text) {
+            (secret.handle().to_owned(), Some(secret))
+        } else if let Some(claims) = self.live_access(text).await? {
+            (claims.chain, None)
+        } else if self.is_irrevocable(text).await {
+            return Err(GrantError::NotRevocable);
+        } else {
+            return Ok(());
+        };
+        let found = self.chain(&handle).await?.map(|(_, chain)| chain);
+        let Some(chain) = found.filter(|chain| refresh.as_ref().is_none_or(|secret| chain.accepts(secret)))
+        else {
+            return Ok(());
+        };
+        if client.is_none_or(|client| client.record.id != chain.grant.client) {
+            return Err(GrantError::OtherClient);
+        }
+        Ok(self
+            .end_chain(&handle, &chain.grant, "client.revoke", caller)
+            .await?)
+    }
+
+    /// Secrets are told by their form alone, so that this endpoint cannot be used to test them.
+    async fn is_irrevocable(&self, text: &str) -> bool {
+        let kinds = [SecretKind::ApiKey, SecretKind::ServiceAccount, SecretKind::Client];
+        kinds.iter().any(|kind| Secret::parse(*kind, text).is_ok())
+            || self.authorizer().authenticate(text, SystemTime::now()).is_ok()
+            || self.verified_hint(text).await.is_some()
+    }
+}

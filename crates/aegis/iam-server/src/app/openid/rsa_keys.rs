@@ -1,0 +1,159 @@
+//! RSA keys for clients that expect RS256.
+//!
+//! Each one accompanies a signing key: it is published, signs and is withdrawn exactly when that key is, so rotation and
+//! restore need no steps of their own. A cluster has none until its first RS256 client.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use hearth_service::error::ApiError;
+use iam_authn::openid::{RsaKey, Signer};
+use iam_authn::token::{PublicKey, TokenError};
+use iam_client::wire::IdTokenAlgorithm;
+use rcgen::{KeyPair, PKCS_RSA_SHA256, RsaKeySize};
+use uuid::Uuid;
+
+use super::Client;
+use crate::app::Aegis;
+use crate::seal::SealError;
+use crate::store::openid_records::{RSA_KEYS, RsaKeyRecord};
+use crate::store::records::VERSION;
+use crate::store::{Commit, StoreError};
+
+const SEALED_FOR: &str = "RSA signing key";
+/// The key set is served from memory after this long without a response from the store.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// By the ID of the signing key.
+#[derive(Default)]
+pub(super) struct Cache(Mutex<HashMap<String, Arc<RsaKey>>>);
+
+impl Cache {
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, Arc<RsaKey>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Aegis {
+    /// The public keys that verify tokens, as a JWKS document.
+    pub async fn jwks(&self) -> serde_json::Value {
+        let snapshot = self.authorizer().snapshot();
+        let mut keys: Vec<_> = snapshot.keys().iter().map(PublicKey::to_jwk).collect();
+        keys.extend(self.rsa_keys().await.iter().map(|key| key.jwk().clone()));
+        serde_json::json!({ "keys": keys })
+    }
+
+    fn published_kids(&self) -> Vec<String> {
+        let snapshot = self.authorizer().snapshot();
+        snapshot.keys().iter().map(|key| key.kid.clone()).collect()
+    }
+
+    /// The companions of the published signing keys.
+    pub(super) async fn rsa_keys(&self) -> Vec<Arc<RsaKey>> {
+        let mut keys = Vec::new();
+        for kid in self.published_kids() {
+            if let Ok(Ok(key)) = tokio::time::timeout(LOOKUP_TIMEOUT, self.find_rsa_key(&kid)).await {
+                keys.extend(key);
+            }
+        }
+        keys
+    }
+
+    async fn find_rsa_key(&self, signing_kid: &str) -> Result<Option<Arc<RsaKey>>, ApiError> {
+        let cache = &self.inner.openid.rsa_keys;
+        if let Some(key) = cache.lock().get(signing_kid) {
+            return Ok(Some(Arc::clone(key)));
+        }
+        let Some(stored) = self.store().get(&format!("{RSA_KEYS}{signing_kid}")).await? else {
+            return Ok(None);
+        };
+        let record: RsaKeyRecord = stored.read()?;
+        let pem = self.inner.sealer.open(SEALED_FOR, &record.key).ok();
+        let key = pem.and_then(|pem| RsaKey::from_pem(&record.kid, &pem));
+        let key = Arc::new(key.ok_or(StoreError::Sealed(stored.key))?);
+        cache.lock().insert(signing_kid.to_owned(), Arc::clone(&key));
+        Ok(Some(key))
+    }
+
+    async fn find_or_create_rsa_key(&self, signing_kid: &str) -> Result<Arc<RsaKey>, ApiError> {
+        if let Some(key) = self.find_rsa_key(signing_kid).await? {
+            return Ok(key);
+        }
+        let failed = || ApiError::internal("creating the RSA key", SealError::Seal(SEALED_FOR));
+        let generate = || KeyPair::generate_rsa_for(&PKCS_RSA_SHA256, RsaKeySize::_2048);
+        let pem = tokio::task::spawn_blocking(move || generate().ok().map(|pair| pair.serialize_pem()));
+        let pem = pem.await.ok().flatten().ok_or_else(failed)?;
+        let record = RsaKeyRecord {
+            v: VERSION,
+            kid: Uuid::now_v7().to_string(),
+            key: self
+                .inner
+                .sealer
+                .seal(SEALED_FOR, pem.as_bytes())
+                .map_err(|_| failed())?,
+        };
+        let key = format!("{RSA_KEYS}{signing_kid}");
+        match self
+            .store()
+            .commit(Commit::default().guard(&key, 0).put(&key, &record))
+            .await
+        {
+            // After a conflict, another server's key is the one.
+            Ok(_) | Err(StoreError::Conflict) => self.find_rsa_key(signing_kid).await?.ok_or_else(failed),
+            Err(other) => Err(other.into()),
+        }
+    }
+
+    /// Gives every published signing key its companion, so that clients can fetch it before it signs.
+    pub(super) async fn publish_rsa_keys(&self) -> Result<(), ApiError> {
+        for kid in self.published_kids() {
+            self.find_or_create_rsa_key(&kid).await?;
+        }
+        Ok(())
+    }
+
+    /// Follows a rotation of the signing key.
+    pub(in crate::app) async fn tend_rsa_keys(&self) -> Result<(), ApiError> {
+        let stored = self.store().list(RSA_KEYS).await?;
+        if stored.is_empty() {
+            return Ok(());
+        }
+        // Read after the list, so that it knows the signing key of every listed companion.
+        let (_, root) = self.root_record().await?;
+        let live: Vec<String> = root
+            .next
+            .map(|next| next.kid)
+            .into_iter()
+            .chain([root.signing_kid])
+            .collect();
+        for kid in &live {
+            self.find_or_create_rsa_key(kid).await?;
+        }
+        self.inner
+            .openid
+            .rsa_keys
+            .lock()
+            .retain(|kid, _| live.contains(kid));
+        for one in stored {
+            if !live.iter().any(|kid| one.key.ends_with(kid)) {
+                self.store().commit(Commit::default().delete(one.key)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Signs a token with the client's algorithm.
+    pub(super) async fn sign_for_client(
+        &self,
+        client: &Client,
+        sign: impl FnOnce(Signer<'_>) -> Result<String, TokenError> + Send,
+    ) -> Result<String, ApiError> {
+        if client.options.algorithm == IdTokenAlgorithm::Es256 {
+            return self.signed(|key| sign(Signer::Es256(key)));
+        }
+        let kid = self.signed(|key| Ok(key.kid().to_owned()))?;
+        let key = self.find_or_create_rsa_key(&kid).await?;
+        sign(Signer::Rs256(&key)).map_err(|error| ApiError::internal("signing the token", error))
+    }
+}
