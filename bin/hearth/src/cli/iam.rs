@@ -1,5 +1,7 @@
 //! The arguments of `hearth iam`.
 
+pub(crate) mod sso;
+
 use std::path::PathBuf;
 
 use clap::Subcommand;
@@ -22,7 +24,10 @@ pub(crate) enum Iam {
     ServiceAccount(ServiceAccount),
     /// Manage OAuth clients (OpenID Connect)
     #[command(subcommand)]
-    Client(Client),
+    Client(sso::Client),
+    /// Manage applications that define their own permissions (AuthZEN)
+    #[command(subcommand)]
+    Application(sso::Application),
     /// Manage API keys
     #[command(subcommand)]
     Key(Key),
@@ -40,7 +45,7 @@ pub(crate) enum Iam {
     Issuer(Issuer),
     /// Manage external identity providers (OpenID Connect)
     #[command(subcommand)]
-    Provider(Provider),
+    Provider(sso::Provider),
     /// Manage federated identities of users and service accounts
     #[command(subcommand)]
     Link(Link),
@@ -157,29 +162,6 @@ pub(crate) struct Force {
     /// Do not wait for lagging processes; they lose access
     #[arg(long)]
     pub(crate) force: bool,
-}
-
-#[derive(Subcommand)]
-pub(crate) enum Provider {
-    /// List identity providers
-    List,
-    /// Add or update an identity provider
-    Set {
-        name: Name,
-        /// Issuer URL, such as `https://accounts.example.org`
-        issuer: String,
-        /// CA certificates of its servers, in PEM (default: the system's)
-        #[arg(long, value_name = "FILE")]
-        ca: Option<PathBuf>,
-        /// Hearth's client ID at the provider, for user sign-in. The secret is read from standard input
-        #[arg(long)]
-        client_id: Option<String>,
-        /// Create a user, without roles, at first sign-in
-        #[arg(long, requires = "client_id")]
-        create_users: bool,
-    },
-    /// Delete an identity provider and its federated identities
-    Delete { name: Name },
 }
 
 #[derive(Subcommand)]
@@ -502,43 +484,6 @@ pub(crate) enum Session {
         #[arg(long)]
         user: Option<Name>,
     },
-}
-
-#[derive(Subcommand)]
-pub(crate) enum Client {
-    /// List OAuth clients
-    List,
-    /// Show an OAuth client
-    Show { name: Name },
-    /// Create an OAuth client; its secret is shown once
-    Create {
-        /// Its `client_id`
-        name: Name,
-        /// Exact redirect URI (repeatable)
-        #[arg(long, required = true)]
-        redirect_uri: Vec<String>,
-        /// Post-logout redirect URI (repeatable)
-        #[arg(long)]
-        logout_uri: Vec<String>,
-        /// A public client, which has no secret
-        #[arg(long)]
-        public: bool,
-    },
-    /// Rotate the client secret; the new one is shown once
-    Secret {
-        name: Name,
-        /// Keep the old secret valid until the next rotation
-        #[arg(long)]
-        keep_old: bool,
-    },
-    /// Replace the client's public keys (private_key_jwt). Omit the files to remove all
-    Keys {
-        name: Name,
-        /// Public keys, as `openssl pkey -pubout` writes them
-        files: Vec<PathBuf>,
-    },
-    /// Delete an OAuth client and end its sessions
-    Delete { name: Name },
 }
 
 #[derive(Subcommand)]

@@ -1,21 +1,25 @@
 //! Users, projects, service accounts, bindings, roles: thin over Aegis's client.
 
+mod applications;
+mod clients;
+mod providers;
+
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use hearth_service::clock::now_ms;
 use hearth_types::Name;
 use iam_client::wire::{
-    ApiKeyView, BindingView, ClientSecret, ClientView, KeyRotation, Limit, NewApiKey, NewBinding, NewClient,
-    NewClientSecret, NewProject, NewRole, NewServiceAccount, NewUser, ProjectMove, ProjectView, PublicKeys,
-    RoleChange, RoleView, ServiceAccountView, SignInKind, SignInView, UserChange, UserView,
+    ApiKeyView, BindingView, KeyRotation, Limit, NewApiKey, NewBinding, NewProject, NewRole,
+    NewServiceAccount, NewUser, ProjectMove, ProjectView, PublicKeys, RoleChange, RoleView,
+    ServiceAccountView, SignInKind, SignInView, UserChange, UserView,
 };
 use rand::distr::{Alphanumeric, SampleString};
 
 use super::rights::{condition, condition_text, place};
 use super::session::aegis_for_credentials;
 use super::{Env, secret_from_stdin};
-use crate::cli::iam::{Binding, Client, Iam, Key, Place, Project, Role, ServiceAccount, Session, User};
+use crate::cli::iam::{Binding, Iam, Key, Place, Project, Role, ServiceAccount, Session, User};
 use crate::output::{Row, note};
 
 const PASSWORD_LENGTH: usize = 20;
@@ -51,18 +55,6 @@ impl Row for ServiceAccountView {
             self.project.clone(),
             self.id.to_string(),
             self.disabled.to_string(),
-        ]
-    }
-}
-
-impl Row for ClientView {
-    const HEADER: &'static [&'static str] = &["name", "public", "redirect uris", "logout uris"];
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.name.to_string(),
-            self.public.to_string(),
-            self.redirect_uris.join(" "),
-            self.logout_uris.join(" "),
         ]
     }
 }
@@ -139,7 +131,8 @@ pub(crate) async fn run(env: &Env, command: Iam) -> Result<()> {
         Iam::User(command) => user(env, command).await,
         Iam::Project(command) => project(env, command).await,
         Iam::ServiceAccount(command) => service_account(env, command).await,
-        Iam::Client(command) => client(env, command).await,
+        Iam::Client(command) => clients::run(env, command).await,
+        Iam::Application(command) => applications::run(env, command).await,
         Iam::Session(command) => session(env, command).await,
         Iam::Binding(command) => binding(env, command).await,
         Iam::Role(command) => role(env, command).await,
@@ -155,7 +148,7 @@ pub(crate) async fn run(env: &Env, command: Iam) -> Result<()> {
         }
         Iam::Authority(command) => super::trust::authority(env, command).await,
         Iam::Issuer(command) => super::trust::issuer(env, command).await,
-        Iam::Provider(command) => super::trust::provider(env, command).await,
+        Iam::Provider(command) => providers::run(env, command).await,
         Iam::Link(command) => super::trust::link(env, command).await,
         Iam::Audit(list) => super::audit::list(env, *list).await,
         other => super::rights::run(env, other).await,
@@ -325,51 +318,6 @@ async fn session(env: &Env, command: Session) -> Result<()> {
         Session::End { id, user } => {
             aegis.end_sign_in(user.as_ref().map(Name::as_str), &id).await?;
             note(format!("revoked the session {id}"));
-            Ok(())
-        }
-    }
-}
-
-async fn client(env: &Env, command: Client) -> Result<()> {
-    let aegis = env.context.aegis().await?;
-    let show = |made: &NewClientSecret| {
-        let people = [
-            ("client id", made.client.name.to_string()),
-            ("client secret", made.client_secret.clone().unwrap_or_default()),
-            ("issuer", made.issuer.clone()),
-        ];
-        env.out.one(made, &people)
-    };
-    match command {
-        Client::List => env.out.list(&aegis.programs().await?),
-        Client::Show { name } => env.out.list(&[aegis.program(name.as_ref()).await?]),
-        Client::Create {
-            name,
-            redirect_uri,
-            logout_uri,
-            public,
-        } => {
-            let new = NewClient {
-                name,
-                public,
-                redirect_uris: redirect_uri,
-                logout_uris: logout_uri,
-            };
-            show(&aegis.create_program(&new).await?)
-        }
-        Client::Secret { name, keep_old } => {
-            let request = ClientSecret { keep_old };
-            show(&aegis.create_program_secret(name.as_ref(), &request).await?)
-        }
-        Client::Keys { name, files } => {
-            let keys = public_keys(&files)?;
-            aegis.set_program_keys(name.as_ref(), &keys).await?;
-            note(format!("`{name}` has {} public keys", keys.keys.len()));
-            Ok(())
-        }
-        Client::Delete { name } => {
-            aegis.delete_program(name.as_ref()).await?;
-            note(format!("deleted the OAuth client `{name}`"));
             Ok(())
         }
     }

@@ -251,6 +251,7 @@ pub(crate) async fn run(env: &Env, command: Iam) -> Result<()> {
         | Iam::Project(_)
         | Iam::ServiceAccount(_)
         | Iam::Client(_)
+        | Iam::Application(_)
         | Iam::Session(_)
         | Iam::Binding(_)
         | Iam::Role(_)

@@ -2,30 +2,18 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use iam_client::AegisClient;
-use iam_client::wire::{self, AuthorityChange, AuthorityStep, NewProvider, ProviderClient, ProviderView};
+use iam_client::wire::{self, AuthorityChange, AuthorityStep};
 
+use super::Env;
 use super::session::aegis_for_credentials;
-use super::{Env, secret_from_stdin};
-use crate::cli::iam::{Authority, Force, Issuer, Link, Linked, Provider};
+use crate::cli::iam::{Authority, Force, Issuer, Link, Linked};
 use crate::output::{Progress, Row, note, print};
 
 /// How long a step waits for processes that are behind.
 const CATCH_UP: Duration = Duration::from_secs(120);
 const LOOK: Duration = Duration::from_secs(1);
-
-impl Row for ProviderView {
-    const HEADER: &'static [&'static str] = &["name", "issuer", "redirect uri", "creates users"];
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.name.to_string(),
-            self.issuer.clone(),
-            self.redirect_uri.clone().unwrap_or_default(),
-            self.creates_users.to_string(),
-        ]
-    }
-}
 
 impl Row for wire::IssuerView {
     const HEADER: &'static [&'static str] = &["url", "current", "expires"];
@@ -131,40 +119,6 @@ pub(super) async fn issuer(env: &Env, command: Issuer) -> Result<()> {
             note(format!("deleted issuer {url}"));
             Ok(())
         }
-    }
-}
-
-pub(super) async fn provider(env: &Env, command: Provider) -> Result<()> {
-    match command {
-        Provider::List => env.out.list(&env.context.aegis().await?.providers().await?),
-        Provider::Set {
-            name,
-            issuer,
-            ca,
-            client_id,
-            create_users,
-        } => {
-            let ca = ca.map(|path| {
-                std::fs::read_to_string(&path).with_context(|| format!("cannot read `{}`", path.display()))
-            });
-            let client = client_id.map(|id| {
-                secret_from_stdin().map(|secret| ProviderClient {
-                    id,
-                    secret,
-                    creates_users: create_users,
-                })
-            });
-            let new = NewProvider {
-                issuer,
-                ca: ca.transpose()?,
-                client: client.transpose()?,
-            };
-            env.out.list(&[aegis_for_credentials(env)
-                .await?
-                .set_provider(&name, &new)
-                .await?])
-        }
-        Provider::Delete { name } => Ok(env.context.aegis().await?.delete_provider(&name).await?),
     }
 }
 

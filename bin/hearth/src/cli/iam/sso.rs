@@ -1,0 +1,248 @@
+//! The arguments of `hearth iam client`, `provider` and `application`.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand, ValueEnum};
+use hearth_types::Name;
+use iam_client::wire::{ApplicationResource, GroupMapping, IdTokenAlgorithm};
+
+#[derive(Subcommand)]
+pub(crate) enum Client {
+    /// List OAuth clients
+    List,
+    /// Show an OAuth client and its settings
+    Show { name: Name },
+    /// Create an OAuth client; its secret is shown once
+    Create {
+        /// Its `client_id`
+        name: Name,
+        /// Exact redirect URI (repeatable)
+        #[arg(long, required_unless_present = "device_flow")]
+        redirect_uri: Vec<String>,
+        /// Post-logout redirect URI (repeatable)
+        #[arg(long)]
+        logout_uri: Vec<String>,
+        /// A public client, which has no secret
+        #[arg(long)]
+        public: bool,
+        #[command(flatten)]
+        settings: Box<ClientArgs>,
+    },
+    /// Change an OAuth client. A repeatable option replaces the whole list
+    Update {
+        name: Name,
+        /// Exact redirect URI (repeatable)
+        #[arg(long)]
+        redirect_uri: Vec<String>,
+        /// Post-logout redirect URI (repeatable)
+        #[arg(long)]
+        logout_uri: Vec<String>,
+        #[command(flatten)]
+        settings: Box<ClientArgs>,
+        /// Empty a setting (repeatable)
+        #[arg(long, value_name = "SETTING")]
+        clear: Vec<ClientList>,
+        /// Revoke the secret that `secret --keep-old` kept valid
+        #[arg(long)]
+        revoke_old_secret: bool,
+    },
+    /// Rotate the client secret; the new one is shown once
+    Secret {
+        name: Name,
+        /// Keep the old secret valid until the next rotation, or until `update --revoke-old-secret`
+        #[arg(long)]
+        keep_old: bool,
+    },
+    /// Replace the client's public keys (private_key_jwt). Omit the files to remove all
+    Keys {
+        name: Name,
+        /// Public keys, as `openssl pkey -pubout` writes them
+        files: Vec<PathBuf>,
+    },
+    /// Delete an OAuth client and end its sessions
+    Delete { name: Name },
+}
+
+#[derive(Args)]
+pub(crate) struct ClientArgs {
+    /// Allow only members of this group to sign in (repeatable)
+    #[arg(long, value_name = "GROUP")]
+    pub(crate) allowed_group: Vec<String>,
+    /// Require two-factor authentication
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) require_mfa: Option<bool>,
+    /// Skip the consent page
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) first_party: Option<bool>,
+    /// Require PKCE. Public clients always do
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) require_pkce: Option<bool>,
+    /// Allow the device flow (default for a new client: true)
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) device_flow: Option<bool>,
+    /// Allow http:// URIs outside private networks
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) allow_http: Option<bool>,
+    /// Signature algorithm of ID tokens: RS256 (the default for a new client) or ES256
+    #[arg(long, value_name = "ALGORITHM", value_parser = algorithm)]
+    pub(crate) id_token_algorithm: Option<IdTokenAlgorithm>,
+    /// Add a scope to every request: profile, email or groups (repeatable)
+    #[arg(long, value_name = "SCOPE", value_delimiter = ',')]
+    pub(crate) default_scope: Vec<String>,
+    /// Allow an origin for CORS besides those of the redirect URIs (repeatable)
+    #[arg(long, value_name = "ORIGIN")]
+    pub(crate) allowed_origin: Vec<String>,
+    /// Send a logout token to this URI when a session ends
+    #[arg(long, value_name = "URI")]
+    pub(crate) backchannel_logout_uri: Option<String>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum ClientList {
+    RedirectUris,
+    LogoutUris,
+    AllowedGroups,
+    AllowedOrigins,
+    DefaultScopes,
+    BackchannelLogoutUri,
+}
+
+#[derive(Subcommand)]
+pub(crate) enum Provider {
+    /// List identity providers
+    List,
+    /// Show an identity provider and its settings
+    Show { name: Name },
+    /// Add an identity provider, or replace its credentials
+    Set {
+        name: Name,
+        /// Issuer URL, such as `https://accounts.example.org`
+        issuer: String,
+        /// CA certificates of its servers, in PEM (default: the system's)
+        #[arg(long, value_name = "FILE")]
+        ca: Option<PathBuf>,
+        /// Hearth's client ID at the provider, for user sign-in. The secret is read from standard input
+        #[arg(long)]
+        client_id: Option<String>,
+        /// Create a user, without roles, at first sign-in
+        #[arg(long, requires = "client_id")]
+        create_users: bool,
+        #[command(flatten)]
+        settings: Box<ProviderArgs>,
+    },
+    /// Change an identity provider's settings. A repeatable option replaces the whole list
+    Update {
+        name: Name,
+        #[command(flatten)]
+        settings: Box<ProviderArgs>,
+        /// Empty a setting (repeatable)
+        #[arg(long, value_name = "SETTING")]
+        clear: Vec<ProviderList>,
+    },
+    /// Delete an identity provider and its federated identities
+    Delete { name: Name },
+}
+
+#[derive(Args)]
+pub(crate) struct ProviderArgs {
+    /// Make the members of the provider's group members of GROUP, at each sign-in (repeatable)
+    #[arg(long, value_name = "EXTERNAL=GROUP", value_parser = mapping)]
+    pub(crate) map_group: Vec<GroupMapping>,
+    /// The claim that lists a user's groups, such as `realm_access.roles` (default: groups)
+    #[arg(long, value_name = "CLAIM")]
+    pub(crate) groups_claim: Option<String>,
+    /// Request this scope too (repeatable)
+    #[arg(long, value_name = "SCOPE")]
+    pub(crate) extra_scope: Vec<String>,
+    /// Accept the provider's multi-factor authentication (default for a new provider: true)
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) trust_mfa: Option<bool>,
+    /// An `acr` value that means multi-factor authentication (repeatable)
+    #[arg(long, value_name = "VALUE")]
+    pub(crate) mfa_acr: Vec<String>,
+    /// Link a new identity to the user who has the same verified email address
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) link_by_email: Option<bool>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum ProviderList {
+    GroupMappings,
+    ExtraScopes,
+    MfaAcrValues,
+}
+
+#[derive(Subcommand)]
+pub(crate) enum Application {
+    /// List applications
+    List,
+    /// Show an application's permissions and resources
+    Show { name: Name },
+    /// Define an application's permissions, which roles name NAME.TYPE.VERB
+    Set {
+        name: Name,
+        /// All of its actions, such as page.read page.edit
+        #[arg(required = true, value_name = "TYPE.VERB")]
+        actions: Vec<String>,
+        /// The scope that its resources belong to (default: unchanged, or root)
+        #[arg(long)]
+        on: Option<String>,
+        /// A resource that searches can find, with its tags (repeatable; default: unchanged)
+        #[arg(long, value_name = "TYPE/ID[,KEY=VALUE]...", value_parser = resource)]
+        resource: Vec<ApplicationResource>,
+        /// Remove all listed resources
+        #[arg(long, conflicts_with = "resource")]
+        no_resources: bool,
+    },
+    /// Delete an application whose permissions no role has
+    Delete { name: Name },
+}
+
+fn algorithm(text: &str) -> Result<IdTokenAlgorithm, &'static str> {
+    serde_json::from_value(text.to_ascii_uppercase().into()).map_err(|_| "expected RS256 or ES256")
+}
+
+/// Split at the last `=`, because a provider may name a group by its LDAP DN.
+fn mapping(text: &str) -> Result<GroupMapping, &'static str> {
+    let (external, group) = text
+        .rsplit_once('=')
+        .ok_or("expected EXTERNAL=GROUP, such as Engineering=developers")?;
+    Ok(GroupMapping::new(external.to_owned(), group.to_owned()))
+}
+
+fn resource(text: &str) -> Result<ApplicationResource, &'static str> {
+    const EXPECTED: &str = "expected TYPE/ID, then any tags: page/home,status=draft";
+    let mut parts = text.split(',');
+    let (kind, id) = parts
+        .next()
+        .and_then(|name| name.split_once('/'))
+        .ok_or(EXPECTED)?;
+    let mut resource = ApplicationResource::default();
+    (resource.kind, resource.id) = (kind.to_owned(), id.to_owned());
+    for tag in parts {
+        let (key, value) = tag.split_once('=').ok_or(EXPECTED)?;
+        resource.tags.insert(key.to_owned(), value.to_owned());
+    }
+    Ok(resource)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn compound_values_are_split_where_users_expect() {
+        let ops = mapping("cn=ops,dc=corp=Site Admins").unwrap();
+        assert_eq!(
+            (ops.external.as_str(), ops.group.as_str()),
+            ("cn=ops,dc=corp", "Site Admins")
+        );
+        let page = resource("page/docs/home,status=draft").unwrap();
+        assert_eq!(
+            [page.kind.as_str(), &page.id, &page.tags["status"]],
+            ["page", "docs/home", "draft"]
+        );
+        assert_eq!(algorithm("es256"), Ok(IdTokenAlgorithm::Es256));
+        assert!(mapping("ops").is_err() && resource("page/a,b").is_err() && algorithm("none").is_err());
+    }
+}

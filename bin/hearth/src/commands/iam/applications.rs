@@ -1,0 +1,65 @@
+//! `hearth iam application`.
+
+use anyhow::Result;
+use iam_client::wire::{self, ApplicationSpec};
+
+use super::clients::list_change;
+use crate::cli::iam::sso::Application;
+use crate::commands::Env;
+use crate::output::{Row, note};
+
+impl Row for wire::Application {
+    const HEADER: &'static [&'static str] = &["name", "scope", "resources", "actions"];
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.name.to_string(),
+            self.on.clone(),
+            self.resources.len().to_string(),
+            self.actions.join(" "),
+        ]
+    }
+}
+
+fn show(env: &Env, application: &wire::Application) -> Result<()> {
+    let name = &application.name;
+    let mut details = vec![("name", name.to_string()), ("scope", application.on.clone())];
+    details.extend(
+        application
+            .actions
+            .iter()
+            .map(|action| ("permission", format!("{name}.{action}"))),
+    );
+    for resource in &application.resources {
+        let tags: String = resource
+            .tags
+            .iter()
+            .map(|(key, value)| format!(",{key}={value}"))
+            .collect();
+        details.push(("resource", format!("{}/{}{tags}", resource.kind, resource.id)));
+    }
+    env.out.one(application, &details)
+}
+
+pub(super) async fn run(env: &Env, command: Application) -> Result<()> {
+    let aegis = env.context.aegis().await?;
+    match command {
+        Application::List => env.out.list(&aegis.applications().await?),
+        Application::Show { name } => show(env, &aegis.application(&name).await?),
+        Application::Set {
+            name,
+            actions,
+            on,
+            resource,
+            no_resources,
+        } => {
+            let mut spec = ApplicationSpec::default();
+            (spec.actions, spec.on, spec.resources) = (actions, on, list_change(resource, no_resources)?);
+            show(env, &aegis.set_application(&name, &spec).await?)
+        }
+        Application::Delete { name } => {
+            aegis.delete_application(&name).await?;
+            note(format!("deleted the application `{name}`"));
+            Ok(())
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! `hearth iam provider`.
+
+use anyhow::{Context as _, Result};
+use hearth_types::ErrorKind;
+use iam_client::wire::{
+    IdentityProvider, IdentityProviderSpec, NewProvider, ProviderClient, ProviderSettings, ProviderView,
+};
+
+use super::clients::{list_change, shown};
+use crate::cli::iam::sso::{Provider, ProviderArgs, ProviderList};
+use crate::commands::session::aegis_for_credentials;
+use crate::commands::{Env, secret_from_stdin};
+use crate::failure::fail;
+use crate::output::Row;
+
+impl Row for ProviderView {
+    const HEADER: &'static [&'static str] = &["name", "issuer", "redirect uri", "creates users"];
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.name.to_string(),
+            self.issuer.clone(),
+            shown(self.redirect_uri.as_ref()),
+            self.creates_users.to_string(),
+        ]
+    }
+}
+
+fn settings(args: ProviderArgs, clear: &[ProviderList]) -> Result<ProviderSettings> {
+    let mut settings = ProviderSettings::default();
+    settings.trust_mfa = args.trust_mfa;
+    settings.link_by_email = args.link_by_email;
+    settings.groups_claim = args.groups_claim;
+    settings.group_mappings = list_change(args.map_group, clear.contains(&ProviderList::GroupMappings))?;
+    settings.extra_scopes = list_change(args.extra_scope, clear.contains(&ProviderList::ExtraScopes))?;
+    settings.mfa_acr_values = list_change(args.mfa_acr, clear.contains(&ProviderList::MfaAcrValues))?;
+    Ok(settings)
+}
+
+fn details(provider: &IdentityProvider) -> Vec<(&'static str, String)> {
+    let settings = &provider.settings;
+    let list = |values: &Option<Vec<String>>| values.as_deref().unwrap_or_default().join(" ");
+    let mut details = vec![
+        ("name", provider.name.to_string()),
+        ("issuer", provider.issuer.clone()),
+        ("redirect uri", shown(provider.redirect_uri.as_ref())),
+        ("creates users", provider.creates_users.to_string()),
+        ("link by email", shown(settings.link_by_email.as_ref())),
+        ("trust mfa", shown(settings.trust_mfa.as_ref())),
+        ("mfa acr values", list(&settings.mfa_acr_values)),
+        ("extra scopes", list(&settings.extra_scopes)),
+        ("groups claim", shown(settings.groups_claim.as_ref())),
+    ];
+    let mappings = settings.group_mappings.iter().flatten();
+    details.extend(mappings.map(|one| ("group mapping", format!("{}={}", one.external, one.group))));
+    details
+}
+
+pub(super) async fn run(env: &Env, command: Provider) -> Result<()> {
+    match command {
+        Provider::List => env.out.list(&env.context.aegis().await?.providers().await?),
+        Provider::Show { name } => {
+            let provider = env.context.aegis().await?.identity_provider(&name).await?;
+            env.out.one(&provider, &details(&provider))
+        }
+        Provider::Set {
+            name,
+            issuer,
+            ca,
+            client_id,
+            create_users,
+            settings: args,
+        } => {
+            let ca = ca.map(|path| {
+                std::fs::read_to_string(&path).with_context(|| format!("cannot read `{}`", path.display()))
+            });
+            let client = client_id.map(|id| {
+                secret_from_stdin().map(|secret| ProviderClient {
+                    id,
+                    secret,
+                    creates_users: create_users,
+                })
+            });
+            let new = NewProvider {
+                issuer,
+                ca: ca.transpose()?,
+                client: client.transpose()?,
+            };
+            let spec = IdentityProviderSpec::new(new, settings(*args, &[])?);
+            let provider = aegis_for_credentials(env)
+                .await?
+                .set_identity_provider(&name, &spec)
+                .await?;
+            // A list of one, as in the first release.
+            env.out.one(std::slice::from_ref(&provider), &details(&provider))
+        }
+        Provider::Update {
+            name,
+            settings: args,
+            clear,
+        } => {
+            let settings = settings(*args, &clear)?;
+            if settings == ProviderSettings::default() {
+                let hint = "`hearth iam provider update --help` lists the settings";
+                return Err(fail(ErrorKind::InvalidArgument, "nothing to change", hint));
+            }
+            let provider = aegis_for_credentials(env)
+                .await?
+                .update_identity_provider(&name, &settings)
+                .await?;
+            env.out.one(&provider, &details(&provider))
+        }
+        Provider::Delete { name } => Ok(env.context.aegis().await?.delete_provider(&name).await?),
+    }
+}
