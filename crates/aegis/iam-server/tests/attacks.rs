@@ -24,7 +24,7 @@ const fn group(name: &'static str, tests: &'static [&'static str], missing: &'st
     Group { name, tests, missing }
 }
 
-const GROUPS: [Group; 28] = [
+const GROUPS: [Group; 36] = [
     group(
         "1 no algorithm, or the caller's own",
         &["iam-authn/tests/negative_tokens.rs algorithms_of_the_callers_choice_are_refused"],
@@ -77,7 +77,7 @@ const GROUPS: [Group; 28] = [
         &[
             "iam-server/tests/races.rs what_works_once_does_so_while_the_leader_dies",
             "iam-server/tests/flows.rs of_many_that_use_one_refresh_token_at_most_one_wins",
-            "iam-server/tests/openid.rs of_many_that_use_one_code_or_refresh_token_one_wins_and_the_family_ends",
+            "iam-server/tests/openid.rs parallel_refreshes_share_one_family_and_a_raced_code_ends_its_own",
         ],
         "",
     ),
@@ -240,6 +240,59 @@ const GROUPS: [Group; 28] = [
             "iam-server/tests/attacks.rs a_service_that_forwards_a_request_acts_as_its_user",
             "iam-server/tests/endpoints.rs every_endpoint_answers_every_caller_as_expected",
         ],
+        "",
+    ),
+    group(
+        "29 PKCE that is stripped on the way",
+        &["iam-server/tests/oauth_clients.rs pkce_is_optional_with_a_secret_and_cannot_be_stripped"],
+        "",
+    ),
+    group(
+        "30 stolen refresh tokens, used after the grace period",
+        &[
+            "iam-server/tests/openid.rs refresh_tokens_rotate_and_end_with_what_they_stand_on",
+            "iam-server/tests/sign_out.rs revocation_reports_what_stays_valid",
+        ],
+        "",
+    ),
+    group(
+        "31 ways around a client's allowed groups or required MFA",
+        &[
+            "iam-server/tests/oauth_clients.rs allowed_groups_hold_for_every_grant",
+            "iam-server/tests/sign_out.rs a_client_that_requires_mfa_gets_no_code_without_it",
+        ],
+        "",
+    ),
+    group(
+        "32 device codes of other clients; approvals of an unnamed client",
+        &["iam-server/tests/oauth_clients.rs a_device_code_gives_its_own_client_tokens_once_and_no_session"],
+        "",
+    ),
+    group(
+        "33 scripts of other origins; markup in a form_post response",
+        &[
+            "iam-server/tests/oauth_clients.rs only_registered_origins_read_responses",
+            "iam-server/tests/oauth_clients.rs form_post_carries_the_response_as_text",
+        ],
+        "",
+    ),
+    group(
+        "34 forged sign-outs; sessions that are kept for the wrong user",
+        &[
+            "iam-server/tests/sign_out.rs an_id_token_ends_its_session_without_a_cookie",
+            "iam-server/tests/sign_out.rs signing_in_again_keeps_the_other_applications_signed_in",
+            "iam-server/tests/sign_out.rs clients_are_told_whatever_ends_a_sign_in",
+        ],
+        "",
+    ),
+    group(
+        "35 a provider's userinfo, email addresses and groups that give too much",
+        &["iam-server/tests/federation.rs a_providers_claims_give_no_more_than_was_configured"],
+        "",
+    ),
+    group(
+        "36 applications' permissions that are granted without being held",
+        &["iam-server/tests/applications.rs nobody_grants_an_applications_permission_without_holding_it"],
         "",
     ),
 ];

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A browser, remote-controlled (W3C WebDriver).
-struct Driver {
+pub(crate) struct Driver {
     process: Child,
     http: reqwest::Client,
     session: String,
@@ -30,7 +30,7 @@ impl Drop for Driver {
 }
 
 impl Driver {
-    async fn start(dir: &Path, certificate: &str) -> Self {
+    pub(crate) async fn start(dir: &Path, certificate: &str) -> Self {
         let port = test_env::keep_port().unwrap();
         let process = Command::new("chromedriver")
             .arg(format!("--port={port}"))
@@ -50,6 +50,8 @@ impl Driver {
         };
         let arguments = [
             "--headless=new".to_owned(),
+            "--disable-background-networking".to_owned(),
+            "--disable-component-update".to_owned(),
             // Chromium has no sandbox for root, who runs the tests.
             "--no-sandbox".to_owned(),
             format!("--user-data-dir={}", dir.join("profile").display()),
@@ -80,7 +82,7 @@ impl Driver {
         answer["value"].clone()
     }
 
-    async fn open(&self, url: &str) {
+    pub(crate) async fn open(&self, url: &str) {
         self.post("url", json!({ "url": url })).await;
     }
 
@@ -92,19 +94,24 @@ impl Driver {
         format!("element/{}", id.as_str().unwrap())
     }
 
-    async fn click(&self, css: &str) {
+    pub(crate) async fn click(&self, css: &str) {
         let element = self.element(css).await;
         self.post(&format!("{element}/click"), json!({})).await;
     }
 
-    async fn fill(&self, css: &str, text: &str) {
+    pub(crate) async fn fill(&self, css: &str, text: &str) {
         let element = self.element(css).await;
         self.post(&format!("{element}/value"), json!({ "text": text }))
             .await;
     }
 
+    /// Ends the browser, which would outlive its driver.
+    pub(crate) async fn quit(self) {
+        self.http.delete(&self.session).send().await.unwrap();
+    }
+
     /// Waits for a page with this text.
-    async fn sees(&self, text: &str) {
+    pub(crate) async fn sees(&self, text: &str) {
         let begun = Instant::now();
         loop {
             let script = json!({"script": "return document.body?.innerText ?? ''", "args": []});
@@ -119,7 +126,7 @@ impl Driver {
 }
 
 /// What the browser compares a certificate's key with.
-fn fingerprint(key_pem: &str) -> String {
+pub(crate) fn fingerprint(key_pem: &str) -> String {
     let public = rcgen::KeyPair::from_pem(key_pem).unwrap().public_key_pem();
     let lines = public.lines().filter(|line| !line.starts_with("-----"));
     let der = STANDARD.decode(lines.collect::<String>()).unwrap();
@@ -185,5 +192,6 @@ async fn a_passkey_is_made_and_used() {
     browser.open(&format!("{url}/account")).await;
     browser.click("[data-passkey] button").await;
     browser.sees("Passkey error").await;
+    browser.quit().await;
     tasks.stop("the test is over");
 }

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::common::browser::{Browser, field, form, onward, parameter};
+use crate::common::program::{Program, call as ask, claims, create_person};
 use crate::common::{Answer, As, Server, URL, bootstrapped, tls};
 use axum::response::{IntoResponse as _, Redirect};
 use hearth_service::pki::Authority;
@@ -16,18 +17,6 @@ use serde_json::{Value, json};
 
 const ROBOT: &str = "service-account/default/robot";
 const JOB: &str = "repo:acme/web:ref:refs/heads/main";
-
-async fn ask(server: &Server, token: &str, method: &str, path: &str, body: Value) -> Answer {
-    server
-        .send(
-            method,
-            path,
-            &As::Token(token.to_owned()),
-            "application/json",
-            body.to_string(),
-        )
-        .await
-}
 
 async fn link(server: &Server, token: &str, subject: &str, provider: &str, sub: &str) -> u16 {
     let link = json!({"subject": subject, "provider": provider, "sub": sub});
@@ -61,42 +50,51 @@ async fn with_accounts() -> (Server, String) {
 
 /// Who is signed in.
 async fn name(server: &Server, browser: &Browser) -> Option<String> {
-    Some(
-        server
-            .aegis
-            .browser(browser.cookie.as_ref()?)
-            .await
-            .unwrap()?
-            .name()
-            .to_string(),
-    )
+    let user = server
+        .aegis
+        .browser(browser.cookie.as_ref()?)
+        .await
+        .unwrap()?
+        .principal();
+    server
+        .aegis
+        .authorizer()
+        .snapshot()
+        .name_of(user)
+        .map(str::to_owned)
 }
 
 /// An issuer in the hands of the test.
 struct Puppet {
     url: String,
     ca: String,
-    /// Its key, and the ID token that it gives for any code.
-    state: Arc<Mutex<(KeyPair, String)>>,
+    /// Its key, the ID token that it gives for any code, and its userinfo.
+    state: Arc<Mutex<(KeyPair, String, Value)>>,
     _dir: tempfile::TempDir,
 }
 
 impl Puppet {
     async fn start() -> Self {
         let address = std::net::SocketAddr::from(([127, 0, 0, 1], test_env::keep_port().unwrap()));
-        let state = Arc::new(Mutex::new((KeyPair::generate().unwrap(), String::new())));
+        let state = Arc::new(Mutex::new((
+            KeyPair::generate().unwrap(),
+            String::new(),
+            Value::Null,
+        )));
         let (url, shared) = (format!("https://{address}"), Arc::clone(&state));
         let answer = move |uri: axum::http::Uri| async move {
-            let ((key, id_token), url) = (&*shared.lock().unwrap(), format!("https://{address}"));
+            let ((key, id_token, userinfo), url) = (&*shared.lock().unwrap(), format!("https://{address}"));
             let issuer = match uri.path() {
                 "/moved/.well-known/openid-configuration" => return Redirect::to("/inside").into_response(),
+                "/userinfo" => return axum::Json(userinfo.clone()).into_response(),
                 "/inside" => format!("{url}/moved"),
                 _ => url.clone(),
             };
             let jwk = PublicKey::from_point("k", key.der_bytes()).unwrap().to_jwk();
             // All of its documents in one.
             axum::Json(json!({"issuer": issuer, "jwks_uri": url, "authorization_endpoint": url, "token_endpoint": url,
-                "keys": [jwk, {"kty": "oct", "k": "c2VjcmV0"}], "id_token": id_token})).into_response()
+                "keys": [jwk, {"kty": "oct", "k": "c2VjcmV0"}], "id_token": id_token,
+                "userinfo_endpoint": format!("{url}/userinfo"), "access_token": userinfo.is_object().then_some("t")})).into_response()
         };
         let (dir, authority) = (
             tempfile::tempdir().unwrap(),
@@ -150,10 +148,15 @@ impl Puppet {
         )
     }
 
-    async fn signs_in(&self, provider: &str, server: &Server, claims: Value) -> Option<String> {
+    async fn arrives(&self, provider: &str, server: &Server, claims: Value) -> (Browser, Answer) {
         let mut browser = Browser::default();
         let back = self.visit(provider, server, &mut browser, claims).await;
         let answer = browser.get(server, &back).await;
+        (browser, answer)
+    }
+
+    async fn signs_in(&self, provider: &str, server: &Server, claims: Value) -> Option<String> {
+        let (browser, answer) = self.arrives(provider, server, claims).await;
         assert!(answer.status == 303 || answer.status == 401, "{}", answer.text);
         name(server, &browser).await
     }
@@ -212,8 +215,8 @@ async fn nobody_is_linked_by_a_name_or_by_another_issuers_sub() {
         Puppet::known_as("evil", &server, &root).await,
     );
     for (puppet, provider, sub, wanted, becomes) in [
-        (&corp, "corp", "1", "Ada@corp.example", Some("ada")),
-        (&corp, "corp", "1", "root", Some("ada")),
+        (&corp, "corp", "1", "Ada@corp.example", Some("Ada@corp.example")),
+        (&corp, "corp", "1", "root", Some("Ada@corp.example")),
         (&corp, "corp", "2", "root", None),
         (&evil, "evil", "1", "Ada@corp.example", None),
     ] {
@@ -241,7 +244,13 @@ async fn nobody_is_linked_by_a_name_or_by_another_issuers_sub() {
     );
     let successor = Puppet::known_as("corp", &server, &root).await;
     assert_eq!(
-        successor.signs_in("corp", &server, json!({"sub": "1"})).await,
+        successor
+            .signs_in(
+                "corp",
+                &server,
+                json!({"sub": "1", "preferred_username": "Ada@corp.example"})
+            )
+            .await,
         None
     );
 }
@@ -277,6 +286,7 @@ async fn a_job_acts_as_the_account_that_it_is_linked_to() {
         Puppet::start().await,
     );
     assert_eq!(link(&server, &root, ROBOT, "ci", "repo:acme/*").await, 400);
+    assert_eq!(link(&server, &root, ROBOT, "ci", "x\n999  admin").await, 400);
     assert_eq!(link(&server, &root, ROBOT, "ci", JOB).await, 204);
     let access = exchange(&server, &ci.token(&[]), ROBOT)
         .await
@@ -381,4 +391,177 @@ async fn the_token_of_a_vm_opens_its_account_and_nothing_else() {
         assert_eq!(server.get("/v1/whoami", &made.str("/token")).await.status, 401);
         assert_eq!(exchange(&server, &made.str("/token"), ROBOT).await.status, status);
     }
+}
+
+async fn configure(server: &Server, token: &str, settings: Value) -> u16 {
+    ask(server, token, "PATCH", "/v1/providers/corp", settings)
+        .await
+        .status
+        .as_u16()
+}
+
+#[tokio::test]
+async fn new_users_are_named_as_the_provider_names_them() {
+    let (server, root) = bootstrapped().await;
+    let corp = Puppet::known_as("corp", &server, &root).await;
+    let names = [
+        "jörg.müller@corp.example",
+        "o'brien@corp.example",
+        "a+b@corp.example",
+        "12345",
+        "田中",
+        "Jane@a.example",
+        "Jane@b.example",
+    ];
+    for (sub, name) in names.into_iter().enumerate() {
+        let sub = format!("s{sub}");
+        corp.state.lock().unwrap().2 = json!({"sub": sub, "preferred_username": name});
+        assert_eq!(
+            corp.signs_in("corp", &server, json!({"sub": sub}))
+                .await
+                .as_deref(),
+            Some(name)
+        );
+    }
+    for (userinfo, name) in [
+        (
+            json!({"sub": "a", "email": "kim@corp.example"}),
+            "kim@corp.example",
+        ),
+        (
+            json!({"sub": "b", "preferred_username": "a/b", "email": "lee@corp.example"}),
+            "lee@corp.example",
+        ),
+        (json!({"sub": "only-a-sub"}), "only-a-sub"),
+    ] {
+        let claims = json!({"sub": userinfo["sub"]});
+        corp.state.lock().unwrap().2 = userinfo;
+        assert_eq!(
+            corp.signs_in("corp", &server, claims).await.as_deref(),
+            Some(name)
+        );
+    }
+    corp.state.lock().unwrap().2 = json!({"sub": "c", "preferred_username": "ROOT"});
+    let (_, page) = corp.arrives("corp", &server, json!({"sub": "c"})).await;
+    assert!(page.text.contains("user `root` already exists"), "{}", page.text);
+}
+
+#[tokio::test]
+async fn profile_groups_and_mfa_follow_the_provider() {
+    let (server, root) = bootstrapped().await;
+    let corp = Puppet::known_as("corp", &server, &root).await;
+    for group in ["developers", "local"] {
+        ask(
+            &server,
+            &root,
+            "PUT",
+            &format!("/v1/groups/{group}"),
+            json!({"members": []}),
+        )
+        .await;
+    }
+    let mappings = json!([{"external": "/Engineering", "group": "developers"}]);
+    assert_eq!(
+        configure(&server, &root, json!({"group_mappings": mappings})).await,
+        200
+    );
+    // Replacing the secret keeps the settings.
+    let again = json!({"issuer": corp.url, "ca": corp.ca, "client": {"id": "hearth", "secret": "t", "creates_users": true}});
+    assert_eq!(
+        ask(&server, &root, "PUT", "/v1/providers/corp", again)
+            .await
+            .json()["settings"]["group_mappings"],
+        mappings
+    );
+    let wiki = Program::new(&server, &root, "wiki", false).await;
+    let sign_in = async |userinfo: Value, amr: Value| {
+        corp.state.lock().unwrap().2 = userinfo;
+        let (mut browser, page) = corp
+            .arrives("corp", &server, json!({"sub": "ada", "amr": amr}))
+            .await;
+        assert_eq!(page.status, 303, "{}", page.text);
+        let code = wiki
+            .code(
+                &server,
+                &mut browser,
+                &[("scope", Some("openid profile email groups"))],
+            )
+            .await;
+        let id = claims(&wiki.redeem(&server, &code).await.str("/id_token"));
+        json!([id["name"], id["email"], id["groups"], id["acr"]])
+    };
+    let first = json!({"sub": "ada", "preferred_username": "ada", "name": "Ada", "email": "ada@corp.example", "groups": ["/Engineering", "local"]});
+    assert_eq!(
+        sign_in(first, json!(["pwd", "otp"])).await,
+        json!(["Ada", "ada@corp.example", ["developers"], "2"])
+    );
+    ask(
+        &server,
+        &root,
+        "PUT",
+        "/v1/groups/local",
+        json!({"members": ["user/ada"]}),
+    )
+    .await;
+    let later = json!({"sub": "ada", "name": "Ada Lovelace"});
+    assert_eq!(
+        sign_in(later.clone(), json!(["pwd"])).await,
+        json!(["Ada Lovelace", "ada@corp.example", ["local"], "1"])
+    );
+    assert_eq!(configure(&server, &root, json!({"trust_mfa": false})).await, 200);
+    assert_eq!(sign_in(later, json!(["mfa"])).await[3], "1");
+}
+
+#[tokio::test]
+async fn a_providers_claims_give_no_more_than_was_configured() {
+    let (server, root) = bootstrapped().await;
+    let corp = Puppet::known_as("corp", &server, &root).await;
+    create_person(&server, &root, "ada", "Ada", "ada@corp.example").await;
+    let arrives = async |sub: &str, verified: bool| {
+        let claims = json!({"sub": sub, "preferred_username": "ada", "email": "Ada@corp.example", "email_verified": verified});
+        corp.signs_in("corp", &server, claims).await
+    };
+    assert_eq!(arrives("1", true).await, None, "links by email are off");
+    assert_eq!(
+        configure(&server, &root, json!({"link_by_email": true})).await,
+        200
+    );
+    assert_eq!(arrives("1", false).await, None, "the address is not verified");
+    assert_eq!(arrives("1", true).await.as_deref(), Some("ada"));
+    assert_eq!(
+        arrives("2", true).await,
+        None,
+        "the address was given to somebody else"
+    );
+    corp.state.lock().unwrap().2 = json!({"sub": "2"});
+    assert_eq!(arrives("1", true).await, None, "the userinfo is another user's");
+
+    // Managing providers and groups is not enough to hand out an administrator's permissions.
+    let eve = server.user(&root, "eve").await;
+    let role = json!({"name": "sso", "actions": ["iam.provider.set", "iam.group.update"]});
+    server.post("/v1/roles", Some(&root), &role).await;
+    server.bind(&root, "user/eve", "sso", "root").await;
+    for group in ["admins", "guests"] {
+        ask(
+            &server,
+            &root,
+            "PUT",
+            &format!("/v1/groups/{group}"),
+            json!({"members": []}),
+        )
+        .await;
+    }
+    server.bind(&root, "group/admins", "admin", "root").await;
+    let mapping = |group: &str| json!({"group_mappings": [{"external": "x", "group": group}]});
+    assert_eq!(configure(&server, &eve, mapping("guests")).await, 200);
+    assert_eq!(configure(&server, &eve, mapping("admins")).await, 403);
+    assert_eq!(
+        configure(&server, &eve, json!({"link_by_email": true})).await,
+        403
+    );
+    assert_eq!(configure(&server, &root, mapping("admins")).await, 200);
+    assert_eq!(
+        configure(&server, &eve, json!({"groups_claim": "nickname"})).await,
+        403
+    );
 }

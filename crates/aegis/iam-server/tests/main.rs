@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
+mod applications;
 mod attacks;
 mod audit;
 mod authzen;
@@ -14,8 +15,10 @@ mod federation;
 mod flows;
 mod foreign_clients;
 mod gains;
+mod interop;
 mod issuers;
 mod keys;
+mod oauth_clients;
 mod openapi;
 mod openid;
 mod passkeys;
@@ -23,3 +26,4 @@ mod processes;
 mod races;
 mod rights;
 mod rotation;
+mod sign_out;

@@ -2,19 +2,10 @@
 
 use crate::common;
 use crate::common::browser::{Browser, encode, field, form, onward, parameter};
-use crate::common::program::{AFTER, CALLBACK, CHALLENGE, Program, VERIFIER};
+use crate::common::program::{AFTER, CALLBACK, CHALLENGE, Program, VERIFIER, claims, edit_records};
 use crate::common::{Answer, As, Server, URL, bootstrapped};
 use axum::http::StatusCode;
 use serde_json::{Value, json};
-
-fn claims(token: &str) -> Value {
-    use base64::Engine as _;
-    let part = token.split('.').nth(1).unwrap();
-    let bytes = base64::engine::general_purpose::URL_SAFE_NO_PAD
-        .decode(part)
-        .unwrap();
-    serde_json::from_slice(&bytes).unwrap()
-}
 
 async fn user_info(server: &Server, token: &str) -> Answer {
     server.get("/oauth2/userinfo", token).await
@@ -173,7 +164,7 @@ async fn what_is_not_offered_is_refused_to_the_program() {
             vec![("request_uri", Some("https://127.0.0.1/"))],
             "request_uri_not_supported",
         ),
-        (vec![("scope", Some("profile"))], "invalid_scope"),
+        (vec![("id_token_hint", Some("x"))], "invalid_request"),
         // PKCE cannot be left out or weakened.
         (
             vec![("code_challenge", none), ("code_challenge_method", none)],
@@ -261,6 +252,8 @@ async fn a_code_is_good_for_one_program_with_its_proof_once() {
             "{fields:?}"
         );
     }
+    let without_uri = wiki.token(&server, &with(&[("code_verifier", VERIFIER)])).await;
+    assert_eq!(without_uri.str("/error"), "invalid_request");
     let thief = Program {
         name: "wiki",
         secret: None,
@@ -290,6 +283,13 @@ async fn a_code_is_good_for_one_program_with_its_proof_once() {
     assert!(trail.text.contains("client.code-reuse"), "{}", trail.text);
 }
 
+async fn end_grace(server: &Server) {
+    edit_records(server, "chains/", |chain| {
+        chain["rotation"]["until_ms"] = json!(0)
+    })
+    .await;
+}
+
 /// Runs one request 64 times at the same moment and counts those that succeed.
 async fn race(server: &Server, body: &str) -> usize {
     use tower::ServiceExt as _;
@@ -312,7 +312,7 @@ async fn race(server: &Server, body: &str) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn of_many_that_use_one_code_or_refresh_token_one_wins_and_the_family_ends() {
+async fn parallel_refreshes_share_one_family_and_a_raced_code_ends_its_own() {
     let (server, root) = bootstrapped().await;
     let app = Program::new(&server, &root, "app", true).await;
     let chains = || {
@@ -330,13 +330,17 @@ async fn of_many_that_use_one_code_or_refresh_token_one_wins_and_the_family_ends
             ("client_id", "app"),
             ("refresh_token", &refresh),
         ];
-        assert_eq!(race(&server, &form(&fields)).await, 1);
-        assert_eq!(chains(), 0, "the raced chain has ended");
+        assert_eq!(race(&server, &form(&fields)).await, 64);
+        assert_eq!(chains(), 1);
+        end_grace(&server).await;
+        assert_eq!(race(&server, &form(&fields)).await, 0);
+        assert_eq!(chains(), 0, "a late reuse has ended the chain");
         let code = app.code(&server, &mut browser, &[]).await;
         let fields = [
             ("grant_type", "authorization_code"),
             ("client_id", "app"),
             ("code", &code),
+            ("redirect_uri", CALLBACK),
             ("code_verifier", VERIFIER),
         ];
         assert_eq!(race(&server, &form(&fields)).await, 1);
@@ -366,7 +370,17 @@ async fn refresh_tokens_rotate_and_end_with_what_they_stand_on() {
         (&after["auth_time"], &after["sub"])
     );
     assert!(after.get("nonce").is_none());
-    // The old one again ends the whole chain.
+    // Within the grace period the old one gives the same next token, so the chain never forks.
+    edit_records(&server, "chains/", |chain| {
+        chain["rotation"]["until_ms"] = json!(u64::MAX)
+    })
+    .await;
+    assert_eq!(
+        wiki.refresh(&server, &refresh).await.str("/refresh_token"),
+        second.str("/refresh_token")
+    );
+    // Later, it ends the whole chain.
+    end_grace(&server).await;
     assert_eq!(
         wiki.refresh(&server, &refresh).await.str("/error"),
         "invalid_grant"
@@ -415,7 +429,10 @@ async fn refresh_tokens_rotate_and_end_with_what_they_stand_on() {
         ];
         server.form("/oauth2/revoke", &form(&fields)).await.status
     };
-    assert_eq!(revoke(&other, &away.str("/refresh_token")).await, StatusCode::OK);
+    assert_eq!(
+        revoke(&other, &away.str("/refresh_token")).await,
+        StatusCode::BAD_REQUEST
+    );
     assert_eq!(
         user_info(&server, &away.str("/access_token")).await.status,
         StatusCode::OK,
@@ -540,7 +557,12 @@ async fn algorithms_and_kinds_of_tokens_cannot_be_confused() {
         );
     }
     // As a proof at the sign-out they count as nothing: the person is asked.
-    for wrong in [forge(&id, "HS256"), forge(&id, "none"), access] {
+    for wrong in [
+        forge(&id, "HS256"),
+        forge(&id, "none"),
+        forge(&id, "RS256"),
+        access,
+    ] {
         let page = browser
             .get(&server, &format!("/oauth2/logout?id_token_hint={wrong}"))
             .await;
@@ -734,13 +756,10 @@ async fn a_program_can_insist_on_a_fresh_sign_in() {
         );
     }
     // An hour ago is too long.
-    let store = common::memory(&server);
-    for one in store.list("/aegis/v1/secret/browsers/").await.unwrap() {
-        let mut record: Value = one.read().unwrap();
-        record["proof"]["at_s"] = json!(record["proof"]["at_s"].as_u64().unwrap() - 3600);
-        let commit = iam_server::store::Commit::default().put(&one.key, &record);
-        store.commit(commit).await.unwrap();
-    }
+    let earlier = |record: &mut Value| {
+        record["proof"]["at_s"] = json!(record["proof"]["at_s"].as_u64().unwrap() - 3600)
+    };
+    edit_records(&server, "browsers/", earlier).await;
     let two_hours = browser
         .get(&server, &wiki.request(&[("max_age", Some("7200"))]))
         .await;

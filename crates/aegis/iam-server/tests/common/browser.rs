@@ -34,7 +34,7 @@ pub(crate) fn form(fields: &[(&str, &str)]) -> String {
     pairs.collect::<Vec<_>>().join("&")
 }
 
-fn unescape(text: &str) -> String {
+pub(crate) fn unescape(text: &str) -> String {
     let text = text
         .replace("&lt;", "<")
         .replace("&gt;", ">")
@@ -130,7 +130,9 @@ impl Browser {
             let ours = text
                 .matches("<script src=\"/passkeys.js\" defer></script>")
                 .count();
-            assert_eq!(text.matches("<script").count(), ours, "{text}");
+            // The form_post page has one inline script, which its policy names by hash.
+            let inline = usize::from(policy.contains("script-src 'sha256-"));
+            assert_eq!(text.matches("<script").count(), ours + inline, "{text}");
             assert_eq!(policy.contains("script-src 'self'"), ours == 1, "{policy}");
         }
         Answer {

@@ -1,16 +1,70 @@
 //! Another program, which signs people in.
 
 use axum::http::StatusCode;
-use serde_json::json;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use iam_server::store::Commit;
+use serde_json::{Value, json};
 
 use super::browser::{Browser, field, form, onward, parameter};
-use super::{Answer, Server};
+use super::{Answer, As, Server, memory};
 
 /// RFC 7636 appendix B.
 pub(crate) const VERIFIER: &str = "dBjftJeZ4CVP-mB92K27uhbUJU1p1r_wW1gFWFOEjXk";
 pub(crate) const CHALLENGE: &str = "E9Melhoa2OwvFrEMTJguCHaoeK1t8URWbuGJSstw-cM";
 pub(crate) const CALLBACK: &str = "https://wiki.example/cb";
 pub(crate) const AFTER: &str = "https://wiki.example/bye";
+
+/// A part of a JWT: 0 is the header, 1 the claims.
+pub(crate) fn jwt_part(token: &str, index: usize) -> Value {
+    serde_json::from_slice(
+        &URL_SAFE_NO_PAD
+            .decode(token.split('.').nth(index).unwrap())
+            .unwrap(),
+    )
+    .unwrap()
+}
+
+pub(crate) fn claims(token: &str) -> Value {
+    jwt_part(token, 1)
+}
+
+/// A JSON request with a token.
+pub(crate) async fn call(server: &Server, token: &str, method: &str, path: &str, body: Value) -> Answer {
+    server
+        .send(
+            method,
+            path,
+            &As::Token(token.to_owned()),
+            "application/json",
+            body.to_string(),
+        )
+        .await
+}
+
+/// Creates a user with a display name, an email address and the usual password.
+pub(crate) async fn create_person(server: &Server, root: &str, name: &str, display_name: &str, email: &str) {
+    let id = server.post("/v1/users", Some(root), &json!({"name": name.split(['.', '@']).next().unwrap().to_lowercase(), "password": super::PASSWORD})).await.str("/id");
+    let profile =
+        json!({"v": 1, "name": name, "display_name": display_name, "email": email, "email_verified": true});
+    memory(server)
+        .commit(Commit::default().put(format!("/aegis/v1/public/profiles/{id}"), &profile))
+        .await
+        .unwrap();
+}
+
+/// Changes every record under `/aegis/v1/secret/PREFIX`, so that a test need not wait for time to pass.
+pub(crate) async fn edit_records(server: &Server, prefix: &str, edit: impl Fn(&mut Value)) {
+    let store = memory(server);
+    for stored in store.list(&format!("/aegis/v1/secret/{prefix}")).await.unwrap() {
+        let mut record: Value = stored.read().unwrap();
+        edit(&mut record);
+        store
+            .commit(Commit::default().put(&stored.key, &record))
+            .await
+            .unwrap();
+    }
+}
 
 /// A program that is registered.
 pub(crate) struct Program {
@@ -28,6 +82,12 @@ impl Program {
         let secret = made.json()["client_secret"].as_str().map(str::to_owned);
         assert_eq!(secret.is_none(), public);
         Self { name, secret }
+    }
+
+    pub(crate) async fn configure(&self, server: &Server, root: &str, settings: Value) {
+        let path = format!("/v1/clients/{}", self.name);
+        let updated = call(server, root, "PATCH", &path, json!({"settings": settings})).await;
+        assert_eq!(updated.status, StatusCode::OK, "{}", updated.text);
     }
 
     /// The address that the program sends the browser to, with some parameters changed (or taken away: `None`).
@@ -55,12 +115,17 @@ impl Program {
     }
 
     pub(crate) async fn token(&self, server: &Server, fields: &[(&str, &str)]) -> Answer {
+        self.post(server, "/oauth2/token", fields).await
+    }
+
+    /// Sends a form with its credentials.
+    pub(crate) async fn post(&self, server: &Server, path: &str, fields: &[(&str, &str)]) -> Answer {
         let mut fields = fields.to_vec();
         fields.push(("client_id", self.name));
         if let Some(secret) = &self.secret {
             fields.push(("client_secret", secret));
         }
-        server.form("/oauth2/token", &form(&fields)).await
+        server.form(path, &form(&fields)).await
     }
 
     pub(crate) async fn redeem(&self, server: &Server, code: &str) -> Answer {

@@ -32,18 +32,7 @@ pub(crate) async fn listen(
     router: axum::Router,
     tasks: &Tasks,
 ) {
-    let request = LeafRequest {
-        trust_domain: DOMAIN.to_owned(),
-        path: "service/aegis".to_owned(),
-        dns: vec!["localhost".to_owned()],
-        ips: vec![std::net::Ipv4Addr::LOCALHOST.into()],
-        lifetime: Duration::from_secs(3600),
-    };
-    let issued = authority.issue(&request, SystemTime::now()).unwrap();
-    let tls = files(dir);
-    std::fs::write(&tls.ca, authority.cert_pem()).unwrap();
-    std::fs::write(&tls.cert, issued.cert_pem).unwrap();
-    std::fs::write(&tls.key, issued.key_pem).unwrap();
+    let tls = issue(dir, authority, "aegis");
     let options = ServeOptions::tls(Identity::load(&tls).unwrap(), ClientAuth::Optional);
     let listener = Listener::bind(address).await.unwrap();
     let stop = tasks.clone();
@@ -52,9 +41,36 @@ pub(crate) async fn listen(
     });
 }
 
+/// An application's router on a loopback port, without TLS, until the test ends. Returns its URL.
+pub(crate) async fn serve_plain(router: axum::Router) -> String {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    Tasks::new().spawn("application", Kind::Background, async move {
+        Ok(axum::serve(listener, router).await?)
+    });
+    url
+}
+
+/// Writes `ca.crt`, and a service's `NAME.crt` and `NAME.key`.
+pub(crate) fn issue(dir: &Path, authority: &Authority, service: &str) -> TlsConfig {
+    let request = LeafRequest {
+        trust_domain: DOMAIN.to_owned(),
+        path: format!("service/{service}"),
+        dns: vec!["localhost".to_owned()],
+        ips: vec![std::net::Ipv4Addr::LOCALHOST.into()],
+        lifetime: Duration::from_secs(3600),
+    };
+    let issued = authority.issue(&request, SystemTime::now()).unwrap();
+    let tls = files(dir, service);
+    std::fs::write(&tls.ca, authority.cert_pem()).unwrap();
+    std::fs::write(&tls.cert, issued.cert_pem).unwrap();
+    std::fs::write(&tls.key, issued.key_pem).unwrap();
+    tls
+}
+
 /// A client of the gRPC interface of what [`serve`] has started.
 pub(crate) fn decisions(dir: &Path, url: &str) -> DecisionsClient<tonic::transport::Channel> {
-    let identity = Identity::load(&files(dir)).unwrap();
+    let identity = Identity::load(&files(dir, "aegis")).unwrap();
     let address = url.trim_start_matches("https://");
     DecisionsClient::new(channel(address, Some(&identity), &ChannelOptions::default()).unwrap())
 }
@@ -68,10 +84,10 @@ pub(crate) fn asked_by(token: &str, question: CheckRequest) -> tonic::Request<Ch
     request
 }
 
-fn files(dir: &Path) -> TlsConfig {
+fn files(dir: &Path, service: &str) -> TlsConfig {
     TlsConfig {
         ca: dir.join("ca.crt"),
-        cert: dir.join("aegis.crt"),
-        key: dir.join("aegis.key"),
+        cert: dir.join(format!("{service}.crt")),
+        key: dir.join(format!("{service}.key")),
     }
 }

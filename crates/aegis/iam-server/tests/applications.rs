@@ -1,0 +1,387 @@
+//! Applications' own permissions, and the AuthZEN 1.0 certification scenario, whose fixture is built from them.
+
+use serde_json::{Value, json};
+
+use crate::common::program::call;
+use crate::common::{Server, bootstrapped};
+
+struct Fixture {
+    server: Server,
+    root: String,
+}
+
+fn user(id: &str) -> Value {
+    json!({"type": "user", "id": id})
+}
+
+fn record(id: &str) -> Value {
+    json!({"type": "record", "id": id})
+}
+
+fn with(mut entity: Value, properties: Value) -> Value {
+    entity["properties"] = properties;
+    entity
+}
+
+fn action(name: &str) -> Value {
+    json!({"name": name})
+}
+
+fn request(subject: &Value, action: &Value, resource: &Value) -> Value {
+    json!({"subject": subject, "action": action, "resource": resource})
+}
+
+impl Fixture {
+    async fn new() -> Self {
+        let (server, root) = bootstrapped().await;
+        let fixture = Self { server, root };
+        let resources = [("record-1", "active"), ("record-2", "archived")]
+            .map(|(id, status)| json!({"type": "record", "id": id, "tags": {"status": status}}));
+        let application = json!({"actions": ["record.read", "record.write", "record.delete"], "on": "project/default", "resources": resources});
+        fixture
+            .expect(200, "PUT", "/v1/applications/archive", application)
+            .await;
+        for verb in ["read", "write", "delete"] {
+            fixture
+                .expect(
+                    201,
+                    "POST",
+                    "/v1/roles",
+                    json!({"name": verb, "actions": [format!("archive.record.{verb}")]}),
+                )
+                .await;
+        }
+        for name in ["alice", "bob"] {
+            fixture.server.user(&fixture.root, name).await;
+        }
+        for (name, role, condition) in [
+            ("alice", "read", json!(null)),
+            ("bob", "read", json!(null)),
+            ("alice", "write", json!({"not_tags": {"status": "archived"}})),
+            ("bob", "write", json!({"tags": {"status": "archived"}})),
+            ("alice", "write", json!({"tags": {"subject.role": "admin"}})),
+            ("alice", "delete", json!({"tags": {"action.soft": "true"}})),
+        ] {
+            let binding = json!({"subject": format!("user/{name}"), "role": role, "on": "project/default", "condition": condition});
+            fixture.expect(201, "POST", "/v1/bindings", binding).await;
+        }
+        fixture
+    }
+
+    async fn expect(&self, status: u16, method: &str, path: &str, body: Value) -> Value {
+        let answer = call(&self.server, &self.root, method, path, body.clone()).await;
+        assert_eq!(answer.status, status, "{method} {path} {body}: {}", answer.text);
+        serde_json::from_str(&answer.text).unwrap_or_default()
+    }
+
+    async fn access(&self, endpoint: &str, body: Value) -> Value {
+        self.expect(200, "POST", &format!("/access/v1/{endpoint}"), body)
+            .await
+    }
+
+    async fn allows(&self, subject: &Value, action: &Value, resource: &Value) -> bool {
+        self.access("evaluation", request(subject, action, resource))
+            .await["decision"]
+            .as_bool()
+            .unwrap()
+    }
+}
+
+fn column(items: &Value, field: &str) -> Value {
+    items
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|item| item[field].clone())
+        .collect()
+}
+
+#[tokio::test]
+async fn certification_basic_and_batch() {
+    let fixture = Fixture::new().await;
+    let (alice, bob, read, write) = (user("alice"), user("bob"), action("read"), action("write"));
+    let (first, archived) = (
+        record("record-1"),
+        with(record("record-2"), json!({"status": "archived"})),
+    );
+    let admin = |user: &Value| with(user.clone(), json!({"role": "admin"}));
+    let delete = |soft: bool| with(action("delete"), json!({"soft": soft}));
+    let cases = [
+        (&alice, &read, &first, true),
+        (&alice, &write, &first, true),
+        (&bob, &read, &first, true),
+        (&bob, &write, &first, false),
+        (&alice, &write, &archived, false),
+        (&admin(&bob), &write, &archived, true),
+        (&admin(&alice), &write, &archived, true),
+        (&alice, &delete(true), &first, true),
+        (&alice, &delete(false), &first, false),
+        (
+            &alice,
+            &write,
+            &with(first.clone(), json!({"status": "archived"})),
+            false,
+        ),
+        (
+            &alice,
+            &write,
+            &with(record("record-2"), json!({"subject.role": "admin"})),
+            false,
+        ),
+    ];
+    for (subject, action, resource, expected) in cases {
+        assert_eq!(
+            fixture.allows(subject, action, resource).await,
+            expected,
+            "{subject} {action} {resource}"
+        );
+    }
+    let all = cases.map(|(subject, action, resource, _)| request(subject, action, resource));
+    let batch = fixture
+        .access(
+            "evaluations",
+            json!({"evaluations": all, "context": {"ip": "192.0.2.1"}, "future": 1}),
+        )
+        .await;
+    assert_eq!(
+        column(&batch["evaluations"], "decision"),
+        json!(cases.map(|case| case.3))
+    );
+
+    // c-3-4-1: an invalid item is denied, and the others are evaluated.
+    let items = json!([{"resource": first}, {}, {"resource": {"id": "record-1"}}, {"resource": first, "action": {}}, {"resource": first}]);
+    let batch = fixture
+        .access(
+            "evaluations",
+            json!({"subject": alice, "action": read, "evaluations": items}),
+        )
+        .await;
+    assert_eq!(
+        column(&batch["evaluations"], "decision"),
+        json!([true, false, false, false, true])
+    );
+    assert_eq!(batch["evaluations"][1]["context"]["error"]["status"], 400);
+    assert_eq!(
+        fixture
+            .access("evaluations", request(&alice, &read, &first))
+            .await["decision"],
+        true
+    );
+    for path in ["/access/v1/evaluation", "/access/v1/evaluations"] {
+        for body in [
+            request(&json!("alice"), &read, &first),
+            request(&alice, &json!({"name": 1}), &first),
+            json!({}),
+        ] {
+            fixture.expect(400, "POST", path, body).await;
+        }
+        let who = crate::common::As::Token(fixture.root.clone());
+        for (content, body) in [
+            ("text/plain", request(&alice, &read, &first).to_string()),
+            ("application/json", String::new()),
+        ] {
+            assert_eq!(
+                fixture
+                    .server
+                    .send("POST", path, &who, content, body)
+                    .await
+                    .status,
+                400,
+                "{content}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn certification_search() {
+    let fixture = Fixture::new().await;
+    let (alice, read, write, first) = (user("alice"), action("read"), action("write"), record("record-1"));
+    let (users, records, none) = (json!({"type": "user"}), json!({"type": "record"}), Value::Null);
+    let (bob, archived) = (
+        with(user("bob"), json!({"role": "admin"})),
+        with(record("record-2"), json!({"status": "archived"})),
+    );
+    for (search, mut body, expected) in [
+        (
+            "subject",
+            request(&users, &read, &first),
+            json!(["alice", "bob", "root"]),
+        ),
+        (
+            "subject",
+            request(&alice, &read, &first),
+            json!(["alice", "bob", "root"]),
+        ),
+        (
+            "subject",
+            request(&users, &write, &archived),
+            json!(["bob", "root"]),
+        ),
+        (
+            "subject",
+            request(&json!({"type": "spaceship"}), &read, &first),
+            json!([]),
+        ),
+        (
+            "resource",
+            request(&alice, &read, &first),
+            json!(["record-1", "record-2"]),
+        ),
+        ("resource", request(&alice, &write, &records), json!(["record-1"])),
+        ("resource", request(&bob, &write, &records), json!(["record-2"])),
+        ("action", request(&alice, &none, &first), json!(["read", "write"])),
+        (
+            "action",
+            request(&bob, &none, &archived),
+            json!(["read", "write"]),
+        ),
+        ("action", request(&user("nobody"), &none, &first), json!([])),
+    ] {
+        body["page"] = json!({"limit": 1});
+        let found = fixture.access(&format!("search/{search}"), body.clone()).await;
+        assert_eq!(
+            column(&found["results"], if search == "action" { "name" } else { "id" }),
+            expected,
+            "{search} {body}"
+        );
+    }
+    // c-4-7: only the entity that is searched for may lack its ID.
+    for (search, body) in [
+        ("subject", request(&users, &read, &records)),
+        ("subject", request(&users, &none, &first)),
+        ("resource", request(&users, &read, &records)),
+        ("action", request(&users, &none, &first)),
+        ("action", request(&alice, &none, &records)),
+    ] {
+        fixture
+            .expect(400, "POST", &format!("/access/v1/search/{search}"), body)
+            .await;
+    }
+}
+
+#[tokio::test]
+async fn an_applications_permissions_are_permissions_like_the_others() {
+    let fixture = Fixture::new().await;
+    let (alice, read, first) = (user("alice"), action("read"), record("record-1"));
+    let sub = fixture.expect(200, "GET", "/v1/users/alice", Value::Null).await["id"].clone();
+    assert!(
+        fixture
+            .allows(
+                &user(sub.as_str().unwrap()),
+                &action("archive.record.read"),
+                &record("unlisted")
+            )
+            .await
+    );
+    assert!(!fixture.allows(&user("root"), &action("shred"), &first).await);
+    let check = json!({"subject": "user/alice", "action": "archive.record.read", "on": "project/default"});
+    assert_eq!(
+        fixture.expect(200, "POST", "/v1/check", check).await["allowed"],
+        true
+    );
+
+    // A type that two applications define must be qualified.
+    fixture
+        .expect(
+            200,
+            "PUT",
+            "/v1/applications/music",
+            json!({"actions": ["record.read"]}),
+        )
+        .await;
+    assert!(!fixture.allows(&alice, &read, &first).await);
+    for (kind, expected) in [("archive.record", true), ("music.record", false)] {
+        assert_eq!(
+            fixture
+                .allows(&alice, &read, &json!({"type": kind, "id": "x"}))
+                .await,
+            expected
+        );
+    }
+    fixture
+        .expect(204, "DELETE", "/v1/applications/music", Value::Null)
+        .await;
+
+    let deny =
+        json!({"on": "project/default", "actions": ["archive.record.read"], "subjects": ["user/alice"]});
+    fixture.expect(201, "POST", "/v1/denies", deny).await;
+    assert!(!fixture.allows(&alice, &read, &first).await);
+    assert!(
+        fixture.allows(&alice, &action("write"), &first).await
+            && fixture.allows(&user("bob"), &read, &first).await
+    );
+    let boundary = json!({"subject": "user/bob", "limit": {"role": "operator", "on": "root"}});
+    fixture.expect(200, "PUT", "/v1/boundaries", boundary).await;
+    assert!(!fixture.allows(&user("bob"), &read, &first).await);
+
+    fixture
+        .expect(
+            400,
+            "POST",
+            "/v1/roles",
+            json!({"name": "typo", "actions": ["archive.record.raed"]}),
+        )
+        .await;
+    fixture
+        .expect(412, "DELETE", "/v1/applications/archive", Value::Null)
+        .await;
+    fixture
+        .expect(
+            412,
+            "PUT",
+            "/v1/applications/archive",
+            json!({"actions": ["record.read"]}),
+        )
+        .await;
+    for (name, body) in [
+        ("iam", json!({"actions": ["user.create"]})),
+        ("wiki", json!({"actions": []})),
+        ("wiki", json!({"actions": ["wiki.page.edit"]})),
+        ("wiki", json!({"actions": ["page.*"]})),
+        (
+            "wiki",
+            json!({"actions": ["page.edit"], "resources": [{"type": "blog", "id": "a"}]}),
+        ),
+    ] {
+        fixture
+            .expect(400, "PUT", &format!("/v1/applications/{name}"), body)
+            .await;
+    }
+}
+
+#[tokio::test]
+async fn nobody_grants_an_applications_permission_without_holding_it() {
+    let fixture = Fixture::new().await;
+    let mut actions = vec![
+        "iam.role.update",
+        "iam.binding.create",
+        "iam.application.set",
+        "archive.record.read",
+    ];
+    fixture
+        .expect(
+            201,
+            "POST",
+            "/v1/roles",
+            json!({"name": "delegate", "actions": actions}),
+        )
+        .await;
+    fixture
+        .server
+        .bind(&fixture.root, "user/bob", "delegate", "root")
+        .await;
+    let bob = fixture.server.sign_in("bob").await;
+    let binding = |role: &str| json!({"subject": "user/bob", "role": role, "on": "root"});
+    let moved = json!({"actions": ["record.read", "record.write", "record.delete"], "on": "root"});
+    actions.push("archive.record.delete");
+    for (method, path, body, status) in [
+        ("PUT", "/v1/roles/delegate", json!({"actions": actions}), 403),
+        ("POST", "/v1/bindings", binding("delete"), 403),
+        ("PUT", "/v1/applications/archive", moved, 403),
+        ("POST", "/v1/bindings", binding("read"), 201),
+    ] {
+        let answer = call(&fixture.server, &bob, method, path, body).await;
+        assert_eq!(answer.status, status, "{path}: {}", answer.text);
+    }
+}

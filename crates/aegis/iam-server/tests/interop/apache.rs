@@ -1,0 +1,68 @@
+//! Apache httpd with mod_auth_openidc, including back-channel logout.
+
+use std::os::unix::fs::PermissionsExt as _;
+
+use serde_json::json;
+
+use super::Provider;
+use super::process::{Process, program};
+
+const MODULES: &str = "/usr/lib/apache2/modules";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn signs_in_with_its_defaults_and_is_signed_out() {
+    if test_env::requires_full("mod_auth_openidc") {
+        return;
+    }
+    let Some(mut command) = program("apache2") else {
+        return;
+    };
+    let provider = Provider::start().await;
+    let (dir, port) = (provider.dir(), test_env::keep_port().unwrap());
+    let url = format!("http://127.0.0.1:{port}");
+    let settings = json!({"backchannel_logout_uri": format!("{url}/callback?logout=backchannel")});
+    let secret = provider
+        .register(
+            json!({"name": "apache", "redirect_uris": [format!("{url}/callback")], "settings": settings}),
+        )
+        .await;
+    let modules = [
+        "mpm_event",
+        "authn_core",
+        "authz_core",
+        "authz_user",
+        "auth_openidc",
+    ];
+    let modules = modules
+        .map(|name| format!("LoadModule {name}_module {MODULES}/mod_{name}.so\n"))
+        .concat();
+    let config = format!(
+        "{modules}ServerName 127.0.0.1\nListen 127.0.0.1:{port}\nPidFile apache.pid\nErrorLog apache2.log\n\
+         User nobody\nGroup nogroup\nDocumentRoot www\n\
+         OIDCProviderMetadataURL {issuer}/.well-known/openid-configuration\nOIDCClientID apache\nOIDCClientSecret {secret}\n\
+         OIDCCABundlePath {ca}\nOIDCRedirectURI {url}/callback\nOIDCCryptoPassphrase test\n\
+         <Location />\nAuthType openid-connect\nRequire claim sub:{sub}\n</Location>\n",
+        issuer = provider.issuer,
+        ca = provider.ca().display(),
+        sub = provider.sub,
+    );
+    std::fs::write(dir.join("apache.conf"), config).unwrap();
+    std::fs::create_dir(dir.join("www")).unwrap();
+    std::fs::write(dir.join("www/page"), "protected").unwrap();
+    // Started by root, it reads the page and the CA as `nobody`.
+    std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o711)).unwrap();
+    let mut process = Process::spawn(command.args(["-X", "-f", "apache.conf", "-d"]).arg(dir), dir);
+    process.wait_for_port(port).await;
+
+    let (mut web, page) = (provider.web(), format!("{url}/page"));
+    assert_eq!(web.sign_in(&page).await.text, "protected");
+    let confirm = web.get(&format!("{}/oauth2/logout", provider.issuer)).await;
+    web.submit(&confirm, "/sign-out", &[]).await;
+    assert_eq!(
+        web.get(&page).await.text,
+        "protected",
+        "it has a session of its own"
+    );
+    assert_eq!(provider.server.aegis.send_logout_tokens().await.unwrap(), 1);
+    assert!(web.get(&page).await.is_sign_in());
+}

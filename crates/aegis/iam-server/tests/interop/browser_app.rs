@@ -1,0 +1,85 @@
+//! In Chromium: a single-page application with oidc-client-ts, and the form_post page.
+
+use axum::response::{Html, Redirect};
+use axum::routing::{get, post};
+use serde_json::json;
+
+use super::process::program;
+use super::{EMAIL, Provider, USER};
+use crate::chromium::{Driver, fingerprint};
+use crate::common::PASSWORD;
+use crate::common::browser::form;
+use crate::common::program::CHALLENGE;
+use crate::common::tls::serve_plain;
+
+const PAGE: &str = r#"<!doctype html><script src="/library.js"></script>
+<button id="in">in</button> <button id="renew">renew</button> <button id="out">out</button> <p id="status">ready</p>
+<script>
+const users = new oidc.UserManager({authority: "ISSUER", client_id: "spa", redirect_uri: location.origin + "/",
+  scope: "openid email", loadUserInfo: true});
+const show = (promise) => promise.catch(String).then((text) => document.getElementById("status").textContent = text);
+document.getElementById("in").onclick = () => show(users.signinRedirect());
+document.getElementById("renew").onclick = () => show(users.signinSilent().then((user) => "renewed " + user.profile.email));
+document.getElementById("out").onclick = () => show(users.signoutRedirect());
+if (location.search.includes("code=")) show(users.signinCallback().then((user) => "hello " + user.profile.email));
+</script>"#;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn oidc_client_ts_signs_in_from_another_origin() {
+    if test_env::requires_full("oidc-client-ts in Chromium") || program("chromedriver").is_none() {
+        return;
+    }
+    let Some(modules) = super::node::modules() else {
+        return;
+    };
+    let provider = Provider::start().await;
+    let library =
+        std::fs::read_to_string(modules.join("oidc-client-ts/dist/browser/oidc-client-ts.min.js")).unwrap();
+    let page = Html(PAGE.replace("ISSUER", &provider.issuer));
+    // Applications redirect after the callback, often to another origin.
+    let third =
+        serve_plain(axum::Router::new().fallback(async |uri: axum::http::Uri| format!("posted {uri}"))).await;
+    let posted = move |body: String| async move { Redirect::to(&format!("{third}/?{body}")) };
+    let routes = axum::Router::new()
+        .route("/", get(page))
+        .route("/library.js", get(library))
+        .route("/post", post(posted));
+    let url = serve_plain(routes).await;
+    let uris = [format!("{url}/"), format!("{url}/post")];
+    provider
+        .register(json!({"name": "spa", "public": true, "redirect_uris": uris}))
+        .await;
+
+    let key = std::fs::read_to_string(provider.dir().join("aegis.key")).unwrap();
+    let browser = Driver::start(provider.dir(), &fingerprint(&key)).await;
+    browser.open(&url).await;
+    browser.click("#in").await;
+    browser.sees("to continue to spa").await;
+    browser.fill("[name=username]", USER).await;
+    browser.fill("[name=password]", PASSWORD).await;
+    browser.click("[action='/sign-in'] button").await;
+    browser.sees("your email address").await;
+    browser.click("[value=agree]").await;
+    browser.sees(&format!("hello {EMAIL}")).await;
+    browser.click("#renew").await;
+    browser.sees(&format!("renewed {EMAIL}")).await;
+
+    let request = form(&[
+        ("client_id", "spa"),
+        ("redirect_uri", &uris[1]),
+        ("response_type", "code"),
+        ("response_mode", "form_post"),
+        ("scope", "openid"),
+        ("code_challenge", CHALLENGE),
+        ("code_challenge_method", "S256"),
+    ]);
+    browser
+        .open(&format!("{}/oauth2/authorize?{request}", provider.issuer))
+        .await;
+    browser.sees("posted /?code=hearth-ac.").await;
+
+    browser.open(&url).await;
+    browser.click("#out").await;
+    browser.sees("Signed out").await;
+    browser.quit().await;
+}

@@ -1,0 +1,65 @@
+//! Gitea, which has no setting for PKCE or for the signature algorithm.
+
+use super::Provider;
+use super::process::{Process, program};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn signs_in_with_its_defaults() {
+    if test_env::requires_full("Gitea") || program("gitea").is_none() {
+        return;
+    }
+    let provider = Provider::start().await;
+    let (dir, port) = (provider.dir(), test_env::keep_port().unwrap());
+    let url = format!("http://127.0.0.1:{port}");
+    let secret = provider
+        .register_default("gitea", &format!("{url}/user/oauth2/hearth/callback"))
+        .await;
+    let config = format!(
+        "I_AM_BEING_UNSAFE_RUNNING_AS_ROOT = true\n\
+         [server]\nHTTP_ADDR = 127.0.0.1\nHTTP_PORT = {port}\nROOT_URL = {url}/\nDISABLE_SSH = true\n\
+         [database]\nDB_TYPE = sqlite3\n[security]\nINSTALL_LOCK = true\n[cron.update_checker]\nENABLED = false\n"
+    );
+    std::fs::write(dir.join("app.ini"), config).unwrap();
+    let gitea = |arguments: &str| {
+        let mut command = program("gitea").unwrap();
+        command
+            .env("SSL_CERT_FILE", provider.ca())
+            .env("HOME", dir)
+            .env("GITEA_WORK_DIR", dir);
+        Process::spawn(
+            command
+                .arg("--config")
+                .arg(dir.join("app.ini"))
+                .args(arguments.split(' ')),
+            dir,
+        )
+    };
+    gitea("migrate").succeeds().await;
+    let discovery = format!("{}/.well-known/openid-configuration", provider.issuer);
+    let source =
+        format!("--provider openidConnect --key gitea --secret {secret} --auto-discover-url {discovery}");
+    gitea(&format!("admin auth add-oauth --name hearth {source}"))
+        .succeeds()
+        .await;
+    let mut process = gitea("web");
+    process.wait_for_port(port).await;
+
+    // By default, Gitea asks a new user to complete the account.
+    let (mut web, start) = (provider.web(), format!("{url}/user/oauth2/hearth"));
+    let page = web.sign_in(&start).await;
+    assert_eq!(page.url.path(), "/user/link_account", "{page:?}");
+    web.submit(
+        &page,
+        "link_account_signup",
+        &[("user_name", "jane"), ("email", super::EMAIL)],
+    )
+    .await;
+
+    let mut another_day = provider.web();
+    another_day.sign_in(&start).await;
+    let settings = another_day.get(&format!("{url}/user/settings")).await;
+    assert!(
+        settings.url.path() == "/user/settings" && settings.text.contains("value=\"jane\""),
+        "{settings:?}"
+    );
+}

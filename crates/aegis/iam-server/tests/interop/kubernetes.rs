@@ -1,0 +1,109 @@
+//! kube-apiserver, with an ID token from the device flow, as kubelogin gets one.
+
+use iam_client::wire::DEVICE_GRANT;
+use serde_json::{Value, json};
+
+use super::Provider;
+use super::process::{Process, program};
+use crate::common::program::Program;
+
+async fn id_token(provider: &Provider, name: &'static str) -> String {
+    provider
+        .register(
+            json!({"name": name, "public": true, "redirect_uris": [], "settings": {"device_flow": true}}),
+        )
+        .await;
+    let (client, server) = (Program { name, secret: None }, &provider.server);
+    let begun = client
+        .post(server, "/oauth2/device_authorization", &[("scope", "openid")])
+        .await;
+    provider
+        .web()
+        .sign_in(&begun.str("/verification_uri_complete"))
+        .await;
+    let fields = [
+        ("grant_type", DEVICE_GRANT),
+        ("device_code", &begun.str("/device_code")),
+    ];
+    client.token(server, &fields).await.str("/id_token")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn accepts_an_id_token_with_its_defaults() {
+    if test_env::requires_full("kube-apiserver") {
+        return;
+    }
+    let (Some(mut etcd), Some(mut apiserver)) = (program("etcd"), program("kube-apiserver")) else {
+        return;
+    };
+    let provider = Provider::start().await;
+    let (token, of_another_client) = (
+        id_token(&provider, "kubernetes").await,
+        id_token(&provider, "other").await,
+    );
+    let [etcd_port, peer_port, port] = [(); 3].map(|()| test_env::keep_port().unwrap());
+    let (store, peer) = (
+        format!("http://127.0.0.1:{etcd_port}"),
+        format!("http://127.0.0.1:{peer_port}"),
+    );
+    etcd.args([
+        "--listen-client-urls",
+        &store,
+        "--advertise-client-urls",
+        &store,
+        "--listen-peer-urls",
+        &peer,
+    ]);
+    let mut etcd = Process::spawn(&mut etcd, provider.dir());
+    etcd.wait_for_port(etcd_port).await;
+    apiserver
+        .args([
+            "--oidc-issuer-url",
+            &provider.issuer,
+            "--oidc-client-id=kubernetes",
+            "--oidc-ca-file=ca.crt",
+        ])
+        // What it needs with any provider.
+        .args(["--etcd-servers", &store, "--secure-port", &port.to_string()])
+        .args([
+            "--bind-address=127.0.0.1",
+            "--advertise-address=127.0.0.1",
+            "--endpoint-reconciler-type=none",
+        ])
+        .args(["--tls-cert-file=aegis.crt", "--tls-private-key-file=aegis.key"])
+        .args([
+            "--service-account-key-file=aegis.key",
+            "--service-account-signing-key-file=aegis.key",
+        ])
+        .arg("--service-account-issuer=kubernetes");
+    let mut apiserver = Process::spawn(&mut apiserver, provider.dir());
+    apiserver.wait_for_port(port).await;
+
+    let http = provider.web().http;
+    let whoami = async |token: &str| {
+        let request = http.post(format!(
+            "https://127.0.0.1:{port}/apis/authentication.k8s.io/v1/selfsubjectreviews"
+        ));
+        let review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"});
+        request
+            .bearer_auth(token)
+            .json(&review)
+            .send()
+            .await
+            .unwrap()
+            .json::<Value>()
+            .await
+            .unwrap()
+    };
+    // It reads the discovery document some seconds after it starts.
+    apiserver
+        .wait_for("a review", async || {
+            whoami(&token).await["kind"] == "SelfSubjectReview"
+        })
+        .await;
+    assert_eq!(
+        whoami(&token).await["status"]["userInfo"]["username"],
+        format!("{}#{}", provider.issuer, provider.sub)
+    );
+    assert_eq!(whoami(&of_another_client).await["code"], 401);
+}

@@ -1,0 +1,87 @@
+//! Real applications and libraries against Aegis, unmodified. Each is given the issuer, the client ID, the secret and the CA,
+//! and keeps its own defaults for everything about OpenID Connect.
+
+mod apache;
+mod browser_app;
+mod gitea;
+mod kubernetes;
+mod nginx;
+mod node;
+mod oauth2_proxy;
+mod process;
+mod web;
+
+use std::path::{Path, PathBuf};
+
+use hearth_service::tasks::Tasks;
+use serde_json::{Value, json};
+
+use self::web::Web;
+use crate::common::program::create_person;
+use crate::common::{Server, tls};
+
+const USER: &str = "Jane.Doe@example.org";
+const EMAIL: &str = "jane@example.org";
+
+/// Aegis on a port, with the user [`USER`].
+struct Provider {
+    server: Server,
+    issuer: String,
+    root: String,
+    /// The user's ID.
+    sub: String,
+    tasks: Tasks,
+    dir: tempfile::TempDir,
+}
+
+impl Provider {
+    async fn start() -> Self {
+        let (dir, tasks) = (tempfile::tempdir().unwrap(), Tasks::new());
+        let (server, issuer) = tls::serve(dir.path(), "127.0.0.1", &tasks).await;
+        let root = server.first_administrator().await;
+        create_person(&server, &root, USER, "Jane Doe", EMAIL).await;
+        let sub = server.get(&format!("/v1/users/{USER}"), &root).await.str("/id");
+        Self {
+            server,
+            issuer,
+            root,
+            sub,
+            tasks,
+            dir,
+        }
+    }
+
+    fn dir(&self) -> &Path {
+        self.dir.path()
+    }
+
+    fn ca(&self) -> PathBuf {
+        self.dir().join("ca.crt")
+    }
+
+    /// Creates a client, and returns its secret if it has one.
+    async fn register(&self, client: Value) -> String {
+        let created = self.server.post("/v1/clients", Some(&self.root), &client).await;
+        assert_eq!(created.status, 201, "{}", created.text);
+        created.json()["client_secret"]
+            .as_str()
+            .unwrap_or_default()
+            .to_owned()
+    }
+
+    /// Creates a confidential client with the default settings.
+    async fn register_default(&self, name: &str, redirect_uri: &str) -> String {
+        self.register(json!({"name": name, "redirect_uris": [redirect_uri]}))
+            .await
+    }
+
+    fn web(&self) -> Web {
+        Web::new(&self.ca(), None)
+    }
+}
+
+impl Drop for Provider {
+    fn drop(&mut self) {
+        self.tasks.stop("the test is over");
+    }
+}

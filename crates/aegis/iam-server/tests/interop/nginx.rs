@@ -1,0 +1,110 @@
+//! Behind nginx and the API proxy, network conditions, rate limits and the audit log see the real client.
+
+use hearth_service::pki::Authority;
+use serde_json::json;
+
+use super::process::{Process, program};
+use super::web::Web;
+use super::{Provider, USER};
+use crate::common::{PASSWORD, tls};
+
+/// nginx connects from the network that the binding names, as a proxy in an office does.
+const PROXY: &str = "127.0.10.1";
+const OFFICE: &str = "127.0.10.7";
+const OUTSIDE: &str = "127.0.99.5";
+
+/// Returns the URLs of nginx and of the API proxy.
+async fn start(provider: &Provider) -> Option<(Process, String, String)> {
+    let (mut command, dir) = (program("nginx")?, provider.dir());
+    let [api_port, port] = [(); 2].map(|()| test_env::keep_port().unwrap());
+    let authority = Authority::load(&provider.server.ca_cert, &provider.server.ca_key).unwrap();
+    let backend = json!({"name": "aegis", "address": provider.issuer.trim_start_matches("https://")});
+    let config = json!({
+        "service": {"name": "api", "data_dir": dir},
+        "tls": tls::issue(dir, &authority, "api"),
+        "api": {"listen": format!("127.0.0.1:{api_port}"), "trusted_proxies": [PROXY], "backends": [backend]},
+    });
+    hearth_proxy::run(serde_json::from_value(config).unwrap(), provider.tasks.clone())
+        .await
+        .unwrap();
+    let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
+        .map(|name| format!("{name}_temp_path {name};"))
+        .concat();
+    let config = format!(
+        "daemon off; master_process off; pid nginx.pid; events {{}}
+         http {{ access_log off; {temporary}
+           server {{
+             listen 127.0.0.1:{port} ssl; ssl_certificate api.crt; ssl_certificate_key api.key;
+             location / {{
+               proxy_pass https://127.0.0.1:{api_port}; proxy_bind {PROXY}; proxy_http_version 1.1;
+               proxy_ssl_verify on; proxy_ssl_trusted_certificate ca.crt; proxy_ssl_name localhost;
+               proxy_set_header Host $http_host;
+               proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for;
+             }}
+           }}
+         }}"
+    );
+    std::fs::write(dir.join("nginx.conf"), config).unwrap();
+    let mut process = Process::spawn(
+        command.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(dir),
+        dir,
+    );
+    process.wait_for_port(port).await;
+    Some((
+        process,
+        format!("https://127.0.0.1:{port}"),
+        format!("https://127.0.0.1:{api_port}"),
+    ))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn aegis_sees_the_real_client() {
+    let provider = Provider::start().await;
+    let Some((_process, nginx, api)) = start(&provider).await else {
+        return;
+    };
+    let (server, root) = (&provider.server, &provider.root);
+    let from = |address: &str| Web::new(&provider.ca(), Some(address.parse().unwrap())).http;
+    let (office, outside) = (from(OFFICE), from(OUTSIDE));
+
+    let binding = json!({"subject": format!("user/{USER}"), "role": "viewer", "on": "root", "condition": {"networks": ["127.0.10.0/24"]}});
+    assert_eq!(
+        server.post("/v1/bindings", Some(root), &binding).await.status,
+        201
+    );
+    let token = server.sign_in(USER).await;
+    for url in [&nginx, &api, &provider.issuer] {
+        for (client, claimed, status) in [(&office, OUTSIDE, 200), (&outside, OFFICE, 403)] {
+            // The address that a client claims for itself counts nowhere.
+            let request = client
+                .get(format!("{url}/v1/users"))
+                .bearer_auth(&token)
+                .header("x-forwarded-for", claimed);
+            let response = request
+                .header(hearth_service::server::CLIENT_ADDRESS, claimed)
+                .send()
+                .await
+                .unwrap();
+            assert_eq!(response.status(), status, "{url}");
+        }
+    }
+
+    let sign_in = async |client: &reqwest::Client, password: &str| {
+        let request = client
+            .post(format!("{nginx}/v1/sessions"))
+            .json(&json!({"username": USER, "password": password}));
+        request.send().await.unwrap().status().as_u16()
+    };
+    let mut guesses = 0;
+    while sign_in(&outside, "a wrong password").await != 429 {
+        guesses += 1;
+        assert!(guesses < 50, "guessing is not limited");
+    }
+    assert_eq!(
+        sign_in(&office, PASSWORD).await,
+        200,
+        "the owner is not locked out"
+    );
+    let log = server.get("/v1/audit?action=session.open&limit=1", root).await;
+    assert_eq!(log.str("/items/0/address"), OFFICE);
+}

@@ -1,0 +1,158 @@
+//! npm's openid-client as a client, and npm's oidc-provider as an upstream provider. The scripts are in `tests/compat/npm`.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+
+use super::process::{PATIENCE, Process, program};
+use super::{EMAIL, Provider, USER};
+use crate::common::program::{CALLBACK, call};
+
+/// Where `./test` has installed the packages.
+pub(super) fn modules() -> Option<PathBuf> {
+    let modules = std::env::var_os("NODE_PATH")
+        .map(PathBuf::from)
+        .filter(|path| path.join("oidc-provider").is_dir());
+    if modules.is_none() {
+        test_env::skip("the packages of tests/compat/npm are not in NODE_PATH; ./test installs them");
+    }
+    modules
+}
+
+/// A copy of the script, beside the packages: `import` does not look in `NODE_PATH`.
+fn script(provider: &Provider, name: &str, input: &Value) -> Option<Command> {
+    let (mut command, dir) = (program("node")?, provider.dir());
+    std::os::unix::fs::symlink(modules()?, dir.join("node_modules")).unwrap();
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/compat/npm");
+    std::fs::copy(source.join(name), dir.join(name)).unwrap();
+    command
+        .arg(name)
+        .current_dir(dir)
+        .env("NODE_EXTRA_CA_CERTS", provider.ca())
+        .env("INPUT", input.to_string());
+    Some(command)
+}
+
+/// The script prints URLs for the user to open, reads where they lead, and prints its result as JSON.
+async fn run_client(name: &str, expected: impl FnOnce(&str) -> Value) {
+    let provider = Provider::start().await;
+    let secret = provider.register_default("my-app", CALLBACK).await;
+    let input = json!({"issuer": provider.issuer, "id": "my-app", "secret": secret, "callback": CALLBACK});
+    let Some(command) = script(&provider, name, &input) else {
+        return;
+    };
+    let mut command = tokio::process::Command::from(command);
+    let mut child = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .unwrap();
+    let (mut input, mut web) = (child.stdin.take().unwrap(), provider.web());
+    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+    loop {
+        let line = tokio::time::timeout(PATIENCE, lines.next_line())
+            .await
+            .unwrap()
+            .unwrap();
+        let line = line.expect("the script ended early; its error is above");
+        if let Ok(result) = serde_json::from_str::<Value>(&line) {
+            return assert_eq!(result, expected(&provider.sub));
+        }
+        let page = web.sign_in(&line).await;
+        input
+            .write_all(format!("{}\n", page.url).as_bytes())
+            .await
+            .unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn openid_client_5_signs_in_with_its_defaults() {
+    let expected = |sub: &str| json!({"sub": sub, "email": EMAIL, "name": "Jane Doe", "refreshed": sub, "active": [true, false]});
+    run_client("openid-client-5.mjs", expected).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn openid_client_6_signs_in_with_its_defaults() {
+    let expected = |sub: &str| json!({"default": [USER, true, false], "basic": [USER, true, false], "device": sub, "afterLogout": "invalid_grant"});
+    run_client("openid-client-6.mjs", expected).await;
+}
+
+/// Signs `login` in through oidc-provider, and returns the account page.
+async fn federate(provider: &Provider, directory: Value, settings: Value, login: &str) -> Option<String> {
+    let port = test_env::keep_port().unwrap();
+    let callback = format!("{}/federation/corp/callback", provider.issuer);
+    let input = json!({"port": port, "secret": "se cret+%", "callback": callback, "directory": directory});
+    let mut process = Process::spawn(
+        &mut script(provider, "oidc-provider.mjs", &input)?,
+        provider.dir(),
+    );
+    process.wait_for_port(port).await;
+    let client = json!({"id": "hearth", "secret": input["secret"], "creates_users": true});
+    let upstream = json!({"issuer": format!("https://127.0.0.1:{port}"), "ca": provider.server.ca_cert, "client": client, "settings": settings});
+    let set = call(
+        &provider.server,
+        &provider.root,
+        "PUT",
+        "/v1/providers/corp",
+        upstream,
+    )
+    .await;
+    assert_eq!(set.status, 200, "{}", set.text);
+    let mut web = provider.web();
+    let page = web.get(&format!("{}/federation/corp", provider.issuer)).await;
+    let page = web
+        .submit(&page, "/interaction/", &[("login", login), ("password", "any")])
+        .await;
+    let page = web.submit(&page, "/interaction/", &[]).await;
+    assert_eq!(page.url.path(), "/account", "{page:?}");
+    Some(page.text)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn oidc_provider_with_its_defaults_is_an_upstream() {
+    if test_env::requires_full("federation to oidc-provider") {
+        return;
+    }
+    // By default it has no claim but `sub`, which is the login.
+    let provider = Provider::start().await;
+    let Some(page) = federate(&provider, Value::Null, json!({}), "kim").await else {
+        return;
+    };
+    assert!(page.contains("kim"), "{page}");
+    assert_eq!(
+        provider
+            .server
+            .get("/v1/links?subject=user/kim", &provider.root)
+            .await
+            .str("/0/sub"),
+        "kim"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn oidc_providers_userinfo_gives_the_name_and_the_groups() {
+    if test_env::requires_full("federation to oidc-provider") {
+        return;
+    }
+    let provider = Provider::start().await;
+    call(
+        &provider.server,
+        &provider.root,
+        "PUT",
+        "/v1/groups/developers",
+        json!({"members": []}),
+    )
+    .await;
+    let name = "jörg.müller@corp.example";
+    let directory =
+        json!({"4711": {"preferred_username": name, "email": "jm@corp.example", "groups": ["Engineering"]}});
+    let settings = json!({"group_mappings": [{"external": "Engineering", "group": "developers"}]});
+    if federate(&provider, directory, settings, "4711").await.is_some() {
+        let group = provider.server.get("/v1/groups/developers", &provider.root).await;
+        assert_eq!(group.json()["members"], json!([format!("user/{name}")]));
+    }
+}

@@ -1,0 +1,91 @@
+//! oauth2-proxy in front of an application.
+
+use std::time::Duration;
+
+use axum::http::HeaderMap;
+use serde_json::json;
+
+use super::process::{Process, program};
+use super::{EMAIL, Provider};
+use crate::common::tls::serve_plain;
+
+/// Starts it, and returns its URL. The application responds with the user's email address.
+async fn start(provider: &Provider, more: &[&str]) -> Option<(Process, String)> {
+    let mut command = program("oauth2-proxy")?;
+    let application = async |headers: HeaderMap| headers["x-forwarded-email"].to_str().unwrap().to_owned();
+    let upstream = serve_plain(axum::Router::new().fallback(application)).await;
+    let port = test_env::keep_port().unwrap();
+    let url = format!("http://127.0.0.1:{port}");
+    let secret = provider
+        .register_default("proxy", &format!("{url}/oauth2/callback"))
+        .await;
+    command
+        .env("SSL_CERT_FILE", provider.ca())
+        .env("OAUTH2_PROXY_CLIENT_SECRET", secret)
+        .args([
+            "--provider=oidc",
+            "--client-id=proxy",
+            "--oidc-issuer-url",
+            &provider.issuer,
+        ])
+        // What it needs with any provider.
+        .args([
+            "--email-domain=*",
+            "--cookie-secure=false",
+            "--cookie-secret",
+            &"c".repeat(32),
+        ])
+        .args(["--upstream", &upstream, "--http-address", &url])
+        .args(more);
+    let mut process = Process::spawn(&mut command, provider.dir());
+    process.wait_for_port(port).await;
+    Some((process, url))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn signs_in_with_its_defaults() {
+    let provider = Provider::start().await;
+    let Some((_process, url)) = start(&provider, &[]).await else {
+        return;
+    };
+    let mut web = provider.web();
+    assert_eq!(web.get(&url).await.status, 403);
+    let page = web.sign_in(&format!("{url}/oauth2/start")).await;
+    assert_eq!((page.status, page.text.as_str()), (200, EMAIL));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refreshes_in_parallel_and_signs_out_from_its_server() {
+    if test_env::requires_full("oauth2-proxy's refresh and logout") {
+        return;
+    }
+    let provider = Provider::start().await;
+    let logout = format!(
+        "--backend-logout-url={}/oauth2/logout?id_token_hint={{id_token}}",
+        provider.issuer
+    );
+    let Some((process, url)) = start(&provider, &["--cookie-refresh=1s", &logout]).await else {
+        return;
+    };
+    let mut web = provider.web();
+    web.sign_in(&format!("{url}/oauth2/start")).await;
+    for _ in 0..2 {
+        tokio::time::sleep(Duration::from_millis(2100)).await;
+        let (mut a, mut b, mut c) = (web.clone(), web.clone(), web.clone());
+        let pages = tokio::join!(a.get(&url), b.get(&url), c.get(&url), web.get(&url));
+        assert_eq!(
+            [pages.0.text, pages.1.text, pages.2.text, pages.3.text],
+            [EMAIL; 4]
+        );
+    }
+    let log = process.log();
+    assert!(log.matches("Refreshing session").count() >= 8 && !log.contains("Unable to refresh"));
+    let reuses = provider
+        .server
+        .get("/v1/audit?action=client.refresh-reuse", &provider.root)
+        .await;
+    assert_eq!(reuses.json()["items"], json!([]));
+
+    web.get(&format!("{url}/oauth2/sign_out")).await;
+    assert!(web.get(&format!("{url}/oauth2/start")).await.is_sign_in());
+}

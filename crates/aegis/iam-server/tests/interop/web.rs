@@ -1,0 +1,145 @@
+//! A browser without scripts, over real connections: it keeps cookies, follows redirects and submits forms.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::Path;
+
+use reqwest::{RequestBuilder, Url};
+
+use super::process::PATIENCE;
+use crate::common::PASSWORD;
+use crate::common::browser::unescape;
+
+#[derive(Clone)]
+pub(super) struct Web {
+    pub(super) http: reqwest::Client,
+    /// By port and name.
+    cookies: BTreeMap<(Option<u16>, String), String>,
+}
+
+#[derive(Debug)]
+pub(super) struct Page {
+    pub(super) url: Url,
+    pub(super) status: u16,
+    pub(super) text: String,
+}
+
+fn attribute(tag: &str, name: &str) -> Option<String> {
+    let (_, rest) = tag.split('>').next()?.split_once(&format!(" {name}=\""))?;
+    Some(unescape(rest.split_once('"')?.0))
+}
+
+impl Web {
+    pub(super) fn new(ca: &Path, source: Option<IpAddr>) -> Self {
+        let tls = hearth_service::tls::anonymous_client_config(ca).unwrap();
+        let http = reqwest::Client::builder()
+            .tls_backend_preconfigured(tls)
+            .local_address(source)
+            .no_proxy();
+        let http = http.redirect(reqwest::redirect::Policy::none()).timeout(PATIENCE);
+        Self {
+            http: http.build().unwrap(),
+            cookies: BTreeMap::new(),
+        }
+    }
+
+    /// Follows redirects, but never off this machine: the page then has that URL and the status 0.
+    async fn load(&mut self, mut url: Url, mut request: RequestBuilder) -> Page {
+        for _ in 0..20 {
+            if url.host_str() != Some("127.0.0.1") {
+                return Page {
+                    url,
+                    status: 0,
+                    text: String::new(),
+                };
+            }
+            let cookies = self.cookies.iter().filter(|((port, _), _)| *port == url.port());
+            let cookies: Vec<String> = cookies
+                .map(|((_, name), value)| format!("{name}={value}"))
+                .collect();
+            let response = request
+                .header("cookie", cookies.join("; "))
+                .header("accept", "text/html")
+                .send()
+                .await
+                .unwrap();
+            for cookie in response.headers().get_all("set-cookie") {
+                let pair = cookie.to_str().unwrap().split(';').next().unwrap();
+                let (name, value) = pair.split_once('=').unwrap();
+                self.cookies
+                    .insert((url.port(), name.to_owned()), value.to_owned());
+            }
+            self.cookies.retain(|_, value| !value.is_empty());
+            let location = response
+                .headers()
+                .get("location")
+                .map(|to| to.to_str().unwrap().to_owned());
+            let (status, text) = (response.status().as_u16(), response.text().await.unwrap());
+            let refresh = || {
+                Some(unescape(
+                    text.split_once("content=\"0;url=")?.1.split_once('"')?.0,
+                ))
+            };
+            let Some(next) = location.or_else(refresh) else {
+                return Page { url, status, text };
+            };
+            url = url.join(&next).unwrap();
+            request = self.http.get(url.clone());
+        }
+        panic!("too many redirects, the last to {url}");
+    }
+
+    pub(super) async fn get(&mut self, url: &str) -> Page {
+        self.load(url.parse().unwrap(), self.http.get(url)).await
+    }
+
+    /// Submits the form whose action contains `action`, with its filled-in fields and these.
+    pub(super) async fn submit(&mut self, page: &Page, action: &str, fields: &[(&str, &str)]) -> Page {
+        let mut forms = page
+            .text
+            .split("<form")
+            .skip(1)
+            .map(|form| form.split("</form>").next().unwrap());
+        let form = forms.find(|form| attribute(form, "action").is_some_and(|to| to.contains(action)));
+        let form = form.unwrap_or_else(|| panic!("no form for `{action}` in {page:?}"));
+        let inputs = form.split("<input").skip(1);
+        let mut values: BTreeMap<String, String> = inputs
+            .filter_map(|input| attribute(input, "name").zip(attribute(input, "value")))
+            .collect();
+        values.extend(
+            fields
+                .iter()
+                .map(|&(name, value)| (name.to_owned(), value.to_owned())),
+        );
+        let url = page.url.join(&attribute(form, "action").unwrap()).unwrap();
+        let request = self
+            .http
+            .post(url.clone())
+            .header("origin", page.url.origin().ascii_serialization());
+        self.load(url, request.form(&values)).await
+    }
+
+    /// Opens a URL, and does what Aegis's pages ask of [`super::USER`] on the way.
+    pub(super) async fn sign_in(&mut self, url: &str) -> Page {
+        let mut page = self.get(url).await;
+        for (action, fields) in [
+            (
+                "/sign-in",
+                [("username", super::USER), ("password", PASSWORD)].as_slice(),
+            ),
+            ("/consent", &[("decision", "agree")]),
+            ("/device", &[("decision", "approve")]),
+        ] {
+            if page.text.contains(&format!("action=\"{action}\"")) {
+                page = self.submit(&page, action, fields).await;
+            }
+        }
+        page
+    }
+}
+
+impl Page {
+    pub(super) fn is_sign_in(&self) -> bool {
+        self.text.contains("action=\"/sign-in\"")
+    }
+}

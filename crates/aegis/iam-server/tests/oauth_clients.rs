@@ -1,0 +1,594 @@
+//! What OAuth clients send by default, their settings, and the attacks that those could open.
+
+use axum::body::Body;
+use axum::http::{HeaderMap, Request};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use iam_authn::assertion::ClientKey;
+use iam_authn::token::Expectation;
+use iam_client::wire::DEVICE_GRANT;
+use iam_server::store::Commit;
+use serde_json::{Value, json};
+use tower::ServiceExt as _;
+
+use crate::common::browser::{Browser, field, form, onward, parameter};
+use crate::common::program::{CALLBACK, Program, VERIFIER, call, claims, create_person, jwt_part};
+use crate::common::{Answer, Server, URL, bootstrapped, memory};
+
+const NO_PKCE: [(&str, Option<&str>); 2] = [("code_challenge", None), ("code_challenge_method", None)];
+
+async fn error_of(server: &Server, browser: &mut Browser, request: &str) -> Option<String> {
+    let answer = browser.get(server, request).await;
+    parameter(
+        &onward(&answer).unwrap_or_else(|| panic!("{}", answer.text)),
+        "error",
+    )
+}
+
+async fn raw(
+    server: &Server,
+    method: &str,
+    path: &str,
+    headers: &[(&str, &str)],
+    body: String,
+) -> (u16, HeaderMap) {
+    let mut request = Request::builder()
+        .method(method)
+        .uri(path)
+        .header("content-type", "application/x-www-form-urlencoded");
+    for (name, value) in headers {
+        request = request.header(*name, *value);
+    }
+    let response = server
+        .router
+        .clone()
+        .oneshot(request.body(Body::from(body)).unwrap())
+        .await
+        .unwrap();
+    (response.status().as_u16(), response.headers().clone())
+}
+
+/// Whether a key of the published set verifies the ID token.
+async fn verifies(server: &Server, token: &str) -> bool {
+    let set = server.get("/jwks.json", "").await.json();
+    let keys: Vec<_> = set["keys"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .filter_map(ClientKey::from_jwk)
+        .collect();
+    let expect = Expectation {
+        issuer: URL,
+        audience: "wiki",
+    };
+    iam_authn::federation::verify(token, &keys, expect, 0).is_ok()
+}
+
+fn version(server: &Server) -> Value {
+    let stored = server
+        .store
+        .dump()
+        .into_iter()
+        .find(|one| one.key.ends_with("/clients/wiki"));
+    stored.unwrap().read::<Value>().unwrap()["v"].clone()
+}
+
+#[tokio::test]
+async fn new_clients_get_rs256_and_older_ones_keep_es256_and_pkce() {
+    let (server, root) = bootstrapped().await;
+    let wiki = Program::new(&server, &root, "wiki", false).await;
+    let mut browser = Browser::default();
+    let first = wiki.signed_in(&server, &mut browser).await.str("/id_token");
+    assert_eq!(jwt_part(&first, 0)["alg"], "RS256");
+    assert!(verifies(&server, &first).await);
+    assert_eq!(version(&server), 1, "an older build can still read the client");
+
+    // The RSA key follows the signing key: published ahead of its use, and withdrawn with it.
+    let rotate = async |token: &str, at_once: bool| {
+        let rotated = server
+            .post("/v1/signing-keys", Some(token), &json!({"at_once": at_once}))
+            .await;
+        assert!(rotated.status.is_success(), "{}", rotated.text);
+        server.get("/jwks.json", "").await.text.matches("\"RSA\"").count()
+    };
+    assert_eq!(rotate(&root, false).await, 2);
+    assert!(verifies(&server, &first).await);
+    assert_eq!(rotate(&root, true).await, 1);
+    assert!(!verifies(&server, &first).await);
+    assert!(
+        verifies(
+            &server,
+            &wiki.signed_in(&server, &mut browser).await.str("/id_token")
+        )
+        .await
+    );
+
+    let older = Commit {
+        delete_prefixes: vec!["/aegis/v1/secret/client-options/".to_owned()],
+        ..Commit::default()
+    };
+    memory(&server).commit(older).await.unwrap();
+    let token = wiki.signed_in(&server, &mut browser).await.str("/id_token");
+    assert_eq!(jwt_part(&token, 0)["alg"], "ES256");
+    assert_eq!(
+        error_of(&server, &mut browser, &wiki.request(&NO_PKCE))
+            .await
+            .unwrap(),
+        "invalid_request"
+    );
+}
+
+#[tokio::test]
+async fn pkce_is_optional_with_a_secret_and_cannot_be_stripped() {
+    let (server, root) = bootstrapped().await;
+    let wiki = Program::new(&server, &root, "wiki", false).await;
+    let mut browser = Browser::default();
+    let code = wiki.code(&server, &mut browser, &NO_PKCE).await;
+    // The client sent a challenge, and somebody removed it on the way.
+    assert_eq!(wiki.redeem(&server, &code).await.str("/error"), "invalid_grant");
+    let fields = [
+        ("grant_type", "authorization_code"),
+        ("code", &code),
+        ("redirect_uri", CALLBACK),
+    ];
+    assert_eq!(wiki.token(&server, &fields).await.status, 200);
+
+    let plain = wiki.request(&[
+        ("code_challenge", Some(VERIFIER)),
+        ("code_challenge_method", None),
+    ]);
+    assert_eq!(
+        error_of(&server, &mut browser, &plain).await.unwrap(),
+        "invalid_request"
+    );
+    wiki.configure(&server, &root, json!({"require_pkce": true}))
+        .await;
+    assert_eq!(
+        error_of(&server, &mut browser, &wiki.request(&NO_PKCE))
+            .await
+            .unwrap(),
+        "invalid_request"
+    );
+}
+
+#[tokio::test]
+async fn scopes_release_the_profile_and_the_email_address() {
+    let (server, root) = bootstrapped().await;
+    create_person(
+        &server,
+        &root,
+        "Jane.Doe@example.org",
+        "Jane Doe",
+        "jane@example.org",
+    )
+    .await;
+    let wiki = Program::new(&server, &root, "wiki", false).await;
+    wiki.configure(&server, &root, json!({"first_party": true})).await;
+    let mut browser = Browser::default();
+    let page = browser
+        .get(&server, &wiki.request(&[("login_hint", Some("jane\"<"))]))
+        .await;
+    assert_eq!(field(&page.text, "username").unwrap(), "jane\"<");
+    let signed_in = browser.sign_in(&server, &page, "Jane.Doe@example.org").await;
+    assert!(
+        onward(&signed_in).is_some(),
+        "a first party needs no consent: {}",
+        signed_in.text
+    );
+
+    let profile = json!({"preferred_username": "Jane.Doe@example.org", "name": "Jane Doe"});
+    let email = json!({"email": "jane@example.org", "email_verified": true});
+    for (scope, defaults, expected) in [
+        ("openid profile", json!([]), &profile),
+        ("openid email phone", json!([]), &email),
+        ("openid", json!([]), &json!({})),
+        ("openid", json!(["email"]), &email),
+        ("profile", json!([]), &profile),
+    ] {
+        wiki.configure(&server, &root, json!({"default_scopes": defaults}))
+            .await;
+        // Parameters without a value count as omitted.
+        let mut changes = ["max_age", "response_mode", "request", "request_uri"]
+            .map(|name| (name, Some("")))
+            .to_vec();
+        changes.push(("scope", Some(scope)));
+        let tokens = wiki
+            .redeem(&server, &wiki.code(&server, &mut browser, &changes).await)
+            .await;
+        let in_form = form(&[("access_token", &tokens.str("/access_token"))]);
+        let mut info = server.form("/oauth2/userinfo", &in_form).await.json();
+        let id_token = tokens.json()["id_token"].as_str().map(claims);
+        assert_eq!(id_token.is_some(), scope.contains("openid"));
+        for id_token in id_token.iter() {
+            for name in ["sub", "preferred_username", "name", "email", "email_verified"] {
+                assert_eq!(id_token[name], info[name], "{name} with {scope}");
+            }
+        }
+        info.as_object_mut().unwrap().remove("sub");
+        assert_eq!(&info, expected, "{scope}");
+    }
+}
+
+#[tokio::test]
+async fn basic_credentials_are_form_decoded() {
+    let (server, root) = bootstrapped().await;
+    let secret = Program::new(&server, &root, "my-wiki", false)
+        .await
+        .secret
+        .unwrap();
+    let encoded = secret.replace('-', "%2D").replace('.', "%2E").replace('_', "%5F");
+    for (pair, more, status) in [
+        (format!("my%2Dwiki:{encoded}"), String::new(), 200),
+        (
+            format!("my-wiki:{secret}"),
+            format!("&client_id=my-wiki&client_secret={secret}"),
+            200,
+        ),
+        (
+            format!("my-wiki:{secret}"),
+            "&client_id=&client_secret=".to_owned(),
+            200,
+        ),
+        (
+            format!("my-wiki:{secret}"),
+            "&client_secret=other".to_owned(),
+            400,
+        ),
+        (format!("my-wiki:{secret}%FF"), String::new(), 401),
+    ] {
+        let basic = format!("Basic {}", STANDARD.encode(&pair));
+        let headers = [("authorization", basic.as_str())];
+        assert_eq!(
+            raw(
+                &server,
+                "POST",
+                "/oauth2/introspect",
+                &headers,
+                format!("token=x{more}")
+            )
+            .await
+            .0,
+            status,
+            "{pair}{more}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn only_registered_origins_read_responses() {
+    let (server, root) = bootstrapped().await;
+    let allows = async |path: &str, origin: &str| {
+        let mut allowed = Vec::new();
+        for method in ["OPTIONS", "POST"] {
+            let headers = [("origin", origin), ("access-control-request-method", "POST")];
+            let (_, headers) = raw(&server, method, path, &headers, String::new()).await;
+            assert!(!headers.contains_key("access-control-allow-credentials"));
+            allowed.push(
+                headers
+                    .get("access-control-allow-origin")
+                    .map(|value| value.to_str().unwrap().to_owned()),
+            );
+        }
+        assert_eq!(allowed[0], allowed[1], "{path}");
+        allowed.remove(0)
+    };
+    let wiki = "https://wiki.example";
+    assert_eq!(allows("/oauth2/token", wiki).await, None);
+    let client = Program::new(&server, &root, "wiki", true).await;
+    client
+        .configure(
+            &server,
+            &root,
+            json!({"allowed_origins": ["https://Docs.example:443/"]}),
+        )
+        .await;
+    for path in ["/oauth2/token", "/oauth2/userinfo", "/oauth2/revoke"] {
+        for origin in [wiki, "https://docs.example"] {
+            assert_eq!(allows(path, origin).await.as_deref(), Some(origin));
+        }
+        for other in [
+            "null",
+            "http://wiki.example",
+            "https://wiki.example:444",
+            "https://wiki.example.evil.example",
+        ] {
+            assert_eq!(allows(path, other).await, None, "{other}");
+        }
+    }
+    for path in [
+        "/oauth2/authorize",
+        "/oauth2/introspect",
+        "/account",
+        "/sign-in",
+        "/v1/sessions",
+    ] {
+        assert_eq!(allows(path, wiki).await, None, "{path}");
+    }
+    assert_eq!(
+        allows("/jwks.json", "https://any.example").await.as_deref(),
+        Some("*")
+    );
+    call(&server, &root, "DELETE", "/v1/clients/wiki", Value::Null).await;
+    assert_eq!(allows("/oauth2/token", wiki).await, None);
+}
+
+#[tokio::test]
+async fn form_post_carries_the_response_as_text() {
+    let (server, root) = bootstrapped().await;
+    let wiki = Program::new(&server, &root, "wiki", false).await;
+    let mut browser = Browser::default();
+    let state = "\"><script>alert(1)</script>";
+    let request = |more| wiki.request(&[("response_mode", Some("form_post")), ("state", Some(state)), more]);
+    let page = browser.get(&server, &request(("prompt", Some("none")))).await;
+    assert_eq!(field(&page.text, "error").unwrap(), "login_required");
+    wiki.signed_in(&server, &mut browser).await;
+    let page = browser.get(&server, &request(("prompt", None))).await;
+    assert!(
+        page.text.contains(&format!("action=\"{CALLBACK}\"")),
+        "{}",
+        page.text
+    );
+    assert_eq!(
+        ["state", "iss"].map(|name| field(&page.text, name).unwrap()),
+        [state, URL]
+    );
+    assert_eq!(
+        wiki.redeem(&server, &field(&page.text, "code").unwrap())
+            .await
+            .status,
+        200
+    );
+    let elsewhere = browser
+        .get(&server, &request(("redirect_uri", Some("https://evil.example/"))))
+        .await;
+    assert!(elsewhere.status == 400 && !elsewhere.text.contains("<form"));
+}
+
+/// Starts a device request, and lets the browser's user approve it. Returns the device code and the last page.
+pub(crate) async fn approve_device(
+    server: &Server,
+    client: &Program,
+    browser: &mut Browser,
+) -> (String, Answer) {
+    let begun = client
+        .post(
+            server,
+            "/oauth2/device_authorization",
+            &[("scope", "openid groups")],
+        )
+        .await;
+    let code = begun.str("/user_code");
+    // Not even a form that says `approve` skips the page that names the client.
+    let review = browser.decide(server, &code, "approve").await;
+    let named = format!("<strong>{}</strong> at <code>0.0.0.0</code>", client.name);
+    assert!(
+        review.text.contains(&named) && review.text.contains("group memberships"),
+        "{}",
+        review.text
+    );
+    let token = field(&review.text, "token").unwrap();
+    let fields = [
+        ("user_code", code.as_str()),
+        ("token", &token),
+        ("decision", "approve"),
+    ];
+    (
+        begun.str("/device_code"),
+        browser.submit(server, "/device", &fields).await,
+    )
+}
+
+async fn poll(server: &Server, client: &Program, code: &str) -> Answer {
+    client
+        .token(server, &[("grant_type", DEVICE_GRANT), ("device_code", code)])
+        .await
+}
+
+#[tokio::test]
+async fn a_device_code_gives_its_own_client_tokens_once_and_no_session() {
+    let (server, root) = bootstrapped().await;
+    let wiki = Program::new(&server, &root, "wiki", false).await;
+    let other = Program::new(&server, &root, "other", true).await;
+    let (code, page) = approve_device(&server, &wiki, &mut Browser::default()).await;
+    assert!(page.text.contains("Device approved"), "{}", page.text);
+    let without_secret = |name| Program { name, secret: None };
+    for (client, error) in [
+        (&other, "expired_token"),
+        (&without_secret("hearth-cli"), "expired_token"),
+        (&without_secret("wiki"), "invalid_client"),
+    ] {
+        assert_eq!(
+            poll(&server, client, &code).await.str("/error"),
+            error,
+            "{}",
+            client.name
+        );
+    }
+    let tokens = poll(&server, &wiki, &code).await;
+    assert!(verifies(&server, &tokens.str("/id_token")).await);
+    assert_eq!(
+        server
+            .get("/v1/whoami", &tokens.str("/access_token"))
+            .await
+            .status,
+        401
+    );
+    assert_eq!(poll(&server, &wiki, &code).await.str("/error"), "expired_token");
+
+    other
+        .configure(&server, &root, json!({"device_flow": false}))
+        .await;
+    let refused = other.post(&server, "/oauth2/device_authorization", &[]).await;
+    assert_eq!(refused.str("/error"), "unauthorized_client");
+}
+
+#[tokio::test]
+async fn allowed_groups_hold_for_every_grant() {
+    let (server, root) = bootstrapped().await;
+    let members = async |members: Value| {
+        let set = call(
+            &server,
+            &root,
+            "PUT",
+            "/v1/groups/ops",
+            json!({"members": members}),
+        )
+        .await;
+        assert!(set.status.is_success(), "{}", set.text);
+    };
+    members(json!(["user/root"])).await;
+    call(
+        &server,
+        &root,
+        "PUT",
+        "/v1/groups/staff",
+        json!({"members": ["group/ops"]}),
+    )
+    .await;
+    let wiki = Program::new(&server, &root, "wiki", false).await;
+    wiki.configure(&server, &root, json!({"allowed_groups": ["staff"]}))
+        .await;
+    assert_eq!(version(&server), 2);
+    let mut browser = Browser::default();
+    let tokens = wiki.signed_in(&server, &mut browser).await;
+    let code = wiki.code(&server, &mut browser, &[]).await;
+    let (device_code, _) = approve_device(&server, &wiki, &mut browser).await;
+
+    members(json!([])).await;
+    assert_eq!(
+        error_of(&server, &mut browser, &wiki.request(&[])).await.unwrap(),
+        "access_denied"
+    );
+    assert_eq!(
+        server
+            .get("/oauth2/userinfo", &tokens.str("/access_token"))
+            .await
+            .status,
+        401
+    );
+    assert_eq!(
+        wiki.refresh(&server, &tokens.str("/refresh_token"))
+            .await
+            .str("/error"),
+        "invalid_grant"
+    );
+    assert_eq!(wiki.redeem(&server, &code).await.str("/error"), "invalid_grant");
+    assert_eq!(
+        poll(&server, &wiki, &device_code).await.str("/error"),
+        "access_denied"
+    );
+    assert_eq!(approve_device(&server, &wiki, &mut browser).await.1.status, 403);
+
+    // Neither deleting the group nor creating another of its name opens the client.
+    assert_eq!(
+        call(&server, &root, "DELETE", "/v1/groups/staff", Value::Null)
+            .await
+            .status,
+        204
+    );
+    call(
+        &server,
+        &root,
+        "PUT",
+        "/v1/groups/staff",
+        json!({"members": ["user/root"]}),
+    )
+    .await;
+    assert_eq!(
+        error_of(&server, &mut browser, &wiki.request(&[])).await.unwrap(),
+        "access_denied"
+    );
+    wiki.configure(&server, &root, json!({"allowed_groups": []}))
+        .await;
+    assert_eq!(error_of(&server, &mut browser, &wiki.request(&[])).await, None);
+    assert_eq!(version(&server), 1);
+}
+
+#[tokio::test]
+async fn a_client_is_changed_whole_or_not_at_all() {
+    let (server, root) = bootstrapped().await;
+    let wiki = Program::new(&server, &root, "wiki", false).await;
+    Program::new(&server, &root, "app", true).await;
+    let update = async |name: &str, body: Value| {
+        call(&server, &root, "PATCH", &format!("/v1/clients/{name}"), body).await
+    };
+    let before = server.get("/v1/clients", &root).await.text;
+    for (name, settings, status) in [
+        ("app", json!({"require_pkce": false}), 400),
+        ("wiki", json!({"allowed_groups": ["nobody"]}), 404),
+        (
+            "wiki",
+            json!({"allowed_origins": ["https://a.example/path"]}),
+            400,
+        ),
+        ("wiki", json!({"allowed_origins": ["*"]}), 400),
+        ("wiki", json!({"default_scopes": ["offline_access"]}), 400),
+        ("wiki", json!({"id_token_algorithm": "HS256"}), 400),
+        ("wiki", json!({"backchannel_logout_uri": "oc://logout"}), 400),
+        (
+            "wiki",
+            json!({"backchannel_logout_uri": "http://wiki.example/"}),
+            400,
+        ),
+        ("wiki", json!({"require_mfaa": true}), 400),
+    ] {
+        assert_eq!(
+            update(name, json!({"logout_uris": [], "settings": settings}))
+                .await
+                .status,
+            status,
+            "{settings}"
+        );
+    }
+    assert_eq!(server.get("/v1/clients", &root).await.text, before);
+
+    let uris = json!([
+        "oc://android.owncloud.com",
+        "http://192.168.1.5/cb",
+        "http://wiki.example/cb"
+    ]);
+    assert_eq!(update("wiki", json!({"redirect_uris": uris})).await.status, 400);
+    let updated = update(
+        "wiki",
+        json!({"redirect_uris": uris, "settings": {"allow_http": true}}),
+    )
+    .await;
+    assert_eq!(updated.json()["redirect_uris"], uris);
+    let mut browser = Browser::default();
+    assert_eq!(browser.get(&server, &wiki.request(&[])).await.status, 400);
+    wiki.code(
+        &server,
+        &mut browser,
+        &[("redirect_uri", Some("oc://android.owncloud.com"))],
+    )
+    .await;
+
+    let rotated = server
+        .post(
+            "/v1/clients/wiki/secrets",
+            Some(&root),
+            &json!({"keep_old": true}),
+        )
+        .await
+        .json();
+    assert_eq!(
+        [
+            &rotated["client"]["has_old_secret"],
+            &rotated["client"]["settings"]["allow_http"]
+        ],
+        [true, true]
+    );
+    assert_eq!(
+        wiki.post(&server, "/oauth2/introspect", &[("token", "x")])
+            .await
+            .status,
+        200
+    );
+    update("wiki", json!({"revoke_old_secret": true})).await;
+    assert_eq!(
+        wiki.post(&server, "/oauth2/introspect", &[("token", "x")])
+            .await
+            .status,
+        401
+    );
+}
