@@ -38,6 +38,23 @@ install_openapi_tools() {
   PATH=$prefix/bin:$PATH
 }
 
+# The npm packages: eslint, and the OpenID Connect libraries that tests find through NODE_PATH.
+install_npm_tools() {
+  local source=tests/compat/npm prefix
+  prefix=$TOOLS/npm-$(sha256sum <"$source/package-lock.json" | cut -c 1-12)
+  if [ ! -x "$prefix/bin/eslint" ]; then
+    echo "installing the npm packages into $prefix" >&2
+    rm -rf "$prefix"
+    if install -D -m 644 -t "$prefix" "$source"/package{,-lock}.json && npm ci --prefix "$prefix" --ignore-scripts --no-audit --no-fund --loglevel error >&2; then
+      mkdir "$prefix/bin" && ln -s ../node_modules/.bin/eslint "$prefix/bin/"
+    else
+      echo "warning: the npm packages could not be installed; they need Node.js and npm" >&2
+    fi
+  fi
+  PATH=$prefix/bin:$PATH
+  export NODE_PATH=$prefix/node_modules
+}
+
 # Installs what is missing and puts it on PATH. A check whose tool is missing is skipped by name, or fails.
 install_tools() {
   local tool name version prefix
@@ -53,4 +70,5 @@ install_tools() {
     PATH=$prefix/bin:$PATH
   done
   install_openapi_tools
+  install_npm_tools
 }

@@ -1,5 +1,9 @@
 // CommonJS, because `require` finds the installed packages through NODE_PATH.
 const js = require("@eslint/js");
+const globals = require("globals");
 
-const globals = { console: "readonly", process: "readonly", URL: "readonly" };
-module.exports = [js.configs.recommended, { languageOptions: { globals } }];
+module.exports = [
+  js.configs.recommended,
+  { files: ["**/src/**"], languageOptions: { globals: globals.browser } },
+  { files: ["**/tests/**"], languageOptions: { globals: globals.node } },
+];
