@@ -159,10 +159,10 @@ async fn no_second(server: &Server, body: &str, was_won: bool) {
 async fn what_works_once_does_so_while_the_leader_dies() {
     const FORM: &str = "application/x-www-form-urlencoded";
     // Shown when the test fails: answers do not say what went wrong in the store.
-    tracing_subscriber::fmt()
+    let _ = tracing_subscriber::fmt()
         .with_max_level(tracing::Level::ERROR)
         .with_test_writer()
-        .init();
+        .try_init();
     let (mut running, tasks) = (Running::start(), Tasks::new());
     let client = running.members.client();
     running.members.leader(&client).await;

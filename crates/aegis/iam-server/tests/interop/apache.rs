@@ -41,7 +41,8 @@ async fn signs_in_with_its_defaults_and_is_signed_out() {
          User nobody\nGroup nogroup\nDocumentRoot www\n\
          OIDCProviderMetadataURL {issuer}/.well-known/openid-configuration\nOIDCClientID apache\nOIDCClientSecret {secret}\n\
          OIDCCABundlePath {ca}\nOIDCRedirectURI {url}/callback\nOIDCCryptoPassphrase test\n\
-         <Location />\nAuthType openid-connect\nRequire claim sub:{sub}\n</Location>\n",
+         <Location />\nAuthType openid-connect\nRequire valid-user\n</Location>\n\
+         <Location /page>\nRequire claim sub:{sub}\n</Location>\n",
         issuer = provider.issuer,
         ca = provider.ca().display(),
         sub = provider.sub,

@@ -36,7 +36,13 @@ async fn accepts_an_id_token_with_its_defaults() {
     let (Some(mut etcd), Some(mut apiserver)) = (program("etcd"), program("kube-apiserver")) else {
         return;
     };
+    let Some(mut openssl) = program("openssl") else {
+        return;
+    };
     let provider = Provider::start().await;
+    Process::spawn(openssl.args(["genrsa", "-out", "accounts.key"]), provider.dir())
+        .succeeds()
+        .await;
     let (token, of_another_client) = (
         id_token(&provider, "kubernetes").await,
         id_token(&provider, "other").await,
@@ -72,8 +78,8 @@ async fn accepts_an_id_token_with_its_defaults() {
         ])
         .args(["--tls-cert-file=aegis.crt", "--tls-private-key-file=aegis.key"])
         .args([
-            "--service-account-key-file=aegis.key",
-            "--service-account-signing-key-file=aegis.key",
+            "--service-account-key-file=accounts.key",
+            "--service-account-signing-key-file=accounts.key",
         ])
         .arg("--service-account-issuer=kubernetes");
     let mut apiserver = Process::spawn(&mut apiserver, provider.dir());
