@@ -5,7 +5,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use hearth_service::format::Format;
-use hearth_types::DenyId;
+use hearth_types::{DenyId, PrincipalId};
 use iam_authn::federation::claimed_issuer;
 use iam_authn::token::KeySet;
 use iam_authz::{
@@ -15,8 +15,9 @@ use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
 use crate::records::{
-    ApiKeyRecord, BindingRecord, DenyRecord, FolderRecord, GroupRecord, IssuerRecord, OrganisationRecord,
-    PUBLIC_PREFIX, PrincipalRecord, ProjectRecord, RoleRecord, SigningKeyRecord, VERSION,
+    APPLICATION_ACTION_PREFIX, ApiKeyRecord, ApplicationRecord, BindingRecord, DenyRecord, FolderRecord,
+    GroupRecord, IssuerRecord, OrganisationRecord, PUBLIC_PREFIX, PrincipalRecord, ProfileRecord,
+    ProjectRecord, RoleRecord, SignInSettingsRecord, SigningKeyRecord, VERSION,
 };
 
 const FORMAT: Format = Format::new("the Aegis record", VERSION);
@@ -28,6 +29,9 @@ pub struct Snapshot {
     keys: KeySet,
     api_keys: BTreeMap<Uuid, Arc<ApiKeyRecord>>,
     issuers: BTreeMap<String, Arc<IssuerRecord>>,
+    applications: BTreeMap<String, Arc<ApplicationRecord>>,
+    profiles: BTreeMap<PrincipalId, Arc<ProfileRecord>>,
+    sign_in_settings: SignInSettingsRecord,
     revision: i64,
 }
 
@@ -72,6 +76,32 @@ impl Snapshot {
         others
             .find(|url| Some(*url) == claimed.as_deref())
             .unwrap_or(configured)
+    }
+
+    /// The profile of a user or a group, unless it is empty.
+    #[must_use]
+    pub fn profile(&self, id: PrincipalId) -> Option<&ProfileRecord> {
+        self.profiles.get(&id).map(Arc::as_ref)
+    }
+
+    /// The name of a principal or a group as people write it, such as `Jane.Doe@example.org`.
+    #[must_use]
+    pub fn name_of(&self, id: PrincipalId) -> Option<&str> {
+        let principal = self.world.principal(id).map(|principal| &principal.name);
+        let label = principal.or_else(|| self.world.group(id).map(|group| &group.name))?;
+        let name = self.profile(id).and_then(|profile| profile.name.as_deref());
+        Some(name.unwrap_or(label.as_str()))
+    }
+
+    /// The cluster's sign-in settings.
+    #[must_use]
+    pub const fn sign_in_settings(&self) -> &SignInSettingsRecord {
+        &self.sign_in_settings
+    }
+
+    /// The applications that define permissions, by name.
+    pub fn applications(&self) -> impl Iterator<Item = &ApplicationRecord> {
+        self.applications.values().map(Arc::as_ref)
     }
 
     /// An API key, whether it works or not.
@@ -133,7 +163,10 @@ impl Snapshot {
             "denies" => self.apply_deny(id, value),
             "keys" => self.apply_key(id, value),
             "api-keys" => self.apply_api_key(id, value),
+            "applications" => self.apply_application(id, value),
             "issuers" => self.apply_issuer(id, value),
+            "profiles" => self.apply_profile(id, value),
+            "settings" if id == "sign-in" => self.apply_sign_in_settings(value),
             _ => Some(()),
         };
         if let Err(error) = version {
@@ -171,6 +204,24 @@ impl Snapshot {
             },
         );
         Some(())
+    }
+
+    fn apply_profile(&mut self, id: &str, value: Option<&[u8]>) -> Option<()> {
+        let id = parse_id(id)?;
+        self.profiles.remove(&id);
+        let Some(value) = value else { return Some(()) };
+        let record = read(value);
+        let known = record.is_some();
+        self.profiles
+            .insert(id, Arc::new(record.unwrap_or_else(ProfileRecord::unreadable)));
+        known.then_some(())
+    }
+
+    fn apply_sign_in_settings(&mut self, value: Option<&[u8]>) -> Option<()> {
+        let record = value.map_or_else(|| Some(SignInSettingsRecord::default()), read);
+        let known = record.is_some();
+        self.sign_in_settings = record.unwrap_or_else(SignInSettingsRecord::unreadable);
+        known.then_some(())
     }
 
     fn apply_group(&mut self, id: &str, value: Option<&[u8]>) -> Option<()> {
@@ -228,11 +279,23 @@ impl Snapshot {
         let RoleRecord {
             name, owner, actions, ..
         } = read(value)?;
+        let of_applications = actions
+            .iter()
+            .filter_map(|name| name.strip_prefix(APPLICATION_ACTION_PREFIX));
+        let application_actions = of_applications.map(str::to_owned).collect();
         let actions = actions
             .iter()
             .filter_map(|name| action(name).map(|action| action.name))
             .collect();
-        self.world.put_role(id, CustomRole { name, owner, actions });
+        self.world.put_role(
+            id,
+            CustomRole {
+                name,
+                owner,
+                actions,
+                application_actions,
+            },
+        );
         Some(())
     }
 
@@ -300,6 +363,16 @@ impl Snapshot {
         self.api_keys.remove(&id);
         let Some(value) = value else { return Some(()) };
         self.api_keys.insert(id, Arc::new(read(value)?));
+        Some(())
+    }
+
+    fn apply_application(&mut self, name: &str, value: Option<&[u8]>) -> Option<()> {
+        self.applications.remove(name);
+        self.world.put_application(name, []);
+        let Some(value) = value else { return Some(()) };
+        let record: ApplicationRecord = read(value)?;
+        self.world.put_application(name, &record.actions);
+        self.applications.insert(name.to_owned(), Arc::new(record));
         Some(())
     }
 

@@ -3,12 +3,28 @@
 //! Subjects and scopes are named by paths: a subject is `user/NAME`, `service-account/PROJECT/NAME`, `group/NAME` or
 //! `workload/PATH`; a scope is `root`, `organisation/NAME`, `folder/ORGANISATION/NAME` or `project/NAME`.
 
+macro_rules! hide_secrets {
+    ($($type:ty => $name:literal),*) => {
+        // Requests with secrets in them must never end up in a log as they are.
+        $(impl std::fmt::Debug for $type {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.write_str(concat!($name, " { .. }"))
+            }
+        })*
+    };
+}
+
+mod applications;
 mod audit;
 pub mod authzen;
 mod clients;
 mod condition;
 mod keys;
+mod oauth_clients;
+pub mod people;
+mod providers;
 mod rights;
+pub mod settings;
 mod sign_ins;
 mod trust;
 
@@ -17,9 +33,15 @@ use iam_authz::Condition;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+pub use applications::{Application, ApplicationResource, ApplicationSpec};
 pub use audit::{AuditChange, AuditQuery, AuditRecords, AuditState, AuditView};
 pub use clients::{ClientSecret, ClientView, NewClient, NewClientSecret, PublicKeys};
 pub use keys::{ApiKeyQuery, ApiKeyView, KeyRotation, NewApiKey, NewApiKeySecret};
+pub use oauth_clients::{
+    ClientSettings, IdTokenAlgorithm, OAuthClient, OAuthClientCreate, OAuthClientCredentials,
+    OAuthClientUpdate,
+};
+pub use providers::{GroupMapping, IdentityProvider, IdentityProviderSpec, ProviderSettings};
 pub use rights::{
     Boundary, DenyQuery, DenyView, Difference, FolderMove, FolderView, Found, Given, Limit, NewDeny,
     NewFolder, NewRole, OnWhich, ProjectMove, RoleChange, Simulate, Simulation, Trial, WhatCan, WhoCan,
@@ -259,17 +281,6 @@ pub struct PasswordChange {
     /// The new password: at least 10 characters and at most 256 bytes.
     #[schema(min_length = 10, max_length = 256, format = Password)]
     pub new_password: String,
-}
-
-macro_rules! hide_secrets {
-    ($($type:ty => $name:literal),*) => {
-        // Requests with secrets in them must never end up in a log as they are.
-        $(impl std::fmt::Debug for $type {
-            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                f.write_str(concat!($name, " { .. }"))
-            }
-        })*
-    };
 }
 
 hide_secrets!(

@@ -1,5 +1,6 @@
 //! What Aegis does, without HTTP.
 
+mod applications;
 mod ask;
 mod assertion;
 mod audit;
@@ -16,6 +17,7 @@ mod issuers;
 mod keys;
 mod limiter;
 mod metrics;
+mod mfa;
 mod mutate;
 mod node_url;
 pub mod openid;
@@ -23,6 +25,7 @@ mod passkeys;
 mod paths;
 mod places;
 mod policy;
+mod provision;
 mod restore;
 mod roles;
 mod session;
@@ -43,7 +46,8 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::server::RequestId;
 use iam_client::{Allowed, Authorizer, OpContext};
 
-pub use device::{Decision, DeviceError};
+pub use authzen::AccessRequest;
+pub use device::{Decision, DeviceError, DeviceSummary};
 pub use exchange::Exchange;
 pub use factor::NewFactor;
 pub use federation::{Departure, Return};
@@ -97,6 +101,7 @@ struct Inner {
     /// The authority that the cluster began with, while this machine trusts it.
     first_authority: Option<AuthorityRecord>,
     upstream: federation::Upstream,
+    openid: openid::State,
     sealer: Arc<Sealer>,
     hashing: signin::Hashing,
     failures: limiter::Limiter,
@@ -136,18 +141,6 @@ impl Aegis {
     #[must_use]
     pub fn settings(&self) -> &Settings {
         &self.inner.settings
-    }
-
-    /// The keys that tokens may be signed with, as a JWKS document.
-    #[must_use]
-    pub fn jwks(&self) -> serde_json::Value {
-        let snapshot = self.inner.authorizer.snapshot();
-        let keys: Vec<_> = snapshot
-            .keys()
-            .iter()
-            .map(iam_authn::token::PublicKey::to_jwk)
-            .collect();
-        serde_json::json!({ "keys": keys })
     }
 
     /// For reads, and for writes that are nobody's act.
