@@ -1,7 +1,9 @@
 //! What the data of each type looks like: one table for reading and for writing it.
 //!
-//! A type that is not in the table is written in RFC 3597's form only. In it is not what signing makes (RRSIG,
-//! NSEC, NSEC3). LOC, and the parameters of SVCB and HTTPS, have files of their own.
+//! A type that is not in the table is written in RFC 3597's form only. LOC, the parameters of SVCB and HTTPS, and
+//! the [`special`] fields of rarer types have files of their own.
+
+mod special;
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -9,8 +11,9 @@ use crate::{
     loc,
     name::{self, DnsName},
     rr::{RrSet, Rtype},
-    svcb,
+    svcb, text,
 };
+use special::Special;
 
 /// One word or quoted string.
 #[derive(Clone, Debug)]
@@ -23,6 +26,7 @@ pub(crate) struct Token<'t> {
     pub(crate) at: usize,
     /// A word with quotes behind its `=`, as only SVCB has them: `alpn="h2,h3"`.
     pub(crate) is_pair: bool,
+    pub(crate) is_quoted: bool,
 }
 
 /// How names in data are read.
@@ -32,6 +36,20 @@ pub(crate) enum Names<'o> {
     Absolute,
     /// Without a last dot they lie below this one; letters stay as they are.
     Below(&'o DnsName),
+    /// The caller reads them into wire form.
+    With(&'o dyn Fn(&Token<'_>) -> Result<Vec<u8>, String>),
+}
+
+impl Names<'_> {
+    fn read(self, token: &Token<'_>) -> Result<Vec<u8>, String> {
+        let wire = match self {
+            Self::Absolute => token.raw.parse().map(|name: DnsName| name.wire().to_vec()),
+            Self::Below(origin) if token.raw == "@" => Ok(origin.wire().to_vec()),
+            Self::Below(origin) => name::read(token.raw, origin.wire()),
+            Self::With(read) => return read(token),
+        };
+        wire.map_err(|error| error.to_string())
+    }
 }
 
 /// What is wrong with a text.
@@ -56,7 +74,7 @@ enum Field {
     Text,
     /// Letters and digits, at least one, with a length in front (RFC 8659, 4.1).
     Tag,
-    /// One or more strings.
+    /// One or more strings. A longer one than 255 bytes is split, as PowerDNS does.
     Texts,
     /// One string without a length.
     Rest,
@@ -66,28 +84,32 @@ enum Field {
     Base64,
     /// Parameters of SVCB to the end, perhaps none.
     Params,
+    /// A field that takes as many words as it needs.
+    Other(Special),
 }
 
-use Field::{Base64, Hex, Name, Params, Period, Rest, Tag, Text, Texts, U8, U16, U32, V4, V6};
+use Field::{Base64, Hex, Name, Other, Params, Period, Rest, Tag, Text, Texts, U8, U16, U32, V4, V6};
+
+const ALGORITHM: Field = Other(Special::Algorithm);
 
 /// Fields of a type's data, and what to tell whoever got it wrong.
 fn form(rtype: Rtype) -> Option<(&'static [Field], &'static str)> {
-    const KEY: &[Field] = &[U16, U8, U8, Base64];
-    const DIGEST: &[Field] = &[U16, U8, U8, Hex];
+    const KEY: &[Field] = &[U16, U8, ALGORITHM, Base64];
+    const DIGEST: &[Field] = &[U16, ALGORITHM, Other(Special::DigestType), Hex];
     Some(match rtype.0 {
         1 => (&[V4], "write one IPv4 address such as 192.0.2.1"),
         28 => (&[V6], "write one IPv6 address such as 2001:db8::1"),
-        2 | 5 | 12 | 39 | 65_401 => (&[Name], "write one domain name"),
+        2..=5 | 7..=9 | 12 | 23 | 39 | 65_401 => (&[Name], "write one domain name"),
         6 => (
             &[Name, Name, U32, Period, Period, Period, Period],
             "write primary server, mailbox, serial, refresh, retry, expire and minimum",
         ),
         13 => (&[Text, Text], "write processor and system, each in double quotes"),
-        15 | 18 | 36 => (
+        15 | 18 | 21 | 36 | 107 => (
             &[U16, Name],
             "write a preference and a domain name, such as `10 mail.example.`",
         ),
-        16 | 99 => (&[Texts], "write one or more strings in double quotes"),
+        16 | 56 | 99 | 258 | 261..=264 => (&[Texts], "write one or more strings in double quotes"),
         17 => (&[Name, Name], "write mailbox and the name of a text"),
         33 => (
             &[U16, U16, U16, Name],
@@ -97,9 +119,9 @@ fn form(rtype: Rtype) -> Option<(&'static [Field], &'static str)> {
             &[U16, U16, Text, Text, Text, Name],
             "write order, preference, flags, service, expression and replacement",
         ),
-        43 | 59 => (DIGEST, "write key tag, algorithm, digest type and digest"),
+        43 | 59 | 32_768 | 32_769 => (DIGEST, "write key tag, algorithm, digest type and digest"),
         44 => (&[U8, U8, Hex], "write algorithm, type and fingerprint"),
-        48 | 60 => (KEY, "write flags, protocol, algorithm and key"),
+        48 | 57 | 60 => (KEY, "write flags, protocol, algorithm and key"),
         52 | 53 => (
             &[U8, U8, U8, Hex],
             "write usage, selector, matching type and data",
@@ -117,11 +139,92 @@ fn form(rtype: Rtype) -> Option<(&'static [Field], &'static str)> {
             &[U8, Tag, Rest],
             "write flags, tag and value, such as `0 issue \"ca.example\"`",
         ),
+        _ => return rare_form(rtype),
+    })
+}
+
+fn rare_form(rtype: Rtype) -> Option<(&'static [Field], &'static str)> {
+    use Special::{
+        A6, AmtRelay, Atma, Bitmap, CertificateType, DoaData, Eui48, Eui64, Gateway, HashedName, Hip,
+        Locator, Nsap, NxtBitmap, OptionalBase64, OptionalText, Prefixes, Salt, Scheme, Services, Time, Type,
+    };
+    const SIGNATURE: &[Field] = &[
+        Other(Type),
+        ALGORITHM,
+        U8,
+        U32,
+        Other(Time),
+        Other(Time),
+        U16,
+        Name,
+        Base64,
+    ];
+    const NSEC3: &[Field] = &[U8, U8, U16, Other(Salt), Other(HashedName), Other(Bitmap)];
+    Some(match rtype.0 {
+        11 => (&[V4, Other(Services)], "write address, protocol and ports"),
+        14 | 58 => (&[Name, Name], "write two domain names"),
+        19 => (&[Text], "write the X.121 address"),
+        20 => (&[Text, Other(OptionalText)], "write address and subaddress"),
+        22 => (&[Other(Nsap)], "write `0x` and hexadecimal digits"),
+        24 | 46 => (SIGNATURE, "write the nine fields of RFC 4034, 3.2"),
+        25 => (
+            &[U16, U8, ALGORITHM, Other(OptionalBase64)],
+            "write flags, protocol, algorithm and key",
+        ),
+        26 => (&[U16, Name, Name], "write a preference and two domain names"),
+        27 => (&[Text, Text, Text], "write longitude, latitude and altitude"),
+        30 => (&[Name, Other(NxtBitmap)], "write the next name and types"),
+        31 | 32 => (&[Hex], "write hexadecimal digits"),
+        34 => (&[Other(Atma)], "write `+` and digits, or hexadecimal digits"),
+        37 => (
+            &[Other(CertificateType), U16, ALGORITHM, Base64],
+            "write type, key tag, algorithm and certificate",
+        ),
+        38 => (&[Other(A6)], "write prefix length, suffix and prefix name"),
+        40 => (
+            &[U8, U8, U8, Other(OptionalBase64)],
+            "write three numbers and base64",
+        ),
+        42 => (&[Other(Prefixes)], "write prefixes such as `!1:192.0.2.0/24`"),
+        45 => (
+            &[U8, Other(Gateway), Other(OptionalBase64)],
+            "write precedence, gateway type, algorithm, gateway and key",
+        ),
+        47 => (&[Name, Other(Bitmap)], "write the next name and types"),
+        49 | 67 | 68 => (&[Base64], "write the data in base64"),
+        50 => (NSEC3, "write the six fields of RFC 5155, 3.3"),
+        51 => (
+            &[U8, U8, U16, Other(Salt)],
+            "write algorithm, flags, iterations and salt",
+        ),
+        55 => (&[Other(Hip)], "write algorithm, tag, key and rendezvous servers"),
+        62 => (&[U32, U16, Other(Bitmap)], "write serial, flags and types"),
+        63 => (&[U32, U8, U8, Hex], "write serial, scheme, algorithm and digest"),
+        66 => (
+            &[Other(Type), Other(Scheme), U16, Name],
+            "write type, scheme, port and target",
+        ),
+        104 | 106 => (
+            &[U16, Other(Locator)],
+            "write a preference and four groups of hexadecimal digits",
+        ),
+        105 => (&[U16, V4], "write a preference and a locator such as 10.1.2.0"),
+        108 => (&[Other(Eui48)], "write an address such as 00-00-5e-00-53-2a"),
+        109 => (
+            &[Other(Eui64)],
+            "write an address such as 00-00-5e-ef-10-00-00-2a",
+        ),
+        259 => (
+            &[U32, U32, U8, Text, Other(DoaData)],
+            "write enterprise, type, location, media type and data",
+        ),
+        260 => (&[U8, Other(AmtRelay)], "write precedence, D bit, type and relay"),
         _ => return None,
     })
 }
 
-const LOC: Rtype = Rtype(29);
+pub(crate) const LOC: Rtype = Rtype(29);
+pub(crate) const SPF: Rtype = Rtype(99);
 const GENERIC: &str = "write `\\#`, the number of bytes, and two hexadecimal digits for each";
 
 /// Reads a record's data into wire form.
@@ -131,9 +234,18 @@ pub(crate) fn parse(rtype: Rtype, tokens: &[Token<'_>], names: Names<'_>) -> Res
         reason,
     };
     let wire = match (tokens, form(rtype)) {
-        ([Token { raw: "\\#", .. }, length, hex @ ..], _) => {
-            generic(length, hex).ok_or_else(|| whole(GENERIC.to_owned()))?
-        }
+        (
+            [
+                Token {
+                    raw: "\\#",
+                    is_quoted: false,
+                    ..
+                },
+                length,
+                hex @ ..,
+            ],
+            _,
+        ) => generic(length, hex).ok_or_else(|| whole(GENERIC.to_owned()))?,
         (tokens, _) if rtype == LOC => loc::parse(tokens).map_err(|at| Wrong {
             token: (at < tokens.len()).then_some(at),
             reason: match tokens.get(at) {
@@ -154,8 +266,19 @@ fn generic(length: &Token<'_>, hex: &[Token<'_>]) -> Option<Vec<u8>> {
     (length.raw.parse() == Ok(wire.len())).then_some(wire)
 }
 
+fn joined(tokens: &[Token<'_>]) -> Vec<u8> {
+    tokens.iter().flat_map(|token| token.raw.bytes()).collect()
+}
+
 fn digits(tokens: &[Token<'_>]) -> Option<Vec<u8>> {
-    let digits: Vec<u8> = tokens.iter().flat_map(|token| token.raw.bytes()).collect();
+    unhex(&joined(tokens))
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn unhex(digits: &[u8]) -> Option<Vec<u8>> {
     let value = |digit: u8| {
         char::from(digit)
             .to_digit(16)
@@ -179,6 +302,19 @@ fn typed(fields: &[Field], hint: &str, mut tokens: &[Token<'_>], names: Names<'_
             })?;
             wire.extend(params);
             break;
+        }
+        if let Other(special) = field {
+            let first = tokens.first();
+            special
+                .parse(&mut tokens, names, &mut wire)
+                .ok_or_else(|| Wrong {
+                    token: first.and(token),
+                    reason: match first {
+                        Some(first) => format!("unexpected `{:.40}`: {hint}", first.raw),
+                        None => hint.to_owned(),
+                    },
+                })?;
+            continue;
         }
         let Some((first, behind)) = tokens.split_first() else {
             return Err(Wrong {
@@ -207,6 +343,12 @@ fn typed(fields: &[Field], hint: &str, mut tokens: &[Token<'_>], names: Names<'_
     })
 }
 
+fn decimal<T: std::str::FromStr>(text: &str) -> Option<T> {
+    // `+1` is a number to Rust only.
+    let is_plain = text.bytes().all(|digit| digit.is_ascii_digit());
+    text.parse().ok().filter(|_| is_plain)
+}
+
 /// Writes one field. The error is a reason of its own, where there is one.
 fn put(
     field: Field,
@@ -215,49 +357,47 @@ fn put(
     names: Names<'_>,
     wire: &mut Vec<u8>,
 ) -> Result<(), Option<String>> {
-    fn number<T: std::str::FromStr>(token: &Token<'_>) -> Result<T, Option<String>> {
-        // `+1` is a number to Rust only.
-        let is_plain = token.raw.bytes().all(|digit| digit.is_ascii_digit());
-        token.raw.parse().ok().filter(|_| is_plain).ok_or(None)
-    }
     if used.iter().any(|token| token.is_pair) {
         return Err(Some("there is no space before an opening quote".to_owned()));
     }
     match field {
-        Name => {
-            let name = match names {
-                Names::Absolute => first.raw.parse().map(|name: DnsName| name.wire().to_vec()),
-                Names::Below(origin) if first.raw == "@" => Ok(origin.wire().to_vec()),
-                Names::Below(origin) => name::read(first.raw, origin.wire()),
-            };
-            wire.extend(name.map_err(|error| Some(error.to_string()))?);
-        }
-        U8 => wire.push(number(first)?),
-        U16 => wire.extend(number::<u16>(first)?.to_be_bytes()),
-        U32 => wire.extend(number::<u32>(first)?.to_be_bytes()),
+        Name => wire.extend(names.read(first)?),
+        U8 => wire.push(decimal(first.raw).ok_or(None)?),
+        U16 => wire.extend(decimal::<u16>(first.raw).ok_or(None)?.to_be_bytes()),
+        U32 => wire.extend(decimal::<u32>(first.raw).ok_or(None)?.to_be_bytes()),
         Period => wire.extend(period(first.raw).ok_or(None)?.to_be_bytes()),
         V4 => wire.extend(first.raw.parse::<Ipv4Addr>().map_err(|_| None)?.octets()),
         V6 => wire.extend(first.raw.parse::<Ipv6Addr>().map_err(|_| None)?.octets()),
         Tag if first.raw.is_empty() || !first.raw.bytes().all(|byte| byte.is_ascii_alphanumeric()) => {
             return Err(None);
         }
-        Text | Tag | Texts => {
+        Text | Tag => {
+            put_string(&first.bytes, wire).ok_or_else(|| "a string has at most 255 bytes".to_owned())?
+        }
+        Texts => {
             for token in used {
-                let long = || Some("a string has at most 255 bytes".to_owned());
-                wire.push(u8::try_from(token.bytes.len()).map_err(|_| long())?);
-                wire.extend(&token.bytes);
+                if token.bytes.is_empty() {
+                    wire.push(0);
+                }
+                for string in token.bytes.chunks(u8::MAX.into()) {
+                    put_string(string, wire).ok_or(None)?;
+                }
             }
         }
         Rest => wire.extend(&first.bytes),
         Hex => wire.extend(digits(used).ok_or(None)?),
         // Read in `typed`, as a whole.
-        Params => {}
-        Base64 => {
-            let text: Vec<u8> = used.iter().flat_map(|token| token.raw.bytes()).collect();
-            wire.extend(unbase64(&text).ok_or(None)?);
-        }
+        Params | Other(_) => {}
+        Base64 => wire.extend(unbase64(&joined(used)).ok_or(None)?),
     }
     Ok(())
+}
+
+/// Appends bytes behind their length.
+fn put_string(bytes: &[u8], wire: &mut Vec<u8>) -> Option<()> {
+    wire.push(u8::try_from(bytes.len()).ok()?);
+    wire.extend(bytes);
+    Some(())
 }
 
 /// Seconds: a number, or numbers with the units `w d h m s`, as in `1h30m`.
@@ -338,6 +478,10 @@ pub(crate) fn show(rtype: Rtype, rdata: &[u8]) -> Option<String> {
             V6 => 16,
             Text | Tag => 1 + usize::from(*rest.first()?),
             Texts | Rest | Hex | Base64 | Params => rest.len(),
+            Other(special) => {
+                special.show(&mut rest, &mut shown)?;
+                continue;
+            }
         };
         let (mine, behind) = rest.split_at_checked(used)?;
         rest = behind;
@@ -347,7 +491,13 @@ pub(crate) fn show(rtype: Rtype, rdata: &[u8]) -> Option<String> {
         }
         shown.push(show_field(*field, mine)?);
     }
-    rest.is_empty().then(|| shown.join(" "))
+    let shown = rest.is_empty().then(|| shown.join(" "))?;
+    // Special fields have encodings that text cannot tell apart, such as padded bitmaps.
+    let reads_back = || {
+        let wire = |tokens: Vec<Token<'_>>| parse(rtype, &tokens, Names::Below(&DnsName::root())).ok();
+        text::tokens(&shown).ok().and_then(wire).as_deref() == Some(rdata)
+    };
+    (!fields.iter().any(|field| matches!(field, Other(_))) || reads_back()).then_some(shown)
 }
 
 fn show_field(field: Field, bytes: &[u8]) -> Option<String> {
@@ -368,8 +518,8 @@ fn show_field(field: Field, bytes: &[u8]) -> Option<String> {
         Rest => quoted(bytes),
         // Nothing cannot be written as a word.
         Hex | Base64 if bytes.is_empty() => return None,
-        Params => return None,
-        Hex => bytes.iter().map(|byte| format!("{byte:02x}")).collect(),
+        Params | Other(_) => return None,
+        Hex => hex(bytes),
         Base64 => base64(bytes),
     })
 }

@@ -2,6 +2,9 @@
 
 use crate::{form::Token, text::escape, zonefile::Fault};
 
+/// More words than any record's data can have.
+const MAX_WORDS: usize = 1 << 17;
+
 /// What stands on one line, or on several between brackets.
 pub(crate) struct Entry<'t> {
     /// At least one.
@@ -11,63 +14,99 @@ pub(crate) struct Entry<'t> {
     pub(crate) at: usize,
     /// Where it ends.
     pub(crate) end: usize,
+    /// Its first line, from 1.
+    pub(crate) line: usize,
 }
 
 pub(crate) struct Lexer<'t> {
     text: &'t str,
     at: usize,
+    line: usize,
 }
+
+/// Separates words in text that was copied from a web page.
+const NO_BREAK_SPACE: &[u8] = "\u{a0}".as_bytes();
+/// Appears inside files that were concatenated.
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+/// The only word of an entry for a line that starts with `#` or `//`.
+pub(crate) const FOREIGN_COMMENT: &str = "#";
 
 impl<'t> Lexer<'t> {
     pub(crate) fn new(text: &'t str) -> Self {
-        Self { text, at: 0 }
+        Self { text, at: 0, line: 1 }
     }
 
     fn peek(&self) -> Option<u8> {
         self.text.as_bytes().get(self.at).copied()
     }
 
+    fn rest(&self) -> &'t [u8] {
+        self.text.as_bytes().get(self.at..).unwrap_or(&[])
+    }
+
     /// The next entry that is not empty.
     pub(crate) fn entry(&mut self) -> Result<Option<Entry<'t>>, Fault> {
-        let (mut start, mut open) = (self.at, None);
+        let (mut start, mut line) = (self.at, self.line);
+        let (mut opened, mut depth) = (0, 0_usize);
         let mut tokens = Vec::new();
         while let Some(byte) = self.peek() {
             match byte {
-                b' ' | b'\t' | b'\r' => self.at += 1,
+                b' ' | b'\t' | b'\r' | b'\x0c' => self.at += 1,
                 b';' => self.skip_comment(),
+                b'\n' if depth == 0 && !tokens.is_empty() => break,
                 b'\n' => {
-                    if open.is_none() && !tokens.is_empty() {
-                        break;
-                    }
                     self.at += 1;
-                    if open.is_none() {
-                        start = self.at;
+                    self.line += 1;
+                    if depth == 0 {
+                        (start, line) = (self.at, self.line);
                     }
-                }
-                b'(' if open.is_some() => {
-                    return Err(Fault::new(self.at, "parentheses cannot be nested"));
                 }
                 b'(' => {
-                    open = Some(self.at);
+                    if depth == 0 {
+                        opened = self.at;
+                    }
+                    depth += 1;
                     self.at += 1;
                 }
-                b')' if open.is_none() => return Err(Fault::new(self.at, "there is no `(` for this `)`")),
+                b')' if depth == 0 => return Err(Fault::new(self.at, "there is no `(` for this `)`")),
                 b')' => {
-                    open = None;
+                    depth -= 1;
                     self.at += 1;
                 }
                 b'"' => tokens.push(self.quoted()?),
+                _ if self.rest().starts_with(NO_BREAK_SPACE) => self.at += NO_BREAK_SPACE.len(),
+                _ if self.at == start && self.rest().starts_with(BYTE_ORDER_MARK) => {
+                    self.at += BYTE_ORDER_MARK.len();
+                    start = self.at;
+                }
+                _ if self.at == start && (byte == b'#' || self.rest().starts_with(b"//")) => {
+                    tokens.push(Token {
+                        raw: FOREIGN_COMMENT,
+                        bytes: Vec::new(),
+                        at: start,
+                        is_pair: false,
+                        is_quoted: false,
+                    });
+                    self.skip_comment();
+                }
                 _ => tokens.push(self.word()?),
             }
+            if tokens.len() > MAX_WORDS {
+                return Err(Fault::new(
+                    start,
+                    format!("a record has at most {MAX_WORDS} words"),
+                ));
+            }
         }
-        if let Some(at) = open {
-            return Err(Fault::new(at, "this `(` is never closed"));
+        if depth > 0 {
+            return Err(Fault::new(opened, "this `(` is never closed"));
         }
-        let is_indented = matches!(self.text.as_bytes().get(start), Some(b' ' | b'\t'));
+        let first = self.text.as_bytes().get(start..).unwrap_or(&[]);
         let entry = Entry {
             at: start,
             end: self.at,
-            is_indented,
+            line,
+            is_indented: matches!(first, [b' ' | b'\t', ..]) || first.starts_with(NO_BREAK_SPACE),
             tokens,
         };
         Ok((!entry.tokens.is_empty()).then_some(entry))
@@ -92,19 +131,26 @@ impl<'t> Lexer<'t> {
         }
         let raw = self.text.get(start..self.at).unwrap_or("");
         self.at += 1;
-        match self.peek() {
-            None | Some(b' ' | b'\t' | b'\r' | b'\n' | b';' | b'(' | b')') => Ok(Token {
-                raw,
-                bytes,
-                at: opened,
-                is_pair: false,
-            }),
-            Some(_) => Err(Fault::new(self.at, "there is no space after a closing quote")),
-        }
+        Ok(Token {
+            raw,
+            bytes,
+            at: opened,
+            is_pair: false,
+            is_quoted: true,
+        })
     }
 
     fn word(&mut self) -> Result<Token<'t>, Fault> {
         let (start, mut bytes, mut is_pair) = (self.at, Vec::new(), false);
+        if ["“", "”", "„"]
+            .iter()
+            .any(|quote| self.rest().starts_with(quote.as_bytes()))
+        {
+            return Err(Fault::new(
+                start,
+                "this is a typographic quotation mark; write `\"`",
+            ));
+        }
         while let Some(byte) = self.peek() {
             let before = self.at.checked_sub(1).and_then(|at| self.text.as_bytes().get(at));
             match byte {
@@ -114,7 +160,8 @@ impl<'t> Lexer<'t> {
                     is_pair = true;
                     break;
                 }
-                b'"' => return Err(Fault::new(self.at, "there is no space before an opening quote")),
+                b'"' => break,
+                _ if self.rest().starts_with(NO_BREAK_SPACE) => break,
                 byte => self.take(byte, &mut bytes)?,
             }
         }
@@ -123,6 +170,7 @@ impl<'t> Lexer<'t> {
             bytes,
             at: start,
             is_pair,
+            is_quoted: false,
         })
     }
 

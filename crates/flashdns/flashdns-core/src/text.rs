@@ -9,36 +9,68 @@
 use crate::{
     form::{self, Names, Token},
     limits::MAX_RDATA_TEXT,
+    name::DnsName,
     rr::Rtype,
 };
 
-/// Types with a mnemonic, by number.
+/// The data types of IANA's registry, with ANY and PowerDNS's ALIAS.
 const MNEMONICS: &[(u16, &str)] = &[
     (1, "A"),
     (2, "NS"),
+    (3, "MD"),
+    (4, "MF"),
     (5, "CNAME"),
     (6, "SOA"),
+    (7, "MB"),
+    (8, "MG"),
+    (9, "MR"),
+    (10, "NULL"),
+    (11, "WKS"),
     (12, "PTR"),
     (13, "HINFO"),
+    (14, "MINFO"),
     (15, "MX"),
     (16, "TXT"),
     (17, "RP"),
     (18, "AFSDB"),
+    (19, "X25"),
+    (20, "ISDN"),
+    (21, "RT"),
+    (22, "NSAP"),
+    (23, "NSAP-PTR"),
+    (24, "SIG"),
+    (25, "KEY"),
+    (26, "PX"),
+    (27, "GPOS"),
     (28, "AAAA"),
     (29, "LOC"),
+    (30, "NXT"),
+    (31, "EID"),
+    (32, "NIMLOC"),
     (33, "SRV"),
+    (34, "ATMA"),
     (35, "NAPTR"),
     (36, "KX"),
+    (37, "CERT"),
+    (38, "A6"),
     (39, "DNAME"),
+    (40, "SINK"),
+    (42, "APL"),
     (43, "DS"),
     (44, "SSHFP"),
+    (45, "IPSECKEY"),
     (46, "RRSIG"),
     (47, "NSEC"),
     (48, "DNSKEY"),
+    (49, "DHCID"),
     (50, "NSEC3"),
     (51, "NSEC3PARAM"),
     (52, "TLSA"),
     (53, "SMIMEA"),
+    (55, "HIP"),
+    (56, "NINFO"),
+    (57, "RKEY"),
+    (58, "TALINK"),
     (59, "CDS"),
     (60, "CDNSKEY"),
     (61, "OPENPGPKEY"),
@@ -46,10 +78,32 @@ const MNEMONICS: &[(u16, &str)] = &[
     (63, "ZONEMD"),
     (64, "SVCB"),
     (65, "HTTPS"),
+    (66, "DSYNC"),
+    (67, "HHIT"),
+    (68, "BRID"),
     (99, "SPF"),
+    (100, "UINFO"),
+    (101, "UID"),
+    (102, "GID"),
+    (103, "UNSPEC"),
+    (104, "NID"),
+    (105, "L32"),
+    (106, "L64"),
+    (107, "LP"),
+    (108, "EUI48"),
+    (109, "EUI64"),
     (255, "ANY"),
     (256, "URI"),
     (257, "CAA"),
+    (258, "AVC"),
+    (259, "DOA"),
+    (260, "AMTRELAY"),
+    (261, "RESINFO"),
+    (262, "WALLET"),
+    (263, "CLA"),
+    (264, "IPN"),
+    (32_768, "TA"),
+    (32_769, "DLV"),
     (65_401, "ALIAS"),
 ];
 
@@ -103,20 +157,57 @@ pub fn show_type(rtype: Rtype) -> String {
 /// # Errors
 /// [`TextError`].
 pub fn parse_rdata(rtype: Rtype, data: &str) -> Result<Box<[u8]>, TextError> {
-    if data.len() > MAX_RDATA_TEXT {
-        return Err(TextError::Long);
-    }
-    let bad = |reason: String| TextError::Data {
+    parse_with(rtype, data, Names::Absolute)
+}
+
+fn data_error(rtype: Rtype, data: &str, reason: String) -> TextError {
+    TextError::Data {
         rtype: show_type(rtype),
         data: data.chars().take(80).collect(),
         reason,
-    };
-    let tokens = tokens(data).map_err(|reason| bad(reason.to_owned()))?;
-    let wire = form::parse(rtype, &tokens, Names::Absolute).map_err(|wrong| bad(wrong.reason))?;
+    }
+}
+
+fn parse_with(rtype: Rtype, data: &str, names: Names<'_>) -> Result<Box<[u8]>, TextError> {
+    if data.len() > MAX_RDATA_TEXT {
+        return Err(TextError::Long);
+    }
+    let tokens = tokens(data).map_err(|reason| data_error(rtype, data, reason.to_owned()))?;
+    let wire = form::parse(rtype, &tokens, names).map_err(|wrong| data_error(rtype, data, wrong.reason))?;
     Ok(wire.into())
 }
 
-fn tokens(data: &str) -> Result<Vec<Token<'_>>, &'static str> {
+/// Reads data that must be spelled as [`show_rdata`] spells it, apart from case and escapes: names end in a dot, and strings
+/// are quoted. PowerDNS's API demands this, because `www` or `v=spf1 -all` would otherwise be misread. Names keep their case.
+///
+/// # Errors
+/// [`TextError`].
+pub fn parse_canonical_rdata(rtype: Rtype, data: &str) -> Result<Box<[u8]>, TextError> {
+    let wire = parse_with(rtype, data, Names::Below(&DnsName::root()))?;
+    let shown = show_rdata(rtype, &wire);
+    let (given, expected) = (
+        tokens(data).unwrap_or_default(),
+        tokens(&shown).unwrap_or_default(),
+    );
+    let same = |(a, b): (&Token<'_>, &Token<'_>)| {
+        a.is_quoted == b.is_quoted && a.bytes.eq_ignore_ascii_case(&b.bytes)
+    };
+    let is_canonical = match rtype {
+        Rtype::AAAA | form::LOC => true,
+        // Long strings are split.
+        Rtype::TXT | form::SPF => given.iter().all(|token| token.is_quoted),
+        // Parameters have several usual spellings.
+        Rtype::SVCB | Rtype::HTTPS => given.iter().zip(&expected).take(2).all(same),
+        _ => given.len() == expected.len() && given.iter().zip(&expected).all(same),
+    };
+    if is_canonical {
+        return Ok(wire);
+    }
+    let reason = format!("Not in expected format (parsed as '{shown:.200}')");
+    Err(data_error(rtype, data, reason))
+}
+
+pub(crate) fn tokens(data: &str) -> Result<Vec<Token<'_>>, &'static str> {
     let mut tokens = Vec::new();
     let mut rest = data.trim_start_matches([' ', '\t']);
     while !rest.is_empty() {
@@ -133,13 +224,14 @@ fn tokens(data: &str) -> Result<Vec<Token<'_>>, &'static str> {
             bytes,
             at: 0,
             is_pair,
+            is_quoted: quoted,
         });
         rest = if quoted {
             behind.strip_prefix('"').ok_or("a quote is not closed")?
         } else {
             behind
         };
-        if !rest.is_empty() && !rest.starts_with([' ', '\t']) {
+        if !rest.is_empty() && !rest.starts_with([' ', '\t', '"']) {
             return Err("there is no space after a closing quote");
         }
         rest = rest.trim_start_matches([' ', '\t']);
@@ -192,7 +284,7 @@ pub(crate) fn escape(text: &[u8]) -> Option<(u8, usize)> {
             let value = u8::try_from(digit(a) * 100 + digit(b) * 10 + digit(c)).ok()?;
             Some((value, 3))
         }
-        [first, ..] if first.is_ascii_graphic() && !first.is_ascii_digit() => Some((*first, 1)),
+        [first @ (b'\t' | b' '..=b'~' | 128..), ..] if !first.is_ascii_digit() => Some((*first, 1)),
         _ => None,
     }
 }
@@ -262,6 +354,30 @@ mod tests {
             ("URI", "10 1 \"ftp://f.example/\"", "10 1 \"ftp://f.example/\""),
         ] {
             assert_eq!(round_trip(rtype, data), shown);
+        }
+    }
+
+    #[test]
+    fn canonical_data_has_dots_and_quotes() {
+        let long = format!("\"{}\"", "k".repeat(400));
+        for (rtype, data, is_canonical) in [
+            ("CNAME", "www", false),
+            ("CNAME", "Www.Example.", true),
+            ("CNAME", "@", false),
+            ("CNAME", "1.0/25.2.0.192.in-addr.arpa.", true),
+            ("MX", "10 mail.example", false),
+            ("MX", "010 mail.example.", false),
+            ("TXT", "v=spf1 -all", false),
+            ("TXT", "\"v=spf1\" -all", false),
+            ("TXT", "\"é\\;\"", true),
+            ("TXT", long.as_str(), true),
+            ("CAA", "0 issue ca.example", false),
+            ("HTTPS", "1 svc.example alpn=h2", false),
+            ("HTTPS", "1 . alpn=h2", true),
+            ("AAAA", "2001:DB8:0::1", true),
+        ] {
+            let parsed = parse_canonical_rdata(parse_type(rtype).unwrap(), data);
+            assert_eq!(parsed.is_ok(), is_canonical, "{rtype} {data}");
         }
     }
 

@@ -1,25 +1,35 @@
-//! Zone files: RFC 1035 section 5 with `$TTL` (RFC 2308) and unknown types (RFC 3597).
+//! Zone files: RFC 1035 section 5 with `$TTL` (RFC 2308), unknown types (RFC 3597), and BIND's `$GENERATE` and TTL rules.
 //!
-//! Whoever may edit a zone may send one, so nothing in it reaches outside: `$INCLUDE` and `$GENERATE` are
-//! refused, not followed. The work is bounded by the length of the text. Errors name line and column.
+//! A file that BIND loads gives the same records here. The habits of other exporters are read as their authors meant them,
+//! each with a [`Note`]. Nothing in a file reaches outside: `$INCLUDE` refers only to texts that the caller supplies.
+//! Errors name line and column.
+
+mod encoding;
+mod generate;
+mod names;
+mod notes;
+mod reader;
+mod sets;
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use crate::{
     catalog::Catalog,
-    form::{self, Names, Token, Wrong},
-    lexer::{Entry, Lexer},
-    limits::MAX_ZONE_TEXT,
-    name::{self, DnsName},
+    lexer::Lexer,
+    name::DnsName,
     rr::{RrSet, RrSetError, Rtype},
     text,
 };
+pub use encoding::decode;
+pub use notes::{Note, NoteKind};
 
 /// Why a text is not a zone.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("line {line}, column {column}: {reason}")]
+#[error("{}line {line}, column {column}: {reason}", .file.as_ref().map(|file| format!("`{file}`, ")).unwrap_or_default())]
 pub struct ZoneFileError {
+    /// The included file, as `$INCLUDE` names it; `None` for the main file.
+    pub file: Option<String>,
     /// Line, from 1.
     pub line: usize,
     /// Column in characters, from 1.
@@ -41,7 +51,7 @@ impl Fault {
         Self { at, reason }
     }
 
-    fn locate(self, text: &str) -> ZoneFileError {
+    fn locate(self, file: Option<&str>, text: &str) -> ZoneFileError {
         let before = text.as_bytes().get(..self.at.min(text.len())).unwrap_or(&[]);
         let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();
         let start = before
@@ -51,6 +61,7 @@ impl Fault {
         // Bytes that go on with a character are none of their own.
         let characters = before.iter().skip(start).filter(|byte| **byte & 0xc0 != 0x80);
         ZoneFileError {
+            file: file.map(str::to_owned),
             line,
             column: 1 + characters.count(),
             reason: self.reason,
@@ -77,27 +88,24 @@ impl ZoneFile {
         Self::read_if(text, origin, &mut |_, _| Ok(()))
     }
 
-    /// As [`ZoneFile::read`], with a rule of the caller's for each record: the reason why a type must not stand at a
-    /// name becomes the error of that place.
+    /// As [`ZoneFile::read`], with a rule of the caller's for each record.
     ///
     /// # Errors
     /// [`ZoneFileError`] for the first thing that is wrong.
-    pub fn read_if(text: &str, origin: &DnsName, rule: Rule<'_>) -> Result<Self, ZoneFileError> {
-        if text.len() > MAX_ZONE_TEXT {
-            let reason = format!("a zone file has at most {MAX_ZONE_TEXT} bytes");
-            return Err(Fault::new(0, reason).locate(text));
-        }
-        let mut reader = Reader {
-            apex: origin,
-            origin: origin.clone(),
-            owner: None,
-            default_ttl_s: None,
-            last_ttl_s: None,
-            sets: BTreeMap::new(),
-            rule,
-        };
-        let read = reader.run(text).and_then(|()| reader.finish());
-        read.map_err(|fault| fault.locate(text))
+    pub fn read_if(
+        text: &str,
+        origin: &DnsName,
+        rule: &mut dyn FnMut(&DnsName, Rtype) -> Result<(), String>,
+    ) -> Result<Self, ZoneFileError> {
+        let mut rule =
+            |name: &DnsName, rtype| rule(name, rtype).map_or_else(Admission::Refuse, |()| Admission::Keep);
+        let contents = ZoneContents::read(text, origin, &BTreeMap::new(), &mut rule)?;
+        let missing = || Fault::new(0, format!("`{origin}` has no SOA record")).locate(None, text);
+        Ok(Self::new(
+            origin.clone(),
+            contents.soa.ok_or_else(missing)?,
+            contents.names,
+        ))
     }
 
     /// Makes a zone of record sets, as [`ZoneFile::write`] wants it.
@@ -163,212 +171,68 @@ fn write_set(text: &mut String, name: &DnsName, set: &RrSet) {
     }
 }
 
-/// A caller's rule about what may stand in a file.
-pub type Rule<'r> = &'r mut dyn FnMut(&DnsName, Rtype) -> Result<(), String>;
-
-/// The records of one type at one name so far.
-struct Growing {
-    ttl_s: u32,
-    rdatas: Vec<Box<[u8]>>,
-    /// Where the first one stands.
-    at: usize,
+/// What the caller wants done with the records of a name and type.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Admission {
+    /// Read them.
+    Keep,
+    /// Leave them out, with this reason in a [`Note`].
+    Skip(&'static str),
+    /// Refuse the file with this reason.
+    Refuse(String),
 }
 
-struct Reader<'o> {
-    apex: &'o DnsName,
-    origin: DnsName,
-    /// The name that a line without one continues.
-    owner: Option<DnsName>,
-    default_ttl_s: Option<u32>,
-    last_ttl_s: Option<u32>,
-    sets: BTreeMap<(DnsName, Rtype), Growing>,
-    rule: Rule<'o>,
-}
+/// A caller's rule about what a file may contain.
+pub type Rule<'r> = &'r mut dyn FnMut(&DnsName, Rtype) -> Admission;
 
-impl Reader<'_> {
-    fn run(&mut self, text: &str) -> Result<(), Fault> {
-        let mut lexer = Lexer::new(text);
-        while let Some(entry) = lexer.entry()? {
-            match entry.tokens.first() {
-                Some(first) if first.raw.starts_with('$') && !entry.is_indented => {
-                    self.directive(first, entry.tokens.get(1..).unwrap_or(&[]))?;
-                }
-                _ => self.record(&entry)?,
-            }
-        }
-        Ok(())
-    }
-
-    fn directive(&mut self, first: &Token<'_>, arguments: &[Token<'_>]) -> Result<(), Fault> {
-        let fault = |reason: &str| Fault::new(first.at, reason);
-        match (first.raw.to_ascii_uppercase().as_str(), arguments) {
-            ("$ORIGIN", [origin]) => {
-                self.origin = self.name(origin)?;
-                Ok(())
-            }
-            ("$TTL", [ttl]) => {
-                let seconds = form::period(ttl.raw).filter(|seconds| *seconds <= i32::MAX.unsigned_abs());
-                let reason = "write `$TTL` and seconds up to 2147483647, such as `$TTL 300` or `$TTL 1h`";
-                self.default_ttl_s = Some(seconds.ok_or_else(|| Fault::new(ttl.at, reason))?);
-                Ok(())
-            }
-            ("$ORIGIN", _) => Err(fault("write `$ORIGIN` and one domain name")),
-            ("$TTL", _) => Err(fault("write `$TTL` and one number of seconds")),
-            ("$INCLUDE", _) => Err(fault(
-                "`$INCLUDE` is not supported; paste the included records into the file",
-            )),
-            ("$GENERATE", _) => Err(fault("`$GENERATE` is not supported; write the records out")),
-            _ => Err(fault(
-                "unknown directive; only `$ORIGIN` and `$TTL` are supported",
-            )),
-        }
-    }
-
-    /// Reads a name; `@` is the origin.
-    fn name(&self, token: &Token<'_>) -> Result<DnsName, Fault> {
-        if token.raw == "@" {
-            return Ok(self.origin.clone());
-        }
-        if token.is_pair {
-            return Err(Fault::new(token.at, "there is no space before an opening quote"));
-        }
-        let wire = name::read(token.raw, self.origin.wire());
-        wire.and_then(|wire| DnsName::from_wire(&wire))
-            .map_err(|error| Fault::new(token.at, format!("invalid name `{:.80}`: {error}", token.raw)))
-    }
-
-    fn record(&mut self, entry: &Entry<'_>) -> Result<(), Fault> {
-        let mut tokens = entry.tokens.as_slice();
-        if let Some((first, rest)) = tokens.split_first().filter(|_| !entry.is_indented) {
-            let owner = self.name(first)?;
-            if !owner.is_within(self.apex) {
-                let reason = format!("`{owner}` is not in the zone `{}`", self.apex);
-                return Err(Fault::new(first.at, reason));
-            }
-            self.owner = Some(owner);
-            tokens = rest;
-        }
-        let Some(owner) = self.owner.clone() else {
-            return Err(Fault::new(entry.at, "the first record must name its owner"));
-        };
-        let (ttl_s, tokens) = ttl_and_class(tokens)?;
-        let Some((first, data)) = tokens.split_first() else {
-            return Err(Fault::new(entry.end, "a type and its data are missing"));
-        };
-        let rtype = text::parse_type(first.raw).map_err(|error| Fault::new(first.at, error.to_string()))?;
-        if !self.sets.contains_key(&(owner.clone(), rtype)) {
-            (self.rule)(&owner, rtype).map_err(|reason| Fault::new(first.at, reason))?;
-        }
-        let rdata = form::parse(rtype, data, Names::Below(&self.origin)).map_err(|wrong| {
-            let Wrong { token, reason } = wrong;
-            let token = token.and_then(|token| data.get(token));
-            Fault::new(token.map_or(entry.end, |token| token.at), reason)
-        })?;
-        let ttl_s = ttl_s.or(self.default_ttl_s).or(self.last_ttl_s);
-        let ttl_s = match (ttl_s, rtype) {
-            (Some(ttl_s), _) => ttl_s,
-            // RFC 1035 had no other default; what follows has it too.
-            (None, Rtype::SOA) => rdata
-                .last_chunk()
-                .map_or(0, |minimum| u32::from_be_bytes(*minimum)),
-            (None, _) => {
-                let reason = "there is no time to live: write it, or `$TTL` at the start of the file";
-                return Err(Fault::new(first.at, reason));
-            }
-        };
-        self.last_ttl_s = Some(ttl_s);
-        let growing = self.sets.entry((owner, rtype)).or_insert(Growing {
-            ttl_s,
-            rdatas: Vec::new(),
-            at: first.at,
-        });
-        // RFC 2181, 5.2: a set has one time to live; of several the lowest is safe.
-        growing.ttl_s = growing.ttl_s.min(ttl_s);
-        growing.rdatas.push(rdata.into());
-        Ok(())
-    }
-
-    fn finish(&mut self) -> Result<ZoneFile, Fault> {
-        let (mut soa, mut names) = (None, BTreeMap::<DnsName, Vec<RrSet>>::new());
-        let mut places: BTreeMap<DnsName, usize> = BTreeMap::new();
-        for ((owner, rtype), growing) in std::mem::take(&mut self.sets) {
-            let Growing { ttl_s, rdatas, at } = growing;
-            let set = RrSet::new(rtype, ttl_s, rdatas).map_err(|error| {
-                let shown = text::show_type(rtype);
-                Fault::new(
-                    at,
-                    format!("the {shown} records of `{owner}` cannot be used: {error}"),
-                )
-            })?;
-            if rtype != Rtype::SOA {
-                places.entry(owner.clone()).or_insert(at);
-                names.entry(owner).or_default().push(set);
-            } else if owner == *self.apex {
-                soa = Some(set);
-            } else {
-                let reason = format!("the SOA is at `{owner}`, but the zone is `{}`", self.apex);
-                return Err(Fault::new(at, reason));
-            }
-        }
-        let soa = soa.ok_or_else(|| Fault::new(0, format!("`{}` has no SOA record", self.apex)))?;
-        for (owner, sets) in &names {
-            if let Some(reason) = conflict(self.apex, owner, sets, &names) {
-                return Err(Fault::new(places.get(owner).copied().unwrap_or(0), reason));
-            }
-        }
-        Ok(ZoneFile {
-            apex: self.apex.clone(),
-            soa,
-            names,
-        })
+/// Whether a signer generates these records, so that a copy of them would go stale with the zone's first change.
+#[must_use]
+pub fn is_generated_by_signer(apex: &DnsName, owner: &DnsName, rtype: Rtype) -> bool {
+    match rtype.0 {
+        // RRSIG, NSEC, NSEC3, NSEC3PARAM.
+        46 | 47 | 50 | 51 => true,
+        // DNSKEY, CDS, CDNSKEY, and BIND's signing state.
+        48 | 59 | 60 | 65_534 => owner == apex,
+        _ => false,
     }
 }
 
-/// Time to live and class, which stand before the type in either order and may both be missing.
-fn ttl_and_class<'e, 't>(mut tokens: &'e [Token<'t>]) -> Result<(Option<u32>, &'e [Token<'t>]), Fault> {
-    let (mut ttl_s, mut has_class) = (None, false);
-    while let Some((first, rest)) = tokens.split_first() {
-        let is_number = first.raw.starts_with(|first: char| first.is_ascii_digit());
-        let upper = first.raw.get(..8).unwrap_or(first.raw).to_ascii_uppercase();
-        match upper.as_str() {
-            _ if is_number && ttl_s.is_none() => {
-                let seconds = form::period(first.raw).filter(|seconds| *seconds <= i32::MAX.unsigned_abs());
-                let reason = "a time to live is seconds up to 2147483647";
-                ttl_s = Some(seconds.ok_or_else(|| Fault::new(first.at, reason))?);
-            }
-            "IN" | "CLASS1" if !has_class => has_class = true,
-            "CH" | "HS" | "CS" => return Err(Fault::new(first.at, "only class IN is served")),
-            _ => break,
-        }
-        tokens = rest;
-    }
-    Ok((ttl_s, tokens))
+/// The records of a file that may lack an SOA, as some hosters' exports do, and what the reader has to say about it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ZoneContents {
+    /// The SOA.
+    pub soa: Option<RrSet>,
+    /// All other RRsets, sorted by type.
+    pub names: BTreeMap<DnsName, Vec<RrSet>>,
+    /// Lines that were skipped or reinterpreted.
+    pub notes: Vec<Note>,
 }
 
-/// What must not stand at a name together with the rest of the zone.
-fn conflict(
-    apex: &DnsName,
-    owner: &DnsName,
-    sets: &[RrSet],
-    names: &BTreeMap<DnsName, Vec<RrSet>>,
-) -> Option<String> {
-    let has = |sets: &[RrSet], rtype| sets.iter().any(|set| set.rtype() == rtype);
-    if has(sets, Rtype::CNAME) && (sets.len() > 1 || owner == apex) {
-        return Some(format!(
-            "a CNAME cannot coexist with other records at `{owner}` (RFC 1034, 3.6.2)"
-        ));
+impl ZoneContents {
+    /// Reads a zone file. `includes` has the text of each file that `$INCLUDE` may name.
+    ///
+    /// # Errors
+    /// [`ZoneFileError`] for the first error.
+    pub fn read(
+        text: &str,
+        apex: &DnsName,
+        includes: &BTreeMap<String, String>,
+        rule: Rule<'_>,
+    ) -> Result<Self, ZoneFileError> {
+        reader::read(text, apex, includes, rule)
     }
-    if has(sets, Rtype::DNAME) && has(sets, Rtype::NS) && owner != apex {
-        return Some(format!(
-            "a DNAME cannot coexist with NS records at `{owner}` (RFC 6672, 2.3)"
-        ));
-    }
-    let mut above = owner.parent();
-    while let Some(name) = above.filter(|name| name.is_within(apex)) {
-        if names.get(&name).is_some_and(|sets| has(sets, Rtype::DNAME)) {
-            return Some(format!("`{owner}` is below the DNAME `{name}` (RFC 6672, 2.4)"));
+}
+
+/// The line and file name of each `$INCLUDE` before the first syntax error, which reading the zone reports.
+#[must_use]
+pub fn included_files(text: &str) -> Vec<(usize, String)> {
+    let (mut lexer, mut files) = (Lexer::new(text), Vec::new());
+    while let Ok(Some(entry)) = lexer.entry() {
+        if let [directive, file, ..] = entry.tokens.as_slice()
+            && directive.raw.eq_ignore_ascii_case("$INCLUDE")
+        {
+            files.push((entry.line, file.raw.to_owned()));
         }
-        above = name.parent();
     }
-    None
+    files
 }

@@ -5,6 +5,7 @@
 mod answers;
 mod common;
 mod differential;
+mod foreign_zonefiles;
 mod fuzz;
 mod guests;
 mod messages;

@@ -1,0 +1,431 @@
+//! Fields that only one or a few record types have.
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+};
+
+use time::{
+    OffsetDateTime, PrimitiveDateTime, format_description::BorrowedFormatItem, macros::format_description,
+};
+
+use super::{Names, Token, base64, decimal, hex, joined, put_string, quoted, unbase64, unhex};
+use crate::{name, rr::Rtype, text};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Special {
+    /// A DNSSEC algorithm's number or mnemonic.
+    Algorithm,
+    /// RFC 4034, 5.1.3.
+    DigestType,
+    /// RFC 4398, 2.1.
+    CertificateType,
+    /// RFC 9859, 2.1.
+    Scheme,
+    /// A record type.
+    Type,
+    /// RFC 4034, 3.2.
+    Time,
+    /// RFC 4034, 4.1.2.
+    Bitmap,
+    /// RFC 2535, 5.2.
+    NxtBitmap,
+    /// RFC 5155, 3.3.
+    Salt,
+    /// RFC 5155, 3.3.
+    HashedName,
+    OptionalBase64,
+    OptionalText,
+    /// Base64, or `-` for nothing.
+    DoaData,
+    /// RFC 7043.
+    Eui48,
+    Eui64,
+    /// RFC 6742, 2.3.
+    Locator,
+    /// RFC 1706, 7.
+    Nsap,
+    Atma,
+    /// Protocol and ports (RFC 1035, 3.4.2).
+    Services,
+    /// RFC 3123.
+    Prefixes,
+    /// Gateway type, algorithm and gateway (RFC 4025, 3.1).
+    Gateway,
+    /// D bit, type and relay (RFC 8777, 4.3).
+    AmtRelay,
+    /// RFC 8005, 6.
+    Hip,
+    /// RFC 2874, 3.1.3.
+    A6,
+}
+
+/// Mnemonics with their numbers.
+const ALGORITHMS: &str = "RSAMD5=1 DH=2 DSA=3 RSASHA1=5 NSEC3DSA=6 DSA-NSEC3-SHA1=6 NSEC3RSASHA1=7 RSASHA1-NSEC3-SHA1=7 \
+    RSASHA256=8 RSASHA512=10 ECCGOST=12 ECC-GOST=12 ECDSAP256SHA256=13 ECDSA256=13 ECDSAP384SHA384=14 ECDSA384=14 \
+    ED25519=15 ED448=16 SM2SM3=17 ECC-GOST12=23 INDIRECT=252 PRIVATEDNS=253 PRIVATEOID=254";
+const DIGEST_TYPES: &str = "SHA-1=1 SHA1=1 SHA-256=2 SHA256=2 GOST=3 SHA-384=4 SHA384=4";
+const CERTIFICATE_TYPES: &str =
+    "PKIX=1 SPKI=2 PGP=3 IPKIX=4 ISPKI=5 IPGP=6 ACPKIX=7 IACPKIX=8 URI=253 OID=254";
+const SCHEMES: &str = "NOTIFY=1";
+const PROTOCOLS: &str = "icmp=1 tcp=6 udp=17";
+const SERVICES: &str = "echo=7 discard=9 systat=11 daytime=13 netstat=15 qotd=17 chargen=19 ftp-data=20 ftp=21 ssh=22 \
+    telnet=23 smtp=25 time=37 whois=43 domain=53 bootps=67 bootpc=68 tftp=69 gopher=70 finger=79 http=80 www=80 \
+    kerberos=88 pop3=110 sunrpc=111 auth=113 nntp=119 ntp=123 imap=143 snmp=161 ldap=389 https=443 submission=587 \
+    imaps=993 pop3s=995";
+const BASE32_HEX: u32 = 32;
+const TIME: &[BorrowedFormatItem<'_>] = format_description!("[year][month][day][hour][minute][second]");
+
+type Words<'w, 't> = &'w [Token<'t>];
+
+fn token<'w, 't>(words: &mut Words<'w, 't>) -> Option<&'w Token<'t>> {
+    words.split_off_first()
+}
+
+fn word<'t>(words: &mut Words<'_, 't>) -> Option<&'t str> {
+    Some(token(words)?.raw)
+}
+
+/// A number, or a mnemonic of the table.
+fn code<T: std::str::FromStr>(table: &str, word: &str) -> Option<T> {
+    let mut entries = table.split(' ').filter_map(|entry| entry.split_once('='));
+    let named = entries.find(|(mnemonic, _)| mnemonic.eq_ignore_ascii_case(word));
+    decimal(named.map_or(word, |(_, number)| number))
+}
+
+fn take<'d>(data: &mut &'d [u8], length: usize) -> Option<&'d [u8]> {
+    data.split_off(..length)
+}
+
+fn array<const N: usize>(data: &mut &[u8]) -> Option<[u8; N]> {
+    take(data, N)?.try_into().ok()
+}
+
+fn byte(data: &mut &[u8]) -> Option<u8> {
+    data.split_off_first().copied()
+}
+
+fn string<'d>(data: &mut &'d [u8]) -> Option<&'d [u8]> {
+    let length = byte(data)?;
+    take(data, length.into())
+}
+
+fn show_name(data: &mut &[u8]) -> Option<String> {
+    Some(name::show(take(data, name::wire_len(data)?)?))
+}
+
+impl Special {
+    /// Consumes the field's words and appends its wire form.
+    pub(super) fn parse(self, words: &mut Words<'_, '_>, names: Names<'_>, wire: &mut Vec<u8>) -> Option<()> {
+        use std::mem::take as all;
+        let rtype = |word: &str| {
+            text::parse_type(word)
+                .ok()
+                .map(|rtype| rtype.0)
+                .or_else(|| decimal(word))
+        };
+        match self {
+            Self::Algorithm => wire.push(code(ALGORITHMS, word(words)?)?),
+            Self::DigestType => wire.push(code(DIGEST_TYPES, word(words)?)?),
+            Self::Scheme => wire.push(code(SCHEMES, word(words)?)?),
+            Self::CertificateType => wire.extend(code::<u16>(CERTIFICATE_TYPES, word(words)?)?.to_be_bytes()),
+            Self::Type => wire.extend(rtype(word(words)?)?.to_be_bytes()),
+            Self::Time => wire.extend(parse_time(word(words)?)?.to_be_bytes()),
+            Self::Bitmap => {
+                let mut windows: BTreeMap<u8, Vec<u8>> = BTreeMap::new();
+                for token in all(words) {
+                    let [window, bit] = rtype(token.raw)?.to_be_bytes();
+                    set_bit(windows.entry(window).or_default(), bit.into());
+                }
+                for (window, bits) in windows {
+                    wire.push(window);
+                    put_string(&bits, wire)?;
+                }
+            }
+            Self::NxtBitmap => wire.extend(bitmap(all(words), &rtype)?),
+            Self::Services => {
+                wire.push(code(PROTOCOLS, word(words)?)?);
+                wire.extend(bitmap(all(words), &|word| code(SERVICES, word))?);
+            }
+            Self::Salt => match word(words)? {
+                "-" => wire.push(0),
+                salt => put_string(&unhex(salt.as_bytes())?, wire)?,
+            },
+            Self::HashedName => {
+                let digits = word(words)?
+                    .chars()
+                    .map(|digit| u8::try_from(digit.to_digit(BASE32_HEX)?).ok());
+                put_string(&regroup(&digits.collect::<Option<Vec<u8>>>()?, 5, 8).0, wire)?;
+            }
+            Self::DoaData if matches!(**words, [Token { raw: "-", .. }]) => *words = &[],
+            Self::OptionalBase64 | Self::DoaData => wire.extend(unbase64(&joined(all(words)))?),
+            Self::OptionalText => token(words).map_or(Some(()), |text| put_string(&text.bytes, wire))?,
+            Self::Eui48 => wire.extend(parse_groups(word(words)?, '-', 6, 2)?),
+            Self::Eui64 => wire.extend(parse_groups(word(words)?, '-', 8, 2)?),
+            Self::Locator => wire.extend(parse_groups(word(words)?, ':', 4, 4)?),
+            Self::Nsap => {
+                let digits = word(words)?.to_ascii_lowercase().replace('.', "");
+                wire.extend(unhex(digits.strip_prefix("0x")?.as_bytes())?);
+            }
+            Self::Atma => parse_atma(&word(words)?.replace('.', ""), wire)?,
+            Self::Prefixes => all(words)
+                .iter()
+                .try_for_each(|token| parse_prefix(token.raw, wire))?,
+            Self::Gateway => {
+                let kind = decimal(word(words)?)?;
+                wire.extend([kind, decimal(word(words)?)?]);
+                parse_gateway(kind, token(words)?, names, wire)?;
+            }
+            Self::AmtRelay => {
+                let optional = decimal::<u8>(word(words)?).filter(|bit| *bit <= 1)?;
+                let kind = decimal(word(words)?)?;
+                wire.push(optional << 7 | kind);
+                // BIND omits the `.` of type 0.
+                if kind != 0 || !words.is_empty() {
+                    parse_gateway(kind, token(words)?, names, wire)?;
+                }
+            }
+            Self::Hip => parse_hip(words, names, wire)?,
+            Self::A6 => parse_a6(words, names, wire)?,
+        }
+        Some(())
+    }
+
+    /// Consumes the field's bytes and appends its words. The caller checks that they read back.
+    pub(super) fn show(self, data: &mut &[u8], words: &mut Vec<String>) -> Option<()> {
+        use std::mem::take as all;
+        let rtype = |number| text::show_type(Rtype(number));
+        match self {
+            Self::Algorithm | Self::DigestType | Self::Scheme => words.push(byte(data)?.to_string()),
+            Self::CertificateType => words.push(u16::from_be_bytes(array(data)?).to_string()),
+            Self::Type => words.push(rtype(u16::from_be_bytes(array(data)?))),
+            Self::Time => {
+                let time = OffsetDateTime::from_unix_timestamp(u32::from_be_bytes(array(data)?).into());
+                words.push(time.ok()?.format(TIME).ok()?);
+            }
+            Self::Bitmap => {
+                while let Some(window) = byte(data) {
+                    words.extend(set_bits(string(data)?).map(|bit| rtype(u16::from(window) << 8 | bit)));
+                }
+            }
+            Self::NxtBitmap => words.extend(set_bits(all(data)).map(rtype)),
+            Self::Services => {
+                words.push(byte(data)?.to_string());
+                words.extend(set_bits(all(data)).map(|port| port.to_string()));
+            }
+            Self::Salt => words.push(match string(data)? {
+                [] => "-".to_owned(),
+                salt => hex(salt),
+            }),
+            Self::HashedName => {
+                let (mut digits, last) = regroup(string(data)?, 8, 5);
+                digits.extend(last);
+                let digit = |value: u8| char::from_digit(value.into(), BASE32_HEX);
+                words.push(digits.into_iter().map(digit).collect::<Option<String>>()?);
+            }
+            Self::DoaData if data.is_empty() => words.push("-".to_owned()),
+            Self::OptionalBase64 | Self::OptionalText if data.is_empty() => {}
+            Self::OptionalBase64 | Self::DoaData => words.push(base64(all(data))),
+            Self::OptionalText => words.push(quoted(string(data)?)),
+            Self::Eui48 | Self::Eui64 => words.push(Vec::from_iter(all(data).chunks(1).map(hex)).join("-")),
+            Self::Locator => words.push(Vec::from_iter(all(data).chunks(2).map(hex)).join(":")),
+            Self::Nsap => words.push(format!("0x{}", hex(all(data)))),
+            Self::Atma => words.push(match byte(data)? {
+                0 => hex(all(data)),
+                _ => format!("+{}", String::from_utf8_lossy(all(data))),
+            }),
+            Self::Prefixes => {
+                while !data.is_empty() {
+                    words.push(show_prefix(data)?);
+                }
+            }
+            Self::Gateway => {
+                let [kind, algorithm] = array(data)?;
+                words.extend([kind.to_string(), algorithm.to_string(), show_gateway(kind, data)?]);
+            }
+            Self::AmtRelay => {
+                let (optional, kind) = byte(data).map(|both| (both >> 7, both & 127))?;
+                words.extend([optional.to_string(), kind.to_string(), show_gateway(kind, data)?]);
+            }
+            Self::Hip => show_hip(data, words)?,
+            Self::A6 => show_a6(data, words)?,
+        }
+        Some(())
+    }
+}
+
+fn parse_time(word: &str) -> Option<u32> {
+    if word.len() != "YYYYMMDDHHmmSS".len() {
+        return decimal(word);
+    }
+    let seconds = PrimitiveDateTime::parse(word, TIME)
+        .ok()?
+        .assume_utc()
+        .unix_timestamp();
+    // Serial number arithmetic (RFC 4034, 3.1.5).
+    u32::try_from(seconds.rem_euclid(1 << 32)).ok()
+}
+
+fn set_bit(bits: &mut Vec<u8>, bit: u16) {
+    let index = usize::from(bit / 8);
+    bits.resize(bits.len().max(index + 1), 0);
+    bits[index] |= 0x80 >> (bit % 8);
+}
+
+fn bitmap(words: Words<'_, '_>, number: &dyn Fn(&str) -> Option<u16>) -> Option<Vec<u8>> {
+    let mut bits = Vec::new();
+    for token in words {
+        set_bit(&mut bits, number(token.raw)?);
+    }
+    Some(bits)
+}
+
+fn set_bits(bits: &[u8]) -> impl Iterator<Item = u16> {
+    let each = bits
+        .iter()
+        .flat_map(|byte| (0..8).map(move |bit| byte & (0x80 >> bit) != 0));
+    each.zip(0..=u16::MAX)
+        .filter_map(|(is_set, bit)| is_set.then_some(bit))
+}
+
+/// Regroups digits of `from` bits into digits of `to` bits; the second result holds the remaining bits, padded.
+fn regroup(digits: &[u8], from: u32, to: u32) -> (Vec<u8>, Option<u8>) {
+    let (mut whole, mut pending, mut bits) = (Vec::new(), 0_u32, 0);
+    let low = |value: u32| (value & ((1 << to) - 1)).to_le_bytes()[0];
+    for digit in digits {
+        pending = pending << from | u32::from(*digit);
+        bits += from;
+        while bits >= to {
+            bits -= to;
+            whole.push(low(pending >> bits));
+        }
+    }
+    (whole, (bits > 0).then(|| low(pending << (to - bits))))
+}
+
+/// `count` groups of up to `width` hexadecimal digits.
+fn parse_groups(word: &str, separator: char, count: usize, width: usize) -> Option<Vec<u8>> {
+    let groups: Vec<&str> = word.split(separator).collect();
+    let is_valid = groups.len() == count && groups.iter().all(|group| (1..=width).contains(&group.len()));
+    let digits: String = groups.iter().map(|group| format!("{group:0>width$}")).collect();
+    unhex(digits.as_bytes()).filter(|_| is_valid)
+}
+
+fn parse_atma(word: &str, wire: &mut Vec<u8>) -> Option<()> {
+    let (format, address) = match word.strip_prefix('+') {
+        Some(e164) => (
+            1,
+            e164.bytes()
+                .all(|digit| digit.is_ascii_digit())
+                .then(|| e164.into())?,
+        ),
+        None => (0, unhex(word.as_bytes())?),
+    };
+    wire.push(format);
+    wire.extend(&address);
+    (!address.is_empty()).then_some(())
+}
+
+fn parse_prefix(word: &str, wire: &mut Vec<u8>) -> Option<()> {
+    let (negation, word) = word.strip_prefix('!').map_or((0, word), |rest| (0x80, rest));
+    let (family, network) = word.split_once(':')?;
+    let (address, length) = network.split_once('/')?;
+    let (family, mut octets) = match (family, address.parse().ok()?) {
+        ("1", IpAddr::V4(address)) => (1, address.octets().to_vec()),
+        ("2", IpAddr::V6(address)) => (2, address.octets().to_vec()),
+        _ => return None,
+    };
+    let length = decimal::<u8>(length).filter(|length| usize::from(*length) <= octets.len() * 8)?;
+    while octets.last() == Some(&0) {
+        octets.pop();
+    }
+    wire.extend([0, family, length, negation | u8::try_from(octets.len()).ok()?]);
+    wire.extend(octets);
+    Some(())
+}
+
+fn show_prefix(data: &mut &[u8]) -> Option<String> {
+    let [_, family, length, flags] = array(data)?;
+    let mut octets = take(data, usize::from(flags & 127))?.to_vec();
+    octets.resize(16, 0);
+    let negation = if flags & 0x80 == 0 { "" } else { "!" };
+    // Families 1 and 2 are numbered like the gateway types.
+    let address = show_gateway(family, &mut octets.as_slice())?;
+    Some(format!("{negation}{family}:{address}/{length}"))
+}
+
+fn parse_gateway(kind: u8, token: &Token<'_>, names: Names<'_>, wire: &mut Vec<u8>) -> Option<()> {
+    match kind {
+        0 if token.raw == "." => {}
+        1 => wire.extend(token.raw.parse::<Ipv4Addr>().ok()?.octets()),
+        2 => wire.extend(token.raw.parse::<Ipv6Addr>().ok()?.octets()),
+        3 => wire.extend(names.read(token).ok()?),
+        _ => return None,
+    }
+    Some(())
+}
+
+fn show_gateway(kind: u8, data: &mut &[u8]) -> Option<String> {
+    match kind {
+        0 => Some(".".to_owned()),
+        1 => Some(Ipv4Addr::from(array::<4>(data)?).to_string()),
+        2 => Some(Ipv6Addr::from(array::<16>(data)?).to_string()),
+        3 => show_name(data),
+        _ => None,
+    }
+}
+
+fn parse_hip(words: &mut Words<'_, '_>, names: Names<'_>, wire: &mut Vec<u8>) -> Option<()> {
+    let algorithm = decimal(word(words)?)?;
+    let (tag, key) = (
+        unhex(word(words)?.as_bytes())?,
+        unbase64(word(words)?.as_bytes())?,
+    );
+    wire.extend([u8::try_from(tag.len()).ok()?, algorithm]);
+    wire.extend(u16::try_from(key.len()).ok()?.to_be_bytes());
+    wire.extend([tag, key].concat());
+    while let Some(server) = token(words) {
+        wire.extend(names.read(server).ok()?);
+    }
+    Some(())
+}
+
+fn show_hip(data: &mut &[u8], words: &mut Vec<String>) -> Option<()> {
+    let [tag_length, algorithm] = array(data)?;
+    let key_length = u16::from_be_bytes(array(data)?);
+    words.push(algorithm.to_string());
+    words.push(hex(take(data, tag_length.into())?));
+    words.push(base64(take(data, key_length.into())?));
+    while !data.is_empty() {
+        words.push(show_name(data)?);
+    }
+    Some(())
+}
+
+fn parse_a6(words: &mut Words<'_, '_>, names: Names<'_>, wire: &mut Vec<u8>) -> Option<()> {
+    let length = decimal::<u8>(word(words)?).filter(|length| *length <= 128)?;
+    wire.push(length);
+    if length < 128 {
+        let suffix = word(words)?.parse::<Ipv6Addr>().ok()?.to_bits() & (u128::MAX >> length);
+        wire.extend(suffix.to_be_bytes().get(usize::from(length / 8)..)?);
+    }
+    if length > 0 {
+        wire.extend(names.read(token(words)?).ok()?);
+    }
+    Some(())
+}
+
+fn show_a6(data: &mut &[u8], words: &mut Vec<String>) -> Option<()> {
+    let length = byte(data)?;
+    words.push(length.to_string());
+    if length < 128 {
+        let mut octets = [0; 16];
+        let suffix = octets.get_mut(usize::from(length / 8)..)?;
+        suffix.copy_from_slice(take(data, suffix.len())?);
+        words.push(Ipv6Addr::from(octets).to_string());
+    }
+    if length > 0 {
+        words.push(show_name(data)?);
+    }
+    Some(())
+}

@@ -1,0 +1,101 @@
+//! Domain names as zone files spell them.
+
+use std::{borrow::Cow, cell::Cell};
+
+use crate::{
+    form::Token,
+    name::{self, DnsName},
+};
+
+const TRAILING_AT: &str = "a name ends in `.@`, which was read as the origin";
+const INTERNATIONAL: &str = "an internationalized name was converted to its ASCII form (`xn--`)";
+const NOT_ASCII: &str = "a name has bytes that are not ASCII; browsers query the `xn--` form instead";
+const MISSING_DOT: &str = "a name lacks its trailing dot, and was read as fully qualified";
+const DOUBLED: &str =
+    "a name without a trailing dot ends in the zone's name, so the origin was appended to it";
+
+pub(super) struct NameReader<'t> {
+    pub(super) apex: &'t DnsName,
+    pub(super) origin: DnsName,
+    /// The SOA's owner was the zone's name without its dot, so the file's author omits dots.
+    pub(super) omits_dots: bool,
+    /// About the names read since it was last taken.
+    pub(super) warning: Cell<Option<&'static str>>,
+}
+
+impl NameReader<'_> {
+    /// Whether the text ends in the zone's name but not in a dot.
+    pub(super) fn lacks_dot(&self, text: &str) -> bool {
+        // The first test only saves the parsing.
+        let last = text.rsplit('.').next().unwrap_or_default().as_bytes();
+        self.apex
+            .labels()
+            .last()
+            .is_some_and(|label| label.eq_ignore_ascii_case(last))
+            && text
+                .parse::<DnsName>()
+                .is_ok_and(|name| name.is_within(self.apex))
+    }
+
+    /// The wire form, with letters as they are.
+    pub(super) fn wire(&self, token: &Token<'_>) -> Result<Vec<u8>, String> {
+        let mut text = token.raw;
+        if text == "@" {
+            return Ok(self.origin.wire().to_vec());
+        }
+        // GoDaddy writes `_sip._tls.@`.
+        if let Some(relative) = text.strip_suffix(".@").filter(|rest| !rest.ends_with('\\')) {
+            self.warning.set(Some(TRAILING_AT));
+            text = relative;
+        }
+        let text = self.to_ascii(text)?;
+        let mut origin = self.origin.wire();
+        if origin != [0] && self.lacks_dot(&text) {
+            self.warning
+                .set(Some(if self.omits_dots { MISSING_DOT } else { DOUBLED }));
+            if self.omits_dots {
+                origin = &[0];
+            }
+        }
+        let wire = name::read(&text, origin).map_err(|error| error.to_string())?;
+        if token.bytes.iter().any(|byte| !byte.is_ascii())
+            && text.is_ascii()
+            && text == token.raw
+            && !is_service(&text)
+        {
+            self.warning.set(Some(NOT_ASCII));
+        }
+        Ok(wire)
+    }
+
+    /// As [`Self::wire`], for a name in a record's data, which may be outside the zone.
+    pub(super) fn target(&self, token: &Token<'_>) -> Result<Vec<u8>, String> {
+        let is_dotted = token.raw.contains('.') && !token.raw.ends_with(['.', '@']);
+        if self.omits_dots && is_dotted && !self.lacks_dot(token.raw) {
+            return Err(format!(
+                "`{:.80}` is ambiguous, because this file writes the zone's name without a trailing dot; write it in \
+                 full, with the dot",
+                token.raw
+            ));
+        }
+        self.wire(token)
+    }
+
+    fn to_ascii<'n>(&self, text: &'n str) -> Result<Cow<'n, str>, String> {
+        if text.is_ascii() || is_service(text) {
+            return Ok(text.into());
+        }
+        self.warning.set(Some(INTERNATIONAL));
+        let ascii = idna::domain_to_ascii(text).ok().filter(|_| !text.contains('\\'));
+        ascii.map(Cow::Owned).ok_or_else(|| {
+            "this is not a valid internationalized name; write its `xn--` form, or each byte as `\\` and three digits".to_owned()
+        })
+    }
+}
+
+/// Instance names of DNS-SD are UTF-8 on the wire (RFC 6763, 4.1.1).
+fn is_service(text: &str) -> bool {
+    let mut labels = text.split('.');
+    let instance = labels.next().unwrap_or_default();
+    !instance.starts_with('_') && labels.any(|label| label == "_tcp" || label == "_udp")
+}

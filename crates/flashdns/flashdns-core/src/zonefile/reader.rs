@@ -1,0 +1,441 @@
+//! Interprets the entries of a zone file: directives, owners, TTLs, and the habits of other programs' exports.
+
+use std::{cell::Cell, collections::BTreeMap};
+
+use super::{
+    Admission, Fault, NoteKind, Rule, ZoneContents, ZoneFileError, generate,
+    names::NameReader,
+    notes::Notes,
+    sets::{Collector, Position, Source},
+};
+use crate::{
+    form::{self, Names, Token},
+    lexer::{Entry, FOREIGN_COMMENT, Lexer},
+    limits::MAX_ZONE_TEXT,
+    name::DnsName,
+    rr::Rtype,
+    text,
+};
+
+/// Records of a file, skipped ones included: a million, signed.
+const MAX_RECORDS: usize = 5_000_000;
+/// Records that the `$GENERATE` lines of a file may produce.
+const MAX_GENERATED: usize = 1_000_000;
+const MAX_INCLUDE_DEPTH: usize = 16;
+const MAX_INCLUSIONS: usize = 10_000;
+const MAX_TTL_S: u32 = i32::MAX.unsigned_abs();
+/// What Cloudflare serves for the TTL "automatic", which its exports write as 1.
+const CLOUDFLARE_AUTOMATIC_TTL_S: u32 = 300;
+const ZONEMD: Rtype = Rtype(63);
+
+pub(super) fn read(
+    text: &str,
+    apex: &DnsName,
+    includes: &BTreeMap<String, String>,
+    rule: Rule<'_>,
+) -> Result<ZoneContents, ZoneFileError> {
+    let source = Source { name: None, text };
+    if text.trim_start().starts_with("; <<>> DiG")
+        && let Some(at) = text.find("; Transfer failed")
+    {
+        let reason = "the transfer that wrote this file failed, so the zone is incomplete; repeat it";
+        return Err(source.locate(Fault::new(at, reason)));
+    }
+    let mut reader = Reader {
+        names: NameReader {
+            apex,
+            origin: apex.clone(),
+            omits_dots: false,
+            warning: Cell::new(None),
+        },
+        includes,
+        rule,
+        position: Position {
+            source,
+            line: 1,
+            at: 0,
+        },
+        owner: None,
+        default_ttl_s: None,
+        last_ttl_s: None,
+        has_export_header: text.lines().take(8).any(|line| line.starts_with(";; Exported:")),
+        used: Usage::default(),
+        sets: Collector::default(),
+        notes: Notes::default(),
+    };
+    reader.file(source, 0)?;
+    reader.sets.finish(apex, reader.notes)
+}
+
+/// Bounds the work that `$INCLUDE` and `$GENERATE` can multiply.
+#[derive(Default)]
+struct Usage {
+    bytes: usize,
+    records: usize,
+    generated: usize,
+    inclusions: usize,
+}
+
+fn charge(used: &mut usize, more: usize, limit: usize, what: &str, at: usize) -> Result<(), Fault> {
+    *used = used.saturating_add(more);
+    if *used > limit {
+        return Err(Fault::new(at, format!("a zone file has at most {limit} {what}")));
+    }
+    Ok(())
+}
+
+struct Reader<'t, 'r> {
+    names: NameReader<'t>,
+    includes: &'t BTreeMap<String, String>,
+    rule: Rule<'r>,
+    /// Of the current entry.
+    position: Position<'t>,
+    /// The name that a line without one continues.
+    owner: Option<DnsName>,
+    default_ttl_s: Option<u32>,
+    last_ttl_s: Option<u32>,
+    has_export_header: bool,
+    used: Usage,
+    sets: Collector<'t>,
+    notes: Notes<'t>,
+}
+
+fn is_word(token: &Token<'_>, words: &[&str]) -> bool {
+    words.iter().any(|word| token.raw.eq_ignore_ascii_case(word))
+}
+
+impl<'t> Reader<'t, '_> {
+    fn note(&mut self, kind: NoteKind, reason: &'static str) {
+        self.notes
+            .add(kind, self.position.source.name, self.position.line, reason);
+    }
+
+    fn skip(&mut self, reason: &'static str) -> Result<(), Fault> {
+        self.note(NoteKind::Skipped, reason);
+        Ok(())
+    }
+
+    fn file(&mut self, source: Source<'t>, depth: usize) -> Result<(), ZoneFileError> {
+        let locate = |fault| source.locate(fault);
+        charge(&mut self.used.bytes, source.text.len(), MAX_ZONE_TEXT, "bytes", 0).map_err(locate)?;
+        let mut lexer = Lexer::new(source.text);
+        while let Some(entry) = lexer.entry().map_err(locate)? {
+            let (line, at) = (entry.line, entry.at);
+            self.position = Position { source, line, at };
+            match entry.tokens.as_slice() {
+                [first, arguments @ ..] if is_word(first, &["$INCLUDE"]) => {
+                    let (included, origin) = self.include(first.at, arguments, depth).map_err(locate)?;
+                    // RFC 1035, 5.1. The default TTL is not restored, as in BIND.
+                    let outer = (
+                        std::mem::replace(&mut self.names.origin, origin),
+                        self.owner.clone(),
+                    );
+                    self.file(included, depth + 1)?;
+                    (self.names.origin, self.owner) = outer;
+                }
+                [first, arguments @ ..] if first.raw.starts_with('$') && !first.is_quoted => {
+                    self.directive(first, arguments).map_err(locate)?;
+                }
+                [first] if first.raw == FOREIGN_COMMENT => {
+                    self.note(
+                        NoteKind::Skipped,
+                        "the line was taken for a comment; comments start with `;`",
+                    );
+                }
+                _ => self.record(&entry).map_err(locate)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// The file that an `$INCLUDE` names, and its origin.
+    fn include(
+        &mut self,
+        at: usize,
+        arguments: &[Token<'_>],
+        depth: usize,
+    ) -> Result<(Source<'t>, DnsName), Fault> {
+        let (file, origin) = match arguments {
+            [file] => (file, self.names.origin.clone()),
+            [file, origin] => (file, self.name(origin)?),
+            _ => {
+                return Err(Fault::new(
+                    at,
+                    "write `$INCLUDE`, a file name and perhaps an origin",
+                ));
+            }
+        };
+        let reason = "`$INCLUDE` is not supported for a file that was not uploaded; import with `hearth dns zone import`";
+        let (name, text) = self
+            .includes
+            .get_key_value(file.raw)
+            .ok_or_else(|| Fault::new(at, reason))?;
+        if depth >= MAX_INCLUDE_DEPTH {
+            let reason = format!(
+                "`$INCLUDE` is nested more than {MAX_INCLUDE_DEPTH} deep; does `{name}` include itself?"
+            );
+            return Err(Fault::new(at, reason));
+        }
+        charge(&mut self.used.inclusions, 1, MAX_INCLUSIONS, "inclusions", at)?;
+        Ok((
+            Source {
+                name: Some(name),
+                text,
+            },
+            origin,
+        ))
+    }
+
+    fn directive(&mut self, first: &Token<'_>, arguments: &[Token<'_>]) -> Result<(), Fault> {
+        let fault = |reason: &str| Err(Fault::new(first.at, reason));
+        match (first.raw.to_ascii_uppercase().as_str(), arguments) {
+            ("$ORIGIN", [origin]) => {
+                // BIND would append the zone's name to itself and then refuse the SOA.
+                if self.owner.is_none() && origin.raw.parse().as_ref() == Ok(self.names.apex) {
+                    self.names.origin = self.names.apex.clone();
+                } else {
+                    self.names.origin = self.name(origin)?;
+                }
+            }
+            ("$TTL", [ttl]) => {
+                let reason = "write `$TTL` and seconds up to 2147483647, such as `$TTL 300` or `$TTL 1h`";
+                self.default_ttl_s = Some(self.ttl(ttl, reason)?);
+            }
+            ("$GENERATE", [range, owner, rest @ ..]) => self.generate(range, owner, rest)?,
+            ("$DATE", _) => self.note(NoteKind::Skipped, "`$DATE` applies only to cache dumps"),
+            ("$ORIGIN", _) => return fault("write `$ORIGIN` and one domain name"),
+            ("$TTL", _) => return fault("write `$TTL` and one number of seconds"),
+            ("$GENERATE", _) => return fault("write `$GENERATE`, a range, an owner, a type and its data"),
+            _ => {
+                return fault(
+                    "unknown directive; only `$ORIGIN`, `$TTL`, `$INCLUDE` and `$GENERATE` are supported",
+                );
+            }
+        }
+        Ok(())
+    }
+
+    fn generate(&mut self, range: &Token<'_>, owner: &Token<'_>, rest: &[Token<'_>]) -> Result<(), Fault> {
+        let reason = "write the range as `START-STOP` or `START-STOP/STEP`, ascending and up to 2147483647";
+        let at = self.position.at;
+        let values = generate::range(range.raw).ok_or_else(|| Fault::new(at, reason))?;
+        charge(
+            &mut self.used.generated,
+            values.len(),
+            MAX_GENERATED,
+            "generated records",
+            at,
+        )?;
+        let quoted = rest.iter().filter(|token| token.is_quoted).count();
+        let word = |token: &Token<'_>| match (token.is_quoted, quoted) {
+            (false, _) => token.raw.to_owned(),
+            // Quotes group the data of several words.
+            (true, 1) => token.raw.replace("\\\"", "\""),
+            (true, _) => format!("\"{}\"", token.raw),
+        };
+        let template = format!(
+            "{} {}",
+            owner.raw,
+            Vec::from_iter(rest.iter().map(word)).join(" ")
+        );
+        let outer = self.owner.take();
+        for value in values {
+            let line = generate::expand(&template, value).map_err(|reason| Fault::new(at, reason))?;
+            charge(&mut self.used.bytes, line.len(), MAX_ZONE_TEXT, "bytes", at)?;
+            let read = Lexer::new(&line).entry().and_then(|entry| {
+                entry.map_or(Ok(()), |mut entry| {
+                    entry.tokens.iter_mut().for_each(|token| token.at = at);
+                    self.record(&entry)
+                })
+            });
+            read.map_err(|fault| {
+                Fault::new(
+                    at,
+                    format!("in the generated record `{line:.80}`: {}", fault.reason),
+                )
+            })?;
+        }
+        self.owner = outer;
+        Ok(())
+    }
+
+    fn name(&mut self, token: &Token<'_>) -> Result<DnsName, Fault> {
+        if token.is_pair {
+            return Err(Fault::new(token.at, "there is no space before an opening quote"));
+        }
+        let name = self
+            .names
+            .wire(token)
+            .and_then(|wire| DnsName::from_wire(&wire).map_err(|error| error.to_string()));
+        self.note_names();
+        name.map_err(|error| Fault::new(token.at, format!("invalid name `{:.80}`: {error}", token.raw)))
+    }
+
+    fn note_names(&mut self) {
+        if let Some(reason) = self.names.warning.take() {
+            self.note(NoteKind::Warning, reason);
+        }
+    }
+
+    fn ttl(&mut self, token: &Token<'_>, hint: &str) -> Result<u32, Fault> {
+        Ok(
+            match form::period(token.raw).ok_or_else(|| Fault::new(token.at, hint))? {
+                // Only where BIND would refuse the file, so that both read the same in all others.
+                1 if self.names.omits_dots && self.has_export_header => {
+                    self.note(
+                        NoteKind::Warning,
+                        "Cloudflare's TTL 1 means automatic, and was read as 300",
+                    );
+                    CLOUDFLARE_AUTOMATIC_TTL_S
+                }
+                seconds @ ..=MAX_TTL_S => seconds,
+                _ => {
+                    self.note(
+                        NoteKind::Warning,
+                        "a TTL above 2147483647 was read as 0 (RFC 2181, 8)",
+                    );
+                    0
+                }
+            },
+        )
+    }
+
+    /// Consumes what precedes the type: TTL and class in either order, and the timestamp of Windows's scavenging.
+    fn ttl_and_class(&mut self, tokens: &mut &[Token<'_>]) -> Result<Option<u32>, Fault> {
+        let (mut ttl_s, mut has_class) = (None, false);
+        while let Some((first, rest)) = tokens.split_first() {
+            let is_aging = |prefix| first.raw.starts_with(prefix) && first.raw.ends_with(']');
+            if first.raw.starts_with(|first: char| first.is_ascii_digit()) && ttl_s.is_none() {
+                ttl_s = Some(self.ttl(first, "a time to live is seconds up to 2147483647")?);
+            } else if !has_class && is_word(first, &["IN", "CLASS1"]) {
+                has_class = true;
+            } else if is_word(first, &["CH", "HS", "CS"]) {
+                return Err(Fault::new(first.at, "only class IN is served"));
+            } else if is_aging("[AGE:") || is_aging("[Aging:") {
+                self.note(
+                    NoteKind::Warning,
+                    "Windows's aging timestamp was dropped; the record is permanent",
+                );
+            } else {
+                break;
+            }
+            *tokens = rest;
+        }
+        Ok(ttl_s)
+    }
+
+    fn owner(&mut self, entry: &Entry<'_>, tokens: &mut &[Token<'_>]) -> Result<DnsName, Fault> {
+        if !entry.is_indented
+            && let Some(first) = tokens.split_off_first()
+        {
+            // Cloudflare writes `example.com 3600 IN SOA`.
+            let is_soa = || {
+                tokens
+                    .iter()
+                    .take(3)
+                    .find(|token| !is_ttl_or_class(token))
+                    .is_some_and(|token| is_word(token, &["SOA"]))
+            };
+            if self.names.origin != DnsName::root() && self.names.lacks_dot(first.raw) && is_soa() {
+                self.names.omits_dots = true;
+            }
+            self.owner = Some(self.name(first)?);
+        }
+        let missing = || Fault::new(entry.at, "the first record must name its owner");
+        self.owner.clone().ok_or_else(missing)
+    }
+
+    fn record(&mut self, entry: &Entry<'_>) -> Result<(), Fault> {
+        charge(&mut self.used.records, 1, MAX_RECORDS, "records", entry.at)?;
+        let mut tokens = entry.tokens.as_slice();
+        let owner = self.owner(entry, &mut tokens)?;
+        let ttl_s = self.ttl_and_class(&mut tokens)?;
+        self.last_ttl_s = ttl_s.or(self.last_ttl_s);
+        let (first, rtype, data) = match tokens {
+            [] => return Err(Fault::new(entry.end, "a type and its data are missing")),
+            [class, tsig, ..] if is_word(class, &["ANY"]) && is_word(tsig, &["TSIG"]) => {
+                return self.skip("TSIG signs a transfer and is not part of the zone");
+            }
+            [first, ..] if is_word(first, &["WINS", "WINSR", "WINS-R"]) => {
+                return self.skip("WINS lookups work only in Windows's DNS server");
+            }
+            // cli53 writes `AWS ALIAS TYPE TARGET ZONE-ID HEALTH`.
+            [first, alias, of, data @ ..] if is_word(first, &["AWS"]) && is_word(alias, &["ALIAS"]) => {
+                if !is_word(of, &["A", "AAAA"]) {
+                    return self.skip("only Route 53 aliases of type A or AAAA can become ALIAS records");
+                }
+                self.note(NoteKind::Warning, "a Route 53 alias was read as an ALIAS record");
+                (first, Rtype::ALIAS, data.get(..1).unwrap_or_default())
+            }
+            [first, data @ ..] if is_word(first, &["ANAME"]) => (first, Rtype::ALIAS, data),
+            [first, data @ ..] => {
+                let rtype =
+                    text::parse_type(first.raw).map_err(|error| Fault::new(first.at, error.to_string()))?;
+                (first, rtype, data)
+            }
+        };
+        let apex = self.names.apex;
+        if rtype == Rtype::SOA && owner != *apex {
+            return Err(Fault::new(
+                first.at,
+                format!("the SOA is at `{owner}`, but the zone is `{apex}`"),
+            ));
+        }
+        if !owner.is_within(apex) {
+            return self.skip("the name is outside the zone");
+        }
+        let admission = (self.rule)(&owner, rtype);
+        if let Admission::Refuse(reason) = admission {
+            return Err(Fault::new(first.at, reason));
+        }
+        let rdata =
+            form::parse(rtype, data, Names::With(&|token| self.names.target(token))).map_err(|wrong| {
+                let token = wrong.token.and_then(|token| data.get(token));
+                Fault::new(token.map_or(entry.end, |token| token.at), wrong.reason)
+            })?;
+        self.note_names();
+        let reason = "there is no time to live: write it, or `$TTL` at the start of the file";
+        let ttl_s = ttl_s
+            .or_else(|| self.implied_ttl_s(rtype, &rdata))
+            .ok_or_else(|| Fault::new(first.at, reason))?;
+        if let Admission::Skip(reason) = admission {
+            return self.skip(reason);
+        }
+        self.keep(owner, rtype, ttl_s, rdata, first.at);
+        Ok(())
+    }
+
+    /// BIND's rule: `$TTL`, else the last TTL that was written. An SOA with neither makes its minimum the `$TTL`.
+    fn implied_ttl_s(&mut self, rtype: Rtype, rdata: &[u8]) -> Option<u32> {
+        if rtype == Rtype::SOA && self.default_ttl_s.or(self.last_ttl_s).is_none() {
+            let minimum = u32::from_be_bytes(*rdata.last_chunk()?);
+            self.default_ttl_s = Some(if minimum > MAX_TTL_S { 0 } else { minimum });
+        }
+        self.default_ttl_s.or(self.last_ttl_s)
+    }
+
+    fn keep(&mut self, owner: DnsName, rtype: Rtype, ttl_s: u32, rdata: Vec<u8>, at: usize) {
+        let position = Position { at, ..self.position };
+        let (ttl_s, differs) = self.sets.add(owner, rtype, ttl_s, rdata, position);
+        // The signatures of one name cover different RRsets.
+        if rtype != Rtype::RRSIG {
+            self.last_ttl_s = Some(ttl_s);
+            if differs {
+                self.note(
+                    NoteKind::Warning,
+                    "the records of one name and type have different TTLs; one applies to all",
+                );
+            }
+        }
+        if rtype == ZONEMD {
+            self.note(
+                NoteKind::Warning,
+                "ZONEMD is not recomputed; delete it before the zone changes",
+            );
+        }
+    }
+}
+
+fn is_ttl_or_class(token: &Token<'_>) -> bool {
+    form::period(token.raw).is_some() || is_word(token, &["IN"])
+}

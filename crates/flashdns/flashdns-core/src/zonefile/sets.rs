@@ -1,0 +1,137 @@
+//! Collects a file's records into RRsets, and checks the rules that concern several records.
+
+use std::collections::BTreeMap;
+
+use super::{Fault, NoteKind, ZoneContents, ZoneFileError, notes::Notes};
+use crate::{
+    name::DnsName,
+    rr::{RrSet, Rtype},
+    text,
+};
+
+/// A file's name, unless it is the main file, and its text.
+#[derive(Clone, Copy)]
+pub(super) struct Source<'t> {
+    pub(super) name: Option<&'t str>,
+    pub(super) text: &'t str,
+}
+
+impl Source<'_> {
+    pub(super) fn locate(&self, fault: Fault) -> ZoneFileError {
+        fault.locate(self.name, self.text)
+    }
+}
+
+/// Where a record was written.
+#[derive(Clone, Copy)]
+pub(super) struct Position<'t> {
+    pub(super) source: Source<'t>,
+    pub(super) line: usize,
+    pub(super) at: usize,
+}
+
+impl Position<'_> {
+    fn error(&self, reason: String) -> ZoneFileError {
+        self.source.locate(Fault::new(self.at, reason))
+    }
+}
+
+struct PartialSet<'t> {
+    ttl_s: u32,
+    rdatas: Vec<Box<[u8]>>,
+    first: Position<'t>,
+    /// The run of lines with one owner that set the TTL.
+    run: usize,
+}
+
+#[derive(Default)]
+pub(super) struct Collector<'t> {
+    sets: BTreeMap<(DnsName, Rtype), PartialSet<'t>>,
+    last_owner: Option<DnsName>,
+    run: usize,
+}
+
+impl<'t> Collector<'t> {
+    /// Adds a record; returns its RRset's TTL, and whether the TTLs differed. An RRset has one TTL (RFC 2181, 5.2). BIND takes
+    /// the first one in a run of lines with the same owner, and that of the last such run.
+    pub(super) fn add(
+        &mut self,
+        owner: DnsName,
+        rtype: Rtype,
+        ttl_s: u32,
+        rdata: Vec<u8>,
+        position: Position<'t>,
+    ) -> (u32, bool) {
+        if self.last_owner.as_ref() != Some(&owner) {
+            self.last_owner = Some(owner.clone());
+            self.run += 1;
+        }
+        let set = self.sets.entry((owner, rtype)).or_insert(PartialSet {
+            ttl_s,
+            rdatas: Vec::with_capacity(1),
+            first: position,
+            run: self.run,
+        });
+        let differs = set.ttl_s != ttl_s;
+        if set.run != self.run {
+            (set.ttl_s, set.run) = (ttl_s, self.run);
+        }
+        set.rdatas.push(rdata.into());
+        (set.ttl_s, differs)
+    }
+
+    pub(super) fn finish(self, apex: &DnsName, mut notes: Notes<'t>) -> Result<ZoneContents, ZoneFileError> {
+        let dnames = self.sets.keys().filter(|(_, rtype)| *rtype == Rtype::DNAME);
+        let dnames: Vec<DnsName> = dnames.map(|(owner, _)| owner.clone()).collect();
+        let (mut soa, mut names) = (None, BTreeMap::<DnsName, Vec<RrSet>>::new());
+        let mut previous: Option<(DnsName, Position<'t>)> = None;
+        for ((owner, rtype), partial) in self.sets {
+            let first = partial.first;
+            if !dnames.is_empty()
+                && std::iter::successors(owner.parent(), DnsName::parent)
+                    .any(|above| dnames.binary_search(&above).is_ok())
+            {
+                let reason = "the name is below a DNAME, which hides it (RFC 6672, 2.4)";
+                notes.add(NoteKind::Skipped, first.source.name, first.line, reason);
+                continue;
+            }
+            let set = RrSet::new(rtype, partial.ttl_s, partial.rdatas).map_err(|error| {
+                let shown = text::show_type(rtype);
+                first.error(format!(
+                    "the {shown} records of `{owner}` cannot be used: {error}"
+                ))
+            })?;
+            if rtype == Rtype::SOA {
+                soa = Some(set);
+                continue;
+            }
+            let start = match previous {
+                Some((ref name, position)) if *name == owner => position,
+                _ => previous.insert((owner.clone(), first)).1,
+            };
+            let sets = names.entry(owner.clone()).or_default();
+            sets.reserve_exact(1);
+            sets.push(set);
+            if let Some(reason) = conflict(apex, &owner, sets) {
+                return Err(start.error(reason));
+            }
+        }
+        let notes = notes.finish();
+        Ok(ZoneContents { soa, names, notes })
+    }
+}
+
+fn conflict(apex: &DnsName, owner: &DnsName, sets: &[RrSet]) -> Option<String> {
+    let has = |rtype| sets.binary_search_by_key(&rtype, RrSet::rtype).is_ok();
+    if has(Rtype::CNAME) {
+        // RFC 4035, 2.5.
+        let allowed = [Rtype::CNAME, Rtype::RRSIG, Rtype::NSEC];
+        if owner == apex || sets.iter().any(|set| !allowed.contains(&set.rtype())) {
+            return Some(format!(
+                "a CNAME cannot coexist with other records at `{owner}` (RFC 1034, 3.6.2)"
+            ));
+        }
+    }
+    (has(Rtype::DNAME) && has(Rtype::NS) && owner != apex)
+        .then(|| format!("a DNAME cannot coexist with NS records at `{owner}` (RFC 6672, 2.3)"))
+}

@@ -1,0 +1,218 @@
+//! Zone files as other programs write them. Those in `zonefiles/bind` must read as `named-compilezone` reads them; those in
+//! `zonefiles/other` are refused or misread by BIND, and must read as their authors meant them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use expect_test::expect_file;
+use flashdns_core::{
+    DnsName, Rtype, text,
+    zonefile::{Admission, ZoneContents, ZoneFile, decode, included_files},
+};
+use proptest::{collection::vec, prelude::*};
+
+fn directory(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/zonefiles")
+        .join(name)
+}
+
+fn files(name: &str) -> BTreeSet<PathBuf> {
+    let paths = directory(name)
+        .read_dir()
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    paths.filter(|path| path.extension().unwrap() == "zone").collect()
+}
+
+fn apex() -> DnsName {
+    "example.com".parse().unwrap()
+}
+
+fn read_with(bytes: &[u8], includes: &BTreeMap<String, String>) -> Result<ZoneContents, String> {
+    let text = decode(bytes).map_err(|error| error.to_string())?;
+    ZoneContents::read(&text, &apex(), includes, &mut |_, _| Admission::Keep)
+        .map_err(|error| error.to_string())
+}
+
+fn read(path: &Path) -> ZoneContents {
+    let bytes = std::fs::read(path).unwrap();
+    let includes = included_files(&decode(&bytes).unwrap())
+        .into_iter()
+        .map(|(_, name)| {
+            let text = std::fs::read_to_string(path.with_file_name(&name)).unwrap();
+            (name, text)
+        });
+    read_with(&bytes, &includes.collect()).unwrap_or_else(|error| panic!("{path:?}: {error}"))
+}
+
+fn written(contents: &ZoneContents) -> String {
+    ZoneFile::new(apex(), contents.soa.clone().unwrap(), contents.names.clone()).write()
+}
+
+/// Every record in RFC 3597's form, so that BIND, not our parser, says what the bytes mean.
+fn generic(contents: &ZoneContents) -> String {
+    let mut text = String::new();
+    let soa = (apex(), vec![contents.soa.clone().unwrap()]);
+    for (name, sets) in [(&soa.0, &soa.1)].into_iter().chain(&contents.names) {
+        for set in sets {
+            for rdata in set.rdatas() {
+                let data = text::show_rdata(Rtype(65_280), rdata);
+                writeln!(text, "{name} {} TYPE{} {data}", set.ttl_s(), set.rtype().0).unwrap();
+            }
+        }
+    }
+    text
+}
+
+fn compiled(file: &Path) -> BTreeSet<String> {
+    let output = Command::new("named-compilezone")
+        .args(["-i", "none", "-k", "ignore", "-o", "-", "example.com"])
+        .arg(file)
+        .current_dir(file.parent().unwrap())
+        .output()
+        .unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert!(
+        output.status.success(),
+        "{file:?}: {text}{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    let records = text.lines().filter(|line| !line.starts_with(';')).map(|line| {
+        let mut words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+        words[0].make_ascii_lowercase();
+        // A signature's TTL is that of the RRset that it covers; imports drop signatures.
+        if words[3] == "RRSIG" {
+            words.remove(1);
+        }
+        words.join(" ")
+    });
+    records.collect()
+}
+
+#[test]
+fn files_that_bind_loads_give_the_same_records() {
+    if Command::new("named-compilezone").arg("-v").output().is_err() {
+        return test_env::skip("named-compilezone is not installed (apt install bind9-utils)");
+    }
+    let scratch = tempfile::tempdir().unwrap();
+    let ours = scratch.path().join("zone");
+    for file in files("bind") {
+        let (contents, expected) = (read(&file), compiled(&file));
+        assert!(expected.len() >= 3, "{file:?}");
+        for text in [generic(&contents), written(&contents)] {
+            std::fs::write(&ours, &text).unwrap();
+            let found = compiled(&ours);
+            let different: Vec<_> = found.symmetric_difference(&expected).collect();
+            assert!(different.is_empty(), "{file:?}: {different:#?}");
+        }
+    }
+    let all_types = written(&read(&directory("bind").join("all-types.zone")));
+    assert_eq!(
+        all_types.matches("\\#").count(),
+        2,
+        "only NULL and UID have no text form:\n{all_types}"
+    );
+}
+
+#[test]
+fn other_files_give_what_their_authors_meant() {
+    let mut all = String::new();
+    for file in files("other") {
+        let contents = read(&file);
+        writeln!(all, "== {}", file.file_name().unwrap().display()).unwrap();
+        all += &written(&contents);
+        for note in contents.notes {
+            writeln!(all, "; {:?} {:?}: {}", note.kind, note.lines, note.reason).unwrap();
+        }
+    }
+    expect_file![directory("other.expected")].assert_eq(&all);
+}
+
+#[test]
+fn encodings_and_line_ends_do_not_matter() {
+    let text = "@ 60 SOA ns h 1 2 3 4 5\n; Büro\nt TXT \"é\"\n  A 192.0.2.1\n";
+    let utf16 = |text: &str, bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect();
+    let variants: [Vec<u8>; 9] = [
+        format!("\u{feff}{text}").into(),
+        text.replace("\nt", "\n\u{feff}t").into(),
+        (text.replace('\n', "\r\n") + "\x1a").into(),
+        text.replace('\n', "\r").into(),
+        text.replace(' ', "\u{a0}").into(),
+        utf16(text, u16::to_le_bytes),
+        utf16(text, u16::to_be_bytes),
+        utf16(&format!("\u{feff}{text}"), u16::to_le_bytes),
+        utf16(&format!("\u{feff}{text}"), u16::to_be_bytes),
+    ];
+    let read = |bytes: &[u8]| read_with(bytes, &BTreeMap::new()).unwrap();
+    for variant in variants {
+        assert_eq!(read(&variant), read(text.as_bytes()), "{variant:?}");
+    }
+    assert_eq!(
+        read(b"t 1 TXT \xfc \\\xfc \\\\\xfc"),
+        read(b"t 1 TXT \\252 \\252 \\\\\\252")
+    );
+}
+
+#[test]
+fn errors_name_the_file_and_the_cause() {
+    let includes = [("loop", "$INCLUDE loop\n"), ("bad", "\na 1 A x\n")];
+    let includes = includes
+        .map(|(name, text)| (name.to_owned(), text.to_owned()))
+        .into();
+    let cases: [(&[u8], &str); 10] = [
+        (b"$INCLUDE bad", "`bad`, line 2, column 7: unexpected `x`"),
+        (b"$INCLUDE loop", "does `loop` include itself?"),
+        (
+            b"$GENERATE 0-2000000000 a$ 1 A 192.0.2.1",
+            "at most 1000000 generated records",
+        ),
+        (
+            b"\n$GENERATE 255-256 a$ 1 A 192.0.2.$",
+            "line 2, column 1: in the generated record `a256 1 A 192.0.2.256`",
+        ),
+        (b"$GENERATE 1-2 a${0,999} 1 A 192.0.2.1", "width up to 255"),
+        (
+            b"example.org. 1 SOA a b 1 2 3 4 5",
+            "the SOA is at `example.org.`",
+        ),
+        (
+            b"example.com 1 SOA a. b. 1 2 3 4 5\nwww CNAME example.net",
+            "`example.net` is ambiguous",
+        ),
+        (
+            b"; <<>> DiG 9 <<>> axfr\n@ 1 SOA a b 1 2 3 4 5\n; Transfer failed.",
+            "the zone is incomplete",
+        ),
+        (b"\xff\xfea\0\n\0\0\xd8", "line 2, column 1: invalid UTF-16"),
+        ("t 1 TXT “a b”".as_bytes(), "typographic"),
+    ];
+    for (bytes, expected) in cases {
+        let error = read_with(bytes, &includes).unwrap_err();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        cases: 20_000,
+        rng_seed: prop::test_runner::RngSeed::Fixed(1),
+        ..ProptestConfig::default()
+    })]
+
+    #[test]
+    fn data_of_any_type_reads_back_from_a_file(
+        rtype in prop_oneof![7..=68u16, 99..=109u16, 256..=264u16],
+        rdata in vec(prop_oneof![4 => 0..4u8, 1 => any::<u8>()], 0..24),
+    ) {
+        if let Ok(set) = flashdns_core::RrSet::new(Rtype(rtype), 1, vec![rdata.clone().into()]) {
+            let line = format!("t 1 TYPE{rtype} {}", text::show_rdata(Rtype(rtype), &rdata));
+            let contents = read_with(line.as_bytes(), &BTreeMap::new());
+            prop_assert_eq!(contents.map(|contents| contents.names.into_values().next()), Ok(Some(vec![set])), "{}", line);
+        }
+    }
+}
