@@ -7,11 +7,14 @@ use std::cell::OnceCell;
 
 use crate::{
     answer::{Failed, Found, Responder, Step},
+    guest::Guest,
     limits::MAX_CNAME_CHAIN,
     message::{Section, rcode},
     name::DnsName,
     node::{self, Node, Set},
+    primary::Audience,
     rr::{RrSet, Rtype},
+    tree::Snapshot,
 };
 
 /// What is known of a name that is kept elsewhere, when an ALIAS leads there.
@@ -72,11 +75,13 @@ impl<'a> Responder<'_, 'a> {
             return None;
         }
         let alias = alias(node)?;
-        let (zone, guest) = (self.signs(step), self.guest);
+        let (zone, guest, snapshot) = (self.signs(step), self.guest, self.snapshot);
         // What a common name leads to was chosen by who keeps the common names, and is for all.
-        self.guest = guest.filter(|guest| !guest.is_common(step.lower()));
-        let found = self.lead(alias);
-        self.guest = guest;
+        let is_common =
+            |guest: &Guest| guest.is_common(step.lower()) || snapshot.common.contains_key(step.lower());
+        let seen_by = self.viewer.guest.filter(|_| !guest.is_some_and(is_common));
+        let found = self.lead(alias, seen_by);
+        (self.guest, self.snapshot) = (guest, snapshot);
         let result = match found {
             Ok(Some(set)) => self.put_set(Section::Answer, step.name, set, zone),
             Ok(None) => self.negative(step, Some(node)),
@@ -85,12 +90,27 @@ impl<'a> Responder<'_, 'a> {
         Some(Found::End(rcode::NOERROR, result))
     }
 
-    /// The addresses to which an ALIAS leads. `None`: there are none.
-    fn lead(&self, alias: Set<'a>) -> Result<Option<Set<'a>>, Failed> {
+    /// Switches to the tree that has the target of an ALIAS. Outside the zone `home`, the target is resolved as for a client
+    /// that uses this server as its resolver, so that no tenant can capture it by creating a zone.
+    fn enter(&mut self, target: &[u8], home: &'a Snapshot, guest: Option<&'a Guest>) {
+        let mut viewer = self.viewer;
+        let seen = self.main.primary_for(target, false, viewer);
+        viewer.audience = viewer.audience.max(Audience::Recursive);
+        let primary = seen
+            .filter(|zone| std::ptr::eq(&zone.tree, home))
+            .or_else(|| self.main.primary_for(target, false, viewer));
+        self.snapshot = primary.map_or(self.main, |zone| &zone.tree);
+        self.guest = guest.filter(|_| primary.is_none());
+    }
+
+    /// The addresses to which an ALIAS leads, as `guest` sees them. `None`: there are none.
+    fn lead(&mut self, alias: Set<'a>, guest: Option<&'a Guest>) -> Result<Option<Set<'a>>, Failed> {
+        let home = self.snapshot;
         let wanted = self.question.rtype;
         let (mut at, mut ttl_s) = (alias, alias.ttl_s);
         for _ in 0..MAX_CNAME_CHAIN {
             let Some(name) = at.rdatas().next() else { break };
+            self.enter(name, home, guest);
             let step = self.step(name).filter(|step| step.walk.cut.is_none());
             let node = match &step {
                 Some(step) if step.walk.redirect.is_some() => None,

@@ -6,7 +6,7 @@ use std::cell::OnceCell;
 use crate::{
     alias::Elsewhere,
     cookie::Cookies,
-    dnssec::{denial, whole::negative_ttl},
+    dnssec::{Denial, denial, presigned, whole::negative_ttl},
     guest::Guest,
     limits::{
         MAX_ADDITIONAL_LOOKUPS, MAX_CNAME_CHAIN, MAX_NAME, MAX_SIGNED_ADDITIONAL, MAX_TCP_REPLY,
@@ -14,6 +14,7 @@ use crate::{
     },
     message::{self, Edns, Flags, Question, Section, Writer, rcode},
     node::{Node, Set},
+    primary::Viewer,
     reverse,
     rr::{Rtype, target},
     tree::{Snapshot, Walk},
@@ -56,6 +57,8 @@ pub struct Ask<'c> {
     pub now_s: u64,
     /// The guest that asks; none: somebody else, who sees all but what stands in networks of their own.
     pub guest: Option<&'c Guest>,
+    /// The client may use this server as its resolver. Its queries with RD set see only approved primary zones.
+    pub may_recurse: bool,
     /// What is known where an ALIAS leads to a name that is kept elsewhere.
     pub elsewhere: Elsewhere<'c>,
 }
@@ -69,6 +72,7 @@ pub fn answer(snapshot: &Snapshot, query: &[u8], transport: Transport, out: &mut
         cookies: None,
         now_s: 0,
         guest: None,
+        may_recurse: false,
         elsewhere: Elsewhere::Unknown,
     };
     answer_to(snapshot, query, &ask, out).0
@@ -103,14 +107,21 @@ pub fn answer_to(snapshot: &Snapshot, query: &[u8], ask: &Ask<'_>, out: &mut Vec
     let writer = Writer::new(out, limit, id, flags, Some(question), edns)
         .with_cookie(cookie.map(|(sent, cookies)| cookies.make(sent)));
     let made = Made::default();
+    let viewer = Viewer::new(ask.guest, ask.may_recurse && flags.has(Flags::RD));
+    let primary = snapshot.primary_for(question.name, question.rtype == Rtype::DS, viewer);
     let mut responder = Responder {
-        snapshot,
+        main: snapshot,
+        viewer,
+        snapshot: primary.map_or(snapshot, |zone| &zone.tree),
+        expanded: Vec::new(),
+        proved: Vec::new(),
         question,
         writer,
         made: &made,
         dnssec_ok: edns.is_some_and(|edns| edns.dnssec_ok),
         now_s: ask.now_s,
-        guest: ask.guest,
+        // A primary zone is visible whole or not at all.
+        guest: ask.guest.filter(|_| primary.is_none()),
         elsewhere: ask.elsewhere,
     };
     let rcode = responder.respond(edns);
@@ -149,7 +160,14 @@ pub(crate) enum Failed {
 }
 
 pub(crate) struct Responder<'o, 'a> {
+    pub(crate) main: &'a Snapshot,
+    pub(crate) viewer: Viewer<'a>,
+    /// The tree that answers: the main one, or a primary zone's.
     pub(crate) snapshot: &'a Snapshot,
+    /// Names of a signed copy that were answered from a wildcard, and still need their proof.
+    pub(crate) expanded: Vec<&'a [u8]>,
+    /// Owners of the stored NSEC and NSEC3 records in the response.
+    pub(crate) proved: Vec<Node<'a>>,
     pub(crate) question: Question<'a>,
     pub(crate) writer: Writer<'o, 'a>,
     made: &'a Made,
@@ -205,7 +223,7 @@ impl<'a> Responder<'_, 'a> {
         }
         let start = self.writer.mark();
         let (rcode, done) = self.follow(edns.is_some_and(|edns| edns.compact_ok));
-        match done {
+        match done.and_then(|()| self.prove_expansions()) {
             Ok(()) => rcode,
             Err(Failed::Truncated) => {
                 self.writer.truncate();
@@ -245,7 +263,7 @@ impl<'a> Responder<'_, 'a> {
             zone = Some(step.zone);
             match self.at(&step) {
                 // RFC 9824, 3.1: the proof is one of a name without the type, and the code has to fit it.
-                Found::End(rcode::NXDOMAIN, result) if !compact_ok && self.signs(&step).is_some() => {
+                Found::End(rcode::NXDOMAIN, result) if !compact_ok && self.denies_compactly(&step) => {
                     return (rcode::NOERROR, result);
                 }
                 Found::End(rcode, result) => return (rcode, result),
@@ -254,6 +272,9 @@ impl<'a> Responder<'_, 'a> {
                         *seen = name;
                     }
                     name = target;
+                    if self.leaves_tree(name) {
+                        break;
+                    }
                 }
             }
             if seen.iter().any(|known| known.eq_ignore_ascii_case(name)) {
@@ -261,6 +282,12 @@ impl<'a> Responder<'_, 'a> {
             }
         }
         (rcode::NOERROR, Ok(()))
+    }
+
+    /// Whether the target of a CNAME is answered from another tree, such as that of a primary zone below this zone.
+    fn leaves_tree(&self, name: &[u8]) -> bool {
+        let primary = self.main.primary_for(name, false, self.viewer);
+        !std::ptr::eq(primary.map_or(self.main, |zone| &zone.tree), self.snapshot)
     }
 
     pub(crate) fn step(&self, name: &'a [u8]) -> Option<Step<'a>> {
@@ -281,6 +308,9 @@ impl<'a> Responder<'_, 'a> {
             };
         }
         let (zone, apex) = walk.zone?;
+        if !self.snapshot.presigned.is_empty() && walk.exact.is_some_and(presigned::is_hashed_owner) {
+            (walk.exact, walk.encloser) = (None, apex);
+        }
         let above = walk
             .parent
             .filter(|_| self.question.rtype == Rtype::DS && apex == 0);
@@ -318,7 +348,7 @@ impl<'a> Responder<'_, 'a> {
         let wanted = self.question.rtype;
         if let Some(alias) = node.set(Rtype::CNAME)
             && !matches!(wanted, Rtype::CNAME | Rtype::ANY)
-            && !(matches!(wanted, Rtype::RRSIG | Rtype::NSEC) && self.signing(step).is_some())
+            && !(matches!(wanted, Rtype::RRSIG | Rtype::NSEC) && self.has_beside_alias(step, node))
         {
             let zone = self.signs(step);
             return match (
@@ -339,7 +369,7 @@ impl<'a> Responder<'_, 'a> {
         let set = match wanted {
             // RFC 8482, 4.1: one record set, the smallest, so that ANY is no lever for attacks.
             Rtype::ANY => {
-                let is_signed = self.signing(step).is_some();
+                let is_signed = self.signing(step).is_some() || node.set(Rtype::RRSIG).is_some();
                 let sets = node
                     .sets()
                     .filter(|set| !is_signed || !denial::is_made(set.rtype));
@@ -352,6 +382,15 @@ impl<'a> Responder<'_, 'a> {
             None => self.negative(step, Some(node)),
         };
         Found::End(rcode::NOERROR, result)
+    }
+
+    /// Whether a name with a CNAME has the RRSIG or NSEC records that are asked for.
+    fn has_beside_alias(&self, step: &Step<'a>, node: Node<'a>) -> bool {
+        let wanted = self.question.rtype;
+        match self.signing(step) {
+            Some(zone) => wanted == Rtype::RRSIG || !matches!(zone.denial(), Denial::Nsec3(_)),
+            None => node.set(wanted).is_some(),
+        }
     }
 
     /// A name below a DNAME: the DNAME, and the CNAME that it stands for (RFC 6672, 3.2 and 3.3).
@@ -446,6 +485,7 @@ impl<'a> Responder<'_, 'a> {
     /// Adds the addresses of a set's targets, as far as this zone knows them. It fails when an
     /// address did not fit without which the cut at `cut` cannot be followed: RFC 9471, 3.1 wants TC then.
     fn addresses(&mut self, step: &Step<'a>, set: Set<'a>, cut: Option<usize>) -> Result<(), Failed> {
+        self.prove_expansions()?;
         let mut signed = 0;
         let targets = set.rdatas().filter_map(|rdata| target(set.rtype, rdata));
         for name in targets.take(MAX_ADDITIONAL_LOOKUPS) {

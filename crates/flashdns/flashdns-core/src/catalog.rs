@@ -15,13 +15,14 @@ use std::{
 
 use crate::{
     copy::{CopyRows, NameRows},
-    dnssec,
+    dnssec::{self, presigned::Chain},
     incoming::ZoneCopy,
     journal::Step,
     name::{DnsName, parent},
     node::{self, Node},
     reverse,
     rr::{RrSet, RrSetError, Rtype},
+    serial,
     tree::Snapshot,
 };
 
@@ -115,6 +116,8 @@ struct Owner {
     soa: Option<RrSet>,
     /// Records that come with the zone (its NS).
     fixed: Vec<RrSet>,
+    /// Records from the configuration, which stored ones replace.
+    defaults: Vec<RrSet>,
     /// Records of the keys that sign the zone.
     keys: Vec<RrSet>,
     stored: Vec<RrSet>,
@@ -148,12 +151,57 @@ impl Catalog {
         Self::default()
     }
 
-    /// Adds a zone with its SOA and NS records.
+    /// An empty catalog for a single zone: it takes little memory until it grows.
+    #[must_use]
+    pub fn small() -> Self {
+        Self {
+            owners: HashMap::new(),
+            tree: Snapshot::small(),
+            before: None,
+        }
+    }
+
+    /// Adds a zone with its SOA and NS records as [defaults](Self::set_defaults). The serial field of an SOA that is stored
+    /// at its apex is added to the snapshot's serial.
     ///
     /// # Errors
     /// [`RrSetError`] when a time to live is out of range or there is no server.
     pub fn add_zone(&mut self, settings: &ZoneSettings) -> Result<(), RrSetError> {
-        self.add_zone_records(&settings.apex, &settings.soa(0)?, vec![settings.ns()?])
+        self.set_defaults(&settings.apex, vec![settings.soa(0)?, settings.ns()?]);
+        Ok(())
+    }
+
+    /// Sets records that a name has unless records of the same type are stored there. A and AAAA count as one type.
+    pub fn set_defaults(&mut self, name: &DnsName, sets: Vec<RrSet>) {
+        self.edit(name, |owner| owner.defaults = sets);
+    }
+
+    /// Shows a name to all guests although it lies below a label that could be a tenant's, or hides it again. `top` is the
+    /// zone that tenants have in common. Each call with `false` must follow one with `true`.
+    pub fn set_common(&mut self, name: &DnsName, top: &DnsName, is_common: bool) {
+        let common = Arc::make_mut(&mut self.tree.common);
+        let ancestors = std::iter::successors(Some(name.wire()), |name| parent(name));
+        for ancestor in ancestors.take_while(|ancestor| ancestor.len() > top.wire().len()) {
+            let count = common.entry(ancestor.into()).or_default();
+            *count = if is_common {
+                *count + 1
+            } else {
+                count.saturating_sub(1)
+            };
+            if *count == 0 {
+                common.remove(ancestor);
+            }
+        }
+    }
+
+    /// Indexes the NSEC or NSEC3 records of a copy that is signed.
+    fn index_copy(&mut self, apex: &DnsName) {
+        let chain = Chain::of(&self.tree, apex.wire());
+        let presigned = Arc::make_mut(&mut self.tree.presigned);
+        match chain {
+            Some(chain) => presigned.insert(apex.wire().into(), Arc::new(chain)),
+            None => presigned.remove(apex.wire()),
+        };
     }
 
     /// Adds a zone whose SOA is given as a record set, with other records at its apex.
@@ -182,9 +230,7 @@ impl Catalog {
     /// # Errors
     /// [`RrSetError::Data`] when its SOA is none.
     pub fn set_copy(&mut self, apex: &DnsName, copy: ZoneCopy) -> Result<(), RrSetError> {
-        let rdata = copy.soa.rdatas().first();
-        let serial = rdata.and_then(|rdata| rdata.get(rdata.len().checked_sub(20)?..)?.first_chunk());
-        let serial = u32::from_be_bytes(*serial.ok_or(RrSetError::Data)?);
+        let serial = serial::of_soa(&copy.soa).ok_or(RrSetError::Data)?;
         let noted = self.before.take();
         let is_new = Arc::make_mut(&mut self.tree.copies)
             .insert(apex.wire().into(), serial)
@@ -197,6 +243,7 @@ impl Catalog {
             self.set_records(&name, sets);
         }
         self.before = noted;
+        self.index_copy(apex);
         done
     }
 
@@ -211,6 +258,7 @@ impl Catalog {
         }
         self.edit(apex, |owner| owner.soa = None);
         self.before = noted;
+        self.index_copy(apex);
     }
 
     /// The zones that are copies.
@@ -249,6 +297,7 @@ impl Catalog {
             }
         }
         self.before = noted;
+        self.index_copy(apex);
         Ok(())
     }
 
@@ -392,7 +441,7 @@ impl Catalog {
         let before = owner.networks();
         change(&mut owner);
         for network in &before | &owner.networks() {
-            let made = owner.made(network);
+            let made = owner.made(network, &owner.stored);
             let sets = if made.is_empty() {
                 made
             } else {
@@ -401,6 +450,13 @@ impl Catalog {
             self.tree.put_inside(network, name, &sets);
         }
         let sets = owner.records();
+        if owner.defaults.iter().any(|set| set.rtype() == Rtype::SOA) {
+            let offsets = Arc::make_mut(&mut self.tree.offsets);
+            match owner.stored.iter().find_map(serial::of_soa) {
+                None | Some(0) => offsets.remove(name.wire()),
+                Some(offset) => offsets.insert(name.wire().into(), offset),
+            };
+        }
         if !owner.is_plain() || sets != owner.stored {
             self.owners.insert(name.clone(), owner);
         }
@@ -458,7 +514,7 @@ impl Catalog {
         let made = self
             .owners
             .get(name)
-            .map(|owner| owner.made(0))
+            .map(|owner| owner.made(0, &stored))
             .unwrap_or_default();
         combined(made, &stored)
     }
@@ -483,6 +539,7 @@ impl Owner {
     fn is_plain(&self) -> bool {
         self.soa.is_none()
             && self.fixed.is_empty()
+            && self.defaults.is_empty()
             && self.keys.is_empty()
             && self.host.is_none()
             && self.pointers.is_empty()
@@ -490,7 +547,7 @@ impl Owner {
 
     /// What the name answers with, by the precedence in the module's header.
     fn records(&self) -> Vec<RrSet> {
-        combined(self.made(0), &self.stored)
+        combined(self.made(0, &self.stored), &self.stored)
     }
 
     /// Networks of their own in which a host has the name, or its address.
@@ -501,9 +558,16 @@ impl Owner {
     }
 
     /// Records made from the zone's settings, and from host and pointers of a network.
-    fn made(&self, network: u16) -> Vec<RrSet> {
+    fn made(&self, network: u16, stored: &[RrSet]) -> Vec<RrSet> {
         let zone = self.soa.iter().chain(&self.fixed).chain(&self.keys);
         let mut sets: Vec<RrSet> = zone.cloned().collect();
+        for default in &self.defaults {
+            if !stored.iter().any(|set| replaces(set.rtype(), default.rtype())) {
+                sets.push(default.clone());
+            } else if default.rtype() == Rtype::SOA {
+                sets.extend(stored.iter().find(|set| set.rtype() == Rtype::SOA).cloned());
+            }
+        }
         let host = self.host.iter().filter(|host| host.network == network);
         sets.extend(host.flat_map(Host::records));
         let pointers = self.pointers.iter().filter(|((of, _), _)| *of == network);
@@ -515,8 +579,17 @@ impl Owner {
     }
 }
 
+/// Whether stored records of a type take the place of a default of another.
+#[must_use]
+pub fn replaces(stored: Rtype, default: Rtype) -> bool {
+    stored == default
+        || (matches!(default, Rtype::A | Rtype::AAAA)
+            && matches!(stored, Rtype::A | Rtype::AAAA | Rtype::CNAME))
+}
+
 /// What stands at a name: what is made, and of what is stored that which may stand beside it.
-fn combined(mut sets: Vec<RrSet>, stored: &[RrSet]) -> Vec<RrSet> {
+#[must_use]
+pub fn combined(mut sets: Vec<RrSet>, stored: &[RrSet]) -> Vec<RrSet> {
     // Nothing stands beside a CNAME (RFC 1034, 3.6.2), and the SOA belongs to the zone.
     let crowded = !sets.is_empty();
     for stored in stored {
@@ -526,8 +599,9 @@ fn combined(mut sets: Vec<RrSet>, stored: &[RrSet]) -> Vec<RrSet> {
             sets.push(stored.clone());
         }
     }
-    if let Some(alias) = sets.iter().position(|set| set.rtype() == Rtype::CNAME) {
-        return vec![sets.swap_remove(alias)];
+    if sets.iter().any(|set| set.rtype() == Rtype::CNAME) {
+        // A signed copy has these beside it (RFC 4035, 2.5).
+        sets.retain(|set| matches!(set.rtype(), Rtype::CNAME | Rtype::RRSIG | Rtype::NSEC));
     }
     sets
 }

@@ -9,7 +9,6 @@ use std::{cmp::Ordering, collections::BTreeMap};
 
 use crate::{
     copy::NameRows,
-    dnssec::denial,
     journal::Rr,
     limits::{MAX_COPY_BYTES, MAX_COPY_RECORDS},
     message::{self, Flags},
@@ -79,9 +78,6 @@ pub enum IncomingError {
     /// The changes are to another zone than the copy here.
     #[error("the incremental transfer does not apply to the current data")]
     Diverged,
-    /// A copy would be answered from without its signatures.
-    #[error("the zone is signed on the primary; signed secondary zones are not supported")]
-    Signed,
     /// More than is taken.
     #[error("the zone has more than {MAX_COPY_RECORDS} records or {MAX_COPY_BYTES} bytes")]
     Large,
@@ -331,9 +327,6 @@ impl Incoming {
     }
 
     fn edit(&mut self, edit: Edit, rr: Rr) -> Result<(), IncomingError> {
-        if denial::is_made(rr.rtype) {
-            return Err(IncomingError::Signed);
-        }
         if self.edits.len() >= MAX_COPY_RECORDS || self.bytes.len() >= MAX_COPY_BYTES {
             return Err(IncomingError::Large);
         }

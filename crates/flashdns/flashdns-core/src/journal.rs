@@ -87,7 +87,7 @@ fn without<'a>(name: &'a DnsName, sets: &'a [RrSet], others: &'a [RrSet]) -> imp
 }
 
 /// The last changes, bounded.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Journal {
     /// Every change behind this revision is here; `None`: nothing is known.
     start: Option<i64>,

@@ -16,6 +16,7 @@
 //! - A snapshot never changes; cloning one is cheap and an edit copies a small part of the tree.
 //! - Every ancestor of a stored name is in the tree (RFC 4592's empty non-terminals), so one walk from the
 //!   root finds zone, zone cut and closest encloser, and stops at the first missing label.
+//! - A tenant's [`primary`] zone has a tree of its own, chosen by the query name and the client.
 //! - Names in the tree are lower case; the names of a reply keep the case of the question.
 
 pub mod alias;
@@ -35,6 +36,7 @@ mod loc;
 mod message;
 pub mod name;
 mod node;
+pub mod primary;
 mod proof;
 pub mod reverse;
 pub mod rr;

@@ -46,7 +46,5 @@ pub const MAX_COPY_BYTES: usize = 256 << 20;
 pub const MAX_KEPT_S: u32 = 86_400;
 /// Longest that its answer "there is none" is kept, in seconds (RFC 2308, 5: one to three hours).
 pub const MAX_KEPT_NEGATIVE_S: u32 = 3_600;
-/// Records of one section of an update.
-pub const MAX_UPDATE_RECORDS: usize = 2048;
-/// Names that one update looks at or changes: one transaction of the store.
-pub const MAX_UPDATE_NAMES: usize = 120;
+/// Records of one section of an update: about as many as fit in a message.
+pub const MAX_UPDATE_RECORDS: usize = 4096;

@@ -44,6 +44,7 @@ pub(crate) struct Flags(u16);
 impl Flags {
     pub(crate) const AA: u16 = 0x0400;
     pub(crate) const TC: u16 = 0x0200;
+    pub(crate) const RD: u16 = 0x0100;
     /// What a reply repeats of the query: opcode, RD and CD (RFC 4035, 3.1.6).
     const ECHOED: u16 = 0x7910;
     const QR: u16 = 0x8000;
@@ -349,6 +350,21 @@ impl<'o, 'a> Writer<'o, 'a> {
         self.patch(at, |_| length);
         self.out.extend_from_slice(rdata);
         Ok(())
+    }
+
+    /// As [`Self::put_opaque`], for an owner that is some labels in front of a name.
+    pub(crate) fn put_prefixed(
+        &mut self,
+        section: Section,
+        (labels, name): (&[u8], &'a [u8]),
+        rtype: Rtype,
+        ttl_s: u32,
+        rdata: &[u8],
+    ) -> Result<(), Full> {
+        let mark = self.mark();
+        self.out.extend_from_slice(labels);
+        self.put_opaque(section, name, rtype, ttl_s, rdata)
+            .inspect_err(|_| self.back(mark))
     }
 
     /// Writes a record set whole or not at all.

@@ -3,7 +3,7 @@
 use super::answer::{Failed, Responder, Step};
 use crate::{
     alias,
-    dnssec::{Unsignable, Zone, denial, whole::negative_ttl},
+    dnssec::{Denial, Unsignable, Zone, denial, presigned::Chain, whole::negative_ttl},
     message::{Full, Section},
     node::{Node, Set},
     rr::Rtype,
@@ -21,10 +21,36 @@ impl From<Full> for Failed {
     }
 }
 
+/// Where a zone's signatures come from.
+#[derive(Clone, Copy)]
+pub(crate) enum Signing<'a> {
+    /// They are made for each response.
+    Online(&'a Zone),
+    /// They came with a transfer.
+    Stored(&'a Chain),
+}
+
+/// Where a name lies in its zone.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Side {
+    Apex,
+    Inside,
+    Cut,
+}
+
 /// Types that stand at a name, as the zone that is asked sees it; `denied` is not among them.
 fn types(step: &Step<'_>, node: Node<'_>, denied: Rtype) -> Vec<u16> {
-    let is_cut = step.parent_side || step.walk.cut.is_some();
-    let is_apex = !is_cut && node.is(step.zone);
+    let side = match (step.parent_side || step.walk.cut.is_some(), node.is(step.zone)) {
+        (true, _) => Side::Cut,
+        (false, true) => Side::Apex,
+        (false, false) => Side::Inside,
+    };
+    types_at(node, side, denied)
+}
+
+/// The types of a name's NSEC record; `denied` is not among them.
+pub(crate) fn types_at(node: Node<'_>, side: Side, denied: Rtype) -> Vec<u16> {
+    let (is_cut, is_apex) = (side == Side::Cut, side == Side::Apex);
     let is_here = |rtype: Rtype| match rtype {
         Rtype::NS => true,
         // At the top of a zone it belongs to the zone above.
@@ -48,9 +74,19 @@ impl<'a> Responder<'_, 'a> {
         self.snapshot.signing.get(step.zone.name())
     }
 
-    /// As [`Self::signing`], when signatures are wanted.
-    pub(crate) fn signs(&self, step: &Step<'a>) -> Option<&'a Zone> {
-        self.signing(step).filter(|_| self.dnssec_ok)
+    /// How the response is signed, if the zone is signed and signatures are wanted.
+    pub(crate) fn signs(&self, step: &Step<'a>) -> Option<Signing<'a>> {
+        if !self.dnssec_ok {
+            return None;
+        }
+        let stored = || self.snapshot.presigned.get(step.zone.name());
+        let online = self.signing(step).map(Signing::Online);
+        online.or_else(|| stored().map(|chain| Signing::Stored(chain)))
+    }
+
+    /// Whether a missing name is proved as one without types.
+    pub(crate) fn denies_compactly(&self, step: &Step<'a>) -> bool {
+        matches!(self.signs(step), Some(Signing::Online(zone)) if *zone.denial() == Denial::Compact)
     }
 
     /// Whether the question can only be answered by a zone that can be signed, and this one cannot.
@@ -70,13 +106,18 @@ impl<'a> Responder<'_, 'a> {
         section: Section,
         owner: &'a [u8],
         set: Set<'a>,
-        zone: Option<&Zone>,
+        zone: Option<Signing<'a>>,
     ) -> Result<(), Failed> {
         let mark = self.writer.mark();
         self.writer.put_set(section, owner, set)?;
-        let Some(zone) = zone else { return Ok(()) };
-        let signatures = zone.signatures(owner, set.rtype, set.ttl_s, set.rdatas(), self.now_s)?;
-        let done = self.put_signatures(section, owner, set.ttl_s, &signatures);
+        let done = match zone {
+            None => return Ok(()),
+            Some(Signing::Stored(_)) => self.put_stored_signatures(section, owner, set.rtype, set.ttl_s),
+            Some(Signing::Online(zone)) => {
+                let signatures = zone.signatures(owner, set.rtype, set.ttl_s, set.rdatas(), self.now_s)?;
+                self.put_signatures(section, owner, set.ttl_s, &signatures)
+            }
+        };
         if done.is_err() {
             self.writer.back(mark);
         }
@@ -116,8 +157,10 @@ impl<'a> Responder<'_, 'a> {
         let owner = step.tail(step.apex);
         self.writer.put(section, owner, Rtype::SOA, ttl_s, rdata)?;
         self.writer.set_last_serial(serial);
-        let Some(zone) = self.signs(step) else {
-            return Ok(());
+        let zone = match self.signs(step) {
+            None => return Ok(()),
+            Some(Signing::Stored(_)) => return self.put_stored_signatures(section, owner, Rtype::SOA, ttl_s),
+            Some(Signing::Online(zone)) => zone,
         };
         let mut data = rdata.to_vec();
         let at = data.len().saturating_sub(20);
@@ -129,7 +172,7 @@ impl<'a> Responder<'_, 'a> {
         self.put_signatures(section, owner, ttl_s, &signatures)
     }
 
-    /// Writes the NSEC of a name, with its signatures.
+    /// Writes the NSEC or NSEC3 of a name, with its signatures.
     fn put_nsec(
         &mut self,
         section: Section,
@@ -140,6 +183,9 @@ impl<'a> Responder<'_, 'a> {
     ) -> Result<(), Failed> {
         let owner = step.tail(start);
         let lower = step.lower().get(start..).unwrap_or(&[0]);
+        if let Denial::Nsec3(params) = zone.denial() {
+            return self.match_nsec3(step, lower, types, params, zone);
+        }
         let data = denial::nsec(&denial::next(lower, zone.apex().wire()), &mut types);
         let ttl_s = self.denial_ttl(step);
         let signatures =
@@ -149,19 +195,22 @@ impl<'a> Responder<'_, 'a> {
         self.put_signatures(section, owner, ttl_s, &signatures)
     }
 
-    fn denial_ttl(&self, step: &Step<'a>) -> u32 {
+    pub(crate) fn denial_ttl(&self, step: &Step<'a>) -> u32 {
         let soa = step.zone.set(Rtype::SOA);
         let data = soa.and_then(|soa| soa.rdatas().next()).unwrap_or(&[]);
         negative_ttl(soa.map_or(0, |soa| soa.ttl_s), data)
     }
 
-    /// Says in one NSEC that the name has no such type, or (`None`) that there is no such name.
+    /// Proves that the name has no such type, or (`None`) that there is no such name.
     pub(crate) fn deny(&mut self, step: &Step<'a>, node: Option<Node<'a>>) -> Result<(), Failed> {
-        let Some(zone) = self.signs(step) else {
-            return Ok(());
+        let zone = match self.signs(step) {
+            None => return Ok(()),
+            Some(Signing::Stored(chain)) => return self.deny_stored(chain, step),
+            Some(Signing::Online(zone)) => zone,
         };
         let types = match node {
             Some(node) => types(step, node, self.question.rtype),
+            None if *zone.denial() != Denial::Compact => return self.cover(step, zone),
             None => vec![Rtype::RRSIG.0, Rtype::NSEC.0, Rtype::NXNAME.0],
         };
         self.put_nsec(Section::Authority, step, 0, types, zone)
@@ -172,9 +221,10 @@ impl<'a> Responder<'_, 'a> {
         let Some(zone) = self.signs(step) else {
             return Ok(());
         };
-        match cut.set(Rtype::DS) {
-            Some(set) => self.put_set(Section::Authority, step.tail(start), set, Some(zone)),
-            None => {
+        match (cut.set(Rtype::DS), zone) {
+            (Some(set), _) => self.put_set(Section::Authority, step.tail(start), set, Some(zone)),
+            (None, Signing::Stored(chain)) => self.prove_name(chain, step, cut.name()).map(|_| ()),
+            (None, Signing::Online(zone)) => {
                 let types = vec![Rtype::NS.0, Rtype::RRSIG.0, Rtype::NSEC.0];
                 self.put_nsec(Section::Authority, step, start, types, zone)
             }
@@ -185,7 +235,7 @@ impl<'a> Responder<'_, 'a> {
     pub(crate) fn made(&mut self, step: &Step<'a>, node: Node<'a>) -> Option<Result<(), Failed>> {
         let zone = self.signing(step)?;
         match self.question.rtype {
-            Rtype::NSEC => {
+            Rtype::NSEC if !matches!(zone.denial(), Denial::Nsec3(_)) => {
                 let types = types(step, node, Rtype::NSEC);
                 Some(self.put_nsec(Section::Answer, step, 0, types, zone))
             }

@@ -39,6 +39,10 @@ impl Rtype {
     pub const NSEC: Self = Self(47);
     /// Public key of a zone (RFC 4034).
     pub const DNSKEY: Self = Self(48);
+    /// Next hashed name and the types at this one (RFC 5155).
+    pub const NSEC3: Self = Self(50);
+    /// How the zone's names are hashed (RFC 5155).
+    pub const NSEC3PARAM: Self = Self(51);
     /// DS that the parent shall have (RFC 7344).
     pub const CDS: Self = Self(59);
     /// Key that the parent shall make a DS of (RFC 7344).

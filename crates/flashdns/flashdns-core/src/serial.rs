@@ -2,6 +2,8 @@
 
 use std::cmp::Ordering;
 
+use crate::rr::{RrSet, Rtype};
+
 /// The serial of a Chainfire revision: its low 32 bits. Revisions rise by small steps, so serials taken
 /// from successive ones rise in RFC 1982's sense.
 #[must_use]
@@ -20,6 +22,46 @@ pub fn compare(a: u32, b: u32) -> Option<Ordering> {
         distance if distance < HALF => Some(Ordering::Less),
         _ => Some(Ordering::Greater),
     }
+}
+
+/// Whether serial `a` comes after serial `b`.
+#[must_use]
+pub fn is_newer(a: u32, b: u32) -> bool {
+    compare(a, b) == Some(Ordering::Greater)
+}
+
+/// Whether a zone may go from serial `current` to `wanted`. A new zone has serial 1 and takes any higher one, also one that is
+/// too far ahead for RFC 1982.
+#[must_use]
+pub fn may_follow(wanted: u32, current: u32) -> bool {
+    is_newer(wanted, current) || (current == 1 && wanted > 1)
+}
+
+/// The serial in the data of an SOA, which ends in five numbers.
+pub(crate) fn in_rdata(rdata: &[u8]) -> Option<u32> {
+    let numbers: &[u8; 20] = rdata.last_chunk()?;
+    numbers.first_chunk().map(|serial| u32::from_be_bytes(*serial))
+}
+
+/// The serial of an SOA.
+#[must_use]
+pub fn of_soa(soa: &RrSet) -> Option<u32> {
+    in_rdata(soa.rdatas().first().filter(|_| soa.rtype() == Rtype::SOA)?)
+}
+
+/// An SOA with another serial. A set of another type is returned unchanged.
+#[must_use]
+pub fn with_serial(soa: &RrSet, serial: u32) -> RrSet {
+    let changed = || {
+        let mut rdata = soa
+            .rdatas()
+            .first()
+            .filter(|_| soa.rtype() == Rtype::SOA)?
+            .clone();
+        rdata.last_chunk_mut::<20>()?[..4].copy_from_slice(&serial.to_be_bytes());
+        RrSet::new(Rtype::SOA, soa.ttl_s(), vec![rdata]).ok()
+    };
+    changed().unwrap_or_else(|| soa.clone())
 }
 
 #[cfg(test)]

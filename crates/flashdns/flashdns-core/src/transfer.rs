@@ -326,8 +326,16 @@ impl Transfer {
             };
             for rdata in set.rdatas().filter(|_| is_wanted) {
                 if at >= skip {
+                    // A copy stores all signatures of a name as one set; each has the TTL of what it signs.
+                    let own_ttl_s = u32_at(rdata, 4).filter(|_| set.rtype == Rtype::RRSIG);
                     writer
-                        .put(Section::Answer, node.name(), set.rtype, set.ttl_s, rdata)
+                        .put(
+                            Section::Answer,
+                            node.name(),
+                            set.rtype,
+                            own_ttl_s.unwrap_or(set.ttl_s),
+                            rdata,
+                        )
                         .map_err(|full| (at, full))?;
                 }
                 at += 1;
@@ -390,9 +398,7 @@ fn put<'a>(writer: &mut Writer<'_, 'a>, rr: &'a Rr) -> Result<(), message::Full>
 
 /// A zone's SOA as a record with a serial.
 fn soa_with(zone: &DnsName, set: &RrSet, serial: u32) -> Option<Rr> {
-    let mut rdata = set.rdatas().first()?.clone();
-    let at = rdata.len().checked_sub(20)?;
-    rdata.get_mut(at..at + 4)?.copy_from_slice(&serial.to_be_bytes());
+    let rdata = serial::with_serial(set, serial).rdatas().first()?.clone();
     Some(Rr {
         owner: zone.clone(),
         rtype: Rtype::SOA,
@@ -416,6 +422,8 @@ impl Changes {
             let walk = snapshot.walk(rr.owner.wire());
             walk.zone.is_some_and(|(apex, _)| apex.name() == zone.wire())
         };
+        let current = snapshot.zone_serial(zone);
+        let offset = current.wrapping_sub(snapshot.serial());
         let (mut records, mut old) = (Vec::new(), from);
         for step in steps {
             let removed: Vec<Rr> = step.removed.iter().filter(belongs).cloned().collect();
@@ -423,7 +431,7 @@ impl Changes {
             if removed.is_empty() && added.is_empty() {
                 continue;
             }
-            let new = serial::from_revision(u64::try_from(step.revision).ok()?);
+            let new = serial::from_revision(u64::try_from(step.revision).ok()?).wrapping_add(offset);
             records.push(soa_with(zone, soa, old)?);
             records.extend(removed);
             records.push(soa_with(zone, soa, new)?);
@@ -433,10 +441,10 @@ impl Changes {
                 return None;
             }
         }
-        if old != snapshot.serial() {
+        if old != current {
             // Nothing of this zone changed since; its serial did.
             records.push(soa_with(zone, soa, old)?);
-            records.push(soa_with(zone, soa, snapshot.serial())?);
+            records.push(soa_with(zone, soa, current)?);
         }
         Some(Self {
             records,

@@ -11,17 +11,20 @@
 use std::{collections::HashMap, fmt, hash::BuildHasher, hash::RandomState, sync::Arc};
 
 use crate::{
-    dnssec,
+    dnssec::{self, presigned::Chain},
     guest::{Guest, Sight},
     limits::MAX_LABELS,
     name::{DnsName, parent},
     node::{self, Node},
+    primary::Primaries,
     rr::RrSet,
     shard::Shard,
 };
 
 /// An edit copies one shard, so its cost is about names / SHARDS.
 const SHARDS: usize = 1024;
+/// A [small](Snapshot::small) tree gets more shards when it has this many names in each.
+const NAMES_PER_SHARD: usize = 1024;
 
 /// Rows of names, see `node`, that guests of one network see.
 type Inside = HashMap<Box<[u8]>, Arc<[u8]>>;
@@ -37,6 +40,14 @@ pub struct Snapshot {
     pub(crate) signing: Arc<dnssec::Zones>,
     /// Serials of the zones that are copies, by name.
     pub(crate) copies: Arc<HashMap<Box<[u8]>, u32>>,
+    /// What is added to the serial for a zone whose owner has raised it, by name.
+    pub(crate) offsets: Arc<HashMap<Box<[u8]>, u32>>,
+    /// Copies that their primary has signed, by name.
+    pub(crate) presigned: Arc<HashMap<Box<[u8]>, Arc<Chain>>>,
+    /// Names that all guests see although they look like a tenant's, and their ancestors: how many such names each leads to.
+    pub(crate) common: Arc<HashMap<Box<[u8]>, u32>>,
+    /// Tenants' primary zones, if there are any.
+    pub(crate) primaries: Option<Arc<Primaries>>,
     /// What stands in networks of their own, by the network's number.
     networks: Arc<HashMap<u16, Arc<Inside>>>,
     names: usize,
@@ -53,20 +64,46 @@ impl fmt::Debug for Snapshot {
 
 impl Default for Snapshot {
     fn default() -> Self {
-        let empty = Arc::new(Shard::default());
-        Self {
-            shards: vec![empty; SHARDS].into(),
-            hasher: RandomState::new(),
-            serial: 0,
-            signing: Arc::default(),
-            copies: Arc::default(),
-            networks: Arc::default(),
-            names: 0,
-        }
+        Self::with_shards(SHARDS)
     }
 }
 
 impl Snapshot {
+    /// An empty tree that takes little memory until it grows: there may be thousands of them.
+    pub(crate) fn small() -> Self {
+        Self::with_shards(1)
+    }
+
+    fn with_shards(count: usize) -> Self {
+        assert!(count.is_power_of_two(), "a mask selects the shard");
+        let empty = Arc::new(Shard::default());
+        Self {
+            shards: vec![empty; count].into(),
+            hasher: RandomState::new(),
+            serial: 0,
+            signing: Arc::default(),
+            copies: Arc::default(),
+            offsets: Arc::default(),
+            presigned: Arc::default(),
+            common: Arc::default(),
+            primaries: None,
+            networks: Arc::default(),
+            names: 0,
+        }
+    }
+
+    /// Spreads the names over more shards when the present ones have become large.
+    fn grow(&mut self) {
+        let count = self.shards.len();
+        if count >= SHARDS || self.names < count * NAMES_PER_SHARD {
+            return;
+        }
+        let old = std::mem::replace(&mut self.shards, Self::with_shards(SHARDS.min(count * 32)).shards);
+        for row in old.iter().flat_map(|shard| shard.nodes()) {
+            self.edit(row.name(), |shard, tag| shard.store_row(tag, row, row.children()));
+        }
+    }
+
     /// The serial number of every zone in it that is not a copy.
     #[must_use]
     pub fn serial(&self) -> u32 {
@@ -81,10 +118,20 @@ impl Snapshot {
 
     /// The serial number of a zone.
     pub(crate) fn serial_at(&self, apex: &[u8]) -> u32 {
-        if self.copies.is_empty() {
+        if self.copies.is_empty() && self.offsets.is_empty() {
             return self.serial;
         }
-        self.copies.get(apex).copied().unwrap_or(self.serial)
+        let shared = || {
+            self.serial
+                .wrapping_add(self.offsets.get(apex).copied().unwrap_or(0))
+        };
+        self.copies.get(apex).copied().unwrap_or_else(shared)
+    }
+
+    /// The serial number that a zone is served with.
+    #[must_use]
+    pub fn zone_serial(&self, apex: &DnsName) -> u32 {
+        self.serial_at(apex.wire())
     }
 
     /// The records at a name.
@@ -109,10 +156,10 @@ impl Snapshot {
         self.shards.iter().flat_map(|shard| shard.nodes())
     }
 
-    /// Whether a zone ought to be signed.
+    /// Whether a zone ought to be signed, or is a copy of a signed one.
     #[must_use]
     pub fn is_signed(&self, apex: &DnsName) -> bool {
-        self.signing.contains_key(apex.wire())
+        self.signing.contains_key(apex.wire()) || self.presigned.contains_key(apex.wire())
     }
 
     /// Number of names, empty non-terminals included.
@@ -132,7 +179,7 @@ impl Snapshot {
     fn place(&self, wire: &[u8]) -> (usize, u32) {
         let [a, b, _, _, tag @ ..] = self.hasher.hash_one(wire).to_be_bytes();
         (
-            usize::from(u16::from_be_bytes([a, b])) % SHARDS,
+            usize::from(u16::from_be_bytes([a, b])) & (self.shards.len() - 1),
             u32::from_be_bytes(tag),
         )
     }
@@ -192,8 +239,9 @@ impl Snapshot {
 
     /// Makes room for so many more bytes of rows; some shards get more than their share.
     pub(crate) fn reserve(&mut self, bytes: usize) {
+        let count = self.shards.len();
         for shard in Arc::make_mut(&mut self.shards) {
-            Arc::make_mut(shard).reserve((bytes + bytes / 10) / SHARDS);
+            Arc::make_mut(shard).reserve((bytes + bytes / 10) / count);
         }
     }
 
@@ -214,6 +262,7 @@ impl Snapshot {
         });
         if self.count(is_new.flatten()) {
             self.count_child_of(wire);
+            self.grow();
         }
     }
 
@@ -294,6 +343,7 @@ impl Snapshot {
                 match guest.sight(suffix, node) {
                     Sight::Shown => {}
                     Sight::Vacant => continue,
+                    Sight::Hidden if self.common.contains_key(suffix) => {}
                     Sight::Hidden => break,
                 }
             }
@@ -391,6 +441,17 @@ mod tests {
         tree.put(&name("b.c"), &[]);
         assert_eq!(tree.names(), 0);
         tree.put(&name("b.c"), &[]);
+        assert_eq!(tree.names(), 0);
+    }
+
+    #[test]
+    fn a_small_tree_keeps_its_names_when_it_grows() {
+        let mut tree = Snapshot::small();
+        let names: Vec<DnsName> = (0..1500).map(|n| name(&format!("h{n}.g{}.z", n % 7))).collect();
+        names.iter().for_each(|name| tree.put(name, &a()));
+        assert_eq!((tree.shards.len(), tree.names()), (32, 1509));
+        assert!(names.iter().all(|name| tree.sets(name) == a()));
+        names.iter().for_each(|name| tree.put(name, &[]));
         assert_eq!(tree.names(), 0);
     }
 

@@ -7,10 +7,13 @@
 //! Each signature of a reply covers the one before it, the first that of the request; so replies of a transfer
 //! can neither be left out nor be put in another order. [`Replies`] checks those to a request of our own.
 
+mod mac;
+
 use std::{fmt, sync::Arc};
 
-use aws_lc_rs::{constant_time::verify_slices_are_equal, hmac};
+use aws_lc_rs::constant_time::verify_slices_are_equal;
 
+use self::mac::Mac;
 use crate::{
     message::{self, HEADER},
     name::DnsName,
@@ -28,9 +31,15 @@ const CLASS_ANY: u16 = 255;
 const TSIG: Rtype = Rtype(250);
 const NOTAUTH: u16 = 9;
 
-/// A hash that signatures are made with. Only those that RFC 8945 still recommends.
+/// A hash that signatures are made with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Algorithm {
+    /// `hmac-md5`, for clients that have nothing newer.
+    Md5,
+    /// `hmac-sha1`
+    Sha1,
+    /// `hmac-sha224`
+    Sha224,
     /// `hmac-sha256`
     Sha256,
     /// `hmac-sha384`
@@ -39,30 +48,48 @@ pub enum Algorithm {
     Sha512,
 }
 
+/// The name of HMAC-MD5 in messages (RFC 8945, 6).
+const MD5_NAME: &str = "hmac-md5.sig-alg.reg.int";
+
 impl Algorithm {
     /// All of them.
-    pub const ALL: [Self; 3] = [Self::Sha256, Self::Sha384, Self::Sha512];
+    pub const ALL: [Self; 6] = [
+        Self::Sha256,
+        Self::Sha384,
+        Self::Sha512,
+        Self::Sha224,
+        Self::Sha1,
+        Self::Md5,
+    ];
 
     /// Its name, without the last dot.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
+            Self::Md5 => "hmac-md5",
+            Self::Sha1 => "hmac-sha1",
+            Self::Sha224 => "hmac-sha224",
             Self::Sha256 => "hmac-sha256",
             Self::Sha384 => "hmac-sha384",
             Self::Sha512 => "hmac-sha512",
         }
     }
 
-    /// The algorithm of that name.
+    /// The algorithm of that name, in any case and with or without the last dot.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|known| known.name() == name)
+        let name = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
+        let known = Self::ALL.into_iter().find(|known| known.name() == name);
+        known.or((name == MD5_NAME).then_some(Self::Md5))
     }
 
     /// Bytes of a signature; also the length that a secret should have.
     #[must_use]
     pub const fn length(self) -> usize {
         match self {
+            Self::Md5 => 16,
+            Self::Sha1 => 20,
+            Self::Sha224 => 28,
             Self::Sha256 => 32,
             Self::Sha384 => 48,
             Self::Sha512 => 64,
@@ -70,19 +97,8 @@ impl Algorithm {
     }
 
     fn wire(self) -> Vec<u8> {
-        let name = self.name().as_bytes();
-        let mut wire = vec![u8::try_from(name.len()).unwrap_or(0)];
-        wire.extend_from_slice(name);
-        wire.push(0);
-        wire
-    }
-
-    const fn hmac(self) -> hmac::Algorithm {
-        match self {
-            Self::Sha256 => hmac::HMAC_SHA256,
-            Self::Sha384 => hmac::HMAC_SHA384,
-            Self::Sha512 => hmac::HMAC_SHA512,
-        }
+        let name = if self == Self::Md5 { MD5_NAME } else { self.name() };
+        crate::name::read(name, &[0]).unwrap_or_default()
     }
 }
 
@@ -90,7 +106,7 @@ impl Algorithm {
 pub struct Key {
     name: DnsName,
     algorithm: Algorithm,
-    secret: hmac::Key,
+    secret: Mac,
 }
 
 impl fmt::Debug for Key {
@@ -103,7 +119,7 @@ impl Key {
     /// A key of these bytes.
     #[must_use]
     pub fn new(name: DnsName, algorithm: Algorithm, secret: &[u8]) -> Self {
-        let secret = hmac::Key::new(algorithm.hmac(), secret);
+        let secret = Mac::new(algorithm, secret);
         Self {
             name,
             algorithm,
@@ -242,7 +258,7 @@ impl Request<'_> {
     }
 
     /// The message as it was before it was signed (RFC 8945, 4.3.2).
-    fn cover(&self, digest: &mut hmac::Context) -> Result<(), Malformed> {
+    fn cover(&self, digest: &mut Mac) -> Result<(), Malformed> {
         let (head, rest) = self.body.split_at_checked(HEADER).ok_or(Malformed)?;
         let additional = u16_at(head, 10).unwrap_or(0).wrapping_sub(1);
         digest.update(&self.original_id);
@@ -264,11 +280,11 @@ impl Request<'_> {
         if self.mac.len() > full || self.mac.len() < (full / 2).max(10) {
             return Err(Malformed);
         }
-        let mut digest = hmac::Context::with_key(&key.secret);
+        let mut digest = key.secret.clone();
         self.cover(&mut digest)?;
         digest.update(&variables(key, self.time_s, self.fudge_s, self.error, self.other));
         let tag = digest.sign();
-        let expected = tag.as_ref().get(..self.mac.len()).unwrap_or(&[]);
+        let expected = tag.get(..self.mac.len()).unwrap_or(&[]);
         if verify_slices_are_equal(expected, self.mac).is_err() {
             return Ok(Err(Refusal::BadSignature));
         }
@@ -320,7 +336,7 @@ fn error_name(code: u16) -> String {
 pub struct Replies {
     key: Arc<Key>,
     /// What the next signature covers of the messages before it.
-    digest: hmac::Context,
+    digest: Mac,
     is_first: bool,
     /// Replies since the last signature.
     unsigned: u32,
@@ -369,7 +385,7 @@ impl Replies {
         } else {
             digest.update(&timers(time_s, fudge_s));
         }
-        if verify_slices_are_equal(digest.sign().as_ref(), signature.mac).is_err() {
+        if verify_slices_are_equal(&digest.sign(), signature.mac).is_err() {
             return Err(ReplyError::Signature);
         }
         if now_s.abs_diff(time_s) > u64::from(fudge_s) {
@@ -387,8 +403,8 @@ impl Replies {
 }
 
 /// What a signature begins with that follows another one.
-fn follow(key: &Key, prior: &[u8]) -> hmac::Context {
-    let mut digest = hmac::Context::with_key(&key.secret);
+fn follow(key: &Key, prior: &[u8]) -> Mac {
+    let mut digest = key.secret.clone();
     digest.update(&u16::try_from(prior.len()).unwrap_or(0).to_be_bytes());
     digest.update(prior);
     digest
@@ -439,6 +455,12 @@ impl Signer {
         &self.key
     }
 
+    /// The last signature: that of the request, until a reply is signed.
+    #[must_use]
+    pub fn last_mac(&self) -> &[u8] {
+        &self.prior
+    }
+
     /// Appends the signature of the next message.
     pub fn sign(&mut self, message: &mut Vec<u8>, now_s: u64) {
         self.sign_with(message, now_s, 0, &[]);
@@ -446,7 +468,7 @@ impl Signer {
 
     fn sign_with(&mut self, message: &mut Vec<u8>, time_s: u64, error: u16, other: &[u8]) {
         let mut digest = if self.prior.is_empty() {
-            hmac::Context::with_key(&self.key.secret)
+            self.key.secret.clone()
         } else {
             follow(&self.key, &self.prior)
         };
@@ -462,11 +484,11 @@ impl Signer {
             &self.key.name,
             &self.key.algorithm.wire(),
             (time_s, FUDGE_S),
-            tag.as_ref(),
+            &tag,
             error,
             other,
         );
-        self.prior = tag.as_ref().to_vec();
+        self.prior = tag;
         self.is_first = false;
     }
 }

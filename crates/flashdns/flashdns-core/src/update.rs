@@ -8,10 +8,11 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    limits::{MAX_UPDATE_NAMES, MAX_UPDATE_RECORDS},
+    limits::MAX_UPDATE_RECORDS,
     message,
     name::DnsName,
     rr::{RrSet, Rtype, same_record},
+    serial,
     wire::{self, Reader, Record},
 };
 
@@ -161,9 +162,6 @@ impl Update {
         if reader.at() != message.len() {
             return Err(rcode::FORMERR);
         }
-        if update.names().len() > MAX_UPDATE_NAMES {
-            return Err(rcode::REFUSED);
-        }
         Ok(update)
     }
 
@@ -288,10 +286,20 @@ impl Update {
     pub fn apply(&self, held: &mut BTreeMap<DnsName, Vec<RrSet>>) -> Result<(), u16> {
         for change in &self.changes {
             let sets = held.entry(change.name().clone()).or_default();
+            let is_apex = *change.name() == self.zone;
+            let count = |sets: &[RrSet], rtype| {
+                let set = sets.iter().find(|set| set.rtype() == rtype);
+                set.map_or(0, |set| set.rdatas().len())
+            };
+            // RFC 2136, 3.4.2.3 and 3.4.2.4: a zone keeps its SOA and its last NS.
+            let is_vital = |rtype| is_apex && matches!(rtype, Rtype::SOA | Rtype::NS);
             match change {
                 Change::Add {
                     rtype, ttl_s, rdata, ..
                 } => add(sets, *rtype, *ttl_s, rdata)?,
+                Change::DeleteName(_) if is_apex => sets.retain(|set| is_vital(set.rtype())),
+                Change::DeleteSet(_, rtype) if is_vital(*rtype) => {}
+                Change::DeleteRecord(_, rtype, _) if is_vital(*rtype) && count(sets, *rtype) <= 1 => {}
                 Change::DeleteName(_) => sets.clear(),
                 Change::DeleteSet(_, rtype) => sets.retain(|set| set.rtype() != *rtype),
                 Change::DeleteRecord(_, rtype, rdata) => remove(sets, *rtype, rdata)?,
@@ -317,9 +325,13 @@ fn data(message: &[u8], record: &Record<'_>) -> Result<Box<[u8]>, u16> {
 fn add(sets: &mut Vec<RrSet>, rtype: Rtype, ttl_s: u32, rdata: &[u8]) -> Result<(), u16> {
     let has_alias = sets.iter().any(|set| set.rtype() == Rtype::CNAME);
     let has_others = sets.iter().any(|set| set.rtype() != Rtype::CNAME);
-    // RFC 2136, 3.4.2.2: what cannot stand together is passed over in silence; so is the SOA, which is the server's.
+    // RFC 2136, 3.4.2.2: what cannot stand together is passed over in silence; so is an SOA whose serial is not newer.
     let passed_over = match rtype {
-        Rtype::SOA => true,
+        Rtype::SOA => {
+            let old = sets.iter().find(|set| set.rtype() == Rtype::SOA);
+            let both = old.and_then(serial::of_soa).zip(serial::in_rdata(rdata));
+            !both.is_some_and(|(old, new)| serial::is_newer(new, old))
+        }
         Rtype::CNAME => has_others,
         _ => has_alias,
     };
@@ -329,7 +341,7 @@ fn add(sets: &mut Vec<RrSet>, rtype: Rtype, ttl_s: u32, rdata: &[u8]) -> Result<
     let old = sets.iter().position(|set| set.rtype() == rtype);
     let mut rdatas: Vec<Box<[u8]>> = match old {
         // There is only one of these; the new one takes its place.
-        Some(_) if matches!(rtype, Rtype::CNAME | Rtype::DNAME) => Vec::new(),
+        Some(_) if matches!(rtype, Rtype::CNAME | Rtype::DNAME | Rtype::SOA) => Vec::new(),
         Some(at) => sets.get(at).map_or_else(Vec::new, |set| set.rdatas().to_vec()),
         None => Vec::new(),
     };

@@ -534,6 +534,7 @@ fn ask_alias(
 ) -> (String, Option<String>) {
     let place = OnceCell::new();
     let ask = Ask {
+        may_recurse: false,
         transport: Transport::Udp,
         room: 0,
         cookies: None,

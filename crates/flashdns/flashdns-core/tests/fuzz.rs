@@ -177,6 +177,7 @@ fn check_answer(snapshot: &Snapshot, packet: &[u8]) -> u64 {
     let mut seen = Vec::new();
     for (transport, most) in [(Transport::Udp, 1232), (Transport::Tcp, 65_535)] {
         let ask = Ask {
+            may_recurse: false,
             transport,
             room: 0,
             cookies: Some(Cookies {

@@ -64,11 +64,11 @@ fn host(address: &str, network: u16) -> Option<Host> {
 struct Sum;
 
 impl dnssec::Signer for Sum {
-    fn sign(&self, data: &[u8]) -> Option<[u8; dnssec::SIGNATURE]> {
+    fn sign(&self, data: &[u8]) -> Option<Vec<u8>> {
         let sum = data
             .iter()
             .fold(7_u8, |sum, byte| sum.wrapping_mul(31).wrapping_add(*byte));
-        Some([sum; dnssec::SIGNATURE])
+        Some(vec![sum; dnssec::SIGNATURE])
     }
 }
 
@@ -115,6 +115,7 @@ fn guest(network: u16) -> Guest {
 
 fn ask(snapshot: &Snapshot, query: &[u8], guest: Option<&Guest>, transport: Transport) -> Vec<u8> {
     let ask = Ask {
+        may_recurse: false,
         transport,
         room: 0,
         cookies: None,

@@ -1,7 +1,5 @@
 //! Canonical form and order (RFC 4034, section 6, with RFC 6840, 5.1).
 
-use std::cmp::Ordering;
-
 use crate::{name, rr::Rtype};
 
 const CLASS_IN: [u8; 2] = [0, 1];
@@ -88,18 +86,25 @@ pub(crate) fn labels(owner: &[u8]) -> u8 {
     count - u8::from(owner.starts_with(b"\x01*"))
 }
 
-/// The order of names in lower case (RFC 4034, 6.1): label by label from the root.
-pub(crate) fn order(a: &[u8], b: &[u8]) -> Ordering {
-    let labels = |mut name| {
-        let mut labels = Vec::with_capacity(8);
-        while let Some(behind) = name::parent(name) {
-            labels.extend(name.get(1..name.len() - behind.len()));
-            name = behind;
+/// Bytes that sort as lower-case names do (RFC 4034, 6.1): label by label from the root.
+pub(crate) fn sort_key(mut name: &[u8]) -> Vec<u8> {
+    let mut key = Vec::with_capacity(name.len() + 4);
+    // Built backwards. A label ends in 0; the bytes 0 and 1 in it become 1 0 and 1 1.
+    while let Some(behind) = name::parent(name) {
+        key.push(0);
+        for &byte in name.get(1..name.len() - behind.len()).unwrap_or(&[]).iter().rev() {
+            key.push(byte);
+            key.extend((byte <= 1).then_some(1));
         }
-        labels.reverse();
-        labels
-    };
-    labels(a).cmp(&labels(b))
+        name = behind;
+    }
+    key.reverse();
+    key
+}
+
+#[cfg(test)]
+pub(crate) fn order(a: &[u8], b: &[u8]) -> std::cmp::Ordering {
+    sort_key(a).cmp(&sort_key(b))
 }
 
 #[cfg(test)]

@@ -18,6 +18,11 @@ pub(crate) fn next(owner: &[u8], apex: &[u8]) -> Vec<u8> {
     if owner.len() + 2 <= MAX_NAME {
         return [b"\x01\0", owner].concat();
     }
+    behind(owner, apex)
+}
+
+/// The first name behind `owner` and all that lies below it.
+pub(crate) fn behind(owner: &[u8], apex: &[u8]) -> Vec<u8> {
     let mut at = owner;
     while at.len() > apex.len() {
         let Some(above) = name::parent(at) else { break };
@@ -81,8 +86,16 @@ pub(crate) fn nsec(next: &[u8], types: &mut Vec<u16>) -> Vec<u8> {
 
 /// Types that signing itself brings: what is stored of them does not count.
 pub(crate) fn is_made(rtype: Rtype) -> bool {
-    // RRSIG, NSEC, NSEC3, NSEC3PARAM.
-    matches!(rtype.0, 46 | 47 | 50 | 51)
+    matches!(rtype, Rtype::RRSIG | Rtype::NSEC | Rtype::NSEC3)
+}
+
+/// Turns the types of a name's NSEC record into those of its NSEC3 record, which lies at another name: an empty
+/// non-terminal or an unsigned delegation has no signature then.
+pub(crate) fn hashed_types(types: &mut Vec<u16>) {
+    types.retain(|rtype| !is_made(Rtype(*rtype)));
+    if types.iter().any(|rtype| *rtype != Rtype::NS.0) {
+        types.push(Rtype::RRSIG.0);
+    }
 }
 
 #[cfg(test)]

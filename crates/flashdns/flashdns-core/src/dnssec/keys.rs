@@ -22,10 +22,28 @@ pub const PUBLIC: usize = 64;
 /// The data of a DNSKEY record. `is_entry`: the parent's DS refers to it.
 #[must_use]
 pub fn dnskey(is_entry: bool, public: &[u8; PUBLIC]) -> Box<[u8]> {
+    dnskey_of(is_entry, ALGORITHM, public)
+}
+
+/// As [`dnskey`], for a key of any algorithm.
+#[must_use]
+pub fn dnskey_of(is_entry: bool, algorithm: u8, public: &[u8]) -> Box<[u8]> {
     let flags = if is_entry { SECURE_ENTRY } else { ZONE };
-    [&flags.to_be_bytes()[..], &[PROTOCOL, ALGORITHM], public]
+    [&flags.to_be_bytes()[..], &[PROTOCOL, algorithm], public]
         .concat()
         .into()
+}
+
+/// The algorithm in the data of a DNSKEY record.
+#[must_use]
+pub fn algorithm(dnskey: &[u8]) -> u8 {
+    dnskey.get(3).copied().unwrap_or(0)
+}
+
+/// Whether the data of a DNSKEY record has the flag of a key that the parent refers to.
+#[must_use]
+pub fn is_entry(dnskey: &[u8]) -> bool {
+    dnskey.get(1).is_some_and(|flags| flags & 1 != 0)
 }
 
 /// A key's tag (RFC 4034, appendix B).
@@ -45,7 +63,7 @@ pub fn ds(zone: &DnsName, dnskey: &[u8]) -> Box<[u8]> {
     let digest = digest(&SHA256, &[zone.wire(), dnskey].concat());
     [
         &tag(dnskey).to_be_bytes()[..],
-        &[ALGORITHM, DIGEST],
+        &[algorithm(dnskey), DIGEST],
         digest.as_ref(),
     ]
     .concat()

@@ -1,4 +1,4 @@
-//! DNSSEC (RFC 4033 to 4035) with ECDSA P-256: which zones are signed, with which keys, and the signatures themselves.
+//! DNSSEC (RFC 4033 to 4035): which zones are signed, with which keys, and the signatures themselves.
 //!
 //! ```text
 //!   Snapshot ── zones ──> Zone (keys; or broken: nothing is signed, and so nothing is answered)
@@ -10,8 +10,11 @@
 //! It does not know private keys ([`Signer`] has them), the clock, or how long keys live ([`roll`] does).
 
 pub(crate) mod canonical;
+mod covering;
 pub(crate) mod denial;
 pub mod keys;
+pub mod nsec3;
+pub(crate) mod presigned;
 pub mod roll;
 pub(crate) mod whole;
 
@@ -22,9 +25,9 @@ use crate::{
     rr::{RrSet, RrSetError, Rtype},
 };
 
-/// ECDSA Curve P-256 with SHA-256 (RFC 6605).
+/// The algorithm of new zones: ECDSA Curve P-256 with SHA-256 (RFC 6605).
 pub const ALGORITHM: u8 = 13;
-/// Bytes of a signature.
+/// Bytes of its signatures.
 pub const SIGNATURE: usize = 64;
 /// A set's signature is replaced this often, in seconds.
 pub const PERIOD_S: u64 = 86_400;
@@ -39,8 +42,8 @@ pub const KEY_TTL_S: u32 = 3600;
 
 /// Makes signatures with one private key.
 pub trait Signer: fmt::Debug + Send + Sync {
-    /// The signature of some data, r and s. `None`: it cannot be made; nothing is answered then.
-    fn sign(&self, data: &[u8]) -> Option<[u8; SIGNATURE]>;
+    /// The signature of some data, as in an RRSIG. `None`: it cannot be made; nothing is answered then.
+    fn sign(&self, data: &[u8]) -> Option<Vec<u8>>;
 }
 
 /// A key of a zone that signs.
@@ -56,6 +59,18 @@ pub struct ZoneKey {
     pub signer: Arc<dyn Signer>,
 }
 
+/// How a zone proves that a name does not exist.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Denial {
+    /// One NSEC record at the name itself, and NOERROR (RFC 9824).
+    #[default]
+    Compact,
+    /// NSEC records, and NXDOMAIN.
+    Nsec,
+    /// NSEC3 records, and NXDOMAIN.
+    Nsec3(nsec3::Params),
+}
+
 /// How a zone is signed.
 #[derive(Clone, Debug)]
 pub struct Zone {
@@ -64,8 +79,9 @@ pub struct Zone {
     keys: Vec<(u16, ZoneKey)>,
     /// Before this moment no clock can be right.
     made_s: u64,
-    /// DNSKEY, CDS and CDNSKEY.
+    /// DNSKEY, CDS, CDNSKEY and NSEC3PARAM.
     records: Vec<RrSet>,
+    denial: Denial,
 }
 
 /// The zone ought to be signed, and cannot be.
@@ -92,7 +108,37 @@ impl Zone {
             keys: tagged.collect(),
             made_s,
             records,
+            denial: Denial::Compact,
         })
+    }
+
+    /// The same zone with more DNSKEY records, of keys that do not sign here.
+    ///
+    /// # Errors
+    /// [`RrSetError`] when they are too many.
+    pub fn with_public_keys(mut self, dnskeys: &[Box<[u8]>]) -> Result<Self, RrSetError> {
+        for set in self.records.iter_mut().filter(|set| set.rtype() == Rtype::DNSKEY) {
+            *set = RrSet::new(Rtype::DNSKEY, KEY_TTL_S, [set.rdatas(), dnskeys].concat())?;
+        }
+        Ok(self)
+    }
+
+    /// The same zone with another way to prove nonexistence.
+    ///
+    /// # Errors
+    /// Never in practice: the parameters make a valid record.
+    pub fn with_denial(mut self, denial: Denial) -> Result<Self, RrSetError> {
+        self.records.retain(|set| set.rtype() != Rtype::NSEC3PARAM);
+        if let Denial::Nsec3(params) = &denial {
+            let set = RrSet::new(Rtype::NSEC3PARAM, 0, vec![params.rdata().into()])?;
+            self.records.push(set);
+        }
+        self.denial = denial;
+        Ok(self)
+    }
+
+    pub(crate) fn denial(&self) -> &Denial {
+        &self.denial
     }
 
     /// A zone that ought to be signed but cannot be: who asks for signatures gets an error.
@@ -103,6 +149,7 @@ impl Zone {
             keys: Vec::new(),
             made_s: u64::MAX,
             records: Vec::new(),
+            denial: Denial::Compact,
         }
     }
 
@@ -149,7 +196,7 @@ impl Zone {
             }
             let mut rrsig = Vec::with_capacity(18 + self.apex.wire().len() + SIGNATURE);
             rrsig.extend(rtype.0.to_be_bytes());
-            rrsig.extend([ALGORITHM, canonical::labels(&owner)]);
+            rrsig.extend([keys::algorithm(&key.dnskey), canonical::labels(&owner)]);
             rrsig.extend(ttl_s.to_be_bytes());
             rrsig.extend(expiration.to_be_bytes());
             rrsig.extend(inception.to_be_bytes());

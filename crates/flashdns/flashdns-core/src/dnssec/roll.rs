@@ -158,13 +158,14 @@ impl Keys {
             .find(|key| key.role == role && key.phase == phase)
     }
 
-    /// Whether there is one ZSK that signs, some KSK, and no tag twice.
+    /// Whether one key signs the data, there is some KSK, and no tag twice.
     #[must_use]
     pub fn is_sound(&self) -> bool {
         let signing = |key: &&Key| key.role == Role::Zsk && key.phase == Phase::Active;
         let is_single = |key: &Key| self.keys.iter().filter(|other| other.tag == key.tag).count() == 1;
         let is_possible = |key: &Key| key.role == Role::Ksk || key.phase != Phase::Ready;
-        self.keys.iter().filter(signing).count() == 1
+        self.keys.iter().filter(signing).count() <= 1
+            && self.data_signer().is_some()
             && self.keys.iter().any(|key| key.role == Role::Ksk)
             && self.keys.iter().all(|key| is_single(key) && is_possible(key))
     }
@@ -175,15 +176,27 @@ impl Keys {
         key.role == Role::Zsk && key.phase == Phase::Active
     }
 
+    /// Tag of the key that signs the zone's data. Without an active ZSK, an active KSK does so as a combined signing key.
+    #[must_use]
+    pub fn data_signer(&self) -> Option<u16> {
+        let zsk = self.keys.iter().find(|key| Self::signs_data(key));
+        zsk.or_else(|| self.with(Role::Ksk, Phase::Active))
+            .map(|key| key.tag)
+    }
+
     /// Tags of the keys that the parent shall refer to. `None`: nothing is to be said; empty: to none.
     #[must_use]
     pub fn wanted(&self) -> Option<Vec<u16>> {
         if self.leaving.is_some() {
             return Some(Vec::new());
         }
-        let ready = self.with(Role::Ksk, Phase::Ready);
-        let key = ready.or_else(|| self.with(Role::Ksk, Phase::Active))?;
-        Some(vec![key.tag])
+        if let Some(ready) = self.with(Role::Ksk, Phase::Ready) {
+            return Some(vec![ready.tag]);
+        }
+        // Several KSKs may have been imported, and the parent may refer to any of them.
+        let is_active = |key: &&Key| key.role == Role::Ksk && key.phase == Phase::Active;
+        let active: Vec<u16> = self.keys.iter().filter(is_active).map(|key| key.tag).collect();
+        (!active.is_empty()).then_some(active)
     }
 
     /// When a published KSK becomes ready.
@@ -212,6 +225,11 @@ impl Keys {
             }
             None => {}
         }
+        // Validators may hold a combined signing key's signatures of data, too.
+        let ksk_held_s = match self.with(Role::Zsk, Phase::Active) {
+            Some(_) => timing.ds_ttl_s,
+            None => timing.ds_ttl_s.max(VALIDITY_S),
+        };
         let due = self.keys.iter().find_map(|key| match (key.role, key.phase) {
             (Role::Zsk, Phase::Published) if is_past(key.since_s, KEY_TTL_S.into()) => {
                 Some(Step::Switch(key.tag))
@@ -219,9 +237,7 @@ impl Keys {
             // A validator may hold its last signatures to their end.
             (Role::Zsk, Phase::Retired) if is_past(key.since_s, VALIDITY_S) => Some(Step::Remove(key.tag)),
             (Role::Ksk, Phase::Published) if self.ready_s(key, timing) <= now_s => Some(Step::Ready(key.tag)),
-            (Role::Ksk, Phase::Retired) if is_past(key.since_s, timing.ds_ttl_s) => {
-                Some(Step::Remove(key.tag))
-            }
+            (Role::Ksk, Phase::Retired) if is_past(key.since_s, ksk_held_s) => Some(Step::Remove(key.tag)),
             _ => None,
         });
         let is_old = |key: &Key| {

@@ -1,14 +1,15 @@
-//! A signed zone as a whole, for transfers: an ordinary chain of NSEC records, and all signatures.
+//! A signed zone as a whole, for transfers: an ordinary chain of NSEC or NSEC3 records, and all signatures.
 //!
 //! Other servers cannot make answers for a question's name, so what they get is a zone as a signer of files would make
 //! it. Both kinds of proof are by the same keys; a validator takes either.
 
-use super::{Unsignable, Zone, canonical, denial};
+use super::{Denial, Unsignable, Zone, canonical, denial, nsec3};
 use crate::{
     journal::Rr,
     message,
     name::DnsName,
     node::Node,
+    proof::{Side, types_at},
     rr::Rtype,
     tree::{Row, Snapshot},
 };
@@ -17,6 +18,8 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct Whole {
     names: Vec<(Box<[u8]>, Part)>,
+    /// With NSEC3: the hash of each name but glue, in order, and its index in `names`. These follow the names.
+    hashed: Vec<(nsec3::Hash, usize)>,
     at: usize,
 }
 
@@ -33,6 +36,10 @@ enum Part {
 impl Whole {
     /// Looks for all names of the zone: one pass over the tree.
     pub(crate) fn new(snapshot: &Snapshot, apex: &DnsName) -> Self {
+        let params = match snapshot.signing.get(apex.wire()).map(Zone::denial) {
+            Some(Denial::Nsec3(params)) => Some(params),
+            _ => None,
+        };
         let mut names = Vec::new();
         let (mut shard, mut slot) = (0, 0);
         loop {
@@ -40,19 +47,30 @@ impl Whole {
                 Row::End => break,
                 Row::NextShard => (shard, slot) = (shard + 1, 0),
                 Row::Free => slot += 1,
+                // A name without records only holds others together, but NSEC3 has a record for it.
+                Row::Node(node) if params.is_none() && node.sets().next().is_none() => slot += 1,
                 Row::Node(node) => {
                     names.extend(part(snapshot, apex.wire(), node).map(|part| (node.name().into(), part)));
                     slot += 1;
                 }
             }
         }
-        names.sort_by(|(a, _): &(Box<[u8]>, Part), (b, _)| canonical::order(a, b));
-        Self { names, at: 0 }
+        names.sort_by_cached_key(|(name, _): &(Box<[u8]>, Part)| canonical::sort_key(name));
+        let mut hashed = Vec::new();
+        if let Some(params) = params {
+            let own = names
+                .iter()
+                .enumerate()
+                .filter(|(_, (_, part))| *part != Part::Glue);
+            hashed.extend(own.map(|(at, (name, _))| (params.hash(name), at)));
+            hashed.sort_unstable();
+        }
+        Self { names, hashed, at: 0 }
     }
 
     /// Whether there is no name left.
     pub(crate) fn is_done(&self) -> bool {
-        self.at >= self.names.len()
+        self.at >= self.names.len() + self.hashed.len()
     }
 
     /// The records of the next name, without the zone's SOA; `None`: there is no name left.
@@ -63,7 +81,9 @@ impl Whole {
         soa: &Rr,
         now_s: u64,
     ) -> Option<Result<Vec<Rr>, Unsignable>> {
-        let (name, part) = self.names.get(self.at)?;
+        let Some((name, part)) = self.names.get(self.at) else {
+            return self.next_hashed(snapshot, zone, soa, now_s);
+        };
         let behind = self.names.get(self.at + 1..).unwrap_or(&[]);
         let next = behind.iter().find(|(_, part)| *part != Part::Glue);
         let next = next.map_or(soa.owner.wire(), |(name, _)| name);
@@ -72,15 +92,44 @@ impl Whole {
         let node = snapshot.node(name)?;
         Some(records(&owner, node, *part, next, zone, soa, now_s))
     }
+
+    /// The next NSEC3 record with its signatures.
+    fn next_hashed(
+        &mut self,
+        snapshot: &Snapshot,
+        zone: &Zone,
+        soa: &Rr,
+        now_s: u64,
+    ) -> Option<Result<Vec<Rr>, Unsignable>> {
+        let Denial::Nsec3(params) = zone.denial() else {
+            return None;
+        };
+        let place = self.at - self.names.len();
+        let (hash, index) = self.hashed.get(place)?;
+        let (next, _) = self.hashed.get(place + 1).or(self.hashed.first())?;
+        self.at += 1;
+        let (name, part) = self.names.get(*index)?;
+        let side = match part {
+            Part::Own if **name == *soa.owner.wire() => Side::Apex,
+            Part::Own => Side::Inside,
+            Part::Cut | Part::Glue => Side::Cut,
+        };
+        let mut types = types_at(snapshot.node(name)?, side, Rtype::NSEC);
+        denial::hashed_types(&mut types);
+        let owner = DnsName::from_wire(&[&nsec3::label(hash)[..], soa.owner.wire()].concat());
+        let data = params.record(next, &mut types);
+        Some(match owner {
+            Ok(owner) => denial_records(&owner, Rtype::NSEC3, &data, zone, soa, now_s),
+            Err(_) => Err(Unsignable),
+        })
+    }
 }
 
 /// What of a name is in the zone; `None`: nothing.
 fn part(snapshot: &Snapshot, apex: &[u8], node: Node<'_>) -> Option<Part> {
     let name = node.name();
     let start = name.len().checked_sub(apex.len())?;
-    // A name without records only holds others together.
-    if node.sets().next().is_none() || name.get(start..) != Some(apex) || !message::starts_label(name, start)
-    {
+    if name.get(start..) != Some(apex) || !message::starts_label(name, start) {
         return None;
     }
     let walk = snapshot.walk(name);
@@ -143,15 +192,33 @@ fn records(
             all.extend(signatures.iter().map(|data| rr(Rtype::RRSIG, set.ttl_s, data)));
         }
     }
-    if part != Part::Glue {
+    if part != Part::Glue && !matches!(zone.denial(), Denial::Nsec3(_)) {
         let nsec = denial::nsec(next, &mut types);
-        let ttl_s = negative_ttl(soa.ttl_s, &soa.rdata);
-        let data = std::iter::once(&nsec[..]);
-        let signatures = zone.signatures(owner.wire(), Rtype::NSEC, ttl_s, data, now_s)?;
-        all.push(rr(Rtype::NSEC, ttl_s, &nsec));
-        all.extend(signatures.iter().map(|data| rr(Rtype::RRSIG, ttl_s, data)));
+        all.extend(denial_records(owner, Rtype::NSEC, &nsec, zone, soa, now_s)?);
     }
     Ok(all)
+}
+
+/// An NSEC or NSEC3 record with its signatures.
+fn denial_records(
+    owner: &DnsName,
+    rtype: Rtype,
+    data: &[u8],
+    zone: &Zone,
+    soa: &Rr,
+    now_s: u64,
+) -> Result<Vec<Rr>, Unsignable> {
+    let ttl_s = negative_ttl(soa.ttl_s, &soa.rdata);
+    let signatures = zone.signatures(owner.wire(), rtype, ttl_s, std::iter::once(data), now_s)?;
+    let signatures = signatures.iter().map(|data| (Rtype::RRSIG, &data[..]));
+    let records = std::iter::once((rtype, data)).chain(signatures);
+    let rr = |(rtype, rdata): (Rtype, &[u8])| Rr {
+        owner: owner.clone(),
+        rtype,
+        ttl_s,
+        rdata: rdata.into(),
+    };
+    Ok(records.map(rr).collect())
 }
 
 /// How long "there is none" may be remembered: the SOA's time to live or its last field (RFC 2308, 5; RFC 9077).

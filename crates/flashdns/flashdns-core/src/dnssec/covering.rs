@@ -1,0 +1,140 @@
+//! NXDOMAIN proofs made for one query: minimally covering NSEC records (RFC 4470) and their NSEC3 counterpart (RFC 7129,
+//! appendix B). They need no ordered index of the zone, and they reveal no other name.
+
+use super::{Denial, Zone, denial, nsec3, presigned::next_closer};
+use crate::{
+    answer::{Failed, Responder, Step},
+    limits::{MAX_LABEL, MAX_NAME},
+    message::Section,
+    name::parent,
+    proof::{Side, types_at},
+    rr::Rtype,
+};
+
+/// The label before `label` in canonical order that has at most `room` bytes; empty: there is none.
+fn previous_label(label: &[u8], room: usize) -> Vec<u8> {
+    let mut previous = label.to_vec();
+    match previous.pop() {
+        None | Some(0) => {}
+        Some(last) => {
+            // Capitals sort as small letters, which come later.
+            previous.push(if last == b'[' { b'@' } else { last - 1 });
+            previous.resize(room.min(MAX_LABEL), u8::MAX);
+        }
+    }
+    previous
+}
+
+/// A label in wire format; nothing for an empty one.
+fn with_length(label: &[u8]) -> Vec<u8> {
+    match u8::try_from(label.len()) {
+        Ok(0) | Err(_) => Vec::new(),
+        Ok(length) => [&[length], label].concat(),
+    }
+}
+
+impl<'a> Responder<'_, 'a> {
+    /// Proves that neither the name of `step` nor a wildcard for it exists.
+    pub(crate) fn cover(&mut self, step: &Step<'a>, zone: &Zone) -> Result<(), Failed> {
+        let encloser = step.lower().get(step.walk.encloser..).unwrap_or(&[0]);
+        let closer = next_closer(step.lower(), step.walk.encloser);
+        let wildcard = [b"\x01*", encloser].concat();
+        let names = std::iter::once(closer).chain((wildcard != closer).then_some(&wildcard[..]));
+        let Denial::Nsec3(params) = zone.denial() else {
+            return names
+                .into_iter()
+                .try_for_each(|name| self.cover_nsec(step, name, zone));
+        };
+        let types = self.types_of(step, encloser);
+        self.match_nsec3(step, encloser, types, params, zone)?;
+        for name in names {
+            let hash = params.hash(name);
+            let data = params.record(&nsec3::neighbour(hash, 1), &mut Vec::new());
+            let label = nsec3::label(&nsec3::neighbour(hash, u8::MAX));
+            self.put_denial(step, (&label, step.apex), Rtype::NSEC3, &data, zone)?;
+        }
+        Ok(())
+    }
+
+    /// Writes the NSEC3 record of a name that exists. `types` are those of its NSEC record.
+    pub(crate) fn match_nsec3(
+        &mut self,
+        step: &Step<'a>,
+        name: &[u8],
+        mut types: Vec<u16>,
+        params: &nsec3::Params,
+        zone: &Zone,
+    ) -> Result<(), Failed> {
+        denial::hashed_types(&mut types);
+        let hash = params.hash(name);
+        let data = params.record(&nsec3::neighbour(hash, 1), &mut types);
+        self.put_denial(step, (&nsec3::label(&hash), step.apex), Rtype::NSEC3, &data, zone)
+    }
+
+    /// The types for the NSEC record of any lower-case name in the zone.
+    fn types_of(&self, step: &Step<'a>, name: &[u8]) -> Vec<u16> {
+        let Some(node) = self.snapshot.walk_as(self.guest, name).exact else {
+            return vec![Rtype::RRSIG.0, Rtype::NSEC.0];
+        };
+        let side = match (node.is(step.zone), node.has_servers()) {
+            (true, _) => Side::Apex,
+            (false, true) => Side::Cut,
+            (false, false) => Side::Inside,
+        };
+        types_at(node, side, Rtype::NSEC)
+    }
+
+    /// Writes an NSEC record that covers a missing child of the closest encloser, and everything below that child.
+    fn cover_nsec(&mut self, step: &Step<'a>, name: &[u8], zone: &Zone) -> Result<(), Failed> {
+        let encloser = parent(name).unwrap_or(&[0]);
+        let label = name.get(1..name.len() - encloser.len()).unwrap_or(&[]);
+        let mut prefix = with_length(&previous_label(label, MAX_NAME - encloser.len() - 1));
+        let mut owner = [&prefix[..], encloser].concat();
+        // If that sibling exists, the record must start behind its descendants, or it would deny them.
+        let sibling = self.snapshot.walk_as(self.guest, &owner).exact;
+        if !prefix.is_empty()
+            && sibling.is_some_and(|node| node.children() > 0 && !node.has_servers() && !node.redirects())
+        {
+            let room = (MAX_NAME - owner.len()).saturating_sub(1);
+            prefix = [with_length(&vec![u8::MAX; room.min(MAX_LABEL)]), prefix].concat();
+            owner = [&prefix[..], encloser].concat();
+        }
+        let next = denial::behind(name, zone.apex().wire());
+        let data = denial::nsec(&next, &mut self.types_of(step, &owner));
+        self.put_denial(step, (&prefix, step.walk.encloser), Rtype::NSEC, &data, zone)
+    }
+
+    /// Writes a signed record whose owner is some labels in front of the suffix of the query name at an offset.
+    fn put_denial(
+        &mut self,
+        step: &Step<'a>,
+        (prefix, suffix): (&[u8], usize),
+        rtype: Rtype,
+        data: &[u8],
+        zone: &Zone,
+    ) -> Result<(), Failed> {
+        let (suffix, ttl_s) = (step.tail(suffix), self.denial_ttl(step));
+        let owner = [prefix, suffix].concat();
+        let signatures = zone.signatures(&owner, rtype, ttl_s, std::iter::once(data), self.now_s)?;
+        let signatures = signatures.iter().map(|data| (Rtype::RRSIG, &data[..]));
+        for (rtype, data) in std::iter::once((rtype, data)).chain(signatures) {
+            self.writer
+                .put_prefixed(Section::Authority, (prefix, suffix), rtype, ttl_s, data)?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_label_fits_between_a_label_and_the_previous_one() {
+        assert_eq!(previous_label(b"ab", 4), b"aa\xff\xff");
+        assert_eq!(previous_label(b"[", 2), b"@\xff");
+        assert_eq!(previous_label(b"a\0", 63), b"a");
+        assert_eq!(previous_label(b"\0", 63), b"");
+        assert_eq!(previous_label(b"*", 200).len(), MAX_LABEL);
+    }
+}

@@ -1,0 +1,127 @@
+//! Hashed owner names and the data of NSEC3 records (RFC 5155).
+
+use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
+
+use super::denial;
+
+/// The only hash algorithm that is defined.
+const SHA1: u8 = 1;
+/// Most extra iterations. Validators treat zones with more as insecure or bogus (RFC 9276, 3.2).
+pub const MAX_ITERATIONS: u16 = 150;
+
+pub(crate) type Hash = [u8; 20];
+
+/// How a zone's names are hashed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Params {
+    iterations: u16,
+    salt: Box<[u8]>,
+}
+
+impl Params {
+    /// `None`: more than [`MAX_ITERATIONS`], or a salt longer than 255 bytes.
+    #[must_use]
+    pub fn new(iterations: u16, salt: &[u8]) -> Option<Self> {
+        (iterations <= MAX_ITERATIONS && salt.len() <= 255).then(|| Self {
+            iterations,
+            salt: salt.into(),
+        })
+    }
+
+    /// The parameters at the start of an NSEC3 or NSEC3PARAM record.
+    #[must_use]
+    pub fn read(rdata: &[u8]) -> Option<Self> {
+        let [SHA1, _flags, high, low, length, rest @ ..] = rdata else {
+            return None;
+        };
+        Self::new(
+            u16::from_be_bytes([*high, *low]),
+            rest.get(..usize::from(*length))?,
+        )
+    }
+
+    /// Extra iterations of the hash.
+    #[must_use]
+    pub fn iterations(&self) -> u16 {
+        self.iterations
+    }
+
+    /// The salt; empty: none.
+    #[must_use]
+    pub fn salt(&self) -> &[u8] {
+        &self.salt
+    }
+
+    /// The data of the zone's NSEC3PARAM record.
+    pub(crate) fn rdata(&self) -> Vec<u8> {
+        let [high, low] = self.iterations.to_be_bytes();
+        let length = u8::try_from(self.salt.len()).unwrap_or(u8::MAX);
+        [&[SHA1, 0, high, low, length][..], &self.salt].concat()
+    }
+
+    /// The hash of a lower-case name.
+    pub(crate) fn hash(&self, name: &[u8]) -> Hash {
+        let round = |data: &[u8]| -> Hash {
+            let mut context = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
+            context.update(data);
+            context.update(&self.salt);
+            context.finish().as_ref().try_into().unwrap_or_default()
+        };
+        (0..self.iterations).fold(round(name), |hash, _| round(&hash))
+    }
+
+    /// The data of an NSEC3 record.
+    pub(crate) fn record(&self, next: &Hash, types: &mut Vec<u16>) -> Vec<u8> {
+        denial::nsec(&[&self.rdata()[..], &[20], next].concat(), types)
+    }
+}
+
+/// A hash as the first label of its owner name, with the length byte. The alphabet keeps the order of hashes.
+pub(crate) fn label(hash: &Hash) -> [u8; 33] {
+    const BASE32_HEX: &[u8; 32] = b"0123456789abcdefghijklmnopqrstuv";
+    let mut label = [32; 33];
+    for (digits, bytes) in label[1..].chunks_mut(8).zip(hash.chunks(5)) {
+        let bits = bytes.iter().fold(0, |bits, byte| bits << 8 | u64::from(*byte));
+        for (place, digit) in digits.iter_mut().enumerate() {
+            *digit = BASE32_HEX[(bits >> (35 - 5 * place) & 31) as usize];
+        }
+    }
+    label
+}
+
+/// The hash plus one (`step` 1) or minus one (`step` 255), wrapping around.
+pub(crate) fn neighbour(mut hash: Hash, step: u8) -> Hash {
+    let carries_at = if step == 1 { 0 } else { u8::MAX };
+    for byte in hash.iter_mut().rev() {
+        *byte = byte.wrapping_add(step);
+        if *byte != carries_at {
+            break;
+        }
+    }
+    hash
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hashes_as_in_rfc_5155_appendix_a() {
+        let params = Params::new(12, &[0xaa, 0xbb, 0xcc, 0xdd]).unwrap();
+        assert_eq!(
+            &label(&params.hash(b"\x07example\0")),
+            b"\x200p9mhaveqvm6t7vbl5lop2u3t2rp3tom"
+        );
+        assert_eq!(Params::read(&params.rdata()), Some(params));
+    }
+
+    #[test]
+    fn neighbours_carry_and_wrap() {
+        assert_eq!(neighbour([255; 20], 1), [0; 20]);
+        assert_eq!(neighbour([0; 20], 255), [255; 20]);
+        let mut hash = [7; 20];
+        hash[19] = 255;
+        assert_eq!(neighbour(hash, 1)[17..], [7, 8, 0]);
+        assert_eq!(neighbour(neighbour(hash, 1), 255), hash);
+    }
+}
