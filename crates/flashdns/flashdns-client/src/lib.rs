@@ -2,11 +2,15 @@
 //!
 //! It does not know what a record means, how zones are stored or answered, nor where a token comes from.
 //!
-//! Entry points: [`DnsClient`]; [`types`].
+//! Entry points: [`DnsClient`]; [`types`], [`zones`], [`records`], [`keys`], [`dnssec`].
 //!
 //! Invariants: wire types only ever gain optional fields.
 
+pub mod dnssec;
+pub mod keys;
+pub mod records;
 mod rest;
 pub mod types;
+pub mod zones;
 
 pub use rest::DnsClient;

@@ -24,7 +24,7 @@ const FLASHDNS: Server = Server {
 /// A client of the FlashDNS REST API.
 #[derive(Clone, Debug)]
 pub struct DnsClient {
-    rest: RestClient,
+    pub(crate) rest: RestClient,
 }
 
 impl DnsClient {
@@ -65,7 +65,7 @@ impl DnsClient {
             .await
     }
 
-    /// Ends that: the copies go.
+    /// Deletes a primary or a secondary zone.
     ///
     /// # Errors
     /// [`RestError`].

@@ -10,7 +10,7 @@ use utoipa::ToSchema;
 pub enum ZoneKind {
     /// The cluster's internal zone.
     Domain,
-    /// A project's names, below `PROJECT.DOMAIN`.
+    /// A project's names below `PROJECT.DOMAIN`, or a primary zone that a project owns.
     Project,
     /// The reverse zone of a network.
     Reverse,
@@ -134,7 +134,7 @@ pub struct NewKey {
     pub transfer: bool,
 }
 
-fn default_algorithm() -> String {
+pub(crate) fn default_algorithm() -> String {
     "hmac-sha256".to_owned()
 }
 

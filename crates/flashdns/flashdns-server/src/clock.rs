@@ -6,18 +6,18 @@ use std::sync::{
 };
 
 use hearth_service::clock::now_s;
-use tokio::sync::Notify;
+use tokio::sync::watch;
 
 /// The system's clock, set apart from it by some seconds; clones are the same clock.
 #[derive(Clone, Debug, Default)]
-pub struct Clock(Arc<(AtomicI64, Notify)>);
+pub struct Clock(Arc<(AtomicI64, watch::Sender<()>)>);
 
 impl Clock {
     /// Sets it ahead of the system's clock, or behind it, and wakes whoever waits for a time to come.
     pub fn set_ahead(&self, seconds: i64) {
         let (ahead, moved) = &*self.0;
         ahead.store(seconds, Relaxed);
-        moved.notify_one();
+        moved.send_replace(());
     }
 
     /// Seconds since 1970.
@@ -26,8 +26,8 @@ impl Clock {
         now_s().saturating_add_signed(self.0.0.load(Relaxed))
     }
 
-    /// Ends when it was set.
-    pub(crate) async fn moved(&self) {
-        self.0.1.notified().await;
+    /// Changes whenever the clock is set.
+    pub(crate) fn moves(&self) -> watch::Receiver<()> {
+        self.0.1.subscribe()
     }
 }

@@ -36,12 +36,22 @@ pub struct FlashDnsConfig {
     /// Addresses that serve DNS over UDP and TCP. On a wildcard address the kernel picks the source address of responses, so list
     /// the addresses that clients use.
     pub listen_dns: Vec<SocketAddr>,
-    /// Addresses that serve DNS over TLS (RFC 7858, usually port 853), with the certificate in `[tls]`.
+    /// Addresses that serve DNS over TLS (RFC 7858, usually port 853).
     #[serde(default)]
     pub listen_dot: Vec<SocketAddr>,
-    /// Addresses that answer DNS over HTTPS (DoH, RFC 8484) at `/dns-query`, with the certificate of `[tls]`.
+    /// Addresses that answer DNS over HTTPS (DoH, RFC 8484) at `/dns-query`.
     #[serde(default)]
     pub listen_doh: Vec<SocketAddr>,
+    /// Addresses at which to serve the public: DNS on port 53, beside `listen_dns`. With `tls_certificate`, also DNS over TLS on
+    /// port 853 and over HTTPS on port 443, unless `listen_dot` or `listen_doh` is set.
+    #[serde(default)]
+    pub public_addresses: Vec<IpAddr>,
+    /// Your own certificate chain (PEM) for DNS over TLS and HTTPS, read again when it is renewed. Default: that of `[tls]`.
+    #[serde(default)]
+    pub tls_certificate: Option<PathBuf>,
+    /// Private key (PEM) of `tls_certificate`. Default: the key in that file.
+    #[serde(default)]
+    pub tls_key: Option<PathBuf>,
     /// Address of the REST API, health and metrics (HTTPS).
     pub listen_api: SocketAddr,
     /// The internal zone: running VMs are `NAME.PROJECT.domain`.
@@ -51,7 +61,8 @@ pub struct FlashDnsConfig {
     pub reverse_networks: Vec<String>,
     /// Public URL of Aegis: the issuer that tokens must name.
     pub aegis_url: String,
-    /// Addresses of the name server `ns.DOMAIN`, the same on every server. Default: those of `listen_dns`.
+    /// Addresses of the name server `ns.DOMAIN`, the same on every server. Default: `public_addresses`, or else those of
+    /// `listen_dns`, without loopback addresses if there are others.
     #[serde(default)]
     pub nameserver_addresses: Vec<IpAddr>,
     /// UDP threads per address. Default (0): one per core, at most two.
@@ -201,6 +212,12 @@ pub enum SettingsError {
     /// No address to answer on.
     #[error("`listen_dns` is empty; name at least one address, for example \"127.0.0.1:5300\"")]
     NoListener,
+    /// A public address that is not one address.
+    #[error("`public_addresses` has the wildcard address {0}; list the addresses that clients use")]
+    Wildcard(IpAddr),
+    /// Half of a pair.
+    #[error("`tls_key` is set without `tls_certificate`")]
+    KeyWithoutCertificate,
     /// The domain is not a name, or the root.
     #[error("`domain` `{domain}` is not a domain name")]
     Domain {
@@ -243,6 +260,31 @@ impl TransfersConfig {
 }
 
 impl FlashDnsConfig {
+    /// Where to serve plain DNS, DNS over TLS, and DNS over HTTPS.
+    pub(crate) fn listeners(&self) -> [Vec<SocketAddr>; 3] {
+        let public = |port| {
+            self.public_addresses
+                .iter()
+                .map(move |address| SocketAddr::new(*address, port))
+        };
+        let encrypted = |listed: &[SocketAddr], port| {
+            let is_implied =
+                self.tls_certificate.is_some() && self.listen_dot.is_empty() && self.listen_doh.is_empty();
+            if is_implied {
+                public(port).collect()
+            } else {
+                listed.to_vec()
+            }
+        };
+        let mut plain = self.listen_dns.clone();
+        plain.extend(public(53).filter(|address| !self.listen_dns.contains(address)));
+        [
+            plain,
+            encrypted(&self.listen_dot, 853),
+            encrypted(&self.listen_doh, 443),
+        ]
+    }
+
     /// The zones this configuration asks for.
     ///
     /// # Errors
@@ -250,6 +292,16 @@ impl FlashDnsConfig {
     pub fn zones(&self) -> Result<Zones, SettingsError> {
         if self.listen_dns.is_empty() {
             return Err(SettingsError::NoListener);
+        }
+        if let Some(address) = self
+            .public_addresses
+            .iter()
+            .find(|address| address.is_unspecified())
+        {
+            return Err(SettingsError::Wildcard(*address));
+        }
+        if self.tls_key.is_some() && self.tls_certificate.is_none() {
+            return Err(SettingsError::KeyWithoutCertificate);
         }
         let bad_domain = |source| SettingsError::Domain {
             domain: self.domain.clone(),
@@ -266,8 +318,14 @@ impl FlashDnsConfig {
         }
         let mut servers = self.nameserver_addresses.clone();
         if servers.is_empty() {
+            servers.clone_from(&self.public_addresses);
+        }
+        if servers.is_empty() {
             let listening = self.listen_dns.iter().map(SocketAddr::ip);
             servers = listening.filter(|address| !address.is_unspecified()).collect();
+            if !servers.iter().all(IpAddr::is_loopback) {
+                servers.retain(|address| !address.is_loopback());
+            }
         }
         servers.sort_unstable();
         servers.dedup();
@@ -312,6 +370,25 @@ mod tests {
         let reverse: Vec<String> = zones.reverse.iter().map(ToString::to_string).collect();
         assert_eq!(reverse, ["77.10.in-addr.arpa.", "77.127.in-addr.arpa."]);
         assert_eq!(zones.servers, ["127.0.0.1".parse::<IpAddr>().unwrap()]);
+    }
+
+    #[test]
+    fn public_addresses_get_the_standard_ports_and_are_the_name_servers() {
+        let base = "listen_dns = [\"127.0.0.1:5300\", \"10.0.0.1:5300\"]\ndomain = \"a\"\n";
+        let servers = |config: &FlashDnsConfig| format!("{:?}", config.zones().unwrap().servers);
+        assert_eq!(servers(&table(base)), "[10.0.0.1]");
+        let public = format!("{base}public_addresses = [\"192.0.2.1\"]\n");
+        assert_eq!(servers(&table(&public)), "[192.0.2.1]");
+        let listeners = |text: &str| format!("{:?}", table(text).listeners());
+        assert_eq!(
+            listeners(&public),
+            "[[127.0.0.1:5300, 10.0.0.1:5300, 192.0.2.1:53], [], []]"
+        );
+        let encrypted = listeners(&format!("{public}tls_certificate = \"/c.pem\""));
+        assert!(
+            encrypted.ends_with("[192.0.2.1:853], [192.0.2.1:443]]"),
+            "{encrypted}"
+        );
     }
 
     #[test]

@@ -6,12 +6,13 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use flashdns_core::{DnsName, Snapshot, journal::Journal, rrl::Limits, tsig::Signer};
+use flashdns_core::{Snapshot, journal::Journal, rrl::Limits, tsig::Signer};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use crate::{
     client::Client,
     clock::Clock,
+    config::Zones,
     dnstap::Tap,
     forward::Forwarder,
     metrics::Metrics,
@@ -19,6 +20,7 @@ use crate::{
     store::{
         cookies::SharedSecrets,
         keys::{Keyring, KnownKey},
+        primary::PrimaryZones,
         secondary::SecondaryZones,
     },
 };
@@ -40,11 +42,13 @@ pub(crate) struct ServerContext {
     pub(crate) journal: Arc<Mutex<Journal>>,
     /// Networks that may transfer zones without a key.
     pub(crate) transfer_networks: Vec<Network>,
+    /// The built-in zones.
+    pub(crate) zones: Arc<Zones>,
+    /// Projects' primary zones.
+    pub(crate) primaries: Arc<ArcSwap<PrimaryZones>>,
     /// Secondary zones.
     pub(crate) copies: Arc<ArcSwap<SecondaryZones>>,
     pub(crate) forwarder: Arc<Forwarder>,
-    /// The internal zone, which contains the project zones.
-    pub(crate) domain: DnsName,
     /// Queue of dynamic updates.
     pub(crate) updates: mpsc::Sender<UpdateJob>,
     /// Limits concurrent outbound transfers.

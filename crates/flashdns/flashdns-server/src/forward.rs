@@ -244,6 +244,11 @@ impl Forwarder {
         all.any(|zone| name.is_within(zone))
     }
 
+    /// Whether a name is resolved here for a client, and not upstream.
+    fn is_served(&self, name: &DnsName, guest: Option<&Guest>) -> bool {
+        self.is_kept(name) || self.published.load().resolves_in_primary(name, guest)
+    }
+
     /// Answers a datagram from the cache, or (`false`) leaves it to [`crate::listener::deferred`].
     pub(crate) fn datagram(
         &self,
@@ -313,7 +318,7 @@ impl Forwarder {
     async fn answer(&self, question: Question, guest: Option<&Guest>) -> Answer {
         let Question { mut asked, mut known } = question;
         for _ in 0..MAX_ALIASES {
-            let (found, age_s) = if self.is_kept(asked.name()) {
+            let (found, age_s) = if self.is_served(asked.name(), guest) {
                 (Arc::new(self.own_answer(&asked, guest).await), 0)
             } else {
                 self.resolve(&asked).await
@@ -332,7 +337,7 @@ impl Forwarder {
             let answer = self.answer_here(asked, guest, Elsewhere::Wanted(&place));
             (answer, place.into_inner())
         };
-        let Some(name) = wanted.filter(|name| !self.is_kept(name)) else {
+        let Some(name) = wanted.filter(|name| !self.is_served(name, guest)) else {
             return answer;
         };
         let (found, age_s) = self.resolve(&asked.about(name)).await;
@@ -347,6 +352,7 @@ impl Forwarder {
             cookies: None,
             now_s: now_s(),
             guest,
+            may_recurse: true,
             elsewhere,
         };
         let (id, mut reply) = ([0; 2], Vec::new());

@@ -1,4 +1,4 @@
-//! The FlashDNS server: authoritative DNS for Hearth's internal zone and its reverse zones.
+//! The FlashDNS server: authoritative DNS for Hearth's internal zone, its reverse zones, and projects' primary zones.
 //!
 //! It watches Chainfire for records and for the names of running VMs (`store`). Every batch of changes becomes a new
 //! immutable snapshot that all listeners answer from (`listener`). The state is also saved to disk, so a server that starts
@@ -26,17 +26,20 @@ mod dnstap;
 mod forward;
 mod listener;
 mod metrics;
+mod model;
 mod network;
 pub mod server;
 mod store;
 mod transfer;
 mod tsig;
+mod update_limits;
 mod updates;
 mod zones;
 
 pub use api::openapi_json;
 pub use clock::Clock;
 pub use config::Config;
+pub use listener::certificate::CertificateError;
 pub use network::NetworkTextError;
 pub use server::{Server, StartError, run};
 pub use store::seal::SealError;

@@ -12,7 +12,8 @@ use ipnet::IpNet;
 const DNS_PORT: u16 = 53;
 
 /// A network in CIDR notation (`192.0.2.0/24`, `2001:db8::/32`), or a single address. IPv4-mapped IPv6 addresses count as IPv4.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(try_from = "String", into = "String")]
 pub(crate) struct Network(IpNet);
 
 /// A string that is not a network, or has host bits set.
@@ -39,6 +40,20 @@ impl FromStr for Network {
             .filter(|network| network.trunc() == *network)
             .map(Self)
             .ok_or_else(invalid)
+    }
+}
+
+impl TryFrom<String> for Network {
+    type Error = NetworkTextError;
+
+    fn try_from(text: String) -> Result<Self, NetworkTextError> {
+        text.parse()
+    }
+}
+
+impl From<Network> for String {
+    fn from(network: Network) -> Self {
+        network.to_string()
     }
 }
 

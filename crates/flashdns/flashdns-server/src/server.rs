@@ -25,7 +25,10 @@ use crate::{
     context::{ServerContext, UpdateJob},
     dnstap::{self, Tap, Told},
     forward::{self, Forwarder},
-    listener::{deferred, doh, tcp, udp},
+    listener::{
+        certificate::{CertificateError, ServerTls},
+        deferred, doh, tcp, udp,
+    },
     metrics::Metrics,
     store::{
         cookies::{self, Secrets},
@@ -37,7 +40,7 @@ use crate::{
         state::State,
         state_task::{Event, QUEUE, StateTask},
     },
-    transfer::{notify, outbound::MAX_TRANSFERS, secondary},
+    transfer::{notify, outbound::MAX_TRANSFERS, secondary, zone_notify},
     updates,
     zones::ZoneError,
 };
@@ -59,6 +62,9 @@ pub enum StartError {
     /// Certificate or key cannot be used.
     #[error("cannot load the TLS identity")]
     Tls(#[from] TlsError),
+    /// The certificate for DNS over TLS and HTTPS cannot be used.
+    #[error("cannot load `tls_certificate`")]
+    Certificate(#[from] CertificateError),
     /// The file that seals TSIG secrets.
     #[error("cannot load the seal key")]
     Seal(#[from] SealError),
@@ -94,6 +100,7 @@ pub struct Server {
     tcp: Vec<TcpListener>,
     dot: Vec<TcpListener>,
     doh: Vec<Listener>,
+    dns_tls: ServerTls,
     addresses: Vec<SocketAddr>,
     state: State,
     zones: Arc<Zones>,
@@ -152,7 +159,8 @@ impl Server {
                 .min(MAX_DEFAULT_THREADS),
             given => given,
         };
-        for &address in &config.flashdns.listen_dns {
+        let [listen_dns, listen_dot, listen_doh] = config.flashdns.listeners();
+        for address in listen_dns {
             let (listener, sockets) = bind_both(address, threads)
                 .await
                 .map_err(|source| StartError::Dns { address, source })?;
@@ -165,12 +173,20 @@ impl Server {
             udp.extend(sockets);
         }
         let (mut dot, mut doh) = (Vec::new(), Vec::new());
-        for &address in &config.flashdns.listen_dot {
+        let dns_tls = match &config.flashdns.tls_certificate {
+            Some(certificate) => ServerTls::load(certificate, config.flashdns.tls_key.as_deref())?,
+            None => ServerTls::Cluster(identity.clone()),
+        };
+        for address in listen_dot {
             let bound = tcp::bind(address).await;
             dot.push(bound.map_err(|source| StartError::Dns { address, source })?);
         }
-        for &address in &config.flashdns.listen_doh {
-            doh.push(Listener::bind(address).await?);
+        for address in listen_doh {
+            let listener = Listener::bind(address).await?;
+            doh.push(match &dns_tls {
+                ServerTls::Own(config) => listener.with_tls_config(config.clone()),
+                ServerTls::Cluster(_) => listener,
+            });
         }
         let api = Listener::bind_with(config.flashdns.listen_api, config.service.address).await?;
         let published = Arc::new(ArcSwap::from_pointee(Snapshot::default()));
@@ -190,7 +206,8 @@ impl Server {
         let shared = SyncArc::new(ServerContext {
             tap,
             forwarder,
-            domain: zones.domain.clone(),
+            zones: zones.clone(),
+            primaries: Arc::default(),
             updates,
             published,
             copies,
@@ -215,6 +232,7 @@ impl Server {
             tcp,
             dot,
             doh,
+            dns_tls,
             addresses,
             state,
             zones,
@@ -284,6 +302,7 @@ impl Server {
             settle,
             serial,
             keys: self.shared.keys.clone(),
+            primaries: self.shared.primaries.clone(),
             cookies: self.shared.cookies.clone(),
             secondaries,
             live: [false; 2],
@@ -333,6 +352,9 @@ impl Server {
             );
             tasks.spawn("notify", Kind::Critical, run);
         }
+        let (notify_requests, requests) = mpsc::channel(zone_notify::QUEUE);
+        let run = zone_notify::run(self.shared.clone(), told.clone(), requests, tasks.clone());
+        tasks.spawn("zone-notify", Kind::Critical, run);
         for socket in self.udp {
             tasks.spawn(
                 "dns-udp",
@@ -348,8 +370,12 @@ impl Server {
             );
         }
         for listener in self.dot {
-            let identity = Some(self.identity.clone());
-            let run = tcp::run(listener, identity, self.shared.clone(), tasks.clone());
+            let run = tcp::run(
+                listener,
+                Some(self.dns_tls.clone()),
+                self.shared.clone(),
+                tasks.clone(),
+            );
             tasks.spawn("dns-tls", Kind::Critical, run);
         }
         for listener in self.doh {
@@ -377,6 +403,8 @@ impl Server {
             health: self.health,
             timing: self.timing,
             renotify,
+            notify_requests,
+            changes: told,
         };
         tasks.spawn("api", Kind::Critical, api.run(tasks.clone()));
     }
@@ -399,6 +427,8 @@ struct Api {
     health: Health,
     timing: Timing,
     renotify: watch::Sender<u64>,
+    notify_requests: mpsc::Sender<String>,
+    changes: watch::Receiver<u32>,
 }
 
 impl Api {
@@ -420,7 +450,12 @@ impl Api {
             clock: self.shared.clock.clone(),
             timing: self.timing,
             renotify: self.renotify,
+            notify_requests: self.notify_requests,
+            primaries: self.shared.primaries.clone(),
+            zone_locks: Arc::default(),
         };
+        let run = api::maintenance::run(app.clone(), self.changes, tasks.clone());
+        tasks.spawn("maintenance", Kind::Critical, run);
         let run = updates::run(app.clone(), self.shared, self.jobs, tasks.clone());
         tasks.spawn("updates", Kind::Critical, run);
         let router = api::router(app, &tasks, health::router(self.health));

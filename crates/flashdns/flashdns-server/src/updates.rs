@@ -1,54 +1,47 @@
 //! Dynamic updates (RFC 2136): from a signed message to one transaction.
 //!
 //! ```text
-//!   listener ── Job ──> here: read ── rights ── fetch names ── prerequisites ── apply ── one guarded transaction
+//!   listener ── Job ──> here: the key's share ── replay check ── find the zone ── prerequisites and changes as one edit
 //! ```
-//! A key acts with the rights of the principal that made it, name by name: what the API would refuse is refused here.
-//! An update is made wholly or not at all, and its reply is sent when this server answers with it.
+//! A key acts with the permissions of the principal that made it, within its limits, name by name: what the API would refuse
+//! is refused here. An update is made wholly or not at all, and its reply is sent when this server answers with it.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr, UdpSocket},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{
+        Arc,
+        atomic::{AtomicU16, Ordering::Relaxed},
+    },
+    time::Instant,
 };
 
-use chainfire_client::{Compare, Op, Retry, Txn};
 use flashdns_core::{
-    DnsName, RrSet, transfer,
+    DnsName, RrSet, Rtype,
+    catalog::combined,
+    transfer,
     tsig::Signer,
     update::{Update, is_update, rcode},
 };
 use hearth_service::SyncArc;
 use hearth_service::clock::now_s;
-use hearth_service::tasks::{Kind, TaskError, Tasks, chain};
-use iam_client::ResourceRef;
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::tasks::{Kind, TaskError, Tasks};
+use iam_client::OpContext;
+use tokio::sync::{mpsc, oneshot};
 
 use crate::{
-    api::{App, MAX_NAMES_PER_ZONE, MAX_SETS_PER_NAME},
+    api::{App, CREATE, DELETE, Editor, LIST, ZoneRef},
     context::{ReplyTo, ServerContext, UpdateJob},
     metrics::UpdateLabels,
-    store::{
-        history::{Author, Edit},
-        keys::KnownKey,
-        record,
-        state_task::Event,
-    },
+    model::Names,
+    store::keys::{CALL_DEADLINE, KnownKey},
     tsig::{self, TsigCheck},
+    update_limits::{KeyShare, KeyShares, Memory},
 };
 
-/// Updates that wait for their turn.
-pub(crate) const QUEUE: usize = 128;
-/// Updates that are worked on at once.
-const MAX_RUNNING: usize = 16;
-/// Signatures that are remembered, so that a message that comes again is not done again.
-const MAX_SEEN: usize = 8192;
-/// Bytes of values that one update may write; the store takes requests of 1.5 MiB.
-const MAX_VALUE: usize = 1 << 20;
-/// Operations of one transaction that the store takes: names, and one note for each zone that they belong to.
-const MAX_OPS: usize = 128;
-/// How long they are remembered: as long as the clocks of both sides may differ, twice.
-const SEEN_S: u64 = 600;
+/// Updates on their way from the listeners to their key's share.
+pub(crate) const QUEUE: usize = 1024;
 
 /// What became of a message at the listener.
 pub(crate) enum UpdateOutcome {
@@ -140,39 +133,6 @@ fn count(shared: &ServerContext, code: u16) {
         .inc();
 }
 
-/// Messages that were done, by their last bytes: the signature is the end of the message.
-#[derive(Debug, Default)]
-struct Seen(VecDeque<(u64, Box<[u8]>, u16)>);
-
-/// Bytes of a message that tell it from any other: most of its signature.
-const FINGERPRINT: usize = 80;
-
-impl Seen {
-    fn fingerprint(message: &[u8]) -> &[u8] {
-        message
-            .get(message.len().saturating_sub(FINGERPRINT)..)
-            .unwrap_or(message)
-    }
-
-    fn find(&self, message: &[u8]) -> Option<u16> {
-        let fingerprint = Self::fingerprint(message);
-        let found = self.0.iter().find(|(_, known, _)| **known == *fingerprint);
-        found.map(|(.., code)| *code)
-    }
-
-    /// Whether there is room; what is old goes.
-    fn has_room(&mut self, now_s: u64) -> bool {
-        while self.0.front().is_some_and(|(at, ..)| at + SEEN_S < now_s) {
-            self.0.pop_front();
-        }
-        self.0.len() < MAX_SEEN
-    }
-
-    fn note(&mut self, message: &[u8], now_s: u64, code: u16) {
-        self.0.push_back((now_s, Self::fingerprint(message).into(), code));
-    }
-}
-
 /// Works on updates until the stop.
 pub(crate) async fn run(
     app: App,
@@ -180,39 +140,38 @@ pub(crate) async fn run(
     mut jobs: mpsc::Receiver<UpdateJob>,
     tasks: Tasks,
 ) -> Result<(), TaskError> {
-    let slots = Arc::new(Semaphore::new(MAX_RUNNING));
-    let seen = Arc::new(Mutex::new(Seen::default()));
+    let mut shares = KeyShares::default();
     loop {
         let job = tokio::select! {
             () = tasks.stopping() => return Ok(()),
             job = jobs.recv() => job,
         };
         let Some(job) = job else { return Ok(()) };
-        let slot = slots.clone().acquire_owned().await?;
-        let (app, shared, seen) = (app.clone(), shared.clone(), seen.clone());
+        let share = shares.of(job.known.key.name(), now_s());
+        // The key has too many updates waiting: its sender tries again.
+        let Ok(place) = share.pending.clone().try_acquire_owned() else {
+            continue;
+        };
+        let (app, shared) = (app.clone(), shared.clone());
         tasks.spawn("dns-update", Kind::Background, async move {
-            finish(&app, &shared, &seen, job).await;
-            drop(slot);
+            let _turn = share.running.acquire().await?;
+            finish(&app, &shared, &share, job).await;
+            drop(place);
             Ok(())
         });
     }
 }
 
-async fn finish(app: &App, shared: &ServerContext, seen: &Mutex<Seen>, mut job: UpdateJob) {
-    let lock = || seen.lock().unwrap_or_else(PoisonError::into_inner);
+async fn finish(app: &App, shared: &ServerContext, share: &KeyShare, mut job: UpdateJob) {
     let started_s = now_s();
-    let (known, has_room) = {
-        let mut seen = lock();
-        (seen.find(&job.message), seen.has_room(started_s))
-    };
-    let code = match known {
+    let code = match share.recall(job.signer.last_mac(), started_s) {
         // A repetition, by the sender for want of a reply, or by somebody else: the same reply, nothing done.
-        Some(code) => code,
-        None if !has_room => rcode::SERVFAIL,
-        None => {
+        Memory::Answered(code) => code,
+        Memory::Full => rcode::SERVFAIL,
+        Memory::New => {
             let code = app.update(&job).await.err().unwrap_or(rcode::NOERROR);
             if code != rcode::SERVFAIL {
-                lock().note(&job.message, started_s, code);
+                share.remember(job.signer.last_mac(), started_s, code);
             }
             code
         }
@@ -232,190 +191,147 @@ async fn finish(app: &App, shared: &ServerContext, seen: &Mutex<Seen>, mut job: 
     }
 }
 
-/// What a name holds in the store, and its revision there.
-type Held = BTreeMap<DnsName, (Vec<RrSet>, i64)>;
+/// Logs why an update fails, and returns its response code.
+fn failure(job: &UpdateJob, error: &ApiError) -> u16 {
+    let (key, actor, why) = (job.known.key.name(), &job.known.owner_name, &error.message);
+    match error.kind {
+        ErrorKind::InvalidArgument
+        | ErrorKind::FailedPrecondition
+        | ErrorKind::ResourceExhausted
+        | ErrorKind::PermissionDenied
+        | ErrorKind::Unauthenticated
+        | ErrorKind::NotFound => {
+            tracing::info!(%key, actor, client = %job.client, why, "update refused");
+            rcode::REFUSED
+        }
+        _ => {
+            tracing::warn!(%key, actor, client = %job.client, why, "an update failed");
+            rcode::SERVFAIL
+        }
+    }
+}
+
+/// What each name of an update needs, whether or not the update changes it in the end.
+fn required_permissions(update: &Update) -> BTreeMap<DnsName, BTreeSet<&'static str>> {
+    let mut required: BTreeMap<DnsName, BTreeSet<_>> = BTreeMap::new();
+    for change in update.changes() {
+        let action = if change.adds() { CREATE } else { DELETE };
+        required.entry(change.name().clone()).or_default().insert(action);
+    }
+    // Prerequisites tell what stands at a name.
+    for name in update.names() {
+        required.entry(name.clone()).or_insert_with(|| [LIST].into());
+    }
+    required
+}
+
+/// Checks the prerequisites against what is answered, which includes the `generated` records of running VMs, and applies the
+/// changes.
+fn apply(update: &Update, generated: &BTreeMap<DnsName, Vec<RrSet>>, names: &mut Names) -> Result<(), u16> {
+    let mut sets: BTreeMap<DnsName, Vec<RrSet>> = names
+        .iter()
+        .map(|(name, data)| (name.clone(), data.sets.clone()))
+        .collect();
+    update.check(|name| {
+        let stored = sets.get(name).map_or(&[][..], Vec::as_slice);
+        let mut made = generated.get(name).cloned().unwrap_or_default();
+        made.retain(|set| !matches!(set.rtype(), Rtype::SOA | Rtype::NS));
+        made.extend(stored.iter().find(|set| set.rtype() == Rtype::SOA).cloned());
+        combined(made, stored)
+    })?;
+    update.apply(&mut sets)?;
+    for (name, data) in names {
+        data.sets = sets.remove(name).unwrap_or_default();
+    }
+    Ok(())
+}
 
 impl App {
     /// Does an update; the error is the response code.
     async fn update(&self, job: &UpdateJob) -> Result<(), u16> {
         debug_assert!(is_update(&job.message));
         let update = Update::read(&job.message)?;
-        let is_zone =
-            self.zones.has_apex(update.zone()) || self.zones.project_of_zone(update.zone()).is_some();
-        if !is_zone || self.zones.zone_of(update.zone()).is_none() {
-            return Err(rcode::NOTAUTH);
-        }
-        self.permit(&update, job)?;
-        let mut retry = Retry::new();
-        while retry.attempt().await.is_ok() {
-            if self.attempt(&update, job).await? {
-                return Ok(());
-            }
-        }
-        tracing::warn!(zone = %update.zone(), "dynamic update failed: too many concurrent changes");
-        Err(rcode::SERVFAIL)
-    }
-
-    /// Whether the key's principal may make every change.
-    fn permit(&self, update: &Update, job: &UpdateJob) -> Result<(), u16> {
-        let refused = |why: &dyn std::fmt::Display| {
-            tracing::info!(key = %job.known.key.name(), actor = job.known.owner_name, client = %job.client, %why, "update refused");
-            rcode::REFUSED
-        };
+        let refused = |why: String| failure(job, &ApiError::new(ErrorKind::PermissionDenied, why));
         let actor = self
             .authorizer
             .vouch(&job.known.owner)
-            .map_err(|why| refused(&why))?;
-        let may = |action, zone: &DnsName| match self.zones.project_of_zone(zone) {
-            Some(project) if !self.zones.has_apex(zone) => self
-                .authorizer
-                .check_project(&actor, action, &project)
-                .map(|_| ())
-                .map_err(|error| refused(&error)),
-            _ => self
-                .authorizer
-                .check(&actor, action, &ResourceRef::Root)
-                .map(|_| ())
-                .map_err(|denied| refused(&denied)),
+            .map_err(|why| refused(why.to_string()))?;
+        let request = format!("key {}", job.known.key.name());
+        let ctx = OpContext::new(
+            actor,
+            &request,
+            Instant::now() + CALL_DEADLINE,
+            self.authorizer.clone(),
+        );
+        let zone = self.zone_of_update(&ctx, job, update.zone())?;
+        let mut types = update.changes().iter().filter_map(|change| change.rtype());
+        if !types.all(|rtype| job.known.scope.allows_type(rtype)) {
+            return Err(refused("the key may not change records of this type".to_owned()));
+        }
+        let mut editor = Editor::new(&ctx, "updated by message").with_key(&job.known);
+        editor.required = required_permissions(&update);
+        let names = update.names().into_iter();
+        // The name server's addresses are defaults, which the edit sees like stored records.
+        let of_vms = names
+            .clone()
+            .filter(|name| zone.primary().is_none() && !self.zones.is_server(name));
+        let generated = self
+            .generated(of_vms.cloned().collect())
+            .await
+            .map_err(|error| failure(job, &error))?;
+        let code = AtomicU16::new(rcode::NOERROR);
+        let edit = |names: &mut Names| {
+            apply(&update, &generated, names).map_err(|failed| {
+                code.store(failed, Relaxed);
+                ApiError::new(ErrorKind::FailedPrecondition, "the update does not apply")
+            })
         };
-        for change in update.changes() {
-            let action = if change.adds() {
-                "dns.record.create"
-            } else {
-                "dns.record.delete"
-            };
-            let zone = self.zones.zone_of(change.name()).ok_or(rcode::NOTAUTH)?;
-            if let (true, Some(rtype)) = (change.adds(), change.rtype())
-                && rtype != flashdns_core::Rtype::SOA
-            {
-                self.zones
-                    .refuse(&zone, change.name(), rtype)
-                    .map_err(|why| refused(&why))?;
-            }
-            may(action, &zone)?;
+        let done = self
+            .change_names(&editor, &zone, &names.cloned().collect(), &edit)
+            .await;
+        match (done, code.load(Relaxed)) {
+            (Ok(_), _) => Ok(()),
+            (Err(error), rcode::NOERROR) => Err(failure(job, &error)),
+            (Err(_), code) => Err(code),
         }
-        // Prerequisites tell what stands at a name.
-        let sees_all = self
-            .authorizer
-            .check(&actor, "dns.record.list", &ResourceRef::Root);
-        if sees_all.is_ok() {
-            return Ok(());
-        }
-        for name in update.names() {
-            if !update.changes().iter().any(|change| change.name() == name) {
-                may(
-                    "dns.record.list",
-                    &self.zones.zone_of(name).ok_or(rcode::NOTZONE)?,
-                )?;
-            }
-        }
-        Ok(())
     }
 
-    /// Tries once; `false`: somebody changed the same names meanwhile.
-    async fn attempt(&self, update: &Update, job: &UpdateJob) -> Result<bool, u16> {
-        let failed = |error: &(dyn std::error::Error + 'static)| {
-            tracing::warn!(zone = %update.zone(), error = %chain(error), "an update failed");
-            rcode::SERVFAIL
+    /// Of the zones with this name that the key reaches, the public one comes first.
+    fn zone_of_update(&self, ctx: &OpContext, job: &UpdateJob, name: &DnsName) -> Result<ZoneRef, u16> {
+        if self.zones.has_apex(name) {
+            return Ok(ZoneRef::Cluster(name.clone()));
+        }
+        let primaries = self.primaries.load();
+        let mut zones: Vec<ZoneRef> = primaries.named(name).cloned().map(ZoneRef::Primary).collect();
+        let is_private = |zone: &ZoneRef| zone.primary().is_some_and(|zone| zone.is_private());
+        let has_public = !zones.iter().all(is_private);
+        let may_use = |zone: &ZoneRef| {
+            let resource = self.resource(self.owner(zone));
+            [CREATE, DELETE, LIST]
+                .into_iter()
+                .any(|action| ctx.check(action, &resource).is_ok())
         };
-        let mut held = Held::new();
-        for name in update.names() {
-            let zone = self.zones.zone_of(name).ok_or(rcode::NOTZONE)?;
-            let found = self.store.get(record::key(&zone, name)).await;
-            let value = match found.map_err(|error| failed(&error))? {
-                Some(kv) => {
-                    let sets = record::parse_value(&kv.value).map_err(|error| failed(&error))?;
-                    (sets, kv.mod_revision)
-                }
-                None => (Vec::new(), 0),
-            };
-            held.insert(name.clone(), value);
-        }
-        // Prerequisites are about what is answered, running VMs included.
-        let stored = held.iter().map(|(name, (sets, _))| (name.clone(), sets.clone()));
-        let (reply, answer) = oneshot::channel();
-        let question = Event::Answers {
-            stored: stored.collect(),
-            reply,
-        };
-        self.state_task
-            .send(question)
-            .await
-            .map_err(|_| rcode::SERVFAIL)?;
-        let answers = answer.await.map_err(|_| rcode::SERVFAIL)?;
-        update.check(|name| answers.get(name).cloned().unwrap_or_default())?;
-        let mut sets: BTreeMap<DnsName, Vec<RrSet>> = held
-            .iter()
-            .map(|(name, (sets, _))| (name.clone(), sets.clone()))
-            .collect();
-        update.apply(&mut sets)?;
-        let (mut ops, mut size, mut added) = (Vec::new(), 0, 0);
-        let mut edits = Vec::new();
-        for (name, sets) in &sets {
-            let Some((before, _)) = held.get(name) else {
-                continue;
-            };
-            if before == sets {
-                continue;
+        zones.retain(|zone| self.key_reaches(&job.known, zone) && may_use(zone));
+        zones.sort_by_key(is_private);
+        let project = self
+            .zones
+            .project_of_zone(name)
+            .map(|_| ZoneRef::Project(name.clone()));
+        let refused = |why: &str| failure(job, &ApiError::new(ErrorKind::PermissionDenied, why));
+        match (zones.as_slice(), project) {
+            ([public, ..], _) if !is_private(public) => Ok(public.clone()),
+            (_, Some(project))
+                if self.owner(&project).is_some()
+                    && (zones.is_empty() || self.key_reaches(&job.known, &project)) =>
+            {
+                Ok(project)
             }
-            edits.push(Edit {
-                name: name.clone(),
-                before: before.clone(),
-                after: sets.clone(),
-            });
-            let zone = self.zones.zone_of(name).ok_or(rcode::NOTZONE)?;
-            let key = record::key(&zone, name);
-            if sets.is_empty() {
-                ops.push(Op::delete(&key));
-                continue;
-            }
-            let value = record::value(sets).map_err(|error| failed(&error))?;
-            if sets.len() > MAX_SETS_PER_NAME || value.len() > MAX_VALUE {
-                return Err(rcode::REFUSED);
-            }
-            size += value.len();
-            if before.is_empty() {
-                added += 1;
-                let page = self.names(&zone, None, 0).await.map_err(|_| rcode::SERVFAIL)?;
-                if page.stored + added > MAX_NAMES_PER_ZONE {
-                    return Err(rcode::REFUSED);
-                }
-            }
-            ops.push(Op::put(&key, value));
+            ([only], _) => Ok(only.clone()),
+            ([], None) if !has_public => Err(rcode::NOTAUTH),
+            ([], _) => Err(refused("the key has no permission in the zone")),
+            _ => Err(refused(
+                "several private zones have this name; limit the key to one with `--zone`",
+            )),
         }
-        if size > MAX_VALUE {
-            return Err(rcode::REFUSED);
-        }
-        if ops.is_empty() {
-            return Ok(true);
-        }
-        let mut unchanged = Vec::with_capacity(held.len());
-        for (name, (_, revision)) in &held {
-            let zone = self.zones.zone_of(name).ok_or(rcode::NOTZONE)?;
-            unchanged.push(Compare::mod_revision(record::key(&zone, name)).equal(*revision));
-        }
-        let count = ops.len();
-        let author = Author {
-            actor: job.known.owner_name.clone(),
-            request: format!("key {}", job.known.key.name()),
-            what: "updated by message",
-            undoes: None,
-        };
-        let (notes, _) = self.noted(edits, &author).map_err(|error| failed(&error))?;
-        ops.extend(notes);
-        if ops.len() > MAX_OPS {
-            return Err(rcode::REFUSED);
-        }
-        let done = self.store.txn(Txn::new().when(unchanged).then(ops)).await;
-        let done = done.map_err(|error| failed(&error))?;
-        if !done.succeeded {
-            return Ok(false);
-        }
-        tracing::info!(
-            key = %job.known.key.name(), actor = job.known.owner_name, client = %job.client, zone = %update.zone(),
-            names = count, revision = done.revision, "updated"
-        );
-        self.served(done.revision).await;
-        Ok(true)
     }
 }

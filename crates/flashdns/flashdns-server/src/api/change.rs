@@ -1,272 +1,428 @@
-//! Changes of records, noted in the zone's history in the same transaction; the history, and taking changes back.
+//! Reads and changes the records of any zone. Every way to edit records ends here, so all share one set of checks.
+//!
+//! ```text
+//!   read the names ── the caller's edit ── what differs ── validate, authorize ── one guarded write, with its history entry
+//! ```
+//! `builtin` and `primary` do the reading and writing for the two ways in which zones are stored.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet, HashSet},
+    sync::Arc,
+};
 
-use chainfire_client::{Compare, Op, Retry, Txn};
-use flashdns_client::types::{ChangedName, Undone, ZoneChange};
-use flashdns_core::{DnsName, RrSet, text};
+use flashdns_core::{DnsName, RrSet, Rtype, serial, text};
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::PageToken;
+use hearth_types::ProjectId;
 use iam_client::OpContext;
 
 use super::{
-    app::{App, MAX_NAMES_PER_ZONE, MAX_SETS_PER_NAME, author, contended, invalid, store_error},
-    wire::{ChangePage, HistoryQuery},
+    app::{App, MAX_SETS_PER_NAME, invalid},
+    zone_ref::{ZoneRef, record_rule, within},
 };
-use crate::store::{
-    history::{self, Author, Change, Edit},
-    record,
+use crate::{
+    model::{Edit, NameData, Names},
+    store::{history::Author, key_scope::KeyScope, keys::KnownKey},
 };
 
-/// Names that one change may concern: one transaction of the store.
-pub(super) const MAX_CHANGED_NAMES: usize = 120;
-/// Keys and values of one change; the store takes requests of 1.5 MiB.
-const MAX_BYTES: usize = 1 << 20;
-/// Changes on a page of the history.
-const DEFAULT_CHANGES: u32 = 20;
-const MAX_CHANGES: u32 = 100;
+pub(crate) const CREATE: &str = "dns.record.create";
+pub(crate) const DELETE: &str = "dns.record.delete";
+pub(crate) const LIST: &str = "dns.record.list";
 
-/// Records by name.
-pub(super) type Names = BTreeMap<DnsName, Vec<RrSet>>;
+/// Bytes of data at one name. In hexadecimal they must fit in a request to Chainfire.
+const MAX_NAME_BYTES: usize = 240 << 10;
 
-/// What came of a change.
-pub(super) struct Done {
-    /// The store's revision.
-    pub(super) revision: i64,
-    /// Its id in the history.
-    pub(super) id: String,
+/// Where a zone's records are read from.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Read {
+    /// This server's state: it may lag by a moment, and needs no Chainfire.
+    Local,
+    /// Chainfire. `If-Match` must see a change that another server has just made.
+    Linearizable,
 }
 
-impl App {
-    /// What notes some edits, to be done in their transaction; and their id.
-    pub(crate) fn noted(
-        &self,
-        edits: Vec<Edit>,
-        author: &Author,
-    ) -> Result<(Vec<Op>, String), history::HistoryError> {
-        let mut zones: BTreeMap<DnsName, Vec<Edit>> = BTreeMap::new();
-        for edit in edits {
-            if let Some(zone) = self.zones.zone_of(&edit.name) {
-                zones.entry(zone).or_default().push(edit);
-            }
-        }
-        let (ops, mut ids): (Vec<Op>, Vec<String>) = history::note(zones, author)?.into_iter().unzip();
-        Ok((ops, ids.pop().unwrap_or_default()))
+/// Edits the names that it is given. It may run again when another change comes first.
+pub(crate) type EditFn<'a> = &'a (dyn Fn(&mut Names) -> Result<(), ApiError> + Sync);
+
+/// Who makes a change.
+#[derive(Clone, Debug)]
+pub(crate) struct Editor {
+    /// `None`: FlashDNS itself.
+    ctx: Option<OpContext>,
+    scope: Arc<KeyScope>,
+    pub(crate) author: Author,
+    /// Permissions that are needed at names even if nothing changes there.
+    pub(crate) required: BTreeMap<DnsName, BTreeSet<&'static str>>,
+    /// The edit decides whether names follow a VM. Otherwise a name stops following when its addresses are edited.
+    pub(crate) manages_follows: bool,
+}
+
+/// A change that was made.
+#[derive(Debug)]
+pub(crate) struct Done {
+    /// Chainfire's revision.
+    pub(crate) revision: i64,
+    /// Its ID in the history.
+    pub(crate) id: String,
+}
+
+/// The result of [`App::replace_zone`].
+#[derive(Debug)]
+pub(crate) struct Replaced {
+    pub(crate) edits: Vec<Edit>,
+    /// Wanted names that had their data already.
+    pub(crate) unchanged: usize,
+    pub(crate) transactions: usize,
+}
+
+/// What a change does.
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    pub(super) edits: Vec<Edit>,
+    /// A serial that was asked for and is newer than the zone's.
+    pub(super) serial: Option<u32>,
+}
+
+impl Editor {
+    /// `what` describes the change in the history.
+    pub(crate) fn new(ctx: &OpContext, what: &'static str) -> Self {
+        let mut editor = Self::system(what);
+        editor.author.actor = ctx.actor().name().to_owned();
+        editor.author.request = ctx.request_id().to_owned();
+        editor.ctx = Some(ctx.clone());
+        editor
     }
 
-    /// Changes names of a zone in one transaction, by compare-and-swap. `None`: `edit` changed nothing.
-    pub(super) async fn change_names(
-        &self,
-        author: &Author,
-        zone: &DnsName,
-        names: &BTreeSet<DnsName>,
-        edit: impl Fn(&mut Names) -> Result<(), ApiError>,
-    ) -> Result<Option<Done>, ApiError> {
-        if names.len() > MAX_CHANGED_NAMES {
-            return Err(invalid(format!(
-                "a change may affect at most {MAX_CHANGED_NAMES} names; this one affects {}",
-                names.len()
-            )));
-        }
-        let mut retry = Retry::new();
-        loop {
-            retry.attempt().await.map_err(|_| contended(zone))?;
-            let (mut held, mut unchanged) = (Names::new(), Vec::with_capacity(names.len()));
-            for name in names {
-                let key = record::key(zone, name);
-                let found = self.store.get(&key).await.map_err(store_error)?;
-                unchanged
-                    .push(Compare::mod_revision(&key).equal(found.as_ref().map_or(0, |kv| kv.mod_revision)));
-                let sets = match &found {
-                    Some(kv) => record::parse_value(&kv.value)
-                        .map_err(|error| ApiError::internal("reading the stored name", error))?,
-                    None => Vec::new(),
-                };
-                held.insert(name.clone(), sets);
-            }
-            let mut wanted = held.clone();
-            edit(&mut wanted)?;
-            let edits = edits(&held, wanted);
-            if edits.is_empty() {
-                return Ok(None);
-            }
-            let mut ops = self.ops(zone, &edits).await?;
-            let noted = self.noted(edits, author);
-            let (notes, id) = noted.map_err(|error| ApiError::internal("recording the change", error))?;
-            ops.extend(notes);
-            let done = self.store.txn(Txn::new().when(unchanged).then(ops)).await;
-            let done = done.map_err(store_error)?;
-            if done.succeeded {
-                let revision = done.revision;
-                return Ok(Some(Done { revision, id }));
-            }
+    pub(super) fn system(what: &'static str) -> Self {
+        Self {
+            ctx: None,
+            scope: Arc::default(),
+            author: Author {
+                actor: "flashdns".to_owned(),
+                request: String::new(),
+                what,
+                undoes: None,
+            },
+            required: BTreeMap::new(),
+            manages_follows: false,
         }
     }
 
-    /// The writes that make edits, when the zone may become so.
-    async fn ops(&self, zone: &DnsName, edits: &[Edit]) -> Result<Vec<Op>, ApiError> {
-        let (mut ops, mut size, mut added) = (Vec::with_capacity(edits.len() + 1), 0, 0);
-        for edit in edits {
-            let key = record::key(zone, &edit.name);
-            if edit.after.is_empty() {
-                ops.push(Op::delete(&key));
-                continue;
-            }
-            if edit.after.len() > MAX_SETS_PER_NAME {
-                return Err(invalid(format!(
-                    "`{}` exceeds the limit of {MAX_SETS_PER_NAME} record types",
-                    edit.name
-                )));
-            }
-            let value = record::value(&edit.after);
-            let value = value.map_err(|error| ApiError::internal("storing the name", error))?;
-            size += value.len();
-            added += usize::from(edit.before.is_empty());
-            ops.push(Op::put(&key, value));
-        }
-        if size > MAX_BYTES {
-            return Err(invalid("the records of one change must not exceed 1 MiB"));
-        }
-        if added > 0 && self.names(zone, None, 0).await?.stored + added > MAX_NAMES_PER_ZONE {
-            return Err(ApiError::new(
-                ErrorKind::ResourceExhausted,
-                format!("the zone `{zone}` has reached the limit of {MAX_NAMES_PER_ZONE} names"),
-            )
-            .hint("delete unused records"));
-        }
-        Ok(ops)
+    /// The same caller, within the limits of a key.
+    pub(crate) fn with_key(mut self, key: &KnownKey) -> Self {
+        self.scope = key.scope.clone();
+        self
     }
 
-    /// The changes of a zone, newest first.
-    pub(super) async fn history(
-        &self,
-        ctx: &OpContext,
-        zone: &str,
-        query: HistoryQuery,
-    ) -> Result<ChangePage, ApiError> {
-        let zone = self.zone(ctx, "dns.record.list", zone)?;
-        let limit = query.limit.unwrap_or(DEFAULT_CHANGES);
-        if !(1..=MAX_CHANGES).contains(&limit) {
-            return Err(invalid(format!("`limit` must be 1 to {MAX_CHANGES}")));
+    /// Whether the caller may add records that belong to the cluster.
+    pub(super) fn may_edit_cluster(&self) -> bool {
+        let may = |ctx: &OpContext| ctx.check(CREATE, &iam_client::ResourceRef::Root).is_ok();
+        self.scope.allows_owner(None) && self.ctx.as_ref().is_none_or(may)
+    }
+}
+
+impl Plan {
+    /// Adds the change of a name, unless there is none.
+    pub(super) fn add(&mut self, editor: &Editor, name: &DnsName, mut before: NameData, mut after: NameData) {
+        if let Some(old) = before.set(Rtype::SOA) {
+            let new = after.set(Rtype::SOA).unwrap_or(old);
+            let (current, wanted) = (serial::of_soa(old).unwrap_or(0), serial::of_soa(new).unwrap_or(0));
+            self.serial = Some(wanted).filter(|&wanted| serial::may_follow(wanted, current));
+            after.put(serial::with_serial(new, self.serial.unwrap_or(current)));
         }
-        let before = query
-            .page_token
+        if !editor.manages_follows && before.follows == after.follows && !before.has_addresses_of(&after) {
+            after.follows = None;
+        }
+        before.normalize();
+        after.normalize();
+        if before != after {
+            self.edits.push(Edit {
+                name: name.clone(),
+                before,
+                after,
+            });
+        }
+    }
+
+    /// Adds the change that an import makes at a name. A zone file cannot express annotations and followed VMs, so they stay
+    /// unless the file removes their records.
+    pub(super) fn replace(
+        &mut self,
+        editor: &Editor,
+        name: &DnsName,
+        before: NameData,
+        wanted: Option<&NameData>,
+    ) {
+        let mut after = wanted.cloned().unwrap_or_default();
+        if after.is_plain() {
+            let is_removed = |rtype| before.set(rtype).is_some() && after.set(rtype).is_none();
+            let kept = before.annotations.iter().filter(|note| !is_removed(note.rtype));
+            after.annotations = kept.cloned().collect();
+            after.follows = before
+                .follows
+                .clone()
+                .filter(|_| after.set(Rtype::CNAME).is_none());
+        }
+        self.add(editor, name, before, after);
+    }
+
+    /// Runs an edit on what names hold.
+    pub(super) fn of_edit(editor: &Editor, held: Names, edit: EditFn<'_>) -> Result<Self, ApiError> {
+        let mut wanted = held.clone();
+        edit(&mut wanted)?;
+        let mut plan = Self::default();
+        for (name, before) in held {
+            let after = wanted.remove(&name).unwrap_or_default();
+            plan.add(editor, &name, before, after);
+        }
+        Ok(plan)
+    }
+
+    pub(super) fn into_replaced(self, wanted: &Names, transactions: usize) -> Replaced {
+        let changed = self.edits.iter().filter(|edit| wanted.contains_key(&edit.name));
+        Replaced {
+            unchanged: wanted.len() - changed.count(),
+            edits: self.edits,
+            transactions,
+        }
+    }
+}
+
+/// Checks the permissions and key limits of one change. It remembers decisions, because a change may have a million names.
+pub(super) struct Gate<'a> {
+    app: &'a App,
+    editor: &'a Editor,
+    allowed: HashSet<(Option<ProjectId>, &'static str)>,
+}
+
+fn outside_scope(what: String) -> ApiError {
+    ApiError::new(
+        ErrorKind::PermissionDenied,
+        format!("the key may not change {what}"),
+    )
+    .hint("`hearth dns key list` shows its limits")
+}
+
+impl<'a> Gate<'a> {
+    pub(super) fn new(app: &'a App, editor: &'a Editor) -> Self {
+        let allowed = HashSet::new();
+        Self { app, editor, allowed }
+    }
+
+    fn permit(&mut self, owner: Option<ProjectId>, action: &'static str) -> Result<(), ApiError> {
+        if let Some(ctx) = self
+            .editor
+            .ctx
             .as_ref()
-            .map(PageToken::position)
-            .or(query.before.as_deref());
-        if let Some(before) = before {
-            check_id(before)?;
+            .filter(|_| !self.allowed.contains(&(owner, action)))
+        {
+            ctx.check(action, &self.app.resource(owner))?;
+            self.allowed.insert((owner, action));
         }
-        let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-        let changes = history::list(&self.store, &zone, before, limit).await;
-        let (changes, last) = changes.map_err(store_error)?;
-        Ok(ChangePage {
-            next_page_token: last.and_then(|id| PageToken::after(&id).ok()),
-            changes: changes.into_iter().map(shown).collect(),
+        Ok(())
+    }
+
+    /// Checks a key's limits for a name. `zones` are the IDs of the zones that have it.
+    fn within_scope(
+        &self,
+        zones: &[String],
+        name: &DnsName,
+        owner: Option<ProjectId>,
+    ) -> Result<(), ApiError> {
+        let scope = &self.editor.scope;
+        if scope.allows_owner(owner)
+            && scope.allows_name(name)
+            && zones.iter().any(|zone| scope.allows_zone(zone))
+        {
+            return Ok(());
+        }
+        Err(outside_scope(format!("`{name}`")))
+    }
+
+    /// Checks a name before the edit sees its data, since an error of the edit can reveal that data.
+    pub(super) fn open(
+        &mut self,
+        zones: &[String],
+        name: &DnsName,
+        owner: Option<ProjectId>,
+    ) -> Result<(), ApiError> {
+        self.within_scope(zones, name, owner)?;
+        for action in self.editor.required.get(name).into_iter().flatten() {
+            self.permit(owner, action)?;
+        }
+        self.permit(owner, CREATE).or_else(|error| {
+            let other = self.permit(owner, DELETE).or_else(|_| self.permit(owner, LIST));
+            other.map_err(|_| error)
         })
     }
 
-    /// Takes a change back: every name becomes what it was before it, when nobody has changed it since.
-    pub(super) async fn undo(&self, ctx: &OpContext, zone: &str, id: &str) -> Result<Undone, ApiError> {
-        let zone = self.zone(ctx, "dns.record.create", zone)?;
-        self.zone(ctx, "dns.record.delete", &zone.to_string())?;
-        check_id(id)?;
-        let found = history::find(&self.store, &zone, id).await.map_err(store_error)?;
-        let found = found.ok_or_else(|| {
-            ApiError::new(
-                ErrorKind::NotFound,
-                format!("the zone `{zone}` has no change `{id}` in its history"),
-            )
-            .hint("list changes with `hearth dns history ZONE`; the last 1000 are retained")
-        })?;
-        let change = found.map_err(|error| ApiError::internal("reading the history", error))?;
-        let Some(edits) = change.edits else {
-            return Err(ApiError::new(
-                ErrorKind::FailedPrecondition,
-                format!("the change `{id}` cannot be undone: it was too large to record in full"),
-            ));
-        };
-        let names: BTreeSet<DnsName> = edits.iter().map(|edit| edit.name.clone()).collect();
-        let author = Author {
-            undoes: Some(id.to_owned()),
-            ..author(ctx, "undone")
-        };
-        let done = self.change_names(&author, &zone, &names, |names| back(names, &edits, id));
-        let done = done
-            .await?
-            .ok_or_else(|| invalid("that change had no effect, so there is nothing to undo"))?;
-        tracing::info!(
-            actor = ctx.actor().name(), request = ctx.request_id(), %zone, undone = id, id = done.id,
-            revision = done.revision, "change undone"
-        );
-        self.served(done.revision).await;
-        Ok(Undone { id: done.id })
+    /// Checks that an edit is allowed and leaves valid data.
+    pub(super) fn check(
+        &mut self,
+        zone: &ZoneRef,
+        zones: &[String],
+        edit: &Edit,
+        owner: Option<ProjectId>,
+    ) -> Result<(), ApiError> {
+        let Edit { name, before, after } = edit;
+        self.within_scope(zones, name, owner)?;
+        for rtype in before.differing_types(after) {
+            if !self.editor.scope.allows_type(rtype) {
+                return Err(outside_scope(format!("{} records", text::show_type(rtype))));
+            }
+            let old = before.set(rtype).map_or(&[][..], RrSet::rdatas);
+            let new = after.set(rtype).map_or(&[][..], RrSet::rdatas);
+            let removes = old.iter().any(|rdata| new.binary_search(rdata).is_err());
+            if removes {
+                self.permit(owner, DELETE)?;
+            }
+            if !removes || new.iter().any(|rdata| old.binary_search(rdata).is_err()) {
+                self.permit(owner, CREATE)?;
+            }
+            if !new.is_empty() {
+                self.app.refuse_record(zone, name, rtype).map_err(invalid)?;
+            }
+        }
+        validate(zone.primary().is_some(), name, after)
     }
 }
 
-/// What differs.
-fn edits(held: &Names, wanted: Names) -> Vec<Edit> {
-    let differs = |(name, after): (DnsName, Vec<RrSet>)| {
-        let before = held.get(&name).cloned().unwrap_or_default();
-        let edit = Edit { name, before, after };
-        (!is_same(&edit.before, &edit.after)).then_some(edit)
-    };
-    wanted.into_iter().filter_map(differs).collect()
+/// Checks a name of a primary zone that is being created.
+pub(super) fn validate_new(apex: &DnsName, edit: &Edit) -> Result<(), ApiError> {
+    within(apex, &edit.name)?;
+    for set in &edit.after.sets {
+        record_rule(apex, true, &edit.name, set.rtype()).map_err(invalid)?;
+    }
+    validate(true, &edit.name, &edit.after)
 }
 
-/// Whether sets are the same, in whatever order.
-fn is_same(some: &[RrSet], others: &[RrSet]) -> bool {
-    some.len() == others.len() && some.iter().all(|set| others.contains(set))
-}
-
-fn back(names: &mut Names, edits: &[Edit], id: &str) -> Result<(), ApiError> {
-    for edit in edits {
-        let now = names.entry(edit.name.clone()).or_default();
-        if !is_same(now, &edit.after) {
-            return Err(ApiError::new(
-                ErrorKind::FailedPrecondition,
-                format!("`{}` was changed again after the change `{id}`", edit.name),
-            )
-            .hint("undo the later changes first, or edit the records directly; nothing was changed"));
-        }
-        now.clone_from(&edit.before);
+fn validate(is_primary: bool, name: &DnsName, data: &NameData) -> Result<(), ApiError> {
+    if data.set(Rtype::CNAME).is_some() && (data.sets.len() > 1 || data.follows.is_some()) {
+        return Err(ApiError::new(
+            ErrorKind::FailedPrecondition,
+            format!("a CNAME cannot coexist with other records at `{name}`"),
+        )
+        .hint("delete the existing records first (RFC 1034, 3.6.2)"));
+    }
+    if data
+        .sets
+        .windows(2)
+        .any(|pair| pair[0].rtype() == pair[1].rtype())
+    {
+        return Err(invalid(format!("`{name}` has two record sets of one type")));
+    }
+    if data.sets.len().max(data.annotations.len()) > MAX_SETS_PER_NAME {
+        return Err(invalid(format!(
+            "`{name}` exceeds the limit of {MAX_SETS_PER_NAME} record types"
+        )));
+    }
+    if data.size() > MAX_NAME_BYTES {
+        return Err(invalid(format!(
+            "the records of `{name}` exceed the size limit for one name"
+        )));
+    }
+    if data.follows.is_some() && !is_primary {
+        return Err(invalid("only names in a primary zone can follow a VM")
+            .hint("in this zone, add an ALIAS record that points to the VM's name"));
     }
     Ok(())
 }
 
-fn check_id(id: &str) -> Result<(), ApiError> {
-    if id.len() == 20 && id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        return Ok(());
+impl App {
+    /// All names of a zone, without the records of running VMs.
+    pub(crate) async fn read_zone(&self, zone: &ZoneRef, read: Read) -> Result<Names, ApiError> {
+        let ZoneRef::Primary(primary) = zone else {
+            return self.read_builtin(zone, read).await;
+        };
+        let primary = match read {
+            Read::Local => primary.clone(),
+            Read::Linearizable => self.latest(primary).await?,
+        };
+        let all = move || {
+            primary
+                .names()
+                .into_iter()
+                .map(|name| (name.clone(), primary.get(&name)))
+                .collect()
+        };
+        self.off_thread(all).await
     }
-    Err(invalid(format!("invalid change ID `{id}`")).hint("list change IDs with `hearth dns history ZONE`"))
-}
 
-fn shown(change: Change) -> ZoneChange {
-    let records = |sets: &[RrSet]| -> Vec<String> {
-        let lines = sets.iter().flat_map(|set| {
-            set.rdatas().iter().map(move |rdata| {
-                let (rtype, data) = (text::show_type(set.rtype()), text::show_rdata(set.rtype(), rdata));
-                format!("{} {rtype} {data}", set.ttl_s())
-            })
-        });
-        lines.collect()
-    };
-    let names = change.edits.as_deref().unwrap_or(&[]).iter();
-    ZoneChange {
-        can_undo: change.edits.is_some(),
-        changed: names
-            .map(|edit| ChangedName {
-                name: edit.name.to_string(),
-                before: records(&edit.before),
-                after: records(&edit.after),
-            })
-            .collect(),
-        id: change.id,
-        when_s: change.when_ms / 1000,
-        actor: change.actor,
-        request: change.request,
-        what: change.what,
-        undoes: change.undoes,
-        names: change.names,
+    /// Some names of a zone, as Chainfire has them now. A name without data is present and empty.
+    pub(crate) async fn read_names(
+        &self,
+        zone: &ZoneRef,
+        names: &BTreeSet<DnsName>,
+    ) -> Result<Names, ApiError> {
+        names.iter().try_for_each(|name| self.check_name(zone, name))?;
+        let ZoneRef::Primary(primary) = zone else {
+            return self.read_builtin_names(zone, names).await;
+        };
+        let primary = self.latest(primary).await?;
+        Ok(names
+            .iter()
+            .map(|name| (name.clone(), primary.get(name)))
+            .collect())
+    }
+
+    /// Changes names of a zone atomically, and waits until this server answers with the change. `None`: `edit` changed
+    /// nothing.
+    pub(crate) async fn change_names(
+        &self,
+        editor: &Editor,
+        zone: &ZoneRef,
+        names: &BTreeSet<DnsName>,
+        edit: EditFn<'_>,
+    ) -> Result<Option<Done>, ApiError> {
+        names.iter().try_for_each(|name| self.check_name(zone, name))?;
+        let done = match zone {
+            ZoneRef::Primary(primary) => self.change_primary(editor, primary, names, edit).await?,
+            _ => self.change_builtin(editor, zone, names, edit).await?,
+        };
+        if let Some(done) = &done {
+            self.finish(editor, zone, names.len(), done.revision).await;
+        }
+        Ok(done)
+    }
+
+    /// Makes a zone hold exactly these names. In a primary zone that is atomic at any size.
+    pub(crate) async fn replace_zone(
+        &self,
+        editor: &Editor,
+        zone: &ZoneRef,
+        names: Names,
+        dry_run: bool,
+    ) -> Result<Replaced, ApiError> {
+        names.keys().try_for_each(|name| self.check_name(zone, name))?;
+        let (replaced, revision) = match zone {
+            ZoneRef::Primary(primary) => {
+                self.replace_primary(editor, primary, Arc::new(names), dry_run)
+                    .await?
+            }
+            _ => self.replace_builtin(editor, zone, &names, dry_run).await?,
+        };
+        if let Some(revision) = revision {
+            self.finish(editor, zone, replaced.edits.len(), revision).await;
+        }
+        Ok(replaced)
+    }
+
+    async fn finish(&self, editor: &Editor, zone: &ZoneRef, names: usize, revision: i64) {
+        let Author {
+            actor, request, what, ..
+        } = &editor.author;
+        tracing::info!(
+            actor,
+            request,
+            zone = zone.id(),
+            what,
+            names,
+            revision,
+            "records changed"
+        );
+        if zone.primary().is_some() {
+            self.served_zone(revision).await;
+        } else {
+            self.served(revision).await;
+        }
     }
 }

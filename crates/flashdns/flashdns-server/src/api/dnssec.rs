@@ -1,22 +1,150 @@
 //! Signed zones: sign, show, roll keys, note what the zone above has, unsign.
 //!
-//! Only zones that are ones on the wire are signed: the domain and the reverse zones. A project's is a part of the domain.
+//! A project's part of the domain is signed with the domain. A primary zone's keys are in its head, and a built-in zone's
+//! have an entry of their own.
 
 use chainfire_client::Update;
-use flashdns_client::types::{KeyPhase, KeyRole, SignedZone, SigningKey};
+use flashdns_client::{
+    dnssec::{Denial, DenialMode, DnssecStatus, ImportKeys, ImportedKey},
+    types::{KeyPhase, KeyRole, SigningKey},
+};
 use flashdns_core::{
     DnsName, Rtype,
-    dnssec::roll::{Key, Phase, Role, RollError, Step},
+    dnssec::{
+        self as signing, keys, nsec3,
+        roll::{Key, Phase, Role, RollError, Step},
+    },
+    limits::MAX_NAME,
     text,
 };
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
 
-use super::app::{App, invalid, store_error};
+use super::{
+    app::{App, invalid, store_error},
+    zone_ref::ZoneRef,
+};
 use crate::store::{
-    dnssec::{self, DnssecError, StoredZone},
+    dnssec::{
+        self, DnssecError, StoredZone,
+        import::{ForeignKey, ImportError, MAX_KEYS},
+        pair::KeyFile,
+    },
+    primary::Head,
+    record,
     seal::Sealer,
 };
+
+const SIGN: &str = "dns.zone.sign";
+
+/// Turns a zone's keys into new ones; `None`: the zone is not signed.
+type KeysFn<'a> = &'a (dyn Fn(Option<StoredZone>) -> Result<Option<StoredZone>, ApiError> + Sync);
+
+pub(super) fn import_error(error: ImportError) -> ApiError {
+    match error {
+        ImportError::Dnssec(error) => broken(error),
+        other => invalid(format!("cannot import the keys: {other}")),
+    }
+}
+
+/// The data of the DNSKEY in a record, in a `.key` file with its comments, or on its own.
+fn read_dnskey(zone: &DnsName, text: &str) -> Result<Box<[u8]>, ApiError> {
+    let lines = text.trim_start_matches('\u{feff}').split(['\r', '\n']);
+    let code = lines.filter_map(|line| line.split(';').next());
+    let words: Vec<&str> = code
+        .flat_map(str::split_whitespace)
+        .filter(|word| !matches!(*word, "(" | ")"))
+        .collect();
+    let start = words.iter().position(|word| word.eq_ignore_ascii_case("DNSKEY"));
+    let owner = words
+        .first()
+        .filter(|word| start.is_some() && word.ends_with('.'));
+    if let Some(owner) = owner.filter(|owner| owner.parse::<DnsName>().ok().as_ref() != Some(zone)) {
+        return Err(invalid(format!(
+            "the key belongs to the zone `{owner}`, not to `{zone}`"
+        )));
+    }
+    // The parser's message would quote the text, which may be a private key in the wrong field.
+    let data = words[start.map_or(0, |at| at + 1)..].join(" ");
+    text::parse_rdata(Rtype::DNSKEY, &data).map_err(|_| invalid("`dnskey` is not a DNSKEY record"))
+}
+
+pub(super) fn read_key(zone: &DnsName, key: &ImportedKey, now_s: u64) -> Result<ForeignKey, ApiError> {
+    let given = key
+        .dnskey
+        .as_deref()
+        .map(|text| read_dnskey(zone, text))
+        .transpose()?;
+    let read = |text| KeyFile::read(text, given.as_deref().map(keys::algorithm), now_s);
+    let file = key.private_key.as_deref().map(read).transpose();
+    let file = file.map_err(|error| invalid(format!("cannot read the private key: {error}")))?;
+    let is_ksk = key
+        .role
+        .map(|role| role == KeyRole::Ksk)
+        .or(given.as_deref().map(keys::is_entry));
+    let is_ksk = is_ksk.ok_or_else(|| {
+        invalid("a key needs `dnskey` or `role`")
+            .hint("keep the `.key` file beside the `.private` file, or name the role")
+    })?;
+    let derived = file
+        .as_ref()
+        .map(|file| keys::dnskey_of(is_ksk, file.pair.algorithm(), &file.pair.public()));
+    let dnskey = match (given, derived) {
+        (Some(given), Some(derived)) if given != derived => {
+            let tag = keys::tag(&given);
+            return Err(invalid(format!(
+                "the private key or the role does not match the DNSKEY with the tag {tag}"
+            )));
+        }
+        (Some(dnskey), _) | (None, Some(dnskey)) => dnskey,
+        (None, None) => return Err(invalid("a key needs `private_key` or `dnskey`")),
+    };
+    Ok(ForeignKey {
+        dnskey,
+        is_inactive: file.as_ref().is_some_and(|file| file.is_inactive),
+        pair: file.map(|file| file.pair),
+    })
+}
+
+fn read_denial(denial: &Denial) -> Result<signing::Denial, ApiError> {
+    match denial.mode {
+        DenialMode::Nsec3 => {
+            let salt = record::unhex(if denial.salt == "-" { "" } else { &denial.salt });
+            let params = salt.and_then(|salt| nsec3::Params::new(denial.iterations, &salt));
+            params.map(signing::Denial::Nsec3).ok_or_else(|| {
+                let most = nsec3::MAX_ITERATIONS;
+                invalid(format!(
+                    "NSEC3 takes at most {most} iterations, and a salt of up to 255 bytes in hexadecimal"
+                ))
+            })
+        }
+        _ if denial.iterations > 0 || !denial.salt.is_empty() => {
+            Err(invalid("`iterations` and `salt` apply only to NSEC3"))
+        }
+        DenialMode::Nsec => Ok(signing::Denial::Nsec),
+        _ => Ok(signing::Denial::Compact),
+    }
+}
+
+pub(super) fn check_denial(zone: &DnsName, denial: &signing::Denial) -> Result<(), ApiError> {
+    // A hash takes a label of 32 bytes and its length.
+    if matches!(denial, signing::Denial::Nsec3(_)) && zone.wire().len() + 33 > MAX_NAME {
+        return Err(invalid("the zone's name is too long for NSEC3"));
+    }
+    Ok(())
+}
+
+fn shown_denial(denial: &signing::Denial) -> Denial {
+    match denial {
+        signing::Denial::Compact => Denial::new(DenialMode::Compact),
+        signing::Denial::Nsec => Denial::new(DenialMode::Nsec),
+        signing::Denial::Nsec3(params) => {
+            let mut shown = Denial::new(DenialMode::Nsec3);
+            (shown.iterations, shown.salt) = (params.iterations(), record::hex(params.salt()));
+            shown
+        }
+    }
+}
 
 fn broken(error: DnssecError) -> ApiError {
     match error {
@@ -50,22 +178,24 @@ fn existing(zone: &DnsName, found: Option<StoredZone>) -> Result<StoredZone, Api
 
 impl App {
     /// The zone of that name, when it is one that can be signed and the caller may do `action` in it.
-    fn signable(&self, ctx: &OpContext, action: &'static str, zone: &str) -> Result<DnsName, ApiError> {
-        let zone = self.zone(ctx, action, zone)?;
-        if self.zones.has_apex(&zone) {
+    fn signable(&self, ctx: &OpContext, action: &'static str, zone: &str) -> Result<ZoneRef, ApiError> {
+        let zone = self.open_zone(ctx, action, zone)?;
+        if !zone.is_project() {
             return Ok(zone);
         }
-        Err(
-            invalid(format!("`{zone}` is part of the zone `{}`", self.zones.domain))
-                .hint("sign that zone instead; its signatures cover the project zones"),
-        )
+        Err(invalid(format!(
+            "`{}` is part of the zone `{}`",
+            zone.name(),
+            self.zones.domain
+        ))
+        .hint("sign that zone instead; its signatures cover the project zones"))
     }
 
-    fn sealer(&self) -> Result<&Sealer, ApiError> {
+    pub(super) fn sealer(&self) -> Result<&Sealer, ApiError> {
         self.sealer.as_deref().ok_or_else(no_seal_key)
     }
 
-    fn shown(&self, zone: &DnsName, stored: &StoredZone) -> Result<SignedZone, ApiError> {
+    fn shown(&self, zone: &DnsName, stored: &StoredZone) -> Result<DnssecStatus, ApiError> {
         let state = stored.keys();
         let wanted = state.wanted().unwrap_or_default();
         let mut keys = Vec::with_capacity(state.keys.len());
@@ -87,50 +217,103 @@ impl App {
                 ds: (key.role == Role::Ksk).then_some(ds),
             });
         }
-        Ok(SignedZone {
-            zone: zone.to_string(),
-            keys,
-            ds: records,
-            leaving: state.leaving.is_some(),
-        })
+        let mut status = DnssecStatus::default();
+        (status.zone, status.keys, status.ds) = (zone.to_string(), keys, records);
+        status.leaving = state.leaving.is_some();
+        status.denial = shown_denial(&stored.denial().map_err(broken)?);
+        Ok(status)
     }
 
-    pub(super) async fn signed_zone(&self, ctx: &OpContext, zone: &str) -> Result<SignedZone, ApiError> {
+    pub(super) async fn signed_zone(&self, ctx: &OpContext, zone: &str) -> Result<DnssecStatus, ApiError> {
         let zone = self.signable(ctx, "dns.zone.get", zone)?;
-        let found = dnssec::table(&self.store).get(&zone.to_string()).await?;
-        self.shown(&zone, &existing(&zone, found.map(|found| found.value))?)
+        let found = match zone.primary() {
+            Some(primary) => self.latest(primary).await?.head.dnssec.clone(),
+            None => dnssec::table(&self.store)
+                .get(&zone.id())
+                .await?
+                .map(|found| found.value),
+        };
+        self.shown(zone.name(), &existing(zone.name(), found)?)
     }
 
-    pub(super) async fn sign_zone(&self, ctx: &OpContext, zone: &str) -> Result<SignedZone, ApiError> {
-        let zone = self.signable(ctx, "dns.zone.sign", zone)?;
-        let stored = StoredZone::new(&zone, self.sealer()?, self.clock.now_s()).map_err(broken)?;
+    pub(super) async fn sign_zone(&self, ctx: &OpContext, zone: &str) -> Result<DnssecStatus, ApiError> {
+        let zone = self.signable(ctx, SIGN, zone)?;
+        let stored = StoredZone::new(zone.name(), self.sealer()?, self.clock.now_s()).map_err(broken)?;
         let create = |found| match found {
-            None => Ok((Update::Put(stored.clone()), ())),
+            None => Ok(Some(stored.clone())),
             Some(_) => Err(ApiError::new(
                 ErrorKind::AlreadyExists,
-                format!("the zone `{zone}` is already signed"),
+                format!("the zone `{}` is already signed", zone.name()),
             )),
         };
-        let ((), revision) = dnssec::table(&self.store)
-            .update(&zone.to_string(), create)
-            .await?;
-        tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "zone signed");
-        self.served(revision).await;
-        self.shown(&zone, &stored)
+        self.store_keys(ctx, &zone, "zone signed", &create).await?;
+        self.shown(zone.name(), &stored)
+    }
+
+    pub(crate) async fn import_keys(
+        &self,
+        ctx: &OpContext,
+        zone: &str,
+        import: ImportKeys,
+    ) -> Result<DnssecStatus, ApiError> {
+        let zone = self.signable(ctx, SIGN, zone)?;
+        if !(1..=MAX_KEYS).contains(&import.keys.len()) {
+            return Err(invalid(format!("an import needs 1 to {MAX_KEYS} keys")));
+        }
+        let (name, sealer, now_s) = (zone.name(), self.sealer()?, self.clock.now_s());
+        let keys = import.keys.iter().map(|key| read_key(name, key, now_s));
+        let keys = keys.collect::<Result<Vec<_>, _>>()?;
+        let add = |found: Option<StoredZone>| {
+            let mut stored = found.unwrap_or_else(|| {
+                // Other servers answer NXDOMAIN, and a zone that moves in keeps doing so.
+                let mut stored = StoredZone::empty(now_s);
+                stored.set_denial(&signing::Denial::Nsec);
+                stored
+            });
+            stored.import(name, &keys, sealer, now_s).map_err(import_error)?;
+            Ok(Some(stored))
+        };
+        let stored = self.store_keys(ctx, &zone, "keys imported", &add).await?;
+        self.shown(name, &existing(name, stored)?)
+    }
+
+    pub(crate) async fn set_denial(
+        &self,
+        ctx: &OpContext,
+        zone: &str,
+        denial: Denial,
+    ) -> Result<DnssecStatus, ApiError> {
+        let zone = self.signable(ctx, SIGN, zone)?;
+        let denial = read_denial(&denial)?;
+        check_denial(zone.name(), &denial)?;
+        self.change_keys(ctx, &zone, "denial changed", &|stored| {
+            stored.set_denial(&denial);
+            Ok(())
+        })
+        .await
     }
 
     pub(super) async fn unsign_zone(&self, ctx: &OpContext, zone: &str, force: bool) -> Result<(), ApiError> {
-        let zone = self.signable(ctx, "dns.zone.sign", zone)?;
+        let zone = self.signable(ctx, SIGN, zone)?;
+        if force && zone.primary().is_some() {
+            let remove = |found: Option<_>| found.map(|_| None).ok_or_else(|| not_signed(zone.name()));
+            return self
+                .store_keys(ctx, &zone, "zone unsigned", &remove)
+                .await
+                .map(|_| ());
+        }
         if force {
-            let done = self.store.delete(dnssec::key(&zone)).await.map_err(store_error)?;
+            // This also removes an entry that cannot be read.
+            let zone = zone.name();
+            let done = self.store.delete(dnssec::key(zone)).await.map_err(store_error)?;
             if done.deleted == 0 {
-                return Err(not_signed(&zone));
+                return Err(not_signed(zone));
             }
             tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "zone unsigned");
             self.served(done.revision).await;
             return Ok(());
         }
-        let left = self.change_keys(ctx, &zone, "unsigning started", |stored| {
+        let left = self.change_keys(ctx, &zone, "unsigning started", &|stored| {
             let mut keys = stored.keys();
             keys.leave().map_err(refused)?;
             stored.set(&keys);
@@ -144,17 +327,17 @@ impl App {
         ctx: &OpContext,
         zone: &str,
         role: KeyRole,
-    ) -> Result<SignedZone, ApiError> {
-        let zone = self.signable(ctx, "dns.zone.sign", zone)?;
+    ) -> Result<DnssecStatus, ApiError> {
+        let zone = self.signable(ctx, SIGN, zone)?;
         let role = match role {
             KeyRole::Ksk => Role::Ksk,
             KeyRole::Zsk => Role::Zsk,
         };
         let (sealer, now_s) = (self.sealer()?, self.clock.now_s());
-        self.change_keys(ctx, &zone, "rollover started", |stored| {
+        self.change_keys(ctx, &zone, "rollover started", &|stored| {
             let mut keys = stored.keys();
             keys.may_roll(role).map_err(refused)?;
-            let made = stored.add(&zone, role, sealer).map_err(broken)?;
+            let made = stored.add(zone.name(), role, sealer).map_err(broken)?;
             keys.apply(Step::Make(role), Some(made), now_s);
             stored.set(&keys);
             Ok(())
@@ -167,10 +350,10 @@ impl App {
         ctx: &OpContext,
         zone: &str,
         tag: Option<u16>,
-    ) -> Result<SignedZone, ApiError> {
-        let zone = self.signable(ctx, "dns.zone.sign", zone)?;
+    ) -> Result<DnssecStatus, ApiError> {
+        let zone = self.signable(ctx, SIGN, zone)?;
         let now_s = self.clock.now_s();
-        self.change_keys(ctx, &zone, "DS confirmed", |stored| {
+        self.change_keys(ctx, &zone, "DS confirmed", &|stored| {
             let mut keys = stored.keys();
             let done = match tag {
                 Some(tag) => keys.ds_seen(tag, now_s, &self.timing),
@@ -183,25 +366,58 @@ impl App {
         .await
     }
 
-    /// Changes a zone's keys by compare-and-swap.
+    /// Changes the keys of a signed zone.
     async fn change_keys(
         &self,
         ctx: &OpContext,
-        zone: &DnsName,
+        zone: &ZoneRef,
         what: &'static str,
-        edit: impl Fn(&mut StoredZone) -> Result<(), ApiError>,
-    ) -> Result<SignedZone, ApiError> {
+        edit: &(dyn Fn(&mut StoredZone) -> Result<(), ApiError> + Sync),
+    ) -> Result<DnssecStatus, ApiError> {
         let change = |found| {
-            let mut stored = existing(zone, found)?;
+            let mut stored = existing(zone.name(), found)?;
             edit(&mut stored)?;
-            Ok::<_, ApiError>((Update::Put(stored.clone()), stored))
+            Ok(Some(stored))
         };
-        let (stored, revision) = dnssec::table(&self.store)
-            .update(&zone.to_string(), change)
-            .await?;
-        tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, what, "DNSSEC keys changed");
-        self.served(revision).await;
-        self.shown(zone, &stored)
+        let stored = self.store_keys(ctx, zone, what, &change).await?;
+        self.shown(zone.name(), &existing(zone.name(), stored)?)
+    }
+
+    /// Replaces a zone's keys by compare-and-swap, and returns the new ones.
+    async fn store_keys(
+        &self,
+        ctx: &OpContext,
+        zone: &ZoneRef,
+        what: &'static str,
+        edit: KeysFn<'_>,
+    ) -> Result<Option<StoredZone>, ApiError> {
+        let stored = if let Some(primary) = zone.primary() {
+            let change = |head: &mut Head| {
+                head.dnssec = edit(head.dnssec.take())?;
+                Ok(true)
+            };
+            self.change_head(primary, false, &change)
+                .await?
+                .head
+                .dnssec
+                .clone()
+        } else {
+            let change = |found| {
+                let stored = edit(found)?;
+                Ok::<_, ApiError>((stored.clone().map_or(Update::Delete, Update::Put), stored))
+            };
+            let (stored, revision) = dnssec::table(&self.store).update(&zone.id(), change).await?;
+            self.served(revision).await;
+            stored
+        };
+        tracing::info!(
+            actor = ctx.actor().name(),
+            request = ctx.request_id(),
+            zone = zone.id(),
+            what,
+            "DNSSEC keys changed"
+        );
+        Ok(stored)
     }
 }
 

@@ -3,13 +3,19 @@
 use aws_lc_rs::rand;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use chainfire_client::{Compare, Op, Txn};
-use flashdns_client::types::{Key, MadeKey, NewKey};
-use flashdns_core::{DnsName, tsig::Algorithm};
+use flashdns_client::{
+    keys::{CreateKey, KeyDetails},
+    types::MadeKey,
+};
+use flashdns_core::{DnsName, Rtype, text, tsig::Algorithm};
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{OpContext, ResourceRef};
 
 use super::app::{App, invalid, store_error};
-use crate::store::keys::{self, KnownKey};
+use crate::store::{
+    key_scope::KeyScope,
+    keys::{self, KnownKey},
+};
 
 /// Keys of one principal.
 const MAX_KEYS_PER_OWNER: usize = 32;
@@ -17,13 +23,36 @@ const MAX_KEYS_PER_OWNER: usize = 32;
 const MIN_SECRET: usize = 16;
 const MAX_SECRET: usize = 128;
 
-fn shown(name: &DnsName, known: &KnownKey) -> Key {
-    Key {
-        name: name.to_string(),
-        algorithm: known.algorithm.name().to_owned(),
-        owner: known.owner_name.clone(),
-        transfer: known.may_transfer,
+/// Entries of each list of limits.
+const MAX_LIMITS: usize = 64;
+
+fn shown(name: &DnsName, known: &KnownKey) -> KeyDetails {
+    let (mut key, scope) = (KeyDetails::default(), &known.scope);
+    key.name = name.to_string();
+    key.algorithm = known.algorithm.name().to_owned();
+    key.owner.clone_from(&known.owner_name);
+    key.transfer = known.may_transfer;
+    key.project.clone_from(&scope.project_name);
+    key.zones.clone_from(&scope.zones);
+    key.names = scope.names.iter().map(ToString::to_string).collect();
+    key.types = scope
+        .types
+        .iter()
+        .map(|rtype| text::show_type(Rtype(*rtype)))
+        .collect();
+    key
+}
+
+/// Reads a name, or a pattern with one `*` label.
+fn parse_pattern(text: &str) -> Result<DnsName, ApiError> {
+    let pattern: DnsName = text
+        .parse()
+        .map_err(|error| invalid(format!("invalid name `{text}`: {error}")))?;
+    let stars: Vec<&[u8]> = pattern.labels().filter(|label| label.contains(&b'*')).collect();
+    if !matches!(stars[..], [] | [b"*"]) {
+        return Err(invalid(format!("`{text}` may have one `*`, as a whole label")));
     }
+    Ok(pattern)
 }
 
 fn parse_name(name: &str) -> Result<DnsName, ApiError> {
@@ -42,16 +71,71 @@ impl App {
         ctx.check("dns.record.delete", &ResourceRef::Root).is_ok()
     }
 
-    pub(super) fn list_keys(&self, ctx: &OpContext) -> Vec<Key> {
+    /// Whether a key is the caller's, or is limited to a project in which the caller may do `action`.
+    fn minds_key(&self, ctx: &OpContext, action: &'static str, known: &KnownKey) -> bool {
+        let project = known.scope.project;
+        known.owner == *ctx.actor().subject()
+            || (project.is_some() && ctx.check(action, &self.resource(project)).is_ok())
+    }
+
+    fn read_scope(&self, ctx: &OpContext, new: &CreateKey) -> Result<KeyScope, ApiError> {
+        if new.zones.len().max(new.names.len()).max(new.types.len()) > MAX_LIMITS {
+            return Err(invalid(format!(
+                "a key has at most {MAX_LIMITS} zones, names or types"
+            )));
+        }
+        let mut scope = KeyScope::default();
+        if let Some(name) = &new.project {
+            let action = if new.transfer {
+                "dns.key.create"
+            } else {
+                "dns.zone.list"
+            };
+            let (project, _) = ctx.authorizer().check_project(ctx.actor(), action, name)?;
+            (scope.project, scope.project_name) = (Some(project.id), Some(project.name));
+        } else if new.transfer {
+            ctx.check("dns.record.list", &ResourceRef::Root)?;
+        }
+        if new.transfer && !(new.names.is_empty() && new.types.is_empty()) {
+            return Err(invalid(
+                "a key that may transfer zones cannot be limited to names or types",
+            ));
+        }
+        for zone in &new.zones {
+            let zone = self.open_zone(ctx, "dns.zone.list", zone)?;
+            if !scope.allows_owner(self.owner(&zone)) {
+                return Err(invalid(format!(
+                    "the zone `{}` does not belong to the key's project",
+                    zone.id()
+                )));
+            }
+            scope.zones.push(zone.id());
+        }
+        scope.names = new
+            .names
+            .iter()
+            .map(|text| parse_pattern(text))
+            .collect::<Result<_, _>>()?;
+        for rtype in &new.types {
+            scope.types.push(
+                text::parse_type(rtype)
+                    .map_err(|error| invalid(error.to_string()))?
+                    .0,
+            );
+        }
+        Ok(scope)
+    }
+
+    pub(super) fn list_keys(&self, ctx: &OpContext) -> Vec<KeyDetails> {
         let all = Self::minds_all_keys(ctx);
         let ring = self.keys.load();
         ring.iter()
-            .filter(|(_, known)| all || known.owner == *ctx.actor().subject())
+            .filter(|(_, known)| all || self.minds_key(ctx, "dns.key.list", known))
             .map(|(name, known)| shown(name, known))
             .collect()
     }
 
-    pub(super) async fn create_key(&self, ctx: &OpContext, new: NewKey) -> Result<MadeKey, ApiError> {
+    pub(super) async fn create_key(&self, ctx: &OpContext, new: CreateKey) -> Result<MadeKey, ApiError> {
         let sealer = self.sealer.as_ref().ok_or_else(|| {
             ApiError::new(
                 ErrorKind::FailedPrecondition,
@@ -67,9 +151,7 @@ impl App {
                 new.algorithm
             ))
         })?;
-        if new.transfer {
-            ctx.check("dns.record.list", &ResourceRef::Root)?;
-        }
+        let scope = self.read_scope(ctx, &new)?;
         let subject = ctx.actor().subject();
         let ring = self.keys.load();
         if ring.values().filter(|known| known.owner == *subject).count() >= MAX_KEYS_PER_OWNER {
@@ -81,7 +163,7 @@ impl App {
         }
         let secret = secret(algorithm, new.secret.as_deref())?;
         let owner = (subject, ctx.actor().name());
-        let value = keys::value(sealer, &name, algorithm, &secret, owner, new.transfer)
+        let value = keys::value(sealer, &name, algorithm, &secret, owner, (new.transfer, scope))
             .ok_or_else(|| ApiError::internal("sealing the key", std::io::Error::other("no randomness")))?;
         let key = keys::key(&name);
         let txn = Txn::new()
@@ -105,16 +187,20 @@ impl App {
     }
 
     /// A key that the caller may see and delete.
-    fn own_key(&self, ctx: &OpContext, name: &DnsName) -> Result<KnownKey, ApiError> {
+    pub(super) fn own_key(&self, ctx: &OpContext, name: &DnsName) -> Result<KnownKey, ApiError> {
+        self.find_key(ctx, "dns.key.delete", name)
+    }
+
+    fn find_key(&self, ctx: &OpContext, action: &'static str, name: &DnsName) -> Result<KnownKey, ApiError> {
         let known = self.keys.load().get(name).cloned();
         known
-            .filter(|known| known.owner == *ctx.actor().subject() || Self::minds_all_keys(ctx))
+            .filter(|known| self.minds_key(ctx, action, known) || Self::minds_all_keys(ctx))
             .ok_or_else(|| ApiError::new(ErrorKind::NotFound, format!("you have no key `{name}`")))
     }
 
-    pub(super) fn get_key(&self, ctx: &OpContext, name: &str) -> Result<Key, ApiError> {
+    pub(super) fn get_key(&self, ctx: &OpContext, name: &str) -> Result<KeyDetails, ApiError> {
         let name = parse_name(name)?;
-        Ok(shown(&name, &self.own_key(ctx, &name)?))
+        Ok(shown(&name, &self.find_key(ctx, "dns.key.list", &name)?))
     }
 
     pub(super) async fn delete_key(&self, ctx: &OpContext, name: &str) -> Result<(), ApiError> {

@@ -1,14 +1,24 @@
 //! The REST API: its routes and their OpenAPI descriptions.
 
 mod app;
+mod builtin;
 mod change;
 mod dnssec;
 mod files;
+mod history;
 mod keys;
+pub(crate) mod maintenance;
 mod pdns;
 mod pdns_wire;
+mod placement;
+mod primary;
+mod promote;
+mod records;
 mod secondary;
 mod wire;
+mod zone_ref;
+mod zone_routes;
+mod zones;
 
 use axum::{
     Router,
@@ -19,8 +29,12 @@ use axum::{
         header::{CONTENT_TYPE, ETAG, IF_MATCH},
     },
 };
-use flashdns_client::types::{
-    DsSeen, Key, MadeKey, NewKey, NewRoll, NewZone, SignedZone, Undone, Zone, ZoneImport,
+use flashdns_client::{
+    dnssec::DnssecStatus,
+    keys::{CreateKey, KeyDetails},
+    records::{Record, RecordSet},
+    types::{DsSeen, MadeKey, NewRoll, Undone, ZoneImport},
+    zones::{CreateZone, ZoneDetails},
 };
 // Under the name `Path`, utoipa would describe its parameters a second time.
 use hearth_api::Path as PathParams;
@@ -29,12 +43,14 @@ use hearth_service::{error::ApiError, tasks::Tasks};
 use iam_client::OpContext;
 use utoipa_axum::{router::OpenApiRouter, routes};
 
+pub(crate) use app::App;
 use app::invalid;
-pub(crate) use app::{App, MAX_NAMES_PER_ZONE, MAX_SETS_PER_NAME};
+pub(crate) use change::{CREATE, DELETE, Editor, LIST};
 use wire::{
-    ChangePage, DeleteQuery, HistoryQuery, ImportQuery, KeyPage, KeyPath, NewRecord, NoParameters, Record,
-    RecordList, RecordSet, RecordSetPath, UnsignQuery, ZonePage, ZonePath,
+    ChangePage, DeleteQuery, HistoryQuery, ImportQuery, KeyPage, KeyPath, NewRecord, RecordFilter,
+    RecordList, RecordSetPath, UnsignQuery, ZonePage, ZonePath,
 };
+pub(crate) use zone_ref::ZoneRef;
 
 /// Largest JSON body: the longest record data with room for escapes.
 const MAX_JSON_BYTES: usize = 64 * 1024;
@@ -58,6 +74,7 @@ fn api() -> Api<App> {
         .routes(routes!(note_ds))
         // Applies to the routes above; only zone files may be larger.
         .layer(DefaultBodyLimit::max(MAX_JSON_BYTES))
+        .merge(zone_routes::routes())
         .routes(routes!(export_zone, import_zone));
     let description = "DNS zones, records, TSIG keys and DNSSEC. The paths under `/api/v1/servers` implement a part of the \
         PowerDNS API, with its authentication and its error format.";
@@ -106,9 +123,7 @@ async fn list_zones(
     State(app): State<App>,
     query: ListQuery,
 ) -> Result<Json<ZonePage>, ApiError> {
-    let (zones, next_page_token) = query
-        .page
-        .select(app.list_zones(&ctx)?.zones, |zone| zone.name.clone());
+    let (zones, next_page_token) = query.page.select(app.list_zones(&ctx)?, |zone| zone.id.clone());
     Ok(Json(ZonePage {
         zones,
         next_page_token,
@@ -118,41 +133,44 @@ async fn list_zones(
 /// Get zone
 #[utoipa::path(
     get, path = "/v1/zones/{zone}", operation_id = "get_zone", tag = "zones", params(ZonePath),
-    responses((status = 200, body = Zone))
+    responses((status = 200, body = ZoneDetails))
 )]
 async fn get_zone(
     ctx: OpContext,
     State(app): State<App>,
     PathParams(zone): PathParams<String>,
-) -> Result<([(HeaderName, HeaderValue); 1], Json<Zone>), ApiError> {
+) -> Result<([(HeaderName, HeaderValue); 1], Json<ZoneDetails>), ApiError> {
     let zone = app.get_zone(&ctx, &zone)?;
-    // The serial and the refresh status change by themselves.
+    // The serial, the size and the refresh status change by themselves.
     let etag = etag_of(&(
         &zone.name,
         zone.copy.as_ref().map(|copy| (&copy.primaries, &copy.key)),
+        zone.primary.clone().map(|mut primary| {
+            primary.names = 0;
+            primary
+        }),
     ));
     Ok(([(ETAG, etag)], Json(zone)))
 }
 
-/// Create secondary zone
+/// Create zone
 ///
-/// Every FlashDNS server transfers the zone from its primaries. Primary zones are defined by projects and by the
-/// configuration.
+/// Creates a primary zone that a project owns or, with `primaries`, a secondary zone that every FlashDNS server transfers.
 #[utoipa::path(
-    post, path = "/v1/zones", operation_id = "create_zone", tag = "zones", request_body = NewZone,
-    responses((status = 201, body = Zone))
+    post, path = "/v1/zones", operation_id = "create_zone", tag = "zones", request_body = CreateZone,
+    responses((status = 201, body = ZoneDetails))
 )]
 async fn create_zone(
     ctx: OpContext,
     State(app): State<App>,
-    Json(zone): Json<NewZone>,
-) -> Result<(StatusCode, Json<Zone>), ApiError> {
+    Json(zone): Json<CreateZone>,
+) -> Result<(StatusCode, Json<ZoneDetails>), ApiError> {
     Ok((StatusCode::CREATED, Json(app.create_zone(&ctx, zone).await?)))
 }
 
-/// Delete secondary zone
+/// Delete zone
 ///
-/// Every server discards its data of the zone.
+/// Deletes a primary zone with its records, DNSSEC keys and history, or a secondary zone.
 #[utoipa::path(
     delete, path = "/v1/zones/{zone}", operation_id = "delete_zone", tag = "zones",
     params(ZonePath),
@@ -169,20 +187,22 @@ async fn delete_zone(
 
 /// List records
 ///
-/// Returns stored records and those of running VMs, sorted by name, without the zone's own SOA and NS. `limit` counts names
+/// Returns stored records and those of running VMs, sorted by name, without a built-in zone's default SOA and NS. `limit` counts names
 /// (default: 500).
 #[utoipa::path(
     get, path = "/v1/zones/{zone}/records", operation_id = "list_records", tag = "records",
-    params(ZonePath, Pagination, PageAlias),
+    params(ZonePath, Pagination, PageAlias, RecordFilter),
     responses((status = 200, body = RecordList))
 )]
 async fn list_records(
     ctx: OpContext,
     State(app): State<App>,
     PathParams(zone): PathParams<String>,
-    query: ListQuery<NoParameters>,
+    query: ListQuery<RecordFilter>,
 ) -> Result<Json<RecordList>, ApiError> {
-    app.list_records(&ctx, &zone, query.page).await.map(Json)
+    app.list_records(&ctx, &zone, query.page, query.filter)
+        .await
+        .map(Json)
 }
 
 /// Create record
@@ -257,9 +277,9 @@ async fn export_zone(
     headers: HeaderMap,
 ) -> Result<([(HeaderName, HeaderValue); 2], String), ApiError> {
     let read = if headers.contains_key(IF_MATCH) {
-        files::Read::Linearizable
+        change::Read::Linearizable
     } else {
-        files::Read::Local
+        change::Read::Local
     };
     let (file, etag) = app.export_zone(&ctx, &zone, read).await?;
     Ok((
@@ -308,27 +328,27 @@ async fn list_keys(ctx: OpContext, State(app): State<App>, query: ListQuery) -> 
 /// Returns the key without its secret.
 #[utoipa::path(
     get, path = "/v1/keys/{name}", operation_id = "get_key", tag = "keys", params(KeyPath),
-    responses((status = 200, body = Key))
+    responses((status = 200, body = KeyDetails))
 )]
 async fn get_key(
     ctx: OpContext,
     State(app): State<App>,
     PathParams(name): PathParams<String>,
-) -> Result<Json<Key>, ApiError> {
+) -> Result<Json<KeyDetails>, ApiError> {
     app.get_key(&ctx, &name).map(Json)
 }
 
 /// Create TSIG key
 ///
-/// The key has the caller's permissions. Its secret cannot be retrieved later.
+/// The key has the caller's permissions, within its limits. Its secret cannot be retrieved later.
 #[utoipa::path(
-    post, path = "/v1/keys", operation_id = "create_key", tag = "keys", request_body = NewKey,
+    post, path = "/v1/keys", operation_id = "create_key", tag = "keys", request_body = CreateKey,
     responses((status = 201, body = MadeKey))
 )]
 async fn create_key(
     ctx: OpContext,
     State(app): State<App>,
-    Json(key): Json<NewKey>,
+    Json(key): Json<CreateKey>,
 ) -> Result<(StatusCode, Json<MadeKey>), ApiError> {
     Ok((StatusCode::CREATED, Json(app.create_key(&ctx, key).await?)))
 }
@@ -393,13 +413,13 @@ async fn undo_change(
 #[utoipa::path(
     get, path = "/v1/zones/{zone}/dnssec", operation_id = "get_signing", tag = "dnssec",
     params(ZonePath),
-    responses((status = 200, body = SignedZone))
+    responses((status = 200, body = DnssecStatus))
 )]
 async fn get_signing(
     ctx: OpContext,
     State(app): State<App>,
     PathParams(zone): PathParams<String>,
-) -> Result<Json<SignedZone>, ApiError> {
+) -> Result<Json<DnssecStatus>, ApiError> {
     app.signed_zone(&ctx, &zone).await.map(Json)
 }
 
@@ -409,13 +429,13 @@ async fn get_signing(
 #[utoipa::path(
     post, path = "/v1/zones/{zone}/dnssec", operation_id = "sign_zone", tag = "dnssec",
     params(ZonePath),
-    responses((status = 201, body = SignedZone))
+    responses((status = 201, body = DnssecStatus))
 )]
 async fn sign_zone(
     ctx: OpContext,
     State(app): State<App>,
     PathParams(zone): PathParams<String>,
-) -> Result<(StatusCode, Json<SignedZone>), ApiError> {
+) -> Result<(StatusCode, Json<DnssecStatus>), ApiError> {
     Ok((StatusCode::CREATED, Json(app.sign_zone(&ctx, &zone).await?)))
 }
 
@@ -444,14 +464,14 @@ async fn unsign_zone(
 #[utoipa::path(
     post, path = "/v1/zones/{zone}/dnssec/rolls", operation_id = "roll_key", tag = "dnssec",
     params(ZonePath), request_body = NewRoll,
-    responses((status = 201, body = SignedZone))
+    responses((status = 201, body = DnssecStatus))
 )]
 async fn roll_key(
     ctx: OpContext,
     State(app): State<App>,
     PathParams(zone): PathParams<String>,
     Json(roll): Json<NewRoll>,
-) -> Result<(StatusCode, Json<SignedZone>), ApiError> {
+) -> Result<(StatusCode, Json<DnssecStatus>), ApiError> {
     Ok((
         StatusCode::CREATED,
         Json(app.roll_key(&ctx, &zone, roll.role).await?),
@@ -464,14 +484,14 @@ async fn roll_key(
 #[utoipa::path(
     put, path = "/v1/zones/{zone}/dnssec/ds", operation_id = "note_ds", tag = "dnssec",
     params(ZonePath), request_body = DsSeen,
-    responses((status = 200, body = SignedZone))
+    responses((status = 200, body = DnssecStatus))
 )]
 async fn note_ds(
     ctx: OpContext,
     State(app): State<App>,
     PathParams(zone): PathParams<String>,
     Json(seen): Json<DsSeen>,
-) -> Result<Json<SignedZone>, ApiError> {
+) -> Result<Json<DnssecStatus>, ApiError> {
     app.note_ds(&ctx, &zone, seen.tag).await.map(Json)
 }
 

@@ -27,15 +27,15 @@ use serde_json::{Value, json};
 use utoipa::OpenApi;
 
 use super::{
-    app::{App, author, invalid},
-    change::Names,
-    files::Read,
+    app::{App, invalid},
+    change::{Editor, Read},
     pdns_wire::{
         ChangeType, Patch, PowerDnsCryptokey, PowerDnsError, PowerDnsResult, PowerDnsRrSet, PowerDnsServer,
         PowerDnsSetting, PowerDnsZone, RecordPatch, RrSetPatch, ServerPath, ZonePath,
     },
+    zone_ref::ZoneRef,
 };
-use crate::store::keys;
+use crate::{model::Names, store::keys};
 
 /// Largest body: the largest change that the store takes.
 const MAX_BYTES: usize = 2 << 20;
@@ -159,7 +159,9 @@ impl FromRequestParts<App> for Caller {
         let name: DnsName = name.parse().map_err(|_| unknown())?;
         let ring = app.keys.load();
         let known = ring.get(&name).filter(|known| known.is_secret(secret));
-        let known = known.ok_or_else(unknown)?;
+        let known = known
+            .filter(|known| !known.scope.limits_records() && known.scope.project.is_none())
+            .ok_or_else(unknown)?;
         let actor = app.authorizer.vouch(&known.owner).map_err(|error| {
             PdnsError(
                 ApiError::new(ErrorKind::Unauthenticated, error.to_string()).hint("ask an administrator"),
@@ -292,10 +294,10 @@ async fn zones(
 ) -> Result<Json<Vec<PowerDnsZone>>, PdnsError> {
     only_localhost(&server)?;
     let snapshot = app.published.load();
-    let mut zones = app.list_zones(&ctx)?.zones;
+    let mut zones = app.list_zones(&ctx)?;
     // What cannot be changed here is none of these tools' business.
     zones.retain(|zone| zone.copy.is_none());
-    let zone = |zone: &flashdns_client::types::Zone| {
+    let zone = |zone: &flashdns_client::zones::ZoneDetails| {
         let is_signed = zone.name.parse().is_ok_and(|name| snapshot.is_signed(&name));
         described(&zone.name, zone.serial, is_signed)
     };
@@ -318,10 +320,10 @@ async fn make_zone(
 ) -> Result<Response, PdnsError> {
     only_localhost(&server)?;
     let name = asked.get("name").and_then(Value::as_str).unwrap_or("");
-    match app.zone(&ctx, "dns.zone.get", name) {
+    match app.open_zone(&ctx, "dns.zone.get", name) {
         Ok(zone) => Err(PdnsError(ApiError::new(
             ErrorKind::AlreadyExists,
-            format!("the zone `{zone}` already exists"),
+            format!("the zone `{}` already exists", zone.name()),
         ))),
         Err(_) => Err(fixed("created")),
     }
@@ -333,7 +335,7 @@ async fn set_zone(
     PathParams((server, zone)): PathParams<(String, String)>,
 ) -> Result<Response, PdnsError> {
     only_localhost(&server)?;
-    app.zone(&ctx, "dns.zone.get", &zone)?;
+    app.open_zone(&ctx, "dns.zone.get", &zone)?;
     Err(fixed("configured"))
 }
 
@@ -343,7 +345,7 @@ async fn remove_zone(
     PathParams((server, zone)): PathParams<(String, String)>,
 ) -> Result<Response, PdnsError> {
     only_localhost(&server)?;
-    app.zone(&ctx, "dns.zone.get", &zone)?;
+    app.open_zone(&ctx, "dns.zone.get", &zone)?;
     Err(fixed("deleted"))
 }
 
@@ -376,19 +378,16 @@ async fn zone(
     PathParams((server, zone)): PathParams<(String, String)>,
 ) -> Result<Json<PowerDnsZone>, PdnsError> {
     only_localhost(&server)?;
-    let zone = app.zone(&ctx, "dns.record.list", &zone)?;
-    let file = app.whole(&zone, Read::Local).await?;
-    let sets = file
-        .names
+    let zone = app.open_zone(&ctx, "dns.record.list", &zone)?;
+    let names = app.read_zone(&zone, Read::Local).await?;
+    let sets = names
         .iter()
-        .flat_map(|(name, sets)| sets.iter().map(|set| rrset(name, set)));
-    let mut rrsets = vec![rrset(&zone, &file.soa)];
-    rrsets.extend(sets);
-    let snapshot = app.published.load();
+        .flat_map(|(name, data)| data.sets.iter().map(|set| rrset(name, set)));
+    let (rrsets, details) = (sets.collect(), app.details(&zone));
     Ok(Json(PowerDnsZone {
         rrsets: Some(rrsets),
         soa_edit_api: Some("DEFAULT"),
-        ..described(&zone.to_string(), snapshot.serial(), snapshot.is_signed(&zone))
+        ..described(&details.name, details.serial, details.signed)
     }))
 }
 
@@ -419,21 +418,13 @@ async fn patch(
         }
     };
     only_localhost(&server)?;
-    let zone = app.zone(&ctx, "dns.record.create", &zone)?;
-    app.zone(&ctx, "dns.record.delete", &zone.to_string())?;
-    let changes = read(&app, &zone, &patch).await?;
+    let zone = app.open_zone_for_change(&ctx, &zone)?;
+    let changes = read(&app, &zone, &patch)?;
     let names: BTreeSet<DnsName> = changes.iter().map(|change| change.name.clone()).collect();
-    let author = author(&ctx, "patched");
-    let done = app
-        .change_names(&author, &zone, &names, |names| apply(names, &changes))
-        .await?;
-    if let Some(done) = done {
-        tracing::info!(
-            actor = ctx.actor().name(), request = ctx.request_id(), %zone, names = names.len(),
-            revision = done.revision, "zone patched"
-        );
-        app.served(done.revision).await;
-    }
+    app.change_names(&Editor::new(&ctx, "patched"), &zone, &names, &|names| {
+        apply(names, &changes)
+    })
+    .await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
@@ -445,8 +436,7 @@ struct SetChange {
 }
 
 /// Checks the whole request before anything is changed.
-async fn read(app: &App, zone: &DnsName, patch: &Patch) -> Result<Vec<SetChange>, ApiError> {
-    let whole = app.whole(zone, Read::Local).await?;
+fn read(app: &App, zone: &ZoneRef, patch: &Patch) -> Result<Vec<SetChange>, ApiError> {
     let mut changes: Vec<SetChange> = Vec::with_capacity(patch.rrsets.len());
     for rrset in &patch.rrsets {
         let name: DnsName = rrset
@@ -458,9 +448,7 @@ async fn read(app: &App, zone: &DnsName, patch: &Patch) -> Result<Vec<SetChange>
             (ChangeType::Delete, _) | (ChangeType::Replace, Some([])) => None,
             (ChangeType::Replace, Some(records)) => Some(new_set(&name, rtype, rrset, records)?),
             (ChangeType::Replace, None) if rrset.comments.is_some() => {
-                if !whole.is_made(&name, rtype) {
-                    app.name_in(zone, &rrset.name)?;
-                }
+                app.name_in(zone, &rrset.name)?;
                 continue;
             }
             // PowerDNS's words, which clients look for.
@@ -469,21 +457,6 @@ async fn read(app: &App, zone: &DnsName, patch: &Patch) -> Result<Vec<SetChange>
                     .hint("REPLACE needs `records`, also to change only the TTL; to remove the RRset, use DELETE"));
             }
         };
-        if whole.is_made(&name, rtype) {
-            // What stands there already may be sent along with the rest.
-            if whole.stands(&name, rtype, set.as_ref()) {
-                continue;
-            }
-            app.zones.refuse(zone, &name, rtype).map_err(invalid)?;
-            return Err(invalid(format!(
-                "the {} records of `{name}` are managed by the server",
-                rrset.rtype
-            )));
-        }
-        let name = app.name_in(zone, &rrset.name)?;
-        if set.is_some() {
-            app.zones.refuse(zone, &name, rtype).map_err(invalid)?;
-        }
         if changes
             .iter()
             .any(|known| set.is_some() && known.set.is_some() && known.name == name && known.rtype == rtype)
@@ -527,20 +500,14 @@ fn new_set(
 /// Deletions before additions, whatever order they came in: a name may change from CNAME to others in one request.
 fn apply(names: &mut Names, changes: &[SetChange]) -> Result<(), ApiError> {
     for change in changes {
-        if let Some(sets) = names.get_mut(&change.name) {
-            sets.retain(|set| set.rtype() != change.rtype);
-        }
+        names.entry(change.name.clone()).or_default().remove(change.rtype);
     }
     for change in changes {
-        let Some(set) = &change.set else { continue };
-        names.entry(change.name.clone()).or_default().push(set.clone());
-    }
-    for (name, sets) in names {
-        if sets.len() > 1 && sets.iter().any(|set| set.rtype() == Rtype::CNAME) {
-            return Err(invalid(format!(
-                "RRset {name} IN CNAME: Conflicts with pre-existing RRset (RFC 1034, 3.6.2)"
-            )));
-        }
+        names
+            .entry(change.name.clone())
+            .or_default()
+            .sets
+            .extend(change.set.clone());
     }
     Ok(())
 }
@@ -573,8 +540,7 @@ async fn notify(
     PathParams((server, zone)): PathParams<(String, String)>,
 ) -> Result<Json<PowerDnsResult>, PdnsError> {
     only_localhost(&server)?;
-    app.zone(&ctx, "dns.record.create", &zone)?;
-    app.renotify.send_modify(|asked| *asked += 1);
+    app.notify_zone(&app.open_zone(&ctx, "dns.record.create", &zone)?);
     Ok(Json(PowerDnsResult {
         result: "Notification queued",
     }))
@@ -594,7 +560,7 @@ async fn metadata(
     PathParams((server, zone)): PathParams<(String, String)>,
 ) -> Result<Json<Vec<Value>>, PdnsError> {
     only_localhost(&server)?;
-    app.zone(&ctx, "dns.zone.get", &zone)?;
+    app.open_zone(&ctx, "dns.zone.get", &zone)?;
     Ok(Json(Vec::new()))
 }
 
@@ -610,8 +576,8 @@ async fn cryptokeys(
     PathParams((server, zone)): PathParams<(String, String)>,
 ) -> Result<Json<Vec<PowerDnsCryptokey>>, PdnsError> {
     only_localhost(&server)?;
-    let zone = app.zone(&ctx, "dns.zone.get", &zone)?;
-    let signed = match app.signed_zone(&ctx, &zone.to_string()).await {
+    let zone = app.open_zone(&ctx, "dns.zone.get", &zone)?;
+    let signed = match app.signed_zone(&ctx, &zone.id()).await {
         Ok(signed) => signed,
         Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::InvalidArgument) => {
             return Ok(Json(Vec::new()));
@@ -634,35 +600,4 @@ async fn cryptokeys(
         }
     };
     Ok(Json(signed.keys.iter().map(key).collect()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::store::record;
-
-    fn change(name: &str, rtype: Rtype, data: Option<&str>) -> SetChange {
-        let set =
-            data.map(|data| RrSet::new(rtype, 60, vec![text::parse_rdata(rtype, data).unwrap()]).unwrap());
-        SetChange {
-            name: name.parse().unwrap(),
-            rtype,
-            set,
-        }
-    }
-
-    #[test]
-    fn deletions_come_first_whatever_their_place() {
-        let name: DnsName = "www.p.h.i".parse().unwrap();
-        let mut names = Names::from([(name.clone(), vec![])]);
-        apply(&mut names, &[change("www.p.h.i", Rtype::A, Some("192.0.2.1"))]).unwrap();
-        let swap = [
-            change("www.p.h.i", Rtype::CNAME, Some("x.p.h.i.")),
-            change("www.p.h.i", Rtype::A, None),
-        ];
-        apply(&mut names, &swap).unwrap();
-        assert_eq!(names[&name].len(), 1);
-        assert!(apply(&mut names, &[change("www.p.h.i", Rtype::A, Some("192.0.2.1"))]).is_err());
-        assert!(record::value(&names[&name]).is_ok());
-    }
 }

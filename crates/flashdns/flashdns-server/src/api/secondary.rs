@@ -3,13 +3,18 @@
 use std::collections::BTreeSet;
 
 use chainfire_client::{Compare, Op, Txn};
-use flashdns_client::types::{NewZone, Zone, ZoneCopy, ZoneKind};
+use flashdns_client::{
+    types::{NewZone, ZoneCopy, ZoneKind},
+    zones::{ZoneDetails, ZoneUpdate},
+};
 use flashdns_core::DnsName;
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{OpContext, ResourceRef};
 
-use super::app::{App, invalid, store_error};
-use crate::network::parse_address;
+use super::{
+    app::{App, contended, invalid, store_error},
+    zones::address,
+};
 use crate::store::secondary::{self, MAX_ZONES, SecondaryConfig, SecondaryZone};
 
 /// Servers to ask for one zone.
@@ -21,24 +26,26 @@ impl App {
         zone: &DnsName,
         definition: &SecondaryConfig,
         copied: Option<&SecondaryZone>,
-    ) -> Zone {
+    ) -> ZoneDetails {
         let status = copied.map(SecondaryZone::status).unwrap_or_default();
-        Zone {
-            name: zone.to_string(),
-            kind: ZoneKind::Secondary,
-            project: None,
-            serial: self.published.load().copy_serial(zone).unwrap_or(0),
-            copy: Some(ZoneCopy {
-                primaries: definition.primaries.iter().map(ToString::to_string).collect(),
-                key: definition.key.as_ref().map(ToString::to_string),
-                refreshed_s: status.refreshed_s,
-                problem: status.problem,
-            }),
-        }
+        let snapshot = self.published.load();
+        let mut details = ZoneDetails::new(
+            zone.to_string(),
+            ZoneKind::Secondary,
+            snapshot.copy_serial(zone).unwrap_or(0),
+        );
+        details.signed = snapshot.is_signed(zone);
+        details.copy = Some(ZoneCopy {
+            primaries: definition.primaries.iter().map(ToString::to_string).collect(),
+            key: definition.key.as_ref().map(ToString::to_string),
+            refreshed_s: status.refreshed_s,
+            problem: status.problem,
+        });
+        details
     }
 
     /// The zones that are copied, for those who may see the cluster's own.
-    pub(super) fn secondary_zones(&self) -> Vec<Zone> {
+    pub(super) fn secondary_zones(&self) -> Vec<ZoneDetails> {
         let copies = self.copies.load();
         let zones = copies.iter();
         zones
@@ -57,9 +64,13 @@ impl App {
         Some(refused.hint("change the records on the primary; they are transferred automatically"))
     }
 
-    pub(super) async fn create_zone(&self, ctx: &OpContext, new: NewZone) -> Result<Zone, ApiError> {
+    pub(crate) async fn create_secondary(
+        &self,
+        ctx: &OpContext,
+        new: NewZone,
+    ) -> Result<ZoneDetails, ApiError> {
         ctx.check("dns.record.create", &ResourceRef::Root)?;
-        let (zone, definition) = self.read_zone(&new)?;
+        let (zone, definition) = self.read_secondary(&new)?;
         let key = secondary::key(&zone);
         let value = definition
             .value()
@@ -73,7 +84,7 @@ impl App {
                 ErrorKind::AlreadyExists,
                 format!("the zone `{zone}` already exists"),
             )
-            .hint("to change its primaries, delete the zone first"));
+            .hint("change its primaries with `hearth dns zone update`"));
         }
         tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "secondary zone created");
         self.served(done.revision).await;
@@ -81,7 +92,7 @@ impl App {
     }
 
     /// Checks what is asked for.
-    fn read_zone(&self, new: &NewZone) -> Result<(DnsName, SecondaryConfig), ApiError> {
+    fn read_secondary(&self, new: &NewZone) -> Result<(DnsName, SecondaryConfig), ApiError> {
         let zone: DnsName = new
             .name
             .parse()
@@ -90,25 +101,30 @@ impl App {
             return Err(invalid(format!("`{zone}` overlaps the primary zone `{ours}`"))
                 .hint("a secondary zone must not contain, or be inside, another zone"));
         }
+        if self
+            .primaries
+            .load()
+            .named(&zone)
+            .any(|primary| !primary.is_private())
+        {
+            return Err(ApiError::new(
+                ErrorKind::AlreadyExists,
+                format!("the zone `{zone}` already exists"),
+            ));
+        }
         let copies = self.copies.load();
         let is_around =
             |other: &&DnsName| **other != zone && (other.is_within(&zone) || zone.is_within(other));
         if let Some(other) = copies.keys().find(is_around) {
             return Err(invalid(format!("`{zone}` overlaps the secondary zone `{other}`")));
         }
-        if copies.len() >= MAX_ZONES {
+        if copies.len() >= MAX_ZONES && !copies.contains_key(&zone) {
             return Err(ApiError::new(
                 ErrorKind::ResourceExhausted,
                 format!("the limit of {MAX_ZONES} secondary zones is reached"),
             ));
         }
-        let addresses = new.primaries.iter().map(|text| {
-            parse_address(text).ok_or_else(|| {
-                invalid(format!(
-                    "`{text}` is not an address such as 192.0.2.1 or 192.0.2.1:53"
-                ))
-            })
-        });
+        let addresses = new.primaries.iter().map(|text| address(text));
         let mut primaries = addresses.collect::<Result<Vec<_>, _>>()?;
         let mut seen = BTreeSet::new();
         primaries.retain(|primary| seen.insert(*primary));
@@ -134,14 +150,65 @@ impl App {
         Ok((zone, definition))
     }
 
-    pub(super) async fn delete_zone(&self, ctx: &OpContext, zone: &str) -> Result<(), ApiError> {
+    /// Changes the primaries or the key. Servers discard their data and transfer the zone again.
+    pub(crate) async fn update_secondary(
+        &self,
+        ctx: &OpContext,
+        zone: &DnsName,
+        mut update: ZoneUpdate,
+    ) -> Result<ZoneDetails, ApiError> {
+        ctx.check("dns.record.create", &ResourceRef::Root)?;
+        let (primaries, key_name) = (update.primaries.take(), update.key.take());
+        if update != ZoneUpdate::default() {
+            return Err(invalid(format!(
+                "`{zone}` is a secondary zone; only its primaries and its key can be changed"
+            )));
+        }
+        let key = secondary::key(zone);
+        let stored = self.store.get(&key).await.map_err(store_error)?.ok_or_else(|| {
+            ApiError::new(
+                ErrorKind::FailedPrecondition,
+                format!("`{zone}` is a member of a catalog zone"),
+            )
+            .hint("change the catalog zone instead")
+        })?;
+        let old = SecondaryConfig::parse(&stored.value, 0)
+            .map_err(|error| ApiError::internal("reading the zone", error))?;
+        let (_, new) = self.read_secondary(&NewZone {
+            name: zone.to_string(),
+            primaries: primaries.unwrap_or_else(|| old.primaries.iter().map(ToString::to_string).collect()),
+            key: key_name
+                .or_else(|| old.key.as_ref().map(ToString::to_string))
+                .filter(|name| !name.is_empty()),
+            catalog: old.is_catalog,
+        })?;
+        if new != old {
+            let value = new
+                .value()
+                .map_err(|error| ApiError::internal("storing the zone", error))?;
+            let unchanged = Compare::mod_revision(&key).equal(stored.mod_revision);
+            let done = self
+                .store
+                .txn(Txn::new().when([unchanged]).then([Op::put(&key, value)]))
+                .await
+                .map_err(store_error)?;
+            if !done.succeeded {
+                return Err(contended(zone));
+            }
+            tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "secondary zone changed");
+            self.served(done.revision).await;
+        }
+        Ok(self.shown_copy(zone, &new, None))
+    }
+
+    pub(super) async fn delete_secondary(&self, ctx: &OpContext, zone: &str) -> Result<(), ApiError> {
         ctx.check("dns.record.delete", &ResourceRef::Root)?;
         let zone: DnsName = zone
             .parse()
             .map_err(|error| invalid(format!("invalid zone name `{zone}`: {error}")))?;
         if self.zones.zone_of(&zone).is_some() {
             return Err(invalid(format!("`{zone}` is not a secondary zone"))
-                .hint("primary zones are defined by projects and by the server's configuration"));
+                .hint("built-in zones are defined by projects and by the server's configuration"));
         }
         let done = self
             .store

@@ -1,38 +1,14 @@
 //! Bodies and parameters of the REST API that are not in `flashdns-client`.
 
-use flashdns_client::types::{Key, Zone, ZoneChange};
+use flashdns_client::{
+    keys::KeyDetails,
+    records::{DEFAULT_TTL_S, Record},
+    types::ZoneChange,
+    zones::ZoneDetails,
+};
 use hearth_types::PageToken;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
-
-/// Time to live of a record when the request names none, in seconds.
-const DEFAULT_TTL_S: u32 = 300;
-
-/// The origin of a record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum Source {
-    /// Created through the API, a zone file or a dynamic update.
-    Stored,
-    /// Published for a running VM.
-    Vm,
-}
-
-/// A DNS record.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub(super) struct Record {
-    /// Fully qualified name, with the trailing dot.
-    pub(super) name: String,
-    /// Type: `A`, `TXT`, `TYPE65280`.
-    #[serde(rename = "type")]
-    pub(super) rtype: String,
-    /// Time to live in seconds.
-    pub(super) ttl_s: u32,
-    /// Data in presentation format (RFC 1035, RFC 3597).
-    pub(super) data: String,
-    /// The origin of the record.
-    pub(super) source: Source,
-}
 
 /// A page of records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -118,7 +94,7 @@ pub(super) struct UnsignQuery {
 #[schema(as = ZoneList)]
 pub(super) struct ZonePage {
     /// The zones that the caller may see, sorted by name.
-    pub(super) zones: Vec<Zone>,
+    pub(super) zones: Vec<ZoneDetails>,
     /// The `page_token` of the next page. Absent on the last page.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
@@ -130,7 +106,7 @@ pub(super) struct ZonePage {
 #[schema(as = KeyList)]
 pub(super) struct KeyPage {
     /// The caller's keys, or all keys if the caller may edit the cluster's own zones.
-    pub(super) keys: Vec<Key>,
+    pub(super) keys: Vec<KeyDetails>,
     /// The `page_token` of the next page. Absent on the last page.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
@@ -149,23 +125,24 @@ pub(super) struct ChangePage {
     pub(super) next_page_token: Option<PageToken>,
 }
 
-/// The stored records of one name and type.
-#[derive(Debug, Serialize, ToSchema)]
-pub(super) struct RecordSet {
-    /// The records, which share one TTL.
-    pub(super) records: Vec<Record>,
-}
-
-/// Rejects query parameters other than those of paging.
-#[derive(Debug, Deserialize)]
+/// Selects records of a list.
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
-pub(super) struct NoParameters {}
+pub(super) struct RecordFilter {
+    /// Return only the records of this fully qualified name.
+    pub(super) name: Option<String>,
+    /// Return only records of this type. A page may then be empty although more follow.
+    #[serde(rename = "type")]
+    #[param(pattern = "^[A-Za-z][A-Za-z0-9-]*$")]
+    pub(super) rtype: Option<String>,
+}
 
 #[derive(IntoParams)]
 #[into_params(parameter_in = Path)]
 #[expect(dead_code, reason = "only describes the path")]
 pub(super) struct ZonePath {
-    /// Name of the zone. The trailing dot is optional.
+    /// Name of the zone, or `NAME@PROJECT` for a private zone. The trailing dot is optional.
     #[param(min_length = 1, max_length = 1024, example = "default.hearth.internal")]
     zone: String,
 }
@@ -183,7 +160,7 @@ pub(super) struct KeyPath {
 #[into_params(parameter_in = Path)]
 #[expect(dead_code, reason = "only describes the path")]
 pub(super) struct RecordSetPath {
-    /// Name of the zone. The trailing dot is optional.
+    /// Name of the zone, or `NAME@PROJECT` for a private zone. The trailing dot is optional.
     #[param(min_length = 1, max_length = 1024, example = "default.hearth.internal")]
     zone: String,
     /// Fully qualified name of the record.

@@ -98,6 +98,7 @@ fn answer_with(
         cookies,
         now_s: shared.clock.now_s(),
         guest: client.guest.as_ref(),
+        may_recurse: snapshot.has_primaries() && shared.forwarder.serves(client),
         elsewhere,
     };
     match checked {

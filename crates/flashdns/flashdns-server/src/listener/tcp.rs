@@ -7,7 +7,6 @@ use flashdns_core::{Outcome, Transport, tsig::may_be_signed, update::is_update};
 use hearth_service::SyncArc;
 use hearth_service::clock::now_s;
 use hearth_service::tasks::{Kind, TaskError, Tasks};
-use hearth_service::tls::{ClientAuth, Identity};
 use plasmavmc_client::relay::{HeaderError, Origin};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
@@ -20,7 +19,7 @@ use tokio_rustls::TlsAcceptor;
 use crate::{
     client::{Client, Place, Places, Protocol},
     context::ServerContext,
-    listener::queries,
+    listener::{certificate::ServerTls, queries},
     store::cookies,
     transfer::{
         outbound,
@@ -48,10 +47,10 @@ const FLUSH_AT: usize = 64 * 1024;
 /// Pause after a failed accept, so that a lack of file descriptors does not spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Accepts connections until the stop; with an identity they are in TLS.
+/// Accepts connections until the stop; with a certificate they are in TLS.
 pub(crate) async fn run(
     listener: TcpListener,
-    identity: Option<Identity>,
+    tls: Option<ServerTls>,
     shared: SyncArc<ServerContext>,
     tasks: Tasks,
 ) -> Result<(), TaskError> {
@@ -73,13 +72,13 @@ pub(crate) async fn run(
         let Some(place) = places.take(remote.ip()) else {
             continue;
         };
-        let (shared, stop, identity) = (shared.clone(), tasks.clone(), identity.clone());
+        let (shared, stop, tls) = (shared.clone(), tasks.clone(), tls.clone());
         tasks.spawn("dns-tcp-connection", Kind::Background, async move {
             shared.metrics.connections.inc();
             // How a connection ends is the client's doing and worth no more than a debug line.
             let ended = tokio::select! {
                 () = stop.stopping() => Ok(()),
-                ended = begin(stream, identity.as_ref(), &shared, (remote, place)) => ended,
+                ended = begin(stream, tls.as_ref(), &shared, (remote, place)) => ended,
             };
             if let Err(error) = ended {
                 tracing::debug!(%remote, %error, "a DNS connection ended");
@@ -98,16 +97,15 @@ pub(crate) async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 
 async fn begin(
     stream: TcpStream,
-    identity: Option<&Identity>,
+    tls: Option<&ServerTls>,
     shared: &ServerContext,
     (peer, place): (SocketAddr, Place),
 ) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    let Some(identity) = identity else {
+    let Some(tls) = tls else {
         return converse(stream, shared, Client::new(peer, Protocol::Tcp), place).await;
     };
-    // Clients need no certificate; one that is shown must be good.
-    let mut tls = (*identity.server_config(ClientAuth::Optional)).clone();
+    let mut tls = (*tls.config()).clone();
     tls.alpn_protocols = vec![ALPN.to_vec()];
     let made = timeout(HANDSHAKE, TlsAcceptor::from(Arc::new(tls)).accept(stream)).await;
     let stream = made.map_err(|_| io::ErrorKind::TimedOut)??;
@@ -161,7 +159,7 @@ where
     };
     let (client, _place) = match origin {
         Some(origin) => {
-            let guest = client.relayed(&shared.domain, &origin);
+            let guest = client.relayed(&shared.zones.domain, &origin);
             let place = place.passed_to(guest.address);
             (
                 guest,

@@ -159,7 +159,7 @@ struct Batch<'b> {
 impl Batch<'_> {
     /// Writes the reply to a datagram; `false`: there is none, or not yet.
     fn reply(&self, from: SocketAddr, datagram: &[u8], gate: &mut Option<Gate>, reply: &mut Vec<u8>) -> bool {
-        let Some((client, query)) = Client::of_datagram(from, datagram, &self.shared.domain) else {
+        let Some((client, query)) = Client::of_datagram(from, datagram, &self.shared.zones.domain) else {
             return false;
         };
         if self.shared.tap.is_none() {
@@ -237,6 +237,7 @@ impl Batch<'_> {
             cookies,
             now_s: self.now_s,
             guest: client.guest.as_ref(),
+            may_recurse: self.snapshot.has_primaries() && self.shared.forwarder.serves(client),
             elsewhere: Elsewhere::Wanted(&place),
         };
         let (outcome, is_proven) = answer_to(self.snapshot, query, &ask, reply);

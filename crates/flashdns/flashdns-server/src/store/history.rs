@@ -4,7 +4,7 @@
 //! ```text
 //! /flashdns/history/v1/ZONE/ID   JSON (StoredChange); ID: milliseconds since 1970, then chance, in hexadecimal digits
 //! ```
-//! The history is outside the watched prefix. The last [`KEPT`] changes of each zone are retained.
+//! ZONE is the zone's name, or a primary zone's ID. The history is outside the watched prefix. The last [`KEPT`] changes of each zone are retained.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -16,15 +16,17 @@ use chainfire_client::{
         range_request::{SortOrder, SortTarget},
     },
 };
-use flashdns_core::{DnsName, RrSet};
 use hearth_service::clock::now_ms;
 use hearth_service::format::{Format, VersionError};
 use hearth_service::tasks::{TaskError, Tasks, chain};
 use serde::{Deserialize, Serialize};
 
-use crate::store::record::{self, RecordError};
+use crate::{
+    model::{Edit, NameData},
+    store::record::{self, RecordError},
+};
 
-const PREFIX: &str = "/flashdns/history/v1/";
+pub(crate) const PREFIX: &str = "/flashdns/history/v1/";
 const VERSION: u32 = 1;
 const FORMAT: Format = Format::new("the zone history entry", VERSION);
 /// Changes of one zone that are kept; older ones go.
@@ -47,14 +49,6 @@ pub(crate) struct Author {
     pub(crate) what: &'static str,
     /// The change that this one undoes.
     pub(crate) undoes: Option<String>,
-}
-
-/// What stood at a name, and what stands there now.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Edit {
-    pub(crate) name: DnsName,
-    pub(crate) before: Vec<RrSet>,
-    pub(crate) after: Vec<RrSet>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -113,34 +107,34 @@ pub(crate) enum HistoryError {
     Key,
 }
 
-fn prefix(zone: &DnsName) -> String {
+pub(crate) fn prefix(zone: &str) -> String {
     format!("{PREFIX}{zone}/")
 }
 
-fn pack(sets: &[RrSet]) -> Result<Option<serde_json::Value>, HistoryError> {
-    if sets.is_empty() {
+fn pack(data: &NameData) -> Result<Option<serde_json::Value>, HistoryError> {
+    if data.is_empty() {
         return Ok(None);
     }
-    Ok(Some(serde_json::from_slice(&record::value(sets)?)?))
+    Ok(Some(serde_json::from_slice(&record::value(data)?)?))
 }
 
-fn unpack(value: Option<&serde_json::Value>) -> Result<Vec<RrSet>, HistoryError> {
+fn unpack(value: Option<&serde_json::Value>) -> Result<NameData, HistoryError> {
     match value {
         Some(value) => Ok(record::parse_value(&serde_json::to_vec(value)?)?),
-        None => Ok(Vec::new()),
+        None => Ok(NameData::default()),
     }
 }
 
-/// The operations that note a change, one for each of our zones that it touches: for the change's own transaction.
-pub(crate) fn note(
-    zones: BTreeMap<DnsName, Vec<Edit>>,
+/// The operations that note a change, one for each zone that it touches, for the change's own transaction; and its ID.
+pub(crate) fn note<'a>(
+    zones: impl IntoIterator<Item = (&'a str, &'a [Edit])>,
     author: &Author,
-) -> Result<Vec<(Op, String)>, HistoryError> {
+) -> Result<(Vec<Op>, String), HistoryError> {
     let when_ms = now_ms();
     let mut chance = [0; 4];
     rand::fill(&mut chance).map_err(|_| HistoryError::Randomness)?;
     let id = format!("{when_ms:012x}{}", record::hex(&chance));
-    let mut ops = Vec::with_capacity(zones.len());
+    let mut ops = Vec::new();
     for (zone, edits) in zones {
         let mut stored = StoredChange {
             version: VERSION,
@@ -152,7 +146,8 @@ pub(crate) fn note(
             names: edits.len(),
             edits: Vec::new(),
         };
-        for edit in &edits {
+        // So many names cannot fit, whatever they hold.
+        for edit in edits.iter().filter(|_| edits.len() < MAX_ENTRY / 64) {
             stored.edits.push(StoredEdit {
                 name: edit.name.to_string(),
                 before: pack(&edit.before)?,
@@ -164,12 +159,12 @@ pub(crate) fn note(
             stored.edits.clear();
             value = serde_json::to_vec(&stored)?;
         }
-        ops.push((Op::put(format!("{}{id}", prefix(&zone)), value), id.clone()));
+        ops.push(Op::put(format!("{}{id}", prefix(zone)), value));
     }
-    Ok(ops)
+    Ok((ops, id))
 }
 
-fn read(zone: &DnsName, key: &[u8], value: &[u8]) -> Result<Change, HistoryError> {
+fn read(zone: &str, key: &[u8], value: &[u8]) -> Result<Change, HistoryError> {
     let id = key.strip_prefix(prefix(zone).as_bytes());
     let id = id.and_then(|id| std::str::from_utf8(id).ok());
     FORMAT.check_json("", "version", value)?;
@@ -198,7 +193,7 @@ fn read(zone: &DnsName, key: &[u8], value: &[u8]) -> Result<Change, HistoryError
 /// follow, also returns the ID to continue from.
 pub(crate) async fn list(
     client: &Client,
-    zone: &DnsName,
+    zone: &str,
     before: Option<&str>,
     limit: usize,
 ) -> Result<(Vec<Change>, Option<String>), chainfire_client::Error> {
@@ -238,7 +233,7 @@ pub(crate) async fn list(
 /// One change of a zone.
 pub(crate) async fn find(
     client: &Client,
-    zone: &DnsName,
+    zone: &str,
     id: &str,
 ) -> Result<Option<Result<Change, HistoryError>>, chainfire_client::Error> {
     let key = format!("{}{id}", prefix(zone));
@@ -292,16 +287,16 @@ async fn trim(client: &Client, kept: usize) -> Result<(), chainfire_client::Erro
 #[cfg(test)]
 mod tests {
     use super::*;
-    use flashdns_core::Rtype;
+    use flashdns_core::{RrSet, Rtype};
 
     #[test]
     fn changes_read_back() {
-        let zone: DnsName = "p.h.i".parse().unwrap();
+        let zone = "p.h.i.";
         let set = RrSet::new(Rtype::A, 60, vec![[192, 0, 2, 1].into()]).unwrap();
         let edit = Edit {
             name: "www.p.h.i".parse().unwrap(),
-            before: vec![],
-            after: vec![set],
+            before: NameData::default(),
+            after: vec![set].into(),
         };
         let author = Author {
             actor: "root".to_owned(),
@@ -324,19 +319,17 @@ mod tests {
             }],
         };
         let value = serde_json::to_vec(&stored).unwrap();
-        let key = format!("{}000000000005aabbccdd", prefix(&zone));
-        let change = read(&zone, key.as_bytes(), &value).unwrap();
+        let key = format!("{}000000000005aabbccdd", prefix(zone));
+        let change = read(zone, key.as_bytes(), &value).unwrap();
         assert_eq!((change.id.as_str(), change.when_ms), ("000000000005aabbccdd", 5));
         assert_eq!(change.edits, Some(vec![edit.clone()]));
-        let ops = note(BTreeMap::from([(zone, vec![edit])]), &author).unwrap();
-        assert_eq!((ops.len(), ops[0].1.len()), (1, 20));
+        let (ops, id) = note([(zone, &[edit][..])], &author).unwrap();
+        assert_eq!((ops.len(), id.len()), (1, 20));
     }
 
     #[test]
     fn a_newer_format_is_refused() {
-        let error = read(&"a.test.".parse().unwrap(), b"", br#"{"version":2}"#)
-            .err()
-            .unwrap();
+        let error = read("a.test.", b"", br#"{"version":2}"#).err().unwrap();
         assert!(error.to_string().contains("has format version 2"), "{error}");
     }
 }

@@ -3,7 +3,7 @@
 //! ```text
 //! /flashdns/v1/keys/NAME   JSON: algorithm, sealed secret, whose it is, whether it may transfer zones (StoredKey)
 //! ```
-//! A key has the permissions of the principal that created it.
+//! A key has the permissions of the principal that created it, within its limits (see `key_scope`).
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -18,6 +18,7 @@ use iam_client::Subject;
 use serde::{Deserialize, Serialize};
 
 use crate::store::{
+    key_scope::KeyScope,
     record::{self, RecordError},
     seal::Sealer,
 };
@@ -26,8 +27,8 @@ use crate::store::{
 pub(crate) const PREFIX: &str = "/flashdns/v1/keys/";
 /// Longest that a request signed in with a key may take.
 pub(crate) const CALL_DEADLINE: Duration = Duration::from_secs(30);
-/// Version of [`StoredKey`] that is written. A reader refuses a newer one.
-const VERSION: u32 = 1;
+/// Newest version of [`StoredKey`]. It is written only for a key with limits, or with an algorithm that version 1 lacks.
+const VERSION: u32 = 2;
 const FORMAT: Format = Format::new("the TSIG key", VERSION);
 
 #[derive(Serialize, Deserialize)]
@@ -41,6 +42,8 @@ struct StoredKey {
     owner_name: String,
     #[serde(default)]
     transfer: bool,
+    #[serde(default, skip_serializing_if = "KeyScope::is_unlimited")]
+    scope: KeyScope,
 }
 
 /// A key that is known.
@@ -52,6 +55,7 @@ pub(crate) struct KnownKey {
     pub(crate) owner_name: String,
     /// It may transfer whole zones.
     pub(crate) may_transfer: bool,
+    pub(crate) scope: Arc<KeyScope>,
     /// SHA-256 of the secret.
     digest: [u8; 32],
 }
@@ -116,16 +120,18 @@ pub(crate) fn value(
     algorithm: tsig::Algorithm,
     secret: &[u8],
     (owner, owner_name): (&Subject, &str),
-    transfer: bool,
+    (transfer, scope): (bool, KeyScope),
 ) -> Option<Vec<u8>> {
     let sealed = sealer.seal(&purpose(name), secret)?;
+    let is_first_version = scope.is_unlimited() && algorithm.length() >= tsig::Algorithm::Sha256.length();
     serde_json::to_vec(&StoredKey {
-        version: VERSION,
+        version: if is_first_version { 1 } else { VERSION },
         algorithm: algorithm.name().to_owned(),
         secret: record::hex(&sealed),
         owner: owner.clone(),
         owner_name: owner_name.to_owned(),
         transfer,
+        scope,
     })
     .ok()
 }
@@ -147,6 +153,7 @@ pub(crate) fn parse(sealer: Option<&Sealer>, name: &DnsName, value: &[u8]) -> Re
         owner: stored.owner,
         owner_name: stored.owner_name,
         may_transfer: stored.transfer,
+        scope: Arc::new(stored.scope),
     })
 }
 
@@ -156,9 +163,9 @@ mod tests {
 
     #[test]
     fn a_newer_format_is_refused() {
-        let error = parse(None, &"a.".parse().unwrap(), br#"{"version":2}"#)
+        let error = parse(None, &"a.".parse().unwrap(), br#"{"version":3}"#)
             .err()
             .unwrap();
-        assert!(error.to_string().contains("has format version 2"), "{error}");
+        assert!(error.to_string().contains("has format version 3"), "{error}");
     }
 }

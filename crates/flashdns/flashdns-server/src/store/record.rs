@@ -9,6 +9,7 @@
 //! /flashdns/v1/keys/NAME               a TSIG key (see `keys`)
 //! /flashdns/v1/dnssec/ZONE             keys of a signed zone (see `dnssec`)
 //! /flashdns/v1/secondary/ZONE          where a zone is kept that is copied here (see `secondary`)
+//! /flashdns/v1/primaries/, runs/       projects' primary zones (see `primary`)
 //! /flashdns/requests/v1/...            idempotency records and locks of the API (see `hearth_api::RequestStore`)
 //! ```
 //! ZONE and NAME are in presentation format with the last dot; a slash inside a label is escaped, so keys
@@ -18,6 +19,8 @@
 use flashdns_core::{DnsName, RrSet, Rtype, name::NameError, rr::RrSetError};
 use hearth_service::format::{Format, VersionError};
 use serde::{Deserialize, Serialize};
+
+use crate::model::{Annotation, Comment, Follow, NameData};
 
 /// Everything below it belongs to FlashDNS.
 pub(crate) const PREFIX: &str = "/flashdns/v1/";
@@ -29,8 +32,8 @@ pub(crate) const SETTLE_KEY: &str = "/flashdns/v1/settle";
 pub(crate) const SERVED_KEY: &str = "/flashdns/v1/served";
 /// Keys of names begin with this.
 pub(crate) const ZONES: &str = "/flashdns/v1/zones/";
-/// Version of [`StoredName`] that is written. A reader refuses a newer one.
-const VERSION: u32 = 1;
+/// Newest version of [`StoredName`]. It is written only for an SOA or extras, which version 1 would ignore or drop.
+const VERSION: u32 = 2;
 const FORMAT: Format = Format::new("the DNS record", VERSION);
 
 /// The key of a name's records.
@@ -67,6 +70,52 @@ pub(crate) enum RecordError {
 struct StoredName {
     version: u32,
     sets: Vec<StoredSet>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    extras: Option<Extras>,
+}
+
+/// What a name holds beside its served records.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Extras {
+    annotations: Vec<StoredAnnotation>,
+    follows: Option<Follow>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct StoredAnnotation {
+    disabled: StoredSet,
+    comments: Vec<Comment>,
+    spellings: Vec<String>,
+}
+
+impl Extras {
+    pub(crate) fn of(data: &NameData) -> Option<Self> {
+        let stored = |note: &Annotation| StoredAnnotation {
+            disabled: StoredSet::new(note.rtype, note.ttl_s, &note.disabled),
+            comments: note.comments.clone(),
+            spellings: note.spellings.clone(),
+        };
+        (!data.is_plain()).then(|| Self {
+            annotations: data.annotations.iter().map(stored).collect(),
+            follows: data.follows.clone(),
+        })
+    }
+
+    pub(crate) fn add_to(self, data: &mut NameData) -> Result<(), RecordError> {
+        data.follows = self.follows;
+        for note in self.annotations {
+            data.annotations.push(Annotation {
+                rtype: Rtype(note.disabled.rtype),
+                ttl_s: note.disabled.ttl_s,
+                disabled: note.disabled.rdatas()?,
+                comments: note.comments,
+                spellings: note.spellings,
+            });
+        }
+        Ok(())
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -77,6 +126,23 @@ struct StoredSet {
     ttl_s: u32,
     /// Wire form of each record's data, in hexadecimal digits.
     data: Vec<String>,
+}
+
+impl StoredSet {
+    fn new(rtype: Rtype, ttl_s: u32, rdatas: &[Box<[u8]>]) -> Self {
+        Self {
+            rtype: rtype.0,
+            ttl_s,
+            data: rdatas.iter().map(|rdata| hex(rdata)).collect(),
+        }
+    }
+
+    fn rdatas(&self) -> Result<Vec<Box<[u8]>>, RecordError> {
+        self.data
+            .iter()
+            .map(|text| unhex(text).ok_or(RecordError::Hex))
+            .collect()
+    }
 }
 
 /// Zone and name of a key.
@@ -99,14 +165,13 @@ fn is_spelling(text: &str, name: &DnsName) -> bool {
     (text.ends_with('.') && text.bytes().all(is_plain)) || name.to_string() == text
 }
 
-/// The sets in a value.
-pub(crate) fn parse_value(value: &[u8]) -> Result<Vec<RrSet>, RecordError> {
+/// The data in a value.
+pub(crate) fn parse_value(value: &[u8]) -> Result<NameData, RecordError> {
     FORMAT.check_json("", "version", value)?;
     let stored: StoredName = serde_json::from_slice(value)?;
     let mut sets: Vec<RrSet> = Vec::with_capacity(stored.sets.len());
     for set in stored.sets {
-        let data: Option<Vec<Box<[u8]>>> = set.data.iter().map(|text| unhex(text)).collect();
-        let set = RrSet::new(Rtype(set.rtype), set.ttl_s, data.ok_or(RecordError::Hex)?)?;
+        let set = RrSet::new(Rtype(set.rtype), set.ttl_s, set.rdatas()?)?;
         if sets.iter().any(|other| other.rtype() == set.rtype()) {
             return Err(RecordError::Together);
         }
@@ -115,19 +180,24 @@ pub(crate) fn parse_value(value: &[u8]) -> Result<Vec<RrSet>, RecordError> {
     if sets.len() > 1 && sets.iter().any(|set| set.rtype() == Rtype::CNAME) {
         return Err(RecordError::Together);
     }
-    Ok(sets)
+    let mut data = NameData::from(sets);
+    stored
+        .extras
+        .into_iter()
+        .try_for_each(|extras| extras.add_to(&mut data))?;
+    Ok(data)
 }
 
-/// The value for these sets.
-pub(crate) fn value(sets: &[RrSet]) -> Result<Vec<u8>, serde_json::Error> {
-    let sets = sets.iter().map(|set| StoredSet {
-        rtype: set.rtype().0,
-        ttl_s: set.ttl_s(),
-        data: set.rdatas().iter().map(|rdata| hex(rdata)).collect(),
-    });
+/// The value for this data.
+pub(crate) fn value(data: &NameData) -> Result<Vec<u8>, serde_json::Error> {
+    let sets = data.sets.iter();
+    let is_first_version = data.is_plain() && data.set(Rtype::SOA).is_none();
     serde_json::to_vec(&StoredName {
-        version: VERSION,
-        sets: sets.collect(),
+        version: if is_first_version { 1 } else { VERSION },
+        sets: sets
+            .map(|set| StoredSet::new(set.rtype(), set.ttl_s(), set.rdatas()))
+            .collect(),
+        extras: Extras::of(data),
     })
 }
 
@@ -153,7 +223,18 @@ mod tests {
             RrSet::new(Rtype::A, 60, vec![[192, 0, 2, 1].into()]).unwrap(),
             RrSet::new(Rtype::TXT, 5, vec![b"\x01a".as_slice().into()]).unwrap(),
         ];
-        assert_eq!(parse_value(&value(&sets).unwrap()).unwrap(), sets);
+        let mut data = NameData::from(sets);
+        assert!(value(&data).unwrap().starts_with(br#"{"version":1,"#));
+        assert_eq!(parse_value(&value(&data).unwrap()).unwrap(), data);
+        data.annotations.push(Annotation {
+            rtype: Rtype::A,
+            ttl_s: 9,
+            disabled: vec![[192, 0, 2, 2].into()],
+            comments: Vec::new(),
+            spellings: vec!["x".to_owned()],
+        });
+        assert!(value(&data).unwrap().starts_with(br#"{"version":2,"#));
+        assert_eq!(parse_value(&value(&data).unwrap()).unwrap(), data);
     }
 
     #[test]
@@ -180,8 +261,8 @@ mod tests {
         let refused = |text: &str| parse_value(text.as_bytes()).unwrap_err();
         assert!(matches!(refused("{"), RecordError::Json(_)));
         assert!(matches!(
-            refused(r#"{"version":2,"sets":[],"added":1}"#),
-            RecordError::Version(VersionError::Newer { found: 2, .. })
+            refused(r#"{"version":3,"sets":[],"added":1}"#),
+            RecordError::Version(VersionError::Newer { found: 3, .. })
         ));
         let set = |data: &str| format!(r#"{{"version":1,"sets":[{data}]}}"#);
         let a = r#"{"type":1,"ttl_s":1,"data":["01020304"]}"#;

@@ -12,19 +12,25 @@
 //! [`record::SETTLE_KEY`], whose revision becomes everybody's next serial. Between, and whenever the serial moves
 //! other than by a change seen in its order, the journal knows nothing and secondaries get whole zones.
 
+mod primaries;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use bytes::Bytes;
-use flashdns_core::{Catalog, CopyRows, DnsName, Host, RrSet, Snapshot, incoming, journal::Journal, serial};
+use flashdns_core::{
+    Catalog, CopyRows, DnsName, Host, RrSet, Rtype, Snapshot, incoming, journal::Journal, primary::Primaries,
+    serial,
+};
 use hearth_service::tasks::chain;
 use plasmavmc_client::names;
 
 use crate::{
     config::Zones,
     metrics::Metrics,
+    model::NameData,
     store::{
         cookies::{self, Secrets, SecretsError},
         dnssec::{self, DnssecError, StoredZone},
@@ -32,6 +38,7 @@ use crate::{
         keys::{self, KeyError, Keyring},
         parse_cache::{self, Parsed},
         persist::Saved,
+        primary::{self, PrimaryZones},
         record::{self, RecordError},
         seal::Sealer,
         secondary::{self, DesiredZones, MAX_ZONES, SecondaryConfig, SecondaryConfigs, SecondaryError},
@@ -93,7 +100,15 @@ pub(crate) enum SecondaryData {
 #[derive(Debug)]
 pub(crate) struct State {
     zones: Arc<Zones>,
+    /// Keys of the domain's own names begin with this.
+    domain_prefix: String,
     catalog: Catalog,
+    primaries: PrimaryZones,
+    primaries_changed: bool,
+    /// The primary zones as queries find them.
+    served_primaries: Arc<Primaries>,
+    /// Names below a label that could be a project's, which the domain holds.
+    common: BTreeSet<DnsName>,
     /// Rises whenever a copy of a zone comes, changes or goes.
     copies_version: u64,
     entries: Entries,
@@ -132,7 +147,7 @@ pub(crate) struct State {
 #[derive(Debug)]
 pub(crate) struct Listed {
     pub(crate) name: DnsName,
-    pub(crate) sets: Vec<RrSet>,
+    pub(crate) data: NameData,
     /// The records of a running VM rather than stored ones.
     pub(crate) is_vm: bool,
 }
@@ -166,6 +181,8 @@ enum EntryError {
     Dnssec(#[from] DnssecError),
     #[error("the secondary zone is ignored")]
     Secondary(#[from] SecondaryError),
+    #[error("the primary zone is not served")]
+    Primary(#[from] primary::PrimaryError),
     #[error("the serial marker is not a revision")]
     Mark,
     #[error("unknown key prefix")]
@@ -195,8 +212,13 @@ impl State {
             signatures,
             unsignable: BTreeSet::new(),
             unread: None,
+            domain_prefix: record::zone_prefix(&zones.domain),
             zones,
             catalog,
+            primaries: PrimaryZones::default(),
+            primaries_changed: true,
+            served_primaries: Arc::default(),
+            common: BTreeSet::new(),
             copies_version: 0,
             entries: Entries::default(),
             cluster: 0,
@@ -354,10 +376,14 @@ impl State {
                 .entries
                 .outside(record::ZONES.as_bytes())
                 .for_each(|entry| self.put(&entry));
+            for entry in saved.entries.within(self.domain_prefix.clone().as_bytes()) {
+                self.note_common(&entry.key, true);
+            }
         } else {
             saved.entries.iter().for_each(|entry| self.put(&entry));
         }
         self.entries = saved.entries;
+        self.load_primaries();
         self.serial_revision = self.serial_revision.max(saved.serial_revision);
         self.restored = true;
     }
@@ -391,7 +417,8 @@ impl State {
 
     pub(crate) fn snapshot(&self) -> Snapshot {
         let revision = u64::try_from(self.serial_revision).unwrap_or(0);
-        self.catalog.snapshot(serial::from_revision(revision))
+        let snapshot = self.catalog.snapshot(serial::from_revision(revision));
+        snapshot.with_primaries(self.served_primaries.clone())
     }
 
     /// The mark that has to be written for other servers to come to our serial.
@@ -414,11 +441,10 @@ impl State {
         let mut names: Vec<Listed> = self
             .entries
             .within(prefix.as_bytes())
-            .filter_map(|entry| self.record_name(&entry.key).ok())
-            .filter(is_behind)
+            .filter_map(|entry| Some((self.record_name(&entry.key).ok().filter(is_behind)?, entry.value)))
             .take(limit.saturating_add(1))
-            .map(|name| Listed {
-                sets: self.catalog.stored(&name),
+            .map(|(name, value)| Listed {
+                data: record::parse_value(&value).unwrap_or_default(),
                 name,
                 is_vm: false,
             })
@@ -429,7 +455,7 @@ impl State {
             let running = running.filter_map(|entry| self.read(&entry.key, &entry.value).ok());
             names.extend(running.filter_map(|content| match content {
                 Content::Host(name, host) => Some(Listed {
-                    sets: host.records(),
+                    data: host.records().into(),
                     name,
                     is_vm: true,
                 }),
@@ -469,6 +495,8 @@ impl State {
             keys_changed: true,
             unread: Some(BTreeMap::new()),
             copies_version: self.copies_version,
+            primaries: self.primaries.clone(),
+            common: self.common.clone(),
             ..Self::around(
                 self.catalog.clone(),
                 self.zones.clone(),
@@ -480,6 +508,7 @@ impl State {
         next.catalog.note_changes(false);
         let is_same = next.turn(&self.entries, &entries);
         next.entries = entries;
+        next.load_primaries();
         // What was told here before that revision, and is now known from here only.
         let told = self.serial_revision;
         if is_same_cluster && told <= revision && next.serial_revision <= told {
@@ -591,7 +620,8 @@ impl State {
             match change {
                 Change::Put(entry) => {
                     self.put(&entry);
-                    self.entries.insert(entry);
+                    self.entries.insert(entry.clone());
+                    self.load_primary(&entry, true);
                 }
                 Change::Delete { key, mod_revision } => {
                     self.entries.replace(&key, None);
@@ -636,16 +666,61 @@ impl State {
         } else if key.starts_with(secondary::PREFIX.as_bytes()) {
             let taken = self.take_secondary(key, value, mod_revision);
             (taken.map_err(EntryError::from), mod_revision)
+        } else if primary::is_key(key) {
+            // A head is loaded once its runs are among the entries.
+            (Ok(()), mod_revision)
         } else {
             (self.take(key, value), mod_revision)
         };
+        self.note_outcome(key, outcome);
+        self.reach(reached);
+    }
+
+    fn note_outcome(&mut self, key: &Bytes, outcome: Result<(), EntryError>) {
         match (outcome, &mut self.unread) {
             (Ok(()), None) => {}
             (Ok(()), Some(unread)) => drop(unread.remove(key)),
             (Err(error), Some(unread)) => drop(unread.insert(key.clone(), chain(&error).to_string())),
             (Err(error), None) => self.report(key, &chain(&error).to_string()),
         }
-        self.reach(reached);
+    }
+
+    /// Replaces the stored records of a name.
+    fn set_records(&mut self, key: &[u8], name: &DnsName, sets: Vec<RrSet>) {
+        if self.zones.has_apex(name) {
+            // Steps hold no SOA, and a new one may move the serial.
+            let soa = |sets: &[RrSet]| sets.iter().find(|set| set.rtype() == Rtype::SOA).cloned();
+            self.jumped |= soa(&self.catalog.stored(name)) != soa(&sets);
+        }
+        self.note_common(key, !sets.is_empty());
+        self.catalog.set_records(name, sets);
+    }
+
+    /// Guests see all names of the domain, also those that look like another project's.
+    fn note_common(&mut self, key: &[u8], exists: bool) {
+        let domain = &self.zones.domain;
+        if !key.starts_with(self.domain_prefix.as_bytes()) {
+            return;
+        }
+        let name = record::parse_key(key).ok().map(|(_, name)| name);
+        let Some(name) = name.filter(|name| self.zones.zone_of(name).is_some_and(|zone| zone != *domain))
+        else {
+            return;
+        };
+        let is_news = if exists {
+            self.common.insert(name.clone())
+        } else {
+            self.common.remove(&name)
+        };
+        if is_news {
+            self.catalog.set_common(&name, domain, exists);
+        }
+    }
+
+    /// The values of some keys.
+    pub(crate) fn values(&self, keys: &[String]) -> Vec<Option<Bytes>> {
+        let value = |key: &String| self.entries.get(key.as_bytes()).map(|entry| entry.value);
+        keys.iter().map(value).collect()
     }
 
     /// The serial is at least this, for every server that lists.
@@ -718,7 +793,12 @@ impl State {
     }
 
     fn count_unsignable(&self) {
-        let count = i64::try_from(self.unsignable.len()).unwrap_or(i64::MAX);
+        let count = self
+            .primaries
+            .iter()
+            .filter(|zone| zone.unsignable.is_some())
+            .count();
+        let count = i64::try_from(count + self.unsignable.len()).unwrap_or(i64::MAX);
         self.metrics.unsignable.set(count);
     }
 
@@ -726,7 +806,7 @@ impl State {
     fn take(&mut self, key: &Bytes, value: &Bytes) -> Result<(), EntryError> {
         let read = self.read(key, value);
         match read {
-            Ok(Content::Records(name, sets)) => self.catalog.set_records(&name, sets),
+            Ok(Content::Records(name, sets)) => self.set_records(key, &name, sets),
             Ok(Content::Host(name, host)) => self.catalog.set_host(&name, Some(host)),
             Err(error) => {
                 self.withdraw(key);
@@ -740,7 +820,7 @@ impl State {
         match Source::of(key).ok_or(EntryError::Prefix)? {
             Source::Zones => {
                 let name = self.record_name(key)?;
-                Ok(Content::Records(name, record::parse_value(value)?))
+                Ok(Content::Records(name, record::parse_value(value)?.sets))
             }
             Source::Names => {
                 let published = names::parse(key, value)?;
@@ -761,6 +841,10 @@ impl State {
             self.keys_changed |= self.keys.remove(&name).is_some();
             return;
         }
+        if let Some(id) = primary::parse_head_key(key) {
+            self.primaries_changed |= self.primaries.by_id.remove(id).is_some();
+            return;
+        }
         if let Some(zone) = secondary::parse_key(key) {
             self.drop_secondary(&zone);
             return;
@@ -777,7 +861,7 @@ impl State {
         match Source::of(key) {
             Some(Source::Zones) => {
                 if let Ok(name) = self.record_name(key) {
-                    self.catalog.set_records(&name, Vec::new());
+                    self.set_records(key, &name, Vec::new());
                 }
             }
             Some(Source::Names) => {
@@ -792,7 +876,7 @@ impl State {
 
     fn record_name(&self, key: &[u8]) -> Result<DnsName, EntryError> {
         let (zone, name) = record::parse_key(key)?;
-        if self.zones.is_server(&name) || self.zones.zone_of(&name).as_ref() != Some(&zone) {
+        if self.zones.zone_of(&name).as_ref() != Some(&zone) && !self.zones.holders(&name).contains(&zone) {
             return Err(EntryError::Zone);
         }
         Ok(name)
@@ -831,7 +915,6 @@ fn mark(value: &[u8]) -> Result<i64, EntryError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use flashdns_core::Rtype;
 
     fn state() -> State {
         let zones = Zones {
@@ -1198,8 +1281,8 @@ mod tests {
             mod_revision: 12,
         };
         for (count, key) in [
-            (2, "/flashdns/v1/zones/h.i./names/web.p.h.i."),
-            (3, "/flashdns/v1/zones/h.i./names/ns.h.i."),
+            (2, "/flashdns/v1/zones/q.h.i./names/web.p.h.i."),
+            (3, "/flashdns/v1/zones/ns.h.i./names/ns.h.i."),
             (4, "/flashdns/v1/zones/example./names/a.example."),
             (5, "/flashdns/v1/else"),
         ] {

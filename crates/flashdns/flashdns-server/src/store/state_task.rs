@@ -21,6 +21,7 @@ use crate::{
         entries::Entries,
         keys::Keyring,
         parse_cache, persist,
+        primary::PrimaryZones,
         secondary::DesiredZones,
         state::{Change, NamePage, SecondaryData, Source, State},
     },
@@ -63,6 +64,11 @@ pub(crate) enum Event {
         stored: Vec<(DnsName, Vec<RrSet>)>,
         reply: oneshot::Sender<BTreeMap<DnsName, Vec<RrSet>>>,
     },
+    /// The API wants the values of some keys.
+    Values {
+        keys: Vec<String>,
+        reply: oneshot::Sender<Vec<Option<bytes::Bytes>>>,
+    },
     /// A zone that is kept elsewhere was copied: its records, or those that changed; none: the copy is too old. The reply
     /// comes when it is answered from; `false`: nobody wants the zone.
     Copied {
@@ -90,6 +96,7 @@ pub(crate) struct StateTask {
     pub(crate) settle: watch::Sender<u64>,
     pub(crate) serial: watch::Sender<u32>,
     pub(crate) keys: Arc<ArcSwap<Keyring>>,
+    pub(crate) primaries: Arc<ArcSwap<PrimaryZones>>,
     pub(crate) cookies: cookies::SharedSecrets,
     pub(crate) secondaries: watch::Sender<Option<DesiredZones>>,
     pub(crate) live: [bool; 2],
@@ -181,6 +188,10 @@ impl StateTask {
                 let _ = reply.send(self.state.answers(stored));
                 return false;
             }
+            Event::Values { keys, reply } => {
+                let _ = reply.send(self.state.values(&keys));
+                return false;
+            }
             Event::Copied {
                 zone,
                 since,
@@ -220,12 +231,20 @@ impl StateTask {
         if let Some(secondaries) = self.state.take_secondaries() {
             self.secondaries.send_replace(Some(secondaries));
         }
+        if let Some(primaries) = self.state.take_primaries() {
+            self.primaries.store(Arc::new(primaries));
+        }
         let snapshot = self.state.snapshot();
         let serial = snapshot.serial();
         self.metrics.serial.set(snapshot.serial().into());
-        self.metrics
-            .names
-            .set(i64::try_from(snapshot.names()).unwrap_or(i64::MAX));
+        let names = snapshot.names()
+            + self
+                .primaries
+                .load()
+                .iter()
+                .map(|zone| zone.name_count())
+                .sum::<usize>();
+        self.metrics.names.set(i64::try_from(names).unwrap_or(i64::MAX));
         self.metrics.batches.inc();
         self.published.store(Arc::new(snapshot));
         self.health.ready();

@@ -4,3 +4,5 @@ pub(crate) mod inbound;
 pub(crate) mod notify;
 pub(crate) mod outbound;
 pub(crate) mod secondary;
+mod source;
+pub(crate) mod zone_notify;

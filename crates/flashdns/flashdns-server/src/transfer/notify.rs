@@ -5,10 +5,11 @@
 use std::{
     collections::BTreeSet,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    sync::Arc,
     time::Duration,
 };
 
-use flashdns_core::{DnsName, transfer};
+use flashdns_core::{DnsName, Snapshot, transfer, tsig};
 use hearth_service::SyncArc;
 use hearth_service::tasks::{TaskError, Tasks};
 use tokio::{
@@ -20,10 +21,10 @@ use tokio::{
 use crate::context::ServerContext;
 
 /// Changes that come together are told together.
-const GATHER: Duration = Duration::from_millis(50);
+pub(super) const GATHER: Duration = Duration::from_millis(50);
 /// Wait for answers to the first attempt; doubled for each further one.
-const FIRST_WAIT: Duration = Duration::from_secs(1);
-const ATTEMPTS: u32 = 5;
+pub(super) const FIRST_WAIT: Duration = Duration::from_secs(1);
+pub(super) const ATTEMPTS: u32 = 5;
 /// Longest answer that is read.
 const MAX_ANSWER: usize = 512;
 
@@ -36,10 +37,6 @@ pub(crate) async fn run(
     shared: SyncArc<ServerContext>,
     tasks: Tasks,
 ) -> Result<(), TaskError> {
-    let local: SocketAddr = match target {
-        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
-        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
-    };
     let mut told = None;
     loop {
         tokio::select! {
@@ -59,6 +56,13 @@ pub(crate) async fn run(
         let mut left: BTreeSet<usize> = (0..zones.len()).collect();
         for attempt in 0..ATTEMPTS {
             let wait = FIRST_WAIT * 2_u32.pow(attempt);
+            let snapshot = shared.published.load_full();
+            let attempt = Attempt {
+                target,
+                snapshot: &snapshot,
+                zones: &zones,
+                key: None,
+            };
             tokio::select! {
                 () = tasks.stopping() => return Ok(()),
                 // Something newer is told instead.
@@ -67,7 +71,7 @@ pub(crate) async fn run(
                     serial.mark_changed();
                     break;
                 }
-                sent = tell(target, local, &zones, &mut left, wait, &shared) => {
+                sent = attempt.send(&mut left, wait, &shared) => {
                     if let Err(error) = sent {
                         tracing::debug!(%target, %error, "a secondary cannot be told");
                     }
@@ -84,47 +88,67 @@ pub(crate) async fn run(
     }
 }
 
-/// One attempt: tells of the zones that are left, takes away those that are answered within `wait`.
-async fn tell(
-    target: SocketAddr,
-    local: SocketAddr,
-    zones: &[DnsName],
-    left: &mut BTreeSet<usize>,
-    wait: Duration,
-    shared: &ServerContext,
-) -> std::io::Result<()> {
-    let deadline = Instant::now() + wait;
-    // A port of its own for each attempt, and random ids: hard to answer for somebody else.
-    let socket = UdpSocket::bind(local).await?;
-    socket.connect(target).await?;
-    let snapshot = shared.published.load_full();
-    let mut seed = [0; 2];
-    aws_lc_rs::rand::fill(&mut seed).map_err(|_| std::io::Error::other("no randomness"))?;
-    let base = u16::from_be_bytes(seed);
-    let id = |zone: usize| base.wrapping_add(u16::try_from(zone).unwrap_or(0)).to_be_bytes();
-    let mut message = Vec::new();
-    for &zone in left.iter() {
-        let Some(name) = zones.get(zone) else { continue };
-        if transfer::notify(&snapshot, name, id(zone), &mut message) {
-            socket.send(&message).await?;
-            shared.metrics.notify_sent.inc();
-        }
-    }
-    let mut answer = [0; MAX_ANSWER];
-    while !left.is_empty() {
-        let Ok(received) = timeout_at(deadline, socket.recv(&mut answer)).await else {
-            return Ok(());
+/// One attempt to notify a secondary.
+pub(super) struct Attempt<'a> {
+    pub(super) target: SocketAddr,
+    pub(super) snapshot: &'a Snapshot,
+    pub(super) zones: &'a [DnsName],
+    pub(super) key: Option<&'a Arc<tsig::Key>>,
+}
+
+impl Attempt<'_> {
+    /// Notifies of the zones that are left, and takes away those that are answered within `wait`.
+    pub(super) async fn send(
+        &self,
+        left: &mut BTreeSet<usize>,
+        wait: Duration,
+        shared: &ServerContext,
+    ) -> std::io::Result<()> {
+        let Self {
+            target,
+            snapshot,
+            zones,
+            key,
+        } = *self;
+        let local: SocketAddr = match target {
+            SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
+            SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
         };
-        let length = match received {
-            Ok(length) => length,
-            Err(error) => {
-                // Nobody listens there now: not at once again.
-                tokio::time::sleep_until(deadline).await;
-                return Err(error);
+        let deadline = Instant::now() + wait;
+        // A port of its own for each attempt, and random ids: hard to answer for somebody else.
+        let socket = UdpSocket::bind(local).await?;
+        socket.connect(target).await?;
+        let mut seed = [0; 2];
+        aws_lc_rs::rand::fill(&mut seed).map_err(|_| std::io::Error::other("no randomness"))?;
+        let base = u16::from_be_bytes(seed);
+        let id = |zone: usize| base.wrapping_add(u16::try_from(zone).unwrap_or(0)).to_be_bytes();
+        let mut message = Vec::new();
+        for &zone in left.iter() {
+            let Some(name) = zones.get(zone) else { continue };
+            if transfer::notify(snapshot, name, id(zone), &mut message) {
+                if let Some(key) = key {
+                    tsig::Signer::request(key.clone()).sign(&mut message, hearth_service::clock::now_s());
+                }
+                socket.send(&message).await?;
+                shared.metrics.notify_sent.inc();
             }
-        };
-        let is_answer = length >= 12 && answer[2] & 0xf8 == 0xa0;
-        left.retain(|zone| !(is_answer && answer[..2] == id(*zone)));
+        }
+        let mut answer = [0; MAX_ANSWER];
+        while !left.is_empty() {
+            let Ok(received) = timeout_at(deadline, socket.recv(&mut answer)).await else {
+                return Ok(());
+            };
+            let length = match received {
+                Ok(length) => length,
+                Err(error) => {
+                    // Nobody listens there now: not at once again.
+                    tokio::time::sleep_until(deadline).await;
+                    return Err(error);
+                }
+            };
+            let is_answer = length >= 12 && answer[2] & 0xf8 == 0xa0;
+            left.retain(|zone| !(is_answer && answer[..2] == id(*zone)));
+        }
+        Ok(())
     }
-    Ok(())
 }

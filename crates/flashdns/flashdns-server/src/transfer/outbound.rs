@@ -1,6 +1,6 @@
 //! Outbound zone transfers (AXFR, IXFR): access control and the message stream.
 
-use std::{io, net::IpAddr, sync::PoisonError, time::Duration};
+use std::{io, net::IpAddr, time::Duration};
 
 use flashdns_core::{
     Outcome, Rtype,
@@ -14,6 +14,7 @@ use tokio::{
     time::timeout,
 };
 
+use super::source;
 use crate::{
     context::ServerContext,
     metrics::TransferLabels,
@@ -29,14 +30,6 @@ const NOTAUTH: u16 = 9;
 const SERVFAIL: u16 = 2;
 const REFUSED: u16 = 5;
 const FORMERR: u16 = 1;
-
-fn may(shared: &ServerContext, key: Option<&KnownKey>, client: IpAddr) -> bool {
-    key.is_some_and(|key| key.may_transfer)
-        || shared
-            .transfer_networks
-            .iter()
-            .any(|network| network.contains(client))
-}
 
 fn count(shared: &ServerContext, key: Option<&KnownKey>, outcome: &'static str) {
     let key = key.map(|key| key.key.name().to_string()).unwrap_or_default();
@@ -66,17 +59,15 @@ fn begin(
             return None;
         }
     };
-    if !may(shared, key, client) {
-        count(shared, key, "refused");
-        tracing::info!(%client, zone = %asked.zone, key = ?key.map(|key| key.key.name()), "zone transfer refused");
-        transfer::refuse(query, REFUSED, out);
-        return None;
-    }
-    let snapshot = flashdns_core::Snapshot::clone(&shared.published.load());
-    let steps = asked.from.and_then(|from| {
-        let journal = shared.journal.lock().unwrap_or_else(PoisonError::into_inner);
-        journal.between(from, snapshot.serial())
-    });
+    let (snapshot, steps) = match source::find(shared, &asked, key, client) {
+        Ok(source) => source,
+        Err(rcode) => {
+            count(shared, key, "refused");
+            tracing::info!(%client, zone = %asked.zone, key = ?key.map(|key| key.key.name()), "zone transfer refused");
+            transfer::refuse(query, rcode, out);
+            return None;
+        }
+    };
     let begun = match Transfer::start(snapshot, &asked, steps, query, shared.clock.now_s()) {
         Ok(begun) => begun,
         Err(error) => {
@@ -179,16 +170,17 @@ pub(crate) fn over_udp(
             return;
         }
     };
-    if !may(shared, key, client) {
-        count(shared, key, "refused");
-        transfer::refuse(query, REFUSED, out);
-        return;
-    }
-    let snapshot = flashdns_core::Snapshot::clone(&shared.published.load());
-    // From its own serial everybody has everything: the SOA alone. A copy has one of its own.
-    let copied = snapshot.copy_serial(&asked.zone);
+    let snapshot = match source::find(shared, &asked, key, client) {
+        Ok((snapshot, _)) => snapshot,
+        Err(rcode) => {
+            count(shared, key, "refused");
+            transfer::refuse(query, rcode, out);
+            return;
+        }
+    };
+    // From its own serial everybody has everything: the SOA alone.
     let current = Asked {
-        from: Some(copied.unwrap_or_else(|| snapshot.serial())),
+        from: Some(snapshot.zone_serial(&asked.zone)),
         ..asked
     };
     match Transfer::start(snapshot, &current, None, query, shared.clock.now_s()) {

@@ -3,22 +3,22 @@
 //! ```text
 //! /flashdns/v1/dnssec/ZONE   JSON: keys with their phases, private parts sealed (StoredZone)
 //! ```
-//! A zone with such an entry is signed. If the entry is unusable (another seal key, a newer version, corruption), queries with
+//! A primary zone has the same record in its head. A zone with such an entry is signed. If the entry is unusable (another seal key, a newer version, corruption), queries with
 //! the DO bit get SERVFAIL, never an unsigned answer.
 
+pub(crate) mod import;
+pub(crate) mod pair;
 pub(crate) mod rollover;
 mod signer;
 
-use aws_lc_rs::{
-    encoding::AsBigEndian as _,
-    signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _},
-};
+use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
 use chainfire_client::{Client, Table};
 use flashdns_core::{
     DnsName,
     dnssec::{
-        self,
-        keys::{PUBLIC, Wanted, dnskey, ds, tag},
+        self, ALGORITHM, Denial,
+        keys::{Wanted, dnskey_of, ds, tag},
+        nsec3,
         roll::{Key, Keys, Leaving, Phase, Role},
     },
     rr::RrSetError,
@@ -28,12 +28,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::store::{record, seal::Sealer};
 
+use pair::Pair;
 pub(crate) use signer::Cache;
 
 /// Keys begin with this.
 pub(crate) const PREFIX: &str = "/flashdns/v1/dnssec/";
-/// Version of [`StoredZone`] that is written. A reader refuses a newer one.
-const VERSION: u32 = 1;
+/// Newest version of [`StoredZone`]. It is written only for imported keys, or for a denial other than compact.
+const VERSION: u32 = 2;
 const FORMAT: Format = Format::new("the DNSSEC key set", VERSION);
 /// Keys made until one has a tag of its own.
 const ATTEMPTS: usize = 16;
@@ -51,10 +52,12 @@ pub(crate) enum DnssecError {
     NoSealKey,
     #[error("cannot decrypt the key {0}: wrong seal key, or the entry is corrupt")]
     Sealed(u16),
-    #[error("the key {0} does not match its tag, or is not an ECDSA P-256 key")]
+    #[error("the key {0} does not match its tag, or is not a key of its algorithm")]
     Key(u16),
     #[error("the zone needs exactly one active ZSK and at least one KSK, with distinct tags")]
     Unsound,
+    #[error("the NSEC3 parameters are invalid")]
+    Denial,
     #[error("cannot generate a key: no system randomness")]
     Randomness,
     #[error(transparent)]
@@ -84,10 +87,24 @@ struct StoredKey {
     role: StoredRole,
     phase: StoredPhase,
     since_s: u64,
-    /// Both coordinates, in hexadecimal digits.
+    /// As in the DNSKEY record, in hexadecimal digits.
     public: String,
-    /// Sealed, in hexadecimal digits.
+    /// Sealed, in hexadecimal digits. Empty: the key is only published.
     private: String,
+    /// Present: `private` is PKCS #8. Absent: it is the scalar of a P-256 key.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    algorithm: Option<u8>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+enum StoredDenial {
+    Nsec,
+    /// The salt is in hexadecimal digits.
+    Nsec3 {
+        iterations: u16,
+        salt: String,
+    },
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -109,6 +126,9 @@ pub(crate) struct StoredZone {
     keys: Vec<StoredKey>,
     #[serde(default)]
     leaving: Option<StoredLeaving>,
+    /// Absent: compact denial.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    denial: Option<StoredDenial>,
 }
 
 /// The signed zones by name. Records must be [validated](StoredZone::validated).
@@ -150,11 +170,11 @@ impl StoredKey {
     }
 
     fn dnskey(&self) -> Result<Box<[u8]>, DnssecError> {
-        let public = record::unhex(&self.public);
-        let public: Option<[u8; PUBLIC]> = public.and_then(|public| (*public).try_into().ok());
-        let dnskey = dnskey(
+        let public = record::unhex(&self.public).ok_or(DnssecError::Key(self.tag))?;
+        let dnskey = dnskey_of(
             self.role() == Role::Ksk,
-            &public.ok_or(DnssecError::Key(self.tag))?,
+            self.algorithm.unwrap_or(ALGORITHM),
+            &public,
         );
         if tag(&dnskey) == self.tag {
             Ok(dnskey)
@@ -163,16 +183,22 @@ impl StoredKey {
         }
     }
 
-    fn make(zone: &DnsName, role: Role, sealer: &Sealer) -> Result<Self, DnssecError> {
-        let pair = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING);
-        let pair = pair.map_err(|_| DnssecError::Randomness)?;
-        // 4, then both coordinates.
-        let public = pair.public_key().as_ref().get(1..).unwrap_or(&[]);
-        let public: [u8; PUBLIC] = public.try_into().map_err(|_| DnssecError::Randomness)?;
-        let tag = tag(&dnskey(role == Role::Ksk, &public));
-        let secret = pair.private_key().as_be_bytes();
-        let secret: aws_lc_rs::encoding::EcPrivateKeyBin<'_> = secret.map_err(|_| DnssecError::Randomness)?;
-        let sealed = sealer.seal(&purpose(zone, tag), secret.as_ref());
+    fn new(
+        zone: &DnsName,
+        role: Role,
+        algorithm: Option<u8>,
+        public: &[u8],
+        secret: Option<&[u8]>,
+        sealer: &Sealer,
+    ) -> Result<Self, DnssecError> {
+        let tag = tag(&dnskey_of(
+            role == Role::Ksk,
+            algorithm.unwrap_or(ALGORITHM),
+            public,
+        ));
+        let sealed = secret.map_or(Some(Vec::new()), |secret| {
+            sealer.seal(&purpose(zone, tag), secret)
+        });
         Ok(Self {
             tag,
             role: match role {
@@ -181,41 +207,100 @@ impl StoredKey {
             },
             phase: StoredPhase::Published,
             since_s: 0,
-            public: record::hex(&public),
+            public: record::hex(public),
             private: record::hex(&sealed.ok_or(DnssecError::Randomness)?),
+            algorithm,
         })
     }
 
-    fn pair(&self, zone: &DnsName, sealer: &Sealer) -> Result<EcdsaKeyPair, DnssecError> {
+    fn make(zone: &DnsName, role: Role, algorithm: u8, sealer: &Sealer) -> Result<Self, DnssecError> {
+        let pair = Pair::generate(algorithm).ok_or(DnssecError::Randomness)?;
+        // The first version of the format is kept for the keys that it can hold.
+        let algorithm = Some(algorithm).filter(|algorithm| *algorithm != ALGORITHM);
+        let secret = if algorithm.is_some() {
+            pair.to_pkcs8()
+        } else {
+            pair.scalar()
+        };
+        let secret = secret.ok_or(DnssecError::Randomness)?;
+        Self::new(zone, role, algorithm, &pair.public(), Some(&secret), sealer)
+    }
+
+    fn pair(&self, zone: &DnsName, sealer: &Sealer) -> Result<Pair, DnssecError> {
         let sealed = record::unhex(&self.private).ok_or(DnssecError::Sealed(self.tag))?;
         let secret = sealer.open(&purpose(zone, self.tag), &sealed);
         let secret = secret.ok_or(DnssecError::Sealed(self.tag))?;
         let public = record::unhex(&self.public).ok_or(DnssecError::Key(self.tag))?;
-        let public = [&[4], &public[..]].concat();
-        EcdsaKeyPair::from_private_key_and_public_key(&ECDSA_P256_SHA256_FIXED_SIGNING, &secret, &public)
-            .map_err(|_| DnssecError::Key(self.tag))
+        let pair = match self.algorithm {
+            Some(algorithm) => Pair::from_pkcs8(algorithm, &secret),
+            None => {
+                let point = [&[4], &public[..]].concat();
+                let pair = EcdsaKeyPair::from_private_key_and_public_key(
+                    &ECDSA_P256_SHA256_FIXED_SIGNING,
+                    &secret,
+                    &point,
+                );
+                pair.ok().map(Pair::from)
+            }
+        };
+        pair.filter(|pair| *pair.public() == *public)
+            .ok_or(DnssecError::Key(self.tag))
     }
 }
 
 impl StoredZone {
     /// A zone that is signed from now on, with new keys.
     pub(crate) fn new(zone: &DnsName, sealer: &Sealer, now_s: u64) -> Result<Self, DnssecError> {
-        let mut stored = Self {
-            version: VERSION,
-            made_s: now_s,
-            keys: Vec::new(),
-            leaving: None,
-        };
+        let mut stored = Self::empty(now_s);
         let ksk = stored.add(zone, Role::Ksk, sealer)?;
         let zsk = stored.add(zone, Role::Zsk, sealer)?;
         stored.set(&Keys::first(ksk, zsk, now_s));
         Ok(stored)
     }
 
+    /// The algorithm of all its keys.
+    fn algorithm(&self) -> u8 {
+        self.keys
+            .iter()
+            .find_map(|key| key.algorithm)
+            .unwrap_or(ALGORITHM)
+    }
+
+    /// Sets the lowest version that can hold it.
+    fn stamp(&mut self) {
+        let is_first_version = self.denial.is_none()
+            && self.keys.iter().all(|key| key.algorithm.is_none())
+            && self.keys().keys.iter().any(Keys::signs_data);
+        self.version = if is_first_version { 1 } else { VERSION };
+    }
+
+    pub(crate) fn denial(&self) -> Result<Denial, DnssecError> {
+        Ok(match &self.denial {
+            None => Denial::Compact,
+            Some(StoredDenial::Nsec) => Denial::Nsec,
+            Some(StoredDenial::Nsec3 { iterations, salt }) => {
+                let params = record::unhex(salt).and_then(|salt| nsec3::Params::new(*iterations, &salt));
+                Denial::Nsec3(params.ok_or(DnssecError::Denial)?)
+            }
+        })
+    }
+
+    pub(crate) fn set_denial(&mut self, denial: &Denial) {
+        self.denial = match denial {
+            Denial::Compact => None,
+            Denial::Nsec => Some(StoredDenial::Nsec),
+            Denial::Nsec3(params) => Some(StoredDenial::Nsec3 {
+                iterations: params.iterations(),
+                salt: record::hex(params.salt()),
+            }),
+        };
+        self.stamp();
+    }
+
     /// Makes a key with a tag of its own; returns that.
     pub(crate) fn add(&mut self, zone: &DnsName, role: Role, sealer: &Sealer) -> Result<u16, DnssecError> {
         for _ in 0..ATTEMPTS {
-            let made = StoredKey::make(zone, role, sealer)?;
+            let made = StoredKey::make(zone, role, self.algorithm(), sealer)?;
             if self.keys.iter().all(|key| key.tag != made.tag) {
                 let tag = made.tag;
                 self.keys.push(made);
@@ -281,6 +366,7 @@ impl StoredZone {
                 Leaving::DsGone { since_s } => Some(since_s),
             },
         });
+        self.stamp();
     }
 
     /// The data of a key's DNSKEY, and of the DS that the parent would have for it.
@@ -300,12 +386,16 @@ impl StoredZone {
     ) -> Result<dnssec::Zone, DnssecError> {
         let sealer = sealer.ok_or(DnssecError::NoSealKey)?;
         let state = self.keys();
-        let mut keys = Vec::with_capacity(self.keys.len());
+        let (mut keys, mut public) = (Vec::with_capacity(self.keys.len()), Vec::new());
         for (stored, key) in self.keys.iter().zip(&state.keys) {
+            if stored.private.is_empty() {
+                public.push(stored.dnskey()?);
+                continue;
+            }
             keys.push(dnssec::ZoneKey {
                 dnskey: stored.dnskey()?,
                 signs_keys: key.role == Role::Ksk,
-                signs_data: Keys::signs_data(key),
+                signs_data: state.data_signer() == Some(key.tag),
                 signer: cache.signer(stored.pair(zone, sealer)?),
             });
         }
@@ -317,7 +407,8 @@ impl StoredZone {
                 Wanted::Keys(keys.map(StoredKey::dnskey).collect::<Result<_, _>>()?)
             }
         };
-        Ok(dnssec::Zone::new(zone.clone(), keys, self.made_s, &wanted)?)
+        let zone = dnssec::Zone::new(zone.clone(), keys, self.made_s, &wanted)?;
+        Ok(zone.with_public_keys(&public)?.with_denial(self.denial()?)?)
     }
 }
 
@@ -327,7 +418,7 @@ mod tests {
 
     #[test]
     fn a_newer_format_is_refused() {
-        let error = StoredZone::parse(br#"{"version":2}"#).err().unwrap();
-        assert!(error.to_string().contains("has format version 2"), "{error}");
+        let error = StoredZone::parse(br#"{"version":3}"#).err().unwrap();
+        assert!(error.to_string().contains("has format version 3"), "{error}");
     }
 }

@@ -25,13 +25,14 @@ pub(crate) async fn run(
     timing: Timing,
     tasks: Tasks,
 ) -> Result<(), TaskError> {
+    let mut moves = clock.moves();
     loop {
         if let Err(error) = look(&client, &sealer, &clock, &timing).await {
             tracing::debug!(error = %chain(&*error), "the keys of signed zones cannot be looked after");
         }
         tokio::select! {
             () = tasks.stopping() => return Ok(()),
-            () = clock.moved() => {}
+            _ = moves.changed() => {}
             () = tokio::time::sleep(LOOK) => {}
         }
     }
@@ -63,13 +64,13 @@ pub(crate) async fn look(
     Ok(())
 }
 
-enum Change {
+pub(crate) enum Change {
     Put,
     Delete,
 }
 
 /// Carries out what is due in one zone. `None`: nothing is.
-fn advance(
+pub(crate) fn advance(
     zone: &DnsName,
     stored: &mut StoredZone,
     sealer: &Sealer,

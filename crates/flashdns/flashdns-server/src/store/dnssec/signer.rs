@@ -10,23 +10,20 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use aws_lc_rs::{
-    digest::{Context, SHA256},
-    rand::SystemRandom,
-    signature::{EcdsaKeyPair, KeyPair as _},
-};
-use flashdns_core::dnssec::{SIGNATURE, Signer};
+use aws_lc_rs::digest::{Context, SHA256};
+use flashdns_core::dnssec::Signer;
 
+use super::pair::Pair;
 use crate::metrics::Metrics;
 
 /// Parts of the cache, each with its own lock.
 const PARTS: usize = 16;
-/// Signatures in each generation of a part: 64 thousand in all, about 8 MiB.
+/// Signatures in each generation of a part: 64 thousand in all, about 8 MiB with P-256.
 const MAX_SIGNATURES: usize = 2048;
 
 /// What a signature is found under.
 type Name = [u8; 16];
-type Generation = HashMap<Name, [u8; SIGNATURE]>;
+type Generation = HashMap<Name, Vec<u8>>;
 
 /// Signatures that were made lately, of all zones and keys.
 #[derive(Clone)]
@@ -50,10 +47,10 @@ impl Cache {
     }
 
     /// What signs with a key.
-    pub(crate) fn signer(&self, pair: EcdsaKeyPair) -> Arc<dyn Signer> {
+    pub(crate) fn signer(&self, pair: Pair) -> Arc<dyn Signer> {
         Arc::new(Online {
+            identity: [vec![pair.algorithm()], pair.public()].concat(),
             pair,
-            random: SystemRandom::new(),
             cache: self.clone(),
         })
     }
@@ -62,18 +59,18 @@ impl Cache {
         self.parts.get(usize::from(name[0]) % PARTS)
     }
 
-    fn find(&self, name: &Name) -> Option<[u8; SIGNATURE]> {
+    fn find(&self, name: &Name) -> Option<Vec<u8>> {
         let mut part = self.part(name)?.lock().unwrap_or_else(PoisonError::into_inner);
         let (newer, older) = &mut *part;
         if let Some(found) = newer.get(name) {
-            return Some(*found);
+            return Some(found.clone());
         }
         let found = older.remove(name)?;
-        keep(newer, older, *name, found);
+        keep(newer, older, *name, found.clone());
         Some(found)
     }
 
-    fn keep(&self, name: Name, signature: [u8; SIGNATURE]) {
+    fn keep(&self, name: Name, signature: Vec<u8>) {
         if let Some(part) = self.part(&name) {
             let (newer, older) = &mut *part.lock().unwrap_or_else(PoisonError::into_inner);
             keep(newer, older, name, signature);
@@ -81,7 +78,7 @@ impl Cache {
     }
 }
 
-fn keep(newer: &mut Generation, older: &mut Generation, name: Name, signature: [u8; SIGNATURE]) {
+fn keep(newer: &mut Generation, older: &mut Generation, name: Name, signature: Vec<u8>) {
     if newer.len() >= MAX_SIGNATURES {
         *older = std::mem::take(newer);
     }
@@ -89,8 +86,9 @@ fn keep(newer: &mut Generation, older: &mut Generation, name: Name, signature: [
 }
 
 struct Online {
-    pair: EcdsaKeyPair,
-    random: SystemRandom,
+    pair: Pair,
+    /// Algorithm and public key.
+    identity: Vec<u8>,
     cache: Cache,
 }
 
@@ -101,19 +99,18 @@ impl fmt::Debug for Online {
 }
 
 impl Signer for Online {
-    fn sign(&self, data: &[u8]) -> Option<[u8; SIGNATURE]> {
+    fn sign(&self, data: &[u8]) -> Option<Vec<u8>> {
         let mut context = Context::new(&SHA256);
-        context.update(self.pair.public_key().as_ref());
+        context.update(&self.identity);
         context.update(data);
         let name: Name = *context.finish().as_ref().first_chunk()?;
         if let Some(found) = self.cache.find(&name) {
             self.cache.metrics.signatures_found.inc();
             return Some(found);
         }
-        let signature = self.pair.sign(&self.random, data).ok()?;
-        let signature: [u8; SIGNATURE] = signature.as_ref().try_into().ok()?;
+        let signature = self.pair.sign(data)?;
         self.cache.metrics.signatures_made.inc();
-        self.cache.keep(name, signature);
+        self.cache.keep(name, signature.clone());
         Some(signature)
     }
 }
@@ -121,14 +118,14 @@ impl Signer for Online {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, UnparsedPublicKey};
+    use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED, UnparsedPublicKey};
 
     #[test]
     fn what_is_asked_for_stays_and_the_rest_is_bounded() {
         let metrics = Metrics::default();
         let cache = Cache::new(metrics.clone());
-        let pair = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).unwrap();
-        let public = pair.public_key().as_ref().to_vec();
+        let pair = Pair::generate(flashdns_core::dnssec::ALGORITHM).unwrap();
+        let public = [vec![4], pair.public()].concat();
         let signer = cache.signer(pair);
         let often = signer.sign(b"often").unwrap();
         let public = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, public);
@@ -137,7 +134,7 @@ mod tests {
             let mut name = [0; 16];
             name[..8].copy_from_slice(&number.to_be_bytes());
             name[0] = u8::try_from(number % PARTS).unwrap();
-            cache.keep(name, [0; SIGNATURE]);
+            cache.keep(name, vec![0; 64]);
             if number % 1000 == 0 {
                 // Made anew each time it would be other bytes.
                 assert_eq!(signer.sign(b"often").unwrap(), often);

@@ -1,0 +1,260 @@
+//! Primary and secondary zones: their wire types and calls.
+
+use hearth_service::rest::{RestError, segment};
+use hearth_types::Name;
+use reqwest::Method;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::{
+    DnsClient,
+    dnssec::ImportedKey,
+    types::{ZoneCopy, ZoneKind},
+};
+
+/// Who gets answers from a primary zone.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Visibility {
+    /// Only the guests of the zone's project.
+    Private,
+    /// Those guests, and every client that queries FlashDNS as an authoritative server.
+    #[default]
+    Public,
+    /// Everyone, including the guests of other projects. Requires `dns.zone.approve` at the root.
+    Shared,
+}
+
+/// A DNS zone.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = Zone)]
+#[non_exhaustive]
+pub struct ZoneDetails {
+    /// Fully qualified name, with the trailing dot.
+    pub name: String,
+    /// What selects this zone in paths: its name, or `NAME@PROJECT` for a private zone.
+    #[serde(default)]
+    pub id: String,
+    /// The kind of zone. A project's primary zone has the kind `project` and the field `primary`.
+    pub kind: ZoneKind,
+    /// The owning project. Absent for zones of the cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub project: Option<Name>,
+    /// The serial that this server answers with. 0 for a secondary zone that has not been transferred.
+    #[schema(format = Int64)]
+    pub serial: u32,
+    /// Whether the zone is signed with DNSSEC.
+    #[serde(default)]
+    pub signed: bool,
+    /// Configuration and status of a secondary zone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copy: Option<ZoneCopy>,
+    /// Options of a primary zone that a project has created.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub primary: Option<PrimaryDetails>,
+}
+
+impl ZoneDetails {
+    /// An unsigned zone without an owner.
+    #[must_use]
+    pub fn new(name: String, kind: ZoneKind, serial: u32) -> Self {
+        Self {
+            id: name.clone(),
+            name,
+            kind,
+            project: None,
+            serial,
+            signed: false,
+            copy: None,
+            primary: None,
+        }
+    }
+}
+
+/// The options and size of a primary zone.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct PrimaryDetails {
+    /// Who gets answers from the zone.
+    pub visibility: Visibility,
+    /// Whether clients that use FlashDNS as their resolver, other than guests, get answers from a public zone.
+    pub approved: bool,
+    /// Number of names.
+    pub names: usize,
+    /// Networks that may transfer the zone without a key.
+    pub allow_transfer: Vec<String>,
+    /// TSIG keys that may transfer the zone.
+    pub transfer_keys: Vec<String>,
+    /// Secondaries that get a NOTIFY after each change.
+    pub notify: Vec<String>,
+    /// The TSIG key that signs NOTIFY messages.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub notify_key: Option<String>,
+}
+
+/// Changes to a zone's options. Absent fields stay as they are, and a list replaces the previous one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ZoneUpdate {
+    /// Who gets answers from the zone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub visibility: Option<Visibility>,
+    /// Also answer clients that use FlashDNS as their resolver, other than guests. Requires `dns.zone.approve` at the root.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub approved: Option<bool>,
+    /// Networks that may transfer the zone without a key, such as `192.0.2.0/24`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_items = 64)]
+    pub allow_transfer: Option<Vec<String>>,
+    /// Names of TSIG keys that may transfer the zone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_items = 64)]
+    pub transfer_keys: Option<Vec<String>>,
+    /// Secondaries that get a NOTIFY after each change, such as `192.0.2.53` or `192.0.2.53:5300`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_items = 64)]
+    pub notify: Option<Vec<String>>,
+    /// Name of the TSIG key that signs NOTIFY messages. An empty string removes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub notify_key: Option<String>,
+    /// Raise the serial to this value.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(format = Int64, maximum = 4294967295_u32)]
+    pub serial: Option<u32>,
+    /// For a secondary zone: its primaries. The zone is transferred again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub primaries: Option<Vec<String>>,
+    /// For a secondary zone: the TSIG key for transfers. An empty string removes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
+}
+
+/// Parameters for creating a zone: a secondary zone if `primaries` is present, otherwise a primary zone.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(as = NewZone)]
+#[non_exhaustive]
+pub struct CreateZone {
+    /// Name of the zone. The trailing dot is optional.
+    pub name: String,
+    /// Addresses of 1 to 8 primary servers, such as `192.0.2.1` or `192.0.2.1:5300`. All are checked at each refresh.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(min_items = 1, nullable = false)]
+    pub primaries: Option<Vec<String>>,
+    /// Name of a TSIG key that the primaries also have.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
+    /// Treat it as a catalog zone (RFC 9432): also transfer its member zones from the same primaries.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub catalog: bool,
+    /// The project that owns a primary zone. Default: the only one in which the caller may create zones, or else `default`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub project: Option<Name>,
+    /// Host names for the NS records of a primary zone. Default: the cluster's name server.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nameservers: Vec<String>,
+    /// Options of a primary zone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub options: Option<ZoneUpdate>,
+}
+
+impl CreateZone {
+    /// A public primary zone with the default SOA and NS.
+    #[must_use]
+    pub fn primary(name: impl Into<String>, project: impl Into<Option<Name>>) -> Self {
+        Self {
+            name: name.into(),
+            project: project.into(),
+            ..Self::default()
+        }
+    }
+}
+
+/// Parameters for turning a secondary zone into a primary zone.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct PromoteZone {
+    /// The project that will own the zone. Default: as when creating a zone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub project: Option<Name>,
+    /// The private keys of a signed zone. Keys that the zone does not publish are ignored.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(max_items = 16)]
+    pub keys: Vec<ImportedKey>,
+    /// Serve a signed zone unsigned from now on. Validating resolvers fail while the parent zone has a DS.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unsigned: bool,
+    /// Options of the primary zone. Its visibility defaults to `shared`, which is how secondary zones are served.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub options: Option<ZoneUpdate>,
+}
+
+#[derive(Deserialize)]
+struct Zones {
+    zones: Vec<ZoneDetails>,
+}
+
+pub(crate) fn path(zone: &str) -> String {
+    format!("/v1/zones/{}", segment(zone))
+}
+
+impl DnsClient {
+    /// The zones that the caller may see, with their options.
+    ///
+    /// # Errors
+    /// [`RestError`].
+    pub async fn list_zone_details(&self) -> Result<Vec<ZoneDetails>, RestError> {
+        let list: Zones = self
+            .rest
+            .json(self.rest.request(Method::GET, "/v1/zones"))
+            .await?;
+        Ok(list.zones)
+    }
+
+    /// One zone.
+    ///
+    /// # Errors
+    /// [`RestError`].
+    pub async fn get_zone(&self, zone: &str) -> Result<ZoneDetails, RestError> {
+        self.rest.json(self.rest.request(Method::GET, &path(zone))).await
+    }
+
+    /// Creates a primary or a secondary zone.
+    ///
+    /// # Errors
+    /// [`RestError`].
+    pub async fn create_zone_with(&self, zone: &CreateZone) -> Result<ZoneDetails, RestError> {
+        let request = self.rest.request(Method::POST, "/v1/zones");
+        self.rest.json(request.json(zone)).await
+    }
+
+    /// Changes a zone's options.
+    ///
+    /// # Errors
+    /// [`RestError`].
+    pub async fn update_zone(&self, zone: &str, update: &ZoneUpdate) -> Result<ZoneDetails, RestError> {
+        let request = self.rest.request(Method::PATCH, &path(zone));
+        self.rest.json(request.json(update)).await
+    }
+
+    /// Turns a secondary zone into a primary zone.
+    ///
+    /// # Errors
+    /// [`RestError`].
+    pub async fn promote_zone(&self, zone: &str, promote: &PromoteZone) -> Result<ZoneDetails, RestError> {
+        let request = self
+            .rest
+            .request(Method::POST, &format!("{}/promote", path(zone)));
+        self.rest.json(request.json(promote)).await
+    }
+}

@@ -1,0 +1,562 @@
+//! Records of the built-in zones, which have one key per name: the cluster's domain, its reverse zones, and the projects'
+//! parts of the domain.
+//!
+//! A name at or below `PROJECT.DOMAIN` is stored under either the project's zone or the domain, and that decides who owns it.
+//! Whoever stores it first keeps it, so creating a project never takes over a name of the domain.
+//!
+//! The SOA, the apex NS and the name server's addresses have defaults. They are read like stored records, and stored only
+//! once they differ. A stored SOA holds, as its serial, what is added to the shared serial.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use chainfire_client::{Compare, Op, Retry, Txn};
+use flashdns_core::{DnsName, RrSet, Rtype, catalog::replaces, serial};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::ProjectId;
+
+use super::{
+    app::{App, MAX_NAMES_PER_ZONE, contended, invalid, store_error},
+    change::{Done, EditFn, Editor, Gate, Plan, Read, Replaced},
+    zone_ref::ZoneRef,
+};
+use crate::{
+    model::{Edit, NameData, Names},
+    store::{history, record},
+};
+
+/// Operations or comparisons that Chainfire takes in one transaction.
+const MAX_OPS: usize = 128;
+/// Operations on each level of nested transactions, which share that budget: three levels hold 64 000.
+const NESTED_OPS: usize = 40;
+/// Keys and values of one transaction; Chainfire takes requests of 1.5 MiB, and the history entry needs room too.
+const MAX_TXN_BYTES: usize = 1 << 20;
+/// Attempts of an import. Each reads the whole zone.
+const IMPORT_ATTEMPTS: u32 = 8;
+
+/// A name as Chainfire has it.
+struct Held {
+    stored: NameData,
+    /// The zone in its key.
+    holder: DnsName,
+    owner: Option<ProjectId>,
+    /// A project's zone was opened, but the name belongs to the domain.
+    is_foreign: bool,
+}
+
+/// Names as they were read.
+struct Reading {
+    names: BTreeMap<DnsName, Held>,
+    /// Every key that was read, with its zone and revision.
+    keys: Vec<(DnsName, String, i64)>,
+    /// Chainfire's revision at the first read.
+    revision: i64,
+}
+
+/// The write of one name.
+struct Write {
+    holder: DnsName,
+    edit: Edit,
+    op: Op,
+    bytes: usize,
+    /// The change in the number of stored names.
+    growth: isize,
+}
+
+impl Reading {
+    /// Conditions that hold while nobody else has changed what was read after `revision`. Deleting a key leaves no revision to
+    /// compare, but every change adds to its zone's history.
+    fn unchanged_since(&self, zone: &DnsName, revision: i64) -> Vec<Compare> {
+        let zones: BTreeSet<&DnsName> = self.keys.iter().map(|(zone, ..)| zone).chain([zone]).collect();
+        let prefixes = if zones.len() * 2 <= NESTED_OPS {
+            let both = |zone: &DnsName| [record::zone_prefix(zone), history::prefix(&zone.to_string())];
+            zones.into_iter().flat_map(both).collect()
+        } else {
+            vec![record::ZONES.to_owned(), history::PREFIX.to_owned()]
+        };
+        let unchanged = |prefix| Compare::mod_revision(prefix).of_prefix().less(revision + 1);
+        prefixes.into_iter().map(unchanged).collect()
+    }
+}
+
+/// Packs operations into nested transactions until few enough are left.
+fn nested(mut ops: Vec<Op>) -> Vec<Op> {
+    while ops.len() > NESTED_OPS {
+        let group = |ops: &[Op]| Op::txn(Txn::new().then(ops.iter().cloned()));
+        ops = ops.chunks(NESTED_OPS).map(group).collect();
+    }
+    ops
+}
+
+fn parse(value: &[u8]) -> Result<NameData, ApiError> {
+    record::parse_value(value).map_err(|error| ApiError::internal("reading the stored name", error))
+}
+
+impl App {
+    /// The records that a name has in a zone unless others are stored.
+    fn defaults(&self, zone: &ZoneRef, name: &DnsName) -> Result<Vec<RrSet>, ApiError> {
+        let sets = if name == zone.name() {
+            self.zones.apex_records(name)
+        } else if self.zones.is_server(name) {
+            self.zones.server_addresses().map_err(Into::into)
+        } else {
+            return Ok(Vec::new());
+        };
+        sets.map_err(|error| ApiError::internal("reading the zone", error))
+    }
+
+    /// The serial that a built-in zone is served with.
+    pub(super) fn builtin_serial(&self, zone: &ZoneRef) -> u32 {
+        let apex = if zone.is_project() {
+            &self.zones.domain
+        } else {
+            zone.name()
+        };
+        self.published.load().zone_serial(apex)
+    }
+
+    /// Stored data as users see it.
+    fn with_defaults(&self, zone: &ZoneRef, name: &DnsName, stored: &NameData) -> Result<NameData, ApiError> {
+        let mut data = stored.clone();
+        let mut defaults = self.defaults(zone, name)?;
+        defaults.retain(|default| {
+            !stored
+                .sets
+                .iter()
+                .any(|set| replaces(set.rtype(), default.rtype()))
+        });
+        data.sets.extend(defaults);
+        if let Some(soa) = data.set(Rtype::SOA) {
+            let serial = match stored.set(Rtype::SOA).and_then(serial::of_soa) {
+                Some(offset) => self.published.load().serial().wrapping_add(offset),
+                None if zone.is_project() => self.builtin_serial(zone),
+                None => self.published.load().serial(),
+            };
+            data.put(serial::with_serial(soa, serial));
+        }
+        data.normalize();
+        Ok(data)
+    }
+
+    /// What to store so that users see the data after an edit.
+    fn without_defaults(
+        &self,
+        zone: &ZoneRef,
+        edit: &Edit,
+        held: &Held,
+        plan: &Plan,
+    ) -> Result<NameData, ApiError> {
+        let mut stored = edit.after.clone();
+        let defaults = self.defaults(zone, &edit.name)?;
+        if zone.is_project() && edit.name == *zone.name() {
+            stored.remove(Rtype::SOA);
+            stored.remove(Rtype::NS);
+            return Ok(stored);
+        }
+        if let Some(soa) = stored.set(Rtype::SOA) {
+            let raised = plan
+                .serial
+                .map(|wanted| wanted.wrapping_sub(self.published.load().serial()));
+            let offset = raised.or_else(|| held.stored.set(Rtype::SOA).and_then(serial::of_soa));
+            stored.put(serial::with_serial(soa, offset.unwrap_or(0)));
+        }
+        // One default address cannot be left out alone: a stored address replaces both.
+        let own: Vec<Rtype> = stored
+            .sets
+            .iter()
+            .filter(|set| !defaults.contains(set))
+            .map(RrSet::rtype)
+            .collect();
+        let is_implied =
+            |set: &RrSet| defaults.contains(set) && !own.iter().any(|rtype| replaces(*rtype, set.rtype()));
+        stored.sets.retain(|set| !is_implied(set));
+        stored.normalize();
+        Ok(stored)
+    }
+
+    async fn stored_names(&self, zone: &DnsName, read: Read) -> Result<Names, ApiError> {
+        Ok(match read {
+            Read::Local => {
+                let page = self.names(zone, None, usize::MAX).await?;
+                let stored = page.names.into_iter().filter(|listed| !listed.is_vm);
+                stored.map(|listed| (listed.name, listed.data)).collect()
+            }
+            Read::Linearizable => {
+                let listing = self
+                    .store
+                    .list(record::zone_prefix(zone))
+                    .await
+                    .map_err(store_error)?;
+                // Like the local state, this skips unreadable entries.
+                let parsed = listing.kvs.iter().filter_map(|kv| {
+                    Some((
+                        record::parse_key(&kv.key).ok()?.1,
+                        record::parse_value(&kv.value).ok()?,
+                    ))
+                });
+                parsed.collect()
+            }
+        })
+    }
+
+    pub(super) async fn read_builtin(&self, zone: &ZoneRef, read: Read) -> Result<Names, ApiError> {
+        let mut names = self.stored_names(zone.name(), read).await?;
+        names.entry(zone.name().clone()).or_default();
+        if let Some(server) = self
+            .zones
+            .server()
+            .ok()
+            .filter(|_| *zone.name() == self.zones.domain)
+        {
+            names.entry(server).or_default();
+        }
+        for (name, data) in &mut names {
+            *data = self.with_defaults(zone, name, data)?;
+        }
+        names.retain(|_, data| !data.is_empty());
+        Ok(names)
+    }
+
+    pub(super) async fn read_builtin_names(
+        &self,
+        zone: &ZoneRef,
+        names: &BTreeSet<DnsName>,
+    ) -> Result<Names, ApiError> {
+        let reading = self.hold(zone, names, true, false).await?;
+        self.visible(zone, &reading)
+    }
+
+    fn visible(&self, zone: &ZoneRef, reading: &Reading) -> Result<Names, ApiError> {
+        let seen = |(name, held): (&DnsName, &Held)| {
+            Ok((name.clone(), self.with_defaults(zone, name, &held.stored)?))
+        };
+        reading.names.iter().map(seen).collect()
+    }
+
+    /// Reads names under every key that they may have. `may_edit_cluster` decides who gets a new name `PROJECT.DOMAIN` that is
+    /// written through the domain. An import `overwrites` values that cannot be read.
+    async fn hold(
+        &self,
+        zone: &ZoneRef,
+        names: &BTreeSet<DnsName>,
+        may_edit_cluster: bool,
+        overwrites: bool,
+    ) -> Result<Reading, ApiError> {
+        let mut keys = Vec::new();
+        for name in names {
+            keys.extend(
+                self.zones
+                    .holders(name)
+                    .into_iter()
+                    .map(|holder| (name, record::key(&holder, name), holder)),
+            );
+        }
+        let mut reading = Reading {
+            names: BTreeMap::new(),
+            keys: Vec::with_capacity(keys.len()),
+            revision: i64::MAX,
+        };
+        let mut found: BTreeMap<&DnsName, (&DnsName, NameData)> = BTreeMap::new();
+        for batch in keys.chunks(MAX_OPS) {
+            let gets = Txn::new().then(batch.iter().map(|(_, key, _)| Op::get(key)));
+            let reply = self.store.txn(gets).await.map_err(store_error)?;
+            reading.revision = reading.revision.min(reply.revision);
+            for (index, (name, key, holder)) in batch.iter().enumerate() {
+                let kv = reply.get(index);
+                reading
+                    .keys
+                    .push((holder.clone(), key.clone(), kv.map_or(0, |kv| kv.mod_revision)));
+                match kv.map(|kv| parse(&kv.value)) {
+                    Some(Err(_)) if overwrites => drop(found.insert(name, (holder, NameData::default()))),
+                    Some(stored) => drop(found.insert(name, (holder, stored?))),
+                    None => {}
+                }
+            }
+        }
+        for name in names {
+            let (holder, stored) = match found.remove(name) {
+                Some((holder, stored)) => (holder.clone(), stored),
+                None => (self.new_holder(zone, name, may_edit_cluster), NameData::default()),
+            };
+            let is_foreign = zone.is_project() && holder != *zone.name();
+            let held = Held {
+                stored: if is_foreign { NameData::default() } else { stored },
+                owner: self.project_at(if is_foreign { zone.name() } else { &holder }),
+                holder,
+                is_foreign,
+            };
+            reading.names.insert(name.clone(), held);
+        }
+        Ok(reading)
+    }
+
+    /// The zone under which a new name is stored.
+    fn new_holder(&self, zone: &ZoneRef, name: &DnsName, may_edit_cluster: bool) -> DnsName {
+        let project = self.zones.project_zone_of(name).filter(|project| {
+            self.project_at(project).is_some() && (zone.is_project() || project != name || !may_edit_cluster)
+        });
+        let cluster = if zone.is_project() {
+            &self.zones.domain
+        } else {
+            zone.name()
+        };
+        project.unwrap_or_else(|| cluster.clone())
+    }
+
+    /// Checks a plan and turns it into writes. What changes only defaults is dropped.
+    fn writes(
+        &self,
+        editor: &Editor,
+        zone: &ZoneRef,
+        reading: &Reading,
+        plan: &Plan,
+    ) -> Result<Vec<Write>, ApiError> {
+        let (mut gate, mut writes) = (Gate::new(self, editor), Vec::new());
+        for edit in &plan.edits {
+            let Some(held) = reading.names.get(&edit.name) else {
+                continue;
+            };
+            gate.check(zone, &[zone.id(), held.holder.to_string()], edit, held.owner)?;
+            let stored = self.without_defaults(zone, edit, held, plan)?;
+            let mut old = held.stored.clone();
+            old.normalize();
+            if stored == old {
+                continue;
+            }
+            self.check_holder(&edit.name, held, &stored)?;
+            let key = record::key(&held.holder, &edit.name);
+            let value =
+                record::value(&stored).map_err(|error| ApiError::internal("storing the name", error))?;
+            writes.push(Write {
+                holder: held.holder.clone(),
+                edit: Edit {
+                    after: self.with_defaults(zone, &edit.name, &stored)?,
+                    ..edit.clone()
+                },
+                bytes: key.len() + value.len() + 16,
+                growth: isize::from(old.is_empty()) - isize::from(stored.is_empty()),
+                op: if stored.is_empty() {
+                    Op::delete(&key)
+                } else {
+                    Op::put(&key, value)
+                },
+            });
+        }
+        Ok(writes)
+    }
+
+    fn check_holder(&self, name: &DnsName, held: &Held, stored: &NameData) -> Result<(), ApiError> {
+        let domain = &self.zones.domain;
+        if held.is_foreign {
+            return Err(invalid(format!("`{name}` belongs to the zone `{domain}`"))
+                .hint("changing it needs a role at the root"));
+        }
+        let is_project_apex = held.holder == *name && !self.zones.has_apex(name);
+        let redirects =
+            |set: &RrSet| matches!(set.rtype(), Rtype::NS | Rtype::DS | Rtype::CNAME | Rtype::DNAME);
+        if is_project_apex && stored.sets.iter().any(redirects) {
+            return Err(invalid(format!(
+                "cannot add NS, CNAME, DNAME or DS at the apex of the zone `{name}`"
+            )));
+        }
+        Ok(())
+    }
+
+    async fn check_size(&self, writes: &[Write]) -> Result<(), ApiError> {
+        let mut growth: BTreeMap<&DnsName, isize> = BTreeMap::new();
+        for write in writes {
+            *growth.entry(&write.holder).or_default() += write.growth;
+        }
+        for (zone, added) in growth {
+            if added > 0
+                && self.names(zone, None, 0).await?.stored + added.unsigned_abs() > MAX_NAMES_PER_ZONE
+            {
+                return Err(too_many(zone));
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs writes with their history entries in one transaction. `None`: a condition failed.
+    async fn commit(
+        &self,
+        editor: &Editor,
+        when: Vec<Compare>,
+        writes: &[Write],
+        is_flat: bool,
+    ) -> Result<Option<Done>, ApiError> {
+        let mut zones: BTreeMap<String, Vec<Edit>> = BTreeMap::new();
+        for write in writes {
+            zones
+                .entry(write.holder.to_string())
+                .or_default()
+                .push(write.edit.clone());
+        }
+        let zones = zones
+            .iter()
+            .map(|(zone, edits)| (zone.as_str(), edits.as_slice()));
+        let noted = history::note(zones, &editor.author);
+        let (mut ops, id) = noted.map_err(|error| ApiError::internal("recording the change", error))?;
+        ops.extend(writes.iter().map(|write| write.op.clone()));
+        let txn = Txn::new()
+            .when(when)
+            .then(if is_flat { ops } else { nested(ops) });
+        let done = self.store.txn(txn).await.map_err(store_error)?;
+        let revision = done.revision;
+        Ok(done.succeeded.then_some(Done { revision, id }))
+    }
+
+    pub(super) async fn change_builtin(
+        &self,
+        editor: &Editor,
+        zone: &ZoneRef,
+        names: &BTreeSet<DnsName>,
+        edit: EditFn<'_>,
+    ) -> Result<Option<Done>, ApiError> {
+        if names.len() > MAX_NAMES_PER_ZONE {
+            return Err(too_many(zone.name()));
+        }
+        let mut retry = Retry::new();
+        loop {
+            retry.attempt().await.map_err(|_| contended(zone.name()))?;
+            let reading = self.hold(zone, names, editor.may_edit_cluster(), false).await?;
+            let mut gate = Gate::new(self, editor);
+            for (name, held) in &reading.names {
+                gate.open(&[zone.id(), held.holder.to_string()], name, held.owner)?;
+            }
+            let plan = Plan::of_edit(editor, self.visible(zone, &reading)?, edit)?;
+            self.refuse_project_soa(zone, &plan)?;
+            let writes = self.writes(editor, zone, &reading, &plan)?;
+            if writes.is_empty() {
+                return Ok(None);
+            }
+            if writes.iter().map(|write| write.bytes).sum::<usize>() > MAX_TXN_BYTES {
+                return Err(invalid("the records of one change must not exceed 1 MiB")
+                    .hint("split the change, or use a primary zone (`hearth dns zone create`), which has no such limit"));
+            }
+            self.check_size(&writes).await?;
+            // Comparing single keys lets changes of other names proceed at the same time.
+            let is_flat = names.len() * 2 <= MAX_OPS;
+            let when = if is_flat {
+                let same =
+                    |(_, key, revision): &(_, String, i64)| Compare::mod_revision(key).equal(*revision);
+                reading.keys.iter().map(same).collect()
+            } else {
+                reading.unchanged_since(zone.name(), reading.revision)
+            };
+            if let Some(done) = self.commit(editor, when, &writes, is_flat).await? {
+                return Ok(Some(done));
+            }
+        }
+    }
+
+    /// A project's zone shows the SOA and NS that tools expect, but in DNS it has none.
+    fn refuse_project_soa(&self, zone: &ZoneRef, plan: &Plan) -> Result<(), ApiError> {
+        let apex = plan
+            .edits
+            .iter()
+            .find(|edit| zone.is_project() && edit.name == *zone.name());
+        let differs = |edit: &Edit, rtype| {
+            edit.before.set(rtype).map(RrSet::rdatas) != edit.after.set(rtype).map(RrSet::rdatas)
+        };
+        if apex.is_some_and(|edit| differs(edit, Rtype::SOA) || differs(edit, Rtype::NS)) {
+            return Err(invalid(format!(
+                "the SOA and NS records of `{}` are managed by the server: it is part of the zone `{}`",
+                zone.name(),
+                self.zones.domain
+            ))
+            .hint("for your own SOA and NS, create a zone with `hearth dns zone create`"));
+        }
+        Ok(())
+    }
+
+    /// Also returns the revision of the last write. Beyond [`MAX_TXN_BYTES`] it takes several transactions, which put names
+    /// before they delete names.
+    pub(super) async fn replace_builtin(
+        &self,
+        editor: &Editor,
+        zone: &ZoneRef,
+        wanted: &Names,
+        dry_run: bool,
+    ) -> Result<(Replaced, Option<i64>), ApiError> {
+        if wanted.len() > MAX_NAMES_PER_ZONE + 2 {
+            return Err(too_many(zone.name()));
+        }
+        let mut retry = Retry::with_limit(IMPORT_ATTEMPTS);
+        loop {
+            retry.attempt().await.map_err(|_| contended(zone.name()))?;
+            let listing = self
+                .store
+                .list(record::zone_prefix(zone.name()))
+                .await
+                .map_err(store_error)?;
+            let stored = listing
+                .kvs
+                .iter()
+                .filter_map(|kv| Some(record::parse_key(&kv.key).ok()?.1));
+            let names = stored
+                .filter(|name| name.is_within(zone.name()))
+                .chain(wanted.keys().cloned())
+                .collect();
+            let reading = self.hold(zone, &names, editor.may_edit_cluster(), true).await?;
+            let mut plan = Plan::default();
+            for (name, before) in self.visible(zone, &reading)? {
+                plan.replace(editor, &name, before, wanted.get(&name));
+            }
+            let mut writes = self.writes(editor, zone, &reading, &plan)?;
+            self.check_size(&writes).await?;
+            writes.sort_by_key(|write| write.growth < 0);
+            let batches = batches(&writes);
+            let mut written = None;
+            for (made, batch) in batches.iter().enumerate().filter(|_| !dry_run) {
+                let when = reading.unchanged_since(zone.name(), written.unwrap_or(listing.revision));
+                match self.commit(editor, when, batch, false).await {
+                    Ok(Some(done)) => written = Some(done.revision),
+                    Ok(None) if made == 0 => break,
+                    Err(error) if made == 0 => return Err(error),
+                    Ok(None) => {
+                        return Err(broken_off(zone.name(), made, batches.len(), ErrorKind::Conflict));
+                    }
+                    Err(error) => return Err(broken_off(zone.name(), made, batches.len(), error.kind)),
+                }
+            }
+            if dry_run || writes.is_empty() || written.is_some() {
+                let transactions = batches.len();
+                plan.edits = writes.into_iter().map(|write| write.edit).collect();
+                return Ok((plan.into_replaced(wanted, transactions), written));
+            }
+        }
+    }
+}
+
+/// Cuts writes into transactions that Chainfire takes.
+fn batches(writes: &[Write]) -> Vec<&[Write]> {
+    let (mut batches, mut start, mut bytes) = (Vec::new(), 0, 0);
+    for (at, write) in writes.iter().enumerate() {
+        if at > start && bytes + write.bytes > MAX_TXN_BYTES {
+            batches.push(&writes[start..at]);
+            (start, bytes) = (at, 0);
+        }
+        bytes += write.bytes;
+    }
+    batches.extend(Some(&writes[start..]).filter(|rest| !rest.is_empty()));
+    batches
+}
+
+fn too_many(zone: &DnsName) -> ApiError {
+    ApiError::new(
+        ErrorKind::ResourceExhausted,
+        format!("the zone `{zone}` has reached the limit of {MAX_NAMES_PER_ZONE} names"),
+    )
+    .hint("delete unused records, or use a primary zone (`hearth dns zone create`)")
+}
+
+fn broken_off(zone: &DnsName, made: usize, all: usize, kind: ErrorKind) -> ApiError {
+    ApiError::new(
+        kind,
+        format!(
+            "the import into `{zone}` stopped after {made} of {all} transactions; each name has either its old \
+             records or those in the file"
+        ),
+    )
+    .hint("import the same file again to complete it")
+}

@@ -1,0 +1,152 @@
+//! A zone's change history, and undoing a change.
+
+use std::collections::BTreeSet;
+
+use flashdns_client::types::{ChangedName, Undone, ZoneChange};
+use flashdns_core::{DnsName, RrSet, serial, text};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::PageToken;
+use iam_client::OpContext;
+
+use super::{
+    app::{App, invalid, store_error},
+    change::{CREATE, DELETE, Editor, LIST},
+    wire::{ChangePage, HistoryQuery},
+};
+use crate::{
+    model::{Edit, NameData, Names},
+    store::history::{self, Change},
+};
+
+/// Changes on a page of the history.
+const DEFAULT_CHANGES: u32 = 20;
+const MAX_CHANGES: u32 = 100;
+
+impl App {
+    /// The changes of a zone, newest first.
+    pub(super) async fn history(
+        &self,
+        ctx: &OpContext,
+        zone: &str,
+        query: HistoryQuery,
+    ) -> Result<ChangePage, ApiError> {
+        let zone = self.open_zone(ctx, LIST, zone)?;
+        let limit = query.limit.unwrap_or(DEFAULT_CHANGES);
+        if !(1..=MAX_CHANGES).contains(&limit) {
+            return Err(invalid(format!("`limit` must be 1 to {MAX_CHANGES}")));
+        }
+        let before = query
+            .page_token
+            .as_ref()
+            .map(PageToken::position)
+            .or(query.before.as_deref());
+        if let Some(before) = before {
+            check_id(before)?;
+        }
+        let limit = usize::try_from(limit).unwrap_or(usize::MAX);
+        let changes = history::list(&self.store, &zone.history_scope(), before, limit).await;
+        let (changes, last) = changes.map_err(store_error)?;
+        Ok(ChangePage {
+            next_page_token: last.and_then(|id| PageToken::after(&id).ok()),
+            changes: changes.into_iter().map(shown).collect(),
+        })
+    }
+
+    /// Takes a change back: every name becomes what it was before it, when nobody has changed it since.
+    pub(super) async fn undo(&self, ctx: &OpContext, zone: &str, id: &str) -> Result<Undone, ApiError> {
+        self.open_zone(ctx, CREATE, zone)?;
+        let zone = self.open_zone(ctx, DELETE, zone)?;
+        check_id(id)?;
+        let found = history::find(&self.store, &zone.history_scope(), id)
+            .await
+            .map_err(store_error)?;
+        let found = found.ok_or_else(|| {
+            ApiError::new(
+                ErrorKind::NotFound,
+                format!("the zone `{}` has no change `{id}` in its history", zone.name()),
+            )
+            .hint("list changes with `hearth dns history ZONE`; the last 1000 are retained")
+        })?;
+        let change = found.map_err(|error| ApiError::internal("reading the history", error))?;
+        let Some(edits) = change.edits else {
+            return Err(ApiError::new(
+                ErrorKind::FailedPrecondition,
+                format!("the change `{id}` cannot be undone: it was too large to record in full"),
+            ));
+        };
+        let names: BTreeSet<DnsName> = edits.iter().map(|edit| edit.name.clone()).collect();
+        let mut editor = Editor::new(ctx, "undone");
+        editor.author.undoes = Some(id.to_owned());
+        editor.manages_follows = true;
+        let done = self
+            .change_names(&editor, &zone, &names, &|names| back(names, &edits, id))
+            .await?;
+        let done = done.ok_or_else(|| invalid("that change had no effect, so there is nothing to undo"))?;
+        Ok(Undone { id: done.id })
+    }
+}
+
+/// Whether data is the same but for the serial, which every change raises.
+fn is_same(a: &NameData, b: &NameData) -> bool {
+    let comparable = |data: &NameData| {
+        let mut data = data.clone();
+        data.sets
+            .iter_mut()
+            .for_each(|set| *set = serial::with_serial(set, 0));
+        data.normalize();
+        data
+    };
+    comparable(a) == comparable(b)
+}
+
+fn back(names: &mut Names, edits: &[Edit], id: &str) -> Result<(), ApiError> {
+    for edit in edits {
+        let now = names.entry(edit.name.clone()).or_default();
+        if !is_same(now, &edit.after) {
+            return Err(ApiError::new(
+                ErrorKind::FailedPrecondition,
+                format!("`{}` was changed again after the change `{id}`", edit.name),
+            )
+            .hint("undo the later changes first, or edit the records directly; nothing was changed"));
+        }
+        now.clone_from(&edit.before);
+    }
+    Ok(())
+}
+
+fn check_id(id: &str) -> Result<(), ApiError> {
+    if id.len() == 20 && id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return Ok(());
+    }
+    Err(invalid(format!("invalid change ID `{id}`")).hint("list change IDs with `hearth dns history ZONE`"))
+}
+
+fn shown(change: Change) -> ZoneChange {
+    let records = |sets: &[RrSet]| -> Vec<String> {
+        let lines = sets.iter().flat_map(|set| {
+            set.rdatas().iter().map(move |rdata| {
+                let (rtype, data) = (text::show_type(set.rtype()), text::show_rdata(set.rtype(), rdata));
+                format!("{} {rtype} {data}", set.ttl_s())
+            })
+        });
+        lines.collect()
+    };
+    let names = change.edits.as_deref().unwrap_or(&[]).iter();
+    ZoneChange {
+        can_undo: change.edits.is_some(),
+        changed: names
+            .map(|edit| ChangedName {
+                name: edit.name.to_string(),
+                before: records(&edit.before.sets),
+                after: records(&edit.after.sets),
+            })
+            .collect(),
+        id: change.id,
+        when_s: change.when_ms / 1000,
+        actor: change.actor,
+        request: change.request,
+        what: change.what,
+        undoes: change.undoes,
+        names: change.names,
+    }
+}

@@ -1,0 +1,172 @@
+//! Keeps primary zones current: names that follow a VM, DNSSEC key rollovers, fresh signatures for secondaries, and the serial
+//! after a restore. Every server does this; each step is a guarded write that only one of them makes.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use flashdns_core::{DnsName, Host, Rtype, dnssec::PERIOD_S};
+use hearth_service::{
+    clock::now_ms,
+    error::ApiError,
+    tasks::{TaskError, Tasks, chain},
+};
+use plasmavmc_client::names;
+use tokio::{sync::watch, time::Instant};
+
+use super::{
+    app::{App, store_error},
+    change::Editor,
+    zone_ref::ZoneRef,
+};
+use crate::{
+    model::{Follow, NameData, Names},
+    store::{
+        dnssec::rollover::{self, Change},
+        primary::{Head, PrimaryZone, write},
+    },
+};
+
+/// Changes that come together are looked at together.
+const GATHER: Duration = Duration::from_millis(50);
+/// The longest time between two passes.
+const PERIOD: Duration = Duration::from_secs(60);
+const ORPHAN_PERIOD: Duration = Duration::from_secs(3600);
+
+/// Runs until the stop. `changes` moves whenever anything in Chainfire changes that FlashDNS watches.
+pub(crate) async fn run(app: App, mut changes: watch::Receiver<u32>, tasks: Tasks) -> Result<(), TaskError> {
+    let mut clock = app.clock.moves();
+    let mut next_sweep = Instant::now() + ORPHAN_PERIOD;
+    loop {
+        tokio::select! {
+            () = tasks.stopping() => return Ok(()),
+            () = app.maintain(&mut next_sweep) => {}
+        }
+        tokio::select! {
+            () = tasks.stopping() => return Ok(()),
+            changed = changes.changed() => if changed.is_err() { return Ok(()) },
+            _ = clock.changed() => {}
+            () = tokio::time::sleep(PERIOD) => {}
+        }
+        tokio::time::sleep(GATHER).await;
+    }
+}
+
+fn vm_key(zone: &PrimaryZone, follow: &Follow) -> String {
+    format!("{}{}/{}", names::PREFIX, zone.head.project_name, follow.vm)
+}
+
+/// Gives a name the addresses of the VM whose published entry is `value`. Those in a private network mean nothing outside the
+/// project, so only a private zone gets them.
+pub(super) fn set_addresses(data: &mut NameData, zone: &PrimaryZone, follow: &Follow, value: Option<&[u8]>) {
+    let vm = value.and_then(|value| names::parse(vm_key(zone, follow).as_bytes(), value).ok());
+    let host = vm
+        .filter(|vm| vm.network == 0 || zone.is_private())
+        .map(|vm| Host {
+            addresses: vm.addresses,
+            ttl_s: follow.ttl_s,
+            network: vm.network,
+        });
+    data.remove(Rtype::A);
+    data.remove(Rtype::AAAA);
+    data.sets.extend(host.iter().flat_map(Host::records));
+}
+
+impl App {
+    async fn maintain(&self, next_sweep: &mut Instant) {
+        let primaries = self.primaries.load_full();
+        for zone in primaries.iter() {
+            let done = [
+                self.follow_vms(zone).await,
+                self.renew(zone, primaries.cluster).await,
+            ];
+            for error in done.into_iter().filter_map(Result::err) {
+                tracing::warn!(
+                    zone = zone.reference(),
+                    error = error.message,
+                    "cannot maintain the zone; will retry"
+                );
+            }
+        }
+        if Instant::now() >= *next_sweep {
+            *next_sweep = Instant::now() + ORPHAN_PERIOD;
+            if let Err(error) = write::remove_orphans(&self.store, now_ms()).await {
+                tracing::debug!(error = %chain(&error), "cannot remove unused runs");
+            }
+        }
+    }
+
+    /// The entry that PlasmaVMC publishes while a VM runs.
+    pub(super) async fn read_vm(
+        &self,
+        zone: &PrimaryZone,
+        follow: &Follow,
+    ) -> Result<Option<bytes::Bytes>, ApiError> {
+        let found = self.store.get(vm_key(zone, follow)).await;
+        Ok(found.map_err(store_error)?.map(|kv| kv.value))
+    }
+
+    async fn follow_vms(&self, zone: &Arc<PrimaryZone>) -> Result<(), ApiError> {
+        let keys: Vec<String> = zone.followers().map(|(_, follow)| vm_key(zone, follow)).collect();
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let mut stale = Vec::new();
+        for ((name, follow), value) in zone.followers().zip(self.local_values(keys).await?) {
+            let mut wanted = NameData::default();
+            set_addresses(&mut wanted, zone, follow, value.as_deref());
+            if !wanted.has_addresses_of(&zone.get(name)) {
+                // This server may lag behind another one that has made the change already.
+                stale.push((name, follow, self.read_vm(zone, follow).await?));
+            }
+        }
+        if stale.is_empty() {
+            return Ok(());
+        }
+        let update = |names: &mut Names| {
+            for (name, follow, value) in &stale {
+                if let Some(data) = names
+                    .get_mut(*name)
+                    .filter(|data| data.follows.as_ref() == Some(*follow))
+                {
+                    set_addresses(data, zone, follow, value.as_deref());
+                }
+            }
+            Ok(())
+        };
+        let names: BTreeSet<DnsName> = stale.iter().map(|(name, ..)| (*name).clone()).collect();
+        let mut editor = Editor::system("VM addresses followed");
+        editor.manages_follows = true;
+        self.change_names(&editor, &ZoneRef::Primary(zone.clone()), &names, &update)
+            .await
+            .map(|_| ())
+    }
+
+    async fn renew(&self, zone: &PrimaryZone, cluster: u64) -> Result<(), ApiError> {
+        let now_s = self.clock.now_s();
+        // Secondaries get new signatures only with a new serial.
+        let needs_serial = |head: &Head| {
+            head.cluster != cluster || (head.dnssec.is_some() && head.changed_s + PERIOD_S <= now_s)
+        };
+        let is_rolling = zone
+            .head
+            .dnssec
+            .as_ref()
+            .is_some_and(|keys| keys.keys().next(now_s, &self.timing).is_some());
+        if !needs_serial(&zone.head) && !is_rolling {
+            return Ok(());
+        }
+        let renew = |head: &mut Head| {
+            let change = match (&mut head.dnssec, &self.sealer) {
+                (Some(keys), Some(sealer)) => {
+                    rollover::advance(&head.name, keys, sealer, now_s, &self.timing)
+                }
+                _ => Ok(None),
+            };
+            let change = change.map_err(|error| ApiError::internal("rolling the zone's keys", error))?;
+            if matches!(change, Some(Change::Delete)) {
+                head.dnssec = None;
+            }
+            Ok(change.is_some() || needs_serial(head))
+        };
+        self.change_head(zone, false, &renew).await.map(|_| ())
+    }
+}

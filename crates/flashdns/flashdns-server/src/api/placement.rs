@@ -1,0 +1,229 @@
+//! Which names a project may give a primary zone, and which options. No zone may shadow another tenant's names.
+
+use chainfire_client::{Compare, Op};
+use flashdns_client::zones::Visibility;
+use flashdns_core::{DnsName, Rtype};
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::{OpContext, ResourceRef};
+
+use super::app::{App, invalid, store_error};
+use crate::{
+    model::ZoneOptions,
+    store::primary::{Head, PrimaryZone, REGISTRY, write::Commit},
+};
+
+pub(super) const APPROVE: &str = "dns.zone.approve";
+const MAX_ZONES: usize = 10_000;
+const MAX_ZONES_PER_PROJECT: usize = 2_000;
+/// Entries of each list in a zone's options.
+const MAX_LIST: usize = 64;
+const MAX_METADATA_BYTES: usize = 32 << 10;
+
+fn taken(name: &DnsName) -> ApiError {
+    ApiError::new(
+        ErrorKind::AlreadyExists,
+        format!("the zone `{name}` already exists"),
+    )
+}
+
+/// Checks for a cluster administrator; `why` says what needs one.
+fn require_approval(ctx: &OpContext, why: impl FnOnce() -> String) -> Result<(), ApiError> {
+    match ctx.check(APPROVE, &ResourceRef::Root) {
+        Ok(_) => Ok(()),
+        Err(denied @ iam_client::Denied::Stale) => Err(denied.into()),
+        Err(_) => Err(ApiError::new(
+            ErrorKind::PermissionDenied,
+            format!("permission denied: {}", why()),
+        )
+        .hint(format!(
+            "this needs `{APPROVE}` at the root; ask a cluster administrator"
+        ))),
+    }
+}
+
+impl App {
+    /// Brings this server's list of zones up to date, and makes the commit fail if that list changes.
+    pub(super) async fn guard_names(&self, commit: &mut Commit) -> Result<(), ApiError> {
+        let found = self.store.get(REGISTRY).await.map_err(store_error)?;
+        let revision = found.map_or(0, |kv| kv.mod_revision);
+        if !self.served_zone(revision).await {
+            return Err(
+                ApiError::new(ErrorKind::Unavailable, "this server has not loaded all zones")
+                    .hint("try again"),
+            );
+        }
+        commit.when.push(Compare::mod_revision(REGISTRY).equal(revision));
+        commit.then.push(Op::put(REGISTRY, ""));
+        Ok(())
+    }
+
+    /// Checks that the zone `id` may have its name and visibility. A zone that `promotes` takes a secondary zone's place.
+    pub(super) fn check_placement(
+        &self,
+        ctx: &OpContext,
+        id: &str,
+        head: &Head,
+        promotes: bool,
+    ) -> Result<(), ApiError> {
+        let name = &head.name;
+        if *name == DnsName::root() || name.labels().any(|label| label == b"*") {
+            return Err(invalid(format!("`{name}` cannot be the name of a zone")));
+        }
+        if self.zones.all().contains(name) {
+            return Err(taken(name));
+        }
+        let primaries = self.primaries.load();
+        let others = || primaries.iter().filter(|zone| zone.id != id);
+        let own = || others().filter(|zone| zone.head.project == head.project);
+        if others().count() >= MAX_ZONES || own().count() >= MAX_ZONES_PER_PROJECT {
+            return Err(ApiError::new(
+                ErrorKind::ResourceExhausted,
+                format!(
+                    "the limit of {MAX_ZONES_PER_PROJECT} zones per project or {MAX_ZONES} per cluster is reached"
+                ),
+            ));
+        }
+        if head.options.visibility == Visibility::Private {
+            let exists = own().any(|zone| zone.is_private() && zone.head.name == *name);
+            return if exists { Err(taken(name)) } else { Ok(()) };
+        }
+        let public = || others().filter(|zone| !zone.is_private());
+        let copies = self.copies.load();
+        if public().any(|zone| zone.head.name == *name) || (!promotes && copies.contains_key(name)) {
+            return Err(taken(name)
+                .hint("public zone names are unique in the cluster; a private zone can have any name"));
+        }
+        self.check_cluster_overlap(ctx, head)?;
+        if name.labels().count() == 1 {
+            require_approval(ctx, || format!("`{name}` is a top-level domain"))?;
+        }
+        let closest_above = public()
+            .filter(|zone| name.is_within(&zone.head.name))
+            .max_by_key(|zone| zone.head.name.wire().len());
+        let below = public().filter(|zone| zone.head.name.is_within(name));
+        for other in closest_above
+            .into_iter()
+            .chain(below)
+            .filter(|zone| zone.head.project != head.project)
+        {
+            self.check_neighbour(ctx, name, other)?;
+        }
+        Ok(())
+    }
+
+    fn check_cluster_overlap(&self, ctx: &OpContext, head: &Head) -> Result<(), ApiError> {
+        let name = &head.name;
+        let project_zone = self.zones.project_zone_of(name);
+        match project_zone
+            .as_ref()
+            .and_then(|zone| Some((zone, self.project_at(zone)?)))
+        {
+            Some((zone, _)) if zone == name => return Err(taken(name)),
+            Some((zone, project)) if project != head.project => {
+                return Err(invalid(format!(
+                    "`{name}` lies in the zone `{zone}` of another project"
+                )));
+            }
+            _ => {}
+        }
+        let copies = self.copies.load();
+        let is_nested = |other: &&DnsName| *other != name && (other.is_within(name) || name.is_within(other));
+        match self.zones.overlap(name).or_else(|| copies.keys().find(is_nested)) {
+            Some(other) => {
+                require_approval(ctx, || format!("`{name}` overlaps the cluster's zone `{other}`"))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// A zone above or below another project's zone needs that project's consent, and must not hide any of its names.
+    fn check_neighbour(&self, ctx: &OpContext, name: &DnsName, other: &PrimaryZone) -> Result<(), ApiError> {
+        let apex = &other.head.name;
+        if ctx
+            .check("dns.zone.create", &self.resource(Some(other.head.project)))
+            .is_err()
+        {
+            return Err(ApiError::new(
+                ErrorKind::PermissionDenied,
+                format!("permission denied: `{name}` overlaps the zone `{apex}` of another project"),
+            )
+            .hint("an administrator of both projects can create it; a private zone can have any name"));
+        }
+        let is_delegated = || other.get(name).set(Rtype::NS).is_some();
+        if name.is_within(apex) && !is_delegated() && !other.tree().names_within(name).is_empty() {
+            return Err(ApiError::new(
+                ErrorKind::FailedPrecondition,
+                format!("the zone `{apex}` of another project has records at or below `{name}`"),
+            )
+            .hint(format!("delegate `{name}` there with an NS record first")));
+        }
+        Ok(())
+    }
+
+    /// Checks the options that differ from `old`, and records who owns the keys that they name.
+    pub(super) fn check_options(
+        &self,
+        ctx: &OpContext,
+        old: &ZoneOptions,
+        head: &mut Head,
+    ) -> Result<(), ApiError> {
+        let new = &head.options;
+        if new
+            .allow_transfer
+            .len()
+            .max(new.transfer_keys.len())
+            .max(new.notify.len())
+            > MAX_LIST
+        {
+            return Err(invalid(format!(
+                "a list in a zone's options has at most {MAX_LIST} entries"
+            )));
+        }
+        if serde_json::to_vec(&new.metadata).is_ok_and(|json| json.len() > MAX_METADATA_BYTES) {
+            return Err(invalid("the metadata of a zone must not exceed 32 KiB"));
+        }
+        if new.visibility == Visibility::Private && !new.allow_transfer.is_empty() {
+            return Err(invalid("a private zone can be transferred only with a key")
+                .hint("zones of several projects can have its name, and the key tells them apart"));
+        }
+        if new.visibility == Visibility::Shared && old.visibility != Visibility::Shared {
+            require_approval(ctx, || {
+                "a shared zone changes what other projects' guests resolve".to_owned()
+            })?;
+        }
+        if new.approved && !old.approved {
+            require_approval(ctx, || {
+                "an approved zone changes what the cluster's nodes resolve".to_owned()
+            })?;
+        }
+        for target in new.notify.iter().filter(|target| !old.notify.contains(target)) {
+            let address = target.ip().to_canonical();
+            if address.is_unspecified() || address.is_multicast() || target.port() == 0 {
+                return Err(invalid(format!("`{target}` is not the address of a server")));
+            }
+            let is_link_local = matches!(address, std::net::IpAddr::V4(v4) if v4.is_link_local());
+            if address.is_loopback() || is_link_local {
+                require_approval(ctx, || format!("`{target}` is local to the cluster's nodes"))?;
+            }
+        }
+        let keys =
+            |options: &ZoneOptions| [&options.transfer_keys[..], options.notify_key.as_slice()].concat();
+        let (ring, old_keys, mut owners) = (self.keys.load(), keys(old), Vec::new());
+        for name in keys(new) {
+            let kept = ring
+                .get(&name)
+                .filter(|key| old_keys.contains(&name) && head.key_owners.contains(&key.owner));
+            match kept.cloned().map_or_else(|| self.own_key(ctx, &name), Ok) {
+                Ok(key) => owners.push(key.owner),
+                // A key that was deleted must not block other changes.
+                Err(_) if old_keys.contains(&name) => {}
+                Err(error) => {
+                    return Err(invalid(error.message).hint("create it with `hearth dns key create`"));
+                }
+            }
+        }
+        owners.dedup();
+        head.key_owners = owners;
+        Ok(())
+    }
+}

@@ -1,0 +1,250 @@
+//! Writes to primary zones. A change is computed from this server's copy once that is current, and commits only if the zone's
+//! head has not moved since.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::{Arc, Mutex, PoisonError, Weak},
+};
+
+use chainfire_client::Retry;
+use flashdns_core::DnsName;
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::Denied;
+
+use super::{
+    app::{App, contended, store_error},
+    change::{Done, EditFn, Editor, Gate, Plan, Replaced},
+    zone_ref::ZoneRef,
+};
+use crate::{
+    model::Names,
+    store::{
+        history,
+        primary::{self, Head, PrimaryError, PrimaryZone, run, write::Commit},
+    },
+};
+
+/// Names of one primary zone.
+pub(crate) const MAX_NAMES_PER_PRIMARY: usize = 2_000_000;
+/// Stored bytes of one primary zone, so that it cannot fill Chainfire.
+const MAX_ZONE_BYTES: usize = 256 << 20;
+/// Attempts of an import. Each compares the whole zone.
+const IMPORT_ATTEMPTS: u32 = 8;
+
+/// One lock per zone that is being changed. Changes on this server queue instead of failing each other's commits.
+#[derive(Debug, Default)]
+pub(crate) struct ZoneLocks(Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>);
+
+impl ZoneLocks {
+    fn get(&self, id: &str) -> Arc<tokio::sync::Mutex<()>> {
+        let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        locks.retain(|_, lock| lock.strong_count() > 0);
+        let lock = locks.get(id).and_then(Weak::upgrade).unwrap_or_default();
+        locks.insert(id.to_owned(), Arc::downgrade(&lock));
+        lock
+    }
+}
+
+/// Changes a zone's head. It returns whether what is served changes, so that the serial must rise.
+pub(super) type HeadFn<'a> = &'a (dyn Fn(&mut Head) -> Result<bool, ApiError> + Sync);
+
+pub(super) fn primary_error(error: PrimaryError) -> ApiError {
+    match error {
+        PrimaryError::Store(error) => store_error(error),
+        other => ApiError::internal("storing the zone", other),
+    }
+}
+
+/// A commit that changes nothing yet.
+pub(super) fn commit_on(id: &str, base: i64, head: Head) -> Commit {
+    Commit {
+        id: id.to_owned(),
+        base,
+        head,
+        rows: run::Rows::new(),
+        when: Vec::new(),
+        then: Vec::new(),
+    }
+}
+
+/// Adds edits and their history entry to a commit; returns the entry's ID. `names` is the zone's size before.
+pub(super) fn add_edits(
+    commit: &mut Commit,
+    editor: &Editor,
+    plan: &Plan,
+    names: usize,
+) -> Result<String, ApiError> {
+    let added = plan.edits.iter().filter(|edit| edit.before.is_empty()).count();
+    let removed = plan.edits.iter().filter(|edit| edit.after.is_empty()).count();
+    let after = plan.edits.iter().map(|edit| (&edit.name, &edit.after));
+    commit.rows = run::encode(&commit.head.name, after).map_err(primary_error)?;
+    let (before, after) = plan.edits.iter().fold((0, 0), |(before, after), edit| {
+        (before + edit.before.size(), after + edit.after.size())
+    });
+    let stored: usize = commit.head.runs.iter().map(|run| run.bytes).sum();
+    if names + added > MAX_NAMES_PER_PRIMARY + removed
+        || (after > before && stored + after > MAX_ZONE_BYTES + before)
+    {
+        return Err(ApiError::new(
+            ErrorKind::ResourceExhausted,
+            format!(
+                "the zone `{}` would exceed the limit of {MAX_NAMES_PER_PRIMARY} names or 256 MiB",
+                commit.head.name
+            ),
+        )
+        .hint("delete unused records, or delegate a part to another zone"));
+    }
+    let noted = history::note([(commit.id.as_str(), plan.edits.as_slice())], &editor.author);
+    let (notes, id) = noted.map_err(|error| ApiError::internal("recording the change", error))?;
+    commit.then.extend(notes);
+    Ok(id)
+}
+
+impl App {
+    /// The zone with every change that Chainfire has acknowledged.
+    pub(super) async fn latest(&self, zone: &PrimaryZone) -> Result<Arc<PrimaryZone>, ApiError> {
+        let head = self.store.get(primary::head_key(&zone.id)).await;
+        let revision = head.map_err(store_error)?.ok_or(Denied::Invisible)?.mod_revision;
+        self.at_revision(&zone.id, revision).await
+    }
+
+    /// The zone at a revision of its head, or a later one.
+    pub(super) async fn at_revision(&self, id: &str, revision: i64) -> Result<Arc<PrimaryZone>, ApiError> {
+        let local = || {
+            self.primaries
+                .load()
+                .by_id
+                .get(id)
+                .filter(|zone| zone.revision >= revision)
+                .cloned()
+        };
+        if local().is_none() {
+            self.served_zone(revision).await;
+        }
+        local().ok_or_else(|| {
+            ApiError::new(
+                ErrorKind::Unavailable,
+                "this server has not loaded the zone's latest change",
+            )
+            .hint("try again; the server's log says if the zone cannot be read")
+        })
+    }
+
+    pub(super) fn advance(&self, head: &mut Head, serial: Option<u32>) {
+        head.advance(serial, self.primaries.load().cluster, self.clock.now_s());
+    }
+
+    /// Checks a plan and prepares its commit.
+    fn prepare(
+        &self,
+        editor: &Editor,
+        zone: &Arc<PrimaryZone>,
+        plan: &Plan,
+    ) -> Result<(Commit, String), ApiError> {
+        let (mut gate, reference) = (Gate::new(self, editor), [zone.reference()]);
+        let opened = ZoneRef::Primary(zone.clone());
+        for edit in &plan.edits {
+            gate.check(&opened, &reference, edit, Some(zone.head.project))?;
+        }
+        let mut commit = commit_on(&zone.id, zone.revision, zone.head.clone());
+        self.advance(&mut commit.head, plan.serial);
+        let id = add_edits(&mut commit, editor, plan, zone.name_count())?;
+        Ok((commit, id))
+    }
+
+    pub(super) async fn change_primary(
+        &self,
+        editor: &Editor,
+        zone: &PrimaryZone,
+        names: &BTreeSet<DnsName>,
+        edit: EditFn<'_>,
+    ) -> Result<Option<Done>, ApiError> {
+        let (mut gate, reference) = (Gate::new(self, editor), [zone.reference()]);
+        for name in names {
+            gate.open(&reference, name, Some(zone.head.project))?;
+        }
+        let _turn = self.zone_locks.get(&zone.id).lock_owned().await;
+        let mut retry = Retry::new();
+        loop {
+            retry.attempt().await.map_err(|_| contended(&zone.head.name))?;
+            let zone = self.latest(zone).await?;
+            let held = names.iter().map(|name| (name.clone(), zone.get(name)));
+            let plan = Plan::of_edit(editor, held.collect(), edit)?;
+            if plan.edits.is_empty() {
+                return Ok(None);
+            }
+            let (commit, id) = self.prepare(editor, &zone, &plan)?;
+            if let Some(revision) = commit.run(&self.store).await.map_err(primary_error)? {
+                return Ok(Some(Done { revision, id }));
+            }
+        }
+    }
+
+    /// Also returns the revision of the change, if there was one.
+    pub(super) async fn replace_primary(
+        &self,
+        editor: &Editor,
+        zone: &PrimaryZone,
+        wanted: Arc<Names>,
+        dry_run: bool,
+    ) -> Result<(Replaced, Option<i64>), ApiError> {
+        let _turn = self.zone_locks.get(&zone.id).lock_owned().await;
+        let mut retry = Retry::with_limit(IMPORT_ATTEMPTS);
+        loop {
+            retry.attempt().await.map_err(|_| contended(&zone.head.name))?;
+            let (app, zone, editor, names) = (
+                self.clone(),
+                self.latest(zone).await?,
+                editor.clone(),
+                wanted.clone(),
+            );
+            let compare = move || {
+                let mut plan = Plan::default();
+                for (name, data) in names.iter() {
+                    plan.replace(&editor, name, zone.get(name), Some(data));
+                }
+                for name in zone.names().iter().filter(|name| !names.contains_key(*name)) {
+                    plan.replace(&editor, name, zone.get(name), None);
+                }
+                let (commit, _) = app.prepare(&editor, &zone, &plan)?;
+                let transactions = usize::from(!plan.edits.is_empty());
+                Ok::<_, ApiError>((commit, plan.into_replaced(&names, transactions)))
+            };
+            let (commit, replaced) = self.off_thread(compare).await??;
+            if dry_run || replaced.edits.is_empty() {
+                return Ok((replaced, None));
+            }
+            if let Some(revision) = commit.run(&self.store).await.map_err(primary_error)? {
+                return Ok((replaced, Some(revision)));
+            }
+        }
+    }
+
+    /// Changes a zone's head, and returns the zone as it is served then. With `guards_names`, no other zone is created or
+    /// changes its visibility between `edit` and the commit.
+    pub(super) async fn change_head(
+        &self,
+        zone: &PrimaryZone,
+        guards_names: bool,
+        edit: HeadFn<'_>,
+    ) -> Result<Arc<PrimaryZone>, ApiError> {
+        let _turn = self.zone_locks.get(&zone.id).lock_owned().await;
+        let mut retry = Retry::new();
+        loop {
+            retry.attempt().await.map_err(|_| contended(&zone.head.name))?;
+            let zone = self.latest(zone).await?;
+            let mut commit = commit_on(&zone.id, zone.revision, zone.head.clone());
+            if guards_names {
+                self.guard_names(&mut commit).await?;
+            }
+            if edit(&mut commit.head)? {
+                self.advance(&mut commit.head, None);
+            } else if serde_json::to_value(&commit.head).ok() == serde_json::to_value(&zone.head).ok() {
+                return Ok(zone);
+            }
+            if let Some(revision) = commit.run(&self.store).await.map_err(primary_error)? {
+                return self.at_revision(&zone.id, revision).await;
+            }
+        }
+    }
+}

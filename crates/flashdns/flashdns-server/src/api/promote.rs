@@ -1,0 +1,187 @@
+//! Turns a secondary zone into a primary zone, in one transaction and without a gap in its answers.
+
+use flashdns_client::{
+    dnssec::ImportedKey,
+    zones::{PromoteZone, Visibility, ZoneDetails},
+};
+use flashdns_core::{
+    DnsName, RrSet, Rtype,
+    dnssec::{Denial, keys, nsec3},
+    serial,
+};
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::{OpContext, ResourceRef};
+
+use super::{
+    app::{App, invalid, store_error},
+    dnssec::{check_denial, import_error, read_key},
+    placement::APPROVE,
+    zone_ref::parse_zone,
+    zones::{NewPrimary, Promotion, apply_update},
+};
+use crate::{
+    model::{NameData, Names, ZoneOptions},
+    store::{
+        dnssec::{StoredZone, import::ForeignKey},
+        secondary,
+    },
+};
+
+/// A digest of the whole zone (RFC 8976), which the next change would invalidate.
+const ZONEMD: Rtype = Rtype(63);
+/// Where BIND notes the progress of signing.
+const BIND_SIGNING_STATE: Rtype = Rtype(65_534);
+
+fn refused(message: String) -> ApiError {
+    ApiError::new(ErrorKind::FailedPrecondition, message)
+}
+
+/// Whether the old primary generated a record set.
+fn is_generated(rtype: Rtype, is_apex: bool) -> bool {
+    matches!(
+        rtype,
+        Rtype::RRSIG | Rtype::NSEC | Rtype::NSEC3 | Rtype::NSEC3PARAM
+    ) || (is_apex
+        && matches!(
+            rtype,
+            Rtype::DNSKEY | Rtype::CDS | Rtype::CDNSKEY | ZONEMD | BIND_SIGNING_STATE
+        ))
+}
+
+fn rdatas(apex: &NameData, rtype: Rtype) -> &[Box<[u8]>] {
+    apex.set(rtype).map_or(&[], RrSet::rdatas)
+}
+
+/// Whether the key with a tag has signed the apex's records of a type.
+fn has_signed(apex: &NameData, tag: u16, rtype: Rtype) -> bool {
+    let is_it = |rrsig: &[u8]| {
+        rrsig.starts_with(&rtype.0.to_be_bytes()) && rrsig.get(16..18) == Some(&tag.to_be_bytes())
+    };
+    rdatas(apex, Rtype::RRSIG).iter().any(|rrsig| is_it(rrsig))
+}
+
+impl App {
+    pub(crate) async fn promote_zone(
+        &self,
+        ctx: &OpContext,
+        text: &str,
+        promote: PromoteZone,
+    ) -> Result<ZoneDetails, ApiError> {
+        ctx.check(APPROVE, &ResourceRef::Root)?;
+        let name = parse_zone(text)?;
+        let since = self.promotable(&name).await?;
+        let snapshot = self.published.load_full();
+        let current = snapshot.copy_serial(&name).ok_or_else(|| {
+            refused(format!("`{name}` has not been transferred yet")).hint("`hearth dns zone show` says why")
+        })?;
+        let update = promote.options.unwrap_or_default();
+        let wanted = update.serial.unwrap_or(current.wrapping_add(1));
+        if !serial::is_newer(wanted, current) {
+            return Err(invalid(format!(
+                "the serial {wanted} is not newer than the zone's serial {current}"
+            )));
+        }
+        let mut options = ZoneOptions {
+            visibility: Visibility::Shared,
+            ..ZoneOptions::default()
+        };
+        apply_update(&update, &mut options)?;
+        let dnssec = match (
+            snapshot.is_signed(&name) && !promote.unsigned,
+            promote.keys.is_empty(),
+        ) {
+            (true, _) => Some(self.adopt_keys(&name, &snapshot.sets(&name).into(), &promote.keys)?),
+            (false, true) => None,
+            (false, false) => {
+                return Err(invalid(format!(
+                    "keys were given, but `{name}` would not be signed"
+                )));
+            }
+        };
+        let apex = name.clone();
+        let read = move || -> Names {
+            let data = |name: DnsName| {
+                let sets = snapshot
+                    .sets(&name)
+                    .into_iter()
+                    .filter(|set| !is_generated(set.rtype(), name == apex));
+                let sets: Vec<RrSet> = sets.map(|set| serial::with_serial(&set, wanted)).collect();
+                (name, sets.into())
+            };
+            snapshot.names_within(&apex).into_iter().map(data).collect()
+        };
+        let new = NewPrimary {
+            names: self.off_thread(read).await?,
+            project: promote.project,
+            name,
+            options,
+        };
+        Ok(self.details(&self.create(ctx, new, Some(Promotion { since, dnssec })).await?))
+    }
+
+    /// The revision of a secondary zone's configuration.
+    async fn promotable(&self, name: &DnsName) -> Result<i64, ApiError> {
+        let stored = self.store.get(secondary::key(name)).await.map_err(store_error)?;
+        match (stored, self.copies.load().get(name)) {
+            (Some(_), Some(copy)) if copy.definition.is_catalog => {
+                Err(refused(format!("`{name}` is a catalog zone")))
+            }
+            (Some(_), Some(copy)) => Ok(copy.definition.since),
+            (None, Some(_)) => Err(refused(format!("`{name}` is a member of a catalog zone"))
+                .hint("create it as a secondary zone of its own first")),
+            (_, None) => Err(ApiError::new(
+                ErrorKind::NotFound,
+                format!("secondary zone `{name}` not found"),
+            )
+            .hint("list zones with `hearth dns zones`")),
+        }
+    }
+
+    /// A key set that publishes the same DNSKEY records as the old primary, and proves nonexistence in the same way.
+    fn adopt_keys(
+        &self,
+        zone: &DnsName,
+        apex: &NameData,
+        given: &[ImportedKey],
+    ) -> Result<StoredZone, ApiError> {
+        let now_s = self.clock.now_s();
+        let mut files = Vec::new();
+        for key in given {
+            // The zone's DNSKEY records give the role.
+            let mut key = key.clone();
+            key.role = key.role.or(key
+                .dnskey
+                .is_none()
+                .then_some(flashdns_client::types::KeyRole::Zsk));
+            files.push(read_key(zone, &key, now_s)?);
+        }
+        let mut foreign = Vec::new();
+        for dnskey in rdatas(apex, Rtype::DNSKEY) {
+            let tag = keys::tag(dnskey);
+            let file = files
+                .iter()
+                .position(|file| file.pair.is_some() && file.dnskey.get(3..) == dnskey.get(3..));
+            let pair = file.and_then(|at| files.swap_remove(at).pair);
+            if pair.is_none() && keys::is_entry(dnskey) && has_signed(apex, tag, Rtype::DNSKEY) {
+                return Err(refused(format!("`{zone}` is signed, and the private key of its KSK {tag} is missing"))
+                    .hint("pass the old primary's key files with `--key-file`; `--unsigned` is safe only once the parent zone has no DS"));
+            }
+            foreign.push(ForeignKey {
+                dnskey: dnskey.clone(),
+                pair,
+                is_inactive: !has_signed(apex, tag, Rtype::SOA),
+            });
+        }
+        let mut stored = StoredZone::empty(now_s);
+        stored
+            .import(zone, &foreign, self.sealer()?, now_s)
+            .map_err(import_error)?;
+        let params = rdatas(apex, Rtype::NSEC3PARAM)
+            .iter()
+            .find_map(|rdata| nsec3::Params::read(rdata));
+        let denial = params.map_or(Denial::Nsec, Denial::Nsec3);
+        check_denial(zone, &denial)?;
+        stored.set_denial(&denial);
+        Ok(stored)
+    }
+}

@@ -1,0 +1,395 @@
+//! The REST API's operations on records.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use flashdns_client::records::{
+    ChangeResult, DEFAULT_TTL_S, Record, RecordAction, RecordChange, RecordSet, Source,
+};
+use flashdns_core::{DnsName, RrSet, Rtype, rr::same_record, serial, text};
+use hearth_api::Pagination;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::PageToken;
+use iam_client::OpContext;
+
+use super::{
+    app::{App, invalid},
+    change::{CREATE, DELETE, Editor, LIST},
+    maintenance::set_addresses,
+    wire::{NewRecord, RecordFilter, RecordList},
+    zone_ref::ZoneRef,
+};
+use crate::{
+    model::{Follow, NameData, Names},
+    store::state::Listed,
+};
+
+/// Names on a page of records.
+const DEFAULT_PAGE: u32 = 500;
+/// Changes in one request.
+const MAX_CHANGES: usize = 100_000;
+
+/// A [`RecordChange`] that was checked.
+struct SetChange {
+    name: DnsName,
+    rtype: Rtype,
+    ttl_s: Option<u32>,
+    action: Action,
+}
+
+enum Action {
+    Add(Vec<Box<[u8]>>),
+    /// Fails if the record exists.
+    Create(Box<[u8]>),
+    Set(Vec<Box<[u8]>>),
+    /// With the VM's published entry.
+    Follow(Follow, Option<Bytes>),
+    /// None: the whole set.
+    Delete(Vec<Box<[u8]>>),
+}
+
+fn parse_type(rtype: &str) -> Result<Rtype, ApiError> {
+    text::parse_type(rtype).map_err(|error| invalid(error.to_string()))
+}
+
+fn parse_rdata(rtype: Rtype, data: &str) -> Result<Box<[u8]>, ApiError> {
+    text::parse_rdata(rtype, data).map_err(|error| invalid(error.to_string()))
+}
+
+fn is_address(rtype: Rtype) -> bool {
+    matches!(rtype, Rtype::A | Rtype::AAAA)
+}
+
+fn record(name: &DnsName, rtype: Rtype, ttl_s: u32, data: String) -> Record {
+    let mut record = Record::default();
+    (record.name, record.rtype) = (name.to_string(), text::show_type(rtype));
+    (record.ttl_s, record.data) = (ttl_s, data);
+    record
+}
+
+/// The records of a name, or those of one type.
+fn records(listed: &Listed, only: Option<Rtype>) -> Vec<Record> {
+    let Listed { name, data, is_vm } = listed;
+    let mut records = Vec::new();
+    let mut add = |rtype, ttl_s, text| {
+        if only.is_none_or(|only| only == rtype) {
+            let mut record = record(name, rtype, ttl_s, text);
+            record.source = if *is_vm { Source::Vm } else { Source::Stored };
+            record.vm = data
+                .follows
+                .as_ref()
+                .filter(|_| is_address(rtype))
+                .map(|follow| follow.vm.clone());
+            records.push(record);
+        }
+    };
+    if let Some(follow) = data
+        .follows
+        .as_ref()
+        .filter(|_| data.has_addresses_of(&NameData::default()))
+    {
+        add(Rtype::A, follow.ttl_s, String::new());
+    }
+    for set in &data.sets {
+        for rdata in set.rdatas() {
+            add(set.rtype(), set.ttl_s(), text::show_rdata(set.rtype(), rdata));
+        }
+    }
+    records
+}
+
+impl SetChange {
+    fn apply(&self, zone: &ZoneRef, data: &mut NameData) -> Result<(), ApiError> {
+        let Self { name, rtype, .. } = self;
+        let (rtype, shown) = (*rtype, text::show_type(*rtype));
+        let old = data.set(rtype).cloned();
+        let ttl_s = self
+            .ttl_s
+            .or(old.as_ref().map(RrSet::ttl_s))
+            .unwrap_or(DEFAULT_TTL_S);
+        let mut rdatas = old.map_or_else(Vec::new, |set| set.rdatas().to_vec());
+        let was_following = is_address(rtype) && data.follows.take().is_some();
+        let position = |rdatas: &[Box<[u8]>], rdata: &[u8]| {
+            rdatas.iter().position(|known| same_record(rtype, known, rdata))
+        };
+        let missing = || {
+            ApiError::new(
+                ErrorKind::NotFound,
+                format!("`{name}` has no such stored {shown} record"),
+            )
+            .hint("a VM's records are removed when the VM stops")
+        };
+        if was_following {
+            // Both types came from the VM, and would go stale.
+            data.sets.retain(|set| !is_address(set.rtype()));
+        }
+        match &self.action {
+            Action::Create(rdata) if position(&rdatas, rdata).is_some() => {
+                return Err(ApiError::new(
+                    ErrorKind::AlreadyExists,
+                    format!("`{name}` already has this {shown} record"),
+                ));
+            }
+            Action::Create(rdata) => rdatas.push(rdata.clone()),
+            Action::Add(new) => rdatas.extend_from_slice(new),
+            Action::Set(new) => rdatas.clone_from(new),
+            Action::Follow(follow, vm) => {
+                data.follows = Some(follow.clone());
+                zone.primary()
+                    .into_iter()
+                    .for_each(|zone| set_addresses(data, zone, follow, vm.as_deref()));
+                return Ok(());
+            }
+            Action::Delete(_) if rtype == Rtype::SOA => {
+                return Err(invalid("a zone's SOA cannot be deleted"));
+            }
+            Action::Delete(_) if rdatas.is_empty() && !was_following => return Err(missing()),
+            Action::Delete(old) if old.is_empty() => rdatas.clear(),
+            Action::Delete(old) => {
+                for rdata in old {
+                    rdatas.swap_remove(position(&rdatas, rdata).ok_or_else(missing)?);
+                }
+            }
+        }
+        let has_others = data.sets.iter().any(|set| set.rtype() != rtype);
+        data.remove(rtype);
+        if rtype == Rtype::CNAME
+            && (rdatas.len() > 1 || (has_others && matches!(self.action, Action::Create(_))))
+        {
+            return Err(ApiError::new(
+                ErrorKind::FailedPrecondition,
+                format!("a CNAME cannot coexist with other records at `{name}`"),
+            )
+            .hint("delete the existing records first (RFC 1034, 3.6.2)"));
+        }
+        if !rdatas.is_empty() {
+            let set = RrSet::new(rtype, ttl_s, rdatas);
+            data.put(set.map_err(|error| {
+                invalid(format!(
+                    "this {shown} record cannot be added to `{name}`: {error}"
+                ))
+            })?);
+        }
+        Ok(())
+    }
+}
+
+impl App {
+    pub(super) async fn list_records(
+        &self,
+        ctx: &OpContext,
+        zone: &str,
+        page: Pagination,
+        filter: RecordFilter,
+    ) -> Result<RecordList, ApiError> {
+        let zone = self.open_zone(ctx, LIST, zone)?;
+        let rtype = filter.rtype.as_deref().map(parse_type).transpose()?;
+        let name = filter.name.map(|name| self.name_in(&zone, &name)).transpose()?;
+        let limit = usize::try_from(page.limit.unwrap_or(DEFAULT_PAGE)).unwrap_or(usize::MAX);
+        let (names, more) = self
+            .page_of_names(&zone, name, page.after().map(str::to_owned), limit)
+            .await?;
+        let last = names.last().filter(|_| more);
+        let next_page = last
+            .map(|last| PageToken::after(&last.name.to_string()))
+            .transpose();
+        Ok(RecordList {
+            records: names.iter().flat_map(|listed| records(listed, rtype)).collect(),
+            next_page: next_page.map_err(|error| ApiError::internal("paging", error))?,
+        })
+    }
+
+    /// One name, or the names behind `after`; and whether more follow.
+    async fn page_of_names(
+        &self,
+        zone: &ZoneRef,
+        only: Option<DnsName>,
+        after: Option<String>,
+        limit: usize,
+    ) -> Result<(Vec<Listed>, bool), ApiError> {
+        let ZoneRef::Primary(primary) = zone.clone() else {
+            let limit = if only.is_some() { usize::MAX } else { limit };
+            let mut page = self.names(zone.name(), after, limit).await?;
+            page.names
+                .retain(|listed| only.as_ref().is_none_or(|only| listed.name == *only));
+            for set in page.names.iter_mut().flat_map(|listed| &mut listed.data.sets) {
+                *set = serial::with_serial(set, self.builtin_serial(zone));
+            }
+            return Ok((page.names, page.more));
+        };
+        self.off_thread(move || {
+            let listed = |name: DnsName| Listed {
+                data: primary.get(&name),
+                name,
+                is_vm: false,
+            };
+            if let Some(name) = only {
+                return (vec![listed(name)], false);
+            }
+            let all = primary.sorted_names();
+            let rest =
+                &all[all.partition_point(|name| after.as_deref().is_some_and(|after| **name <= *after))..];
+            let names = rest.iter().take(limit).filter_map(|name| name.parse().ok());
+            (names.map(listed).collect(), rest.len() > limit)
+        })
+        .await
+    }
+
+    /// Reads from Chainfire, because the result is the basis of `If-Match`.
+    pub(super) async fn get_record_set(
+        &self,
+        ctx: &OpContext,
+        zone: &str,
+        name: &str,
+        rtype: &str,
+    ) -> Result<RecordSet, ApiError> {
+        let zone = self.open_zone(ctx, LIST, zone)?;
+        let (name, rtype) = (self.name_in(&zone, name)?, parse_type(rtype)?);
+        let mut names = self.read_names(&zone, &BTreeSet::from([name.clone()])).await?;
+        let listed = Listed {
+            data: names.remove(&name).unwrap_or_default(),
+            name,
+            is_vm: false,
+        };
+        let mut set = RecordSet::default();
+        set.records = records(&listed, Some(rtype));
+        if set.records.is_empty() {
+            let message = format!(
+                "`{}` has no stored {} records",
+                listed.name,
+                text::show_type(rtype)
+            );
+            return Err(ApiError::new(ErrorKind::NotFound, message));
+        }
+        Ok(set)
+    }
+
+    pub(super) async fn create_record(
+        &self,
+        ctx: &OpContext,
+        zone: &str,
+        new: NewRecord,
+    ) -> Result<Record, ApiError> {
+        let zone = self.open_zone(ctx, CREATE, zone)?;
+        let (name, rtype) = (self.name_in(&zone, &new.name)?, parse_type(&new.rtype)?);
+        self.refuse_record(&zone, &name, rtype).map_err(invalid)?;
+        let rdata = parse_rdata(rtype, &new.data)?;
+        let created = record(&name, rtype, new.ttl_s, text::show_rdata(rtype, &rdata));
+        let change = SetChange {
+            name,
+            rtype,
+            ttl_s: Some(new.ttl_s),
+            action: Action::Create(rdata),
+        };
+        self.apply_changes(Editor::new(ctx, "record added"), &zone, &[change])
+            .await?;
+        Ok(created)
+    }
+
+    pub(super) async fn delete_record(
+        &self,
+        ctx: &OpContext,
+        zone: &str,
+        name: &str,
+        rtype: &str,
+        data: Option<&str>,
+    ) -> Result<(), ApiError> {
+        let zone = self.open_zone(ctx, DELETE, zone)?;
+        let (name, rtype) = (self.name_in(&zone, name)?, parse_type(rtype)?);
+        let rdata = data.map(|data| parse_rdata(rtype, data)).transpose()?;
+        let change = SetChange {
+            name,
+            rtype,
+            ttl_s: None,
+            action: Action::Delete(rdata.into_iter().collect()),
+        };
+        self.apply_changes(Editor::new(ctx, "record deleted"), &zone, &[change])
+            .await?;
+        Ok(())
+    }
+
+    pub(super) async fn change_records(
+        &self,
+        ctx: &OpContext,
+        zone: &str,
+        changes: Vec<RecordChange>,
+    ) -> Result<ChangeResult, ApiError> {
+        let only_deletes = changes.iter().all(|change| change.action == RecordAction::Delete);
+        let zone = self.open_zone(ctx, if only_deletes { DELETE } else { CREATE }, zone)?;
+        if !(1..=MAX_CHANGES).contains(&changes.len()) {
+            return Err(invalid(format!("a request must have 1 to {MAX_CHANGES} changes")));
+        }
+        let mut checked = Vec::with_capacity(changes.len());
+        for change in &changes {
+            checked.push(self.read_change(&zone, change).await.map_err(|mut error| {
+                error.message = format!("{} {}: {}", change.name, change.rtype, error.message);
+                error
+            })?);
+        }
+        let mut result = ChangeResult::default();
+        result.id = self
+            .apply_changes(Editor::new(ctx, "records changed"), &zone, &checked)
+            .await?;
+        Ok(result)
+    }
+
+    async fn read_change(&self, zone: &ZoneRef, change: &RecordChange) -> Result<SetChange, ApiError> {
+        let (name, rtype) = (self.name_in(zone, &change.name)?, parse_type(&change.rtype)?);
+        if change.ttl_s.is_some_and(|ttl_s| i32::try_from(ttl_s).is_err()) {
+            return Err(invalid(flashdns_core::rr::RrSetError::Ttl.to_string()));
+        }
+        let rdatas = change.data.iter().flatten().map(|data| parse_rdata(rtype, data));
+        let rdatas: Vec<Box<[u8]>> = rdatas.collect::<Result<_, _>>()?;
+        let action = match (change.action, &change.vm, &change.data) {
+            (_, _, Some(data)) if data.is_empty() => return Err(invalid("`data` must not be empty")),
+            (RecordAction::Add, None, Some(_)) => Action::Add(rdatas),
+            (RecordAction::Set, None, Some(_)) => Action::Set(rdatas),
+            (RecordAction::Delete, None, _) => Action::Delete(rdatas),
+            (RecordAction::Set, Some(vm), None) if is_address(rtype) => {
+                let follow = Follow {
+                    vm: vm.clone(),
+                    ttl_s: change.ttl_s.unwrap_or(plasmavmc_client::names::DEFAULT_TTL_S),
+                };
+                let published = match zone.primary() {
+                    Some(primary) => self.read_vm(primary, &follow).await?,
+                    None => None,
+                };
+                Action::Follow(follow, published)
+            }
+            _ => return Err(invalid("give `data`, or use `set` with type A or AAAA and `vm`")),
+        };
+        Ok(SetChange {
+            name,
+            rtype,
+            ttl_s: change.ttl_s,
+            action,
+        })
+    }
+
+    /// Returns the change's ID in the history.
+    async fn apply_changes(
+        &self,
+        mut editor: Editor,
+        zone: &ZoneRef,
+        changes: &[SetChange],
+    ) -> Result<Option<String>, ApiError> {
+        editor.manages_follows = true;
+        let mut by_name: BTreeMap<&DnsName, Vec<&SetChange>> = BTreeMap::new();
+        for change in changes {
+            by_name.entry(&change.name).or_default().push(change);
+        }
+        let edit = |names: &mut Names| {
+            for (name, data) in names {
+                by_name
+                    .get(name)
+                    .into_iter()
+                    .flatten()
+                    .try_for_each(|change| change.apply(zone, data))?;
+            }
+            Ok(())
+        };
+        let names = by_name.keys().map(|name| (*name).clone()).collect();
+        let done = self.change_names(&editor, zone, &names, &edit).await?;
+        Ok(done.map(|done| done.id))
+    }
+}

@@ -1,0 +1,232 @@
+//! Finds the zone that a request names, and checks that the caller may use it.
+
+use std::sync::Arc;
+
+use flashdns_core::{DnsName, Rtype};
+use hearth_service::error::ApiError;
+use hearth_types::{Name, ProjectId};
+use iam_client::{Denied, OpContext, ResourceRef};
+
+use super::app::{App, invalid};
+use crate::store::{keys::KnownKey, primary::PrimaryZone};
+
+/// A zone whose records can be changed here.
+#[derive(Clone, Debug)]
+pub(crate) enum ZoneRef {
+    /// The cluster's domain, or one of its reverse zones.
+    Cluster(DnsName),
+    /// A project's part of the cluster's domain.
+    Project(DnsName),
+    /// A zone that a project has created, as it was when it was opened.
+    Primary(Arc<PrimaryZone>),
+}
+
+impl ZoneRef {
+    pub(crate) fn name(&self) -> &DnsName {
+        match self {
+            Self::Cluster(name) | Self::Project(name) => name,
+            Self::Primary(zone) => &zone.head.name,
+        }
+    }
+
+    /// What selects the zone in the API: its name, or `NAME@PROJECT` for a private zone.
+    pub(crate) fn id(&self) -> String {
+        self.primary()
+            .map_or_else(|| self.name().to_string(), PrimaryZone::reference)
+    }
+
+    pub(crate) fn primary(&self) -> Option<&PrimaryZone> {
+        match self {
+            Self::Primary(zone) => Some(zone),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn is_project(&self) -> bool {
+        matches!(self, Self::Project(_))
+    }
+
+    /// What its history is stored under. A zone that is created again under the same name starts with none.
+    pub(crate) fn history_scope(&self) -> String {
+        self.primary()
+            .map_or_else(|| self.name().to_string(), |zone| zone.id.clone())
+    }
+}
+
+pub(super) fn parse_zone(name: &str) -> Result<DnsName, ApiError> {
+    name.parse()
+        .map_err(|error| invalid(format!("invalid zone name `{name}`: {error}")))
+}
+
+/// Splits `NAME` or `NAME@PROJECT`.
+fn parse_reference(text: &str) -> Result<(DnsName, Option<Name>), ApiError> {
+    let qualified = text
+        .rsplit_once('@')
+        .and_then(|(name, project)| Some((name, project.parse().ok()?)));
+    match qualified {
+        Some((name, project)) => Ok((parse_zone(name)?, Some(project))),
+        None => Ok((parse_zone(text)?, None)),
+    }
+}
+
+impl App {
+    /// Where permissions for what a project owns are checked. What a deleted project has left belongs to the root.
+    pub(crate) fn resource(&self, owner: Option<ProjectId>) -> ResourceRef {
+        let project = owner.filter(|id| self.authorizer.project_by_id(*id).is_some());
+        project.map_or(ResourceRef::Root, ResourceRef::Project)
+    }
+
+    /// The existing project whose part of the domain has this name.
+    pub(super) fn project_at(&self, zone: &DnsName) -> Option<ProjectId> {
+        let project = self.authorizer.project(&self.zones.project_of_zone(zone)?)?;
+        Some(project.id)
+    }
+
+    pub(crate) fn owner(&self, zone: &ZoneRef) -> Option<ProjectId> {
+        match zone {
+            ZoneRef::Cluster(_) => None,
+            ZoneRef::Project(name) => self.project_at(name),
+            ZoneRef::Primary(zone) => Some(zone.head.project),
+        }
+    }
+
+    /// The zone that `text` names, if the caller may do `action` in it.
+    pub(crate) fn open_zone(
+        &self,
+        ctx: &OpContext,
+        action: &'static str,
+        text: &str,
+    ) -> Result<ZoneRef, ApiError> {
+        let (name, project) = parse_reference(text)?;
+        let check = |zone: &PrimaryZone| ctx.check(action, &self.resource(Some(zone.head.project)));
+        let primaries = self.primaries.load();
+        let mut visible: Vec<&Arc<PrimaryZone>> = primaries
+            .named(&name)
+            .filter(|zone| {
+                project
+                    .as_ref()
+                    .is_none_or(|project| zone.head.project_name == *project)
+            })
+            .filter(|zone| check(zone) != Err(Denied::Invisible))
+            .collect();
+        // A plain name means the public zone, and a name with a project that project's private zone.
+        visible.sort_by_key(|zone| zone.is_private() != project.is_some());
+        if project.is_none() && visible.first().is_none_or(|zone| zone.is_private()) {
+            match self.open_builtin(ctx, action, &name) {
+                Err(error) if error.kind == hearth_types::ErrorKind::NotFound && !visible.is_empty() => {}
+                other => return other,
+            }
+            if visible.len() > 1 {
+                return Err(invalid(format!("several projects have a private zone `{name}`"))
+                    .hint(format!("select one as `{name}@PROJECT`")));
+            }
+        }
+        let zone = visible.first().ok_or(Denied::Invisible)?;
+        check(zone)?;
+        Ok(ZoneRef::Primary(Arc::clone(zone)))
+    }
+
+    fn open_builtin(
+        &self,
+        ctx: &OpContext,
+        action: &'static str,
+        name: &DnsName,
+    ) -> Result<ZoneRef, ApiError> {
+        if self.zones.has_apex(name) {
+            ctx.check(action, &ResourceRef::Root)?;
+            return Ok(ZoneRef::Cluster(name.clone()));
+        }
+        if let Some(refused) = self.refuse_copy(name) {
+            let allowed = ctx.check(action, &ResourceRef::Root);
+            let has_private = || self.primaries.load().named(name).next().is_some();
+            return Err(match allowed {
+                Ok(_) => refused,
+                Err(Denied::Forbidden { .. }) if has_private() => Denied::Invisible.into(),
+                Err(denied) => denied.into(),
+            });
+        }
+        let project = self.zones.project_of_zone(name).ok_or(Denied::Invisible)?;
+        ctx.authorizer().check_project(ctx.actor(), action, &project)?;
+        Ok(ZoneRef::Project(name.clone()))
+    }
+
+    /// A zone for [`Self::change_names`], which authorizes each name. Tools find the cluster's domain by its SOA and send
+    /// changes of a project's names there, so that needs no permission of its own.
+    pub(crate) fn open_zone_for_change(&self, ctx: &OpContext, text: &str) -> Result<ZoneRef, ApiError> {
+        if text.parse().is_ok_and(|name: DnsName| name == self.zones.domain) {
+            return Ok(ZoneRef::Cluster(self.zones.domain.clone()));
+        }
+        self.open_zone(ctx, "dns.record.create", text)
+            .or_else(|error| self.open_zone(ctx, "dns.record.delete", text).map_err(|_| error))
+    }
+
+    /// Whether a zone lies within a key's limits.
+    pub(crate) fn key_reaches(&self, key: &KnownKey, zone: &ZoneRef) -> bool {
+        let scope = &key.scope;
+        scope.allows_owner(self.owner(zone)) && scope.allows_zone(&zone.id()) && scope.touches(zone.name())
+    }
+
+    /// Checks that a name lies in a zone, and not in another zone of the cluster below it.
+    pub(super) fn check_name(&self, zone: &ZoneRef, name: &DnsName) -> Result<(), ApiError> {
+        let apex = zone.name();
+        within(apex, name)?;
+        match (zone, self.zones.zone_of(name)) {
+            (ZoneRef::Cluster(_), Some(other)) if other != *apex && self.zones.has_apex(&other) => {
+                Err(invalid(format!("`{name}` belongs to the zone `{other}`")))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Reads a fully qualified name of a zone.
+    pub(super) fn name_in(&self, zone: &ZoneRef, name: &str) -> Result<DnsName, ApiError> {
+        let parsed: DnsName = name
+            .parse()
+            .map_err(|error| invalid(format!("`{name}`: {error}")))?;
+        self.check_name(zone, &parsed)?;
+        Ok(parsed)
+    }
+
+    /// Why records of a type cannot be stored at a name: the server makes them itself, or they cannot be answered with.
+    pub(crate) fn refuse_record(&self, zone: &ZoneRef, name: &DnsName, rtype: Rtype) -> Result<(), String> {
+        self.check_name(zone, name).map_err(|error| error.message)?;
+        record_rule(zone.name(), zone.primary().is_some(), name, rtype)
+    }
+}
+
+/// As [`App::refuse_record`], for a name in the zone.
+pub(super) fn record_rule(
+    apex: &DnsName,
+    is_primary: bool,
+    name: &DnsName,
+    rtype: Rtype,
+) -> Result<(), String> {
+    let is_apex = name == apex;
+    let reason = match rtype {
+        Rtype::SOA if !is_apex => "an SOA belongs at the zone apex; create a zone for this name instead",
+        Rtype::RRSIG | Rtype::NSEC | Rtype::NSEC3 | Rtype::NSEC3PARAM => {
+            "RRSIG and NSEC records are generated by the server for signed zones; leave them out"
+        }
+        Rtype::DNSKEY | Rtype::CDS | Rtype::CDNSKEY if is_apex => {
+            "keys at the zone apex are managed by the server; see `hearth dns sign`"
+        }
+        Rtype::CNAME | Rtype::DS if is_apex => {
+            return Err(format!("cannot add CNAME or DS at the apex of the zone `{name}`"));
+        }
+        Rtype::DNAME if is_apex && !is_primary => {
+            return Err(format!("cannot add a DNAME at the apex of the zone `{name}`"));
+        }
+        Rtype::NS | Rtype::DS if name.is_wildcard() => "a wildcard cannot be delegated (RFC 4592, 4.2)",
+        Rtype::DNAME if name.is_wildcard() => "a wildcard cannot have a DNAME (RFC 6672, 3.3)",
+        _ => return Ok(()),
+    };
+    Err(reason.to_owned())
+}
+
+pub(super) fn within(apex: &DnsName, name: &DnsName) -> Result<(), ApiError> {
+    if !name.is_within(apex) {
+        return Err(invalid(format!("`{name}` is not in the zone `{apex}`"))
+            .hint(format!("use the fully qualified name, such as `www.{apex}`")));
+    }
+    Ok(())
+}

@@ -1,0 +1,120 @@
+//! Routes that change a zone's options, promote it, change many records, and import its DNSSEC keys.
+
+use axum::extract::{DefaultBodyLimit, State};
+use flashdns_client::{
+    dnssec::{Denial, DnssecStatus, ImportKeys},
+    records::{ChangeResult, RecordChanges},
+    zones::{PromoteZone, ZoneDetails, ZoneUpdate},
+};
+use hearth_api::{Json, Path as PathParams};
+use hearth_service::error::ApiError;
+use iam_client::OpContext;
+use utoipa_axum::{router::OpenApiRouter, routes};
+
+use super::{app::App, wire::ZonePath};
+
+/// Largest body with private keys or options.
+const MAX_KEYS_BYTES: usize = 256 << 10;
+/// Largest body with record changes.
+const MAX_CHANGES_BYTES: usize = 16 << 20;
+
+pub(super) fn routes() -> OpenApiRouter<App> {
+    let changes = OpenApiRouter::new()
+        .routes(routes!(change_records))
+        .layer(DefaultBodyLimit::max(MAX_CHANGES_BYTES));
+    OpenApiRouter::new()
+        .routes(routes!(update_zone))
+        .routes(routes!(promote_zone))
+        .routes(routes!(import_keys))
+        .routes(routes!(set_denial))
+        .layer(DefaultBodyLimit::max(MAX_KEYS_BYTES))
+        .merge(changes)
+}
+
+/// Update zone
+///
+/// Changes the options of a primary zone or the primaries of a secondary zone, or raises a zone's serial.
+#[utoipa::path(
+    patch, path = "/v1/zones/{zone}", operation_id = "update_zone", tag = "zones",
+    params(ZonePath), request_body = ZoneUpdate,
+    responses((status = 200, body = ZoneDetails))
+)]
+async fn update_zone(
+    ctx: OpContext,
+    State(app): State<App>,
+    PathParams(zone): PathParams<String>,
+    Json(update): Json<ZoneUpdate>,
+) -> Result<Json<ZoneDetails>, ApiError> {
+    app.update_zone(&ctx, &zone, update).await.map(Json)
+}
+
+/// Promote secondary zone
+///
+/// Turns a secondary zone into a project's primary zone with the same records and the next serial. A signed zone needs the
+/// private key of its KSK, and keeps its DNSKEY records and its choice of NSEC or NSEC3.
+#[utoipa::path(
+    post, path = "/v1/zones/{zone}/promote", operation_id = "promote_zone", tag = "zones",
+    params(ZonePath), request_body = PromoteZone,
+    responses((status = 200, body = ZoneDetails))
+)]
+async fn promote_zone(
+    ctx: OpContext,
+    State(app): State<App>,
+    PathParams(zone): PathParams<String>,
+    Json(promote): Json<PromoteZone>,
+) -> Result<Json<ZoneDetails>, ApiError> {
+    app.promote_zone(&ctx, &zone, promote).await.map(Json)
+}
+
+/// Change records
+///
+/// Adds, replaces and deletes record sets atomically. When the call returns, this server answers with the result. The body
+/// may have 16 MiB.
+#[utoipa::path(
+    post, path = "/v1/zones/{zone}/changes", operation_id = "change_records", tag = "records",
+    params(ZonePath), request_body = RecordChanges,
+    responses((status = 200, body = ChangeResult))
+)]
+async fn change_records(
+    ctx: OpContext,
+    State(app): State<App>,
+    PathParams(zone): PathParams<String>,
+    Json(changes): Json<RecordChanges>,
+) -> Result<Json<ChangeResult>, ApiError> {
+    app.change_records(&ctx, &zone, changes.changes).await.map(Json)
+}
+
+/// Import DNSSEC keys
+///
+/// Adds another server's keys, and starts signing if the zone is not signed. The keys are in use at once, so the DS in the
+/// parent zone stays valid. Without a ZSK, the KSK signs all records.
+#[utoipa::path(
+    post, path = "/v1/zones/{zone}/dnssec/keys", operation_id = "import_keys", tag = "dnssec",
+    params(ZonePath), request_body = ImportKeys,
+    responses((status = 200, body = DnssecStatus))
+)]
+async fn import_keys(
+    ctx: OpContext,
+    State(app): State<App>,
+    PathParams(zone): PathParams<String>,
+    Json(keys): Json<ImportKeys>,
+) -> Result<Json<DnssecStatus>, ApiError> {
+    app.import_keys(&ctx, &zone, keys).await.map(Json)
+}
+
+/// Choose NSEC or NSEC3
+///
+/// Sets how a signed zone proves that a name does not exist.
+#[utoipa::path(
+    put, path = "/v1/zones/{zone}/dnssec/denial", operation_id = "set_denial", tag = "dnssec",
+    params(ZonePath), request_body = Denial,
+    responses((status = 200, body = DnssecStatus))
+)]
+async fn set_denial(
+    ctx: OpContext,
+    State(app): State<App>,
+    PathParams(zone): PathParams<String>,
+    Json(denial): Json<Denial>,
+) -> Result<Json<DnssecStatus>, ApiError> {
+    app.set_denial(&ctx, &zone, denial).await.map(Json)
+}

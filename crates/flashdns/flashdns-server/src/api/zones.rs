@@ -1,0 +1,482 @@
+//! Lists zones, and creates, changes and deletes primary zones.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use chainfire_client::{Compare, Op, Retry, Txn};
+use flashdns_client::{
+    types::{NewZone, ZoneKind},
+    zones::{CreateZone, PrimaryDetails, Visibility, ZoneDetails, ZoneUpdate},
+};
+use flashdns_core::{DnsName, RrSet, Rtype, ZoneSettings, serial};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use iam_client::{Denied, OpContext, ProjectRef, ResourceRef};
+
+use super::{
+    app::{App, contended, invalid, store_error},
+    change::{Editor, Plan},
+    placement::APPROVE,
+    primary::{add_edits, commit_on, primary_error},
+    zone_ref::{ZoneRef, parse_zone},
+};
+use crate::{
+    model::{NameData, Names, ZoneOptions},
+    network::parse_address,
+    store::{
+        dnssec::StoredZone,
+        history,
+        primary::{self, Head, PrimaryZone},
+        secondary,
+    },
+};
+
+const CREATE: &str = "dns.zone.create";
+const UPDATE: &str = "dns.zone.update";
+/// The negative TTL in a new zone's SOA, in seconds.
+const NEGATIVE_TTL_S: u32 = 300;
+
+/// A primary zone to create.
+#[derive(Debug)]
+pub(crate) struct NewPrimary {
+    pub(crate) name: DnsName,
+    /// `None`: the only project in which the caller may create zones, or else `default`.
+    pub(crate) project: Option<Name>,
+    pub(crate) options: ZoneOptions,
+    /// Its first records. Without an SOA it gets a default one.
+    pub(crate) names: Names,
+}
+
+/// What a zone takes over from the secondary zone that it replaces.
+#[derive(Debug)]
+pub(super) struct Promotion {
+    /// The revision of the secondary zone's configuration.
+    pub(super) since: i64,
+    pub(super) dnssec: Option<StoredZone>,
+}
+
+/// Applies the options in a request.
+pub(super) fn apply_update(update: &ZoneUpdate, options: &mut ZoneOptions) -> Result<(), ApiError> {
+    if update.primaries.is_some() || update.key.is_some() {
+        return Err(invalid("`primaries` and `key` apply only to secondary zones"));
+    }
+    let key = |text: &String| {
+        text.parse()
+            .map_err(|error| invalid(format!("invalid key name `{text}`: {error}")))
+    };
+    options.visibility = update.visibility.unwrap_or(options.visibility);
+    options.approved = update.approved.unwrap_or(options.approved);
+    if let Some(networks) = &update.allow_transfer {
+        let parsed = networks
+            .iter()
+            .map(|text| text.parse().map_err(|error| invalid(format!("{error}"))));
+        options.allow_transfer = parsed.collect::<Result<_, _>>()?;
+    }
+    if let Some(names) = &update.transfer_keys {
+        options.transfer_keys = names.iter().map(key).collect::<Result<_, _>>()?;
+    }
+    if let Some(targets) = &update.notify {
+        options.notify = targets
+            .iter()
+            .map(|text| address(text))
+            .collect::<Result<_, _>>()?;
+    }
+    if let Some(name) = &update.notify_key {
+        options.notify_key = Some(name).filter(|name| !name.is_empty()).map(key).transpose()?;
+    }
+    Ok(())
+}
+
+pub(super) fn address(text: &str) -> Result<std::net::SocketAddr, ApiError> {
+    parse_address(text).ok_or_else(|| {
+        invalid(format!(
+            "`{text}` is not an address such as 192.0.2.1 or 192.0.2.1:53"
+        ))
+    })
+}
+
+fn texts<T: ToString>(items: &[T]) -> Vec<String> {
+    items.iter().map(ToString::to_string).collect()
+}
+
+impl App {
+    pub(crate) fn details(&self, zone: &ZoneRef) -> ZoneDetails {
+        let (name, snapshot) = (zone.name(), self.published.load());
+        let kind = match zone {
+            ZoneRef::Cluster(name) if *name == self.zones.domain => ZoneKind::Domain,
+            ZoneRef::Cluster(_) => ZoneKind::Reverse,
+            // Released clients know no other kinds, and must be able to read the list.
+            ZoneRef::Project(_) | ZoneRef::Primary(_) => ZoneKind::Project,
+        };
+        let mut details = ZoneDetails::new(name.to_string(), kind, self.builtin_serial(zone));
+        let Some(primary) = zone.primary() else {
+            details.project = self.zones.project_of_zone(name).filter(|_| zone.is_project());
+            details.signed = snapshot.is_signed(name);
+            return details;
+        };
+        let (options, mut shown) = (primary.options(), PrimaryDetails::default());
+        shown.visibility = options.visibility;
+        shown.approved = options.approved;
+        shown.names = primary.name_count();
+        shown.allow_transfer = texts(&options.allow_transfer);
+        shown.transfer_keys = texts(&options.transfer_keys);
+        shown.notify = texts(&options.notify);
+        shown.notify_key = options.notify_key.as_ref().map(ToString::to_string);
+        details.id = zone.id();
+        details.project = Some(primary.head.project_name.clone());
+        details.serial = primary.serial();
+        details.signed = primary.head.dnssec.is_some();
+        details.primary = Some(shown);
+        details
+    }
+
+    /// The zones that the caller may see, sorted by ID.
+    pub(crate) fn list_zones(&self, ctx: &OpContext) -> Result<Vec<ZoneDetails>, ApiError> {
+        let may = |resource: &ResourceRef| match ctx.check("dns.zone.list", resource) {
+            Ok(_) => Ok(true),
+            Err(Denied::Stale) => Err(ApiError::from(Denied::Stale)),
+            Err(Denied::Forbidden { .. } | Denied::Invisible) => Ok(false),
+        };
+        let (mut zones, mut listed) = (Vec::new(), Vec::new());
+        let mut owners = std::collections::HashSet::new();
+        if may(&ResourceRef::Root)? {
+            let cluster = std::iter::once(&self.zones.domain).chain(&self.zones.reverse);
+            zones.extend(cluster.cloned().map(ZoneRef::Cluster));
+            listed = self.secondary_zones();
+            owners.insert(ResourceRef::Root);
+        }
+        for project in ctx.authorizer().projects_visible_to(ctx.actor()) {
+            if may(&ResourceRef::Project(project.id))? {
+                // A project whose zone's name would be too long for DNS has none.
+                zones.extend(self.zones.project_zone(&project.name).map(ZoneRef::Project));
+                owners.insert(ResourceRef::Project(project.id));
+            }
+        }
+        let primaries = self.primaries.load();
+        let visible = primaries
+            .iter()
+            .filter(|zone| owners.contains(&self.resource(Some(zone.head.project))));
+        zones.extend(visible.cloned().map(ZoneRef::Primary));
+        listed.extend(zones.iter().map(|zone| self.details(zone)));
+        listed.sort_by(|a, b| a.id.cmp(&b.id));
+        Ok(listed)
+    }
+
+    pub(crate) fn get_zone(&self, ctx: &OpContext, text: &str) -> Result<ZoneDetails, ApiError> {
+        match self.open_zone(ctx, "dns.zone.list", text) {
+            Ok(zone) => Ok(self.details(&zone)),
+            Err(error) if error.kind == ErrorKind::FailedPrecondition => {
+                let name = parse_zone(text)?.to_string();
+                self.secondary_zones()
+                    .into_iter()
+                    .find(|zone| zone.name == name)
+                    .ok_or(error)
+            }
+            Err(error) if error.kind == ErrorKind::PermissionDenied => Err(Denied::Invisible.into()),
+            Err(error) => Err(error),
+        }
+    }
+
+    pub(super) async fn create_zone(
+        &self,
+        ctx: &OpContext,
+        new: CreateZone,
+    ) -> Result<ZoneDetails, ApiError> {
+        if let Some(primaries) = new.primaries {
+            if new.project.is_some() || new.options.is_some() || !new.nameservers.is_empty() {
+                return Err(invalid(
+                    "`project`, `nameservers` and `options` apply only to primary zones",
+                ));
+            }
+            let (name, key, catalog) = (new.name, new.key, new.catalog);
+            return self
+                .create_secondary(
+                    ctx,
+                    NewZone {
+                        name,
+                        primaries,
+                        key,
+                        catalog,
+                    },
+                )
+                .await;
+        }
+        if new.key.is_some() || new.catalog {
+            return Err(invalid(
+                "`key` and `catalog` apply only to secondary zones, which need `primaries`",
+            ));
+        }
+        let (name, update) = (parse_zone(&new.name)?, new.options.unwrap_or_default());
+        let mut options = ZoneOptions::default();
+        apply_update(&update, &mut options)?;
+        let host = |text: &String| {
+            text.parse()
+                .map_err(|error| invalid(format!("invalid name server `{text}`: {error}")))
+        };
+        let servers = new.nameservers.iter().map(host).collect::<Result<_, _>>()?;
+        let apex = self.default_apex(&name, servers, update.serial.unwrap_or(1))?;
+        let new = NewPrimary {
+            names: Names::from([(name.clone(), apex.into())]),
+            project: new.project,
+            name,
+            options,
+        };
+        Ok(self.details(&self.create_primary(ctx, new).await?))
+    }
+
+    /// The SOA and NS of a new zone. Without `servers`, its name server is the cluster's.
+    fn default_apex(
+        &self,
+        name: &DnsName,
+        servers: Vec<DnsName>,
+        serial: u32,
+    ) -> Result<Vec<RrSet>, ApiError> {
+        let cluster = self
+            .zones
+            .settings(name)
+            .map_err(|error| ApiError::internal("creating the zone", error))?;
+        let servers = if servers.is_empty() {
+            cluster.servers.clone()
+        } else {
+            servers
+        };
+        let settings = ZoneSettings {
+            primary: servers.first().unwrap_or(&cluster.primary).clone(),
+            mailbox: name.child("hostmaster").unwrap_or_else(|_| name.clone()),
+            negative_ttl_s: NEGATIVE_TTL_S,
+            servers,
+            ..cluster
+        };
+        let sets = [settings.soa(serial), settings.ns()]
+            .into_iter()
+            .collect::<Result<_, _>>();
+        sets.map_err(|error| invalid(format!("invalid name servers: {error}")))
+    }
+
+    fn owning_project(&self, ctx: &OpContext, name: Option<Name>) -> Result<ProjectRef, ApiError> {
+        let authorizer = ctx.authorizer();
+        if let Some(name) = name {
+            return Ok(authorizer.check_project(ctx.actor(), CREATE, &name)?.0);
+        }
+        let mut projects = authorizer.projects_visible_to(ctx.actor());
+        projects.retain(|project| ctx.check(CREATE, &ResourceRef::Project(project.id)).is_ok());
+        if projects.is_empty() {
+            ctx.check(CREATE, &ResourceRef::Root)?;
+        } else if projects.len() > 1 {
+            projects.retain(|project| project.name.as_str() == "default");
+        }
+        projects
+            .pop()
+            .ok_or_else(|| invalid("name the project that will own the zone"))
+    }
+
+    pub(crate) async fn create_primary(&self, ctx: &OpContext, new: NewPrimary) -> Result<ZoneRef, ApiError> {
+        self.create(ctx, new, None).await
+    }
+
+    pub(super) async fn create(
+        &self,
+        ctx: &OpContext,
+        new: NewPrimary,
+        promotion: Option<Promotion>,
+    ) -> Result<ZoneRef, ApiError> {
+        let NewPrimary {
+            name,
+            project,
+            options,
+            mut names,
+        } = new;
+        let project = self.owning_project(ctx, project)?;
+        self.zones
+            .project_zone(&project.name)
+            .map_err(|_| invalid("the project's name is too long for DNS"))?;
+        let apex = names.entry(name.clone()).or_default();
+        if apex.set(Rtype::SOA).is_none() {
+            apex.sets
+                .extend(self.default_apex(&name, Vec::new(), 1)?.into_iter().take(1));
+        }
+        let serial = apex.set(Rtype::SOA).and_then(serial::of_soa).unwrap_or(1);
+        let mut head = Head::new(
+            name.clone(),
+            (project.id, project.name),
+            serial,
+            0,
+            self.clock.now_s(),
+        );
+        head.options = options;
+        head.options.approved |= ctx.check(APPROVE, &ResourceRef::Root).is_ok();
+        head.dnssec = promotion.as_ref().and_then(|promotion| promotion.dnssec.clone());
+        self.check_options(ctx, &ZoneOptions::default(), &mut head)?;
+        let editor = Editor::new(ctx, "zone created");
+        let mut plan = Plan::default();
+        for (name, data) in names {
+            plan.add(&editor, &name, NameData::default(), data);
+        }
+        plan.edits
+            .iter()
+            .try_for_each(|edit| super::change::validate_new(&name, edit))?;
+        let id = primary::new_id().map_err(primary_error)?;
+        let mut retry = Retry::new();
+        let revision = loop {
+            retry.attempt().await.map_err(|_| contended(&name))?;
+            let mut commit = commit_on(&id, 0, head.clone());
+            self.guard_names(&mut commit).await?;
+            self.check_placement(ctx, &id, &head, promotion.is_some())?;
+            commit.head.cluster = self.primaries.load().cluster;
+            self.continue_serial(&mut commit.head).await?;
+            if let Some(promotion) = &promotion {
+                commit
+                    .when
+                    .push(Compare::mod_revision(secondary::key(&name)).equal(promotion.since));
+                commit.then.push(Op::delete(secondary::key(&name)));
+            }
+            add_edits(&mut commit, &editor, &plan, 0)?;
+            match commit.run(&self.store).await.map_err(primary_error)? {
+                Some(revision) => break revision,
+                None if promotion.is_some() => return Err(contended(&name)),
+                None => {}
+            }
+        };
+        tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), zone = %name, id, "primary zone created");
+        Ok(ZoneRef::Primary(self.at_revision(&id, revision).await?))
+    }
+
+    /// Secondaries may still have a deleted zone of this name, and follow only a serial that rises.
+    async fn continue_serial(&self, head: &mut Head) -> Result<(), ApiError> {
+        let found = self.store.get(head.serial_key()).await.map_err(store_error)?;
+        let last = found.and_then(|kv| std::str::from_utf8(&kv.value).ok()?.parse::<u32>().ok());
+        if let Some(last) = last.filter(|&last| !serial::is_newer(head.soa_serial(), last)) {
+            head.serial = u64::from(last) + 1;
+        }
+        Ok(())
+    }
+
+    /// Changes the options of a primary zone.
+    pub(crate) async fn update_options(
+        &self,
+        ctx: &OpContext,
+        zone: &ZoneRef,
+        edit: &(dyn Fn(&mut ZoneOptions) -> Result<(), ApiError> + Sync),
+    ) -> Result<ZoneRef, ApiError> {
+        ctx.check(UPDATE, &self.resource(self.owner(zone)))?;
+        let primary = zone.primary().ok_or_else(|| {
+            invalid(format!("`{}` is a built-in zone and has no options", zone.name()))
+                .hint("its transfers are set in `[flashdns.transfers]`")
+        })?;
+        let change = |head: &mut Head| {
+            let old = head.options.clone();
+            edit(&mut head.options)?;
+            self.check_options(ctx, &old, head)?;
+            if (old.visibility == Visibility::Private) != (head.options.visibility == Visibility::Private) {
+                self.check_placement(ctx, &primary.id, head, false)?;
+            }
+            Ok(false)
+        };
+        let changed = self.change_head(primary, true, &change).await?;
+        tracing::info!(
+            actor = ctx.actor().name(),
+            request = ctx.request_id(),
+            zone = zone.id(),
+            "zone options changed"
+        );
+        Ok(ZoneRef::Primary(changed))
+    }
+
+    pub(super) async fn update_zone(
+        &self,
+        ctx: &OpContext,
+        text: &str,
+        update: ZoneUpdate,
+    ) -> Result<ZoneDetails, ApiError> {
+        let mut zone = match self.open_zone(ctx, UPDATE, text) {
+            Err(error) if error.kind == ErrorKind::FailedPrecondition => {
+                return self.update_secondary(ctx, &parse_zone(text)?, update).await;
+            }
+            opened => opened?,
+        };
+        let mut options = update.clone();
+        let (wanted, current) = (options.serial.take(), self.details(&zone).serial);
+        if let Some(wanted) =
+            wanted.filter(|&wanted| wanted != current && !serial::may_follow(wanted, current))
+        {
+            return Err(invalid(format!(
+                "the serial {wanted} is not newer than the zone's serial {current}"
+            ))
+            .hint("a serial can only rise, by less than 2147483648 at a time (RFC 1982)"));
+        }
+        if options != ZoneUpdate::default() {
+            zone = self
+                .update_options(ctx, &zone, &|changed| apply_update(&options, changed))
+                .await?;
+        }
+        if let Some(wanted) = wanted {
+            let raise = |names: &mut Names| {
+                for set in names.values_mut().flat_map(|data| &mut data.sets) {
+                    *set = serial::with_serial(set, wanted);
+                }
+                Ok(())
+            };
+            let apex = BTreeSet::from([zone.name().clone()]);
+            self.change_names(&Editor::new(ctx, "serial raised"), &zone, &apex, &raise)
+                .await?;
+        }
+        self.get_zone(ctx, &zone.id())
+    }
+
+    /// Deletes a primary zone with its records, keys and history, or a secondary zone.
+    pub(crate) async fn delete_zone(&self, ctx: &OpContext, text: &str) -> Result<(), ApiError> {
+        let zone = match self.open_zone(ctx, "dns.zone.list", text) {
+            Ok(ZoneRef::Primary(zone)) => zone,
+            Err(error) if error.kind == ErrorKind::InvalidArgument => return Err(error),
+            Err(error)
+                if error.kind == ErrorKind::NotFound
+                    && ctx.check("dns.record.delete", &ResourceRef::Root).is_err() =>
+            {
+                return Err(error);
+            }
+            _ => return self.delete_secondary(ctx, text).await,
+        };
+        ctx.check("dns.zone.delete", &self.resource(Some(zone.head.project)))?;
+        let mut retry = Retry::new();
+        let revision = loop {
+            retry.attempt().await.map_err(|_| contended(&zone.head.name))?;
+            let done = self
+                .store
+                .txn(deletion(&self.latest(&zone).await?))
+                .await
+                .map_err(store_error)?;
+            if done.succeeded {
+                break done.revision;
+            }
+        };
+        tracing::info!(
+            actor = ctx.actor().name(),
+            request = ctx.request_id(),
+            zone = zone.reference(),
+            "primary zone deleted"
+        );
+        self.served_zone(revision).await;
+        Ok(())
+    }
+
+    /// Sends NOTIFY to the zone's secondaries again.
+    pub(crate) fn notify_zone(&self, zone: &ZoneRef) {
+        match zone.primary() {
+            // A full queue has enough such requests.
+            Some(primary) => drop(self.notify_requests.try_send(primary.id.clone())),
+            None => self.renotify.send_modify(|asked| *asked += 1),
+        }
+    }
+}
+
+fn deletion(zone: &Arc<PrimaryZone>) -> Txn {
+    let key = primary::head_key(&zone.id);
+    Txn::new()
+        .when([Compare::mod_revision(&key).equal(zone.revision)])
+        .then([
+            Op::delete(&key),
+            Op::delete_prefix(primary::runs_prefix(&zone.id)),
+            Op::delete_prefix(history::prefix(&zone.id)),
+            Op::put(zone.head.serial_key(), zone.serial().to_string()),
+            Op::put(primary::REGISTRY, ""),
+        ])
+}

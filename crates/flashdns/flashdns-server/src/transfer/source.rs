@@ -1,0 +1,108 @@
+//! Chooses the zone that a transfer request gets, if the client may have any.
+
+use std::{
+    net::IpAddr,
+    sync::{Arc, PoisonError},
+};
+
+use flashdns_core::{Catalog, DnsName, Rtype, Snapshot, journal::Step, transfer::Asked, update::rcode};
+
+use crate::{
+    context::ServerContext,
+    store::{keys::KnownKey, primary::PrimaryZone},
+};
+
+/// A tree with the zone, and the changes since the client's serial if they are known.
+pub(super) type Source = (Snapshot, Option<Vec<Arc<Step>>>);
+
+/// Whether a key that was created with `transfer` covers a zone.
+fn key_covers(key: &KnownKey, project: Option<&hearth_types::Name>, reference: &str) -> bool {
+    let scope = &key.scope;
+    key.may_transfer
+        && scope.project_name.as_ref().is_none_or(|own| project == Some(own))
+        && scope.allows_zone(reference)
+}
+
+fn key_opens(key: &KnownKey, zone: &PrimaryZone) -> bool {
+    let is_listed = zone.options().transfer_keys.contains(key.key.name()) && zone.trusts(key);
+    // A key for all zones would not say which of several private zones is meant.
+    let is_specific = !zone.is_private() || !key.scope.is_unlimited();
+    is_listed
+        || (is_specific
+            && key.scope.allows_owner(Some(zone.head.project))
+            && key_covers(key, Some(&zone.head.project_name), &zone.reference()))
+}
+
+/// The error is a response code.
+pub(super) fn find(
+    shared: &ServerContext,
+    asked: &Asked,
+    key: Option<&KnownKey>,
+    client: IpAddr,
+) -> Result<Source, u16> {
+    let is_trusted = shared
+        .transfer_networks
+        .iter()
+        .any(|network| network.contains(client));
+    let primaries = shared.primaries.load();
+    let opens = |zone: &PrimaryZone| {
+        let by_address = || {
+            is_trusted
+                || zone
+                    .options()
+                    .allow_transfer
+                    .iter()
+                    .any(|network| network.contains(client))
+        };
+        key.is_some_and(|key| key_opens(key, zone)) || (!zone.is_private() && by_address())
+    };
+    let main = Snapshot::clone(&shared.published.load());
+    let is_in_main = main.sets(&asked.zone).iter().any(|set| set.rtype() == Rtype::SOA);
+    // Only the key can mean a private zone. If it also opens the public one, the zone that lists it wins.
+    let lists_key =
+        |zone: &PrimaryZone| key.is_some_and(|key| zone.options().transfer_keys.contains(key.key.name()));
+    let zones = primaries
+        .named(&asked.zone)
+        .filter(|zone| opens(zone) && (zone.is_private() || !is_in_main));
+    if let Some(zone) = zones.max_by_key(|zone| {
+        (
+            lists_key(zone) && key.is_some_and(|key| zone.trusts(key)),
+            !zone.is_private(),
+        )
+    }) {
+        let steps = asked
+            .from
+            .and_then(|from| zone.journal.between(from, zone.serial()));
+        return Ok((zone.tree().clone(), steps));
+    }
+    let project = shared.zones.project_of_zone(&asked.zone).filter(|_| !is_in_main);
+    if !is_trusted && !key.is_some_and(|key| key_covers(key, project.as_ref(), &asked.zone.to_string())) {
+        return Err(rcode::REFUSED);
+    }
+    if project.is_some() {
+        return Ok((
+            project_zone(shared, &main, &asked.zone).ok_or(rcode::NOTAUTH)?,
+            None,
+        ));
+    }
+    let offset = main.zone_serial(&asked.zone).wrapping_sub(main.serial());
+    let steps = asked.from.and_then(|from| {
+        let journal = shared.journal.lock().unwrap_or_else(PoisonError::into_inner);
+        journal.between(from.wrapping_sub(offset), main.serial())
+    });
+    Ok((main, steps))
+}
+
+/// A project's part of the domain as a zone of its own, for tools that read a zone by AXFR. It is never signed.
+fn project_zone(shared: &ServerContext, main: &Snapshot, apex: &DnsName) -> Option<Snapshot> {
+    // Before the state is loaded, an empty zone would make such tools create every record again.
+    if main.names() == 0 {
+        return None;
+    }
+    let mut catalog = Catalog::small();
+    catalog.add_zone(&shared.zones.settings(apex).ok()?).ok()?;
+    for name in main.names_within(apex) {
+        catalog.set_records(&name, main.sets(&name));
+    }
+    Some(catalog.snapshot(main.zone_serial(&shared.zones.domain)))
+}
