@@ -2,11 +2,12 @@
 //!
 //! It does not know what a record means, how zones are stored or answered, nor where a token comes from.
 //!
-//! Entry points: [`DnsClient`]; [`types`], [`zones`], [`records`], [`keys`], [`dnssec`].
+//! Entry points: [`DnsClient`]; [`types`], [`zones`], [`records`], [`keys`], [`dnssec`], [`import`].
 //!
 //! Invariants: wire types only ever gain optional fields.
 
 pub mod dnssec;
+pub mod import;
 pub mod keys;
 pub mod records;
 mod rest;

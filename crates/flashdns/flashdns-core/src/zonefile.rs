@@ -85,21 +85,7 @@ impl ZoneFile {
     /// # Errors
     /// [`ZoneFileError`] for the first thing that is wrong.
     pub fn read(text: &str, origin: &DnsName) -> Result<Self, ZoneFileError> {
-        Self::read_if(text, origin, &mut |_, _| Ok(()))
-    }
-
-    /// As [`ZoneFile::read`], with a rule of the caller's for each record.
-    ///
-    /// # Errors
-    /// [`ZoneFileError`] for the first thing that is wrong.
-    pub fn read_if(
-        text: &str,
-        origin: &DnsName,
-        rule: &mut dyn FnMut(&DnsName, Rtype) -> Result<(), String>,
-    ) -> Result<Self, ZoneFileError> {
-        let mut rule =
-            |name: &DnsName, rtype| rule(name, rtype).map_or_else(Admission::Refuse, |()| Admission::Keep);
-        let contents = ZoneContents::read(text, origin, &BTreeMap::new(), &mut rule)?;
+        let contents = ZoneContents::read(text, origin, &BTreeMap::new(), &mut |_, _| Admission::Keep)?;
         let missing = || Fault::new(0, format!("`{origin}` has no SOA record")).locate(None, text);
         Ok(Self::new(
             origin.clone(),

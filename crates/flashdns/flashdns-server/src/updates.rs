@@ -30,6 +30,7 @@ use hearth_service::tasks::{Kind, TaskError, Tasks};
 use iam_client::OpContext;
 use tokio::sync::{mpsc, oneshot};
 
+use crate::store::key_scope::{KeyScope, UPDATE_KEYS};
 use crate::{
     api::{App, CREATE, DELETE, Editor, LIST, ZoneRef},
     context::{ReplyTo, ServerContext, UpdateJob},
@@ -246,6 +247,22 @@ fn apply(update: &Update, generated: &BTreeMap<DnsName, Vec<RrSet>>, names: &mut
     Ok(())
 }
 
+/// A key with the limits that it has in a zone, whose metadata can admit it.
+fn key_in(zone: &ZoneRef, key: &KnownKey) -> KnownKey {
+    let listed = zone
+        .primary()
+        .and_then(|zone| zone.options().metadata.get(UPDATE_KEYS));
+    let is_listed = listed
+        .into_iter()
+        .flatten()
+        .any(|name| name.parse().as_ref() == Ok(key.key.name()));
+    let mut key = key.clone();
+    if is_listed && *key.scope == KeyScope::of_listing_zones() {
+        Arc::make_mut(&mut key.scope).zones = vec![zone.id()];
+    }
+    key
+}
+
 impl App {
     /// Does an update; the error is the response code.
     async fn update(&self, job: &UpdateJob) -> Result<(), u16> {
@@ -268,7 +285,7 @@ impl App {
         if !types.all(|rtype| job.known.scope.allows_type(rtype)) {
             return Err(refused("the key may not change records of this type".to_owned()));
         }
-        let mut editor = Editor::new(&ctx, "updated by message").with_key(&job.known);
+        let mut editor = Editor::new(&ctx, "updated by message").with_key(&key_in(&zone, &job.known));
         editor.required = required_permissions(&update);
         let names = update.names().into_iter();
         // The name server's addresses are defaults, which the edit sees like stored records.
@@ -311,7 +328,7 @@ impl App {
                 .into_iter()
                 .any(|action| ctx.check(action, &resource).is_ok())
         };
-        zones.retain(|zone| self.key_reaches(&job.known, zone) && may_use(zone));
+        zones.retain(|zone| self.key_reaches(&key_in(zone, &job.known), zone) && may_use(zone));
         zones.sort_by_key(is_private);
         let project = self
             .zones

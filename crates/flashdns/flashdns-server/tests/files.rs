@@ -3,8 +3,9 @@
 use std::{fmt::Write, process::Command};
 
 use crate::common::{Bed, Running, dig_until, installed, skip};
+use flashdns_core::zonefile::{self, ZoneFile};
 use iam_client::{Node, Role, testing::TestWorld};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 const P: &str = "p.hearth.internal.";
 
@@ -188,16 +189,16 @@ async fn what_goes_in_comes_out_and_others_can_read_it() {
     world.imported(P, &changed).await;
     assert_eq!(without_serial(&world.export(P).await), without_serial(&changed));
 
-    // The cluster's own zones, with what the server makes itself.
+    // The cluster's own zones, whose SOA, NS and name server can be replaced.
     let domain =
         "$TTL 60\n@ SOA x y 1 2 3 4 5\n@ NS elsewhere.test.\n@ TXT top\nns A 203.0.113.1\nwww A 192.0.2.9\n";
     assert_eq!(
         counts(&world.imported("hearth.internal.", domain).await),
-        [2, 0, 0, 0, 3, 1]
+        [1, 2, 0, 0, 0, 1]
     );
     let shown = world.export("hearth.internal.").await;
     assert!(
-        shown.contains("\nns.hearth.internal. 3600 IN A 127.0.0.1\n"),
+        shown.contains("\nns.hearth.internal. 60 IN A 203.0.113.1\n"),
         "{shown}"
     );
     check_with_others("hearth.internal.", &shown);
@@ -229,16 +230,6 @@ async fn bad_input_changes_nothing_and_says_where() {
         ),
         (
             P,
-            format!("{soa}@ 60 TXT apex"),
-            "line 2, column 6: `p.hearth.internal.` belongs to the zone",
-        ),
-        (
-            P,
-            format!("{soa}a.q.hearth.internal. 60 TXT x"),
-            "line 2, column 1: ",
-        ),
-        (
-            P,
             format!("{soa}\n*.a 60 NS x."),
             "line 3, column 8: a wildcard cannot be delegated",
         ),
@@ -256,18 +247,8 @@ async fn bad_input_changes_nothing_and_says_where() {
         (P, "a 60 A 192.0.2.1".to_owned(), "has no SOA record"),
         (
             "hearth.internal.",
-            format!("{soa}a.p 60 TXT x"),
-            "line 2, column 8: `a.p.hearth.internal.` belongs to the zone `p.hearth.internal.`",
-        ),
-        (
-            "hearth.internal.",
-            format!("{soa}ns 60 TXT x"),
-            "line 2, column 7: `ns.hearth.internal.` is the name server itself",
-        ),
-        (
-            "hearth.internal.",
             format!("{soa}@ 60 DNAME x."),
-            "line 2, column 6: cannot add NS, CNAME, DNAME or DS at the apex of the zone",
+            "line 2, column 6: cannot add a DNAME at the apex of the zone",
         ),
     ] {
         let (status, reply) = world.import(zone, text.clone()).await;
@@ -276,16 +257,14 @@ async fn bad_input_changes_nothing_and_says_where() {
         let message = reply["error"]["message"].as_str().unwrap();
         assert!(message.contains(why), "{text}: {message}");
     }
-    let (status, text) = world.import(P, [soa.as_bytes(), b"a 60 TXT \xff"].concat()).await;
+    let (status, text) = world.import(P, *b"\xff\xfea\0\n\0\0\xd8").await;
     assert!(status == 400 && text.contains("line 2"), "{status} {text}");
-    let (status, text) = world.import(P, vec![b' '; 17 << 20]).await;
-    assert_eq!(status, 400, "{text}");
     let mut many = soa.to_owned();
-    for name in 0..10_001 {
+    for name in 0..10_003 {
         writeln!(many, "n{name} 1 A 192.0.2.1").unwrap();
     }
     let (status, text) = world.import(P, many).await;
-    assert!(text.contains("10001 names"), "{status} {text}");
+    assert!(text.contains("10000 names"), "{status} {text}");
     assert_eq!(world.export(P).await, before);
     world.server.stop().await;
 }
@@ -307,10 +286,10 @@ async fn a_large_file_takes_a_stated_number_of_transactions() {
     let dry: Value = serde_json::from_str(&text).unwrap();
     assert_eq!(
         (counts(&dry), &dry["dry_run"]),
-        ([1000, 0, 0, 0, 1, 8], &Value::Bool(true))
+        ([1000, 0, 0, 0, 1, 1], &Value::Bool(true))
     );
     assert_eq!(world.export(P).await.lines().count(), 3);
-    assert_eq!(counts(&world.imported(P, &file).await), [1000, 0, 0, 0, 1, 8]);
+    assert_eq!(counts(&world.imported(P, &file).await), [1000, 0, 0, 0, 1, 1]);
     assert_eq!(world.export(P).await.lines().count(), 1003);
     assert_eq!(counts(&world.imported(P, &file).await), [0, 0, 0, 1000, 1, 0]);
 
@@ -331,4 +310,92 @@ async fn a_large_file_takes_a_stated_number_of_transactions() {
     let whole = nets.iter().any(|net| after.matches(net).count() == 1000);
     assert!(whole, "{after}");
     world.server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_creates_the_zone_and_reports_what_it_did() {
+    let Some(world) = World::new().await else { return };
+    let import = async |token: &str, request: Value| {
+        let path = "/v1/zones/example.com/import";
+        let (status, text) = world
+            .server
+            .call(&world.bed.pki, "POST", path, Some(token), Some(request))
+            .await;
+        (status, serde_json::from_str::<Value>(&text).unwrap())
+    };
+    let file = "$TTL 60\n@ SOA ns h 2026122501 2 3 4 5\n@ NS ns\n$INCLUDE hosts lab\nglue.test. A 192.0.2.9\n@ NSEC ns A\n";
+    let mut request = json!({"file": file, "includes": {"hosts": "$GENERATE 1-2 h$ A 192.0.2.$\n@ WINS x"}});
+    assert_eq!(import(&world.root, request.clone()).await.0, 404);
+    (request["create"], request["dry_run"]) = (json!(true), json!(true));
+    assert_eq!(import(&world.operator, request.clone()).await.0, 404);
+    let (_, planned) = import(&world.root, request.clone()).await;
+    assert_eq!(planned["diff"].as_array().unwrap().len(), 4, "{planned}");
+    assert_eq!(world.server.dig(&["example.com", "SOA"]).status, "REFUSED");
+
+    request["dry_run"] = json!(false);
+    let (_, done) = import(&world.root, request.clone()).await;
+    assert_eq!(
+        (counts(&done), &done["created"]),
+        ([3, 0, 0, 0, 0, 1], &json!(true))
+    );
+    let skipped = done["skipped"].as_array().unwrap().iter();
+    let skipped = Vec::from_iter(skipped.map(|note| json!([note["file"], note["lines"]])));
+    assert_eq!(json!(skipped), json!([[null, [6]], [null, [5]], ["hosts", [2]]]));
+    assert_eq!(
+        world.server.dig(&["h2.lab.example.com", "+short"]).text,
+        "192.0.2.2\n"
+    );
+    assert!(
+        world
+            .server
+            .dig(&["example.com", "SOA"])
+            .text
+            .contains(" 2026122501 ")
+    );
+    assert_eq!(
+        counts(&import(&world.operator, request).await.1),
+        [0, 0, 0, 3, 0, 0]
+    );
+
+    // Without an SOA, a file may change and add records but not delete RRsets.
+    let fragment = "h1.lab 60 A 192.0.2.7\n";
+    assert_eq!(import(&world.root, json!({"file": fragment})).await.0, 400);
+    let whole = json!({"file": format!("{fragment}h2.lab A 192.0.2.2\n"), "dry_run": true});
+    let diff = [
+        "-h1.lab.example.com. 60 IN A 192.0.2.1",
+        "+h1.lab.example.com. 60 IN A 192.0.2.7",
+    ];
+    assert_eq!(import(&world.root, whole).await.1["diff"], json!(diff));
+    for empty in ["", "; nothing\n", "www.example.org. 60 A 192.0.2.1\n"] {
+        assert_eq!(import(&world.root, json!({"file": empty})).await.0, 400);
+    }
+    every_sample_is_stored_as_it_is_read(&world).await;
+    world.server.stop().await;
+}
+
+/// flashdns-core's tests compare what is read with named-compilezone.
+async fn every_sample_is_stored_as_it_is_read(world: &World) {
+    let apex = "example.com".parse().unwrap();
+    let samples = concat!(env!("CARGO_MANIFEST_DIR"), "/../flashdns-core/tests/zonefiles");
+    let files = ["bind", "other"].map(|kind| std::fs::read_dir(format!("{samples}/{kind}")).unwrap());
+    for path in files.into_iter().flatten().map(|entry| entry.unwrap().path()) {
+        let bytes = std::fs::read(&path).unwrap();
+        let text = zonefile::decode(&bytes).unwrap();
+        if path.extension().unwrap() != "zone" || text.contains("$INCLUDE") {
+            continue;
+        }
+        let (status, reply) = world.import("example.com", bytes).await;
+        assert_eq!(status, 200, "{path:?}: {reply}");
+        let read = ZoneFile::read(&text, &apex).unwrap();
+        let mut names = read.names().clone();
+        for (name, sets) in &mut names {
+            sets.retain(|set| !zonefile::is_generated_by_signer(&apex, name, set.rtype()));
+        }
+        let expected = ZoneFile::new(apex.clone(), read.soa().clone(), names).write();
+        assert_eq!(
+            without_serial(&world.export("example.com").await),
+            without_serial(&expected),
+            "{path:?}"
+        );
+    }
 }

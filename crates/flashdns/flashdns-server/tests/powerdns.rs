@@ -1,11 +1,17 @@
-//! PowerDNS's API: a client of its own, and octoDNS with its unmodified provider.
+//! PowerDNS's API, used by a client of our own, by octoDNS, lego and certbot, and compared with PowerDNS.
+
+mod acme;
+mod differential;
+mod limits;
 
 use std::{
+    fmt::Write,
     path::{Path, PathBuf},
-    process::{Command, Output},
+    process::{Child, Command, Output, Stdio},
+    time::{Duration, Instant},
 };
 
-use crate::common::{Bed, Running, dig_until, skip};
+use crate::common::{Bed, PATIENCE, Running, dig_until, installed, skip};
 use iam_client::{Node, Role, testing::TestWorld};
 use plasmavmc_client::names::PublishedName;
 use serde_json::{Value, json};
@@ -13,12 +19,66 @@ use serde_json::{Value, json};
 const ZONE: &str = "p.hearth.internal.";
 const LOCALHOST: &str = "/api/v1/servers/localhost";
 
+fn has_programs(programs: &[&str]) -> bool {
+    let missing = programs.iter().find(|program| !installed(program));
+    missing
+        .map(|program| skip(&format!("{program} is not installed; see scripts/packages")))
+        .is_none()
+}
+
+/// A foreign server that ends with the test.
+struct Daemon(Child);
+
+impl Daemon {
+    /// Waits until it listens on a port.
+    async fn start(command: &mut Command, port: u16) -> Self {
+        let mut daemon = Self(
+            command
+                .stdout(Stdio::null())
+                .stderr(Stdio::null())
+                .spawn()
+                .unwrap(),
+        );
+        let deadline = Instant::now() + PATIENCE;
+        while tokio::net::TcpStream::connect(("127.0.0.1", port)).await.is_err() {
+            let is_running = daemon.0.try_wait().unwrap().is_none();
+            assert!(
+                is_running && Instant::now() < deadline,
+                "{command:?} did not start"
+            );
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        daemon
+    }
+}
+
+impl Drop for Daemon {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
 struct World {
     bed: Bed,
     server: Running,
     /// API keys: of an operator of the project, and of one who only looks.
     operator: String,
     viewer: String,
+    /// API keys of the project's administrator, and of the cluster's.
+    owner: String,
+    admin: String,
+    owner_token: String,
+}
+
+async fn create_key(bed: &Bed, server: &Running, token: &str, request: Value) -> String {
+    let name = request["name"].as_str().unwrap().to_owned();
+    let (status, text) = server
+        .call(&bed.pki, "POST", "/v1/keys", Some(token), Some(request))
+        .await;
+    assert_eq!(status, 201, "{text}");
+    let made: Value = serde_json::from_str(&text).unwrap();
+    format!("{name}:{}", made["secret"].as_str().unwrap())
 }
 
 impl World {
@@ -27,12 +87,19 @@ impl World {
         bed.ready().await;
         let world = TestWorld::new().unwrap();
         let p = Node::Project(world.project("p").unwrap());
-        let token = |name: &str, role| {
+        let token = |name: &str, role, node| {
             let user = world.user(name).unwrap();
-            world.bind(user, role, p);
+            world.bind(user, role, node);
             world.token(user).unwrap()
         };
-        let (operator, viewer) = (token("operator", Role::Operator), token("viewer", Role::Viewer));
+        let (operator, viewer) = (
+            token("operator", Role::Operator, p),
+            token("viewer", Role::Viewer, p),
+        );
+        let (owner_token, admin) = (
+            token("owner", Role::Admin, p),
+            token("root", Role::Admin, Node::Root),
+        );
         let mut config = bed.config(bed.data.path().to_owned());
         let seal = bed.pki.folder.path().join("seal.key");
         std::fs::write(&seal, [7; 32]).unwrap();
@@ -42,22 +109,22 @@ impl World {
             answer.status == "NOERROR"
         })
         .await;
-        let key = async |token: &str, name: &str| {
-            let made = json!({"name": name});
-            let (status, text) = server
-                .call(&bed.pki, "POST", "/v1/keys", Some(token), Some(made))
-                .await;
-            assert_eq!(status, 201, "{text}");
-            let made: Value = serde_json::from_str(&text).unwrap();
-            format!("{name}:{}", made["secret"].as_str().unwrap())
-        };
-        let (operator, viewer) = (key(&operator, "tools").await, key(&viewer, "looks").await);
+        let key =
+            async |token: &str, name: &str| create_key(&bed, &server, token, json!({"name": name})).await;
         Some(Self {
+            operator: key(&operator, "tools").await,
+            viewer: key(&viewer, "looks").await,
+            owner: key(&owner_token, "owner").await,
+            admin: key(&admin, "admin").await,
+            owner_token,
             bed,
             server,
-            operator,
-            viewer,
         })
+    }
+
+    /// Another API key of the project's administrator.
+    async fn key(&self, request: Value) -> String {
+        create_key(&self.bed, &self.server, &self.owner_token, request).await
     }
 
     async fn call(&self, key: &str, method: &str, path: &str, body: Option<Value>) -> (u16, Value) {
@@ -137,11 +204,8 @@ async fn a_patch_is_made_wholly_or_not_at_all() {
             json!({"name": "www.example.", "type": "A", "changetype": "DELETE"}),
             "not in the zone",
         ),
-        (
-            json!({"name": format!("x.{ZONE}"), "type": "A", "changetype": "REPLACE",
-                "ttl": 5, "records": [{"content": "192.0.2.1", "disabled": true}]}),
-            "disabled",
-        ),
+        (set("x", "CNAME", &["www"]), "parsed as 'www.'"),
+        (set("x", "TXT", &["v=spf1 -all"]), "Not in expected format"),
     ] {
         let (status, error) = world
             .patch(json!([set("good", "A", &["192.0.2.9"]), wrong]))
@@ -358,6 +422,92 @@ fn octodns() -> Option<PathBuf> {
     None
 }
 
+/// Runs octodns-sync for one zone, and returns its log.
+fn sync(world: &World, octodns: &Path, zone: &str, records: &str) -> String {
+    let folder = tempfile::tempdir().unwrap();
+    let config = json!({
+        "providers": {
+            "files": {"class": "octodns.provider.yaml.YamlProvider", "directory": folder.path(), "enforce_order": false},
+            "hearth": {
+                "class": "octodns_powerdns.PowerDnsProvider", "scheme": "https", "host": "localhost",
+                "port": world.server.api.port(), "ssl_verify": world.bed.pki.folder.path().join("ca.crt"),
+                "api_key": if zone == ZONE { &world.operator } else { &world.owner },
+            },
+        },
+        "zones": {zone: {"sources": ["files"], "targets": ["hearth"]}},
+    });
+    let file = folder.path().join("config.json");
+    std::fs::write(&file, config.to_string()).unwrap();
+    std::fs::write(folder.path().join(format!("{zone}yaml")), records).unwrap();
+    let output = Command::new(octodns.join("bin/octodns-sync"))
+        .args(["--doit", "--force", "--config-file"])
+        .arg(&file)
+        // What its HTTP library would take in place of the configuration.
+        .env_remove("REQUESTS_CA_BUNDLE")
+        .env_remove("CURL_CA_BUNDLE")
+        .env("NO_PROXY", "*")
+        .output()
+        .unwrap();
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(output.status.success(), "{text}");
+    text
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn octodns_creates_and_changes_a_zone_of_2000_names() {
+    if !test_env::requires_full("octoDNS with 2000 names") {
+        return;
+    }
+    let Some(octodns) = octodns() else { return };
+    let Some(world) = World::new().await else { return };
+    let key = "A".repeat(400);
+    for (network, server) in [("10.1", "ns2"), ("10.2", "ns3")] {
+        let mut records = format!(
+            "'':\n  - {{type: NS, values: [ns1.example.net., {server}.example.net.]}}\n  \
+             - {{type: MX, value: {{exchange: mail.example.org., preference: 10}}}}\n\
+             s._domainkey:\n  type: TXT\n  value: v=DKIM1\\; k=rsa\\; p={key}\n"
+        );
+        for n in 0..2000 {
+            writeln!(
+                records,
+                "h{n}.z{}: {{type: A, value: {network}.{}.{}}}",
+                n % 7,
+                n / 250,
+                n % 250
+            )
+            .unwrap();
+        }
+        let answer = |name, rtype| world.server.dig(&[name, rtype, "+short"]).text;
+        let first = sync(&world, &octodns, "example.org.", &records);
+        assert!(
+            first.contains("Creates=2003") || first.contains("Updates=2001"),
+            "{first}"
+        );
+        assert_eq!(answer("h1999.z4.example.org", "A"), format!("{network}.7.249\n"));
+        assert!(answer("example.org", "NS").contains(server));
+        let dkim = answer("s._domainkey.example.org", "TXT");
+        assert_eq!(
+            dkim.replace("\" \"", ""),
+            format!("\"v=DKIM1; k=rsa; p={key}\"\n")
+        );
+        let soa = answer("example.org", "SOA");
+        let second = sync(&world, &octodns, "example.org.", &records);
+        assert!(second.contains("No changes were planned"), "{second}");
+        assert_eq!(answer("example.org", "SOA"), soa);
+    }
+    // The cluster's domain has records that no tool can delete.
+    let (_, domain) = world
+        .call(
+            &world.admin,
+            "GET",
+            &format!("{LOCALHOST}/zones/hearth.internal."),
+            None,
+        )
+        .await;
+    assert_eq!(domain["rrsets"].as_array().unwrap().len(), 2, "{domain}");
+    world.server.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn octodns_brings_a_zone_to_what_its_files_say() {
     let Some(octodns) = octodns() else { return };
@@ -371,49 +521,23 @@ async fn octodns_brings_a_zone_to_what_its_files_say() {
         network: 0,
     };
     world.bed.store.put(vm.key(), vm.value().unwrap()).await.unwrap();
-    let folder = tempfile::tempdir().unwrap();
-    let zones = folder.path().join("zones");
-    std::fs::create_dir(&zones).unwrap();
-    let config = format!(
-        "manager:\n  max_workers: 1\nproviders:\n  files:\n    class: octodns.provider.yaml.YamlProvider\n    \
-         directory: {}\n    default_ttl: 300\n    enforce_order: false\n  hearth:\n    \
-         class: octodns_powerdns.PowerDnsProvider\n    host: localhost\n    port: {}\n    scheme: https\n    \
-         api_key: {}\n    ssl_verify: {}\nzones:\n  {ZONE}:\n    sources: [files]\n    targets: [hearth]\n",
-        zones.display(),
-        world.server.api.port(),
-        world.operator,
-        world.bed.pki.folder.path().join("ca.crt").display(),
-    );
-    let file = folder.path().join("config.yaml");
-    std::fs::write(&file, config).unwrap();
-    let sync = |records: &str| {
-        std::fs::write(zones.join(format!("{ZONE}yaml")), records).unwrap();
-        let output = Command::new(octodns.join("bin/octodns-sync"))
-            .args(["--config-file"])
-            .arg(&file)
-            .args(["--doit", "--force"])
-            // What its HTTP library would take in place of the configuration.
-            .env_remove("REQUESTS_CA_BUNDLE")
-            .env_remove("CURL_CA_BUNDLE")
-            .env("NO_PROXY", "*")
-            .output()
-            .unwrap();
-        let text =
-            String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{text}");
-        text
-    };
+    let sync = |records: &str| sync(&world, &octodns, ZONE, records);
     let records = "---\nwww:\n  - type: A\n    values: [192.0.2.1, 192.0.2.2]\n  - type: TXT\n    value: v=spf1 -all\n\
                    mail:\n  type: MX\n  value: {exchange: www.p.hearth.internal., preference: 10}\n\
                    alias:\n  type: CNAME\n  value: www.p.hearth.internal.\n\
                    _sip._tcp:\n  type: SRV\n  value: {port: 5060, priority: 1, target: www.p.hearth.internal., weight: 2}\n\
                    caa:\n  type: CAA\n  value: {flags: 0, tag: issue, value: ca.example}\n\
                    '*.wild':\n  type: AAAA\n  value: 2001:db8::1\n";
-    let first = sync(records);
+    let mut records = format!(
+        "{records}s._domainkey: {{type: TXT, value: p={}}}\n",
+        "A".repeat(400)
+    );
+    (0..150).for_each(|n| writeln!(records, "h{n}: {{type: A, value: 192.0.2.{n}}}").unwrap());
+    let first = sync(&records);
     assert!(first.contains("Create"), "{first}");
     assert_eq!(world.short("www", "A").lines().count(), 2, "{first}");
     assert_eq!(world.short("x.wild", "AAAA"), "2001:db8::1\n");
-    let second = sync(records);
+    let second = sync(&records);
     assert!(second.contains("No changes were planned"), "{second}");
     // Types that change places at one name, and names that go.
     let third =

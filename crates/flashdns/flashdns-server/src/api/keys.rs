@@ -136,6 +136,16 @@ impl App {
     }
 
     pub(super) async fn create_key(&self, ctx: &OpContext, new: CreateKey) -> Result<MadeKey, ApiError> {
+        let scope = self.read_scope(ctx, &new)?;
+        self.create_scoped_key(ctx, new, scope).await
+    }
+
+    pub(super) async fn create_scoped_key(
+        &self,
+        ctx: &OpContext,
+        new: CreateKey,
+        scope: KeyScope,
+    ) -> Result<MadeKey, ApiError> {
         let sealer = self.sealer.as_ref().ok_or_else(|| {
             ApiError::new(
                 ErrorKind::FailedPrecondition,
@@ -151,7 +161,6 @@ impl App {
                 new.algorithm
             ))
         })?;
-        let scope = self.read_scope(ctx, &new)?;
         let subject = ctx.actor().subject();
         let ring = self.keys.load();
         if ring.values().filter(|known| known.owner == *subject).count() >= MAX_KEYS_PER_OWNER {

@@ -6,10 +6,10 @@ mod change;
 mod dnssec;
 mod files;
 mod history;
+mod import;
 mod keys;
 pub(crate) mod maintenance;
 mod pdns;
-mod pdns_wire;
 mod placement;
 mod primary;
 mod promote;
@@ -22,8 +22,7 @@ mod zones;
 
 use axum::{
     Router,
-    body::Bytes,
-    extract::{DefaultBodyLimit, FromRequest, Request, State},
+    extract::{DefaultBodyLimit, State},
     http::{
         HeaderMap, HeaderName, HeaderValue, StatusCode,
         header::{CONTENT_TYPE, ETAG, IF_MATCH},
@@ -33,7 +32,7 @@ use flashdns_client::{
     dnssec::DnssecStatus,
     keys::{CreateKey, KeyDetails},
     records::{Record, RecordSet},
-    types::{DsSeen, MadeKey, NewRoll, Undone, ZoneImport},
+    types::{DsSeen, MadeKey, NewRoll, Undone},
     zones::{CreateZone, ZoneDetails},
 };
 // Under the name `Path`, utoipa would describe its parameters a second time.
@@ -44,11 +43,10 @@ use iam_client::OpContext;
 use utoipa_axum::{router::OpenApiRouter, routes};
 
 pub(crate) use app::App;
-use app::invalid;
 pub(crate) use change::{CREATE, DELETE, Editor, LIST};
 use wire::{
-    ChangePage, DeleteQuery, HistoryQuery, ImportQuery, KeyPage, KeyPath, NewRecord, RecordFilter,
-    RecordList, RecordSetPath, UnsignQuery, ZonePage, ZonePath,
+    ChangePage, DeleteQuery, HistoryQuery, KeyPage, KeyPath, NewRecord, RecordFilter, RecordList,
+    RecordSetPath, UnsignQuery, ZonePage, ZonePath,
 };
 pub(crate) use zone_ref::ZoneRef;
 
@@ -75,11 +73,12 @@ fn api() -> Api<App> {
         // Applies to the routes above; only zone files may be larger.
         .layer(DefaultBodyLimit::max(MAX_JSON_BYTES))
         .merge(zone_routes::routes())
-        .routes(routes!(export_zone, import_zone));
-    let description = "DNS zones, records, TSIG keys and DNSSEC. The paths under `/api/v1/servers` implement a part of the \
+        .routes(routes!(export_zone, import::import_zone))
+        .routes(routes!(import::import_zone_files));
+    let description = "DNS zones, records, TSIG keys and DNSSEC. The paths under `/api` implement the \
         PowerDNS API, with its authentication and its error format.";
     Api::new("FlashDNS", description, routes)
-        .body_limit(files::MAX_FILE_BYTES)
+        .body_limit(import::MAX_REQUEST_BYTES)
         .protocol(pdns::PREFIX)
         .edit_document(pdns::complete_document)
         .alias("next_page", "next_page_token")
@@ -288,26 +287,6 @@ async fn export_zone(
     ))
 }
 
-/// Import zone file
-///
-/// Replaces the stored records with those in the file. The file is validated first: on an error nothing changes, and the
-/// message gives the line and column. Up to 126 changed names are applied in one transaction.
-#[utoipa::path(
-    put, path = "/v1/zones/{zone}/file", operation_id = "import_zone", tag = "zones",
-    params(ZonePath, ImportQuery),
-    request_body(content = String, content_type = ZONE_FILE, description = "At most 16 MiB"),
-    responses((status = 200, body = ZoneImport))
-)]
-async fn import_zone(
-    ctx: OpContext,
-    State(app): State<App>,
-    PathParams(zone): PathParams<String>,
-    Query(query): Query<ImportQuery>,
-    Text(file): Text,
-) -> Result<Json<ZoneImport>, ApiError> {
-    app.import_zone(&ctx, &zone, file, query.dry_run).await.map(Json)
-}
-
 /// List TSIG keys
 ///
 /// Returns the caller's keys without their secrets. Without `limit` all are returned.
@@ -493,26 +472,4 @@ async fn note_ds(
     Json(seen): Json<DsSeen>,
 ) -> Result<Json<DnssecStatus>, ApiError> {
     app.note_ds(&ctx, &zone, seen.tag).await.map(Json)
-}
-
-/// A body of text.
-struct Text(String);
-
-impl<S: Send + Sync> FromRequest<S> for Text {
-    type Rejection = ApiError;
-
-    async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
-        let read = Bytes::from_request(request, state).await;
-        let bytes = read.map_err(|why| invalid(format!("invalid request body: {}", why.body_text())))?;
-        String::from_utf8(bytes.into()).map(Self).map_err(|error| {
-            let good = error
-                .as_bytes()
-                .get(..error.utf8_error().valid_up_to())
-                .unwrap_or(&[]);
-            let line = 1 + good.iter().filter(|byte| **byte == b'\n').count();
-            invalid(format!(
-                "line {line}: the file is not UTF-8; write such bytes as `\\` and three digits"
-            ))
-        })
-    }
 }

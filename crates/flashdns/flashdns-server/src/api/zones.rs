@@ -20,7 +20,7 @@ use super::{
     zone_ref::{ZoneRef, parse_zone},
 };
 use crate::{
-    model::{NameData, Names, ZoneOptions},
+    model::{Edit, NameData, Names, ZoneOptions},
     network::parse_address,
     store::{
         dnssec::StoredZone,
@@ -224,7 +224,7 @@ impl App {
     }
 
     /// The SOA and NS of a new zone. Without `servers`, its name server is the cluster's.
-    fn default_apex(
+    pub(super) fn default_apex(
         &self,
         name: &DnsName,
         servers: Vec<DnsName>,
@@ -267,6 +267,28 @@ impl App {
         projects
             .pop()
             .ok_or_else(|| invalid("name the project that will own the zone"))
+    }
+
+    /// Checks the owner, name and records of a zone as [`Self::create_primary`] would, for a dry run.
+    pub(super) fn check_primary(
+        &self,
+        ctx: &OpContext,
+        new: &NewPrimary,
+        edits: &[Edit],
+    ) -> Result<(), ApiError> {
+        let project = self.owning_project(ctx, new.project.clone())?;
+        let mut head = Head::new(
+            new.name.clone(),
+            (project.id, project.name),
+            1,
+            0,
+            self.clock.now_s(),
+        );
+        head.options = new.options.clone();
+        self.check_placement(ctx, "", &head, false)?;
+        edits
+            .iter()
+            .try_for_each(|edit| super::change::validate_new(&new.name, edit))
     }
 
     pub(crate) async fn create_primary(&self, ctx: &OpContext, new: NewPrimary) -> Result<ZoneRef, ApiError> {

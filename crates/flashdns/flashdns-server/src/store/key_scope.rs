@@ -18,7 +18,21 @@ pub(crate) struct KeyScope {
     pub(crate) types: Vec<u16>,
 }
 
+/// The kind of zone metadata that lists keys for dynamic updates, as in PowerDNS.
+pub(crate) const UPDATE_KEYS: &str = "TSIG-ALLOW-DNSUPDATE";
+/// Stands in `zones` for those that list the key. No zone can have this name.
+const LISTING_ZONES: &str = "(zones that list the key)";
+
 impl KeyScope {
+    /// The limits of a key made through the PowerDNS API. Such keys are handed to secondaries and DHCP servers, so they reach
+    /// nothing until a zone lists them.
+    pub(crate) fn of_listing_zones() -> Self {
+        Self {
+            zones: vec![LISTING_ZONES.to_owned()],
+            ..Self::default()
+        }
+    }
+
     pub(crate) fn is_unlimited(&self) -> bool {
         *self == Self::default()
     }

@@ -1,0 +1,331 @@
+//! Imports zone files. Records of running VMs are not touched.
+
+use std::collections::BTreeMap;
+
+use axum::{
+    body::Bytes,
+    extract::{FromRequest, Request, State},
+};
+use flashdns_client::import::{ImportNote, ImportReport, ImportZone, MAX_IMPORT_BYTES};
+use flashdns_core::{
+    DnsName, Rtype, text,
+    zonefile::{self, Admission, Note, NoteKind, ZoneContents, ZoneFileError},
+};
+// Under the name `Path`, utoipa would describe its parameters a second time.
+use hearth_api::Path as PathParams;
+use hearth_api::{Json, Query};
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::OpContext;
+use tokio::sync::SemaphorePermit;
+
+use super::{
+    ZONE_FILE,
+    app::{App, invalid},
+    change::{CREATE, DELETE, Editor, LIST, Read, Replaced},
+    wire::{ImportQuery, ZonePath},
+    zone_ref::{ZoneRef, parse_zone, record_rule},
+    zones::NewPrimary,
+};
+use crate::model::{Edit, NameData, Names, ZoneOptions};
+
+/// Largest request: the files, with room for JSON's escapes.
+pub(super) const MAX_REQUEST_BYTES: usize = MAX_IMPORT_BYTES + MAX_IMPORT_BYTES / 4;
+const MAX_DIFF_BYTES: usize = 4 << 20;
+const GENERATED: &str =
+    "FlashDNS generates DNSSEC records itself; if the parent zone has a DS, import the private keys too";
+const MANAGED: &str = "the server manages the SOA and NS of a project's built-in zone";
+
+/// What a zone file says.
+pub(super) struct Parsed {
+    pub(super) names: Names,
+    has_soa: bool,
+    passed_over: usize,
+    notes: Vec<Note>,
+}
+
+fn file_error(error: &ZoneFileError) -> ApiError {
+    invalid(error.to_string()).hint("nothing was changed; correct the file and import it again")
+}
+
+/// Import zone file
+///
+/// Replaces the stored records with those in the file. The file is validated first: on an error nothing changes, and the
+/// message gives the line and column.
+#[utoipa::path(
+    put, path = "/v1/zones/{zone}/file", operation_id = "import_zone", tag = "zones",
+    params(ZonePath, ImportQuery),
+    request_body(content = String, content_type = ZONE_FILE, description = "At most 128 MiB"),
+    responses((status = 200, body = ImportReport))
+)]
+pub(super) async fn import_zone(
+    ctx: OpContext,
+    State(app): State<App>,
+    PathParams(zone): PathParams<String>,
+    Query(query): Query<ImportQuery>,
+    request: Request,
+) -> Result<Json<ImportReport>, ApiError> {
+    let zone = app.open_for_import(&ctx, &zone)?;
+    let bytes = Bytes::from_request(request, &()).await;
+    let bytes = bytes.map_err(|why| invalid(format!("invalid request body: {}", why.body_text())))?;
+    let _slot = app.reader_slot().await?;
+    let mut import = ImportZone::default();
+    import.file = app
+        .off_thread(move || zonefile::decode(&bytes))
+        .await?
+        .map_err(|error| file_error(&error))?;
+    import.dry_run = query.dry_run;
+    app.import_into(&ctx, &zone, import).await.map(Json)
+}
+
+/// Import zone file with includes
+///
+/// Replaces the stored records with those in the file and in the files that it includes, and can create the zone.
+#[utoipa::path(
+    post, path = "/v1/zones/{zone}/import", operation_id = "import_zone_files", tag = "zones",
+    params(ZonePath), request_body = ImportZone,
+    responses((status = 200, body = ImportReport))
+)]
+pub(super) async fn import_zone_files(
+    ctx: OpContext,
+    State(app): State<App>,
+    PathParams(zone): PathParams<String>,
+    request: Request,
+) -> Result<Json<ImportReport>, ApiError> {
+    // The body can be large, so it is read only for a caller who could use it.
+    let opened = match app.open_for_import(&ctx, &zone) {
+        Err(error) if error.kind != ErrorKind::NotFound || zone.contains('@') => return Err(error),
+        Err(error) if !app.may_create_zones(&ctx) => {
+            return Err(
+                error.hint("check the zone's name; creating a zone needs the permission `dns.zone.create`")
+            );
+        }
+        opened => opened,
+    };
+    let Json(import) = Json::<ImportZone>::from_request(request, &()).await?;
+    let _slot = app.reader_slot().await?;
+    match opened {
+        Ok(zone) => app.import_into(&ctx, &zone, import).await,
+        Err(_) if import.create => app.import_new(&ctx, parse_zone(&zone)?, import).await,
+        Err(error) => Err(error.hint("`hearth dns zone import` creates the zone")),
+    }
+    .map(Json)
+}
+
+impl App {
+    fn may_create_zones(&self, ctx: &OpContext) -> bool {
+        let projects = ctx.authorizer().projects_visible_to(ctx.actor());
+        projects.iter().any(|project| {
+            ctx.check("dns.zone.create", &self.resource(Some(project.id)))
+                .is_ok()
+        })
+    }
+
+    fn open_for_import(&self, ctx: &OpContext, zone: &str) -> Result<ZoneRef, ApiError> {
+        self.open_zone(ctx, CREATE, zone)?;
+        self.open_zone(ctx, DELETE, zone)
+    }
+
+    /// Bounds the zone files that are in memory at once.
+    pub(super) async fn reader_slot(&self) -> Result<SemaphorePermit<'_>, ApiError> {
+        let slot = self.readers.acquire().await;
+        slot.map_err(|error| ApiError::internal("reading the zone file", error))
+    }
+
+    /// Reads a file for a zone, or for a primary zone that does not exist yet.
+    pub(super) async fn read_zone_file(
+        &self,
+        zone: Option<&ZoneRef>,
+        apex: &DnsName,
+        file: String,
+        includes: BTreeMap<String, String>,
+    ) -> Result<Parsed, ApiError> {
+        if file.len() + includes.values().map(String::len).sum::<usize>() > MAX_IMPORT_BYTES {
+            return Err(invalid(format!(
+                "an import has at most {} MiB",
+                MAX_IMPORT_BYTES >> 20
+            )));
+        }
+        let (app, zone, apex) = (self.clone(), zone.cloned(), apex.clone());
+        let read = move || {
+            let (mut has_soa, mut has_ns) = (false, false);
+            let is_project = zone.as_ref().is_some_and(ZoneRef::is_project);
+            let mut rule = |name: &DnsName, rtype| {
+                has_soa |= rtype == Rtype::SOA;
+                has_ns |= rtype == Rtype::NS && *name == apex;
+                if zonefile::is_generated_by_signer(&apex, name, rtype) {
+                    return Admission::Skip(GENERATED);
+                }
+                if is_project && *name == apex && matches!(rtype, Rtype::SOA | Rtype::NS) {
+                    return Admission::Skip(MANAGED);
+                }
+                let checked = match &zone {
+                    Some(zone) => app.refuse_record(zone, name, rtype),
+                    None => record_rule(&apex, true, name, rtype),
+                };
+                checked.map_or_else(Admission::Refuse, |()| Admission::Keep)
+            };
+            let contents =
+                ZoneContents::read(&file, &apex, &includes, &mut rule).map_err(|error| file_error(&error))?;
+            let mut names: Names = contents
+                .names
+                .into_iter()
+                .map(|(name, sets)| (name, sets.into()))
+                .collect();
+            if let Some(soa) = contents.soa {
+                names.entry(apex.clone()).or_default().put(soa);
+            }
+            if names.is_empty() && !has_soa {
+                return Err(invalid(format!(
+                    "the file has no SOA record and no other records for `{apex}`"
+                )));
+            }
+            Ok(Parsed {
+                names,
+                has_soa,
+                passed_over: if is_project {
+                    usize::from(has_soa) + usize::from(has_ns)
+                } else {
+                    0
+                },
+                notes: contents.notes,
+            })
+        };
+        self.off_thread(read).await?
+    }
+
+    async fn import_into(
+        &self,
+        ctx: &OpContext,
+        zone: &ZoneRef,
+        import: ImportZone,
+    ) -> Result<ImportReport, ApiError> {
+        let mut parsed = self
+            .read_zone_file(Some(zone), zone.name(), import.file, import.includes)
+            .await?;
+        let mut names = std::mem::take(&mut parsed.names);
+        if !parsed.has_soa {
+            self.complete_fragment(zone, &mut names).await?;
+        }
+        let editor = Editor::new(ctx, "zone file imported");
+        let replaced = self.replace_zone(&editor, zone, names, import.dry_run).await?;
+        let shows_diff = import.dry_run && self.open_zone(ctx, LIST, &zone.id()).is_ok();
+        self.off_thread(move || report(parsed, &replaced, import.dry_run, shows_diff))
+            .await
+    }
+
+    /// A file without an SOA is a hoster's export, or a fragment that would empty the zone. It keeps the SOA and NS, and must
+    /// not remove any other RRset.
+    async fn complete_fragment(&self, zone: &ZoneRef, names: &mut Names) -> Result<(), ApiError> {
+        let apex = zone.name();
+        for (name, data) in self.read_zone(zone, Read::Linearizable).await? {
+            for set in data.sets {
+                if names
+                    .get(&name)
+                    .is_some_and(|wanted| wanted.set(set.rtype()).is_some())
+                {
+                    continue;
+                }
+                if name != *apex || !matches!(set.rtype(), Rtype::SOA | Rtype::NS) {
+                    let message = format!(
+                        "the file for `{apex}` has no SOA record and would delete records, so it may be a fragment"
+                    );
+                    return Err(invalid(message)
+                        .hint("if it is the whole zone, add the SOA from `hearth dns zone export`"));
+                }
+                if !zone.is_project() {
+                    names.entry(name.clone()).or_default().put(set);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn import_new(
+        &self,
+        ctx: &OpContext,
+        name: DnsName,
+        import: ImportZone,
+    ) -> Result<ImportReport, ApiError> {
+        let mut parsed = self
+            .read_zone_file(None, &name, import.file, import.includes)
+            .await?;
+        let mut names = std::mem::take(&mut parsed.names);
+        let apex = names.entry(name.clone()).or_default();
+        for default in self.default_apex(&name, Vec::new(), 1)? {
+            if apex.set(default.rtype()).is_none() {
+                apex.put(default);
+            }
+        }
+        let mut new = NewPrimary {
+            name,
+            project: import.project,
+            options: ZoneOptions::default(),
+            names,
+        };
+        let mut replaced = Replaced {
+            edits: Vec::new(),
+            unchanged: 0,
+            transactions: 1,
+        };
+        let added = new.names.len();
+        if import.dry_run {
+            let edit = |(name, after)| Edit {
+                name,
+                before: NameData::default(),
+                after,
+            };
+            replaced.edits = std::mem::take(&mut new.names).into_iter().map(edit).collect();
+            self.check_primary(ctx, &new, &replaced.edits)?;
+        } else {
+            self.create_primary(ctx, new).await?;
+        }
+        let mut report = self
+            .off_thread(move || report(parsed, &replaced, import.dry_run, import.dry_run))
+            .await?;
+        (report.added, report.created) = (added, true);
+        Ok(report)
+    }
+}
+
+fn report(parsed: Parsed, replaced: &Replaced, dry_run: bool, shows_diff: bool) -> ImportReport {
+    let (mut report, edits) = (ImportReport::default(), &replaced.edits);
+    report.added = edits.iter().filter(|edit| edit.before.is_empty()).count();
+    report.removed = edits.iter().filter(|edit| edit.after.is_empty()).count();
+    report.changed = edits.len() - report.added - report.removed;
+    (report.unchanged, report.transactions) = (replaced.unchanged, replaced.transactions);
+    (report.passed_over, report.dry_run) = (parsed.passed_over, dry_run);
+    for note in parsed.notes {
+        let mut shown = ImportNote::default();
+        (shown.reason, shown.file) = (note.reason.to_owned(), note.file);
+        (shown.lines, shown.count) = (note.lines, note.count);
+        match note.kind {
+            NoteKind::Skipped => report.skipped.push(shown),
+            NoteKind::Warning => report.warnings.push(shown),
+        }
+    }
+    let mut bytes = 0;
+    for edit in edits.iter().filter(|_| shows_diff) {
+        for (sign, these, others) in [('-', &edit.before, &edit.after), ('+', &edit.after, &edit.before)] {
+            for set in &these.sets {
+                let other = others
+                    .set(set.rtype())
+                    .filter(|other| other.ttl_s() == set.ttl_s());
+                for rdata in set
+                    .rdatas()
+                    .iter()
+                    .filter(|rdata| other.is_none_or(|other| !other.rdatas().contains(rdata)))
+                {
+                    if bytes >= MAX_DIFF_BYTES {
+                        report.diff_omitted += 1;
+                        continue;
+                    }
+                    let (rtype, data) = (text::show_type(set.rtype()), text::show_rdata(set.rtype(), rdata));
+                    let line = format!("{sign}{} {} IN {rtype} {data}", edit.name, set.ttl_s());
+                    bytes += line.len();
+                    report.diff.push(line);
+                }
+            }
+        }
+    }
+    report
+}

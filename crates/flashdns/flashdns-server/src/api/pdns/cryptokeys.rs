@@ -1,0 +1,268 @@
+//! DNSSEC keys. FlashDNS manages the phases of keys itself, so only the requests that fit a rollover are accepted.
+
+use axum::{Json, body::Body, http::StatusCode};
+use flashdns_client::{
+    dnssec::{Denial, DenialMode, DnssecStatus, ImportKeys, ImportedKey},
+    types::{KeyPhase, KeyRole, SigningKey},
+};
+use flashdns_core::{Rtype, dnssec::keys, text};
+use hearth_service::error::{ApiError, ErrorKind};
+use serde_json::Value;
+
+use super::{
+    extract::{Call, MAX_BODY, PdnsResult, Target, json, unprocessable},
+    wire::{PowerDnsCryptokey, PowerDnsCryptokeyRequest, PowerDnsZoneRequest, ZonePath},
+};
+use crate::api::app::invalid;
+
+const GET: &str = "dns.zone.get";
+const SIGN: &str = "dns.zone.sign";
+
+async fn status(call: &Call, target: &Target) -> Result<Option<DnssecStatus>, ApiError> {
+    if target.zone.is_none() {
+        return Ok(None);
+    }
+    match call.app.signed_zone(&call.ctx, &target.details.id).await {
+        // A project's built-in zone is signed as part of the domain.
+        Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::InvalidArgument) => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+/// The data of the zone's NSEC3PARAM record, as far as the caller may see its DNSSEC settings.
+pub(super) async fn nsec3param(call: &Call, target: &Target) -> Result<Option<String>, ApiError> {
+    if !target.details.signed || call.open(GET, &target.details.id).is_err() {
+        return Ok(None);
+    }
+    let denial = status(call, target).await?.map(|status| status.denial);
+    Ok(denial
+        .filter(|denial| denial.mode == DenialMode::Nsec3)
+        .map(|denial| {
+            let salt = if denial.salt.is_empty() { "-" } else { &denial.salt };
+            format!("1 0 {} {salt}", denial.iterations)
+        }))
+}
+
+/// The NSEC3 parameters of a request, for a zone that `is_signed` before it.
+pub(super) fn check(request: &PowerDnsZoneRequest, is_signed: bool) -> Result<Option<Denial>, ApiError> {
+    let Some(text) = request.nsec3param.as_deref().filter(|text| !text.is_empty()) else {
+        return Ok(None);
+    };
+    if !request.dnssec.unwrap_or(is_signed) {
+        return Err(invalid("`nsec3param` needs a signed zone"));
+    }
+    let hint = || invalid("write `nsec3param` as `1 0 ITERATIONS SALT`; opt-out is not supported");
+    let ["1", "0", iterations, salt] = Vec::from_iter(text.split_whitespace())[..] else {
+        return Err(hint());
+    };
+    let mut denial = Denial::new(DenialMode::Nsec3);
+    denial.iterations = iterations.parse().map_err(|_| hint())?;
+    denial.salt = salt.trim_start_matches('-').to_ascii_lowercase();
+    Ok(Some(denial))
+}
+
+/// Signs a zone with NSEC, so that it answers NXDOMAIN as PowerDNS does.
+async fn sign(call: &Call, id: &str) -> Result<DnssecStatus, ApiError> {
+    call.app.sign_zone(&call.ctx, id).await?;
+    call.app
+        .set_denial(&call.ctx, id, Denial::new(DenialMode::Nsec))
+        .await
+}
+
+/// Applies `dnssec` and `nsec3param` of a zone object.
+pub(super) async fn apply(call: &Call, id: &str, request: &PowerDnsZoneRequest) -> Result<(), ApiError> {
+    let before = status(call, &call.open(GET, id)?).await?;
+    let nsec3 = check(request, before.is_some())?;
+    let current = match (before, request.dnssec) {
+        (Some(_), Some(false)) => return call.app.unsign_zone(&call.ctx, id, true).await,
+        (Some(status), _) => status.denial,
+        (None, Some(true)) => sign(call, id).await?.denial,
+        (None, _) => return Ok(()),
+    };
+    let ends_nsec3 = request.nsec3param.is_some() && current.mode == DenialMode::Nsec3;
+    let wanted = nsec3.or_else(|| ends_nsec3.then(|| Denial::new(DenialMode::Nsec)));
+    if let Some(wanted) = wanted.filter(|wanted| *wanted != current) {
+        call.app.set_denial(&call.ctx, id, wanted).await?;
+    }
+    Ok(())
+}
+
+/// The name of a DNSKEY's algorithm, and the key's size in bits.
+fn algorithm(dnskey: &[u8]) -> (&'static str, u16) {
+    // RFC 3110, 2: the exponent's length, the exponent, and the modulus.
+    let modulus = dnskey
+        .get(4)
+        .and_then(|length| dnskey.get(5 + usize::from(*length)..));
+    let rsa_bits = modulus
+        .and_then(|modulus| u16::try_from(modulus.len() * 8).ok())
+        .unwrap_or(0);
+    match keys::algorithm(dnskey) {
+        5 => ("RSASHA1", rsa_bits),
+        7 => ("RSASHA1-NSEC3-SHA1", rsa_bits),
+        8 => ("RSASHA256", rsa_bits),
+        10 => ("RSASHA512", rsa_bits),
+        13 => ("ECDSAP256SHA256", 256),
+        14 => ("ECDSAP384SHA384", 384),
+        15 => ("ED25519", 256),
+        16 => ("ED448", 456),
+        _ => ("Unallocated/Reserved", 0),
+    }
+}
+
+fn shown(status: &DnssecStatus) -> Vec<PowerDnsCryptokey> {
+    let is_active_zsk = |key: &SigningKey| key.role == KeyRole::Zsk && key.phase == KeyPhase::Active;
+    let entry_type = if status.keys.iter().any(is_active_zsk) {
+        "ksk"
+    } else {
+        "csk"
+    };
+    let key = |key: &SigningKey| {
+        let is_ksk = key.role == KeyRole::Ksk;
+        let (algorithm, bits) = algorithm(&text::parse_rdata(Rtype::DNSKEY, &key.dnskey).unwrap_or_default());
+        PowerDnsCryptokey {
+            object: "Cryptokey",
+            id: key.tag,
+            keytype: if is_ksk { entry_type } else { "zsk" },
+            flags: if is_ksk { 257 } else { 256 },
+            algorithm,
+            bits,
+            active: is_ksk || is_active_zsk(key),
+            published: true,
+            dnskey: key.dnskey.clone(),
+            ds: key.ds.iter().cloned().collect(),
+        }
+    };
+    status.keys.iter().map(key).collect()
+}
+
+async fn all_keys(call: &Call, target: &Target) -> Result<Vec<PowerDnsCryptokey>, ApiError> {
+    Ok(status(call, target)
+        .await?
+        .as_ref()
+        .map(shown)
+        .unwrap_or_default())
+}
+
+/// Removes the key that the path names from a list.
+fn take_key(call: &Call, keys: &mut Vec<PowerDnsCryptokey>) -> Result<PowerDnsCryptokey, ApiError> {
+    let id = call.parameter("id");
+    let at = keys.iter().position(|key| id.parse() == Ok(key.id));
+    let at = at.ok_or_else(|| ApiError::new(ErrorKind::NotFound, format!("the zone has no key `{id}`")))?;
+    Ok(keys.remove(at))
+}
+
+const MANAGED: &str = "FlashDNS activates and retires keys itself; to replace one, create its successor";
+
+/// List DNSSEC keys
+#[utoipa::path(
+    get, path = "/api/v1/servers/{server}/zones/{zone}/cryptokeys", operation_id = "powerdns_list_cryptokeys", tag = "powerdns",
+    params(ZonePath),
+    responses((status = 200, description = "Success", body = Vec<PowerDnsCryptokey>))
+)]
+pub(super) async fn list(call: Call) -> PdnsResult<Json<Vec<PowerDnsCryptokey>>> {
+    Ok(Json(all_keys(&call, &call.managed_target(GET)?).await?))
+}
+
+/// Import or generate DNSSEC key
+///
+/// Generating a key signs an unsigned zone with a KSK and a ZSK, and starts a rollover in a signed one.
+#[utoipa::path(
+    post, path = "/api/v1/servers/{server}/zones/{zone}/cryptokeys", operation_id = "powerdns_create_cryptokey", tag = "powerdns",
+    params(ZonePath), request_body = PowerDnsCryptokeyRequest,
+    responses((status = 201, description = "Created", body = PowerDnsCryptokey))
+)]
+pub(super) async fn create(call: Call, body: Body) -> PdnsResult<(StatusCode, Json<PowerDnsCryptokey>)> {
+    let (app, ctx, target) = (&call.app, &call.ctx, call.managed_target(SIGN)?);
+    let (id, request) = (
+        &target.details.id,
+        json::<PowerDnsCryptokeyRequest>(body, MAX_BODY).await?,
+    );
+    let role = match request.keytype.as_deref() {
+        Some("ksk" | "csk") => KeyRole::Ksk,
+        Some("zsk") => KeyRole::Zsk,
+        _ => return unprocessable("`keytype` must be ksk, zsk or csk"),
+    };
+    if request.active != Some(true) || request.published == Some(false) {
+        return unprocessable("inactive and unpublished keys are not supported; send `\"active\": true`");
+    }
+    let is_default = |algorithm: &Value| {
+        let name = algorithm
+            .as_str()
+            .map_or_else(|| algorithm.to_string(), str::to_ascii_lowercase);
+        ["", "13", "ecdsa256", "ecdsap256sha256"].contains(&name.as_str())
+    };
+    let before = all_keys(&call, &target).await?;
+    let status = match request
+        .privatekey
+        .or(request.content)
+        .filter(|key| !key.is_empty())
+    {
+        Some(key) => {
+            app.import_keys(ctx, id, ImportKeys::new(vec![ImportedKey::new(key, role)]))
+                .await?
+        }
+        None if !request.algorithm.iter().all(is_default) => {
+            return unprocessable(
+                "generated keys are ECDSAP256SHA256; import a key of another algorithm with `privatekey`",
+            );
+        }
+        None if before.is_empty() => sign(&call, id).await?,
+        None => app.roll_key(ctx, id, role).await?,
+    };
+    let is_new = |key: &PowerDnsCryptokey| before.iter().all(|old| old.id != key.id);
+    let created = shown(&status)
+        .into_iter()
+        .find(|key| is_new(key) && (key.keytype == "zsk") == (role == KeyRole::Zsk));
+    let exists = || ApiError::new(ErrorKind::AlreadyExists, "the zone already has this key");
+    Ok((StatusCode::CREATED, Json(created.ok_or_else(exists)?)))
+}
+
+/// Get DNSSEC key
+///
+/// The private key is not returned.
+#[utoipa::path(
+    get, path = "/api/v1/servers/{server}/zones/{zone}/cryptokeys/{id}", operation_id = "powerdns_get_cryptokey",
+    tag = "powerdns", params(ZonePath, ("id" = u16, Path, description = "The key tag.")),
+    responses((status = 200, description = "Success", body = PowerDnsCryptokey))
+)]
+pub(super) async fn get(call: Call) -> PdnsResult<Json<PowerDnsCryptokey>> {
+    let mut keys = all_keys(&call, &call.managed_target(GET)?).await?;
+    Ok(Json(take_key(&call, &mut keys)?))
+}
+
+/// Confirm state of DNSSEC key
+///
+/// Succeeds if the key is in the given state, which FlashDNS manages.
+#[utoipa::path(
+    put, path = "/api/v1/servers/{server}/zones/{zone}/cryptokeys/{id}", operation_id = "powerdns_update_cryptokey",
+    tag = "powerdns", params(ZonePath, ("id" = u16, Path, description = "The key tag.")),
+    request_body = PowerDnsCryptokeyRequest,
+    responses((status = 204, description = "The key is in this state"))
+)]
+pub(super) async fn update(call: Call, body: Body) -> PdnsResult<StatusCode> {
+    let key = take_key(&call, &mut all_keys(&call, &call.managed_target(SIGN)?).await?)?;
+    let request: PowerDnsCryptokeyRequest = json(body, MAX_BODY).await?;
+    if request.active != Some(key.active) || request.published == Some(false) {
+        return unprocessable(MANAGED);
+    }
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Delete DNSSEC key
+///
+/// Deleting the only KSK stops signing at once. Other keys end with their rollovers.
+#[utoipa::path(
+    delete, path = "/api/v1/servers/{server}/zones/{zone}/cryptokeys/{id}", operation_id = "powerdns_delete_cryptokey",
+    tag = "powerdns", params(ZonePath, ("id" = u16, Path, description = "The key tag.")),
+    responses((status = 204, description = "The zone is unsigned"))
+)]
+pub(super) async fn delete(call: Call) -> PdnsResult<StatusCode> {
+    let target = call.managed_target(SIGN)?;
+    let mut keys = all_keys(&call, &target).await?;
+    take_key(&call, &mut keys)?;
+    if keys.iter().any(|other| other.keytype != "zsk") {
+        return unprocessable(MANAGED);
+    }
+    call.app.unsign_zone(&call.ctx, &target.details.id, true).await?;
+    Ok(StatusCode::NO_CONTENT)
+}

@@ -1,0 +1,237 @@
+//! What every handler shares: PowerDNS's errors, authentication, and the parts of a request.
+
+use std::time::Instant;
+
+use axum::{
+    Json,
+    body::Body,
+    extract::{FromRequestParts, Query, RawPathParams},
+    http::{StatusCode, Uri, request::Parts},
+    response::{IntoResponse, Response},
+};
+use flashdns_client::zones::ZoneDetails;
+use flashdns_core::DnsName;
+use hearth_service::{
+    error::{ApiError, ErrorKind},
+    server::RequestId,
+    tasks::chain,
+};
+use iam_client::{Denied, OpContext};
+use serde::de::DeserializeOwned;
+
+use super::{names, wire::PowerDnsError};
+use crate::{
+    api::{
+        app::{App, invalid},
+        zone_ref::ZoneRef,
+    },
+    store::keys::{self, KnownKey},
+};
+
+/// Largest body with RRsets, in bytes: a zone of about 100 000 of them.
+pub(super) const MAX_ZONE_BODY: usize = 16 << 20;
+/// Largest other body.
+pub(super) const MAX_BODY: usize = 64 << 10;
+
+pub(super) type PdnsResult<T> = Result<T, PdnsError>;
+
+/// An error with the status and body that PowerDNS gives it.
+pub(super) struct PdnsError {
+    status: StatusCode,
+    message: String,
+}
+
+impl PdnsError {
+    fn new(status: StatusCode, message: String) -> Self {
+        Self { status, message }
+    }
+}
+
+impl From<ApiError> for PdnsError {
+    fn from(error: ApiError) -> Self {
+        let status = match error.kind {
+            ErrorKind::InvalidArgument | ErrorKind::FailedPrecondition | ErrorKind::ResourceExhausted => {
+                StatusCode::UNPROCESSABLE_ENTITY
+            }
+            ErrorKind::Unauthenticated => StatusCode::UNAUTHORIZED,
+            ErrorKind::PermissionDenied => StatusCode::FORBIDDEN,
+            ErrorKind::NotFound => StatusCode::NOT_FOUND,
+            ErrorKind::AlreadyExists | ErrorKind::Conflict => StatusCode::CONFLICT,
+            ErrorKind::Unimplemented => StatusCode::METHOD_NOT_ALLOWED,
+            ErrorKind::Unavailable | ErrorKind::DeadlineExceeded => StatusCode::SERVICE_UNAVAILABLE,
+            _ => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        if let Some(source) = &error.source {
+            tracing::warn!(message = error.message, error = %chain(&**source), "a request failed");
+        }
+        match error.hint {
+            Some(hint) => Self::new(status, format!("{}; {hint}", error.message)),
+            None => Self::new(status, error.message),
+        }
+    }
+}
+
+impl IntoResponse for PdnsError {
+    fn into_response(self) -> Response {
+        (self.status, Json(PowerDnsError { error: self.message })).into_response()
+    }
+}
+
+/// Refuses a request with 422.
+pub(super) fn unprocessable<T>(message: impl Into<String>) -> PdnsResult<T> {
+    Err(invalid(message).into())
+}
+
+/// Reads JSON whatever the media type says. Handlers call this after their permission check, since a body can be large.
+pub(super) async fn json<T: DeserializeOwned>(body: Body, limit: usize) -> PdnsResult<T> {
+    let bytes = axum::body::to_bytes(body, limit).await.map_err(|error| {
+        let message = format!("cannot read the request body, which may have {limit} bytes: {error}");
+        PdnsError::new(StatusCode::PAYLOAD_TOO_LARGE, message)
+    })?;
+    let Json(value) =
+        Json::from_bytes(&bytes).map_err(|error| PdnsError::new(error.status(), error.body_text()))?;
+    Ok(value)
+}
+
+/// An authenticated request to the server `localhost`.
+pub(super) struct Call {
+    pub(super) app: App,
+    pub(super) ctx: OpContext,
+    pub(super) key: KnownKey,
+    parameters: Vec<(String, String)>,
+    uri: Uri,
+}
+
+/// The zone that a request names.
+pub(super) struct Target {
+    pub(super) details: ZoneDetails,
+    /// `None` for a secondary zone.
+    pub(super) zone: Option<ZoneRef>,
+}
+
+fn authenticate(parts: &Parts, app: &App) -> Option<KnownKey> {
+    let (name, secret) = parts.headers.get("x-api-key")?.to_str().ok()?.split_once(':')?;
+    let name: DnsName = name.parse().ok()?;
+    app.keys
+        .load()
+        .get(&name)
+        .filter(|key| key.is_secret(secret))
+        .cloned()
+}
+
+impl FromRequestParts<App> for Call {
+    type Rejection = PdnsError;
+
+    async fn from_request_parts(parts: &mut Parts, app: &App) -> PdnsResult<Self> {
+        let key = authenticate(parts, app).ok_or_else(|| {
+            ApiError::new(ErrorKind::Unauthenticated, "invalid API key")
+                .hint("send `X-API-Key: NAME:SECRET` with a key from `hearth dns key create`")
+        })?;
+        let actor = app.authorizer.vouch(&key.owner).map_err(|error| {
+            ApiError::new(ErrorKind::Unauthenticated, error.to_string()).hint("ask an administrator")
+        })?;
+        let parameters = RawPathParams::from_request_parts(parts, app).await;
+        let parameters = parameters.map_err(|error| PdnsError::new(error.status(), error.body_text()))?;
+        if let Some((_, other)) = parameters
+            .iter()
+            .find(|(name, value)| *name == "server" && *value != "localhost")
+        {
+            let error = ApiError::new(ErrorKind::NotFound, format!("there is no server `{other}`"));
+            return Err(error.hint("the only one is `localhost`").into());
+        }
+        let request = parts.extensions.get::<RequestId>().map_or("", |id| &id.0);
+        let deadline = Instant::now() + keys::CALL_DEADLINE;
+        Ok(Self {
+            app: app.clone(),
+            ctx: OpContext::new(actor, request, deadline, app.authorizer.clone()),
+            key,
+            parameters: parameters
+                .iter()
+                .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                .collect(),
+            uri: parts.uri.clone(),
+        })
+    }
+}
+
+fn limited_key() -> PdnsError {
+    let error = ApiError::new(ErrorKind::PermissionDenied, "the key's limits do not allow this");
+    error.hint("`hearth dns key list` shows them").into()
+}
+
+impl Call {
+    /// A path parameter.
+    pub(super) fn parameter(&self, name: &str) -> &str {
+        self.parameters
+            .iter()
+            .find(|(known, _)| known == name)
+            .map_or("", |(_, value)| value)
+    }
+
+    pub(super) fn query<T: DeserializeOwned>(&self) -> PdnsResult<T> {
+        let Query(query) = Query::try_from_uri(&self.uri).map_err(|error| invalid(error.body_text()))?;
+        Ok(query)
+    }
+
+    /// Refuses a key that is limited to some zones, names or types, which may only read and change those records.
+    pub(super) fn require_zone_management(&self) -> PdnsResult<()> {
+        if self.key.scope.limits_records() {
+            Err(limited_key())
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Refuses a key with any limit, for what could escape that limit.
+    pub(super) fn require_unlimited_key(&self) -> PdnsResult<()> {
+        if self.key.scope.is_unlimited() {
+            Ok(())
+        } else {
+            Err(limited_key())
+        }
+    }
+
+    /// The zone in the path, if the caller may do `action` in it.
+    pub(super) fn target(&self, action: &'static str) -> Result<Target, ApiError> {
+        self.open(action, &names::from_id(self.parameter("zone")))
+    }
+
+    /// As [`Self::target`], for changing more than records.
+    pub(super) fn managed_target(&self, action: &'static str) -> PdnsResult<Target> {
+        self.require_zone_management()?;
+        Ok(self.target(action)?)
+    }
+
+    pub(super) fn open(&self, action: &'static str, reference: &str) -> Result<Target, ApiError> {
+        match self.app.open_zone(&self.ctx, action, reference) {
+            Ok(zone) if self.app.key_reaches(&self.key, &zone) => Ok(Target {
+                details: self.app.details(&zone),
+                zone: Some(zone),
+            }),
+            // This is how `open_zone` refuses a secondary zone, once the permission check has passed.
+            Err(error) if error.kind == ErrorKind::FailedPrecondition && self.key.scope.is_unlimited() => {
+                Ok(Target {
+                    details: self.app.get_zone(&self.ctx, reference)?,
+                    zone: None,
+                })
+            }
+            Err(error) if error.kind != ErrorKind::FailedPrecondition => Err(error),
+            _ => Err(Denied::Invisible.into()),
+        }
+    }
+
+    /// The zones in which the caller may do `action`.
+    pub(super) fn targets(&self, action: &'static str) -> Result<Vec<Target>, ApiError> {
+        let zones = self.app.list_zones(&self.ctx)?.into_iter();
+        let target = |details: ZoneDetails| match details.copy {
+            // Opening each secondary zone would list all of them again.
+            Some(_) => {
+                let is_allowed =
+                    self.key.scope.is_unlimited() && self.ctx.check(action, &self.app.resource(None)).is_ok();
+                is_allowed.then_some(Target { details, zone: None })
+            }
+            None => self.open(action, &details.id).ok(),
+        };
+        Ok(zones.filter_map(target).collect())
+    }
+}

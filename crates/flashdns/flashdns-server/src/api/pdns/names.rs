@@ -1,0 +1,79 @@
+//! Names as PowerDNS spells them.
+
+use flashdns_core::DnsName;
+use hearth_service::error::ApiError;
+
+use crate::api::app::invalid;
+
+/// PowerDNS does not escape the slash of classless reverse zones (RFC 2317).
+pub(super) fn unescape_slashes(text: &str) -> String {
+    text.replace("\\047", "/")
+}
+
+pub(super) fn show(name: &DnsName) -> String {
+    unescape_slashes(&name.to_string())
+}
+
+/// The ID of a zone or key in URLs, in which `=XX` stands for a byte.
+pub(super) fn to_id(reference: &str) -> String {
+    let escape = |byte: u8| match byte {
+        b'.' | b'-' => char::from(byte).to_string(),
+        _ if byte.is_ascii_alphanumeric() => char::from(byte).to_string(),
+        _ => format!("={byte:02X}"),
+    };
+    unescape_slashes(reference).bytes().map(escape).collect()
+}
+
+pub(super) fn from_id(id: &str) -> String {
+    let mut parts = id.split('=');
+    let mut reference = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let escape = part
+            .split_at_checked(2)
+            .and_then(|(hex, rest)| Some((u8::from_str_radix(hex, 16).ok()?, rest)));
+        let (character, rest) = escape.map_or(('=', part), |(byte, rest)| (byte.into(), rest));
+        reference.push(character);
+        reference.push_str(rest);
+    }
+    reference
+}
+
+/// Reads any name, with or without its trailing dot.
+pub(super) fn parse(text: &str) -> Result<DnsName, ApiError> {
+    text.parse()
+        .map_err(|error| invalid(format!("invalid name `{text:.300}`: {error}")))
+}
+
+/// Reads a name as PowerDNS demands it: with its trailing dot, and with the characters of host names, `_`, `/` and `*` only.
+pub(super) fn parse_canonical(text: &str) -> Result<DnsName, ApiError> {
+    let name = parse(text)?;
+    if !text.ends_with('.') {
+        return Err(invalid(format!("DNS Name '{text}' is not canonical")).hint("add the trailing dot"));
+    }
+    let shown = show(&name);
+    if shown.strip_prefix("*.").unwrap_or(&shown).contains(['\\', '*']) {
+        return Err(
+            invalid(format!("Name '{text}' contains unsupported characters")).hint(
+                "write an internationalized name in its `xn--` form; for other names use `hearth dns record`",
+            ),
+        );
+    }
+    Ok(name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ids_escape_all_but_host_name_characters() {
+        for (reference, id) in [
+            ("0/25.a.", "0=2F25.a."),
+            ("_a.b.@p", "=5Fa.b.=40p"),
+            ("a=b.", "a=3Db."),
+        ] {
+            assert_eq!((to_id(reference).as_str(), from_id(id).as_str()), (id, reference));
+        }
+        assert_eq!(from_id("a=é=z="), "a=é=z=");
+    }
+}

@@ -1,0 +1,101 @@
+//! PATCH of a zone's RRsets.
+
+use std::collections::BTreeSet;
+
+use axum::{body::Body, http::StatusCode};
+use flashdns_core::{DnsName, Rtype};
+use hearth_service::error::ApiError;
+use iam_client::Denied;
+
+use super::{
+    extract::{Call, MAX_ZONE_BODY, PdnsResult, json},
+    names,
+    rrsets::{Change, Reader},
+    wire::{ChangeType, Patch, ZonePath},
+};
+use crate::{
+    api::{app::invalid, change::Editor, zone_ref::ZoneRef},
+    model::{NameData, Names},
+};
+
+/// Change RRsets
+///
+/// All changes are validated first and applied atomically.
+#[utoipa::path(
+    patch, path = "/api/v1/servers/{server}/zones/{zone}", operation_id = "powerdns_patch_zone", tag = "powerdns",
+    params(ZonePath), request_body = Patch,
+    responses((status = 204, description = "The changes were applied"))
+)]
+pub(super) async fn patch(call: Call, body: Body) -> PdnsResult<StatusCode> {
+    let app = &call.app;
+    let zone = app.open_zone_for_change(&call.ctx, &names::from_id(call.parameter("zone")))?;
+    // In the cluster's domain, each name is checked against the key's limits, because it may belong to a project.
+    if !matches!(zone, ZoneRef::Cluster(_)) && !app.key_reaches(&call.key, &zone) {
+        return Err(ApiError::from(Denied::Invisible).into());
+    }
+    let reader = Reader {
+        is_strict: zone.primary().is_some(),
+        now_s: app.clock.now_s(),
+    };
+    let changes = read(&reader, &json(body, MAX_ZONE_BODY).await?)?;
+    let touched = changes.iter().map(|change| change.name.clone()).collect();
+    let editor = Editor::new(&call.ctx, "patched").with_key(&call.key);
+    let edit = |names: &mut Names| {
+        for change in &changes {
+            change.apply(names.entry(change.name.clone()).or_default());
+        }
+        if names
+            .get(zone.name())
+            .is_some_and(|apex| apex.set(Rtype::SOA).is_none())
+        {
+            return Err(invalid("the SOA of a zone cannot be removed or disabled"));
+        }
+        names
+            .iter()
+            .try_for_each(|(name, data)| check_conflicts(zone.name(), name, data))
+    };
+    app.change_names(&editor, &zone, &touched, &edit).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// The changes, deletions first.
+fn read(reader: &Reader, patch: &Patch) -> Result<Vec<Change>, ApiError> {
+    let (mut changes, mut seen) = (Vec::with_capacity(patch.rrsets.len()), BTreeSet::new());
+    for rrset in &patch.rrsets {
+        let label = || format!("RRset {} IN {}", rrset.name, rrset.rtype);
+        let kind = rrset
+            .changetype
+            .ok_or_else(|| invalid(format!("{} has no `changetype`", label())))?;
+        // PowerDNS's words, which clients look for.
+        if kind == ChangeType::Replace && rrset.records.is_none() && rrset.comments.is_none() {
+            return Err(invalid(format!("No change for {}", label())).hint(
+                "REPLACE needs `records`, also to change only the TTL; to remove the RRset, use DELETE",
+            ));
+        }
+        let change = reader.read(rrset, kind)?;
+        let adds = change
+            .records
+            .as_ref()
+            .is_some_and(|records| records.served.is_some());
+        if (reader.is_strict || adds) && !seen.insert((change.name.clone(), change.rtype, kind)) {
+            return Err(invalid(format!("{} is in the request twice", label())));
+        }
+        changes.push((adds, change));
+    }
+    changes.sort_by_key(|(adds, change)| (change.kind == ChangeType::Replace, *adds));
+    Ok(changes.into_iter().map(|(_, change)| change).collect())
+}
+
+pub(super) fn check_conflicts(apex: &DnsName, name: &DnsName, data: &NameData) -> Result<(), ApiError> {
+    let has = |rtype| data.set(rtype).is_some();
+    let rtype = if has(Rtype::CNAME) && data.sets.len() > 1 {
+        "CNAME"
+    } else if has(Rtype::DNAME) && has(Rtype::NS) && name != apex {
+        "DNAME"
+    } else {
+        return Ok(());
+    };
+    Err(invalid(format!(
+        "RRset {name} IN {rtype}: Conflicts with pre-existing RRset"
+    )))
+}

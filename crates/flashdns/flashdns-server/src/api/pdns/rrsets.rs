@@ -1,0 +1,247 @@
+//! Converts between PowerDNS's RRsets and what is stored at a name.
+
+use std::collections::BTreeSet;
+
+use flashdns_core::{DnsName, RrSet, Rtype, text};
+use hearth_service::error::ApiError;
+
+use super::{
+    names,
+    wire::{ChangeType, PowerDnsComment, PowerDnsRrSet, RecordPatch, RrSetPatch},
+};
+use crate::{
+    api::app::invalid,
+    model::{Annotation, Comment, NameData},
+};
+
+/// Types whose content PowerDNS returns as it was sent: TXT and SPF.
+const VERBATIM: [Rtype; 2] = [Rtype::TXT, Rtype(99)];
+
+fn content(rtype: Rtype, rdata: &[u8]) -> String {
+    let shown = text::show_rdata(rtype, rdata);
+    match rtype {
+        // PowerDNS quotes a list of protocols only if it has to.
+        Rtype::SVCB | Rtype::HTTPS => {
+            let unquote = |word: &str| match word
+                .strip_prefix("alpn=\"")
+                .and_then(|rest| rest.strip_suffix('"'))
+            {
+                Some(list) if !list.contains(['\\', ';', '(', ')']) => format!("alpn={list}"),
+                _ => word.to_owned(),
+            };
+            Vec::from_iter(shown.split(' ').map(unquote)).join(" ")
+        }
+        _ if shown.contains('"') => shown,
+        _ => names::unescape_slashes(&shown),
+    }
+}
+
+/// The RRsets of a name, with disabled records and comments.
+pub(super) fn show(name: &DnsName, data: &NameData, wanted: &dyn Fn(Rtype) -> bool) -> Vec<PowerDnsRrSet> {
+    let types = data
+        .sets
+        .iter()
+        .map(RrSet::rtype)
+        .chain(data.annotations.iter().map(|note| note.rtype));
+    let rrset = |rtype: Rtype| {
+        let (set, note) = (data.set(rtype), data.annotation(rtype));
+        let served = set.map_or(&[][..], RrSet::rdatas);
+        // Another API may have added a record that is disabled here.
+        let disabled = note
+            .iter()
+            .flat_map(|note| &note.disabled)
+            .filter(|rdata| !served.contains(rdata));
+        let spellings = note.iter().flat_map(|note| &note.spellings);
+        let spellings =
+            Vec::from_iter(spellings.filter_map(|sent| Some((text::parse_rdata(rtype, sent).ok()?, sent))));
+        let record = |rdata: &[u8], disabled| RecordPatch {
+            content: match spellings.iter().find(|(spelled, _)| **spelled == *rdata) {
+                Some((_, sent)) => (*sent).clone(),
+                None => content(rtype, rdata),
+            },
+            disabled: Some(disabled),
+        };
+        let comments = note
+            .iter()
+            .flat_map(|note| &note.comments)
+            .map(|comment| PowerDnsComment {
+                content: comment.content.clone(),
+                account: Some(comment.account.clone()),
+                modified_at: comment.modified_at_s.try_into().ok(),
+            });
+        let records = served.iter().map(|rdata| record(rdata, false));
+        PowerDnsRrSet {
+            name: names::show(name),
+            rtype: text::show_type(rtype),
+            ttl: set
+                .map(RrSet::ttl_s)
+                .or_else(|| note.map(|note| note.ttl_s))
+                .unwrap_or(0),
+            comments: comments.collect(),
+            records: records.chain(disabled.map(|rdata| record(rdata, true))).collect(),
+        }
+    };
+    let rrsets = BTreeSet::from_iter(types)
+        .into_iter()
+        .filter(|rtype| wanted(*rtype))
+        .map(rrset);
+    rrsets
+        .filter(|rrset| !rrset.records.is_empty() || !rrset.comments.is_empty())
+        .collect()
+}
+
+/// The new records of an RRset.
+#[derive(Default)]
+pub(super) struct Records {
+    pub(super) served: Option<RrSet>,
+    disabled: Option<RrSet>,
+    spellings: Vec<String>,
+}
+
+/// A validated change of one RRset.
+pub(super) struct Change {
+    pub(super) name: DnsName,
+    pub(super) rtype: Rtype,
+    pub(super) kind: ChangeType,
+    /// `None`: unchanged.
+    pub(super) records: Option<Records>,
+    comments: Option<Vec<Comment>>,
+}
+
+/// Reads the RRsets of a request.
+pub(super) struct Reader {
+    /// Also refuse what only PowerDNS refuses. Built-in zones have always accepted it, and keep doing so.
+    pub(super) is_strict: bool,
+    pub(super) now_s: u64,
+}
+
+impl Reader {
+    pub(super) fn read(&self, rrset: &RrSetPatch, kind: ChangeType) -> Result<Change, ApiError> {
+        let name = if self.is_strict {
+            names::parse_canonical(&rrset.name)
+        } else {
+            names::parse(&rrset.name)
+        }?;
+        let rtype = text::parse_type(&rrset.rtype).map_err(|error| invalid(error.to_string()))?;
+        let mut change = Change {
+            name,
+            rtype,
+            kind,
+            records: Some(Records::default()),
+            comments: None,
+        };
+        if kind == ChangeType::Replace {
+            let context = |reason| invalid(format!("RRset {} IN {}: {reason}", rrset.name, rrset.rtype));
+            let records = rrset
+                .records
+                .as_deref()
+                .map(|records| self.records(rtype, rrset.ttl, records));
+            change.records = records.transpose().map_err(context)?;
+            let comments = rrset
+                .comments
+                .as_ref()
+                .map(|all| all.iter().map(|comment| self.comment(comment)).collect());
+            change.comments = comments.transpose().map_err(context)?;
+        }
+        Ok(change)
+    }
+
+    fn comment(&self, comment: &PowerDnsComment) -> Result<Comment, String> {
+        if self.is_strict && comment.account.is_none() {
+            return Err("a comment needs an `account`, which may be empty".to_owned());
+        }
+        Ok(Comment {
+            content: comment.content.clone(),
+            account: comment.account.clone().unwrap_or_default(),
+            modified_at_s: comment.modified_at.map_or(self.now_s, u64::from),
+        })
+    }
+
+    fn records(&self, rtype: Rtype, ttl_s: Option<u32>, records: &[RecordPatch]) -> Result<Records, String> {
+        let (mut served, mut disabled, mut spellings) = (Vec::new(), Vec::new(), Vec::new());
+        for record in records {
+            let rdata =
+                text::parse_canonical_rdata(rtype, &record.content).map_err(|error| error.to_string())?;
+            if self.is_strict && !targets_host(rtype, &rdata) {
+                return Err(format!("the target of `{}` is not a host name", record.content));
+            }
+            if VERBATIM.contains(&rtype) && record.content != content(rtype, &rdata) {
+                spellings.push(record.content.clone());
+            }
+            if record.disabled == Some(true) {
+                &mut disabled
+            } else {
+                &mut served
+            }
+            .push(rdata);
+        }
+        let set = |rdatas: Vec<Box<[u8]>>| {
+            if rdatas.is_empty() {
+                return Ok(None);
+            }
+            let ttl_s = ttl_s.ok_or("`records` needs a `ttl`")?;
+            RrSet::new(rtype, ttl_s, rdatas)
+                .map(Some)
+                .map_err(|error| error.to_string())
+        };
+        let all = set([served.as_slice(), disabled.as_slice()].concat())?;
+        if self.is_strict && all.is_some_and(|all| all.rdatas().len() < records.len()) {
+            return Err("a record is given twice".to_owned());
+        }
+        spellings.sort_unstable();
+        Ok(Records {
+            served: set(served)?,
+            disabled: set(disabled)?,
+            spellings,
+        })
+    }
+}
+
+/// Whether the target of an NS, MX or SRV record is a host name. The root means "no service".
+fn targets_host(rtype: Rtype, rdata: &[u8]) -> bool {
+    let offset = match rtype {
+        Rtype::NS => 0,
+        Rtype::MX => 2,
+        Rtype::SRV => 6,
+        _ => return true,
+    };
+    let is_host = |label: &[u8]| {
+        label
+            .iter()
+            .all(|byte| byte.is_ascii_alphanumeric() || *byte == b'-')
+    };
+    let target = rdata.get(offset..).and_then(|wire| DnsName::from_wire(wire).ok());
+    target.is_some_and(|target| target.labels().all(is_host))
+}
+
+impl Change {
+    pub(super) fn apply(&self, data: &mut NameData) {
+        let rtype = self.rtype;
+        let mut note = data.annotation(rtype).cloned().unwrap_or(Annotation {
+            rtype,
+            ttl_s: 0,
+            disabled: Vec::new(),
+            comments: Vec::new(),
+            spellings: Vec::new(),
+        });
+        if let Some(records) = &self.records {
+            data.remove(rtype);
+            data.sets.extend(records.served.clone());
+            note.ttl_s = records.disabled.as_ref().map_or(0, RrSet::ttl_s);
+            note.disabled = records
+                .disabled
+                .as_ref()
+                .map_or_else(Vec::new, |set| set.rdatas().to_vec());
+            note.spellings.clone_from(&records.spellings);
+            if records.served.is_none() && records.disabled.is_none() {
+                note.comments.clear();
+            }
+        }
+        if let Some(comments) = &self.comments {
+            note.comments.clone_from(comments);
+        }
+        data.annotations.retain(|old| old.rtype != rtype);
+        data.annotations.push(note);
+        data.normalize();
+    }
+}

@@ -1,0 +1,155 @@
+//! Search in the names and contents of the zones that the caller may read.
+
+use axum::Json;
+use serde::Deserialize;
+
+use super::{
+    extract::{Call, PdnsResult, unprocessable},
+    names, rrsets,
+    wire::{PowerDnsRrSet, PowerDnsSearchResult, ServerPath},
+    zones,
+};
+use crate::api::change::LIST;
+
+const DEFAULT_RESULTS: usize = 100;
+const MAX_RESULTS: usize = 10_000;
+const MAX_PATTERN_BYTES: usize = 255;
+
+#[derive(Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+struct SearchQuery {
+    /// What a whole name or content must match, without a trailing dot. `*` matches any text, and `?` one character.
+    #[param(min_length = 1, max_length = 255)]
+    q: String,
+    /// The most results to return; more than 10 000 counts as 10 000. Default: 100.
+    #[param(minimum = 1)]
+    max: Option<usize>,
+    /// `all` (default), `zone`, `record` or `comment`.
+    object_type: Option<String>,
+}
+
+#[derive(Clone)]
+struct Search {
+    pattern: Vec<char>,
+    object_type: String,
+}
+
+impl Search {
+    fn wants(&self, object_type: &str) -> bool {
+        self.object_type == "all" || self.object_type == object_type
+    }
+
+    /// Ignores case, and a trailing dot, which PowerDNS does not store.
+    fn matches(&self, text: &str) -> bool {
+        let text: Vec<char> = text
+            .strip_suffix('.')
+            .unwrap_or(text)
+            .to_lowercase()
+            .chars()
+            .collect();
+        let (mut pattern, mut text) = (self.pattern.as_slice(), text.as_slice());
+        // Where to go on if what follows the last `*` does not match.
+        let mut retry: Option<(&[char], &[char])> = None;
+        loop {
+            match (pattern, text) {
+                ([], []) => return true,
+                (['*', rest @ ..], _) => (pattern, retry) = (rest, Some((rest, text))),
+                ([wanted, rest @ ..], [found, behind @ ..]) if *wanted == '?' || wanted == found => {
+                    (pattern, text) = (rest, behind)
+                }
+                _ => match retry {
+                    Some((rest, [_, behind @ ..])) => {
+                        (pattern, text, retry) = (rest, behind, Some((rest, behind)))
+                    }
+                    _ => return false,
+                },
+            }
+        }
+    }
+
+    fn in_rrset(&self, zone: &PowerDnsSearchResult, rrset: PowerDnsRrSet) -> Vec<PowerDnsSearchResult> {
+        let name_matches = self.matches(&rrset.name);
+        let result = |object_type, content: String| {
+            (self.wants(object_type) && (name_matches || self.matches(&content))).then(|| {
+                PowerDnsSearchResult {
+                    object_type,
+                    name: rrset.name.clone(),
+                    zone: Some(zone.name.clone()),
+                    rtype: Some(rrset.rtype.clone()),
+                    content: Some(content),
+                    ..zone.clone()
+                }
+            })
+        };
+        let records = rrset.records.into_iter().filter_map(|record| {
+            Some(PowerDnsSearchResult {
+                ttl: Some(rrset.ttl),
+                disabled: record.disabled,
+                ..result("record", record.content)?
+            })
+        });
+        records
+            .chain(
+                rrset
+                    .comments
+                    .into_iter()
+                    .filter_map(|comment| result("comment", comment.content)),
+            )
+            .collect()
+    }
+}
+
+/// Search zones, records and comments
+#[utoipa::path(
+    get, path = "/api/v1/servers/{server}/search-data", operation_id = "powerdns_search", tag = "powerdns",
+    params(ServerPath, SearchQuery),
+    responses((status = 200, description = "Success", body = Vec<PowerDnsSearchResult>))
+)]
+pub(super) async fn search(call: Call) -> PdnsResult<Json<Vec<PowerDnsSearchResult>>> {
+    call.require_zone_management()?;
+    let SearchQuery { q, max, object_type } = call.query()?;
+    let max = max.unwrap_or(DEFAULT_RESULTS).min(MAX_RESULTS);
+    let search = Search {
+        pattern: q.to_lowercase().chars().collect(),
+        object_type: object_type
+            .filter(|name| !name.is_empty())
+            .unwrap_or_else(|| "all".to_owned()),
+    };
+    if !(1..=MAX_PATTERN_BYTES).contains(&q.len()) || max == 0 {
+        return unprocessable(format!(
+            "`q` must have 1 to {MAX_PATTERN_BYTES} bytes, and `max` must be at least 1"
+        ));
+    }
+    if !["zone", "record", "comment"]
+        .iter()
+        .any(|object_type| search.wants(object_type))
+    {
+        return unprocessable("`object_type` must be all, zone, record or comment");
+    }
+    let targets = call.targets(LIST)?;
+    let found = Vec::from_iter(targets.iter().map(|target| PowerDnsSearchResult {
+        object_type: "zone",
+        name: names::unescape_slashes(&target.details.name),
+        zone_id: names::to_id(&target.details.id),
+        ..PowerDnsSearchResult::default()
+    }));
+    let matching = found
+        .iter()
+        .filter(|zone| search.wants("zone") && search.matches(&zone.name));
+    let mut results: Vec<_> = matching.take(max).cloned().collect();
+    for (target, zone) in targets.iter().zip(found) {
+        let (room, search) = (max - results.len(), search.clone());
+        if room == 0 || search.object_type == "zone" {
+            break;
+        }
+        let all = zones::read(&call, target, None).await?;
+        let scan = move || {
+            let sets = all
+                .iter()
+                .flat_map(|(name, data)| rrsets::show(name, data, &|_| true));
+            Vec::from_iter(sets.flat_map(|rrset| search.in_rrset(&zone, rrset)).take(room))
+        };
+        results.extend(call.app.off_thread(scan).await?);
+    }
+    Ok(Json(results))
+}

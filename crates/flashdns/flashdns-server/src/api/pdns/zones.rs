@@ -1,0 +1,434 @@
+//! Listing, reading, creating and deleting zones, and the actions on a zone.
+
+use axum::{
+    Json,
+    body::Body,
+    http::{HeaderMap, StatusCode, header::ACCEPT},
+    response::{IntoResponse, Response},
+};
+use flashdns_client::types::NewZone;
+use flashdns_core::{DnsName, RrSet, Rtype, text, zonefile::ZoneFile};
+use hearth_service::error::{ApiError, ErrorKind};
+use serde::Deserialize;
+use serde_json::json;
+
+use super::{
+    SERVER, cryptokeys,
+    extract::{Call, MAX_ZONE_BODY, PdnsResult, Target, json, unprocessable},
+    metadata, names,
+    patch::check_conflicts,
+    rrsets::{self, Reader},
+    settings::{self, Kind},
+    wire::{ChangeType, PowerDnsResult, PowerDnsZone, PowerDnsZoneRequest, ServerPath, ZonePath},
+};
+use crate::{
+    api::{
+        app::invalid,
+        change::{CREATE, LIST, Read},
+        files::zone_file,
+        zone_ref::ZoneRef,
+        zones::NewPrimary,
+    },
+    model::{Names, ZoneOptions},
+};
+
+/// The TTL of the NS records that `nameservers` makes, as in PowerDNS.
+const DEFAULT_TTL_S: u32 = 3600;
+
+/// The fields that lists have.
+fn summary(target: &Target) -> PowerDnsZone {
+    let (details, id) = (&target.details, names::to_id(&target.details.id));
+    let primaries = details.copy.iter().flat_map(|copy| &copy.primaries);
+    let stored = |key| metadata::stored(target, key);
+    PowerDnsZone {
+        url: format!("{SERVER}/zones/{id}"),
+        id,
+        name: names::unescape_slashes(&details.name),
+        object: "Zone",
+        kind: match target.zone {
+            Some(_) => stored(metadata::KIND).unwrap_or_else(|| "Native".to_owned()),
+            None => "Slave".to_owned(),
+        },
+        serial: details.serial,
+        edited_serial: details.serial,
+        notified_serial: details.serial,
+        dnssec: details.signed,
+        masters: primaries
+            .map(|address| metadata::without_default_port(address))
+            .collect(),
+        account: stored(metadata::ACCOUNT).unwrap_or_default(),
+        last_check: details
+            .copy
+            .as_ref()
+            .and_then(|copy| copy.refreshed_s)
+            .unwrap_or(0),
+        ..PowerDnsZone::default()
+    }
+}
+
+/// All names of a zone, or one.
+pub(super) async fn read(call: &Call, target: &Target, only: Option<DnsName>) -> Result<Names, ApiError> {
+    let (app, apex) = (&call.app, names::parse(&target.details.name)?);
+    let mut all = match (&target.zone, only) {
+        (_, Some(name)) if !name.is_within(&apex) => Names::new(),
+        (Some(ZoneRef::Primary(zone)), Some(name)) => Names::from([(name.clone(), zone.get(&name))]),
+        (Some(zone), only) => {
+            let mut all = app.read_zone(zone, Read::Local).await?;
+            all.retain(|name, _| only.as_ref().is_none_or(|only| only == name));
+            all
+        }
+        (None, only) => {
+            let snapshot = app.published.load_full();
+            let read = move || {
+                let owners = only.map_or_else(|| snapshot.names_within(&apex), |name| vec![name]);
+                owners
+                    .into_iter()
+                    .map(|name| (name.clone(), snapshot.sets(&name).into()))
+                    .collect()
+            };
+            app.off_thread(read).await?
+        }
+    };
+    // The name server's default addresses cannot be deleted, so a tool that saw them would try again in every run.
+    if let (Some(ZoneRef::Cluster(_)), Ok(server), Ok(defaults)) =
+        (&target.zone, app.zones.server(), app.zones.server_addresses())
+        && let Some(data) = all
+            .get_mut(&server)
+            .filter(|data| defaults.iter().all(|set| data.sets.contains(set)))
+    {
+        data.sets.retain(|set| !defaults.contains(set));
+    }
+    Ok(all)
+}
+
+#[derive(Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+struct ZoneQuery {
+    /// Whether to include the RRsets. Default: true.
+    rrsets: Option<bool>,
+    /// Include only the RRsets with this name.
+    rrset_name: Option<String>,
+    /// With `rrset_name`, include only the RRset of this type.
+    rrset_type: Option<String>,
+}
+
+async fn describe(call: &Call, target: &Target, query: ZoneQuery) -> Result<PowerDnsZone, ApiError> {
+    let (details, stored) = (&target.details, |key| metadata::stored(target, key));
+    let transfer_keys = details.primary.iter().flat_map(|primary| &primary.transfer_keys);
+    let secondary_key = details.copy.iter().flat_map(|copy| &copy.key);
+    let mut zone = PowerDnsZone {
+        soa_edit_api: stored(metadata::SOA_EDIT_API).or_else(|| Some("DEFAULT".to_owned())),
+        soa_edit: Some(stored(metadata::SOA_EDIT).unwrap_or_default()),
+        api_rectify: Some(stored(metadata::API_RECTIFY).is_some_and(|value| value == "1")),
+        nsec3param: Some(cryptokeys::nsec3param(call, target).await?.unwrap_or_default()),
+        nsec3narrow: Some(false),
+        master_tsig_key_ids: Some(transfer_keys.map(|key| names::to_id(key)).collect()),
+        slave_tsig_key_ids: Some(secondary_key.map(|key| names::to_id(key)).collect()),
+        ..summary(target)
+    };
+    if query.rrsets != Some(false) {
+        let only = query.rrset_name.as_deref().map(names::parse).transpose()?;
+        let rtype = query
+            .rrset_type
+            .as_deref()
+            .filter(|_| only.is_some())
+            .map(text::parse_type)
+            .transpose();
+        let wanted = rtype
+            .map_err(|error| invalid(error.to_string()))?
+            .filter(|rtype| *rtype != Rtype::ANY);
+        let (all, scope) = (read(call, target, only).await?, call.key.scope.clone());
+        let show = move || {
+            let is_wanted = |rtype| scope.allows_type(rtype) && wanted.is_none_or(|wanted| wanted == rtype);
+            let visible = all.iter().filter(|(name, _)| scope.allows_name(name));
+            visible
+                .flat_map(|(name, data)| rrsets::show(name, data, &is_wanted))
+                .collect()
+        };
+        zone.rrsets = Some(call.app.off_thread(show).await?);
+    }
+    Ok(zone)
+}
+
+#[derive(Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+struct ListQuery {
+    /// Return only the zone with this name, which ends in a dot.
+    zone: Option<String>,
+}
+
+/// List zones
+#[utoipa::path(
+    get, path = "/api/v1/servers/{server}/zones", operation_id = "powerdns_list_zones", tag = "powerdns",
+    params(ServerPath, ListQuery),
+    responses((status = 200, description = "Success", body = Vec<PowerDnsZone>))
+)]
+pub(super) async fn list(call: Call) -> PdnsResult<Json<Vec<PowerDnsZone>>> {
+    let wanted = call
+        .query::<ListQuery>()?
+        .zone
+        .as_deref()
+        .map(names::parse_canonical)
+        .transpose()?;
+    let wanted = wanted.map(|name| name.to_string());
+    let mut targets = call.targets("dns.zone.list")?;
+    targets.retain(|target| wanted.as_ref().is_none_or(|name| *name == target.details.name));
+    Ok(Json(targets.iter().map(summary).collect()))
+}
+
+/// Get zone with RRsets
+///
+/// Records of running VMs, and records outside the key's limits, are not included.
+#[utoipa::path(
+    get, path = "/api/v1/servers/{server}/zones/{zone}", operation_id = "powerdns_get_zone", tag = "powerdns",
+    params(ZonePath, ZoneQuery),
+    responses((status = 200, description = "Success", body = PowerDnsZone))
+)]
+pub(super) async fn get(call: Call) -> PdnsResult<Json<PowerDnsZone>> {
+    Ok(Json(describe(&call, &call.target(LIST)?, call.query()?).await?))
+}
+
+/// Create zone
+///
+/// A primary zone belongs to the key's project; without one, to its owner's only project or to `default`.
+#[utoipa::path(
+    post, path = "/api/v1/servers/{server}/zones", operation_id = "powerdns_create_zone", tag = "powerdns",
+    params(ServerPath, ZoneQuery), request_body = PowerDnsZoneRequest,
+    responses((status = 201, description = "Created", body = PowerDnsZone))
+)]
+pub(super) async fn create(call: Call, body: Body) -> PdnsResult<(StatusCode, Json<PowerDnsZone>)> {
+    call.require_zone_management()?;
+    let (app, query) = (&call.app, call.query()?);
+    let mut request: PowerDnsZoneRequest = json(body, MAX_ZONE_BODY).await?;
+    let name = names::parse_canonical(
+        request
+            .name
+            .as_deref()
+            .ok_or_else(|| invalid("a zone needs a `name`"))?,
+    )?;
+    // A private zone of this name counts too: the same ID would select the new zone from now on.
+    if call.open("dns.zone.get", &name.to_string()).is_ok() {
+        return Err(ApiError::new(
+            ErrorKind::AlreadyExists,
+            format!("the zone `{name}` already exists"),
+        )
+        .into());
+    }
+    let kind =
+        settings::check(&request)?.ok_or_else(|| invalid("a zone needs a `kind`, such as `Native`"))?;
+    let id = if let Kind::Secondary { catalog } = kind {
+        call.require_unlimited_key()?;
+        settings::check_secondary(&request)?;
+        let key = settings::secondary_key(&request)?.filter(|key| !key.is_empty());
+        if request.rrsets.iter().flatten().next().is_some()
+            || request.zone.is_some_and(|text| !text.is_empty())
+            || request.dnssec == Some(true)
+        {
+            return unprocessable("a secondary zone gets its records and signatures from its primary");
+        }
+        let new = NewZone {
+            name: name.to_string(),
+            key,
+            primaries: request.masters.unwrap_or_default(),
+            catalog,
+        };
+        app.create_secondary(&call.ctx, new).await?.id
+    } else {
+        let mut options = ZoneOptions::default();
+        request.soa_edit_api.get_or_insert_with(|| "DEFAULT".to_owned());
+        settings::apply(&request, &mut options)?;
+        cryptokeys::check(&request, false)?;
+        let new = NewPrimary {
+            names: first_records(&call, &name, &mut request).await?,
+            project: call.key.scope.project_name.clone(),
+            name,
+            options,
+        };
+        let id = app.create_primary(&call.ctx, new).await?.id();
+        if let Err(error) = cryptokeys::apply(&call, &id, &request).await {
+            app.delete_zone(&call.ctx, &id).await?;
+            return Err(error.into());
+        }
+        id
+    };
+    Ok((
+        StatusCode::CREATED,
+        Json(describe(&call, &call.open(LIST, &id)?, query).await?),
+    ))
+}
+
+async fn first_records(
+    call: &Call,
+    apex: &DnsName,
+    request: &mut PowerDnsZoneRequest,
+) -> Result<Names, ApiError> {
+    let mut all = match (
+        request.zone.take().filter(|text| !text.is_empty()),
+        &request.rrsets,
+    ) {
+        (Some(_), Some(_)) => return Err(invalid("give either `rrsets` or `zone`, not both")),
+        (Some(text), None) => {
+            let _slot = call.app.reader_slot().await?;
+            call.app
+                .read_zone_file(None, apex, text, Default::default())
+                .await?
+                .names
+        }
+        (None, _) => Names::new(),
+    };
+    let reader = Reader {
+        is_strict: true,
+        now_s: call.app.clock.now_s(),
+    };
+    for rrset in request.rrsets.iter().flatten() {
+        let change = reader.read(rrset, ChangeType::Replace)?;
+        let data = all.entry(change.name.clone()).or_default();
+        let before = data.set(change.rtype).cloned();
+        change.apply(data);
+        // Clients that convert a zone file send one entry per record.
+        if let Some(before) = before.filter(|_| change.records.is_some()) {
+            let added = data.set(change.rtype).map_or(&[][..], RrSet::rdatas);
+            let merged = RrSet::new(change.rtype, before.ttl_s(), [before.rdatas(), added].concat());
+            data.put(
+                merged
+                    .map_err(|error| invalid(format!("RRset {} IN {}: {error}", rrset.name, rrset.rtype)))?,
+            );
+        }
+    }
+    let servers = request
+        .nameservers
+        .iter()
+        .flatten()
+        .map(|server| Ok(names::parse_canonical(server)?.wire().into()));
+    let servers = servers.collect::<Result<Vec<Box<[u8]>>, ApiError>>()?;
+    let data = all.entry(apex.clone()).or_default();
+    if !servers.is_empty() {
+        if data.set(Rtype::NS).is_some() {
+            return Err(invalid(
+                "give either `nameservers` or NS records at the apex, not both",
+            ));
+        }
+        data.put(RrSet::new(Rtype::NS, DEFAULT_TTL_S, servers).map_err(|error| invalid(error.to_string()))?);
+    }
+    if data.set(Rtype::SOA).is_none() {
+        let servers = data
+            .set(Rtype::NS)
+            .map_or(&[][..], RrSet::rdatas)
+            .iter()
+            .filter_map(|wire| DnsName::from_wire(wire).ok());
+        let defaults = call
+            .app
+            .default_apex(apex, servers.collect(), request.serial.unwrap_or(0).max(1))?;
+        data.sets
+            .extend(defaults.into_iter().filter(|set| set.rtype() == Rtype::SOA));
+    }
+    all.iter()
+        .try_for_each(|(name, data)| check_conflicts(apex, name, data))?;
+    Ok(all)
+}
+
+/// Delete zone
+#[utoipa::path(
+    delete, path = "/api/v1/servers/{server}/zones/{zone}", operation_id = "powerdns_delete_zone", tag = "powerdns",
+    params(ZonePath),
+    responses((status = 204, description = "Deleted"))
+)]
+pub(super) async fn delete(call: Call) -> PdnsResult<StatusCode> {
+    let target = call.managed_target("dns.zone.get")?;
+    if target.zone.is_some_and(|zone| zone.primary().is_none()) {
+        return unprocessable(
+            "built-in zones cannot be deleted; they are defined by projects and by the server's configuration",
+        );
+    }
+    call.app.delete_zone(&call.ctx, &target.details.id).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Export zone as text
+///
+/// With `Accept: application/json`, the text is the field `zone` of an object.
+#[utoipa::path(
+    get, path = "/api/v1/servers/{server}/zones/{zone}/export", operation_id = "powerdns_export_zone", tag = "powerdns",
+    params(ZonePath),
+    responses((status = 200, description = "Success", body = String))
+)]
+pub(super) async fn export(call: Call, headers: HeaderMap) -> PdnsResult<Response> {
+    let target = call.managed_target(LIST)?;
+    let text = if target.zone.is_some() {
+        call.app
+            .export_zone(&call.ctx, &target.details.id, Read::Local)
+            .await?
+            .0
+    } else {
+        let (apex, all) = (
+            names::parse(&target.details.name)?,
+            read(&call, &target, None).await?,
+        );
+        call.app
+            .off_thread(move || {
+                zone_file(apex, all)
+                    .as_ref()
+                    .map(ZoneFile::write)
+                    .unwrap_or_default()
+            })
+            .await?
+    };
+    let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
+    Ok(
+        if accept.is_some_and(|accept| accept.contains("application/json")) {
+            Json(json!({"zone": text})).into_response()
+        } else {
+            text.into_response()
+        },
+    )
+}
+
+/// Send NOTIFY to secondaries
+#[utoipa::path(
+    put, path = "/api/v1/servers/{server}/zones/{zone}/notify", operation_id = "powerdns_notify_zone", tag = "powerdns",
+    params(ZonePath),
+    responses((status = 200, description = "Success", body = PowerDnsResult))
+)]
+pub(super) async fn notify(call: Call) -> PdnsResult<Json<PowerDnsResult>> {
+    let Some(zone) = call.target(CREATE)?.zone else {
+        return unprocessable("NOTIFY is not sent for secondary zones");
+    };
+    call.app.notify_zone(&zone);
+    Ok(Json(PowerDnsResult {
+        result: "Notification queued",
+    }))
+}
+
+/// Rectify zone
+///
+/// FlashDNS derives its DNSSEC data with every change, so a zone is always rectified.
+#[utoipa::path(
+    put, path = "/api/v1/servers/{server}/zones/{zone}/rectify", operation_id = "powerdns_rectify_zone", tag = "powerdns",
+    params(ZonePath),
+    responses((status = 200, description = "Success", body = PowerDnsResult))
+)]
+pub(super) async fn rectify(call: Call) -> PdnsResult<Json<PowerDnsResult>> {
+    call.target(CREATE)?;
+    Ok(Json(PowerDnsResult { result: "Rectified" }))
+}
+
+/// Refresh secondary zone
+///
+/// This server checks the zone's primaries now.
+#[utoipa::path(
+    put, path = "/api/v1/servers/{server}/zones/{zone}/axfr-retrieve", operation_id = "powerdns_retrieve_zone",
+    tag = "powerdns", params(ZonePath),
+    responses((status = 200, description = "Success", body = PowerDnsResult))
+)]
+pub(super) async fn retrieve(call: Call) -> PdnsResult<Json<PowerDnsResult>> {
+    let target = call.managed_target(CREATE)?;
+    if target.zone.is_some() {
+        return unprocessable(format!("`{}` is not a secondary zone", target.details.name));
+    }
+    if let Some(secondary) = call.app.copies.load().get(&names::parse(&target.details.name)?) {
+        secondary.wake.notify_one();
+    }
+    Ok(Json(PowerDnsResult {
+        result: "Added retrieval request",
+    }))
+}

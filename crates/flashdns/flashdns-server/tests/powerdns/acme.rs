@@ -1,0 +1,148 @@
+//! lego and certbot get certificates from Pebble, which checks their DNS-01 challenges against FlashDNS.
+
+use std::{
+    path::Path,
+    process::{Command, Output},
+};
+
+use serde_json::json;
+
+use super::{Daemon, LOCALHOST, World, has_programs};
+use crate::common::free_port;
+
+const NAMES: [&str; 3] = ["www.example.org", "*.apps.example.org", "apps.example.org"];
+
+/// A command that sees no proxy or CA settings of the machine.
+fn isolated(program: &str, directory: &Path) -> Command {
+    let mut command = Command::new(program);
+    command
+        .env_clear()
+        .env("PATH", "/usr/bin:/bin")
+        .current_dir(directory);
+    for variable in ["SSL_CERT_FILE", "LEGO_CA_CERTIFICATES", "REQUESTS_CA_BUNDLE"] {
+        command.env(variable, directory.join("ca.crt"));
+    }
+    command
+}
+
+fn text(output: &Output) -> String {
+    String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned()
+}
+
+/// Runs a client, and checks its certificate and that it removed its challenges.
+fn obtain(world: &World, client: &mut Command, certificate: &Path) {
+    let output = client.output().unwrap();
+    assert!(output.status.success(), "{}", text(&output));
+    let mut openssl = Command::new("openssl");
+    let shown = text(
+        &openssl
+            .args(["x509", "-noout", "-text", "-in"])
+            .arg(certificate)
+            .output()
+            .unwrap(),
+    );
+    assert!(shown.contains("Pebble Intermediate CA"), "{shown}");
+    for name in NAMES {
+        assert!(shown.contains(&format!("DNS:{name}")), "{shown}");
+        let challenge = format!("_acme-challenge.{}", name.trim_start_matches("*."));
+        assert_eq!(world.server.dig(&[&challenge, "TXT"]).answer, [""; 0]);
+    }
+}
+
+async fn start_pebble(world: &World) -> (Daemon, String) {
+    let (directory, port) = (world.bed.pki.folder.path(), free_port());
+    let tls = world.bed.pki.issue("service/pebble");
+    let config = json!({"pebble": {"listenAddress": format!("127.0.0.1:{port}"), "certificate": tls.cert, "privateKey": tls.key}});
+    std::fs::write(directory.join("pebble.json"), config.to_string()).unwrap();
+    let mut pebble = isolated("pebble", directory);
+    pebble.args([
+        "-config",
+        "pebble.json",
+        "-dnsserver",
+        &world.server.dns.to_string(),
+    ]);
+    pebble.envs([("PEBBLE_VA_NOSLEEP", "1"), ("PEBBLE_WFE_NONCEREJECT", "0")]);
+    (
+        Daemon::start(&mut pebble, port).await,
+        format!("https://localhost:{port}/dir"),
+    )
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lego_and_certbot_get_certificates_with_a_limited_key() {
+    if !test_env::requires_full("certificates from Pebble") || !has_programs(&["pebble", "lego", "certbot"]) {
+        return;
+    }
+    let Some(world) = World::new().await else { return };
+    let zone = json!({"name": "example.org.", "kind": "Native", "nameservers": ["ns1.example.net."]});
+    let (status, body) = world
+        .call(&world.owner, "POST", &format!("{LOCALHOST}/zones"), Some(zone))
+        .await;
+    assert_eq!(status, 201, "{body}");
+    let challenges = [
+        "_acme-challenge.www.example.org",
+        "_acme-challenge.apps.example.org",
+    ];
+    let key = world
+        .key(json!({"name": "acme", "names": challenges, "types": ["TXT"]}))
+        .await;
+    let secret = key.strip_prefix("acme:").unwrap();
+    let (directory, dns) = (world.bed.pki.folder.path(), world.server.dns.to_string());
+    let (_pebble, url) = start_pebble(&world).await;
+    let api = format!("https://localhost:{}", world.server.api.port());
+    let lego = |provider: &str, names: &[&str]| {
+        let mut lego = isolated("lego", directory);
+        lego.args([
+            "--accept-tos",
+            "--email",
+            "ops@example.org",
+            "--server",
+            &url,
+            "--path",
+            provider,
+        ]);
+        // The propagation check would query the zone's name servers on port 53.
+        lego.args(["--dns", provider, "--dns.resolvers", &dns, "--dns.disable-cp"]);
+        lego.args(names.iter().flat_map(|name| ["-d", name])).arg("run");
+        lego.envs([
+            ("PDNS_API_URL", api.as_str()),
+            ("PDNS_API_KEY", &key),
+            ("RFC2136_NAMESERVER", &dns),
+        ]);
+        lego.envs([("RFC2136_TSIG_KEY", "acme"), ("RFC2136_TSIG_SECRET", secret)]);
+        lego.envs([
+            ("RFC2136_TSIG_ALGORITHM", "hmac-sha256."),
+            ("RFC2136_SEQUENCE_INTERVAL", "1"),
+        ]);
+        lego
+    };
+    for provider in ["pdns", "rfc2136"] {
+        let certificate = directory.join(provider).join("certificates/www.example.org.crt");
+        obtain(&world, &mut lego(provider, &NAMES), &certificate);
+    }
+    let refused = lego("pdns", &["mail.example.org"]).output().unwrap();
+    assert!(
+        !refused.status.success() && text(&refused).contains("403"),
+        "{}",
+        text(&refused)
+    );
+
+    let credentials = format!(
+        "dns_rfc2136_server = 127.0.0.1\ndns_rfc2136_port = {}\ndns_rfc2136_name = acme.\n\
+         dns_rfc2136_secret = {secret}\ndns_rfc2136_algorithm = HMAC-SHA256\n",
+        world.server.dns.port()
+    );
+    std::fs::write(directory.join("rfc2136.ini"), credentials).unwrap();
+    let mut certbot = isolated("certbot", directory);
+    let options = "certonly -n --agree-tos --register-unsafely-without-email --config-dir certbot --work-dir certbot \
+        --logs-dir certbot --dns-rfc2136 --dns-rfc2136-credentials rfc2136.ini --dns-rfc2136-propagation-seconds 0";
+    certbot
+        .args(options.split(' '))
+        .args(["--server", &url, "-d", &NAMES.join(",")]);
+    obtain(
+        &world,
+        &mut certbot,
+        &directory.join("certbot/live/www.example.org/cert.pem"),
+    );
+    world.server.stop().await;
+}

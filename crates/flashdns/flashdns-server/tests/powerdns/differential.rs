@@ -1,0 +1,185 @@
+//! Sends the requests of `requests.txt` to Debian's pdns-server and to FlashDNS, and compares the responses.
+
+use std::{fs::File, net::SocketAddr, process::Command};
+
+use serde_json::{Value, json};
+
+use super::{Daemon, LOCALHOST, World, has_programs};
+use crate::common::{dig, free_port};
+
+const SCHEMA: &str = "/usr/share/pdns-backend-sqlite3/schema/schema.sqlite3.sql";
+const ZONE: &str = "zones/example.org.";
+
+/// Where one of the two servers listens.
+struct Peer {
+    client: reqwest::Client,
+    url: String,
+    key: String,
+    dns: SocketAddr,
+}
+
+impl Peer {
+    /// Like curl, sends the body without a media type.
+    async fn send(&self, method: &str, path: &str, body: &str) -> (u16, Value) {
+        let path = match path.strip_prefix('Z') {
+            Some(rest) => format!("{LOCALHOST}/{ZONE}{rest}"),
+            None if path.starts_with('/') => path.to_owned(),
+            None => format!("{LOCALHOST}/{path}"),
+        };
+        let request = self
+            .client
+            .request(method.parse().unwrap(), format!("{}{path}", self.url));
+        let response = request
+            .header("X-API-Key", &self.key)
+            .body(body.to_owned())
+            .send()
+            .await
+            .unwrap();
+        let status = response.status().as_u16();
+        let text = response.text().await.unwrap();
+        // A zone file, as its records.
+        let lines = text.lines().filter(|line| !line.starts_with('$'));
+        let lines = lines.map(|line| Vec::from_iter(line.split_whitespace()).join(" "));
+        let mut value = serde_json::from_str(&text).unwrap_or_else(|_| json!(Vec::from_iter(lines)));
+        normalize(&mut value);
+        (status, value)
+    }
+
+    fn answer(&self, name: &str, rtype: &str) -> (String, Vec<String>) {
+        let answer = dig(self.dns, &[name, rtype, "+norecurse"]);
+        (answer.status, answer.answer)
+    }
+}
+
+/// Removes what the guide lists as different, and the order of lists, which PowerDNS does not keep.
+fn normalize(value: &mut Value) {
+    match value {
+        Value::Array(items) => {
+            items.iter_mut().for_each(normalize);
+            items.sort_by_key(Value::to_string);
+        }
+        Value::Object(fields) => {
+            for field in [
+                "serial",
+                "edited_serial",
+                "notified_serial",
+                "version",
+                "modified_at",
+            ] {
+                // The requests give small times; the others come from the clock.
+                let is_given = |value: &Value| field == "modified_at" && value.as_u64().unwrap() < 100;
+                if let Some(value) = fields.get_mut(field).filter(|value| !is_given(value)) {
+                    *value = json!(value.is_number());
+                }
+            }
+            match fields.get("type").and_then(Value::as_str) {
+                Some("Zone") => fields.retain(|field, _| field != "type"),
+                Some("Cryptokey") => fields.retain(|field, _| field != "id" && field != "privatekey"),
+                _ => {}
+            }
+            if let Some(Value::Array(digests)) = fields.get_mut("ds") {
+                digests.retain(|ds| ds.as_str().unwrap().split(' ').nth(2) == Some("2"));
+            }
+            fields.values_mut().for_each(normalize);
+        }
+        Value::String(text) => {
+            let mut words: Vec<&str> = text.split(' ').collect();
+            if let [.., mailbox, serial, _, _, _, _] = &mut words[..]
+                && mailbox.ends_with('.')
+                && serial.parse::<u32>().is_ok()
+            {
+                *serial = "SERIAL";
+                *text = words.join(" ");
+            }
+        }
+        _ => {}
+    }
+}
+
+async fn start_powerdns(world: &World) -> (Daemon, Peer) {
+    let directory = world.bed.pki.folder.path();
+    let database = directory.join("pdns.sqlite3");
+    let created = Command::new("sqlite3")
+        .arg(&database)
+        .stdin(File::open(SCHEMA).unwrap())
+        .status();
+    assert!(created.unwrap().success());
+    let (dns, api) = (free_port(), free_port());
+    // The empty suffix keeps it from polling powerdns.com.
+    let options = format!(
+        "--no-config --launch=gsqlite3 --gsqlite3-dnssec --gsqlite3-pragma-synchronous=0 --local-address=127.0.0.1 \
+         --local-port={dns} --api --api-key=key --webserver-port={api} --security-poll-suffix= --disable-syslog \
+         --cache-ttl=0 --query-cache-ttl=0 --negquery-cache-ttl=0 --dnssec-key-cache-ttl=0 --zone-metadata-cache-ttl=0"
+    );
+    let mut command = Command::new("/usr/sbin/pdns_server");
+    command.args(options.split(' '));
+    command.arg(format!("--gsqlite3-database={}", database.display()));
+    command.arg(format!("--socket-dir={}", directory.display()));
+    let peer = Peer {
+        client: world.bed.pki.browser(),
+        url: format!("http://127.0.0.1:{api}"),
+        key: "key".to_owned(),
+        dns: ([127, 0, 0, 1], dns).into(),
+    };
+    (Daemon::start(&mut command, api).await, peer)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn responses_are_those_of_powerdns() {
+    if !has_programs(&["pdns_server", "sqlite3"]) {
+        return;
+    }
+    let Some(world) = World::new().await else { return };
+    let (_daemon, theirs) = start_powerdns(&world).await;
+    let ours = Peer {
+        client: theirs.client.clone(),
+        url: format!("https://127.0.0.1:{}", world.server.api.port()),
+        key: world.admin.clone(),
+        dns: world.server.dns,
+    };
+    let requests = include_str!("requests.txt").replace("LONG", &"A".repeat(400));
+    let requests = requests.replace("NOTIFY_PORT", &free_port().to_string());
+    let mut differences = Vec::new();
+    for line in requests
+        .lines()
+        .filter(|line| !line.is_empty() && !line.starts_with('#'))
+    {
+        let (known, request) = match line.strip_prefix('!').and_then(|rest| rest.split_once(' ')) {
+            Some((statuses, request)) => (Some(statuses), request),
+            None => (None, line.trim_start_matches('~')),
+        };
+        let mut words = request.splitn(3, ' ');
+        let [method, path, body] = [(); 3].map(|()| words.next().unwrap_or_default());
+        let mut differ = |theirs: String, ours: String| {
+            if theirs != ours {
+                differences.push(format!("{line:.200}\n  PowerDNS: {theirs}\n  FlashDNS: {ours}"));
+            }
+        };
+        if method == "DIG" {
+            differ(
+                format!("{:?}", theirs.answer(path, body)),
+                format!("{:?}", ours.answer(path, body)),
+            );
+            continue;
+        }
+        let (expected, found) = (
+            theirs.send(method, path, body).await,
+            ours.send(method, path, body).await,
+        );
+        assert!(found.0 < 400 || found.1["error"].is_string(), "{line}: {found:?}");
+        let shown = |(status, body): &(u16, Value)| format!("{status} {body}");
+        match known {
+            Some(statuses) => differ(statuses.to_owned(), format!("{}/{}", expected.0, found.0)),
+            None if expected.0 == found.0 && (found.0 >= 400 || line.starts_with('~')) => {}
+            None => differ(shown(&expected), shown(&found)),
+        }
+        if method != "GET" {
+            let (expected, found) = (theirs.send("GET", "Z", "").await, ours.send("GET", "Z", "").await);
+            if (expected.0, found.0) != (404, 404) {
+                differ(shown(&expected), shown(&found));
+            }
+        }
+    }
+    world.server.stop().await;
+    assert!(differences.is_empty(), "{}", differences.join("\n"));
+}

@@ -1,0 +1,136 @@
+//! What each kind of key may do through PowerDNS's API.
+
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use super::{LOCALHOST, World};
+
+const ZONE: &str = "zones/example.org.";
+
+async fn call(world: &World, key: &str, method: &str, path: &str, body: Value) -> (u16, Value) {
+    world
+        .call(key, method, &format!("{LOCALHOST}/{path}"), Some(body))
+        .await
+}
+
+fn replace(name: &str, rtype: &str, content: &str) -> Value {
+    json!({"rrsets": [{"name": name, "type": rtype, "ttl": 60, "changetype": "REPLACE", "records": [{"content": content}]}]})
+}
+
+fn updates(world: &World, secret: &str) -> bool {
+    let script = world.bed.pki.folder.path().join("update");
+    let commands = format!(
+        "server 127.0.0.1 {}\nkey hmac-sha256:dhcp {secret}\nzone example.org\nadd pc.example.org 60 A 192.0.2.7\nsend\n",
+        world.server.dns.port()
+    );
+    std::fs::write(&script, commands).unwrap();
+    Command::new("nsupdate")
+        .arg(script)
+        .output()
+        .unwrap()
+        .status
+        .success()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_does_no_more_than_its_owner_and_its_limits_allow() {
+    let Some(world) = World::new().await else { return };
+    let mut zone = replace("www.example.org.", "A", "192.0.2.1");
+    (zone["name"], zone["kind"]) = (json!("example.org."), json!("Native"));
+    assert_eq!(
+        call(&world, &world.operator, "POST", "zones", zone.clone())
+            .await
+            .0,
+        403
+    );
+    assert_eq!(call(&world, &world.owner, "POST", "zones", zone).await.0, 201);
+    let acme = world
+        .key(json!({"name": "acme", "names": ["_acme-challenge.*.example.org"], "types": ["TXT"]}))
+        .await;
+    let (_, made) = call(
+        &world,
+        &world.owner,
+        "POST",
+        "tsigkeys",
+        json!({"name": "dhcp", "algorithm": "hmac-sha256"}),
+    )
+    .await;
+    let secret = made["key"].as_str().unwrap();
+    let keys = [&world.viewer, &acme, &format!("dhcp:{secret}")];
+    let challenge = replace("_acme-challenge.www.example.org.", "TXT", "\"t\"");
+    let new_key = json!({"name": "more", "algorithm": "hmac-sha256"});
+    let new_zone = json!({"name": "other.example.", "kind": "Native"});
+    for (method, path, body, expected) in [
+        ("GET", "Z", Value::Null, [200, 200, 404]),
+        ("PATCH", "Z", challenge, [403, 204, 404]),
+        (
+            "PATCH",
+            "Z",
+            replace("www.example.org.", "TXT", "\"t\""),
+            [403, 403, 404],
+        ),
+        (
+            "PATCH",
+            "zones/hearth.internal.",
+            replace("x.p.hearth.internal.", "TXT", "\"t\""),
+            [403; 3],
+        ),
+        ("GET", "Z/export", Value::Null, [200, 403, 403]),
+        ("GET", "search-data?q=*", Value::Null, [200, 403, 403]),
+        ("PUT", "Z", json!({"dnssec": true}), [403; 3]),
+        ("DELETE", "Z", Value::Null, [403; 3]),
+        (
+            "PUT",
+            "Z/metadata/ALLOW-AXFR-FROM",
+            json!({"metadata": ["0.0.0.0/0"]}),
+            [403; 3],
+        ),
+        (
+            "POST",
+            "Z/cryptokeys",
+            json!({"keytype": "ksk", "active": true}),
+            [403; 3],
+        ),
+        ("POST", "zones", new_zone, [403; 3]),
+        ("POST", "tsigkeys", new_key, [201, 403, 403]),
+        ("DELETE", "tsigkeys/owner.", Value::Null, [404, 403, 403]),
+    ] {
+        for (key, expected) in keys.iter().zip(expected) {
+            let (status, reply) = call(&world, key, method, &path.replacen('Z', ZONE, 1), body.clone()).await;
+            assert_eq!(status, expected, "{key:.4} {method} {path}: {reply}");
+        }
+    }
+    let (_, seen) = call(&world, &acme, "GET", ZONE, Value::Null).await;
+    assert_eq!(seen["rrsets"].as_array().unwrap().len(), 1, "{seen}");
+    assert_eq!(
+        call(&world, &world.owner, "GET", "tsigkeys/dhcp.", Value::Null)
+            .await
+            .1["key"],
+        ""
+    );
+    let (_, found) = call(
+        &world,
+        &world.viewer,
+        "GET",
+        "search-data?q=*&object_type=zone",
+        Value::Null,
+    )
+    .await;
+    assert_eq!(found.as_array().unwrap().len(), 2, "{found}");
+
+    assert!(!updates(&world, secret));
+    let path = format!("{ZONE}/metadata/TSIG-ALLOW-DNSUPDATE");
+    assert_eq!(
+        call(&world, &world.owner, "PUT", &path, json!({"metadata": ["dhcp"]}))
+            .await
+            .0,
+        200
+    );
+    assert!(updates(&world, secret));
+    assert_eq!(
+        world.server.dig(&["pc.example.org", "+short"]).text,
+        "192.0.2.7\n"
+    );
+    world.server.stop().await;
+}
