@@ -29,6 +29,7 @@ fn a_dns_only_node_serves_a_zone_and_is_reconfigured_live() -> Result<()> {
         refused_changes(platform).context("invalid changes")?;
 
         let aegis = platform.pid("aegis")?;
+        own_zone(platform).context("a primary zone")?;
         platform
             .hearth("config set flashdns.listen_dns 127.0.0.1:5353 --restart")
             .ok()?;
@@ -52,6 +53,52 @@ fn a_dns_only_node_serves_a_zone_and_is_reconfigured_live() -> Result<()> {
         ensure!(services(platform)? == ["chainfire-1", "aegis"]);
         platform.hearth("config set roles dns --restart").ok()?;
         resolves(5300)
+    })
+}
+
+/// The first steps of the guide to hosting zones.
+fn own_zone(platform: &Platform) -> Result<()> {
+    for command in [
+        "dns zone create example.com --nameservers ns1.example.com,ns2.example.net",
+        "dns record add example.com www A 192.0.2.1 192.0.2.2",
+        "dns record delete example.com www A 192.0.2.1",
+        "dns record set example.com shop CNAME www",
+        "dns zone update example.com --allow-transfer 127.0.0.1 --serial 2026122501",
+        "dns key create acme --project-only --names _acme-challenge.*.example.com --types TXT",
+        "dns sign example.com",
+        "dns denial example.com nsec3",
+    ] {
+        platform.hearth(command).ok()?;
+    }
+    let text = platform
+        .hearth("dns record add example.com @ TXT")
+        .arg("v=spf1 -all");
+    text.ok()?.says(&["\"v=spf1 -all\""])?;
+    platform
+        .hearth("dns record list example.com --type CNAME")
+        .ok()?
+        .says(&["www.example.com."])?;
+    platform.hearth("dns key show acme").ok()?.says(&["types TXT"])?;
+    platform
+        .hearth("dns zone show example.com")
+        .ok()?
+        .says(&["2026122504", "127.0.0.1/32"])?;
+    platform
+        .hearth("dns zone delete example.com")
+        .refused()?
+        .says(&["--force"])?;
+    platform
+        .hearth("config set flashdns.public_addresses 127.0.0.1 --restart")
+        .ok()?;
+    wait::until_ok("the zone is served on port 53", 30, || {
+        let dig = Cmd::new("dig").words("+short +time=1 @127.0.0.1 shop.example.com");
+        dig.ok()?.says(&["192.0.2.2"]).map(drop)
+    })?;
+    wait::until_ok("the zone is deleted", 30, || {
+        platform
+            .hearth("dns zone delete example.com --force")
+            .ok()
+            .map(drop)
     })
 }
 

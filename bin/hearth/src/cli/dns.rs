@@ -1,16 +1,24 @@
 //! Arguments of `hearth dns`.
 
+mod record;
+mod zone;
+
 use std::path::PathBuf;
 
 use clap::Subcommand;
+
+pub(crate) use self::{record::*, zone::*};
 
 #[derive(Subcommand)]
 pub(crate) enum Dns {
     /// List zones
     Zones,
-    /// Manage secondary zones
+    /// Manage primary and secondary zones
     #[command(subcommand)]
     Zone(DnsZone),
+    /// Manage records
+    #[command(subcommand)]
+    Record(DnsRecord),
     /// Export a zone file; records of running VMs are left out
     Export {
         /// Such as default.hearth.internal
@@ -51,12 +59,35 @@ pub(crate) enum Dns {
         /// From `hearth dns history`
         id: String,
     },
-    /// Sign the cluster's domain or a reverse zone (DNSSEC)
+    /// Sign a zone (DNSSEC), with new keys or with imported ones
     ///
     /// Resolvers validate it once the parent zone has the DS record; see `hearth dns ds`.
     Sign {
-        /// Such as hearth.internal
+        /// Such as example.com
         zone: String,
+        /// Import BIND's key files, such as Kexample.com.+013+12345.private, so that the DS stays valid
+        #[arg(long, value_name = "FILE", num_args = 1..)]
+        key_file: Vec<PathBuf>,
+        /// Import a KSK or combined signing key from PowerDNS's export or Knot's PEM file
+        #[arg(long, value_name = "FILE")]
+        ksk: Vec<PathBuf>,
+        /// Import a ZSK from such a file
+        #[arg(long, value_name = "FILE")]
+        zsk: Vec<PathBuf>,
+    },
+    /// Show or choose how a signed zone proves that a name does not exist
+    Denial {
+        /// Such as example.com
+        zone: String,
+        /// The kind of proof to use from now on
+        #[arg(value_enum)]
+        mode: Option<DenialChoice>,
+        /// Extra iterations of the NSEC3 hash; RFC 9276 recommends none
+        #[arg(long, requires = "mode")]
+        iterations: Option<u16>,
+        /// NSEC3 salt in hexadecimal; RFC 9276 recommends none
+        #[arg(long, requires = "mode")]
+        salt: Option<String>,
     },
     /// Show the keys of a signed zone
     Keys { zone: String },
@@ -96,28 +127,14 @@ pub(crate) enum RollRole {
     Zsk,
 }
 
-#[derive(Subcommand)]
-pub(crate) enum DnsZone {
-    /// Create a secondary zone
-    Create {
-        /// Such as office.example
-        name: String,
-        /// Primary servers, separated by commas, such as 192.0.2.1 or 192.0.2.1:5300
-        #[arg(long, required = true, value_delimiter = ',', value_name = "ADDRESS")]
-        primaries: Vec<String>,
-        /// TSIG key for transfers; see `hearth dns key create --secret-stdin`
-        #[arg(long, value_name = "NAME")]
-        key: Option<String>,
-        /// Treat it as a catalog zone (RFC 9432) and also transfer its member zones
-        #[arg(long)]
-        catalog: bool,
-    },
-    /// Delete a secondary zone
-    #[command(visible_alias = "rm")]
-    Delete {
-        /// Such as office.example
-        name: String,
-    },
+#[derive(Clone, Copy, clap::ValueEnum)]
+pub(crate) enum DenialChoice {
+    /// One NSEC record and NOERROR (RFC 9824); the cheapest
+    Compact,
+    /// NSEC records and NXDOMAIN
+    Nsec,
+    /// NSEC3 records and NXDOMAIN
+    Nsec3,
 }
 
 #[derive(Subcommand)]
@@ -128,7 +145,7 @@ pub(crate) enum DnsKey {
     Create {
         /// A domain name, such as office.example
         name: String,
-        /// hmac-sha256, hmac-sha384 or hmac-sha512
+        /// hmac-sha256, hmac-sha384 or hmac-sha512; for older clients hmac-sha224, hmac-sha1 or hmac-md5
         #[arg(long, default_value = "hmac-sha256")]
         algorithm: String,
         /// Read the base64 secret from standard input instead of generating one
@@ -137,6 +154,23 @@ pub(crate) enum DnsKey {
         /// Allow zone transfers
         #[arg(long)]
         transfer: bool,
+        /// Limit the key to the zones of the project
+        #[arg(long)]
+        project_only: bool,
+        /// Limit the key to these zones, separated by commas
+        #[arg(long, visible_alias = "zone", value_delimiter = ',', value_name = "ZONE")]
+        zones: Vec<String>,
+        /// Limit changes to these names, separated by commas, such as '*.lab.example.com' or '_acme-challenge.*.example.com'
+        #[arg(long, value_delimiter = ',', value_name = "NAME")]
+        names: Vec<String>,
+        /// Limit changes to these record types, separated by commas, such as TXT
+        #[arg(long, value_delimiter = ',', value_name = "TYPE")]
+        types: Vec<String>,
+    },
+    /// Show a key, without its secret
+    Show {
+        /// The key's name
+        name: String,
     },
     /// Delete a key
     Delete { name: String },

@@ -1,17 +1,21 @@
 //! Zones of the name server, zone files in and out, and signed zones.
 
+mod key;
+mod key_files;
+mod record;
+mod zone;
+
 use std::fs;
 use std::io::Read;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
-use flashdns_client::types::{
-    Key, KeyPhase, KeyRole, NewKey, NewZone, SignedZone, SigningKey, Zone, ZoneChange, ZoneImport, ZoneKind,
-};
+use flashdns_client::dnssec::{Denial, DenialMode, ImportKeys};
+use flashdns_client::types::{KeyPhase, KeyRole, SignedZone, SigningKey, ZoneChange, ZoneImport};
 use hearth_types::ErrorKind;
 
-use super::{Env, secret_from_stdin};
-use crate::cli::{Dns as Command, DnsKey, DnsZone, RollRole};
+use super::Env;
+use crate::cli::{DenialChoice, Dns as Command, DnsZone, RollRole};
 use crate::failure::fail;
 use crate::output::{Row, note, print};
 
@@ -20,61 +24,13 @@ const MAX_SHOWN: usize = 4;
 /// Longest zone file that is sent; the server takes no longer one.
 const MAX_FILE_BYTES: u64 = 16 << 20;
 
-impl Row for Zone {
-    const HEADER: &'static [&'static str] = &["name", "kind", "project", "serial", "primaries"];
-
-    fn cells(&self) -> Vec<String> {
-        let kind = match self.kind {
-            ZoneKind::Domain => "domain",
-            ZoneKind::Project => "project",
-            ZoneKind::Reverse => "reverse",
-            ZoneKind::Secondary => "secondary",
-        };
-        let kept_at = self.copy.as_ref().map(|copy| {
-            let primaries = copy.primaries.join(", ");
-            match &copy.problem {
-                Some(problem) => format!("{primaries} ({problem})"),
-                None => primaries,
-            }
-        });
-        vec![
-            self.name.clone(),
-            kind.to_owned(),
-            self.project.as_ref().map(ToString::to_string).unwrap_or_default(),
-            self.serial.to_string(),
-            kept_at.unwrap_or_default(),
-        ]
-    }
-}
-
 pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.context.flashdns().await?;
     match command {
-        Command::Zones => env.out.list(&client.list_zones().await?.zones),
-        Command::Zone(DnsZone::Create {
-            name,
-            primaries,
-            key,
-            catalog,
-        }) => {
-            let zone = NewZone {
-                name,
-                primaries,
-                key,
-                catalog,
-            };
-            let made = client.create_zone(&zone).await?;
-            note(format!(
-                "created the secondary zone `{}`; `hearth dns zones` shows its transfer status",
-                made.name
-            ));
-            env.out.list(&[made])
-        }
-        Command::Zone(DnsZone::Delete { name }) => {
-            client.delete_zone(&name).await?;
-            note(format!("deleted the secondary zone `{name}`"));
-            Ok(())
-        }
+        Command::Zones => zone::run(env, &client, DnsZone::List).await,
+        Command::Zone(command) => zone::run(env, &client, command).await,
+        Command::Record(command) => record::run(env, &client, command).await,
+        Command::Key(command) => key::run(env, &client, command).await,
         Command::Export { zone, file } => {
             let text = client.export_zone(&zone).await?;
             match file {
@@ -88,37 +44,6 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             let text = read(&file)?;
             show(env, &client.import_zone(&zone, text, dry_run).await?)
         }
-        Command::Key(DnsKey::List) => env.out.list(&client.list_keys().await?.keys),
-        Command::Key(DnsKey::Create {
-            name,
-            algorithm,
-            secret_stdin,
-            transfer,
-        }) => {
-            let secret = if secret_stdin {
-                Some(secret_from_stdin()?)
-            } else {
-                None
-            };
-            let key = NewKey {
-                name,
-                algorithm,
-                secret,
-                transfer,
-            };
-            let made = client.create_key(&key).await?;
-            let people = [
-                ("name", made.name.clone()),
-                ("algorithm", made.algorithm.clone()),
-                ("secret", made.secret.clone()),
-            ];
-            env.out.one(&made, &people)
-        }
-        Command::Key(DnsKey::Delete { name }) => {
-            client.delete_key(&name).await?;
-            note(format!("deleted the key `{name}`"));
-            Ok(())
-        }
         Command::History { zone, limit, before } => {
             let history = client.history(&zone, limit, before.as_deref()).await?;
             env.out.list(&history.changes)
@@ -127,7 +52,42 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             let undone = client.undo(&zone, &id).await?;
             env.out.one(&undone, &[("change", undone.id.clone())])
         }
-        Command::Sign { zone } => {
+        Command::Denial {
+            zone,
+            mode,
+            iterations,
+            salt,
+        } => {
+            let status = match mode {
+                None => client.dnssec_status(&zone).await?,
+                Some(mode) => {
+                    let mut denial = Denial::new(match mode {
+                        DenialChoice::Compact => DenialMode::Compact,
+                        DenialChoice::Nsec => DenialMode::Nsec,
+                        DenialChoice::Nsec3 => DenialMode::Nsec3,
+                    });
+                    (denial.iterations, denial.salt) = (iterations.unwrap_or(0), salt.unwrap_or_default());
+                    client.set_denial(&zone, &denial).await?
+                }
+            };
+            show_denial(env, &status.denial)
+        }
+        Command::Sign {
+            zone,
+            key_file,
+            ksk,
+            zsk,
+        } => {
+            let mut keys = key_files::read(&key_file, None)?;
+            keys.extend(key_files::read(&ksk, Some(KeyRole::Ksk))?);
+            keys.extend(key_files::read(&zsk, Some(KeyRole::Zsk))?);
+            if !keys.is_empty() {
+                let status = client.import_keys(&zone, &ImportKeys::new(keys)).await?;
+                note(format!(
+                    "`{zone}` is signed with the imported keys; compare `hearth dns ds {zone}` with the parent zone"
+                ));
+                return env.out.list(&status.keys);
+            }
             let signed = client.sign_zone(&zone).await?;
             note(format!(
                 "signed `{zone}`; once its KSK is ready, `hearth dns ds {zone}` prints the DS record for the parent zone"
@@ -162,6 +122,17 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             Ok(())
         }
     }
+}
+
+fn show_denial(env: &Env, denial: &Denial) -> Result<()> {
+    let mut fields = vec![("mode", format!("{:?}", denial.mode).to_ascii_lowercase())];
+    if denial.mode == DenialMode::Nsec3 {
+        fields.extend([
+            ("iterations", denial.iterations.to_string()),
+            ("salt", denial.salt.clone()),
+        ]);
+    }
+    env.out.one(denial, &fields)
 }
 
 /// The DS records as lines of a zone file, or in words why there are none.
@@ -242,19 +213,6 @@ impl Row for SigningKey {
             phase.to_owned(),
             self.since_s.to_string(),
             self.dnskey.clone(),
-        ]
-    }
-}
-
-impl Row for Key {
-    const HEADER: &'static [&'static str] = &["name", "algorithm", "owner", "transfer"];
-
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.name.clone(),
-            self.algorithm.clone(),
-            self.owner.clone(),
-            if self.transfer { "yes" } else { "no" }.to_owned(),
         ]
     }
 }

@@ -1,0 +1,120 @@
+//! Arguments of `hearth dns zone`.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand, ValueEnum};
+
+#[derive(Subcommand)]
+pub(crate) enum DnsZone {
+    /// List zones
+    #[command(visible_alias = "ls")]
+    List,
+    /// Show a zone
+    Show {
+        /// Such as example.com, or example.com@PROJECT for a private zone
+        name: String,
+    },
+    /// Create a primary zone in the project, or with --primaries a secondary zone
+    Create {
+        /// Such as example.com or 2.0.192.in-addr.arpa
+        name: String,
+        /// Host names for the NS records, separated by commas [default: the cluster's name server]
+        #[arg(
+            long,
+            value_delimiter = ',',
+            value_name = "HOST",
+            conflicts_with = "primaries"
+        )]
+        nameservers: Vec<String>,
+        #[command(flatten)]
+        options: ZoneOptions,
+        #[command(flatten)]
+        secondary: SecondaryOptions,
+        /// Treat it as a catalog zone (RFC 9432) and also transfer its member zones
+        #[arg(long, requires = "primaries")]
+        catalog: bool,
+    },
+    /// Change a zone's options
+    ///
+    /// A list replaces the previous one; an empty value such as --notify '' clears it.
+    Update {
+        /// Such as example.com, or example.com@PROJECT for a private zone
+        name: String,
+        #[command(flatten)]
+        options: ZoneOptions,
+        #[command(flatten)]
+        secondary: SecondaryOptions,
+    },
+    /// Turn a secondary zone into a primary zone of the project
+    ///
+    /// The zone keeps its records and is served without a gap. A signed zone needs its key files.
+    Promote {
+        /// Such as example.com
+        name: String,
+        /// The old primary's DNSSEC key files, such as Kexample.com.+013+12345.private
+        #[arg(long, value_name = "FILE", num_args = 1..)]
+        key_file: Vec<PathBuf>,
+        /// Stop signing the zone; validating resolvers fail while the parent zone has a DS
+        #[arg(long, conflicts_with = "key_file")]
+        unsigned: bool,
+        #[command(flatten)]
+        options: ZoneOptions,
+    },
+    /// Delete a primary or secondary zone
+    #[command(visible_alias = "rm")]
+    Delete {
+        /// Such as example.com, or example.com@PROJECT for a private zone
+        name: String,
+        /// Delete a primary zone although it has records or DNSSEC keys
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+#[derive(Args)]
+pub(crate) struct ZoneOptions {
+    /// Who gets answers [default: public; shared for a promoted zone]
+    #[arg(long, value_enum)]
+    pub(crate) visibility: Option<ZoneVisibility>,
+    /// The same as --visibility private
+    #[arg(long, conflicts_with = "visibility")]
+    pub(crate) private: bool,
+    /// Whether nodes that resolve through FlashDNS see a public zone; needs an administrator at the root
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) approved: Option<bool>,
+    /// Networks that may transfer the zone without a key, separated by commas
+    #[arg(long, value_delimiter = ',', value_name = "NETWORK")]
+    pub(crate) allow_transfer: Option<Vec<String>>,
+    /// TSIG keys that may transfer the zone, separated by commas
+    #[arg(long, value_delimiter = ',', value_name = "NAME")]
+    pub(crate) transfer_keys: Option<Vec<String>>,
+    /// Secondaries to notify of changes, separated by commas, such as 192.0.2.53 or 192.0.2.53:5300
+    #[arg(long, value_delimiter = ',', value_name = "ADDRESS")]
+    pub(crate) notify: Option<Vec<String>>,
+    /// TSIG key that signs NOTIFY messages
+    #[arg(long, value_name = "NAME")]
+    pub(crate) notify_key: Option<String>,
+    /// Raise the serial to this value
+    #[arg(long)]
+    pub(crate) serial: Option<u32>,
+}
+
+#[derive(Args)]
+pub(crate) struct SecondaryOptions {
+    /// Primary servers of a secondary zone, separated by commas, such as 192.0.2.1 or 192.0.2.1:5300
+    #[arg(long, value_delimiter = ',', value_name = "ADDRESS")]
+    pub(crate) primaries: Option<Vec<String>>,
+    /// TSIG key for transfers from the primaries; see `hearth dns key create --secret-stdin`
+    #[arg(long, value_name = "NAME")]
+    pub(crate) key: Option<String>,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+pub(crate) enum ZoneVisibility {
+    /// Only the project's guests
+    Private,
+    /// The project's guests, and clients that query FlashDNS as an authoritative server
+    Public,
+    /// Also other projects' guests; needs an administrator at the root
+    Shared,
+}

@@ -1,0 +1,72 @@
+//! `hearth dns key`.
+
+use anyhow::Result;
+use flashdns_client::DnsClient;
+use flashdns_client::keys::{CreateKey, KeyDetails};
+
+use crate::cli::DnsKey;
+use crate::commands::{Env, secret_from_stdin};
+use crate::output::{Row, note};
+
+impl Row for KeyDetails {
+    const HEADER: &'static [&'static str] = &["name", "algorithm", "owner", "transfer", "limits"];
+
+    fn cells(&self) -> Vec<String> {
+        let project = Vec::from_iter(self.project.iter().map(ToString::to_string));
+        let limits = [
+            ("project", &project),
+            ("zones", &self.zones),
+            ("names", &self.names),
+            ("types", &self.types),
+        ];
+        let limits = limits.iter().filter(|(_, values)| !values.is_empty());
+        vec![
+            self.name.clone(),
+            self.algorithm.clone(),
+            self.owner.clone(),
+            if self.transfer { "yes" } else { "no" }.to_owned(),
+            Vec::from_iter(limits.map(|(what, values)| format!("{what} {}", values.join(",")))).join("; "),
+        ]
+    }
+}
+
+pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsKey) -> Result<()> {
+    match command {
+        DnsKey::List => env.out.list(&client.list_key_details().await?),
+        DnsKey::Show { name } => {
+            let key = client.get_key(&name).await?;
+            let fields = Vec::from_iter(KeyDetails::HEADER.iter().copied().zip(key.cells()));
+            env.out.one(&key, &fields)
+        }
+        DnsKey::Create {
+            name,
+            algorithm,
+            secret_stdin,
+            transfer,
+            project_only,
+            zones,
+            names,
+            types,
+        } => {
+            let mut key = CreateKey::default();
+            (key.name, key.algorithm, key.transfer) = (name, algorithm, transfer);
+            (key.zones, key.names, key.types) = (zones, names, types);
+            key.secret = secret_stdin.then(secret_from_stdin).transpose()?;
+            key.project = project_only
+                .then(|| env.context.project(env.global.project.as_ref()))
+                .transpose()?;
+            let made = client.create_key_with(&key).await?;
+            let fields = [
+                ("name", made.name.clone()),
+                ("algorithm", made.algorithm.clone()),
+                ("secret", made.secret.clone()),
+            ];
+            env.out.one(&made, &fields)
+        }
+        DnsKey::Delete { name } => {
+            client.delete_key(&name).await?;
+            note(format!("deleted the key `{name}`"));
+            Ok(())
+        }
+    }
+}

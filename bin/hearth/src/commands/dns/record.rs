@@ -1,0 +1,184 @@
+//! `hearth dns record`.
+
+use std::fmt::Write as _;
+
+use anyhow::Result;
+use flashdns_client::DnsClient;
+use flashdns_client::records::{Record, RecordAction, RecordChange, Source};
+use hearth_types::Name;
+
+use crate::cli::{DnsRecord, RecordSetName};
+use crate::commands::Env;
+use crate::output::{Row, note};
+
+/// Bytes of one string in a TXT record.
+const MAX_STRING: usize = 255;
+
+impl Row for Record {
+    const HEADER: &'static [&'static str] = &["name", "ttl", "type", "data", "source"];
+
+    fn cells(&self) -> Vec<String> {
+        let source = match (&self.vm, self.source) {
+            (Some(vm), _) => format!("follows {vm}"),
+            (None, Source::Vm) => "vm".to_owned(),
+            (None, _) => "stored".to_owned(),
+        };
+        vec![
+            self.name.clone(),
+            self.ttl_s.to_string(),
+            self.rtype.clone(),
+            self.data.clone(),
+            source,
+        ]
+    }
+}
+
+/// The fully qualified form of a name as people type it. `zone` may have `@PROJECT` at its end.
+fn qualify(name: &str, zone: &str) -> String {
+    let apex = zone.rsplit_once('@').map_or(zone, |(apex, _)| apex);
+    let apex = apex.trim_end_matches('.').to_ascii_lowercase();
+    let lower = name.to_ascii_lowercase();
+    match name {
+        "@" => format!("{apex}."),
+        _ if name.ends_with('.') => name.to_owned(),
+        _ if lower == apex || lower.ends_with(&format!(".{apex}")) => format!("{name}."),
+        _ => format!("{name}.{apex}."),
+    }
+}
+
+/// Text as quoted strings.
+fn quote(text: &str) -> String {
+    let mut quoted = String::from('"');
+    for (at, byte) in text.bytes().enumerate() {
+        if at > 0 && at % MAX_STRING == 0 {
+            quoted.push_str("\" \"");
+        }
+        match byte {
+            b' '..=b'~' if !matches!(byte, b'"' | b'\\') => quoted.push(byte.into()),
+            _ => drop(write!(quoted, "\\{byte:03}")),
+        }
+    }
+    quoted + "\""
+}
+
+/// An argument in presentation format. The shell has removed the quotes of a text, whose spaces would otherwise split it; and a
+/// target without any dot is a name in the zone.
+fn presentation(rtype: &str, data: &str, zone: &str) -> String {
+    if data.starts_with("\\#") {
+        return data.to_owned();
+    }
+    match rtype.to_ascii_uppercase().as_str() {
+        "TXT" | "SPF" if !data.starts_with('"') => quote(data),
+        "CNAME" | "DNAME" | "ALIAS" | "NS" | "PTR" | "MX" | "SRV" => {
+            let data = data.trim();
+            let (numbers, target) = data.split_at(data.rfind([' ', '\t']).map_or(0, |at| at + 1));
+            let is_relative = !target.contains('.') && !target.bytes().all(|byte| byte.is_ascii_digit());
+            if is_relative {
+                format!("{numbers}{}", qualify(target, zone))
+            } else {
+                data.to_owned()
+            }
+        }
+        _ => data.to_owned(),
+    }
+}
+
+pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsRecord) -> Result<()> {
+    match command {
+        DnsRecord::List { zone, name, rtype } => {
+            let name = name.map(|name| qualify(&name, &zone));
+            env.out.list(
+                &client
+                    .list_records(&zone, name.as_deref(), rtype.as_deref())
+                    .await?,
+            )
+        }
+        DnsRecord::Add { set, data, ttl } => {
+            change(env, client, RecordAction::Add, set, data, ttl, None).await
+        }
+        DnsRecord::Set { set, data, vm, ttl } => {
+            change(env, client, RecordAction::Set, set, data, ttl, vm).await
+        }
+        DnsRecord::Delete { set, data } => {
+            change(env, client, RecordAction::Delete, set, data, None, None).await
+        }
+    }
+}
+
+async fn change(
+    env: &Env,
+    client: &DnsClient,
+    action: RecordAction,
+    RecordSetName { zone, name, rtype }: RecordSetName,
+    data: Vec<String>,
+    ttl_s: Option<u32>,
+    vm: Option<Name>,
+) -> Result<()> {
+    let name = qualify(&name, &zone);
+    let mut change = RecordChange::new(action, &name, &rtype);
+    let data: Vec<String> = data
+        .iter()
+        .map(|data| presentation(&rtype, data, &zone))
+        .collect();
+    (change.data, change.ttl_s, change.vm) = (Some(data).filter(|data| !data.is_empty()), ttl_s, vm.clone());
+    if client.change_records(&zone, vec![change]).await?.id.is_none() {
+        note("nothing changed");
+    } else if action == RecordAction::Delete {
+        note(format!(
+            "deleted {} records of `{name}`",
+            rtype.to_ascii_uppercase()
+        ));
+    }
+    if action == RecordAction::Delete {
+        return Ok(());
+    }
+    let mut records = client
+        .list_records(&zone, Some(&name), vm.is_none().then_some(&rtype))
+        .await?;
+    records.retain(|record| vm.is_none() || record.vm.is_some());
+    if let Some(vm) = vm.filter(|_| records.iter().all(|record| record.data.is_empty())) {
+        note(format!(
+            "`{name}` has no address until the VM `{vm}` runs; in a public zone, it must be on the routed network"
+        ));
+    }
+    env.out.list(&records)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_may_be_relative_or_fully_qualified() {
+        for (name, expected) in [
+            ("@", "example.com."),
+            ("www", "www.example.com."),
+            ("*.apps", "*.apps.example.com."),
+            ("www.Example.com", "www.Example.com."),
+            ("myexample.com", "myexample.com.example.com."),
+            ("other.org.", "other.org."),
+        ] {
+            assert_eq!(qualify(name, "example.com"), expected);
+            assert_eq!(qualify(name, "Example.com.@shop"), expected);
+        }
+    }
+
+    #[test]
+    fn arguments_mean_what_they_look_like() {
+        for (rtype, data, expected) in [
+            ("txt", "v=spf1 -all", r#""v=spf1 -all""#),
+            ("TXT", r#""a" "b""#, r#""a" "b""#),
+            ("TXT", "a\"\\é;", r#""a\034\092\195\169;""#),
+            ("TXT", "", r#""""#),
+            ("CNAME", "www", "www.z."),
+            ("CNAME", "@", "z."),
+            ("CNAME", "cdn.example.net", "cdn.example.net"),
+            ("MX", "10 mail", "10 mail.z."),
+            ("MX", "0 .", "0 ."),
+            ("MX", "10", "10"),
+        ] {
+            assert_eq!(presentation(rtype, data, "z"), expected);
+        }
+        assert_eq!(quote(&"x".repeat(256)), format!("\"{}\" \"x\"", "x".repeat(255)));
+    }
+}

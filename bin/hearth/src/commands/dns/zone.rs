@@ -1,0 +1,214 @@
+//! `hearth dns zone`.
+
+use anyhow::Result;
+use flashdns_client::DnsClient;
+use flashdns_client::types::ZoneKind;
+use flashdns_client::zones::{CreateZone, PromoteZone, Visibility, ZoneDetails, ZoneUpdate};
+use hearth_types::ErrorKind;
+
+use super::key_files;
+use crate::cli::{DnsZone, ZoneOptions, ZoneVisibility};
+use crate::commands::Env;
+use crate::failure::fail;
+use crate::output::{Row, note};
+
+fn kind(zone: &ZoneDetails) -> &'static str {
+    match zone.kind {
+        _ if zone.primary.is_some() => "primary",
+        ZoneKind::Domain => "domain",
+        ZoneKind::Project => "project",
+        ZoneKind::Reverse => "reverse",
+        ZoneKind::Secondary => "secondary",
+    }
+}
+
+fn visibility(zone: &ZoneDetails) -> &'static str {
+    match zone
+        .primary
+        .as_ref()
+        .map(|primary| (primary.visibility, primary.approved))
+    {
+        None => "",
+        Some((Visibility::Private, _)) => "private",
+        Some((Visibility::Shared, _)) => "shared",
+        Some((_, true)) => "public",
+        Some((_, false)) => "public (not approved)",
+    }
+}
+
+impl Row for ZoneDetails {
+    const HEADER: &'static [&'static str] = &["name", "kind", "project", "serial", "visibility", "primaries"];
+
+    fn cells(&self) -> Vec<String> {
+        let primaries = self.copy.as_ref().map(|copy| {
+            let primaries = copy.primaries.join(", ");
+            match &copy.problem {
+                Some(problem) => format!("{primaries} ({problem})"),
+                None => primaries,
+            }
+        });
+        vec![
+            self.name.clone(),
+            kind(self).to_owned(),
+            self.project.as_ref().map(ToString::to_string).unwrap_or_default(),
+            self.serial.to_string(),
+            visibility(self).to_owned(),
+            primaries.unwrap_or_default(),
+        ]
+    }
+}
+
+fn show(env: &Env, zone: &ZoneDetails) -> Result<()> {
+    let mut fields: Vec<(&str, String)> = ZoneDetails::HEADER.iter().copied().zip(zone.cells()).collect();
+    fields.push(("signed", if zone.signed { "yes" } else { "no" }.to_owned()));
+    fields.extend(
+        zone.copy
+            .iter()
+            .map(|copy| ("key", copy.key.clone().unwrap_or_default())),
+    );
+    if let Some(primary) = &zone.primary {
+        fields.extend([
+            ("names", primary.names.to_string()),
+            ("allow transfer", primary.allow_transfer.join(", ")),
+            ("transfer keys", primary.transfer_keys.join(", ")),
+            ("notify", primary.notify.join(", ")),
+            ("notify key", primary.notify_key.clone().unwrap_or_default()),
+        ]);
+    }
+    fields.retain(|(_, value)| !value.is_empty());
+    env.out.one(zone, &fields)
+}
+
+fn update(options: ZoneOptions) -> ZoneUpdate {
+    let list = |items: Option<Vec<String>>| {
+        let trimmed = |items: Vec<String>| {
+            items
+                .iter()
+                .map(|item| item.trim().to_owned())
+                .filter(|item| !item.is_empty())
+                .collect()
+        };
+        items.map(trimmed)
+    };
+    let mut update = ZoneUpdate::default();
+    update.visibility = match options.visibility {
+        None => options.private.then_some(Visibility::Private),
+        Some(ZoneVisibility::Private) => Some(Visibility::Private),
+        Some(ZoneVisibility::Public) => Some(Visibility::Public),
+        Some(ZoneVisibility::Shared) => Some(Visibility::Shared),
+    };
+    update.approved = options.approved;
+    update.allow_transfer = list(options.allow_transfer);
+    update.transfer_keys = list(options.transfer_keys);
+    update.notify = list(options.notify);
+    update.notify_key = options.notify_key;
+    update.serial = options.serial;
+    update
+}
+
+async fn create(env: &Env, client: &DnsClient, mut zone: CreateZone) -> Result<()> {
+    if zone.primaries.is_none() {
+        zone.project = Some(env.context.project(env.global.project.as_ref())?);
+    }
+    let made = client.create_zone_with(&zone).await?;
+    let id = &made.id;
+    note(match &made.primary {
+        None => format!(
+            "created the secondary zone `{}`; `hearth dns zones` shows its transfer status",
+            made.name
+        ),
+        Some(primary) if primary.visibility == Visibility::Public && !primary.approved => format!(
+            "created the zone `{id}`; on a cluster node, query it with `dig +norecurse` until an administrator runs `hearth dns zone update {id} --approved`"
+        ),
+        Some(_) => format!(
+            "created the zone `{id}`; add records with `hearth dns record add` or `hearth dns import`"
+        ),
+    });
+    env.out.list(&[made])
+}
+
+async fn delete(client: &DnsClient, name: &str, force: bool) -> Result<()> {
+    // A zone that cannot be read gets the error of the deletion itself.
+    let zone = client.get_zone(name).await.ok();
+    let primary = zone.as_ref().filter(|zone| zone.primary.is_some());
+    if let Some(zone) = primary.filter(|_| !force) {
+        let has_records = zone.primary.as_ref().is_some_and(|primary| primary.names > 1) || {
+            let apex = client.list_records(name, Some(&zone.name), None).await?;
+            apex.iter()
+                .any(|record| !matches!(record.rtype.as_str(), "SOA" | "NS"))
+        };
+        if has_records || zone.signed {
+            return Err(fail(
+                ErrorKind::FailedPrecondition,
+                format!(
+                    "the zone `{}` has records or DNSSEC keys, and deleting it cannot be undone",
+                    zone.id
+                ),
+                format!(
+                    "save it with `hearth dns export {}`, then delete it with --force",
+                    zone.id
+                ),
+            ));
+        }
+    }
+    client.delete_zone(name).await?;
+    note(format!(
+        "deleted the {} zone `{name}`",
+        zone.as_ref().map_or("secondary", kind)
+    ));
+    Ok(())
+}
+
+pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsZone) -> Result<()> {
+    match command {
+        DnsZone::List => env.out.list(&client.list_zone_details().await?),
+        DnsZone::Show { name } => show(env, &client.get_zone(&name).await?),
+        DnsZone::Create {
+            name,
+            nameservers,
+            options,
+            secondary,
+            catalog,
+        } => {
+            let mut zone = CreateZone::primary(name, None);
+            zone.options = Some(update(options)).filter(|options| *options != ZoneUpdate::default());
+            (zone.nameservers, zone.catalog) = (nameservers, catalog);
+            (zone.primaries, zone.key) = (secondary.primaries, secondary.key);
+            create(env, client, zone).await
+        }
+        DnsZone::Update {
+            name,
+            options,
+            secondary,
+        } => {
+            let mut update = update(options);
+            (update.primaries, update.key) = (secondary.primaries, secondary.key);
+            if update == ZoneUpdate::default() {
+                return Err(fail(
+                    ErrorKind::InvalidArgument,
+                    "nothing to change",
+                    "`hearth dns zone update --help` lists the options",
+                ));
+            }
+            show(env, &client.update_zone(&name, &update).await?)
+        }
+        DnsZone::Promote {
+            name,
+            key_file,
+            unsigned,
+            options,
+        } => {
+            let mut promote = PromoteZone::default();
+            promote.project = Some(env.context.project(env.global.project.as_ref())?);
+            promote.keys = key_files::read(&key_file, None)?;
+            (promote.unsigned, promote.options) = (unsigned, Some(update(options)));
+            let zone = client.promote_zone(&name, &promote).await?;
+            note(format!(
+                "`{}` is now a primary zone; changes on the old primary no longer reach it",
+                zone.name
+            ));
+            show(env, &zone)
+        }
+        DnsZone::Delete { name, force } => delete(client, &name, force).await,
+    }
+}
