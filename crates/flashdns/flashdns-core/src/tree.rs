@@ -51,6 +51,8 @@ pub struct Snapshot {
     /// What stands in networks of their own, by the network's number.
     networks: Arc<HashMap<u16, Arc<Inside>>>,
     names: usize,
+    /// Whether records were ever stored at the root. Otherwise walks skip it, which saves every query a lookup.
+    has_root: bool,
 }
 
 impl fmt::Debug for Snapshot {
@@ -89,6 +91,7 @@ impl Snapshot {
             primaries: None,
             networks: Arc::default(),
             names: 0,
+            has_root: false,
         }
     }
 
@@ -256,6 +259,7 @@ impl Snapshot {
 
     /// Writes the row of a name, which keeps its children.
     fn store(&mut self, wire: &[u8], write: impl FnOnce(&mut Shard, u32, u32) -> Option<bool>) {
+        self.has_root |= wire == [0];
         let is_new = self.edit(wire, |shard, tag| {
             let children = shard.find(tag, wire).map_or(0, Node::children);
             write(shard, tag, children)
@@ -332,7 +336,10 @@ impl Snapshot {
     pub(crate) fn walk_as<'a>(&'a self, guest: Option<&Guest>, wire: &[u8]) -> Walk<'a> {
         let (starts, labels) = label_starts(wire);
         let mut walk = Walk::default();
-        for &start in starts.iter().take(labels).rev() {
+        for &start in starts[..labels.saturating_sub(usize::from(!self.has_root))]
+            .iter()
+            .rev()
+        {
             let start = usize::from(start);
             let suffix = wire.get(start..).unwrap_or(&[0]);
             let Some(node) = self.node(suffix) else {
