@@ -59,6 +59,11 @@ const ROLL: &str = "POST /v1/zones/{zone}/dnssec/rolls";
 const DS: &str = "PUT /v1/zones/{zone}/dnssec/ds";
 const HISTORY: &str = "GET /v1/zones/{zone}/history";
 const UNDO: &str = "POST /v1/zones/{zone}/history/{id}/undo";
+const UPDATE: &str = "PATCH /v1/zones/{zone}";
+const PROMOTE: &str = "POST /v1/zones/{zone}/promote";
+const CHANGES: &str = "POST /v1/zones/{zone}/changes";
+const IMPORT_KEYS: &str = "POST /v1/zones/{zone}/dnssec/keys";
+const DENIAL: &str = "PUT /v1/zones/{zone}/dnssec/denial";
 const DELETE: &str = "DELETE /v1/zones/{zone}/records/{name}/{type}";
 
 /// Endpoint, zone, expected status for each caller. `p` is the project that viewer, operator and admin are
@@ -71,7 +76,7 @@ const TABLE: &[(&str, &str, [u16; 9])] = &[
     (ZONE,   "hearth.internal.",           [401, 401, 404, 404, 404, 404, 404, 200, 200]),
     // A zone without a primary; what becomes of others stands in `secondary`.
     (NEW_ZONE, "",                         [401, 401, 403, 403, 403, 403, 403, 403, 400]),
-    (NO_ZONE, "example.",                  [401, 401, 403, 403, 403, 403, 403, 403, 404]),
+    (NO_ZONE, "example.",                  [401, 401, 404, 404, 404, 404, 404, 404, 404]),
     (NO_ZONE, "hearth.internal.",          [401, 401, 403, 403, 403, 403, 403, 403, 400]),
     // This server has no seal key; what keys may do stands in `transfers` and `updates`.
     (KEYS,    "",                          [401, 401, 200, 200, 200, 200, 200, 200, 200]),
@@ -106,6 +111,21 @@ const TABLE: &[(&str, &str, [u16; 9])] = &[
     (CREATE, "77.10.in-addr.arpa.",        [401, 401, 403, 403, 403, 403, 403, 403, 201]),
     (DELETE, "77.10.in-addr.arpa.",        [401, 401, 403, 403, 403, 403, 403, 403, 204]),
     (LIST,   "none.hearth.internal.",      [401, 401, 404, 404, 404, 404, 404, 404, 404]),
+    // A primary zone of `p`, which the last of these rows deletes.
+    (ZONE,    "own.example.",              [401, 401, 404, 200, 200, 200, 404, 200, 200]),
+    (LIST,    "own.example.",              [401, 401, 404, 200, 200, 200, 404, 200, 200]),
+    (CREATE,  "own.example.",              [401, 401, 404, 403, 201, 201, 404, 403, 201]),
+    (CHANGES, "own.example.",              [401, 401, 404, 403, 200, 200, 404, 403, 200]),
+    (CHANGES, "hearth.internal.",          [401, 401, 403, 403, 403, 403, 403, 403, 200]),
+    (IMPORT,  "own.example.",              [401, 401, 404, 403, 200, 200, 404, 403, 200]),
+    (HISTORY, "own.example.",              [401, 401, 404, 200, 200, 200, 404, 200, 200]),
+    (UPDATE,  "own.example.",              [401, 401, 404, 403, 403, 200, 404, 403, 200]),
+    (UPDATE,  "hearth.internal.",          [401, 401, 403, 403, 403, 403, 403, 403, 400]),
+    (PROMOTE, "example.",                  [401, 401, 403, 403, 403, 403, 403, 403, 404]),
+    (SIGN,    "own.example.",              [401, 401, 404, 403, 403, 412, 404, 403, 412]),
+    (IMPORT_KEYS, "own.example.",          [401, 401, 404, 403, 403, 412, 404, 403, 412]),
+    (DENIAL,  "own.example.",              [401, 401, 404, 403, 403, 404, 404, 403, 404]),
+    (NO_ZONE, "own.example.",              [401, 401, 404, 403, 403, 204, 404, 404, 404]),
     (LIST,   "example.",                   [401, 401, 404, 404, 404, 404, 404, 404, 404]),
 ];
 
@@ -189,6 +209,14 @@ async fn every_caller_gets_what_the_table_says() {
         return;
     };
     let root = callers.token("root-admin");
+    let own = json!({"name": "own.example", "project": "p"});
+    assert_eq!(
+        server
+            .call(&bed.pki, "POST", "/v1/zones", root, Some(own))
+            .await
+            .0,
+        201
+    );
     for (endpoint, zone, expected) in TABLE {
         let (method, path) = endpoint.split_once(' ').unwrap();
         let name = name_in(zone);
@@ -217,6 +245,13 @@ async fn every_caller_gets_what_the_table_says() {
                     NEW_ZONE => Some(json!({"name": "example.", "primaries": []})),
                     ROLL => Some(json!({"role": "ksk"})),
                     DS => Some(json!({"tag": 1})),
+                    UPDATE => Some(json!({"notify": []})),
+                    PROMOTE => Some(json!({})),
+                    CHANGES => Some(
+                        json!({"changes": [{"action": "set", "name": name, "type": "A", "data": ["192.0.2.1"]}]}),
+                    ),
+                    IMPORT_KEYS => Some(json!({"keys": [{}]})),
+                    DENIAL => Some(json!({"mode": "nsec"})),
                     _ => None,
                 };
                 server
@@ -470,25 +505,15 @@ async fn impossible_requests_say_why() {
     assert_eq!(call(p, txt("a.p.hearth.internal")).await.0, 409);
     for (zone, record, status, why) in [
         (p, txt("a.q.hearth.internal"), 400, "is not in the zone"),
-        (p, txt("p.hearth.internal"), 400, "belongs to the zone"),
+        (p, txt("p.hearth.internal"), 201, ""),
         (p, txt("a..p.hearth.internal"), 400, "empty label"),
         (p, txt("www"), 400, "is not in the zone"),
         (p, txt("\u{0}.p.hearth.internal"), 201, ""),
+        ("hearth.internal", txt("a.p.hearth.internal"), 409, "already has"),
+        ("hearth.internal", txt("ns.hearth.internal"), 201, ""),
         (
             "hearth.internal",
-            txt("a.p.hearth.internal"),
-            400,
-            "belongs to the zone",
-        ),
-        (
-            "hearth.internal",
-            txt("ns.hearth.internal"),
-            400,
-            "name server itself",
-        ),
-        (
-            "hearth.internal",
-            json!({"name": "hearth.internal", "type": "NS", "data": "x."}),
+            json!({"name": "hearth.internal", "type": "CNAME", "data": "x."}),
             400,
             "apex of the zone",
         ),
@@ -496,7 +521,7 @@ async fn impossible_requests_say_why() {
             p,
             json!({"name": "b.p.hearth.internal", "type": "SOA", "data": "x."}),
             400,
-            "managed by the server",
+            "belongs at the zone apex",
         ),
         (
             "hearth.internal",

@@ -697,7 +697,7 @@ async fn what_cannot_be_signed_is_not_answered_unsigned() {
     }
     // Damage.
     let key = "/flashdns/v1/dnssec/hearth.internal.";
-    for value in ["{", r#"{"version":2}"#, r#"{"version":1,"made_s":1,"keys":[]}"#] {
+    for value in ["{", r#"{"version":3}"#, r#"{"version":1,"made_s":1,"keys":[]}"#] {
         world.bed.store.put(key, value).await.unwrap();
         check(&world, false);
     }

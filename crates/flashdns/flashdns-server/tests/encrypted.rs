@@ -9,7 +9,7 @@ use std::{
 
 use crate::common;
 use crate::common::{Bed, Running, dig_until, installed, skip};
-use flashdns_server::Server;
+use flashdns_server::{Server, config::FlashDnsConfig};
 
 struct World {
     bed: Bed,
@@ -20,6 +20,10 @@ struct World {
 
 impl World {
     async fn new() -> Option<Self> {
+        Self::with(|_, _| {}).await
+    }
+
+    async fn with(configure: impl FnOnce(&Bed, &mut FlashDnsConfig)) -> Option<Self> {
         if !installed("kdig") {
             skip("kdig is not installed (apt install knot-dnsutils)");
             return None;
@@ -30,6 +34,7 @@ impl World {
         config.flashdns.listen_dot = vec!["127.0.0.1:0".parse().unwrap()];
         config.flashdns.listen_doh = vec!["127.0.0.1:0".parse().unwrap()];
         config.flashdns.transfers.allow_networks = vec!["127.0.0.0/8".to_owned()];
+        configure(&bed, &mut config.flashdns);
         let server = Server::bind(&config).await.unwrap();
         let (dot, doh) = (server.dot_addresses()[0], server.doh_addresses()[0]);
         let server = bed.start(server, None);
@@ -155,5 +160,43 @@ async fn what_is_no_session_and_no_query_ends_by_itself() {
         let reply = client.get(format!("{url}{words}")).send().await.unwrap();
         assert_eq!(reply.status(), status, "{words}");
     }
+    world.server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_own_certificate_is_served_and_read_again_when_it_is_renewed() {
+    // Chain and key in one file, saved on Windows.
+    let install = |bed: &Bed, from: &common::Pki| {
+        let files = from.issue("dns");
+        let pem = [files.cert, files.key]
+            .map(|path| std::fs::read_to_string(path).unwrap())
+            .concat();
+        let path = bed.data.path().join("own.pem");
+        std::fs::write(&path, pem.replace('\n', "\r\n")).unwrap();
+        path
+    };
+    let foreign = common::Pki::new();
+    let Some(world) = World::with(|bed, config| config.tls_certificate = Some(install(bed, &foreign))).await
+    else {
+        return;
+    };
+    let verified = || {
+        [(world.dot, "+tls"), (world.doh, "+https")].map(|(address, flag)| {
+            world
+                .kdig(address, &[flag, "hearth.internal", "SOA"])
+                .contains("status: NOERROR")
+        })
+    };
+    assert_eq!(verified(), [false; 2], "kdig trusts only the cluster's CA");
+    install(&world.bed, &world.bed.pki);
+    let deadline = Instant::now() + common::PATIENCE;
+    while verified() != [true; 2] {
+        assert!(Instant::now() < deadline, "the renewed certificate is not served");
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    let mut config = world.bed.config(world.bed.data.path().join("other"));
+    config.flashdns.tls_certificate = Some(config.tls.cert.clone());
+    let error = hearth_service::tasks::chain(&Server::bind(&config).await.unwrap_err()).to_string();
+    assert!(error.contains("cannot read a private key"), "{error}");
     world.server.stop().await;
 }

@@ -20,7 +20,7 @@ const NOERROR: u8 = 0;
 const SERVFAIL: u8 = 2;
 const NXDOMAIN: u8 = 3;
 
-fn guest(project: &str, network: u16, address: [u8; 4]) -> Origin {
+pub(crate) fn guest(project: &str, network: u16, address: [u8; 4]) -> Origin {
     Origin {
         project: Some(project.parse().unwrap()),
         network,
@@ -36,13 +36,13 @@ fn question(name: &str, rtype: Rtype, id: [u8; 2]) -> Vec<u8> {
 }
 
 /// A node of this machine, which asks for its guests.
-struct Node {
+pub(crate) struct Node {
     udp: UdpSocket,
     server: SocketAddr,
 }
 
 impl Node {
-    fn new(server: &Running) -> Self {
+    pub(crate) fn new(server: &Running) -> Self {
         let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
         udp.set_read_timeout(Some(PATIENCE)).unwrap();
         udp.connect(server.dns).unwrap();
@@ -59,7 +59,7 @@ impl Node {
     }
 
     /// The reply's code and bytes, the same over both transports.
-    fn ask(&self, origin: &Origin, name: &str, rtype: Rtype) -> (u8, Vec<u8>) {
+    pub(crate) fn ask(&self, origin: &Origin, name: &str, rtype: Rtype) -> (u8, Vec<u8>) {
         let question = question(name, rtype, ID);
         self.send(origin, &question);
         let mut reply = vec![0; 4096];

@@ -21,3 +21,4 @@ mod signed;
 mod streams;
 mod transfers;
 mod updates;
+mod zones;

@@ -220,7 +220,7 @@ async fn only_good_signatures_of_keys_for_transfers_get_a_zone() {
     for (key, why) in [
         (json!({"name": "a."}), "already"),
         (
-            json!({"name": "d.", "algorithm": "hmac-md5"}),
+            json!({"name": "d.", "algorithm": "gss-tsig"}),
             "use one of hmac-sha256",
         ),
         (json!({"name": "d.", "secret": "AAAA"}), "16 to 128"),
@@ -315,7 +315,7 @@ async fn a_network_may_transfer_and_gets_changes() {
         whole.lines().count() > 5 && whole.contains("web.default"),
         "{whole}"
     );
-    for zone in ["default.hearth.internal.", "example."] {
+    for zone in ["web.default.hearth.internal.", "example."] {
         assert!(world.dig(&[zone, "AXFR"]).text.contains("Transfer failed"));
     }
     // Over UDP changes are told by the SOA alone.

@@ -3,11 +3,10 @@
 use std::{
     io::{Read, Write},
     net::{TcpStream, UdpSocket},
-    process::{Command, Stdio},
     time::Duration,
 };
 
-use crate::common::{Bed, Running, dig_until, installed, skip};
+use crate::common::{Bed, Running, dig_until, installed, nsupdate, skip};
 use iam_client::{Node, Role, testing::TestWorld};
 use serde_json::{Value, json};
 
@@ -74,27 +73,8 @@ impl World {
         format!("hmac-sha256:{name}:{}", made["secret"].as_str().unwrap())
     }
 
-    /// Runs nsupdate on lines of its own language: what it says went wrong, or nothing.
     fn update(&self, key: Option<&str>, over_tcp: bool, lines: &str) -> String {
-        let mut command = Command::new("nsupdate");
-        command.args(["-t", "20", "-r", "2"]);
-        if over_tcp {
-            command.arg("-v");
-        }
-        if let Some(key) = key {
-            command.args(["-y", key]);
-        }
-        let mut child = command
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let script = format!("server 127.0.0.1 {}\n{lines}\nsend\n", self.server.dns.port());
-        child.stdin.take().unwrap().write_all(script.as_bytes()).unwrap();
-        let output = child.wait_with_output().unwrap();
-        let said = [output.stdout, output.stderr].concat();
-        String::from_utf8(said).unwrap().trim().to_owned()
+        nsupdate(self.server.dns, key, over_tcp, lines)
     }
 
     fn answers(&self, words: &[&str]) -> Vec<String> {
@@ -163,13 +143,13 @@ async fn nsupdate_changes_what_its_principal_may() {
         (
             Some(&root),
             false,
-            "update add hearth.internal. 60 NS x.hearth.internal.".to_owned(),
+            "update add hearth.internal. 60 DNAME x.example.".to_owned(),
             "REFUSED",
         ),
         (
             Some(&root),
             false,
-            "update add ns.hearth.internal. 60 A 192.0.2.1".to_owned(),
+            "update add *.hearth.internal. 60 DNAME x.example.".to_owned(),
             "REFUSED",
         ),
         (
@@ -310,7 +290,7 @@ async fn nsupdate_changes_what_its_principal_may() {
     assert_eq!(world.update(Some(&operator), true, &format!("{zone}{many}")), "");
     assert_eq!(world.answers(&["n119.m.p.hearth.internal", "A"]).len(), 1);
     let more = format!("{zone}{many}\nupdate add last.{} 60 A 192.0.2.1", p("m"));
-    assert!(world.update(Some(&operator), true, &more).contains("REFUSED"));
+    assert_eq!(world.update(Some(&operator), true, &more), "");
     // A key that is gone changes nothing any more.
     let gone = world
         .server

@@ -46,7 +46,8 @@ impl App {
     pub(super) async fn guard_names(&self, commit: &mut Commit) -> Result<(), ApiError> {
         let found = self.store.get(REGISTRY).await.map_err(store_error)?;
         let revision = found.map_or(0, |kv| kv.mod_revision);
-        if !self.served_zone(revision).await {
+        // Before the first zone, this still waits for the state to be loaded.
+        if !self.served_zone(revision.max(1)).await {
             return Err(
                 ApiError::new(ErrorKind::Unavailable, "this server has not loaded all zones")
                     .hint("try again"),
@@ -68,6 +69,10 @@ impl App {
         let name = &head.name;
         if *name == DnsName::root() || name.labels().any(|label| label == b"*") {
             return Err(invalid(format!("`{name}` cannot be the name of a zone")));
+        }
+        if !name.labels().all(<[u8]>::is_ascii) {
+            return Err(invalid(format!("`{name}` is not ASCII"))
+                .hint("give an internationalized name in its `xn--` form"));
         }
         if self.zones.all().contains(name) {
             return Err(taken(name));

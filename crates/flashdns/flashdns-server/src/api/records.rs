@@ -335,6 +335,11 @@ impl App {
 
     async fn read_change(&self, zone: &ZoneRef, change: &RecordChange) -> Result<SetChange, ApiError> {
         let (name, rtype) = (self.name_in(zone, &change.name)?, parse_type(&change.rtype)?);
+        if !change.name.is_ascii() && change.action != RecordAction::Delete {
+            return Err(
+                invalid("the name is not ASCII").hint("give an internationalized name in its `xn--` form")
+            );
+        }
         if change.ttl_s.is_some_and(|ttl_s| i32::try_from(ttl_s).is_err()) {
             return Err(invalid(flashdns_core::rr::RrSetError::Ttl.to_string()));
         }

@@ -10,6 +10,7 @@
 )]
 
 use std::{
+    io::Write,
     net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
@@ -492,4 +493,27 @@ pub async fn dig_until(server: SocketAddr, words: &[&str], wanted: impl Fn(&Answ
         assert!(Instant::now() < deadline, "still wrong: {}", answer.text);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+}
+
+/// Runs nsupdate on lines of its own language: what it says went wrong, or nothing.
+pub fn nsupdate(server: SocketAddr, key: Option<&str>, over_tcp: bool, lines: &str) -> String {
+    let mut command = Command::new("nsupdate");
+    command.args(["-t", "20", "-r", "2"]);
+    if over_tcp {
+        command.arg("-v");
+    }
+    if let Some(key) = key {
+        command.args(["-y", key]);
+    }
+    let mut child = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let script = format!("server 127.0.0.1 {}\n{lines}\nsend\n", server.port());
+    child.stdin.take().unwrap().write_all(script.as_bytes()).unwrap();
+    let output = child.wait_with_output().unwrap();
+    let said = [output.stdout, output.stderr].concat();
+    String::from_utf8(said).unwrap().trim().to_owned()
 }

@@ -1,0 +1,129 @@
+//! The cluster's domain as an ordinary zone: who owns a name does not limit where it can be.
+
+use serde_json::{Value, json};
+
+use super::{World, tenants::seen};
+use crate::secondaries::records;
+
+const DOMAIN: &str = "hearth.internal";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_domain_holds_names_at_any_depth_and_its_own_soa() {
+    let Some(world) = World::new().await else { return };
+    let names = [
+        "api.staging.hearth.internal A 192.0.2.1",
+        "*.apps.hearth.internal A 192.0.2.2",
+        "db.p.hearth.internal A 192.0.2.3",
+    ];
+    world.set("root", DOMAIN, &names, 200).await;
+    assert_eq!(seen(&world, "api.staging.hearth.internal"), [1; 4]);
+    assert_eq!(seen(&world, "x.apps.hearth.internal"), [2; 4]);
+    assert_eq!(seen(&world, "db.p.hearth.internal"), [3, 0, 3, 3]);
+    world
+        .call(
+            "p-operator",
+            "DELETE /v1/zones/p.hearth.internal/records/db.p.hearth.internal/A",
+            Value::Null,
+            204,
+        )
+        .await;
+    // A project that is created later does not get what the domain has below its name.
+    world.iam.project("staging").unwrap();
+    world
+        .set(
+            "root",
+            "staging.hearth.internal",
+            &["api.staging.hearth.internal A 192.0.2.9"],
+            400,
+        )
+        .await;
+    world
+        .set(
+            "root",
+            "staging.hearth.internal",
+            &["db.staging.hearth.internal A 192.0.2.9"],
+            200,
+        )
+        .await;
+    assert_eq!(seen(&world, "db.staging.hearth.internal"), [0, 0, 9, 9]);
+
+    let own = [
+        "hearth.internal SOA ns1.example.net. admin.example.net. 2026122501 7200 900 1209600 60",
+        "hearth.internal NS ns1.example.net.",
+        "ns.hearth.internal A 192.0.2.53",
+    ];
+    world.set("root", DOMAIN, &own, 200).await;
+    assert_eq!(world.ask("hearth.internal NS"), "ns1.example.net.");
+    assert_eq!(world.ask("ns.hearth.internal A"), "192.0.2.53");
+    let raised = world.serial(DOMAIN);
+    assert!((2_026_122_501..2_026_122_600).contains(&raised), "{raised}");
+    assert_eq!(world.set("root", DOMAIN, &own, 200).await, json!({}));
+    world
+        .call(
+            "root",
+            "DELETE /v1/zones/hearth.internal/records/ns.hearth.internal/A",
+            Value::Null,
+            204,
+        )
+        .await;
+    assert_eq!(world.ask("ns.hearth.internal A"), "127.0.0.1");
+    let key = world
+        .key("root", json!({"name": "secondary", "transfer": true}))
+        .await;
+    let changes = world.ask(&format!("hearth.internal IXFR={raised} -y {key}"));
+    assert!(
+        changes.contains("192.0.2.53") && !changes.contains("192.0.2.1,"),
+        "{changes}"
+    );
+    world.server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_project_zone_has_an_apex_and_can_be_transferred() {
+    let Some(world) = World::new().await else { return };
+    world
+        .set(
+            "p-operator",
+            "p.hearth.internal",
+            &["p.hearth.internal MX 10 mail.example.org."],
+            200,
+        )
+        .await;
+    world
+        .set(
+            "p-operator",
+            "p.hearth.internal",
+            &["p.hearth.internal NS ns.example.org."],
+            400,
+        )
+        .await;
+    assert_eq!(world.ask("p.hearth.internal MX"), "10 mail.example.org.");
+    let limited = json!({"name": "tool", "project": "p", "transfer": true});
+    world
+        .call("p-operator", "POST /v1/keys", limited.clone(), 403)
+        .await;
+    let key = world.key("p-admin", limited).await;
+    // More names than one plain transaction takes, sent to the zone that the SOA names.
+    let lines: String = (0..150)
+        .map(|n| format!("\nupdate add h{n}.p.hearth.internal 60 A 192.0.2.1"))
+        .collect();
+    assert_eq!(world.update(&key, &format!("zone hearth.internal{lines}")), "");
+    for name in ["www", "x.q", "x.staging"] {
+        let said = world.update(
+            &key,
+            &format!("zone hearth.internal\nupdate add {name}.hearth.internal 60 A 192.0.2.1"),
+        );
+        assert_eq!(said, "update failed: REFUSED", "{name}");
+    }
+    let transferred = |zone| {
+        records(world.server.dns, zone, &["-y", &key])
+            .iter()
+            .filter(|line| !line.contains("tsig"))
+            .count()
+    };
+    assert_eq!(
+        ["p.hearth.internal", "q.hearth.internal", DOMAIN].map(transferred),
+        [153, 0, 0]
+    );
+    world.server.stop().await;
+}

@@ -1,0 +1,359 @@
+//! A signed zone moves in from BIND while validating resolvers and a Knot secondary keep answering.
+//!
+//! ```text
+//!   BIND ──> FlashDNS (secondary, then primary)        one Unbound asks only FlashDNS, one only Knot, and one that caches asks both
+//!     └────────┴──> Knot
+//! ```
+
+use std::{
+    net::SocketAddr,
+    path::Path,
+    process::Command,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    },
+    thread::JoinHandle,
+    time::Duration,
+};
+
+use flashdns_core::Rtype;
+use serde_json::{Value, json};
+
+use super::{World, unbound::Unbound};
+use crate::{
+    common::{dig, dig_until, installed, skip},
+    secondaries::{self, Kind, Secondary, records},
+};
+
+const ZONE: &str = "moving.example";
+const FILE: &str = "$TTL 300\n@ SOA ns hostmaster 2026122501 3600 1 604800 300\n@ NS ns\nns A 127.0.0.1\nwww 60 A 192.0.2.1\n\
+    www TXT hello\nalias CNAME www\n*.wild A 192.0.2.2\n*.via CNAME x.wild\na.b.deep A 192.0.2.3\nplain NS ns.plain\n\
+    ns.plain A 127.0.0.1\nsafe NS ns\nsafe DS 1 13 2 0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef\n";
+
+/// A name in which `#` stands for a number that differs each time, a type, the response code, and the number of answers.
+const QUERIES: [(&str, Rtype, u8, u8); 12] = [
+    ("www", Rtype::A, 0, 1),
+    ("www", Rtype::MX, 0, 0),
+    ("alias", Rtype::TXT, 0, 2),
+    ("n#.wild", Rtype::A, 0, 1),
+    ("n#.n.wild", Rtype::MX, 0, 0),
+    ("n#.via", Rtype::A, 0, 2),
+    ("b.deep", Rtype::A, 0, 0),
+    ("missing#", Rtype::A, 3, 0),
+    ("x.n#.b.deep", Rtype::A, 3, 0),
+    ("\\000.www", Rtype::A, 3, 0),
+    ("plain", Rtype::DS, 0, 0),
+    ("safe", Rtype::DS, 0, 1),
+];
+
+/// Queries the resolvers without a pause, and panics at the first response that is wrong or not validated.
+struct Prober {
+    rounds: Arc<AtomicUsize>,
+    is_over: Arc<AtomicBool>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Prober {
+    /// With opt-out, NSEC3 cannot prove that a name is absent; such responses are correct but not validated.
+    fn start(resolvers: Vec<Unbound>, has_opt_out: bool) -> Self {
+        let (rounds, is_over) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
+        let (count, stop) = (rounds.clone(), is_over.clone());
+        let thread = std::thread::spawn(move || {
+            while !stop.load(Relaxed) {
+                let round = count.load(Relaxed).to_string();
+                for (at, resolver) in resolvers.iter().enumerate() {
+                    for (label, rtype, rcode, answers) in QUERIES {
+                        let found = resolver.ask(&format!("{}.{ZONE}", label.replace('#', &round)), rtype);
+                        let is_excused =
+                            has_opt_out && (label.contains('#') || rcode == 3 || label == "plain");
+                        let found = (found.0, found.1, found.2 || is_excused);
+                        assert_eq!(
+                            found,
+                            (rcode, answers, true),
+                            "resolver {at}, {label} {rtype:?}:\n{}",
+                            resolver.log()
+                        );
+                    }
+                }
+                count.fetch_add(1, Relaxed);
+                std::thread::sleep(Duration::from_millis(200));
+            }
+        });
+        Self {
+            rounds,
+            is_over,
+            thread: Some(thread),
+        }
+    }
+
+    /// Lets it run until the resolvers that do not cache have asked everything again.
+    async fn watch(&self, phase: &str) {
+        let wanted = self.rounds.load(Relaxed) + 12;
+        while self.rounds.load(Relaxed) < wanted {
+            assert!(
+                !self.thread.as_ref().unwrap().is_finished(),
+                "a query failed: {phase}"
+            );
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        println!("{phase}: {} queries so far", wanted * 3 * QUERIES.len());
+    }
+}
+
+impl Drop for Prober {
+    fn drop(&mut self) {
+        self.is_over.store(true, Relaxed);
+        let ended = self.thread.take().unwrap().join();
+        assert!(ended.is_ok() || std::thread::panicking(), "a query failed");
+    }
+}
+
+fn run(folder: &Path, command: &str) -> String {
+    let mut words = command.split(' ');
+    let output = Command::new(words.next().unwrap())
+        .args(words)
+        .current_dir(folder)
+        .output()
+        .unwrap();
+    assert!(
+        output.status.success(),
+        "{command}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    String::from_utf8(output.stdout).unwrap().trim().to_owned()
+}
+
+/// The zone's keys as the CLI sends them, and the DS of its KSK.
+fn key_files(folder: &Path) -> (Vec<Value>, String) {
+    let (mut keys, mut ds) = (Vec::new(), String::new());
+    for entry in std::fs::read_dir(folder).unwrap() {
+        let path = entry.unwrap().path();
+        if path.extension().is_some_and(|end| end == "key") {
+            let [dnskey, private_key] =
+                ["key", "private"].map(|end| std::fs::read_to_string(path.with_extension(end)).ok());
+            if dnskey.as_ref().unwrap().contains("DNSKEY 257") {
+                ds = run(
+                    folder,
+                    &format!("dnssec-dsfromkey -2 {}", path.file_name().unwrap().display()),
+                );
+            }
+            keys.push(json!({"dnskey": dnskey, "private_key": private_key}));
+        }
+    }
+    (keys, ds)
+}
+
+/// Starts BIND. Without `commands` that sign the zone file, it signs with its default policy.
+async fn bind(folder: &Path, commands: &[&str]) -> Secondary {
+    std::fs::write(folder.join(ZONE), FILE).unwrap();
+    commands.iter().for_each(|command| drop(run(folder, command)));
+    let zone = match commands {
+        [] => format!("file \"{ZONE}\"; dnssec-policy default; inline-signing yes;"),
+        _ => format!("file \"{ZONE}.signed\";"),
+    };
+    let address = secondaries::address();
+    let config = format!(
+        "controls {{ }};\noptions {{ directory {folder:?}; listen-on port {} {{ 127.0.0.1; }}; listen-on-v6 {{ none; }}; \
+         pid-file none; session-keyfile none; recursion no; dnssec-validation no; notify no; \
+         allow-transfer {{ 127.0.0.1; }}; }};\nzone \"{ZONE}\" {{ type primary; {zone} }};\n",
+        address.port()
+    );
+    let bind = Secondary::with(Kind::Bind, address, folder, config);
+    // BIND signs in canonical order, so the last name is signed last.
+    dig_until(address, &["www.moving.example", "TXT", "+dnssec"], |answer| {
+        answer.answer.len() > 1
+    })
+    .await;
+    bind
+}
+
+fn knot(folder: &Path, address: SocketAddr, primaries: [SocketAddr; 2]) -> Secondary {
+    let ([old, new], port, path) = (
+        primaries.map(|primary| primary.port()),
+        address.port(),
+        folder.display(),
+    );
+    let config = format!(
+        "server:\n  listen: 127.0.0.1@{port}\n  rundir: {path}\n  udp-workers: 1\n  tcp-workers: 1\n  background-workers: 1\n\
+         database:\n  storage: {path}/db\nlog:\n  - target: stderr\n    any: info\n\
+         remote:\n  - id: old\n    address: 127.0.0.1@{old}\n  - id: new\n    address: 127.0.0.1@{new}\n\
+         acl:\n  - id: local\n    address: 127.0.0.1\n    action: [notify, transfer]\n\
+         zone:\n  - domain: {ZONE}\n    storage: {path}\n    zonefile-sync: -1\n    master: [old, new]\n    acl: local\n"
+    );
+    Secondary::with(Kind::Knot, address, folder, config)
+}
+
+/// Waits for Knot to have the zone as it is now, and lets BIND's verifier judge that version.
+fn check_transfer(world: &World, knot: &Secondary) {
+    knot.wait_for(ZONE, &world.serial(ZONE).to_string());
+    let folder = world.bed.data.path();
+    std::fs::write(
+        folder.join("transferred"),
+        dig(knot.address, &[ZONE, "AXFR", "+onesoa"]).text,
+    )
+    .unwrap();
+    run(folder, &format!("dnssec-verify -z -o {ZONE} transferred"));
+}
+
+async fn move_in(commands: &[&str], denials: &[Value]) {
+    if !["unbound", "dnssec-keygen"].into_iter().all(installed) {
+        return skip("unbound or dnssec-keygen is not installed (apt install unbound bind9-utils)");
+    }
+    let Some(world) = World::new()
+        .await
+        .filter(|_| Kind::Bind.is_installed() && Kind::Knot.is_installed())
+    else {
+        return;
+    };
+    let (data, flash) = (world.bed.data.path(), world.server.dns);
+    let bind = bind(&Kind::Bind.folder(data), commands).await;
+    let (keys, ds) = key_files(&Kind::Bind.folder(data));
+    let knot = knot(
+        &Kind::Knot.folder(data),
+        secondaries::address(),
+        [bind.address, flash],
+    );
+    world
+        .create(
+            "root",
+            json!({"name": ZONE, "primaries": [bind.address.to_string()]}),
+        )
+        .await;
+    dig_until(flash, &[ZONE, "SOA"], |answer| answer.answer.len() == 1).await;
+    knot.wait_for(ZONE, "2026122501");
+    let mut resolvers = Vec::new();
+    for (servers, max_ttl_s) in [
+        (&[flash][..], 1),
+        (&[knot.address], 1),
+        (&[flash, knot.address], 3600),
+    ] {
+        resolvers.push(Unbound::start(data, ZONE, &ds, servers, max_ttl_s).await);
+    }
+    let prober = Prober::start(resolvers, commands.iter().any(|command| command.contains(" -A ")));
+    prober.watch("secondary").await;
+
+    let promote = "POST /v1/zones/moving.example/promote";
+    let options = json!({"allow_transfer": ["127.0.0.1"], "notify": [knot.address.to_string()]});
+    world.call("root", promote, json!({"project": "p"}), 412).await;
+    world
+        .call("p-admin", promote, json!({"project": "p", "keys": keys}), 403)
+        .await;
+    let published = |server| {
+        records(server, ZONE, &[])
+            .into_iter()
+            .filter(|line| line.contains(" in dnskey "))
+            .map(|line| line.split_once(" in ").unwrap().1.to_owned())
+            .collect::<Vec<_>>()
+    };
+    let before = published(bind.address);
+    drop(bind);
+    world
+        .call(
+            "root",
+            promote,
+            json!({"project": "p", "keys": keys, "options": options}),
+            200,
+        )
+        .await;
+    prober.watch("promoted").await;
+    check_transfer(&world, &knot);
+    assert_eq!(published(knot.address), before);
+    let status = world
+        .call("p-admin", "GET /v1/zones/moving.example/dnssec", Value::Null, 200)
+        .await;
+    assert!(
+        status["ds"][0].as_str().unwrap().eq_ignore_ascii_case(&ds),
+        "{status} {ds}"
+    );
+    assert_eq!(
+        status["denial"]["mode"] == "nsec3",
+        commands.iter().any(|command| command.contains(" -3 "))
+    );
+    world
+        .set("p-operator", ZONE, &["www.moving.example A 192.0.2.9"], 200)
+        .await;
+    check_transfer(&world, &knot);
+    assert!(
+        dig(knot.address, &["www.moving.example"])
+            .text
+            .contains("192.0.2.9")
+    );
+    prober.watch("changed").await;
+
+    for denial in denials {
+        world
+            .call(
+                "p-admin",
+                "PUT /v1/zones/moving.example/dnssec/denial",
+                denial.clone(),
+                200,
+            )
+            .await;
+        check_transfer(&world, &knot);
+        prober.watch(&denial.to_string()).await;
+    }
+    drop(prober);
+
+    // Without a secondary zone: the same keys, imported beside the records. A second import changes nothing.
+    world
+        .call(
+            "p-admin",
+            "DELETE /v1/zones/moving.example/dnssec?force=true",
+            Value::Null,
+            204,
+        )
+        .await;
+    let import = || {
+        world.call(
+            "p-admin",
+            "POST /v1/zones/moving.example/dnssec/keys",
+            json!({"keys": keys}),
+            200,
+        )
+    };
+    assert_eq!(import().await, import().await);
+    let resolver = Unbound::start(data, ZONE, &ds, &[flash], 1).await;
+    assert_eq!(
+        resolver.ask("missing.moving.example", Rtype::A),
+        (3, 0, true),
+        "{}",
+        resolver.log()
+    );
+    world
+        .call(
+            "p-admin",
+            "POST /v1/zones/moving.example/dnssec/rolls",
+            json!({"role": "ksk"}),
+            201,
+        )
+        .await;
+    check_transfer(&world, &knot);
+    world.server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_zone_with_binds_default_policy_moves_in() {
+    move_in(&[], &[json!({"mode": "nsec3"})]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn zones_with_other_algorithms_and_nsec3_move_in() {
+    if test_env::requires_full("moving zones of three more algorithms") {
+        return;
+    }
+    let zone = |keys: [&str; 2], flags: &str| {
+        let [ksk, zsk] = keys.map(|key| format!("dnssec-keygen -q -a {key} {ZONE}"));
+        [ksk, zsk, format!("dnssec-signzone -S{flags} {ZONE}")]
+    };
+    for (commands, denials) in [
+        (
+            zone(["RSASHA256 -f KSK", "RSASHA256"], " -3 aabb -H 5"),
+            &[json!({"mode": "nsec"})][..],
+        ),
+        (zone(["ED25519 -f KSK", "ED25519"], " -3 - -A"), &[]),
+        (zone(["ECDSAP384SHA384 -f KSK", "ECDSAP384SHA384"], ""), &[]),
+    ] {
+        move_in(&commands.each_ref().map(String::as_str), denials).await;
+    }
+}

@@ -1,0 +1,160 @@
+//! Projects' primary zones: their life cycle, tenants' isolation, keys, transfers, and moving a signed zone in.
+
+mod builtin;
+mod hosting;
+mod keys;
+mod migration;
+mod tenants;
+mod unbound;
+
+use std::net::UdpSocket;
+
+use flashdns_server::Config;
+use iam_client::{Node, Role, testing::TestWorld};
+use serde_json::{Value, json};
+
+use crate::common::{Bed, Running, dig_until, nsupdate};
+
+/// A server with a seal key, the projects `p` and `q`, and the users `root`, `p-admin`, `p-operator` and `q-admin`.
+struct World {
+    bed: Bed,
+    server: Running,
+    config: Config,
+    iam: TestWorld,
+    tokens: Vec<(&'static str, String)>,
+}
+
+/// An upstream resolver that answers NXDOMAIN to everything, until it has been idle for a minute.
+fn upstream() -> String {
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let address = socket.local_addr().unwrap().to_string();
+    socket.set_read_timeout(Some(crate::common::PATIENCE)).unwrap();
+    std::thread::spawn(move || {
+        let mut message = [0; 512];
+        while let Ok((length, peer)) = socket.recv_from(&mut message) {
+            (message[2], message[3]) = (0x81, 0x83);
+            socket.send_to(&message[..length], peer).unwrap();
+        }
+    });
+    address
+}
+
+impl World {
+    async fn new() -> Option<Self> {
+        Some(Self::on(Bed::new()?).await)
+    }
+
+    async fn on(bed: Bed) -> Self {
+        bed.ready().await;
+        let iam = TestWorld::new().unwrap();
+        let [p, q] = ["p", "q"].map(|name| Node::Project(iam.project(name).unwrap()));
+        let users = [
+            ("root", Role::Admin, Node::Root),
+            ("p-admin", Role::Admin, p),
+            ("p-operator", Role::Operator, p),
+            ("q-admin", Role::Admin, q),
+        ];
+        let tokens = users.map(|(name, role, node)| {
+            let user = iam.user(name).unwrap();
+            iam.bind(user, role, node);
+            (name, iam.token(user).unwrap())
+        });
+        let mut config = bed.config(bed.data.path().to_owned());
+        let seal = bed.pki.folder.path().join("seal.key");
+        std::fs::write(&seal, [7; 32]).unwrap();
+        config.flashdns.seal_key_file = Some(seal);
+        config.flashdns.forward.networks = vec!["127.0.0.0/8".to_owned()];
+        config.flashdns.forward.upstreams = vec![upstream()];
+        let server = bed.serve_config(&config, Some(iam.authorizer())).await;
+        dig_until(server.dns, &["hearth.internal", "SOA"], |answer| {
+            answer.status == "NOERROR"
+        })
+        .await;
+        Self {
+            bed,
+            server,
+            config,
+            iam,
+            tokens: tokens.into(),
+        }
+    }
+
+    /// Another server of the cluster, with a data directory of its own.
+    async fn second_server(&self) -> Running {
+        let mut config = self.config.clone();
+        config.service.data_dir = self.bed.data.path().join("second");
+        self.bed.serve_config(&config, Some(self.iam.authorizer())).await
+    }
+
+    fn token(&self, user: &str) -> Option<&str> {
+        Some(&self.tokens.iter().find(|(name, _)| *name == user).unwrap().1)
+    }
+
+    /// Sends `request`, such as `GET /v1/zones`, and checks the status. A null body is none.
+    async fn call(&self, user: &str, request: &str, body: Value, status: u16) -> Value {
+        let (method, path) = request.split_once(' ').unwrap();
+        let body = Some(body).filter(|body| !body.is_null());
+        let (found, text) = self
+            .server
+            .call(&self.bed.pki, method, path, self.token(user), body)
+            .await;
+        assert_eq!(found, status, "{user}: {request}: {text}");
+        serde_json::from_str(&text).unwrap_or_default()
+    }
+
+    async fn create(&self, user: &str, zone: Value) -> Value {
+        self.call(user, "POST /v1/zones", zone, 201).await
+    }
+
+    /// Replaces record sets, each given as `NAME TYPE DATA`.
+    async fn set(&self, user: &str, zone: &str, records: &[&str], status: u16) -> Value {
+        let change = |record: &&str| {
+            let [name, rtype, data] = record.splitn(3, ' ').collect::<Vec<_>>()[..] else {
+                panic!("{record}")
+            };
+            json!({"action": "set", "name": name, "type": rtype, "data": [data]})
+        };
+        let changes = json!({"changes": records.iter().map(change).collect::<Vec<_>>()});
+        self.call(user, &format!("POST /v1/zones/{zone}/changes"), changes, status)
+            .await
+    }
+
+    /// Creates a TSIG key, and returns it as `-y` wants it.
+    async fn key(&self, user: &str, key: Value) -> String {
+        let made = self.call(user, "POST /v1/keys", key, 201).await;
+        ["algorithm", "name", "secret"]
+            .map(|field| made[field].as_str().unwrap())
+            .join(":")
+    }
+
+    fn update(&self, key: &str, lines: &str) -> String {
+        nsupdate(self.server.dns, Some(key), true, lines)
+    }
+
+    /// The data of the answer to a query without RD, such as `www.example.org A`.
+    fn ask(&self, query: &str) -> String {
+        let words: Vec<&str> = query.split(' ').chain(["+norecurse", "+short"]).collect();
+        self.server.dig(&words).text.trim().replace('\n', ", ")
+    }
+
+    fn serial(&self, zone: &str) -> u32 {
+        self.ask(&format!("{zone} SOA"))
+            .split(' ')
+            .nth(2)
+            .unwrap()
+            .parse()
+            .unwrap()
+    }
+
+    /// Publishes a running VM of the project `p`, or (without an address) stops it.
+    async fn vm(&self, name: &str, address: Option<&str>) {
+        let key = format!("{}p/{name}", plasmavmc_client::names::PREFIX);
+        let vm = json!({
+            "project": "p", "name": name, "vm": "0190d0c0-0000-7000-8000-000000000001", "addresses": [address], "ttl_s": 30,
+        });
+        match address {
+            Some(_) => drop(self.bed.store.put(key, vm.to_string()).await.unwrap()),
+            None => drop(self.bed.store.delete(key).await.unwrap()),
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! No zone shadows another tenant's names, or changes what other tenants' guests resolve.
+
+use flashdns_core::Rtype;
+use serde_json::{Value, json};
+
+use super::World;
+use crate::guests::{Node, guest};
+
+/// The last byte of the address that a guest of `p`, a guest of `q`, a node and a direct client get; 0: none.
+pub(super) fn seen(world: &World, name: &str) -> [u8; 4] {
+    let node = Node::new(&world.server);
+    let [p, q] = ["p", "q"].map(|project| {
+        let (_, reply) = node.ask(&guest(project, 0, [10, 77, 0, 9]), name, Rtype::A);
+        let address = reply.windows(4).find(|bytes| bytes.starts_with(&[192, 0, 2]));
+        address.map_or(0, |address| address[3])
+    });
+    let [on_node, direct] = ["+recurse", "+norecurse"].map(|flag| {
+        let text = world.server.dig(&[name, flag, "+short"]).text;
+        text.trim().rsplit('.').next().unwrap().parse().unwrap_or(0)
+    });
+    [p, q, on_node, direct]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_client_sees_only_the_zones_that_are_meant_for_it() {
+    let Some(world) = World::new().await else { return };
+    let private = json!({"name": "corp.example", "options": {"visibility": "private"}});
+    let www = || seen(&world, "www.corp.example");
+    world.create("p-admin", json!({"name": "corp.example"})).await;
+    world
+        .set("p-admin", "corp.example", &["www.corp.example A 192.0.2.1"], 200)
+        .await;
+    assert_eq!(www(), [1, 0, 0, 1]);
+    // Nor does it capture what others point at.
+    let pointers = [
+        "alias.hearth.internal ALIAS www.corp.example.",
+        "cname.hearth.internal CNAME www.corp.example.",
+    ];
+    world.set("root", "hearth.internal", &pointers, 200).await;
+    assert_eq!(seen(&world, "alias.hearth.internal"), [1, 0, 0, 0]);
+    assert_eq!(seen(&world, "cname.hearth.internal"), [1, 0, 0, 0]);
+
+    for (change, expected) in [
+        (json!({"approved": true}), [1, 0, 1, 1]),
+        (json!({"visibility": "shared"}), [1, 1, 1, 1]),
+    ] {
+        world
+            .call("p-admin", "PATCH /v1/zones/corp.example", change.clone(), 403)
+            .await;
+        world
+            .call("root", "PATCH /v1/zones/corp.example", change, 200)
+            .await;
+        assert_eq!(www(), expected);
+    }
+    world
+        .call("q-admin", "GET /v1/zones/corp.example", Value::Null, 404)
+        .await;
+    world.create("q-admin", private.clone()).await;
+    world
+        .set("q-admin", "corp.example", &["www.corp.example A 192.0.2.2"], 200)
+        .await;
+    assert_eq!(www(), [1, 2, 1, 1]);
+    assert_eq!(
+        world.create("p-admin", private.clone()).await["id"],
+        "corp.example.@p"
+    );
+    world.call("p-admin", "POST /v1/zones", private, 409).await;
+    world
+        .set(
+            "p-admin",
+            "corp.example@p",
+            &["www.corp.example A 192.0.2.3"],
+            200,
+        )
+        .await;
+    world
+        .set(
+            "p-admin",
+            "corp.example@q",
+            &["www.corp.example A 192.0.2.4"],
+            404,
+        )
+        .await;
+    assert_eq!(www(), [3, 2, 1, 1]);
+    world
+        .call(
+            "q-admin",
+            "PATCH /v1/zones/corp.example",
+            json!({"visibility": "public"}),
+            409,
+        )
+        .await;
+    world
+        .call("p-admin", "DELETE /v1/zones/corp.example", Value::Null, 204)
+        .await;
+    assert_eq!(www(), [3, 2, 0, 0]);
+    world
+        .call("root", "GET /v1/zones/corp.example", Value::Null, 400)
+        .await;
+    world.server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_zone_cannot_be_placed_over_names_of_others() {
+    let Some(world) = World::new().await else { return };
+    world.create("p-admin", json!({"name": "a.example.org"})).await;
+    world
+        .set(
+            "p-admin",
+            "a.example.org",
+            &["x.used.a.example.org A 192.0.2.1"],
+            200,
+        )
+        .await;
+    for (user, name, status) in [
+        ("q-admin", "A.example.org.", 409),
+        ("q-admin", "free.a.example.org", 403),
+        ("q-admin", "example.org", 403),
+        ("q-admin", "com", 403),
+        ("q-admin", ".", 400),
+        ("q-admin", "*.example.net", 400),
+        ("q-admin", "bücher.example", 400),
+        ("q-admin", "hearth.internal", 409),
+        ("q-admin", "p.hearth.internal", 409),
+        ("q-admin", "www.hearth.internal", 403),
+        ("q-admin", "5.77.10.in-addr.arpa", 403),
+        ("q-admin", "10.in-addr.arpa", 403),
+        ("root", "x.p.hearth.internal", 400),
+        ("root", "used.a.example.org", 412),
+        ("root", "free.a.example.org", 201),
+        ("root", "10.in-addr.arpa", 201),
+        ("q-admin", "b.example.org", 201),
+    ] {
+        world
+            .call(
+                user,
+                "POST /v1/zones",
+                json!({"name": name, "project": "q"}),
+                status,
+            )
+            .await;
+    }
+    // The closest zone answers, and the parent has the DS.
+    let ds = format!("1 13 2 {}", "AB".repeat(16) + " " + &"AB".repeat(16));
+    let delegation = [
+        "free.a.example.org NS ns.hearth.internal.",
+        &format!("free.a.example.org DS {ds}"),
+    ];
+    world.set("p-admin", "a.example.org", &delegation, 200).await;
+    assert!(world.ask("free.a.example.org DS").starts_with("1 13 2 ABAB"));
+    assert_eq!(world.serial("free.a.example.org"), 1);
+    assert!(
+        world
+            .ask("77.10.in-addr.arpa SOA")
+            .contains("hostmaster.hearth.internal.")
+    );
+    world.server.stop().await;
+}

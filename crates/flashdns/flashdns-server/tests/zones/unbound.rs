@@ -1,0 +1,85 @@
+//! Unbound as a validating resolver for one zone, on loopback.
+
+use std::{
+    net::{SocketAddr, UdpSocket},
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
+};
+
+use flashdns_core::{Rtype, forward::Asked};
+
+use crate::{
+    common::{PATIENCE, dig_until},
+    secondaries,
+};
+
+pub(super) struct Unbound {
+    address: SocketAddr,
+    child: Child,
+    log: PathBuf,
+}
+
+impl Drop for Unbound {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+impl Unbound {
+    /// Resolves `zone` at `servers` and trusts the DS record `anchor`. All other names are refused, so no query leaves loopback.
+    pub(super) async fn start(
+        folder: &Path,
+        zone: &str,
+        anchor: &str,
+        servers: &[SocketAddr],
+        max_ttl_s: u32,
+    ) -> Self {
+        let address = secondaries::address();
+        let port = address.port();
+        let stubs: String = servers
+            .iter()
+            .map(|server| format!(" stub-addr: {}@{}\n", server.ip(), server.port()))
+            .collect();
+        let config = format!(
+            "server:\n interface: 127.0.0.1\n port: {port}\n outgoing-interface: 127.0.0.1\n do-ip6: no\n username: \"\"\n \
+             chroot: \"\"\n pidfile: \"\"\n directory: {folder:?}\n use-syslog: no\n val-log-level: 2\n log-servfail: yes\n \
+             do-not-query-localhost: no\n module-config: \"validator iterator\"\n trust-anchor: \"{anchor}\"\n \
+             trust-anchor-signaling: no\n cache-max-ttl: {max_ttl_s}\n infra-cache-min-rtt: 3000\n \
+             local-zone: \".\" refuse\n local-zone: \"{zone}\" transparent\n\
+             stub-zone:\n name: \"{zone}\"\n{stubs}"
+        );
+        let (file, log) = (
+            folder.join(format!("unbound-{port}.conf")),
+            folder.join(format!("unbound-{port}.log")),
+        );
+        std::fs::write(&file, config).unwrap();
+        let child = Command::new("/usr/sbin/unbound")
+            .args(["-d", "-c"])
+            .arg(&file)
+            .stdin(Stdio::null())
+            .stderr(std::fs::File::create(&log).unwrap())
+            .spawn()
+            .unwrap();
+        let unbound = Self { address, child, log };
+        dig_until(address, &["outside.invalid"], |answer| answer.status == "REFUSED").await;
+        unbound
+    }
+
+    /// The response code, the number of answers, and whether the response was validated.
+    pub(super) fn ask(&self, name: &str, rtype: Rtype) -> (u8, u8, bool) {
+        const AUTHENTIC: u8 = 0x20;
+        let mut query = Asked::new(name.parse().unwrap(), rtype).query([1, 2]);
+        query[3] |= AUTHENTIC;
+        let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.send_to(&query, self.address).unwrap();
+        let mut reply = [0; 4096];
+        socket.recv(&mut reply).unwrap();
+        (reply[3] & 0xf, reply[7], reply[3] & AUTHENTIC != 0)
+    }
+
+    pub(super) fn log(&self) -> String {
+        std::fs::read_to_string(&self.log).unwrap_or_default()
+    }
+}
