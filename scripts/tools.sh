@@ -2,13 +2,18 @@
 # shellcheck shell=bash
 
 readonly TOOLS=${XDG_CACHE_HOME:-$HOME/.cache}/hearth/tools
-readonly VERSIONS=(cargo-nextest=0.9.132 cargo-deny=0.19.0 ruff=0.16.9 go=1.26.3 weed=4.18)
+readonly VERSIONS=(cargo-nextest=0.9.132 cargo-deny=0.19.0 ruff=0.16.9 go=1.26.3 weed=4.18 oauth2-proxy=7.15.1 npm=20)
+readonly FULL_VERSIONS=(kube-apiserver=1.34.3 gitea=1.25.5)
 
 # install_tool NAME VERSION PREFIX : conda-forge's build where micromamba is at hand, else from the tool's own registry.
 install_tool() {
   local package=$1
-  [ "$1" != go ] || package=go-nocgo
-  [ "$1" != weed ] || package=seaweedfs
+  case "$1" in
+  go) package=go-nocgo ;;
+  weed) package=seaweedfs ;;
+  npm) package=nodejs ;;
+  kube-apiserver) package=kubernetes-server ;;
+  esac
   if command -v micromamba >/dev/null && micromamba create --quiet --yes --prefix "$3" -c conda-forge "$package=$2" >&2; then
     return 0
   fi
@@ -55,19 +60,22 @@ install_npm_tools() {
   export NODE_PATH=$prefix/node_modules
 }
 
-# Installs what is missing and puts it on PATH. A check whose tool is missing is skipped by name, or fails.
+# install_tools [full] : installs what is missing and puts it on PATH. A check whose tool is missing is skipped by name, or fails.
 install_tools() {
-  local tool name version prefix
-  for tool in "${VERSIONS[@]}"; do
+  local tool name version prefix tools=("${VERSIONS[@]}")
+  [ "${1:-}" != full ] || tools+=("${FULL_VERSIONS[@]}")
+  for tool in "${tools[@]}"; do
     name=${tool%=*} version=${tool#*=} prefix=$TOOLS/${tool/=/-}
     # Go 1.21 and later fetch the toolchain that a module asks for.
     if [ "$name" = go ] && go env GOTOOLCHAIN 2>/dev/null | grep -q .; then continue; fi
+    if [ "$name" = npm ] && command -v npm >/dev/null; then continue; fi
     if [ ! -x "$prefix/bin/$name" ]; then
       echo "installing $name $version into $prefix" >&2
       rm -rf "$prefix"
       install_tool "$name" "$version" "$prefix" || echo "warning: $name could not be installed; install it yourself, or install micromamba" >&2
     fi
-    PATH=$prefix/bin:$PATH
+    # Gitea's environment has its own git, perl and curl, which must not replace the machine's.
+    if [ "$name" = gitea ]; then PATH=$PATH:$prefix/bin; else PATH=$prefix/bin:$PATH; fi
   done
   install_openapi_tools
   install_npm_tools
