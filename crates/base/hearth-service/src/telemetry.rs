@@ -15,6 +15,8 @@ pub fn init(service: &ServiceConfig) {
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
         .with_ansi(false)
+        // Reporting a failed write to the same full disk would panic.
+        .log_internal_errors(false)
         .with_target(true)
         .try_init()
         .is_ok();
