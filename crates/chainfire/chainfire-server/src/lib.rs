@@ -38,6 +38,7 @@ pub mod offline;
 mod peer;
 mod probes;
 mod quota;
+mod reserve;
 #[cfg(feature = "simulation")]
 #[doc(hidden)]
 pub mod simulation;

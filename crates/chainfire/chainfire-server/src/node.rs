@@ -246,8 +246,8 @@ impl Node {
 
     /// Refuses what would fill the last of the disk or go beyond the quota. What the alarm refuses is refused when it is
     /// applied, too; here it saves the way through the log, and no writer gets far ahead of the alarm.
-    pub(crate) fn check_space(&self) -> Result<(), OpError> {
-        let full = self.disk_full()
+    pub(crate) fn check_space(&self, may_use_reserve: bool) -> Result<(), OpError> {
+        let full = (self.disk_full() && !(may_use_reserve && crate::reserve::make_room(&self.data_dir)))
             || self.shared.live_bytes() > self.config.quota_bytes
             || self
                 .shared
@@ -279,6 +279,7 @@ impl Node {
     /// Looks at free space until the stop.
     pub(crate) async fn watch_space(&self) {
         loop {
+            crate::reserve::adjust(&self.data_dir);
             match nix::sys::statvfs::statvfs(&self.data_dir) {
                 Ok(stat) => {
                     let free = stat.blocks_available() * stat.fragment_size();

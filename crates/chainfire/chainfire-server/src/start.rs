@@ -96,6 +96,7 @@ where
     let client_port = client_port.identify_users(&config.service.data_dir);
     let peer_port = Listener::bind_with(config.chainfire.listen_peer, config.service.address).await?;
 
+    crate::reserve::adjust_existing(&config.service.data_dir);
     crate::members::adopt::learn_incarnation(&config, &identity).await?;
     // All ids from here on are those of the cluster's present life.
     let life = incarnation::read(&config.service.data_dir).map_err(|source| ServerError::Incarnation {

@@ -107,6 +107,11 @@ impl From<StoreError> for ApiError {
                     .hint("retry in a moment")
                     .source(error)
             }
+            StoreError::Chainfire(cause) if cause.kind() == ErrorKind::ResourceExhausted => {
+                Self::new(ErrorKind::ResourceExhausted, format!("Chainfire is rejecting writes: {cause}"))
+                    .hint("`hearth doctor` on a node shows whether a disk or Chainfire's quota is full")
+                    .source(error)
+            }
             StoreError::FlareDb(_) => Self::new(ErrorKind::Unavailable, error.to_string())
                 .hint("`hearth db status` shows whether FlareDB is available; the newest 256 records do not need it")
                 .source(error),
