@@ -118,6 +118,7 @@ impl Job<'_> {
         }
         format.check_directory(&service.data_dir)?;
         hearth_service::telemetry::init(&service);
+        crate::log_rotation::start();
         std::fs::create_dir_all(&service.data_dir)
             .with_context(|| format!("cannot create the data directory {}", service.data_dir.display()))?;
         // A crash may have left a renewed certificate half in place.

@@ -18,6 +18,7 @@ mod certificate;
 mod chainfire_tool;
 mod data_format;
 mod launch;
+mod log_rotation;
 mod roles;
 mod source;
 mod supervise;

@@ -61,6 +61,7 @@ pub(crate) fn run(data_dir: &Path, detach: bool) -> Result<()> {
         fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
     }
     let _lock = lock(data_dir)?;
+    crate::log_rotation::start();
     let _ = fs::remove_file(data_dir.join(RELOAD_FILE));
     let pid_file = data_dir.join("run/supervisor.pid");
     // The marker first: `hearth up` replaces a supervisor that has none.

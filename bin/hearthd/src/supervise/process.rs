@@ -21,8 +21,6 @@ const FIRST_DELAY: Duration = Duration::from_millis(250);
 const LONGEST_DELAY: Duration = Duration::from_secs(15);
 /// A process that ran this long has recovered: its delay starts over.
 const SOUND_AFTER: Duration = Duration::from_secs(30);
-/// A log above this size is set aside (one old file is kept) before the process starts again.
-const LOG_LIMIT_BYTES: u64 = 64 << 20;
 
 enum State {
     Down,
@@ -112,9 +110,10 @@ impl Process {
     }
 
     fn spawn(&self) -> Result<(Known, Child)> {
-        if fs::metadata(&self.log).is_ok_and(|m| m.len() > LOG_LIMIT_BYTES) {
-            fs::rename(&self.log, self.log.with_extension("log.1"))?;
-        }
+        // `hearthd` rotates its own log, but other programs do not.
+        crate::log_rotation::rotate_if_large(&self.log)?;
+        // On a full disk, this makes room for the new one.
+        let _ = fs::remove_file(&self.pid_file);
         let log = File::options().create(true).append(true).open(&self.log)?;
         let program = self.entry.program.as_ref().unwrap_or(&self.hearthd);
         let mut child = Command::new(program)

@@ -1,0 +1,89 @@
+//! Rotates a process's log file while it runs.
+//!
+//! The process renames the file and reopens its own standard output and error. Unlike copying and truncating, that loses no
+//! line, and it works under the supervisor of any release.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+const LIMIT_BYTES: u64 = 16 << 20;
+/// `NAME.log.1` to `NAME.log.3`.
+const OLD_FILES: u32 = 3;
+const PERIOD: Duration = Duration::from_secs(2);
+const STDERR: &str = "/proc/self/fd/2";
+
+/// Renames a log that is above the limit, and drops the oldest one.
+pub(crate) fn rotate_if_large(log: &Path) -> io::Result<()> {
+    if !fs::metadata(log).is_ok_and(|file| file.len() > LIMIT_BYTES) {
+        return Ok(());
+    }
+    let old = |number: u32| log.with_extension(format!("log.{number}"));
+    for number in (1..OLD_FILES).rev().filter(|number| old(*number).exists()) {
+        fs::rename(old(number), old(number + 1))?;
+    }
+    fs::rename(log, old(1))
+}
+
+/// Starts rotating, if standard error is a file `log/NAME.log`. The journal and terminals are left alone.
+pub(crate) fn start() {
+    let is_log = |path: &PathBuf| {
+        path.extension().is_some_and(|extension| extension == "log")
+            && path.parent().is_some_and(|parent| parent.ends_with("log"))
+    };
+    let Some(log) = fs::read_link(STDERR).ok().filter(is_log) else {
+        return;
+    };
+    let rotate = move || {
+        let mut failing = false;
+        loop {
+            std::thread::sleep(PERIOD);
+            let outcome = rotate_if_large(&log).and_then(|()| reopen_if_moved(&log));
+            if let (Err(error), false) = (&outcome, failing) {
+                tracing::warn!(%error, "cannot rotate the log");
+            }
+            failing = outcome.is_err();
+        }
+    };
+    if let Err(error) = std::thread::Builder::new()
+        .name("log-rotation".to_owned())
+        .spawn(rotate)
+    {
+        tracing::warn!(%error, "cannot start log rotation");
+    }
+}
+
+/// Also follows a log that the operator has moved or deleted.
+fn reopen_if_moved(log: &Path) -> io::Result<()> {
+    let open = fs::metadata(STDERR)?.ino();
+    if fs::metadata(log).is_ok_and(|file| file.ino() == open) {
+        return Ok(());
+    }
+    let file = File::options().create(true).append(true).open(log)?;
+    nix::unistd::dup2_stdout(&file)?;
+    Ok(nix::unistd::dup2_stderr(&file)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_log_is_renamed_and_three_old_ones_are_kept() {
+        let directory = tempfile::tempdir().unwrap();
+        let log = directory.path().join("a.log");
+        for extra in [1, 2, 3, 4, 0] {
+            File::create(&log).unwrap().set_len(LIMIT_BYTES + extra).unwrap();
+            rotate_if_large(&log).unwrap();
+        }
+        let extra = |name| {
+            fs::metadata(directory.path().join(name))
+                .ok()
+                .map(|file| file.len() - LIMIT_BYTES)
+        };
+        let found = ["a.log", "a.log.1", "a.log.2", "a.log.3", "a.log.4"].map(extra);
+        assert_eq!(found, [Some(0), Some(4), Some(3), Some(2), None]);
+    }
+}
