@@ -43,6 +43,9 @@ install -D -m 644 -t "$root/usr/lib/systemd/system" "$here"/packaging/systemd/*
 install -D -m 644 "$here/LICENSE" "$root/usr/share/doc/hearth/copyright"
 install -m 644 "$here/README.md" "$here/CHANGELOG.md" "$root/usr/share/doc/hearth"
 install -D -m 644 -t "$root/usr/share/doc/hearth/guides" "$here"/docs/guides/*.md
+for tool in prometheus grafana; do
+  install -D -m 644 -t "$root/usr/share/hearth/monitoring/$tool" "$here/monitoring/$tool"/*
+done
 install -d "$root/usr/share/bash-completion/completions"
 "$own/bin/hearth" completion bash >"$root/usr/share/bash-completion/completions/hearth"
 "$own/bin/hearth" man "$root/usr/share/man/man1"

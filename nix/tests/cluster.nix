@@ -33,7 +33,7 @@ in
 
   testScript = ''
     start_all()
-    ready = "test -e /var/lib/hearth/first-boot-done && hearth status"
+    ready = "test -e /var/lib/hearth/first-boot-done && hearth status --local"
     node01.wait_until_succeeds(ready, timeout=900)
 
     # The administrator carries a token to each machine that joins.
@@ -49,7 +49,7 @@ in
 
     with subtest("a machine that was switched off comes back by itself"):
         node02.shutdown()
-        node01.succeed("hearth status")
+        node01.succeed("hearth status --local")
         node02.start()
         node02.wait_until_succeeds(ready, timeout=900)
   '';

@@ -30,13 +30,13 @@ if [ "$(readlink -f "$booted")" != "$(readlink -f "$(dirname "$profile")/system-
 fi
 
 # A compute-only node may not ask Chainfire about its members.
-is_healthy() { hearth status && { [ "${HEARTH_HAS_CHAINFIRE:-yes}" != yes ] || hearth chainfire status; }; }
+is_healthy() { hearth status --local && { [ "${HEARTH_HAS_CHAINFIRE:-yes}" != yes ] || hearth chainfire status; }; }
 
 begin=$SECONDS
 until is_healthy >/dev/null 2>&1; do
   if [ $((SECONDS - begin)) -ge "$limit" ]; then
     echo "generation $trial is not healthy after $limit s; rolling back to generation $old" >&2
-    hearth status >&2 || true
+    hearth status --local >&2 || true
     systemctl reboot
     exit 1
   fi

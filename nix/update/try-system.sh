@@ -28,7 +28,7 @@ new=${1:-}
 [ -x "$new/bin/switch-to-configuration" ] || refuse "\`$new\` is not a NixOS system"
 [ ! -e "$state/trial" ] || refuse "an update is already in progress: generation $(cat "$state/trial")"
 # Nothing else may be missing while this machine is away.
-hearth status >/dev/null || refuse "some services on this machine are not ready; see \`hearth status\`"
+hearth status --local >/dev/null || refuse "some services on this machine are not ready; see \`hearth status\`"
 ! has_chainfire || hearth chainfire status >/dev/null || refuse "a Chainfire member is down; see \`hearth chainfire status\`"
 
 old=$(generation)

@@ -32,6 +32,6 @@ pub(crate) fn check(machines: &Machines, first: &Machine, second: &Machine) -> R
     Cmd::new("ip").words("link set port1 up").ok()?;
     first.done("--idempotency-key ha-ends vm delete ha --wait")?;
     wait::until_ok("the second machine is well", 120, || {
-        second.hearth("status").ok().map(drop)
+        second.hearth("status --local").ok().map(drop)
     })
 }

@@ -259,8 +259,8 @@ fn partition(platform: &Platform, wire: &Wire, run: u32) -> Result<()> {
     wire.cut(false);
     wait::until_ok("the node is well again", 60, || {
         observer.look();
-        platform.hearth("status").ok().map(drop)?;
-        let status = platform.hearth("status").ok()?;
+        platform.hearth("status --local").ok().map(drop)?;
+        let status = platform.hearth("status --local").ok()?;
         status.says(&["guard-node01"])?;
         ensure!(!status.stdout.contains("fenced"), "{status}");
         Ok(())

@@ -170,8 +170,18 @@ fn store_disk_full(platform: &Platform) -> Result<()> {
         .words("get /full/and/again")
         .ok()?;
     platform.hearth("vm list").ok()?;
-    let refused = platform.hearth("vm create a --image tiny").refused()?;
-    refused.says(&["space"])?;
+    platform
+        .hearth("status")
+        .refused()?
+        .says(&["disk-full", "chainfire-nospace"])?;
+    // Hearth's own services still write, so that one can sign in and delete.
+    let credentials = fs::read_to_string(platform.data().join("admin-credentials"))?;
+    let password = credentials
+        .lines()
+        .find_map(|line| line.strip_prefix("password: "));
+    let login = platform.hearth("login --username admin --password-stdin");
+    login.stdin(password.context("no password")?).ok()?;
+    platform.hearth("image delete tiny").ok()?;
     fs::remove_file(&filler)?;
     wait::until_ok("writes are accepted again", 20, || put().ok().map(drop))?;
     platform.is_healthy(10)

@@ -63,7 +63,7 @@ fn a_live_cluster_upgrades_from_the_baseline_and_rolls_back() -> Result<()> {
         // The baseline's supervisors still run. The status includes the roles that this build adds.
         for number in 1..=3 {
             wait::until_ok("every process of this build is ready", 120, || {
-                machines.get(number)?.hearth("status").ok().map(drop)
+                machines.get(number)?.hearth("status --local").ok().map(drop)
             })?;
         }
         cluster.all_run(&program("hearthd")?)?;

@@ -273,14 +273,14 @@ fn goes_on(machines: &Machines, second: &Machine, third: &Machine, third_data: &
         Ok(())
     })?;
     wait::until_ok("everything on the third machine is ready", 120, || {
-        third.hearth_in(third_data, "status").ok().map(drop)
+        third.hearth_in(third_data, "status --local").ok().map(drop)
     })
 }
 
 /// It has learned of the control-plane nodes that joined after it, and of the removal.
 fn worker_goes_on(first: &Machine, second: &Machine, worker: &Machine) -> Result<()> {
     wait::until_ok("it works with the other two", 120, || {
-        worker.hearth("status").ok()?;
+        worker.hearth("status --local").ok()?;
         let node = second.hearth("-o json node show worker").ok()?.json()?;
         ensure!(node["state"] == "ready", "{node}");
         let known = fs::read_to_string(worker.data().join("relay/control-plane"))?;

@@ -11,6 +11,7 @@ pub(crate) mod disasters;
 mod etcd_tools;
 pub(crate) mod first_start;
 pub(crate) mod guest_agent;
+mod health;
 mod host;
 mod images;
 mod install;

@@ -154,12 +154,12 @@ fn first_boot(machine: &Booted) -> Result<()> {
     machine.systemctl("is-active hearth").ok()?;
     // It does so once.
     machine.systemctl("start hearth-first-boot").ok()?;
-    machine.hearth("status").ok().map(drop)
+    machine.hearth("status --local").ok().map(drop)
 }
 
 fn is_well(machine: &Booted) -> Result<()> {
     wait::until_ok("every service is ready", 120, || {
-        machine.hearth("status").ok().map(drop)
+        machine.hearth("status --local").ok().map(drop)
     })
 }
 

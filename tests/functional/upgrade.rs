@@ -50,7 +50,7 @@ pub(crate) fn check(machines: &Machines, first: &Machine, second: &Machine) -> R
         "the second machine was touched"
     );
     wait::until_ok("the first machine is well", 60, || {
-        first.hearth("status").ok().map(drop)
+        first.hearth("status --local").ok().map(drop)
     })?;
 
     // It fails on the last machine only.

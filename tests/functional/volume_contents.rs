@@ -78,7 +78,7 @@ impl Test<'_> {
         self.hearth(command).refused()?;
         ensure!(!armed.exists(), "{point} was not reached");
         wait::until_ok("the cleanup", 60, || {
-            self.0.hearth("status").ok()?;
+            self.0.hearth("status --local").ok()?;
             let find = Cmd::new("find")
                 .arg(agent(self.0, ""))
                 .arg(self.0.sandbox().path());

@@ -208,13 +208,13 @@ impl Platform {
         }
     }
 
-    /// Waits until every service says that it is ready (`hearth status` ends with code 0).
+    /// Waits until every service says that it is ready (`hearth status --local` ends with code 0).
     ///
     /// # Errors
     /// At the limit: what `hearth status` says.
     pub fn is_healthy(&self, seconds: u64) -> Result<()> {
         wait::until_ok("every service is ready", seconds, || {
-            self.hearth("status").ok().map(drop)
+            self.hearth("status --local").ok().map(drop)
         })
     }
 

@@ -22,6 +22,8 @@ use hearth_types::{ErrorKind, Name};
 use iam_client::wire::SIGN_IN_TOO_OLD;
 use iam_client::{AegisClient, Session};
 use kindling_client::KindlingClient;
+use monitor_client::MonitorClient;
+use monitor_core::facts::EndpointFacts;
 use nix::fcntl::{Flock, FlockArg};
 use plasmavmc_client::{PlasmaClient, TokenProvider};
 use serde::{Deserialize, Serialize};
@@ -334,6 +336,25 @@ impl Context {
         let (urls, ca) = self.target(Service::FlareDb).await?;
         let client = GatewayClient::new(&urls, &ca, &token)?;
         Ok(self.keyed(client, |client, key| client.with_idempotency_key(key)))
+    }
+
+    /// The monitor, as the signed-in user.
+    pub(crate) async fn monitor(&self) -> Result<MonitorClient> {
+        let token = self.access_token().await?;
+        let (urls, ca) = self.target(Service::Monitor).await?;
+        Ok(MonitorClient::new(&urls, &ca, &token)?)
+    }
+
+    /// What each known API address says of its readiness. Needs no session.
+    pub(crate) async fn readiness(&self) -> Result<Vec<EndpointFacts>> {
+        let settings = self.settings()?;
+        let endpoints = self.endpoints(&settings).await?;
+        discovery::readiness(endpoints.api_urls(&settings), &endpoints.ca).await
+    }
+
+    /// Whether the user chose the context.
+    pub(crate) const fn is_named(&self) -> bool {
+        self.name.is_some()
     }
 
     /// Kindling, as the signed-in user.

@@ -4,70 +4,7 @@ use std::fs;
 use std::net::TcpListener;
 use std::path::Path;
 
-/// A process: its pid and start time (pids are used again).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Known {
-    pub(crate) pid: u32,
-    start: u64,
-}
-
-impl Known {
-    fn now(pid: u32) -> Option<Known> {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        let (_, rest) = stat.rsplit_once(')')?;
-        let mut fields = rest.split_whitespace();
-        if matches!(fields.next()?, "Z" | "X") {
-            return None;
-        }
-        Some(Known {
-            pid,
-            start: fields.nth(18)?.parse().ok()?,
-        })
-    }
-
-    /// The living process that a pid file of the supervisor names.
-    pub(crate) fn from_file(path: &Path) -> Option<Known> {
-        let text = fs::read_to_string(path).ok()?;
-        let (pid, start) = text.trim().split_once(' ')?;
-        let known = Known {
-            pid: pid.parse().ok()?,
-            start: start.parse().ok()?,
-        };
-        known.is_alive().then_some(known)
-    }
-
-    pub(crate) fn is_alive(self) -> bool {
-        Known::now(self.pid) == Some(self)
-    }
-
-    /// Seconds since it was started.
-    pub(crate) fn age_s(self) -> Option<u64> {
-        let uptime = fs::read_to_string("/proc/uptime").ok()?;
-        let up: f64 = uptime.split(' ').next()?.parse().ok()?;
-        // The kernel counts in hundredths of a second for user space, whatever its own tick is.
-        let started = std::time::Duration::from_millis(self.start.checked_mul(10)?).as_secs_f64();
-        Some(
-            std::time::Duration::try_from_secs_f64(up - started)
-                .ok()?
-                .as_secs(),
-        )
-    }
-
-    /// Memory that it keeps in RAM, in bytes.
-    pub(crate) fn resident_bytes(self) -> Option<u64> {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).ok()?;
-        let line = status.lines().find(|l| l.starts_with("VmRSS:"))?;
-        Some(line.split_whitespace().nth(1)?.parse::<u64>().ok()? << 10)
-    }
-
-    pub(crate) fn signal(self, signal: nix::sys::signal::Signal) {
-        if self.is_alive()
-            && let Ok(pid) = i32::try_from(self.pid)
-        {
-            let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), signal);
-        }
-    }
-}
+pub(crate) use monitor_probe::Known;
 
 /// Whether somebody listens on this loopback port, and who, as far as we may see.
 pub(crate) fn holder_of(port: u16) -> Option<String> {
@@ -147,13 +84,5 @@ mod tests {
         );
         drop(listener);
         assert_eq!(holder_of(port), None);
-    }
-
-    #[test]
-    fn knows_itself() {
-        let own = Known::now(std::process::id()).unwrap();
-        assert!(own.is_alive());
-        assert!(own.age_s().unwrap() < 3600);
-        assert!(own.resident_bytes().unwrap() > 1 << 20);
     }
 }

@@ -21,6 +21,8 @@ pub(crate) fn dispatch(job: Job<'_>) -> Result<()> {
         "agent" => job.run(AGENT, plasmavmc_agent::run),
         "relay" => job.run(STATELESS, kindling_server::relay::run),
         "api" => job.run(STATELESS, hearth_proxy::run),
+        "monitor" => job.run(STATELESS, monitor_server::run),
+        "node-monitor" => job.run(STATELESS, monitor_server::node::run),
         other => bail!("this build has no server for the role `{other}`"),
     }
 }

@@ -58,7 +58,7 @@ fn a_compute_only_node_runs_a_vm_and_is_lost_without_touching_the_quorum() -> Re
             self::members(control)? == members,
             "the loss has changed the members"
         );
-        control.hearth("status").ok()?;
+        control.hearth("status --local").ok()?;
         wait::until_ok("its certificate is refused", 60, || {
             let status = ask(compute, control, "8445/v1/membership")?;
             ensure!(status == "000", "{status}");
@@ -248,7 +248,7 @@ fn is_upgraded(machines: &Machines, control: &Machine, compute: &Machine) -> Res
         let environment = fs::read_to_string(format!("/proc/{}/environ", compute.pid(&process)?))?;
         ensure!(environment.contains("BUILD=next"), "{process} runs the old build");
     }
-    compute.hearth("status").ok()?;
+    compute.hearth("status --local").ok()?;
     wait::until_ok("the VM still runs", 60, || {
         let vm = control.done("-o json vm show web")?.json()?;
         ensure!(vm["state"] == "running", "{vm}");

@@ -8,10 +8,7 @@ use super::Cli;
 
 /// The headings of `hearth help`, each with its commands.
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
-    (
-        "This machine",
-        &["up", "join", "down", "reset", "status", "doctor", "config"],
-    ),
+    ("This machine", &["up", "join", "down", "reset", "config"]),
     ("Session", &["login", "logout", "whoami"]),
     (
         "Compute",
@@ -22,7 +19,11 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Networking", &["network", "security-group", "dns"]),
     ("Data", &["db", "chainfire"]),
     ("Identity", &["project", "iam", "audit"]),
-    ("Cluster", &["cluster", "node", "metal", "orphan", "metrics"]),
+    ("Cluster", &["cluster", "node", "metal", "orphan"]),
+    (
+        "Monitoring",
+        &["status", "doctor", "logs", "metrics", "support-bundle"],
+    ),
     ("Shell", &["completion", "man"]),
 ];
 

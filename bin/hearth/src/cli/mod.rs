@@ -14,6 +14,7 @@ mod help_tests;
 pub(crate) mod iam;
 pub(crate) mod image;
 pub(crate) mod metal;
+pub(crate) mod monitoring;
 pub(crate) mod network;
 pub(crate) mod node;
 pub(crate) mod orphan;
@@ -101,10 +102,27 @@ pub(crate) enum Command {
         #[arg(short, long)]
         yes: bool,
     },
-    /// Show the status of this machine's services
-    Status,
-    /// Check this machine for common problems
-    Doctor(ClusterOptions),
+    /// Show the health of the cluster; fails if something is broken
+    Status {
+        /// Only check that this machine's services are ready
+        #[arg(long)]
+        local: bool,
+    },
+    /// Diagnose the cluster and this machine, with a fix for each problem
+    Doctor {
+        #[command(flatten)]
+        options: ClusterOptions,
+        /// Check this machine even if it has no node and you are signed in to a cluster
+        #[arg(long)]
+        local: bool,
+    },
+    /// Show the logs of the cluster's services
+    Logs(monitoring::Logs),
+    /// Collect health, settings, logs and metrics, without secrets, for a bug report
+    SupportBundle {
+        /// The file to create (default: `hearth-support-TIME.tar.gz`)
+        file: Option<PathBuf>,
+    },
     /// Show, change or validate this node's configuration
     #[command(subcommand)]
     Config(config::Config),

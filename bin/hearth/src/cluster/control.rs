@@ -3,13 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
-use hearth_service::socket::connect;
-use http_body_util::{BodyExt, Limited};
-use hyper_util::rt::TokioIo;
+use anyhow::{Context, Result};
+pub(crate) use monitor_probe::control::accepts as answers;
+use monitor_probe::control::request;
 use serde::Deserialize;
-
-const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
 /// What became of the guests, by their ids.
 #[derive(Debug, Default, Deserialize)]
@@ -19,18 +16,10 @@ pub(crate) struct StopReport {
     pub(crate) failed: Vec<String>,
 }
 
-/// Whether the agent answers.
-pub(crate) async fn answers(socket: &Path) -> bool {
-    matches!(
-        tokio::time::timeout(Duration::from_secs(2), connect(socket)).await,
-        Ok(Ok(_))
-    )
-}
-
 /// Stops the agent's guests: asks them, and switches them off at the deadline.
 pub(crate) async fn stop_guests(socket: &Path, deadline: Duration) -> Result<StopReport> {
     let path = format!("/stop-guests?deadline_s={}", deadline.as_secs());
-    let call = exchange(socket, "POST", &path);
+    let call = request(socket, "POST", &path);
     let body = tokio::time::timeout(deadline + Duration::from_secs(20), call)
         .await
         .context("the agent did not respond in time")??;
@@ -80,38 +69,9 @@ impl GuardStanding {
 
 /// Asks a guard how it stands.
 pub(crate) async fn guard_status(socket: &Path) -> Result<GuardStatus> {
-    let call = exchange(socket, "GET", "/status");
+    let call = request(socket, "GET", "/status");
     let body = tokio::time::timeout(Duration::from_secs(2), call)
         .await
         .context("the guard did not respond in time")??;
     serde_json::from_str(&body).with_context(|| format!("cannot parse the guard's response: {body}"))
-}
-
-async fn exchange(socket: &Path, method: &str, path: &str) -> Result<String> {
-    let stream = connect(socket)
-        .await
-        .context("cannot connect to the control socket")?;
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    let request = hyper::Request::builder()
-        .method(method)
-        .uri(path)
-        .header("host", "node")
-        .body(String::new())?;
-    // The connection ends when the sender is dropped.
-    let exchange = async move {
-        let (head, body) = sender.send_request(request).await?.into_parts();
-        let body = Limited::new(body, MAX_RESPONSE_BYTES)
-            .collect()
-            .await
-            .map_err(anyhow::Error::from_boxed)?;
-        anyhow::Ok((
-            head.status,
-            String::from_utf8_lossy(&body.to_bytes()).into_owned(),
-        ))
-    };
-    let (status, body) = tokio::join!(exchange, connection).0?;
-    if !status.is_success() {
-        bail!("the request failed with {status}: {}", body.trim());
-    }
-    Ok(body)
 }

@@ -6,12 +6,15 @@ use std::process::Command;
 
 use anyhow::Result;
 use hearth_types::ErrorKind;
+use monitor_core::{HealthReport, Severity};
+use monitor_probe::Probe;
 use nix::sys::statvfs::statvfs;
 use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::types::Node;
 use serde::Serialize;
 
 use super::control;
+use super::health;
 use super::init;
 use super::layout::Layout;
 use super::orphans;
@@ -24,6 +27,7 @@ use crate::processes::{Known, holder_of};
 
 /// The packages that a running cluster needs; the same list that `./hearth up` installs from.
 const PACKAGES: &str = include_str!("../../../../scripts/packages");
+const API_BLOCKERS: [&str; 2] = ["chainfire-no-quorum", "services-stopped"];
 const LEAST_DISK: u64 = 5 << 30;
 const LEAST_MEMORY_MIB: u64 = 2048;
 /// 2026-01-01: a clock before this build's year makes certificates invalid.
@@ -39,10 +43,12 @@ enum Verdict {
 
 #[derive(Debug, Serialize)]
 struct Finding {
-    check: &'static str,
+    check: String,
     verdict: Verdict,
     found: String,
     cure: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    node: String,
 }
 
 impl Row for Finding {
@@ -55,9 +61,12 @@ impl Row for Finding {
             Verdict::Fault => "FAULT",
         };
         vec![
-            self.check.to_owned(),
+            self.check.clone(),
             verdict.to_owned(),
-            self.found.clone(),
+            match self.node.as_str() {
+                "" => self.found.clone(),
+                node => format!("{node}: {}", self.found),
+            },
             self.cure.clone(),
         ]
     }
@@ -70,14 +79,59 @@ fn finding(check: &'static str, verdict: Verdict, found: impl Into<String>, cure
         cure.to_owned()
     };
     Finding {
-        check,
+        check: check.to_owned(),
         verdict,
         found: found.into(),
         cure,
+        node: String::new(),
     }
 }
 
-pub(crate) async fn run(data: &Path, options: &ClusterOptions, context: &Context, out: Output) -> Result<()> {
+pub(crate) async fn run(
+    data: &Path,
+    options: &ClusterOptions,
+    local: bool,
+    context: &Context,
+    out: Output,
+) -> Result<()> {
+    let findings = if !local && health::is_remote(data, context) {
+        of_cluster(health::report(None, context).await?)
+    } else {
+        of_machine(data, options, context).await?
+    };
+    out.list(&findings)?;
+    let faults = findings.iter().filter(|f| f.verdict == Verdict::Fault).count();
+    if faults == 0 {
+        return Ok(());
+    }
+    Err(fail(
+        ErrorKind::FailedPrecondition,
+        format!("{faults} checks failed"),
+        "the column FIX says what to do",
+    ))
+}
+
+fn of_cluster(report: HealthReport) -> Vec<Finding> {
+    let names: Vec<&str> = report.nodes.iter().map(|node| node.name.as_str()).collect();
+    let summary = format!("no critical problem on {}", names.join(", "));
+    let summary = report
+        .healthy
+        .then(|| finding("cluster", Verdict::Ok, summary, ""));
+    let findings = report.findings.into_iter().map(|found| Finding {
+        check: found.check,
+        verdict: match found.severity {
+            Severity::Critical => Verdict::Fault,
+            Severity::Warning => Verdict::Warning,
+        },
+        found: found.cause,
+        cure: found.fix,
+        node: found.node,
+    });
+    summary.into_iter().chain(findings).collect()
+}
+
+/// This machine, and its cluster if it has one.
+async fn of_machine(data: &Path, options: &ClusterOptions, context: &Context) -> Result<Vec<Finding>> {
     // The options describe only a node that does not exist yet.
     let options = if Layout::exists(data) {
         &ClusterOptions::default()
@@ -104,23 +158,31 @@ pub(crate) async fn run(data: &Path, options: &ClusterOptions, context: &Context
     findings.extend([disk(data), clock()]);
     findings.extend(ports(&layout));
     findings.extend(guards(&layout).await);
-    if layout.spec.runs("plasmavmc") {
-        findings.extend(nodes(context).await);
+    // There is no node yet, or its spec was reported above.
+    let Ok(probe) = Probe::open(data) else {
+        return Ok(findings);
+    };
+    let mut report = health::report(Some(&probe), context).await?;
+    // These ask the API, which takes long to fail.
+    let api_is_down = report
+        .critical()
+        .any(|found| API_BLOCKERS.contains(&found.check.as_str()));
+    if !api_is_down {
+        if layout.spec.runs("plasmavmc") {
+            findings.extend(nodes(context).await);
+        }
+        let orphans = orphans::findings(&layout, context).await;
+        if !orphans.is_empty() {
+            report.findings.retain(|found| found.check != "orphans");
+        }
+        findings.extend(
+            orphans
+                .into_iter()
+                .map(|found| finding("orphans", Verdict::Warning, found, orphans::CURE)),
+        );
     }
-    if Known::from_file(&layout.pid_file("supervisor")).is_some() || context.settings().is_ok() {
-        let orphans = orphans::findings(&layout, context).await.into_iter();
-        findings.extend(orphans.map(|found| finding("orphans", Verdict::Warning, found, orphans::CURE)));
-    }
-    out.list(&findings)?;
-    let faults = findings.iter().filter(|f| f.verdict == Verdict::Fault).count();
-    if faults == 0 {
-        return Ok(());
-    }
-    Err(fail(
-        ErrorKind::FailedPrecondition,
-        format!("{faults} checks failed"),
-        "the column FIX says what to do",
-    ))
+    findings.extend(of_cluster(report));
+    Ok(findings)
 }
 
 fn packages() -> Finding {

@@ -8,6 +8,7 @@ pub(crate) mod doctor;
 pub(crate) mod down;
 pub(crate) mod first_vm;
 mod guest_network;
+pub(crate) mod health;
 pub(crate) mod init;
 pub(crate) mod join;
 pub(crate) mod layout;

@@ -1,26 +1,26 @@
-//! `hearth status`: the live state of every process.
+//! `hearth status`: the live state of every process, and the cluster's findings.
 
+use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use chainfire_client::{Client, ClientConfig, Member};
-use futures::StreamExt;
 use hearth_node::Process;
 use hearth_service::tls::Identity;
 use hearth_types::ErrorKind;
+use monitor_core::ProcessHealth;
+use monitor_probe::Probe;
 use serde::Serialize;
 
-use super::control;
 use super::layout::Layout;
+use super::{control, health};
+use crate::context::Context;
 use crate::failure::fail;
 use crate::output::{Output, Row, bytes, note};
 use crate::processes::Known;
 
-/// Longest a process may take to answer.
+/// Longest Chainfire may take to answer.
 const LIMIT: Duration = Duration::from_secs(3);
-/// Processes asked at a time. On a slow machine all handshakes at once take too long together, and none succeeds.
-const AT_ONCE: usize = 3;
-const TIMED_OUT: &str = "timed out";
 
 /// One process as it is now.
 #[derive(Debug, Serialize)]
@@ -34,6 +34,25 @@ pub(crate) struct ProcessStatus {
     pub(crate) ports: Vec<u16>,
     /// Role in its quorum, or why it is not ready.
     pub(crate) detail: String,
+    /// Its machine, if the list has several.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    node: Option<String>,
+}
+
+impl From<ProcessHealth> for ProcessStatus {
+    fn from(health: ProcessHealth) -> Self {
+        Self {
+            name: health.name,
+            ready: health.ready,
+            pid: health.pid,
+            uptime_s: health.uptime_s,
+            memory_bytes: health.memory_bytes,
+            version: health.version,
+            ports: health.ports,
+            detail: health.detail,
+            node: None,
+        }
+    }
 }
 
 impl Row for ProcessStatus {
@@ -49,7 +68,9 @@ impl Row for ProcessStatus {
         };
         let ports: Vec<String> = self.ports.iter().map(u16::to_string).collect();
         vec![
-            self.name.clone(),
+            self.node
+                .as_ref()
+                .map_or_else(|| self.name.clone(), |node| format!("{node}/{}", self.name)),
             state.to_owned(),
             self.pid.map_or_else(|| "-".to_owned(), |p| p.to_string()),
             self.uptime_s.map_or_else(|| "-".to_owned(), duration),
@@ -73,7 +94,7 @@ fn duration(seconds: u64) -> String {
 
 /// Asks the processes, as the operator of this machine.
 pub(crate) struct Prober {
-    http: reqwest::Client,
+    probe: Probe,
     chainfire: Client,
     identity: Identity,
 }
@@ -81,80 +102,23 @@ pub(crate) struct Prober {
 impl Prober {
     pub(crate) fn new(layout: &Layout) -> Result<Prober> {
         let identity = Identity::load(&layout.tls(&layout.operator()))?;
-        let mut config = rustls::ClientConfig::clone(&identity.client_config());
-        config.alpn_protocols.clear();
-        let http = reqwest::Client::builder()
-            .tls_backend_preconfigured(config)
-            .no_proxy()
-            .timeout(LIMIT)
-            .build()
-            .context("cannot set up the HTTP client")?;
         let chainfire = Client::connect(
             &ClientConfig::new(layout.chainfire_endpoints()),
             Some(identity.clone()),
         )?;
         Ok(Prober {
-            http,
+            probe: Probe::of(layout)?,
             chainfire,
             identity,
         })
     }
 
-    /// Ready, or why not.
-    async fn readiness(&self, layout: &Layout, process: &Process) -> std::result::Result<(), String> {
-        let Some(port) = process.ports.first() else {
-            let there = control::answers(&layout.control_socket(&process.name)).await;
-            return there
-                .then_some(())
-                .ok_or_else(|| "control socket not responding".to_owned());
-        };
-        let url = format!("https://127.0.0.1:{port}/readyz");
-        match self.http.get(url).send().await {
-            Ok(answer) if answer.status().is_success() => Ok(()),
-            Ok(answer) => Err(answer.text().await.unwrap_or_default().trim().to_owned()),
-            Err(error) if error.is_timeout() => Err(TIMED_OUT.to_owned()),
-            Err(error) if error.is_connect() => Err("not listening".to_owned()),
-            Err(error) => Err(hearth_service::tasks::chain(&error)),
-        }
-    }
-
-    async fn version(&self, process: &Process) -> Option<String> {
-        let url = format!("https://127.0.0.1:{}/version", process.ports.first()?);
-        let answer = self.http.get(url).send().await.ok()?;
-        let value: serde_json::Value = answer.json().await.ok()?;
-        Some(value.get("version")?.as_str()?.to_owned())
-    }
-
     /// The state of these processes, in start order.
     pub(crate) async fn processes(&self, layout: &Layout, processes: &[Process]) -> Vec<ProcessStatus> {
-        let mut processes: Vec<_> = processes.iter().collect();
-        processes.sort_by_key(|process| process.role.stage);
-        let probes = futures::stream::iter(processes).map(|process| self.process(layout, process));
-        probes.buffered(AT_ONCE).collect().await
-    }
-
-    async fn process(&self, layout: &Layout, process: &Process) -> ProcessStatus {
-        let known = Known::from_file(&layout.pid_file(&process.name));
-        // One after the other, over one connection.
-        let readiness = self.readiness(layout, process).await;
-        let version = match &readiness {
-            Err(why) if why == TIMED_OUT => None,
-            _ => self.version(process).await,
-        };
-        ProcessStatus {
-            name: process.name.clone(),
-            ready: readiness.is_ok() && known.is_some(),
-            pid: known.map(|k| k.pid),
-            uptime_s: known.and_then(Known::age_s),
-            memory_bytes: known.and_then(Known::resident_bytes),
-            version,
-            ports: process.ports.clone(),
-            detail: match readiness {
-                Ok(()) if process.role.name == "guard" => guard_line(layout, process).await,
-                Ok(()) => String::new(),
-                Err(why) => why,
-            },
-        }
+        let states = self.probe.processes(processes).await;
+        let mut rows: Vec<ProcessStatus> = states.into_iter().map(|state| state.health.into()).collect();
+        describe_guards(layout, &mut rows).await;
+        rows
     }
 
     /// How many members answer, and how many there are: machines have come and gone since this one's files were written.
@@ -172,11 +136,11 @@ impl Prober {
         ))
     }
 
-    /// The same, with what the store says of its members.
-    pub(crate) async fn all(&self, layout: &Layout) -> Vec<ProcessStatus> {
-        let mut all = self.processes(layout, &layout.processes()).await;
-        if !layout.spec.runs("chainfire") {
-            return all;
+    /// Adds what Chainfire says of its members.
+    async fn describe_members(&self, layout: &Layout, all: &mut [ProcessStatus]) {
+        let is_ready = |member: &Process| all.iter().any(|row| row.ready && row.name == member.name);
+        if !layout.processes_of("chainfire").iter().any(is_ready) {
+            return;
         }
         let members = self.chainfire.status().await;
         let configured = (
@@ -205,22 +169,51 @@ impl Prober {
                 );
             }
         }
-        all
     }
 }
 
-async fn guard_line(layout: &Layout, process: &Process) -> String {
-    match control::guard_status(&layout.control_socket(&process.name)).await {
-        Ok(status) => status.standing.line(),
-        Err(error) => format!("{error:#}"),
+async fn describe_guards(layout: &Layout, rows: &mut [ProcessStatus]) {
+    for guard in layout.processes_of("guard") {
+        if let Some(row) = rows.iter_mut().find(|row| row.ready && row.name == guard.name) {
+            row.detail = match control::guard_status(&layout.control_socket(&guard.name)).await {
+                Ok(status) => status.standing.line(),
+                Err(error) => format!("{error:#}"),
+            };
+        }
     }
 }
 
-/// Prints the table; fails when something is not ready, so that scripts can wait on it.
-pub(crate) async fn run(data: &std::path::Path, out: Output) -> Result<()> {
-    let layout = Layout::load(data)?;
-    let all = Prober::new(&layout)?.all(&layout).await;
-    out.list(&all)?;
+/// Prints this machine's processes, or elsewhere those of all machines, and the findings. Fails when something is broken.
+pub(crate) async fn run(data: &Path, local: bool, context: &Context, out: Output) -> Result<()> {
+    if local {
+        return run_local(&Layout::load(data)?, out).await;
+    }
+    let probe = health::local_probe(data, context)?;
+    let report = health::report(probe.as_ref(), context).await?;
+    let layout = probe.as_ref().map(Probe::layout);
+    let mut rows: Vec<ProcessStatus> = vec![];
+    for node in &report.nodes {
+        if layout.is_none_or(|layout| layout.spec.name.as_str() == node.name) {
+            rows.extend(node.processes.iter().map(|process| ProcessStatus {
+                node: layout.is_none().then(|| node.name.clone()),
+                ..ProcessStatus::from(process.clone())
+            }));
+        }
+    }
+    if let Some(layout) = layout {
+        describe_guards(layout, &mut rows).await;
+        // Only details are missing without the operator's certificate.
+        if let Ok(prober) = Prober::new(layout) {
+            prober.describe_members(layout, &mut rows).await;
+        }
+    }
+    out.list(&rows)?;
+    layout.into_iter().for_each(describe_node);
+    health::show(&report, out)?;
+    health::require_healthy(&report)
+}
+
+fn describe_node(layout: &Layout) {
     let supervisor = Known::from_file(&layout.pid_file("supervisor"));
     match supervisor {
         Some(known) => note(format!(
@@ -241,6 +234,15 @@ pub(crate) async fn run(data: &std::path::Path, out: Output) -> Result<()> {
             "the supervisor is not running, so it will not restart failed processes; `hearth up` starts it",
         ),
     }
+}
+
+/// Fails when a process of this machine is not ready, so that scripts can wait on it.
+async fn run_local(layout: &Layout, out: Output) -> Result<()> {
+    let prober = Prober::new(layout)?;
+    let mut all = prober.processes(layout, &layout.processes()).await;
+    prober.describe_members(layout, &mut all).await;
+    out.list(&all)?;
+    describe_node(layout);
     let down: Vec<&str> = all.iter().filter(|p| !p.ready).map(|p| p.name.as_str()).collect();
     if down.is_empty() {
         return Ok(());

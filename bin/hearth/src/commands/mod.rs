@@ -18,6 +18,7 @@ mod guest;
 mod guest_data;
 mod iam;
 mod image;
+mod logs;
 mod maintenance;
 mod man;
 mod metal;
@@ -87,8 +88,12 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         Command::Down { guest_timeout } => down::run(&data, Duration::from_secs(guest_timeout)).await,
         Command::Reset { yes } => crate::cluster::reset::run(&data, yes, &env.context).await,
         Command::Config(command) => config::run(&data, command, env.out).await,
-        Command::Status => status::run(&data, env.out).await,
-        Command::Doctor(options) => doctor::run(&data, &options, &env.context, env.out).await,
+        Command::Status { local } => status::run(&data, local, &env.context, env.out).await,
+        Command::Doctor { options, local } => {
+            doctor::run(&data, &options, local, &env.context, env.out).await
+        }
+        Command::Logs(args) => logs::run(&env, &data, args).await,
+        Command::SupportBundle { file } => logs::support_bundle(&env, &data, file).await,
         Command::Cluster(Cluster::Init(options)) => {
             let (layout, new) = init::run(&data, &options)?;
             note(format!(

@@ -9,6 +9,7 @@ use futures::stream::FuturesUnordered;
 use hearth_service::tasks::chain;
 use hearth_service::tls::anonymous_client_config;
 use hearth_types::ErrorKind;
+use monitor_core::facts::EndpointFacts;
 use serde::Deserialize;
 
 use crate::failure::fail;
@@ -97,6 +98,20 @@ pub(crate) async fn discover(url: &str, ca: &Path) -> Result<Option<Discovery>> 
         };
         fail(ErrorKind::Unavailable, format!("cannot reach {url}: {cause}"), hint)
     })
+}
+
+/// Asks each address for `/readyz`.
+pub(super) async fn readiness(urls: Vec<String>, ca: &Path) -> Result<Vec<EndpointFacts>> {
+    let client = &client(ca)?;
+    let checks = urls.into_iter().map(|url| async move {
+        let request = client.get(format!("{url}/readyz")).timeout(2 * PROBE_TIMEOUT);
+        let readiness = match async { request.send().await?.text().await }.await {
+            Ok(body) => Ok(format!("{:.500}", body.trim())),
+            Err(error) => Err(chain(&error.without_url())),
+        };
+        EndpointFacts { url, readiness }
+    });
+    Ok(futures::future::join_all(checks).await)
 }
 
 /// The first address that reports being ready, or else the earliest in the list that responds at all. Asking them

@@ -27,6 +27,7 @@ pub(crate) enum Service {
     FlashDns,
     FlareDb,
     Kindling,
+    Monitor,
 }
 
 impl Service {
@@ -35,6 +36,8 @@ impl Service {
         match self {
             // Its `/v1/keys` collides with Aegis's.
             Self::FlashDns => format!("{api}/services/flashdns"),
+            // By name, the proxy finds it even if Aegis is down.
+            Self::Monitor => format!("{api}/services/monitor"),
             _ => api.to_owned(),
         }
     }
@@ -47,6 +50,7 @@ impl Service {
             Self::FlashDns => roles::FLASHDNS_API,
             Self::FlareDb => roles::FLAREDB_GATEWAY,
             Self::Kindling => roles::KINDLING,
+            Self::Monitor => roles::MONITOR,
         };
         with_port(aegis, port)
     }
@@ -71,7 +75,7 @@ impl Settings {
             Service::PlasmaVmc => Some(self.plasmavmc.clone()),
             Service::FlashDns => self.flashdns.clone(),
             Service::FlareDb => self.flaredb.clone(),
-            Service::Aegis | Service::Kindling => None,
+            Service::Aegis | Service::Kindling | Service::Monitor => None,
         };
         match configured {
             Some(url) => url,
@@ -227,6 +231,18 @@ impl Endpoints {
 
     pub(super) fn are_for(&self, settings: &Settings) -> bool {
         self.context.0 == settings.aegis && self.context.1 == settings.ca
+    }
+
+    /// The API addresses of the context and of all known nodes.
+    pub(super) fn api_urls(&self, settings: &Settings) -> Vec<String> {
+        let own = settings
+            .api_url()
+            .unwrap_or_else(|| with_port(&settings.aegis, roles::API));
+        [own]
+            .into_iter()
+            .chain(self.preferred.clone())
+            .chain(self.others.clone())
+            .collect()
     }
 
     /// The service's base URLs, comma-separated, in the order in which to try them.

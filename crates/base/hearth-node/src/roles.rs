@@ -102,6 +102,10 @@ pub const METRICS: Port = Port::new(8447, 18);
 pub const KINDLING: Port = Port::new(8445, 19);
 /// The relay of a compute-only node.
 pub const RELAY: Port = Port::new(8449, 7);
+/// The monitor.
+pub const MONITOR: Port = Port::new(8450, 6);
+/// The monitor of a compute-only node.
+pub const NODE_MONITOR: Port = Port::new(8451, 20);
 
 /// How many processes of a role a machine runs, and their names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -396,6 +400,31 @@ pub static ROLES: &[Role] = &[
         settings: api,
         ..SERVICE
     },
+    Role {
+        name: "monitor",
+        about: "Run the monitor, which serves the cluster's health, metrics and logs",
+        table: "monitor",
+        identity: "service/monitor",
+        ports: &[MONITOR],
+        store: StoreAccess::Prefixes {
+            write: &[],
+            read: &[POLICY],
+        },
+        settings: monitor,
+        ..SERVICE
+    },
+    Role {
+        name: "node-monitor",
+        about: "Run a compute-only node's monitor, which reports to those of the control plane",
+        table: "node_monitor",
+        identity: NODE_IDENTITY,
+        sets: &[RoleSet::Compute],
+        when: |spec| !spec.roles.contains(&RoleSet::ControlPlane),
+        needs: &[],
+        ports: &[NODE_MONITOR],
+        settings: |layout, process| json!({ "listen": process.listen(0), "node_dir": layout.data }),
+        ..SERVICE
+    },
 ];
 
 /// The role of this name.
@@ -563,6 +592,15 @@ fn metrics(layout: &Layout, process: &Process) -> Value {
     })
 }
 
+fn monitor(layout: &Layout, process: &Process) -> Value {
+    json!({
+        "listen": process.listen(0),
+        "node_dir": layout.data,
+        "domain": layout.spec.domain,
+        "aegis_url": layout.issuer(),
+    })
+}
+
 fn relay(layout: &Layout, process: &Process) -> Value {
     let services = ROLES
         .iter()
@@ -579,7 +617,14 @@ fn relay(layout: &Layout, process: &Process) -> Value {
 
 fn api(layout: &Layout, process: &Process) -> Value {
     // Aegis is first, because the first backend gets the sign-in pages' static files.
-    let services = ["aegis", "plasmavmc", "flashdns", "flaredb-gateway", "kindling"];
+    let services = [
+        "aegis",
+        "plasmavmc",
+        "flashdns",
+        "flaredb-gateway",
+        "kindling",
+        "monitor",
+    ];
     let backends = services.into_iter().filter_map(|name| {
         let running = layout
             .processes()

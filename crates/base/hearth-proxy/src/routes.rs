@@ -75,7 +75,7 @@ pub(crate) mod tests {
     /// The committed documents, in the order of the backends.
     pub(crate) fn documents() -> Vec<(&'static str, Value)> {
         let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../openapi");
-        let names = ["aegis", "plasmavmc", "flashdns", "flaredb", "kindling"];
+        let names = ["aegis", "plasmavmc", "flashdns", "flaredb", "kindling", "monitor"];
         assert_eq!(std::fs::read_dir(directory).unwrap().count(), names.len());
         let read = |name| std::fs::read(format!("{directory}/{name}.json")).unwrap();
         names

@@ -14,6 +14,7 @@ mod catalog;
 mod config;
 mod http;
 mod keys;
+mod metrics;
 mod start;
 
 pub use config::{Config, Gateway};

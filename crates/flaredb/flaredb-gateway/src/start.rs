@@ -60,7 +60,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
         };
         let health = Health::new(&config.service.name);
         health.ready();
-        let router = http::router(app, &chainfire, &tasks, health::router(health));
+        let router = http::router(app, &chainfire, &tasks, health::router(health.clone()));
+        let router = crate::metrics::count_requests(router, &health);
         let (options, stop) = (ServeOptions::tls(identity, ClientAuth::Optional), tasks.clone());
         tasks.spawn("port", Kind::Critical, async move {
             Ok(serve(port, router, options, stop).await?)

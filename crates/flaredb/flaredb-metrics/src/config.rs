@@ -31,6 +31,10 @@ pub struct Metrics {
     /// Retention in days, at least 1.
     #[serde(default = "default_keep_days")]
     pub keep_days: u64,
+    /// Size limit of this machine's stored metrics, per replica, in MiB. The series that do not fit are not stored, starting
+    /// with those of the largest metrics.
+    #[serde(default = "default_max_size_mib")]
+    pub max_size_mib: u64,
     /// The processes to scrape.
     pub scrape: Vec<Scrape>,
 }
@@ -47,6 +51,10 @@ pub struct Scrape {
 
 const fn default_period_s() -> u64 {
     30
+}
+
+const fn default_max_size_mib() -> u64 {
+    512
 }
 
 const fn default_keep_days() -> u64 {

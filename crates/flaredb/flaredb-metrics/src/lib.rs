@@ -7,8 +7,9 @@
 //!
 //! Invariants:
 //! - nobody waits for it: it is ready at once, and what it cannot keep while FlareDB is away is lost;
-//! - each machine's recorder writes keys of its own.
+//! - each machine's recorder writes keys of its own, and at most `max_size_mib` of them.
 
+mod budget;
 mod config;
 mod recorder;
 mod start;

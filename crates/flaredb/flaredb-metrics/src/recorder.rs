@@ -1,6 +1,7 @@
 //! Asking, and keeping.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use flaredb_client::metrics::{BLOCK_MS, Block, KEYSPACE, Meaning};
@@ -15,6 +16,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use tonic::transport::Channel;
 use tower::ServiceExt;
 
+use crate::budget::Budget;
 use crate::config::{Config, Scrape};
 use crate::text::{Line, lines};
 
@@ -22,8 +24,8 @@ use crate::text::{Line, lines};
 const LIMIT: Duration = Duration::from_secs(5);
 /// Largest answer that is read, bytes.
 const MAX_ANSWER_BYTES: usize = 4 << 20;
-/// Metrics of one machine; further ones are left out.
-const MAX_METRICS: usize = 10_000;
+/// With less free disk space, nothing is stored: the rest is for signing in and deleting.
+const MIN_FREE_BYTES: u64 = 128 << 20;
 /// The connections are used twice a minute: what is broken shows then.
 const KEEP_ALIVE: Duration = Duration::from_secs(3_600);
 
@@ -39,6 +41,10 @@ pub(crate) struct Recorder {
     blocks: BTreeMap<String, Block>,
     meanings: BTreeMap<String, Meaning>,
     begin_ms: u64,
+    budget: Budget,
+    /// Whether the size limit has been logged.
+    over_budget: bool,
+    data_dir: PathBuf,
 }
 
 impl Recorder {
@@ -53,16 +59,23 @@ impl Recorder {
             Ok((scrape.process.clone(), connection))
         };
         let metrics = &config.metrics;
+        let (period_s, ttl_s) = (
+            metrics.period_s.max(1),
+            metrics.keep_days.max(1).saturating_mul(24 * 3_600),
+        );
         Ok(Recorder {
             machine: config.service.name.clone(),
             processes: metrics.scrape.iter().map(each).collect::<Result<_, _>>()?,
             pd: metrics.pd.clone(),
             identity,
-            period: Duration::from_secs(metrics.period_s.max(1)),
-            ttl_s: metrics.keep_days.max(1) * 24 * 3_600,
+            period: Duration::from_secs(period_s),
+            ttl_s,
             blocks: BTreeMap::new(),
             meanings: BTreeMap::new(),
             begin_ms: 0,
+            budget: Budget::new(metrics.max_size_mib.saturating_mul(1 << 20), ttl_s, period_s),
+            over_budget: false,
+            data_dir: config.service.data_dir.clone(),
         })
     }
 
@@ -74,6 +87,10 @@ impl Recorder {
             tokio::select! {
                 () = tasks.stopping() => return,
                 _ = ticks.tick() => {}
+            }
+            let disk = nix::sys::statvfs::statvfs(&self.data_dir);
+            if disk.is_ok_and(|disk| disk.blocks_available() * disk.fragment_size() < MIN_FREE_BYTES) {
+                continue;
             }
             self.look().await;
             let kept = tokio::select! {
@@ -101,7 +118,9 @@ impl Recorder {
             self.begin_ms = now_ms;
             self.blocks.clear();
             self.meanings.clear();
+            self.budget.start_block();
         }
+        let mut metrics: BTreeMap<&str, (Meaning, Vec<_>)> = BTreeMap::new();
         for ((process, _), text) in self.processes.iter().zip(&texts) {
             let Some(text) = text else {
                 tracing::debug!(process, "does not show its metrics");
@@ -112,21 +131,42 @@ impl Recorder {
                 match line {
                     Line::Help(_, help) => meaning.help = help.to_owned(),
                     Line::Kind(_, kind) => meaning.kind = kind.to_owned(),
+                    // Most labelled counters, such as one per method and status, never count anything.
+                    Line::Sample(_, labels, 0.0) if !labels.is_empty() && meaning.kind == "counter" => {}
                     Line::Sample(metric, labels, value) => {
-                        if !self.blocks.contains_key(metric) {
-                            if self.blocks.len() >= MAX_METRICS {
-                                continue;
-                            }
-                            self.meanings.insert(metric.to_owned(), meaning.clone());
-                        }
                         let comma = if labels.is_empty() { "" } else { "," };
-                        let labels = format!("process=\"{process}\"{comma}{labels}");
-                        let block = self.blocks.entry(metric.to_owned()).or_default();
-                        block.add(now_ms, &labels, value);
+                        let (_, samples) = metrics.entry(metric).or_insert_with(|| (meaning.clone(), vec![]));
+                        samples.push((format!("process=\"{process}\"{comma}{labels}"), value));
                     }
                 }
             }
         }
+        let mut metrics: Vec<_> = metrics.into_iter().collect();
+        metrics.sort_by_key(|(_, (_, samples))| samples.len());
+        for (metric, (meaning, samples)) in metrics {
+            for (labels, value) in samples {
+                self.add(metric, &meaning, &labels, (now_ms, value));
+            }
+        }
+    }
+
+    fn add(&mut self, metric: &str, meaning: &Meaning, labels: &str, (at_ms, value): (u64, f64)) {
+        if !self.budget.admit(metric, labels) {
+            if !std::mem::replace(&mut self.over_budget, true) {
+                tracing::warn!(
+                    metric,
+                    "some series are not stored; raise `max_size_mib`, or lower `keep_days`"
+                );
+            }
+            return;
+        }
+        if !self.blocks.contains_key(metric) {
+            self.meanings.insert(metric.to_owned(), meaning.clone());
+        }
+        self.blocks
+            .entry(metric.to_owned())
+            .or_default()
+            .add(at_ms, labels, value);
     }
 
     /// Writes the blocks as they are now over what was there of them, and meanings that are new.

@@ -32,6 +32,7 @@ mod databases;
 mod drain;
 mod etcd;
 mod gc;
+mod health;
 mod http;
 mod keep;
 mod leader;

@@ -139,6 +139,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
             .add_service(PlacementServer::new(placement).max_decoding_message_size(MAX_MESSAGE_BYTES));
         let router = routes
             .into_axum_router()
+            .merge(crate::health::router(shared.clone(), &health))
             .merge(http::router(shared, grants))
             .merge(health::router(health));
         let options = ServeOptions {

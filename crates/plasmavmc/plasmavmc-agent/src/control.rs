@@ -1,6 +1,7 @@
 //! The local control socket (`DATA/control.sock`, for its owner only): HTTP over a Unix socket.
 //!
 //! * `GET /guests`: what is observed of every VM.
+//! * `GET /internal/health` and `GET /metrics`: for the monitor.
 //! * `POST /stop-guests?deadline_s=30`: stops every guest in good order, by force at the deadline, and
 //!   keeps them stopped until the agent ends. The next start of the agent starts them again.
 
@@ -16,6 +17,7 @@ use std::time::Duration;
 use axum::extract::{Query, State};
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use hearth_service::health::{Health, metrics_router};
 use plasmavmc_hypervisor::MachineId;
 use serde::{Deserialize, Serialize};
 use tokio::net::UnixListener;
@@ -71,12 +73,14 @@ pub(crate) fn bind(data_dir: &Path) -> io::Result<UnixListener> {
 }
 
 /// Serves the socket until the agent stops.
-pub(crate) async fn serve(listener: UnixListener, node: Arc<Node>) -> io::Result<()> {
+pub(crate) async fn serve(listener: UnixListener, node: Arc<Node>, health: Health) -> io::Result<()> {
     let tasks = node.tasks.clone();
     let router = Router::new()
         .route("/guests", get(guests))
         .route("/stop-guests", post(stop_guests))
-        .with_state(node);
+        .route("/internal/health", get(crate::health::report))
+        .with_state(node)
+        .merge(metrics_router(health));
     axum::serve(listener, router)
         .with_graceful_shutdown(async move { tasks.stopping().await })
         .await

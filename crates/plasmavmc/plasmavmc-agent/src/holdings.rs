@@ -129,7 +129,7 @@ fn stop(node: &Arc<Node>, ids: &[String]) {
     }
 }
 
-fn volumes_in(class: &str, root: &Path) -> Vec<HeldVolume> {
+pub(crate) fn volumes_in(class: &str, root: &Path) -> Vec<HeldVolume> {
     let directories = fs::read_dir(root).into_iter().flatten().flatten();
     let held = directories.filter_map(|directory| {
         let path = directory.path();

@@ -34,6 +34,7 @@ mod error;
 mod fencing;
 mod guest;
 mod hardware;
+mod health;
 mod holdings;
 mod host;
 mod hub;
@@ -65,7 +66,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use hearth_service::fail_points::FailPoints;
-use hearth_service::health::{self, Health};
+use hearth_service::health::Health;
 use hearth_service::server::{BindError, DRAIN, Listener, ServeOptions, serve};
 use hearth_service::tasks::{Kind, RoleFuture, Tasks};
 use hearth_service::tls::{Identity, TlsError};
@@ -179,7 +180,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
                 max_connections: MAX_METRICS_CONNECTIONS,
                 drain: DRAIN,
             };
-            let (router, group) = (health::router(health.clone()), tasks.clone());
+            let (router, group) = (hearth_service::health::router(health.clone()), tasks.clone());
             tasks.spawn("metrics", Kind::Background, async move {
                 Ok(serve(listener, router, options, group).await?)
             });
@@ -205,7 +206,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<AgentError> {
             probing.await;
             Ok(())
         });
-        let serving = control::serve(control, node.clone());
+        let serving = control::serve(control, node.clone(), health.clone());
         tasks.spawn(
             "control socket",
             Kind::Critical,

@@ -196,6 +196,7 @@ pub async fn serve(parts: Parts, listener: Listener, tasks: Tasks) -> Result<(),
     );
     crate::app::backup::spawn(&app, own_address);
     let others = hub.routes().merge(hearth_service::health::router(health.clone()));
+    let others = others.merge(crate::app::health::router(app.clone()));
     let router = http::router(app, &chainfire, others);
     health.ready();
     tracing::info!(address = %listener.local_addr(), "PlasmaVMC is listening");

@@ -10,6 +10,7 @@ pub(crate) mod explain;
 pub(crate) mod group;
 pub(crate) mod guest;
 pub(crate) mod hardware;
+pub(crate) mod health;
 pub(crate) mod image;
 mod image_contents;
 pub(crate) mod image_create;

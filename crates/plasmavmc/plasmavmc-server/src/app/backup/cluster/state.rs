@@ -166,22 +166,35 @@ impl StateRecord {
         self.start(run)
     }
 
-    fn is_overdue(&self, now_ms: i64) -> bool {
-        let Some(schedule) = &self.schedule else {
-            return false;
-        };
+    /// When the first scheduled backup after the last success is due, and why the last attempt at it failed.
+    fn outstanding(&self) -> Option<(Option<i64>, Option<&String>)> {
+        let schedule = self.schedule.as_ref()?;
         let since = self.last_success_at_ms.unwrap_or(0).max(schedule.created_at_ms);
         let due = schedule
             .cron
             .parse::<Cron>()
             .ok()
             .and_then(|cron| cron.next_after(since));
-        let has_failed = |run: &Run| {
-            run.is_scheduled()
-                && run.started_at_ms > since
-                && matches!(run.outcome, Some(Outcome::Partial(_) | Outcome::Failed(_)))
-        };
-        due.is_some_and(|due| now_ms > due + GRACE_MS) || self.runs.iter().any(has_failed)
+        let mut attempts = self
+            .runs
+            .iter()
+            .filter(|run| run.is_scheduled() && run.started_at_ms > since);
+        let error = attempts.find_map(|run| match &run.outcome {
+            Some(Outcome::Partial(why) | Outcome::Failed(why)) => Some(why),
+            _ => None,
+        });
+        Some((due, error))
+    }
+
+    fn is_overdue(&self, now_ms: i64) -> bool {
+        self.outstanding()
+            .is_some_and(|(due, error)| error.is_some() || due.is_some_and(|due| now_ms > due + GRACE_MS))
+    }
+
+    /// The schedule as the monitor reads it.
+    pub(crate) fn health(&self) -> Option<serde_json::Value> {
+        let (due_ms, error) = self.outstanding()?;
+        Some(serde_json::json!({ "due_ms": due_ms, "grace_ms": GRACE_MS, "error": error }))
     }
 }
 

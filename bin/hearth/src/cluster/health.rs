@@ -1,0 +1,144 @@
+//! The health of the whole cluster, for `hearth status` and `hearth doctor`.
+//!
+//! On a node, the CLI gathers it with the node's certificates, so it needs no running service and no sign-in. Elsewhere it
+//! asks a monitor, and failing that diagnoses what the API addresses tell anybody.
+
+use std::path::Path;
+
+use anyhow::Result;
+use hearth_service::clock::now_ms;
+use hearth_types::ErrorKind;
+use monitor_core::facts::clock_offset_ms;
+use monitor_core::{Finding, HealthReport, NodeState, diagnose_client_clock, diagnose_endpoints};
+use monitor_probe::Probe;
+
+use super::layout::Layout;
+use crate::context::Context;
+use crate::failure::{self, fail};
+use crate::output::{Format, Output, escape, note, print, table};
+
+/// Whether commands should use the API: a context was named, or there is one and no node in `data`.
+pub(crate) fn is_remote(data: &Path, context: &Context) -> bool {
+    // A context whose CA file is gone is left over from a deleted cluster.
+    let has_context = || context.settings().is_ok_and(|settings| settings.ca.exists());
+    context.is_named() || (!Layout::exists(data) && has_context())
+}
+
+/// The node in `data`; `None` if the API is to be used.
+pub(crate) fn local_probe(data: &Path, context: &Context) -> Result<Option<Probe>> {
+    Ok((!is_remote(data, context))
+        .then(|| Probe::open(data))
+        .transpose()?)
+}
+
+pub(crate) async fn report(probe: Option<&Probe>, context: &Context) -> Result<HealthReport> {
+    let Some(probe) = probe else {
+        return remote(context).await;
+    };
+    let (_, own) = probe.health().await;
+    if !probe.is_compute_only() {
+        return Ok(own);
+    }
+    match from_monitor(context).await {
+        Ok(mut report) => {
+            report.add(own.findings);
+            report.nodes.retain(|node| node.name != own.checked_by);
+            report.nodes.extend(own.nodes);
+            Ok(report)
+        }
+        Err(error) => {
+            note(format!(
+                "only this node was checked; a compute-only node needs a sign-in for the rest: {error:#}"
+            ));
+            Ok(own)
+        }
+    }
+}
+
+async fn from_monitor(context: &Context) -> Result<HealthReport> {
+    let client = context.monitor().await?;
+    let sent_ms = now_ms();
+    let mut report = client.health().await?;
+    let offset = clock_offset_ms((sent_ms, now_ms()), (report.checked_ms, report.checked_ms));
+    report.add(diagnose_client_clock(offset));
+    Ok(report)
+}
+
+async fn remote(context: &Context) -> Result<HealthReport> {
+    let error = match from_monitor(context).await {
+        Ok(report) => return Ok(report),
+        Err(error) if failure::kind(&error) == Some(ErrorKind::PermissionDenied) => return Err(error),
+        Err(error) => error,
+    };
+    let findings = diagnose_endpoints(&context.readiness().await?);
+    if findings.is_empty() {
+        return Err(error);
+    }
+    note(format!("only the API addresses were checked: {error:#}"));
+    let mut report = HealthReport::default();
+    report.add(findings);
+    Ok(report)
+}
+
+/// Prints the machines, if there are several, and the findings. Programs get the findings on standard error.
+pub(crate) fn show(report: &HealthReport, out: Output) -> Result<()> {
+    let lines = report
+        .findings
+        .iter()
+        .flat_map(|finding| [headline(finding), format!("  fix: {}", finding.fix)]);
+    if out.format != Format::Table {
+        lines.for_each(note);
+        return Ok(());
+    }
+    if report.nodes.len() > 1 {
+        let rows = report.nodes.iter().map(|node| {
+            let ready = node.processes.iter().filter(|process| process.ready).count();
+            let (state, services) = match node.state {
+                NodeState::Up => ("up", format!("{ready} of {} ready", node.processes.len())),
+                NodeState::Down => ("down", "-".to_owned()),
+                _ => ("unknown", "-".to_owned()),
+            };
+            vec![
+                node.name.clone(),
+                node.address.clone(),
+                node.roles.join(","),
+                state.to_owned(),
+                services,
+            ]
+        });
+        print(&format!(
+            "\n{}",
+            table(&["node", "address", "roles", "state", "services"], rows)
+        ))?;
+    }
+    let lines: Vec<String> = lines.map(|line| escape(&line)).collect();
+    if lines.is_empty() {
+        return print("\nno problems found");
+    }
+    print(&format!("\n{}", lines.join("\n")))
+}
+
+fn headline(finding: &Finding) -> String {
+    let on = if finding.node.is_empty() { "" } else { " on " };
+    format!(
+        "{}: {}{on}{}: {}",
+        finding.severity.as_str(),
+        finding.check,
+        finding.node,
+        finding.cause
+    )
+}
+
+/// Fails if a finding is critical.
+pub(crate) fn require_healthy(report: &HealthReport) -> Result<()> {
+    let mut checks: Vec<&str> = report.critical().map(|finding| finding.check.as_str()).collect();
+    checks.dedup();
+    if checks.is_empty() {
+        return Ok(());
+    }
+    Err(fail(
+        ErrorKind::Unavailable,
+        format!("the cluster is not healthy: {}", checks.join(", ")),
+        "each finding above has its fix; start with the first",
+    ))
+}

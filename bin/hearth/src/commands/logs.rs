@@ -1,0 +1,140 @@
+//! `hearth logs` and `hearth support-bundle`.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use hearth_service::clock;
+use hearth_service::pki::write_private;
+use hearth_types::ErrorKind;
+use monitor_client::{LogEntry, LogPage, LogQuery};
+use monitor_core::logs::{MAX_LINES, MAX_SINCE_MS};
+use monitor_probe::Probe;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+use super::Env;
+use crate::cli::monitoring::Logs;
+use crate::cluster::health::local_probe;
+use crate::failure::fail;
+use crate::output::{Format, bytes, escape, note, print};
+
+const POLL: Duration = Duration::from_secs(1);
+/// Each poll repeats this much, because the processes' lines do not arrive in order.
+const OVERLAP_MS: u64 = 10_000;
+
+pub(crate) async fn run(env: &Env, data: &Path, args: Logs) -> Result<()> {
+    let probe = local_probe(data, &env.context)?;
+    let mut query = LogQuery::default();
+    (query.node, query.process, query.contains) = (args.node, args.process, args.grep);
+    query.lines = Some(args.lines);
+    query.since_ms = args
+        .since
+        .map(|seconds| seconds.saturating_mul(1000).min(MAX_SINCE_MS));
+    let mut last = fetch(env, probe.as_ref(), &query).await?;
+    last.errors
+        .iter()
+        .for_each(|error| note(format!("warning: {error}")));
+    if !args.follow && env.out.format != Format::Table {
+        return env.out.one(&last.entries, &[]);
+    }
+    show(env, &last.entries)?;
+    if !args.follow {
+        return Ok(());
+    }
+    let start = last
+        .entries
+        .first()
+        .map(|entry| entry.time.clone())
+        .unwrap_or_default();
+    query.lines = Some(MAX_LINES);
+    loop {
+        tokio::time::sleep(POLL).await;
+        let newest = last.entries.last().and_then(|entry| time_ms(&entry.time));
+        query.since_ms = query.since_ms.max(newest.map(|ms| ms.saturating_sub(OVERLAP_MS)));
+        let page = fetch(env, probe.as_ref(), &query).await?;
+        let new_errors = page.errors.iter().filter(|error| !last.errors.contains(error));
+        new_errors.for_each(|error| note(format!("warning: {error}")));
+        show(env, &unseen(&last.entries, &page.entries, &start))?;
+        last = page;
+    }
+}
+
+fn time_ms(time: &str) -> Option<u64> {
+    let seconds = OffsetDateTime::parse(time, &Rfc3339).ok()?.unix_timestamp();
+    u64::try_from(seconds).ok()?.checked_mul(1000)
+}
+
+/// The entries of `page` from `start` on that `seen` lacks. A line that was logged twice counts twice.
+fn unseen(seen: &[LogEntry], page: &[LogEntry], start: &str) -> Vec<LogEntry> {
+    let mut counts: BTreeMap<&LogEntry, i64> = BTreeMap::new();
+    seen.iter()
+        .for_each(|entry| *counts.entry(entry).or_default() += 1);
+    let new = page.iter().filter(|entry| {
+        let count = counts.entry(*entry).or_default();
+        *count -= 1;
+        *count < 0 && entry.time.as_str() >= start
+    });
+    new.cloned().collect()
+}
+
+async fn fetch(env: &Env, probe: Option<&Probe>, query: &LogQuery) -> Result<LogPage> {
+    // A compute-only node reads no other node's logs with its own certificate.
+    let is_elsewhere = |probe: &Probe| {
+        probe.is_compute_only()
+            && query
+                .node
+                .as_deref()
+                .is_some_and(|node| node != probe.layout().spec.name.as_str())
+    };
+    match probe.filter(|probe| !is_elsewhere(probe)) {
+        Some(probe) => probe
+            .logs(query)
+            .await
+            .map_err(|error| fail(ErrorKind::NotFound, error.to_string(), "omit it to read all logs")),
+        None => Ok(env.context.monitor().await?.logs(query).await?),
+    }
+}
+
+/// One line for each entry: JSON for programs.
+fn show(env: &Env, entries: &[LogEntry]) -> Result<()> {
+    let line = |entry: &LogEntry| match env.out.format {
+        Format::Table => Ok(escape(&format!(
+            "{} {}/{} {}",
+            entry.time, entry.node, entry.process, entry.message
+        ))),
+        _ => serde_json::to_string(entry),
+    };
+    let lines = entries.iter().map(line).collect::<Result<Vec<_>, _>>()?;
+    if lines.is_empty() {
+        Ok(())
+    } else {
+        print(&lines.join("\n"))
+    }
+}
+
+pub(crate) async fn support_bundle(env: &Env, data: &Path, file: Option<PathBuf>) -> Result<()> {
+    let file = file.unwrap_or_else(|| {
+        let now = clock::rfc3339(Duration::from_secs(clock::now_s())).unwrap_or_default();
+        format!("hearth-support-{}.tar.gz", now.replace([':', '-'], "")).into()
+    });
+    if file.exists() {
+        let message = format!("`{}` already exists", file.display());
+        return Err(fail(ErrorKind::AlreadyExists, message, "name a new file"));
+    }
+    let file = std::path::absolute(&file).context("invalid file name")?;
+    let archive = match local_probe(data, &env.context)? {
+        Some(probe) => probe
+            .support_bundle()
+            .await
+            .context("cannot build the support bundle")?,
+        None => env.context.monitor().await?.support_bundle().await?,
+    };
+    write_private(&file, &archive)?;
+    note(format!(
+        "wrote {}; it has no keys or passwords, but it does have addresses and the names of users and VMs",
+        bytes(archive.len() as u64)
+    ));
+    print(&escape(&file.display().to_string()))
+}

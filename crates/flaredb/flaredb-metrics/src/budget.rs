@@ -1,0 +1,98 @@
+//! The size limit of stored metrics: every block gets an equal share, and a series enters a block only if all its samples
+//! will fit.
+
+use std::collections::HashSet;
+
+use flaredb_client::metrics::BLOCK_MS;
+
+/// A stored sample, or its time.
+const SAMPLE_BYTES: u64 = 8;
+/// The framing of a series, or of a metric's key.
+const OVERHEAD_BYTES: u64 = 32;
+
+/// What is left of one block's share.
+#[derive(Debug)]
+pub(crate) struct Budget {
+    block_bytes: u64,
+    samples_per_block: u64,
+    left_bytes: u64,
+    /// Metrics, and series as `METRIC{LABELS`.
+    admitted: HashSet<String>,
+}
+
+impl Budget {
+    pub(crate) fn new(max_bytes: u64, keep_s: u64, period_s: u64) -> Self {
+        // A block lives for `keep_s` after its last write.
+        let block_bytes = max_bytes / (keep_s.saturating_mul(1000) / BLOCK_MS + 2);
+        Self {
+            block_bytes,
+            samples_per_block: BLOCK_MS / period_s.saturating_mul(1000) + 1,
+            left_bytes: block_bytes,
+            admitted: HashSet::new(),
+        }
+    }
+
+    pub(crate) fn start_block(&mut self) {
+        self.left_bytes = self.block_bytes;
+        self.admitted.clear();
+    }
+
+    /// Whether this series is stored in the current block.
+    pub(crate) fn admit(&mut self, metric: &str, labels: &str) -> bool {
+        let series = format!("{metric}{{{labels}");
+        if self.admitted.contains(&series) {
+            return true;
+        }
+        let cost = |text: &str| text.len() as u64 + OVERHEAD_BYTES + self.samples_per_block * SAMPLE_BYTES;
+        let of_metric = if self.admitted.contains(metric) {
+            0
+        } else {
+            cost(metric)
+        };
+        let Some(left) = self.left_bytes.checked_sub(cost(labels) + of_metric) else {
+            return false;
+        };
+        self.left_bytes = left;
+        self.admitted.extend([series, metric.to_owned()]);
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use flaredb_client::metrics::Block;
+
+    use super::*;
+
+    #[test]
+    fn the_blocks_of_the_retention_period_stay_within_the_limit() {
+        let (max_bytes, keep_s) = (16 << 20, 86_400);
+        let mut budget = Budget::new(max_bytes, keep_s, 30);
+        let mut blocks: BTreeMap<String, Block> = BTreeMap::new();
+        for at_ms in (0..BLOCK_MS).step_by(30_000) {
+            for number in 0..2000 {
+                let (metric, labels) = (
+                    format!("metric_{}", number / 10),
+                    format!("process=\"p\",n=\"{number}\""),
+                );
+                if budget.admit(&metric, &labels) {
+                    blocks
+                        .entry(metric)
+                        .or_default()
+                        .add(1_800_000_000_000 + at_ms, &labels, 1.0);
+                }
+            }
+        }
+        let pairs = blocks
+            .iter()
+            .map(|(metric, block)| block.pair(metric, 0, "metrics-node01"));
+        let block_bytes: usize = pairs.map(|pair| pair.key.len() + pair.value.len()).sum();
+        let stored = block_bytes as u64 * (keep_s * 1000 / BLOCK_MS + 2);
+        assert!((max_bytes / 2..=max_bytes).contains(&stored), "{stored}");
+        assert!(!budget.admit("late", ""));
+        budget.start_block();
+        assert!(budget.admit("late", ""));
+    }
+}

@@ -1,0 +1,76 @@
+//! The table of checks. `docs/guides/health.md` describes each; their names are part of the API.
+
+use crate::{Finding, Severity};
+
+/// A kind of finding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Check {
+    /// Its stable name.
+    pub name: &'static str,
+    /// The severity of its findings.
+    pub severity: Severity,
+}
+
+impl Check {
+    /// A finding on `node`, or on the whole cluster if that is empty.
+    #[must_use]
+    pub fn finding(self, node: &str, cause: impl Into<String>, fix: impl Into<String>) -> Finding {
+        Finding {
+            check: self.name.to_owned(),
+            severity: self.severity,
+            node: node.to_owned(),
+            cause: cause.into(),
+            fix: fix.into(),
+        }
+    }
+}
+
+// A macro, so that no check can be missing from the list.
+macro_rules! checks {
+    ($($constant:ident $name:literal $severity:ident;)*) => {
+        $(pub(crate) const $constant: Check = Check { name: $name, severity: Severity::$severity };)*
+        /// All checks.
+        pub const CHECKS: &[Check] = &[$($constant),*];
+    };
+}
+
+checks! {
+    NODE_DOWN "node-down" Critical;
+    NODE_UNMONITORED "node-unmonitored" Warning;
+    SERVICES_STOPPED "services-stopped" Critical;
+    PROCESS_DOWN "process-down" Critical;
+    PROCESS_NOT_READY "process-not-ready" Critical;
+    PORT_IN_USE "port-in-use" Critical;
+    CONFIG_INVALID "config-invalid" Critical;
+    ADDRESS_LOST "address-lost" Critical;
+    CLOCK_SKEW "clock-skew" Critical;
+    CLOCK_DRIFT "clock-drift" Warning;
+    CERTIFICATE_EXPIRED "certificate-expired" Critical;
+    CERTIFICATE_NOT_YET_VALID "certificate-not-yet-valid" Critical;
+    CERTIFICATE_UNREADABLE "certificate-unreadable" Critical;
+    CERTIFICATE_EXPIRING "certificate-expiring" Warning;
+    DISK_FULL "disk-full" Critical;
+    DISK_LOW "disk-low" Warning;
+    FORWARD_DROP "forward-drop" Critical;
+    INPUT_DROP "input-drop" Critical;
+    NETWORK_OVERLAP "network-overlap" Critical;
+    HOST_NETWORK "host-network" Warning;
+    NO_QUORUM "chainfire-no-quorum" Critical;
+    MEMBER_DOWN "chainfire-member-down" Critical;
+    NOSPACE "chainfire-nospace" Critical;
+    CORRUPT "chainfire-corrupt" Critical;
+    QUOTA "chainfire-quota" Warning;
+    NO_PLACEMENT_DRIVER "flaredb-no-leader" Critical;
+    LEADERLESS_REGIONS "flaredb-leaderless-regions" Critical;
+    STORE_DOWN "flaredb-store-down" Critical;
+    AGENT_DISCONNECTED "agent-disconnected" Critical;
+    FENCING_LEASE "fencing-lease-lost" Critical;
+    IMAGE_MISSING "image-missing" Critical;
+    VOLUME_MISSING "volume-missing" Critical;
+    VM_FAILED "vm-failed" Warning;
+    ORPHANS "orphans" Warning;
+    BACKUP_OVERDUE "backup-overdue" Critical;
+    BACKUP_FAILED "backup-failed" Critical;
+    CHECK_FAILED "check-failed" Warning;
+    API_UNREACHABLE "api-unreachable" Critical;
+}

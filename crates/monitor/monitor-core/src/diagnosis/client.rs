@@ -1,0 +1,63 @@
+//! What a client can tell by itself, when no monitor gives it a report.
+
+use super::machines::{SKEW_S, SYNC_CLOCK};
+use super::{duration, stores};
+use crate::Finding;
+use crate::checks::{
+    API_UNREACHABLE, CERTIFICATE_EXPIRED, CERTIFICATE_NOT_YET_VALID, CLOCK_DRIFT, PROCESS_NOT_READY,
+};
+use crate::facts::EndpointFacts;
+
+/// Diagnoses the anonymous readiness checks of the cluster's API addresses.
+#[must_use]
+pub fn diagnose_endpoints(endpoints: &[EndpointFacts]) -> Vec<Finding> {
+    let doctor = "run `hearth doctor` on that machine";
+    let clocks = format!("check the clock of this computer; if it is right, {doctor}");
+    let responses = || {
+        endpoints
+            .iter()
+            .filter_map(|endpoint| endpoint.readiness.as_ref().ok())
+    };
+    let lost_quorum = responses().count() > 0 && responses().all(|body| body.contains("no quorum"));
+    let mut findings = vec![];
+    if lost_quorum {
+        let cause = format!(
+            "{} of {} known API addresses respond",
+            responses().count(),
+            endpoints.len()
+        );
+        findings.push(stores::no_quorum(&cause));
+    }
+    for EndpointFacts { url, readiness } in endpoints {
+        findings.push(match readiness {
+            Ok(body) if lost_quorum || !body.starts_with("not ready") => continue,
+            Ok(body) => PROCESS_NOT_READY.finding("", format!("{url} is {body}"), doctor),
+            Err(why) if why.contains("certificate expired") => {
+                CERTIFICATE_EXPIRED.finding("", format!("the certificate of {url} has expired"), &clocks)
+            }
+            Err(why) if why.contains("not valid yet") => CERTIFICATE_NOT_YET_VALID.finding(
+                "",
+                format!("the certificate of {url} is not valid yet"),
+                &clocks,
+            ),
+            Err(why) => API_UNREACHABLE.finding(
+                "",
+                format!("{url} does not respond: {why}"),
+                format!("check the machine's power and the network to it, then {doctor}"),
+            ),
+        });
+    }
+    findings
+}
+
+/// Warns if the cluster's clock is this far ahead of the client's.
+#[must_use]
+pub fn diagnose_client_clock(offset_ms: i64) -> Option<Finding> {
+    let seconds = offset_ms.unsigned_abs() / 1000;
+    let direction = if offset_ms > 0 { "behind" } else { "ahead of" };
+    let cause = format!(
+        "the clock of this computer is {} {direction} the cluster's",
+        duration(seconds)
+    );
+    (seconds >= SKEW_S).then(|| CLOCK_DRIFT.finding("", cause, SYNC_CLOCK))
+}

@@ -1,0 +1,181 @@
+//! Nodes, images, volumes, VMs and backups.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{duration, is_explained, list};
+use crate::Finding;
+use crate::checks::{
+    AGENT_DISCONNECTED, BACKUP_FAILED, BACKUP_OVERDUE, CHECK_FAILED, FENCING_LEASE, IMAGE_MISSING, ORPHANS,
+    VM_FAILED, VOLUME_MISSING,
+};
+use crate::facts::{AgentFacts, BackupFacts, ClusterFacts, ComputeFacts};
+
+/// How late a backup may start; a run that has started gets this long after the next one is due.
+const BACKUP_GRACE_MS: u64 = 15 * 60_000;
+
+pub(super) fn all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
+    for (machine, own) in facts.reported() {
+        for (role, why) in &own.failed_probes {
+            let fix = format!("see `hearth logs {role} --node {}`", machine.name);
+            findings.push(CHECK_FAILED.finding(&machine.name, format!("cannot check {role}: {why}"), fix));
+        }
+        for guard in own
+            .guards
+            .iter()
+            .filter(|guard| !own.is_isolated() && (guard.fenced || !guard.lease_held))
+        {
+            let cause = if guard.fenced {
+                "the node is fenced, and its HA guests may run elsewhere".to_owned()
+            } else {
+                format!(
+                    "the fencing agent has no lease, so HA guests cannot run here: {}",
+                    guard.reason
+                )
+            };
+            let fix = "restore the node's connection to Chainfire; it then takes a new lease by itself";
+            findings.push(FENCING_LEASE.finding(&guard.node, cause, fix));
+        }
+    }
+    let servers: Vec<_> = facts
+        .reported()
+        .filter_map(|(_, own)| own.compute.as_ref())
+        .collect();
+    let databases = facts.reported().find_map(|(_, own)| own.flaredb.as_ref());
+    let orphans =
+        servers.first().map_or(0, |first| first.orphans) + databases.map_or(0, |found| found.orphans);
+    if orphans > 0 {
+        findings.push(ORPHANS.finding(
+            "",
+            format!(
+                "VMs, volumes or databases that are newer than a restored backup and in no project: {orphans}"
+            ),
+            "`hearth orphan list` shows them; adopt or delete each",
+        ));
+    }
+    let Some(compute) = servers.first() else { return };
+    for node in &compute.disconnected_nodes {
+        if !is_explained(facts, &format!("agent-{node}")) {
+            findings.push(AGENT_DISCONNECTED.finding(
+                node,
+                format!(
+                    "the agent of {node} is not connected to the control plane, so its VMs cannot be managed"
+                ),
+                format!(
+                    "see `hearth logs agent-{node}`; if the node is gone, run `hearth node cordon {node}`"
+                ),
+            ));
+        }
+    }
+    images(&servers, findings);
+    volumes(facts, compute, findings);
+    for vm in &compute.failed_vms {
+        let (project, name) = vm.name.split_once('/').unwrap_or_default();
+        let fix =
+            format!("`hearth vm show {name} --project {project}` has the details; start or delete the VM");
+        findings.push(VM_FAILED.finding(
+            &vm.node,
+            format!("the VM {} has failed: {}", vm.name, vm.reason),
+            fix,
+        ));
+    }
+    for schedule in &compute.backups {
+        backups(schedule, facts.now_ms, findings);
+    }
+}
+
+/// Servers copy images from each other, so one is lost only if all of them lack it.
+fn images(servers: &[&ComputeFacts], findings: &mut Vec<Finding>) {
+    let missing = servers.iter().take(1).flat_map(|first| &first.missing_images);
+    let lost: Vec<_> = missing
+        .filter(|image| servers.iter().all(|server| server.missing_images.contains(image)))
+        .collect();
+    if !lost.is_empty() {
+        findings.push(IMAGE_MISSING.finding(
+            "",
+            format!("no running control-plane node has the file of the image {}", list(lost)),
+            "import the same file again with `hearth image import`, or remove the image with `hearth image delete`",
+        ));
+    }
+}
+
+fn volumes(facts: &ClusterFacts, compute: &ComputeFacts, findings: &mut Vec<Finding>) {
+    let agents: Vec<&AgentFacts> = facts.reported().flat_map(|(_, own)| &own.agents).collect();
+    let found: BTreeSet<&String> = agents.iter().flat_map(|agent| &agent.volumes).collect();
+    let all_heard = facts.machines.iter().all(|machine| {
+        let runs_agents = machine.roles.iter().any(|role| role == "compute");
+        machine.facts().map_or(!runs_agents, |own| {
+            own.agents.len()
+                == own
+                    .processes
+                    .iter()
+                    .filter(|process| process.role == "agent")
+                    .count()
+        })
+    });
+    let mounted = agents.iter().any(|agent| agent.shared_mounted);
+    let mut missing: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for volume in compute
+        .volumes
+        .iter()
+        .filter(|volume| !found.contains(&volume.id))
+    {
+        let is_certain = match &volume.node {
+            Some(node) => agents.iter().any(|agent| agent.node == *node),
+            None => mounted || (all_heard && !agents.is_empty()),
+        };
+        if is_certain {
+            let node = volume.node.as_deref().unwrap_or_default();
+            missing.entry(node).or_default().push(&volume.name);
+        }
+    }
+    for (node, names) in missing {
+        let fix = if node.is_empty() && !mounted {
+            "mount the shared directory, with its file `.hearth-shared`, at `shared` in the nodes' data directories"
+        } else {
+            "check that the disk is mounted; otherwise restore it with `hearth backup restore`, or remove it with \
+             `hearth volume delete`"
+        };
+        findings.push(VOLUME_MISSING.finding(
+            node,
+            format!("the file of the volume {} is missing", list(names)),
+            fix,
+        ));
+    }
+}
+
+fn backups(schedule: &BackupFacts, now_ms: u64, findings: &mut Vec<Finding>) {
+    let (subject, show) = match schedule.name.split_once('/') {
+        Some((project, name)) => (
+            format!("the backup of the schedule {}", schedule.name),
+            format!("hearth backup schedule show {name} --project {project}"),
+        ),
+        None => (
+            "the cluster backup".to_owned(),
+            "hearth cluster backup status".to_owned(),
+        ),
+    };
+    let deadline = if schedule.running {
+        schedule.following_ms
+    } else {
+        schedule.due_ms
+    };
+    if let (Some(due), Some(deadline)) = (schedule.due_ms, deadline)
+        && now_ms > deadline.saturating_add(schedule.grace_ms.unwrap_or(BACKUP_GRACE_MS))
+    {
+        findings.push(BACKUP_OVERDUE.finding(
+            "",
+            format!(
+                "{subject} was due {} ago and has not finished",
+                duration(now_ms.saturating_sub(due) / 1000)
+            ),
+            format!("check that its target is reachable and has room; `{show}` shows its progress"),
+        ));
+    }
+    if let Some(error) = &schedule.error {
+        findings.push(BACKUP_FAILED.finding(
+            "",
+            format!("{subject} failed: {error}"),
+            format!("remove the cause; the next run clears this finding. `{show}` has the details"),
+        ));
+    }
+}

@@ -1,0 +1,85 @@
+//! Machines compared with each other.
+
+use super::duration;
+use crate::Finding;
+use crate::checks::{CLOCK_DRIFT, CLOCK_SKEW, NODE_DOWN, NODE_UNMONITORED};
+use crate::facts::{ClusterFacts, Contact};
+
+/// From this offset on, one machine refuses tokens that another has just issued.
+pub(super) const SKEW_S: u64 = 60;
+const DRIFT_S: u64 = 10;
+pub(super) const SYNC_CLOCK: &str = "synchronize the clock, for example with `timedatectl set-ntp true`";
+
+pub(super) fn reachability(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
+    if facts.observer_is_isolated() {
+        return;
+    }
+    for machine in &facts.machines {
+        let (name, address) = (&machine.name, &machine.address);
+        findings.push(match &machine.contact {
+            Contact::Reported { .. } => continue,
+            Contact::Unmonitored(why) if why.to_lowercase().contains("certificate") => NODE_DOWN.finding(
+                name,
+                format!(
+                    "TLS between {} and {name} ({address}) fails: {why}",
+                    facts.observer
+                ),
+                format!("compare the clocks of both machines, then run `hearth doctor` on {name}"),
+            ),
+            Contact::Unmonitored(why) => NODE_UNMONITORED.finding(
+                name,
+                format!("{name} ({address}) runs, but its monitor does not respond: {why}"),
+                format!(
+                    "run `hearth doctor` on {name}; allow TCP ports 8450 and 8451 between the machines; \
+                     a node on an older release has no monitor until `hearth cluster upgrade`"
+                ),
+            ),
+            Contact::Unreachable(why) => NODE_DOWN.finding(
+                name,
+                format!("{name} ({address}) is down or unreachable: {why}"),
+                format!(
+                    "check its power and network, then run `hearth up` or `hearth doctor` on it; \
+                     if it is lost for good, run `hearth node remove {name}`"
+                ),
+            ),
+        });
+    }
+}
+
+pub(super) fn clocks(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
+    let offsets = facts.machines.iter().filter_map(|machine| match machine.contact {
+        Contact::Reported { clock_offset_ms, .. } => Some((&machine.name, clock_offset_ms)),
+        _ => None,
+    });
+    let offsets: Vec<_> = offsets.collect();
+    let agreeing = |offset: i64| {
+        let others = offsets.iter();
+        others
+            .filter(|(_, other)| other.abs_diff(offset) < DRIFT_S * 1000)
+            .count()
+    };
+    // The reference is the clock that most others agree with; the observer's wins a tie.
+    let reference = offsets
+        .iter()
+        .max_by_key(|(name, offset)| (agreeing(*offset), **name == facts.observer));
+    let Some((reference, base)) = reference else {
+        return;
+    };
+    for (name, offset) in &offsets {
+        let seconds = offset.abs_diff(*base) / 1000;
+        let check = match seconds {
+            0..DRIFT_S => continue,
+            DRIFT_S..SKEW_S => CLOCK_DRIFT,
+            _ => CLOCK_SKEW,
+        };
+        let direction = if offset > base { "ahead of" } else { "behind" };
+        findings.push(check.finding(
+            name,
+            format!(
+                "the clock of {name} is {} {direction} that of {reference}",
+                duration(seconds)
+            ),
+            format!("{SYNC_CLOCK}: tokens and certificates depend on it"),
+        ));
+    }
+}

@@ -1,0 +1,78 @@
+//! The rules that turn facts into findings.
+
+mod client;
+mod compute;
+mod machines;
+mod node;
+mod stores;
+#[cfg(test)]
+mod tests;
+
+pub use client::{diagnose_client_clock, diagnose_endpoints};
+
+use crate::Finding;
+use crate::facts::ClusterFacts;
+
+/// The most names that one finding lists.
+const MAX_NAMES: usize = 10;
+
+/// Everything that is wrong, causes first.
+#[must_use]
+pub fn diagnose(facts: &ClusterFacts) -> Vec<Finding> {
+    let mut findings = vec![];
+    let lost_quorum = stores::lost_quorum(facts);
+    machines::reachability(facts, &mut findings);
+    machines::clocks(facts, &mut findings);
+    for (machine, own) in facts.reported() {
+        node::host(machine, own, &mut findings);
+        node::processes(machine, own, lost_quorum, &mut findings);
+    }
+    stores::chainfire(facts, lost_quorum, &mut findings);
+    // Everything else depends on Chainfire.
+    if !lost_quorum {
+        stores::flaredb(facts, &mut findings);
+        compute::all(facts, &mut findings);
+    }
+    findings
+}
+
+/// `a, b, c and 7 more`.
+fn list<T: AsRef<str>>(names: impl IntoIterator<Item = T>) -> String {
+    let names: Vec<T> = names.into_iter().collect();
+    let shown: Vec<&str> = names.iter().take(MAX_NAMES).map(AsRef::as_ref).collect();
+    match names.len() - shown.len() {
+        0 => shown.join(", "),
+        more => format!("{} and {more} more", shown.join(", ")),
+    }
+}
+
+fn duration(seconds: u64) -> String {
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..7200 => format!("{} min", (seconds + 30) / 60),
+        7200..172_800 => format!("{} h", (seconds + 1800) / 3600),
+        _ => format!("{} days", seconds.saturating_add(43_200) / 86_400),
+    }
+}
+
+fn size(bytes: u64) -> String {
+    if bytes >= 10 << 30 {
+        format!("{} GiB", bytes >> 30)
+    } else {
+        format!("{} MiB", bytes >> 20)
+    }
+}
+
+/// Whether a process is known not to work, or its machine not to respond. `process` may end with its node's name.
+fn is_explained(facts: &ClusterFacts, process: &str) -> bool {
+    facts.machines.iter().any(|machine| {
+        let local_name = process.strip_suffix(&format!("-{}", machine.name));
+        match machine.facts() {
+            None => local_name.is_some() && matches!(machine.contact, crate::facts::Contact::Unreachable(_)),
+            Some(own) => own.processes.iter().any(|known| {
+                let name = known.health.name.as_str();
+                !known.health.ready && (name == process || Some(name) == local_name)
+            }),
+        }
+    })
+}

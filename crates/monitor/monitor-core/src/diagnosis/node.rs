@@ -1,0 +1,190 @@
+//! What is wrong on one machine.
+
+use super::machines::SYNC_CLOCK;
+use super::{duration, list, size};
+use crate::Finding;
+use crate::checks::{
+    ADDRESS_LOST, CERTIFICATE_EXPIRED, CERTIFICATE_EXPIRING, CERTIFICATE_NOT_YET_VALID,
+    CERTIFICATE_UNREADABLE, CONFIG_INVALID, DISK_FULL, DISK_LOW, FORWARD_DROP, HOST_NETWORK, INPUT_DROP,
+    NETWORK_OVERLAP, PORT_IN_USE, PROCESS_DOWN, PROCESS_NOT_READY, SERVICES_STOPPED,
+};
+use crate::facts::{CertificateFacts, CertificateKind, DiskFacts, Machine, NodeFacts};
+
+/// Below this, Chainfire refuses its clients' writes.
+const FULL_BYTES: u64 = 64 << 20;
+/// A disk is low below both of these.
+const LOW_BYTES: u64 = 5 << 30;
+const LOW_PERCENT: u64 = 10;
+/// Certificates are renewed with a third of their lifetime left, so one with a sixth left was not.
+const EXPIRING_DIVISOR: u64 = 6;
+const MAX_EXPIRING_S: u64 = 30 * 86_400;
+
+pub(super) fn host(machine: &Machine, facts: &NodeFacts, findings: &mut Vec<Finding>) {
+    let node = machine.name.as_str();
+    for error in &facts.config_errors {
+        let fix = "correct the file; `hearth config validate` checks all of them";
+        findings.push(CONFIG_INVALID.finding(node, error, fix));
+    }
+    if facts.address_missing {
+        findings.push(ADDRESS_LOST.finding(
+            node,
+            format!("no network interface has the node's address {}", machine.address),
+            "give the machine that address again (a static one, or a DHCP reservation), or move the node to its \
+             new address with `hearth up --address NEW`",
+        ));
+    }
+    for kind in [
+        CertificateKind::Ca,
+        CertificateKind::Process,
+        CertificateKind::Public,
+    ] {
+        certificates(node, facts, kind, findings);
+    }
+    findings.extend(facts.disks.iter().filter_map(|one| disk(node, one)));
+    for problem in facts.agents.iter().flat_map(|agent| &agent.network) {
+        let mut known = [FORWARD_DROP, INPUT_DROP, NETWORK_OVERLAP].into_iter();
+        let check = known.find(|check| check.name == problem.check);
+        findings.push(
+            check
+                .unwrap_or(HOST_NETWORK)
+                .finding(node, &problem.cause, &problem.fix),
+        );
+    }
+}
+
+fn certificates(node: &str, facts: &NodeFacts, kind: CertificateKind, findings: &mut Vec<Finding>) {
+    let now = facts.now_s();
+    let replace = match kind {
+        CertificateKind::Ca => "replace the CA as docs/guides/identity.md describes",
+        CertificateKind::Process => {
+            "run `hearth up` on the node, which replaces them (docs/runbooks/certificates-and-clock.md)"
+        }
+        CertificateKind::Public => "replace the files that `public.certificate` and `public.key` name",
+    };
+    let (unreadable, readable): (Vec<_>, Vec<_>) = facts
+        .certificates
+        .iter()
+        .filter(|certificate| certificate.kind == kind)
+        .partition(|certificate| certificate.error.is_some());
+    // The names of those that a condition holds for, and the first of them.
+    let select = |from: &[&CertificateFacts], holds: &dyn Fn(&CertificateFacts) -> bool| {
+        let chosen: Vec<_> = from.iter().filter(|certificate| holds(certificate)).collect();
+        let first = CertificateFacts::clone(chosen.first()?);
+        Some((list(chosen.iter().map(|certificate| &certificate.name)), first))
+    };
+    if let Some((names, first)) = select(&unreadable, &|_| true) {
+        let cause = format!(
+            "cannot use the certificate of {names}: {}",
+            first.error.unwrap_or_default()
+        );
+        let fix = match kind {
+            CertificateKind::Ca => "copy `pki/ca.crt` from another node",
+            _ => replace,
+        };
+        findings.push(CERTIFICATE_UNREADABLE.finding(node, cause, fix));
+    }
+    if let Some((names, first)) = select(&readable, &|one| one.not_after_s < now) {
+        let cause = format!(
+            "the certificate of {names} expired {} ago",
+            duration(now - first.not_after_s)
+        );
+        findings.push(CERTIFICATE_EXPIRED.finding(
+            node,
+            cause,
+            format!("check the clock; if it is right, {replace}"),
+        ));
+    }
+    if let Some((names, first)) = select(&readable, &|one| one.not_before_s > now) {
+        let cause = format!(
+            "the certificate of {names} becomes valid only in {}: the clock is behind, or was ahead when it was issued",
+            duration(first.not_before_s - now)
+        );
+        findings.push(CERTIFICATE_NOT_YET_VALID.finding(
+            node,
+            cause,
+            format!("{SYNC_CLOCK}; if it is right, {replace}"),
+        ));
+    }
+    let is_expiring = |one: &CertificateFacts| {
+        let margin = one.not_after_s.saturating_sub(one.not_before_s) / EXPIRING_DIVISOR;
+        one.is_valid(now) && one.not_after_s - now < margin.min(MAX_EXPIRING_S)
+    };
+    if let Some((names, first)) = select(&readable, &is_expiring) {
+        let cause = format!(
+            "the certificate of {names} expires in {}",
+            duration(first.not_after_s - now)
+        );
+        let fix = match kind {
+            CertificateKind::Process => "`hearth logs --grep renew` shows why it is not renewed",
+            _ => replace,
+        };
+        findings.push(CERTIFICATE_EXPIRING.finding(node, cause, fix));
+    }
+}
+
+fn disk(node: &str, disk: &DiskFacts) -> Option<Finding> {
+    let fix = "delete VMs, volumes, snapshots or images that you do not need, or enlarge the file system";
+    let free = format!("{} of {} free", size(disk.available_bytes), size(disk.size_bytes));
+    let path = &disk.path;
+    if disk.out_of_inodes {
+        let cause = format!("the file system of {path} has no inodes left");
+        return Some(DISK_FULL.finding(node, cause, "delete small files on it, or enlarge it"));
+    }
+    if disk.available_bytes < FULL_BYTES {
+        return Some(DISK_FULL.finding(node, format!("the disk of {path} is full: {free}"), fix));
+    }
+    let is_low = disk.available_bytes < LOW_BYTES.min(disk.size_bytes / 100 * LOW_PERCENT);
+    is_low.then(|| DISK_LOW.finding(node, format!("the disk of {path} is almost full: {free}"), fix))
+}
+
+pub(super) fn processes(
+    machine: &Machine,
+    facts: &NodeFacts,
+    lost_quorum: bool,
+    findings: &mut Vec<Finding>,
+) {
+    let node = machine.name.as_str();
+    for process in &facts.processes {
+        if let Some(port) = process.taken_port {
+            findings.push(PORT_IN_USE.finding(
+                node,
+                format!(
+                    "another program listens on port {port}, which {} needs",
+                    process.health.name
+                ),
+                "stop that program; `hearth doctor` on the node names it",
+            ));
+        }
+    }
+    if facts.is_stopped() {
+        let cause = format!("no service runs on {node}");
+        return findings.push(SERVICES_STOPPED.finding(
+            node,
+            cause,
+            "start them with `hearth up` on the node",
+        ));
+    }
+    if facts.is_isolated() {
+        return;
+    }
+    for process in facts
+        .processes
+        .iter()
+        .filter(|process| process.taken_port.is_none())
+    {
+        let (health, name) = (&process.health, &process.health.name);
+        let logs = format!("`hearth logs {name} --node {node}`");
+        if health.pid.is_none() {
+            let cause = match &process.last_error {
+                Some(error) => format!("{name} is not running; its log ends with: {error}"),
+                None => format!("{name} is not running"),
+            };
+            let fix = format!("remove the cause that {logs} shows, then run `hearth up` on the node");
+            findings.push(PROCESS_DOWN.finding(node, cause, fix));
+        } else if !health.ready && !lost_quorum {
+            let why = health.detail.trim_start_matches("not ready: ");
+            let fix = format!("wait if it has just started; otherwise see {logs}");
+            findings.push(PROCESS_NOT_READY.finding(node, format!("{name} is not ready: {why}"), fix));
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! Chainfire and FlareDB.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{is_explained, list, size};
+use crate::Finding;
+use crate::checks::{
+    CORRUPT, LEADERLESS_REGIONS, MEMBER_DOWN, NO_PLACEMENT_DRIVER, NO_QUORUM, NOSPACE, QUOTA, STORE_DOWN,
+};
+use crate::facts::{ClusterFacts, Contact, MemberFacts};
+
+const QUOTA_WARNING_PERCENT: u64 = 80;
+
+/// Whether nodes that could know have tried a read, and none of them succeeded.
+pub(super) fn lost_quorum(facts: &ClusterFacts) -> bool {
+    let able = facts
+        .reported()
+        .filter(|(_, own)| !own.is_stopped() && !own.is_isolated());
+    let results: Vec<bool> = able
+        .filter_map(|(_, own)| Some(own.chainfire.as_ref()?.quorum))
+        .collect();
+    !results.is_empty() && !results.contains(&true)
+}
+
+pub(super) fn no_quorum(cause: &str) -> Finding {
+    NO_QUORUM.finding(
+        "",
+        format!("Chainfire has no quorum, so sign-in and all changes fail: {cause}"),
+        "start a majority of the control-plane nodes with `hearth up`; if they are lost for good, follow \
+         docs/runbooks/lost-quorum.md",
+    )
+}
+
+pub(super) fn chainfire(facts: &ClusterFacts, lost_quorum: bool, findings: &mut Vec<Finding>) {
+    let mut responding: BTreeMap<&str, &MemberFacts> = BTreeMap::new();
+    let mut silent: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for (machine, own) in facts.reported().filter(|(_, own)| !own.is_isolated()) {
+        for member in own.chainfire.iter().flat_map(|chainfire| &chainfire.members) {
+            if member.responding {
+                responding.insert(&member.name, member);
+            } else if !member.learner {
+                silent.entry(&member.name).or_default().push(&machine.name);
+            }
+        }
+    }
+    if lost_quorum {
+        findings.push(no_quorum(&match responding.len() {
+            0 => "no member responds".to_owned(),
+            _ => format!("the members that respond are {}", list(responding.keys())),
+        }));
+    }
+    for (member, observers) in silent.iter().filter(|(member, _)| !is_explained(facts, member)) {
+        findings.push(MEMBER_DOWN.finding(
+            "",
+            format!(
+                "the Chainfire member {member} does not respond to {}",
+                list(observers)
+            ),
+            "allow TCP ports 2379 and 2380 between the machines; if the member is gone, remove it with \
+             `hearth chainfire member remove`",
+        ));
+    }
+    alarms(&responding, findings);
+}
+
+fn alarms(members: &BTreeMap<&str, &MemberFacts>, findings: &mut Vec<Finding>) {
+    let with = |text: &str| -> Vec<&str> {
+        let has = |member: &MemberFacts| member.errors.iter().any(|error| error.contains(text));
+        let chosen = members.iter().filter(|(_, member)| has(member));
+        chosen.map(|(name, _)| *name).collect()
+    };
+    let make_room = "delete keys and run `hearth chainfire compact`, or raise `chainfire.quota_bytes` \
+                     (docs/guides/chainfire-storage.md)";
+    let (full, over_quota) = (with("NOSPACE: the disk"), with("alarm:NOSPACE"));
+    if !full.is_empty() {
+        let cause = format!(
+            "Chainfire refuses writes (NOSPACE): the disk of {} is full",
+            list(&full)
+        );
+        findings.push(NOSPACE.finding("", cause, "free space on that disk; the alarm then clears itself"));
+    }
+    let fullest = members.values().max_by_key(|member| member.used_bytes);
+    let (used, quota) = fullest.map_or((0, 0), |member| (member.used_bytes, member.quota_bytes));
+    let usage = format!("it uses {} of its quota of {}", size(used), size(quota));
+    if over_quota.iter().any(|member| !full.contains(member)) {
+        findings.push(NOSPACE.finding(
+            "",
+            format!("Chainfire refuses writes (NOSPACE): {usage}"),
+            make_room,
+        ));
+    } else if quota > 0 && used > quota / 100 * QUOTA_WARNING_PERCENT {
+        findings.push(QUOTA.finding(
+            "",
+            format!("Chainfire will soon refuse writes: {usage}"),
+            make_room,
+        ));
+    }
+    if !with("alarm:CORRUPT").is_empty() {
+        findings.push(CORRUPT.finding(
+            "",
+            "the data of Chainfire's members differs (CORRUPT)",
+            "`hearth chainfire status` names the member; replace it as docs/guides/chainfire-storage.md describes",
+        ));
+    }
+}
+
+pub(super) fn flaredb(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
+    let Some(database) = facts.reported().find_map(|(_, own)| own.flaredb.as_ref()) else {
+        // The leader may be on a node that was not heard.
+        let is_hidden = |contact: &Contact| matches!(contact, Contact::Unmonitored(_));
+        let all_heard = !facts.local_only
+            && !facts.observer_is_isolated()
+            && !facts.machines.iter().any(|machine| is_hidden(&machine.contact))
+            && facts
+                .reported()
+                .all(|(_, own)| own.failed_probes.iter().all(|(role, _)| role != "flaredb-pd"));
+        if all_heard && facts.reported().any(|(_, own)| own.is_ready("flaredb-pd")) {
+            findings.push(NO_PLACEMENT_DRIVER.finding(
+                "",
+                "no placement driver is the leader, so databases are unavailable",
+                "an election takes some seconds; if this lasts, see `hearth logs flaredb-pd`",
+            ));
+        }
+        return;
+    };
+    let down: BTreeSet<_> = database.down_stores.iter().collect();
+    for store in down.into_iter().filter(|store| !is_explained(facts, store)) {
+        findings.push(STORE_DOWN.finding(
+            "",
+            format!("the FlareDB store {store} sends no heartbeats"),
+            format!(
+                "start it; if it is gone or has lost its data, run `hearth db store drain {store}`, then \
+                 `hearth db store remove {store}`"
+            ),
+        ));
+    }
+    if database.leaderless_regions > 0 {
+        findings.push(LEADERLESS_REGIONS.finding(
+            "",
+            format!(
+                "{} of {} FlareDB regions have no leader, so their keys are unavailable",
+                database.leaderless_regions, database.regions
+            ),
+            "start the stores that `hearth db status` shows as down; if their data is lost, run \
+             `hearth db recover` (docs/runbooks/lost-database-replicas.md)",
+        ));
+    }
+}

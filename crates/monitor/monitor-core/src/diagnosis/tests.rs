@@ -1,0 +1,500 @@
+//! Each fault, planted in the facts of a healthy cluster, raises its finding and no other.
+
+use std::collections::BTreeSet;
+
+use super::*;
+use crate::facts::*;
+use crate::{CHECKS, HealthReport, NodeState, ProcessHealth};
+
+const NOW_S: u64 = 1_800_000_000;
+const NOW_MS: u64 = NOW_S * 1000;
+const DAY_S: u64 = 86_400;
+const GIB: u64 = 1 << 30;
+const NODES: [&str; 3] = ["a", "b", "c"];
+
+fn healthy_node(name: &str) -> NodeFacts {
+    let process = |(role, name): (&str, String)| ProcessFacts {
+        role: role.to_owned(),
+        health: ProcessHealth {
+            name,
+            ready: true,
+            pid: Some(1),
+            ..ProcessHealth::default()
+        },
+        ..ProcessFacts::default()
+    };
+    let certificate = |name: &str, kind| CertificateFacts {
+        name: name.to_owned(),
+        kind,
+        // Due for renewal, which is normal.
+        not_before_s: NOW_S - 21 * DAY_S,
+        not_after_s: NOW_S + 9 * DAY_S,
+        error: None,
+    };
+    let member = |node| MemberFacts {
+        name: format!("chainfire-{node}"),
+        responding: true,
+        used_bytes: GIB,
+        quota_bytes: 8 * GIB,
+        ..MemberFacts::default()
+    };
+    let volume = |id: &str, node: Option<&str>| VolumeFacts {
+        id: id.to_owned(),
+        name: format!("shop/{id}"),
+        node: node.map(str::to_owned),
+    };
+    let roles = [
+        ("chainfire", format!("chainfire-{name}")),
+        ("aegis", "aegis".to_owned()),
+        ("flaredb-pd", "flaredb-pd".to_owned()),
+        ("flaredb-server", "flaredb-1".to_owned()),
+        ("agent", format!("agent-{name}")),
+    ];
+    NodeFacts {
+        started_ms: NOW_MS,
+        finished_ms: NOW_MS,
+        processes: roles.map(process).into(),
+        certificates: vec![
+            certificate("aegis", CertificateKind::Process),
+            certificate("monitor", CertificateKind::Process),
+            certificate("public", CertificateKind::Public),
+        ],
+        disks: vec![DiskFacts {
+            path: "/var/lib/hearth".to_owned(),
+            size_bytes: 1000 * GIB,
+            available_bytes: 50 * GIB,
+            out_of_inodes: false,
+        }],
+        chainfire: Some(ChainfireFacts {
+            quorum: true,
+            members: NODES.map(member).into(),
+        }),
+        flaredb: (name == "a").then(|| FlareDbFacts {
+            regions: 11,
+            ..FlareDbFacts::default()
+        }),
+        compute: Some(ComputeFacts {
+            volumes: vec![volume("on-b", Some("b")), volume("shared", None)],
+            backups: vec![BackupFacts {
+                name: "shop/nightly".to_owned(),
+                due_ms: Some(NOW_MS - 60_000),
+                following_ms: Some(NOW_MS + DAY_S * 1000),
+                ..BackupFacts::default()
+            }],
+            ..ComputeFacts::default()
+        }),
+        agents: vec![AgentFacts {
+            node: name.to_owned(),
+            volumes: vec![format!("on-{name}"), "shared".to_owned()],
+            shared_mounted: true,
+            network: vec![],
+        }],
+        guards: vec![GuardFacts {
+            node: name.to_owned(),
+            lease_held: true,
+            ..GuardFacts::default()
+        }],
+        ..NodeFacts::default()
+    }
+}
+
+struct Cluster(ClusterFacts);
+
+impl Cluster {
+    fn healthy() -> Self {
+        let machine = |(name, number): (&str, u8)| Machine {
+            name: name.to_owned(),
+            address: format!("10.0.0.{number}"),
+            roles: vec!["control-plane".to_owned(), "compute".to_owned()],
+            contact: Contact::Reported {
+                facts: Box::new(healthy_node(name)),
+                clock_offset_ms: i64::from(number),
+            },
+        };
+        Self(ClusterFacts {
+            observer: "a".to_owned(),
+            now_ms: NOW_MS,
+            local_only: false,
+            machines: NODES.into_iter().zip(1..).map(machine).collect(),
+        })
+    }
+
+    fn node(&mut self, index: usize) -> &mut NodeFacts {
+        match &mut self.0.machines[index].contact {
+            Contact::Reported { facts, .. } => facts,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn each(&mut self, change: impl Fn(&mut NodeFacts)) {
+        for machine in &mut self.0.machines {
+            if let Contact::Reported { facts, .. } = &mut machine.contact {
+                change(facts);
+            }
+        }
+    }
+
+    fn compute(&mut self, change: impl Fn(&mut ComputeFacts)) {
+        self.each(|node| change(node.compute.as_mut().unwrap()));
+    }
+
+    fn member(&mut self, index: usize, change: impl Fn(&mut MemberFacts)) {
+        self.each(|node| change(&mut node.chainfire.as_mut().unwrap().members[index]));
+    }
+
+    fn database(&mut self) -> &mut FlareDbFacts {
+        self.node(0).flaredb.as_mut().unwrap()
+    }
+
+    fn skew(&mut self, index: usize, seconds: i64) {
+        if let Contact::Reported { clock_offset_ms, .. } = &mut self.0.machines[index].contact {
+            *clock_offset_ms = seconds * 1000;
+        }
+    }
+
+    fn stop(&mut self, index: usize, process: usize) -> &mut ProcessFacts {
+        let process = &mut self.node(index).processes[process];
+        (process.health.ready, process.health.pid) = (false, None);
+        process
+    }
+
+    /// With everything that the others then observe.
+    fn power_off(&mut self, index: usize) {
+        self.0.machines[index].contact = Contact::Unreachable("timed out".to_owned());
+        self.member(index, |member| member.responding = false);
+        self.compute(|compute| compute.disconnected_nodes.push(NODES[index].to_owned()));
+        self.database()
+            .down_stores
+            .push(format!("flaredb-1-{}", NODES[index]));
+    }
+
+    fn network(&mut self, check: &str) {
+        let (check, cause, fix) = (
+            check.to_owned(),
+            "as the agent says".to_owned(),
+            "allow it".to_owned(),
+        );
+        self.node(1).agents[0]
+            .network
+            .push(NetworkProblem { check, cause, fix });
+    }
+}
+
+type Plant = fn(&mut Cluster);
+
+/// The findings as `CHECK@NODE`, words of the first one's cause, and the fault.
+const FAULTS: &[(&str, &str, Plant)] = &[
+    ("node-down@b", "b (10.0.0.2) is down", |c| c.power_off(1)),
+    ("node-down@b", "TLS between a and b", |c| {
+        c.0.machines[1].contact = Contact::Unmonitored("invalid peer certificate".to_owned());
+    }),
+    ("node-unmonitored@b", "monitor does not respond", |c| {
+        c.0.machines[1].contact = Contact::Unmonitored("refused".to_owned());
+    }),
+    ("node-down@b node-down@c chainfire-no-quorum@", "is down", |c| {
+        c.power_off(1);
+        c.power_off(2);
+        c.node(0).chainfire.as_mut().unwrap().quorum = false;
+        c.node(0).processes[1].health.ready = false;
+        c.node(0).guards[0].lease_held = false;
+    }),
+    ("services-stopped@c", "no service runs", |c| {
+        for process in 0..5 {
+            c.stop(2, process);
+        }
+        c.member(2, |member| member.responding = false);
+        c.database().down_stores.push("flaredb-1-c".to_owned());
+    }),
+    (
+        "process-down@b",
+        "aegis is not running; its log ends with: error: no key",
+        |c| {
+            c.stop(1, 1).last_error = Some("error: no key".to_owned());
+        },
+    ),
+    ("process-not-ready@a", "aegis is not ready: starting", |c| {
+        let health = &mut c.node(0).processes[1].health;
+        (health.ready, health.detail) = (false, "not ready: starting".to_owned());
+    }),
+    ("port-in-use@a", "port 8443, which aegis", |c| {
+        c.stop(0, 1).taken_port = Some(8443)
+    }),
+    ("config-invalid@c", "line 3", |c| {
+        c.node(2).config_errors.push("line 3".to_owned())
+    }),
+    ("address-lost@a", "10.0.0.1", |c| {
+        c.power_off(1);
+        c.node(0).address_missing = true;
+        c.stop(0, 1);
+    }),
+    ("clock-skew@c", "20 min behind", |c| c.skew(2, -1201)),
+    ("clock-skew@a", "20 min behind", |c| {
+        c.skew(1, 1200);
+        c.skew(2, 1201);
+    }),
+    ("clock-drift@b", "ahead of that of a", |c| c.skew(1, 20)),
+    (
+        "certificate-expired@a",
+        "aegis, monitor expired 10 days ago",
+        |c| {
+            c.power_off(1);
+            c.node(0).processes[1].health.ready = false;
+            for certificate in &mut c.node(0).certificates[..2] {
+                certificate.not_after_s = NOW_S - 10 * DAY_S;
+            }
+        },
+    ),
+    ("certificate-expired@b", "public expired", |c| {
+        c.node(1).certificates[2].not_after_s = NOW_S - 1
+    }),
+    ("certificate-not-yet-valid@b", "only in 3 days", |c| {
+        c.node(1).certificates[0].not_before_s = NOW_S + 3 * DAY_S;
+    }),
+    ("certificate-unreadable@b", "aegis: empty", |c| {
+        c.node(1).certificates[0].error = Some("empty".to_owned())
+    }),
+    ("certificate-expiring@b", "expires in 2 days", |c| {
+        c.node(1).certificates[0].not_after_s = NOW_S + 2 * DAY_S
+    }),
+    ("disk-full@b", "4 MiB of 1000 GiB", |c| {
+        c.node(1).disks[0].available_bytes = 4 << 20
+    }),
+    ("disk-full@b", "no inodes", |c| {
+        c.node(1).disks[0].out_of_inodes = true
+    }),
+    ("disk-low@b", "almost full", |c| {
+        c.node(1).disks[0].available_bytes = GIB
+    }),
+    ("forward-drop@b", "as the agent says", |c| {
+        c.network("forward-drop")
+    }),
+    ("input-drop@b", "as the agent says", |c| c.network("input-drop")),
+    ("network-overlap@b", "as the agent says", |c| {
+        c.network("network-overlap")
+    }),
+    ("host-network@b", "as the agent says", |c| {
+        c.network("of-a-later-release")
+    }),
+    (
+        "chainfire-member-down@",
+        "chainfire-c does not respond to a",
+        |c| {
+            c.node(0).chainfire.as_mut().unwrap().members[2].responding = false;
+        },
+    ),
+    ("chainfire-nospace@", "the disk of chainfire-b is full", |c| {
+        c.member(1, |member| {
+            member.errors = ["NOSPACE: the disk is full", "memberID:2 alarm:NOSPACE"]
+                .map(str::to_owned)
+                .into();
+        });
+    }),
+    ("chainfire-nospace@", "9216 MiB of its quota of 8192 MiB", |c| {
+        c.member(1, |member| {
+            (member.errors, member.used_bytes) = (vec!["memberID:2 alarm:NOSPACE".to_owned()], 9 * GIB);
+        });
+    }),
+    ("chainfire-quota@", "soon", |c| {
+        c.member(0, |member| member.used_bytes = 7 * GIB)
+    }),
+    ("chainfire-corrupt@", "CORRUPT", |c| {
+        c.member(0, |member| {
+            member.errors = vec!["memberID:1 alarm:CORRUPT".to_owned()]
+        });
+    }),
+    ("flaredb-no-leader@", "no placement driver", |c| {
+        c.node(0).flaredb = None
+    }),
+    ("flaredb-leaderless-regions@", "4 of 11", |c| {
+        c.database().leaderless_regions = 4
+    }),
+    ("flaredb-store-down@", "flaredb-1-gone", |c| {
+        c.database().down_stores.push("flaredb-1-gone".to_owned())
+    }),
+    ("agent-disconnected@b", "agent of b", |c| {
+        c.compute(|compute| compute.disconnected_nodes.push("b".to_owned()))
+    }),
+    ("fencing-lease-lost@b", "no lease", |c| {
+        c.node(1).guards[0].lease_held = false
+    }),
+    ("fencing-lease-lost@b", "fenced", |c| {
+        c.node(1).guards[0].fenced = true
+    }),
+    ("image-missing@", "image debian", |c| {
+        c.compute(|compute| compute.missing_images.push("debian".to_owned()))
+    }),
+    ("volume-missing@b", "shop/on-b", |c| {
+        drop(c.node(1).agents[0].volumes.remove(0))
+    }),
+    ("volume-missing@", "shop/shared", |c| {
+        c.each(|node| {
+            node.agents[0].volumes.pop();
+            node.agents[0].shared_mounted = false;
+        });
+    }),
+    ("vm-failed@b", "shop/web has failed: no disk", |c| {
+        c.compute(|compute| {
+            let (name, node, reason) = ("shop/web".to_owned(), "b".to_owned(), "no disk".to_owned());
+            compute.failed_vms.push(FailedVm { name, node, reason });
+        });
+    }),
+    ("orphans@", ": 2", |c| c.database().orphans = 2),
+    ("backup-overdue@", "shop/nightly was due 3 h ago", |c| {
+        c.compute(|compute| compute.backups[0].due_ms = Some(NOW_MS - 3 * 3_600_000));
+    }),
+    ("backup-overdue@", "the cluster backup was due 2 days ago", |c| {
+        c.compute(|compute| {
+            compute.backups[0] = BackupFacts {
+                due_ms: Some(NOW_MS - 2 * DAY_S * 1000),
+                following_ms: Some(NOW_MS - DAY_S * 1000),
+                running: true,
+                ..BackupFacts::default()
+            };
+        });
+    }),
+    ("backup-failed@", "failed: no route", |c| {
+        c.compute(|compute| compute.backups[0].error = Some("no route".to_owned()))
+    }),
+    ("check-failed@a", "cannot check flaredb-pd", |c| {
+        c.node(0).flaredb = None;
+        c.node(0)
+            .failed_probes
+            .push(("flaredb-pd".to_owned(), "timed out".to_owned()));
+    }),
+];
+
+/// Unusual states that are no fault.
+const HARMLESS: &[Plant] = &[
+    |_| {},
+    |c| c.skew(1, 9),
+    |c| {
+        c.compute(|compute| {
+            let late = &mut compute.backups[0];
+            (late.due_ms, late.grace_ms) = (Some(NOW_MS - 7_200_000), Some(7_200_000));
+        });
+    },
+    |c| {
+        c.node(1)
+            .compute
+            .as_mut()
+            .unwrap()
+            .missing_images
+            .push("being-copied".to_owned())
+    },
+    |c| {
+        c.node(0)
+            .compute
+            .as_mut()
+            .unwrap()
+            .missing_images
+            .push("being-copied".to_owned())
+    },
+    |c| c.member(2, |member| (member.learner, member.responding) = (true, false)),
+    |c| c.node(1).agents.clear(),
+    |c| {
+        c.compute(|compute| {
+            (compute.backups[0].due_ms, compute.backups[0].running) = (Some(NOW_MS - 7_200_000), true)
+        })
+    },
+    |c| (c.node(1).disks[0].size_bytes, c.node(1).disks[0].available_bytes) = (8 * GIB, 3 * GIB),
+];
+
+fn report(plant: Plant) -> HealthReport {
+    let mut cluster = Cluster::healthy();
+    plant(&mut cluster);
+    HealthReport::of(&cluster.0)
+}
+
+fn names(findings: &[Finding]) -> String {
+    let names = findings
+        .iter()
+        .map(|finding| format!("{}@{}", finding.check, finding.node));
+    names.collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn a_healthy_cluster_has_no_findings() {
+    for plant in HARMLESS {
+        let report = report(*plant);
+        assert_eq!((names(&report.findings).as_str(), report.healthy), ("", true));
+    }
+}
+
+#[test]
+fn each_fault_is_named_with_its_cause_and_nothing_else() {
+    for (expected, cause, plant) in FAULTS {
+        let report = report(*plant);
+        assert_eq!(names(&report.findings), *expected, "{cause}");
+        let first = &report.findings[0];
+        assert!(first.cause.contains(cause) && !first.fix.is_empty(), "{first:?}");
+        assert_eq!(report.healthy, first.severity == crate::Severity::Warning);
+    }
+}
+
+#[test]
+fn every_check_is_planted_and_documented() {
+    let planted = FAULTS.iter().flat_map(|(expected, ..)| expected.split(' '));
+    let mut planted: BTreeSet<_> = planted.filter_map(|finding| finding.split('@').next()).collect();
+    planted.insert("api-unreachable");
+    assert_eq!(planted, CHECKS.iter().map(|check| check.name).collect());
+    let guide = include_str!("../../../../../docs/guides/health.md");
+    for check in CHECKS {
+        let row = format!("| `{}` | {} |", check.name, check.severity.as_str());
+        assert!(guide.contains(&row), "{row}");
+    }
+}
+
+#[test]
+fn an_isolated_observer_does_not_call_others_down() {
+    let lost = report(|c| c.power_off(1));
+    let isolated = report(|c| {
+        c.power_off(1);
+        c.node(0).address_missing = true;
+    });
+    assert_eq!(
+        (lost.nodes[1].state, isolated.nodes[1].state),
+        (NodeState::Down, NodeState::Unknown)
+    );
+}
+
+#[test]
+fn a_client_without_a_report_diagnoses_the_api_addresses() {
+    let check = |results: &[Result<&str, &str>]| {
+        let endpoint = |result: &Result<&str, &str>| EndpointFacts {
+            url: "https://a".to_owned(),
+            readiness: result.map(str::to_owned).map_err(str::to_owned),
+        };
+        names(&diagnose_endpoints(
+            &results.iter().map(endpoint).collect::<Vec<_>>(),
+        ))
+    };
+    let no_quorum = Ok("not ready: aegis is not ready; Chainfire has no quorum");
+    assert_eq!(check(&[Ok("ok")]), "");
+    assert_eq!(
+        check(&[no_quorum, Err("refused")]),
+        "chainfire-no-quorum@ api-unreachable@"
+    );
+    assert_eq!(check(&[no_quorum, Ok("ok")]), "process-not-ready@");
+    assert_eq!(
+        check(&[Err("invalid peer certificate: certificate expired: at")]),
+        "certificate-expired@"
+    );
+    assert_eq!(
+        check(&[Err("certificate not valid yet: at")]),
+        "certificate-not-yet-valid@"
+    );
+    assert_eq!(diagnose_client_clock(59_000), None);
+    assert!(
+        diagnose_client_clock(600_000)
+            .unwrap()
+            .cause
+            .contains("10 min behind")
+    );
+}
+
+#[test]
+fn a_slow_response_is_no_clock_offset() {
+    assert_eq!(clock_offset_ms((0, 90_000), (80_000, 81_000)), 0);
+    assert_eq!(clock_offset_ms((0, 2000), (60_500, 61_500)), 59_500);
+    assert_eq!(clock_offset_ms((60_000, 62_000), (500, 1500)), -59_500);
+}

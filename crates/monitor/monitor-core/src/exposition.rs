@@ -1,0 +1,184 @@
+//! Metrics in the Prometheus text format.
+
+use std::fmt::{Display, Write};
+
+use crate::facts::{ClusterFacts, Contact};
+use crate::{CHECKS, HealthReport, NodeState};
+
+/// The labels and the value of a sample.
+pub type Sample<'a, V> = (Vec<(&'static str, &'a str)>, V);
+
+/// A scrape's response, to which metrics can be added.
+#[derive(Debug, Default)]
+pub struct Exposition(String);
+
+impl Exposition {
+    /// Starts with the OpenMetrics text that a process serves.
+    #[must_use]
+    pub fn new(text: &str) -> Self {
+        Self(text.strip_suffix("# EOF\n").unwrap_or(text).to_owned())
+    }
+
+    /// Adds a gauge, unless the text has it already.
+    pub fn gauge<'a, V: Display>(
+        &mut self,
+        name: &str,
+        help: &str,
+        samples: impl IntoIterator<Item = Sample<'a, V>>,
+    ) {
+        if !self.describe(name, "gauge", help) {
+            return;
+        }
+        for (labels, value) in samples {
+            let escape = |value: &str| {
+                value
+                    .replace('\\', "\\\\")
+                    .replace('"', "\\\"")
+                    .replace('\n', "\\n")
+            };
+            let labels = labels
+                .iter()
+                .map(|(key, value)| format!("{key}=\"{}\"", escape(value)));
+            let labels = labels.collect::<Vec<_>>().join(",");
+            let _ = match labels.as_str() {
+                "" => writeln!(self.0, "{name} {value}"),
+                _ => writeln!(self.0, "{name}{{{labels}}} {value}"),
+            };
+        }
+    }
+
+    /// Adds a gauge without labels.
+    pub fn value(&mut self, name: &str, help: &str, value: impl Display) {
+        self.gauge(name, help, [(vec![], value)]);
+    }
+
+    /// Adds the counter `NAME_total`, unless the text has it already.
+    pub fn counter(&mut self, name: &str, help: &str, value: impl Display) {
+        if self.describe(name, "counter", help) {
+            let _ = writeln!(self.0, "{name}_total {value}");
+        }
+    }
+
+    fn describe(&mut self, name: &str, kind: &str, help: &str) -> bool {
+        let has = |suffix| self.0.contains(&format!("# TYPE {name}{suffix} "));
+        let is_new = !has("") && !has("_total");
+        if is_new {
+            let _ = writeln!(self.0, "# HELP {name} {help}.\n# TYPE {name} {kind}");
+        }
+        is_new
+    }
+
+    /// The complete OpenMetrics text.
+    #[must_use]
+    pub fn finish(self) -> String {
+        self.0 + "# EOF\n"
+    }
+}
+
+/// The findings, and the measurements behind them.
+#[must_use]
+pub fn of_cluster(facts: &ClusterFacts, report: &HealthReport) -> String {
+    let mut text = Exposition::default();
+    let mut findings = vec![];
+    for check in CHECKS {
+        let of_check = || {
+            report
+                .findings
+                .iter()
+                .filter(|finding| finding.check == check.name)
+        };
+        // A check without findings has one sample of 0, so that its series exists.
+        let mut nodes: Vec<&str> = of_check()
+            .map(|finding| finding.node.as_str())
+            .chain([""])
+            .collect();
+        nodes.sort_unstable();
+        nodes.dedup();
+        findings.extend(nodes.into_iter().map(|node| {
+            let labels = vec![
+                ("check", check.name),
+                ("severity", check.severity.as_str()),
+                ("node", node),
+            ];
+            (labels, of_check().filter(|finding| finding.node == node).count())
+        }));
+    }
+    text.gauge(
+        "hearth_health_findings",
+        "Current findings of a health check",
+        findings,
+    );
+    let up = report.nodes.iter();
+    let up = up.map(|node| {
+        (
+            vec![("node", node.name.as_str())],
+            u8::from(node.state == NodeState::Up),
+        )
+    });
+    text.gauge("hearth_machine_up", "Whether the machine reported its health", up);
+    let offsets = facts.machines.iter().filter_map(|machine| match machine.contact {
+        Contact::Reported { clock_offset_ms, .. } => Some((
+            vec![("node", machine.name.as_str())],
+            clock_offset_ms as f64 / 1000.0,
+        )),
+        _ => None,
+    });
+    text.gauge(
+        "hearth_clock_offset_seconds",
+        "How far the machine's clock is ahead of the monitor's",
+        offsets,
+    );
+    let certificates = facts.reported().flat_map(|(machine, own)| {
+        let readable = own
+            .certificates
+            .iter()
+            .filter(|certificate| certificate.error.is_none());
+        readable.map(|one| {
+            (
+                vec![("node", machine.name.as_str()), ("name", one.name.as_str())],
+                one.not_after_s,
+            )
+        })
+    });
+    text.gauge(
+        "hearth_certificate_expiry_timestamp_seconds",
+        "When the certificate expires",
+        certificates,
+    );
+    let disks = facts.reported().flat_map(|(machine, own)| {
+        let disks = own.disks.iter();
+        disks.map(|disk| {
+            (
+                vec![("node", machine.name.as_str()), ("path", disk.path.as_str())],
+                disk,
+            )
+        })
+    });
+    let sizes = disks.clone().map(|(labels, disk)| (labels, disk.size_bytes));
+    text.gauge(
+        "hearth_filesystem_size_bytes",
+        "Size of a file system with Hearth's data",
+        sizes,
+    );
+    let available = disks.map(|(labels, disk)| (labels, disk.available_bytes));
+    text.gauge("hearth_filesystem_available_bytes", "Its free space", available);
+    text.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn added_metrics_are_escaped_and_never_duplicate_a_family() {
+        let mut text = Exposition::new("# TYPE a gauge\na 1\n# EOF\n");
+        text.value("a", "Again", 2);
+        text.gauge("b", "New", [(vec![("path", "/x\"\n\\")], 3)]);
+        text.counter("c", "Count", 4);
+        assert_eq!(
+            text.finish(),
+            "# TYPE a gauge\na 1\n# HELP b New.\n# TYPE b gauge\nb{path=\"/x\\\"\\n\\\\\"} 3\n\
+             # HELP c Count.\n# TYPE c counter\nc_total 4\n# EOF\n"
+        );
+    }
+}

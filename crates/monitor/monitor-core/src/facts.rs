@@ -1,0 +1,353 @@
+//! What was observed, without judgement. Nodes exchange [`NodeFacts`] as JSON, so fields are only ever added.
+
+use serde::{Deserialize, Serialize};
+
+use crate::ProcessHealth;
+
+/// The cluster as one node sees it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+pub struct ClusterFacts {
+    /// The node that gathered them.
+    pub observer: String,
+    /// Its clock, in milliseconds since 1970.
+    pub now_ms: u64,
+    /// Whether only the observer was asked. Nothing is then concluded from what is absent.
+    pub local_only: bool,
+    /// All machines, including the observer.
+    pub machines: Vec<Machine>,
+}
+
+/// A machine of the cluster.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct Machine {
+    /// Node name.
+    pub name: String,
+    /// IP address; empty in a single-machine cluster.
+    pub address: String,
+    /// Its role sets.
+    pub roles: Vec<String>,
+    /// The result of asking it.
+    pub contact: Contact,
+}
+
+/// The result of asking a machine for its facts.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Contact {
+    /// It responded.
+    Reported {
+        /// What it reported.
+        facts: Box<NodeFacts>,
+        /// How far its clock is certainly ahead of the observer's.
+        clock_offset_ms: i64,
+    },
+    /// Its services listen, but its monitor does not respond, for this reason.
+    Unmonitored(String),
+    /// It does not respond, for this reason.
+    Unreachable(String),
+}
+
+/// What a machine observes of itself.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeFacts {
+    /// Its clock when it began to gather them, in milliseconds since 1970.
+    pub started_ms: u64,
+    /// Its clock when it had finished.
+    pub finished_ms: u64,
+    /// Whether no interface has the node's address.
+    pub address_missing: bool,
+    /// Why the node spec or a configuration file cannot be used.
+    pub config_errors: Vec<String>,
+    /// Its processes, in start order.
+    pub processes: Vec<ProcessFacts>,
+    /// Its certificates.
+    pub certificates: Vec<CertificateFacts>,
+    /// The file systems with its data.
+    pub disks: Vec<DiskFacts>,
+    /// Absent on a node without a Chainfire member.
+    pub chainfire: Option<ChainfireFacts>,
+    /// Absent unless its placement driver is the leader.
+    pub flaredb: Option<FlareDbFacts>,
+    /// Absent unless its PlasmaVMC server responded.
+    pub compute: Option<ComputeFacts>,
+    /// The agents that responded.
+    pub agents: Vec<AgentFacts>,
+    /// The fencing agents that responded.
+    pub guards: Vec<GuardFacts>,
+    /// The roles that are ready but did not report their facts, each with the reason.
+    pub failed_probes: Vec<(String, String)>,
+}
+
+/// One process.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ProcessFacts {
+    /// Its role.
+    pub role: String,
+    /// Its state.
+    pub health: ProcessHealth,
+    /// If it does not run: the error that ends its log.
+    pub last_error: Option<String>,
+    /// If it does not run: one of its ports on which something else listens.
+    pub taken_port: Option<u16>,
+}
+
+/// Who issues a certificate.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CertificateKind {
+    /// The cluster's CA certificate.
+    Ca,
+    /// The operator's own certificate for the public name.
+    Public,
+    /// A process's certificate, from the cluster's CA.
+    #[default]
+    #[serde(other)]
+    Process,
+}
+
+/// One certificate.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CertificateFacts {
+    /// The process, `ca` or `public`.
+    pub name: String,
+    /// Who issues it.
+    pub kind: CertificateKind,
+    /// Start of its validity, in seconds since 1970.
+    pub not_before_s: u64,
+    /// End of its validity.
+    pub not_after_s: u64,
+    /// Why it cannot be read.
+    pub error: Option<String>,
+}
+
+/// One file system.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DiskFacts {
+    /// A directory of Hearth's on it.
+    pub path: String,
+    /// Its size.
+    pub size_bytes: u64,
+    /// Its free space.
+    pub available_bytes: u64,
+    /// Whether it has no inode left.
+    pub out_of_inodes: bool,
+}
+
+/// Chainfire as one node sees it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ChainfireFacts {
+    /// Whether a majority confirmed a read.
+    pub quorum: bool,
+    /// The members that Chainfire lists; without a quorum, this node's.
+    pub members: Vec<MemberFacts>,
+}
+
+/// One Chainfire member.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MemberFacts {
+    /// Its name, which is also that of its process.
+    pub name: String,
+    /// Whether it responded.
+    pub responding: bool,
+    /// Whether it has no vote.
+    pub learner: bool,
+    /// Its alarms and other errors.
+    pub errors: Vec<String>,
+    /// The bytes that count against the quota.
+    pub used_bytes: u64,
+    /// The quota; 0 if unknown.
+    pub quota_bytes: u64,
+}
+
+/// FlareDB as its leading placement driver sees it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FlareDbFacts {
+    /// Number of regions.
+    pub regions: u64,
+    /// Those that no live store leads.
+    pub leaderless_regions: u64,
+    /// The stores that have sent no recent heartbeat.
+    pub down_stores: Vec<String>,
+    /// Databases that are newer than a restored backup.
+    pub orphans: u64,
+}
+
+/// What a PlasmaVMC server knows.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ComputeFacts {
+    /// The schedulable nodes whose agent has no session.
+    pub disconnected_nodes: Vec<String>,
+    /// The images whose file this server lacks.
+    pub missing_images: Vec<String>,
+    /// The volumes that must have a file.
+    pub volumes: Vec<VolumeFacts>,
+    /// The VMs that should run but have failed.
+    pub failed_vms: Vec<FailedVm>,
+    /// The enabled backup schedules.
+    pub backups: Vec<BackupFacts>,
+    /// VMs and volumes that are newer than a restored backup.
+    pub orphans: u64,
+}
+
+/// A volume in a directory.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VolumeFacts {
+    /// Its ID.
+    pub id: String,
+    /// `PROJECT/NAME`.
+    pub name: String,
+    /// The node that stores it. Absent for a shared volume.
+    pub node: Option<String>,
+}
+
+/// A VM in the state `failed`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FailedVm {
+    /// `PROJECT/NAME`.
+    pub name: String,
+    /// Its node.
+    pub node: String,
+    /// What its agent reported.
+    pub reason: String,
+}
+
+/// A backup schedule.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BackupFacts {
+    /// `PROJECT/NAME`; empty for the schedule of cluster backups.
+    pub name: String,
+    /// When the oldest run that has not ended was due, in milliseconds since 1970.
+    pub due_ms: Option<u64>,
+    /// If that run is under way: when the next one is due.
+    pub following_ms: Option<u64>,
+    /// How late a run may be, if not by the default.
+    pub grace_ms: Option<u64>,
+    /// Whether a run is under way.
+    pub running: bool,
+    /// Why the last run failed.
+    pub error: Option<String>,
+}
+
+/// What an agent knows.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AgentFacts {
+    /// Its node.
+    pub node: String,
+    /// The IDs of the volumes whose file it finds.
+    pub volumes: Vec<String>,
+    /// Whether the shared directory is mounted.
+    pub shared_mounted: bool,
+    /// What on the host is in the way of guests' traffic.
+    pub network: Vec<NetworkProblem>,
+}
+
+/// A problem of the host's network.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NetworkProblem {
+    /// The name of a check.
+    pub check: String,
+    /// What is wrong.
+    pub cause: String,
+    /// What to do.
+    pub fix: String,
+}
+
+/// The state of a fencing agent.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct GuardFacts {
+    /// Its node.
+    pub node: String,
+    /// Whether it holds its lease.
+    pub lease_held: bool,
+    /// Whether the node was fenced.
+    pub fenced: bool,
+    /// Why it has no lease.
+    pub reason: String,
+}
+
+/// What an API address tells a client that cannot authenticate.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EndpointFacts {
+    /// The address.
+    pub url: String,
+    /// The body of `/readyz`, or why there was no response.
+    pub readiness: Result<String, String>,
+}
+
+impl Machine {
+    /// What it reported.
+    #[must_use]
+    pub fn facts(&self) -> Option<&NodeFacts> {
+        match &self.contact {
+            Contact::Reported { facts, .. } => Some(facts),
+            Contact::Unmonitored(_) | Contact::Unreachable(_) => None,
+        }
+    }
+}
+
+impl ClusterFacts {
+    /// The machines that responded, with their facts.
+    pub fn reported(&self) -> impl Iterator<Item = (&Machine, &NodeFacts)> + Clone {
+        let machines = self.machines.iter();
+        machines.filter_map(|machine| Some((machine, machine.facts()?)))
+    }
+
+    /// Whether the observer cannot reach the others for a reason of its own.
+    pub(crate) fn observer_is_isolated(&self) -> bool {
+        let own = self.reported().find(|(machine, _)| machine.name == self.observer);
+        own.is_some_and(|(_, facts)| facts.is_isolated())
+    }
+}
+
+impl NodeFacts {
+    pub(crate) const fn now_s(&self) -> u64 {
+        self.finished_ms / 1000
+    }
+
+    pub(crate) fn is_stopped(&self) -> bool {
+        !self.processes.is_empty() && self.processes.iter().all(|process| process.health.pid.is_none())
+    }
+
+    /// Without its address or a valid certificate for its monitor, a node reaches nothing.
+    pub(crate) fn is_isolated(&self) -> bool {
+        let is_needed = |certificate: &&CertificateFacts| {
+            certificate.kind == CertificateKind::Ca || certificate.name.ends_with("monitor")
+        };
+        let mut needed = self.certificates.iter().filter(is_needed);
+        self.address_missing || needed.any(|certificate| !certificate.is_valid(self.now_s()))
+    }
+
+    pub(crate) fn is_ready(&self, role: &str) -> bool {
+        let mut processes = self.processes.iter();
+        processes.any(|process| process.role == role && process.health.ready)
+    }
+}
+
+impl CertificateFacts {
+    pub(crate) fn is_valid(&self, now_s: u64) -> bool {
+        self.error.is_none() && (self.not_before_s..=self.not_after_s).contains(&now_s)
+    }
+}
+
+/// How far a remote clock is certainly ahead. The remote interval lies within the local one, which bounds the offset from
+/// both sides; the bound nearer to zero is returned, so a slow response is never mistaken for a skew.
+#[must_use]
+pub fn clock_offset_ms(local: (u64, u64), remote: (u64, u64)) -> i64 {
+    let difference = |remote: u64, local: u64| remote.cast_signed().saturating_sub(local.cast_signed());
+    let (most, least) = (difference(remote.0, local.0), difference(remote.1, local.1));
+    least.max(most.min(0))
+}

@@ -1,0 +1,23 @@
+//! The diagnosis of a cluster: facts in, findings with their cause and fix out. Also the text formats of monitoring.
+//!
+//! What it does not know: how facts are gathered (`monitor-probe`), or who may see them (`monitor-server`).
+//!
+//! Entry points: [`facts::ClusterFacts`], [`diagnose`], [`diagnose_endpoints`], [`HealthReport`], [`CHECKS`],
+//! [`exposition`], [`logs`], [`redact`].
+//!
+//! Invariants:
+//! - every finding belongs to a row of [`CHECKS`], and a healthy cluster has none;
+//! - a cause is reported instead of its consequences;
+//! - facts from an older or newer node parse: every field has a default.
+
+mod checks;
+mod diagnosis;
+pub mod exposition;
+pub mod facts;
+pub mod logs;
+pub mod redact;
+mod report;
+
+pub use checks::{CHECKS, Check};
+pub use diagnosis::{diagnose, diagnose_client_clock, diagnose_endpoints};
+pub use report::{Finding, HealthReport, NodeHealth, NodeState, ProcessHealth, Severity};

@@ -1,0 +1,156 @@
+//! Selecting lines of logs.
+
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+/// Lines that a query returns by default.
+pub const DEFAULT_LINES: u32 = 100;
+/// The most lines of one query.
+pub const MAX_LINES: u32 = 10_000;
+/// The end of the year 9999, in milliseconds since 1970.
+pub const MAX_SINCE_MS: u64 = 253_402_300_799_999;
+/// Longer lines are cut.
+const MAX_LINE_BYTES: usize = 4096;
+/// The shape of the time that begins a line; `0` stands for a digit.
+const TIME: &[u8] = b"0000-00-00T00:00:00.000000Z";
+
+/// Which lines to return.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[non_exhaustive]
+pub struct LogQuery {
+    /// Only this node. Default: all nodes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+    /// Only this process, the processes of this role, or `supervisor`. Default: all.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub process: Option<String>,
+    /// How many of the newest matching lines to return. Default: 100.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[param(minimum = 1, maximum = 10000)]
+    pub lines: Option<u32>,
+    /// Only lines from this time on, in milliseconds since 1970.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[param(maximum = 253_402_300_799_999_u64)]
+    pub since_ms: Option<u64>,
+    /// Only lines that contain this text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub contains: Option<String>,
+}
+
+/// One line of a log.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct LogEntry {
+    /// When it was written (RFC 3339, UTC). A line without a time has that of the line before, or none.
+    pub time: String,
+    /// The node.
+    pub node: String,
+    /// The process.
+    pub process: String,
+    /// The line without its time, cut at 4 KiB.
+    pub message: String,
+}
+
+/// Lines of logs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct LogPage {
+    /// Oldest first.
+    pub entries: Vec<LogEntry>,
+    /// The logs that could not be read, each with the reason.
+    pub errors: Vec<String>,
+}
+
+impl LogQuery {
+    /// How many lines to return.
+    #[must_use]
+    pub fn limit(&self) -> usize {
+        self.lines.unwrap_or(DEFAULT_LINES).min(MAX_LINES) as usize
+    }
+}
+
+impl LogPage {
+    /// Merges another page into this one by time, and keeps the newest `limit` lines.
+    pub fn merge(&mut self, other: Self, limit: usize) {
+        self.errors.extend(other.errors);
+        self.entries.extend(other.entries);
+        self.entries.sort_by(|a, b| a.time.cmp(&b.time));
+        self.entries.drain(..self.entries.len().saturating_sub(limit));
+    }
+}
+
+/// A line's time, if it begins with one, and the rest.
+#[must_use]
+pub fn split_time(line: &str) -> (Option<&str>, &str) {
+    let fits = |(byte, shape): (u8, &u8)| {
+        if *shape == b'0' {
+            byte.is_ascii_digit()
+        } else {
+            byte == *shape
+        }
+    };
+    match line.split_at_checked(TIME.len()) {
+        Some((time, rest)) if time.bytes().zip(TIME).all(fits) => (Some(time), rest.trim_start()),
+        _ => (None, line),
+    }
+}
+
+/// The last `limit` lines of `text` that are not older than `since` and contain `contains`, and whether older lines could
+/// still add to them.
+#[must_use]
+pub fn select(
+    text: &str,
+    (node, process): (&str, &str),
+    since: &str,
+    contains: &str,
+    limit: usize,
+) -> (Vec<LogEntry>, bool) {
+    let (mut time, mut chosen, mut passed_since) = ("", vec![], false);
+    for line in text.lines() {
+        let (own, message) = split_time(line);
+        time = own.unwrap_or(time);
+        passed_since |= own.is_some_and(|own| own < since);
+        if time >= since && !message.is_empty() && message.contains(contains) {
+            chosen.push((time, message));
+        }
+    }
+    let wants_older = !passed_since && chosen.len() < limit;
+    let newest = chosen.drain(chosen.len().saturating_sub(limit)..);
+    let entries = newest.map(|(time, message)| LogEntry {
+        time: time.to_owned(),
+        node: node.to_owned(),
+        process: process.to_owned(),
+        message: message[..message.floor_char_boundary(MAX_LINE_BYTES)].to_owned(),
+    });
+    (entries.collect(), wants_older)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_are_selected_by_time_text_and_number() {
+        let text =
+            "2026-01-01T00:00:01.000000Z  INFO one\n2026-01-01T00:00:02.000000Z ERROR two\nerror: three\n";
+        let check = |since, contains, limit| {
+            let (entries, wants_older) = select(text, ("n", "p"), since, contains, limit);
+            let lines = entries
+                .iter()
+                .map(|entry| format!("{} {}", &entry.time[17..19], entry.message));
+            (lines.collect::<Vec<_>>().join("|"), wants_older)
+        };
+        assert_eq!(
+            check("", "", 2),
+            ("02 ERROR two|02 error: three".to_owned(), false)
+        );
+        assert_eq!(check("", "one", 2), ("01 INFO one".to_owned(), true));
+        assert_eq!(
+            check("2026-01-01T00:00:02", "o", 9),
+            ("02 ERROR two|02 error: three".to_owned(), false)
+        );
+        let long = select(&"€".repeat(5000), ("n", "p"), "", "", 1).0;
+        assert_eq!(long[0].message.len(), 4095);
+    }
+}

@@ -1,0 +1,163 @@
+//! The result of a diagnosis, as the API returns it.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::facts::{ClusterFacts, Contact};
+
+/// How serious a finding is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[schema(as = HealthSeverity)]
+pub enum Severity {
+    /// Something is broken.
+    Critical,
+    /// Something needs attention soon.
+    Warning,
+}
+
+impl Severity {
+    /// The name in the API and in metrics.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Critical => "critical",
+            Self::Warning => "warning",
+        }
+    }
+}
+
+/// A problem, with its cause and its fix.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = HealthFinding)]
+#[non_exhaustive]
+pub struct Finding {
+    /// Stable name of the check, such as `node-down`.
+    pub check: String,
+    /// How serious it is.
+    pub severity: Severity,
+    /// The affected node. Empty if the finding concerns the whole cluster.
+    pub node: String,
+    /// What is wrong.
+    pub cause: String,
+    /// What to do.
+    pub fix: String,
+}
+
+/// The health of a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct HealthReport {
+    /// Whether no finding is critical.
+    pub healthy: bool,
+    /// The problems, critical ones first.
+    pub findings: Vec<Finding>,
+    /// The machines of the cluster.
+    pub nodes: Vec<NodeHealth>,
+    /// The node that ran the checks.
+    pub checked_by: String,
+    /// When they ended, by that node's clock, in milliseconds since 1970.
+    pub checked_ms: u64,
+}
+
+/// Whether a machine responded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[schema(as = NodeHealthState)]
+#[non_exhaustive]
+pub enum NodeState {
+    /// It reported its state.
+    Up,
+    /// It did not respond.
+    Down,
+    /// It could not be checked.
+    Unknown,
+}
+
+/// One machine.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct NodeHealth {
+    /// Node name.
+    pub name: String,
+    /// IP address. Empty in a single-machine cluster.
+    pub address: String,
+    /// Roles of the node.
+    pub roles: Vec<String>,
+    /// Whether it responded.
+    pub state: NodeState,
+    /// Its processes, in start order. Empty unless it is up.
+    pub processes: Vec<ProcessHealth>,
+}
+
+/// One process.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ProcessHealth {
+    /// Its name on its machine.
+    pub name: String,
+    /// Whether it runs and can do its work.
+    pub ready: bool,
+    /// Process ID. Null if it does not run.
+    pub pid: Option<u32>,
+    /// Seconds since it started.
+    pub uptime_s: Option<u64>,
+    /// Resident memory.
+    pub memory_bytes: Option<u64>,
+    /// The version that it reports.
+    pub version: Option<String>,
+    /// Its ports.
+    pub ports: Vec<u16>,
+    /// Why it is not ready.
+    pub detail: String,
+}
+
+impl HealthReport {
+    /// Diagnoses the facts.
+    #[must_use]
+    pub fn of(facts: &ClusterFacts) -> Self {
+        let nodes = facts.machines.iter().map(|machine| NodeHealth {
+            name: machine.name.clone(),
+            address: machine.address.clone(),
+            roles: machine.roles.clone(),
+            state: match &machine.contact {
+                Contact::Reported { .. } => NodeState::Up,
+                Contact::Unreachable(_) if !facts.observer_is_isolated() => NodeState::Down,
+                _ => NodeState::Unknown,
+            },
+            processes: machine
+                .facts()
+                .iter()
+                .flat_map(|node| &node.processes)
+                .map(|process| process.health.clone())
+                .collect(),
+        });
+        let mut report = Self {
+            healthy: true,
+            findings: vec![],
+            nodes: nodes.collect(),
+            checked_by: facts.observer.clone(),
+            checked_ms: facts.now_ms,
+        };
+        report.add(crate::diagnose(facts));
+        report
+    }
+
+    /// Adds the findings that it does not have yet.
+    pub fn add(&mut self, findings: impl IntoIterator<Item = Finding>) {
+        for finding in findings {
+            if !self.findings.contains(&finding) {
+                self.findings.push(finding);
+            }
+        }
+        self.findings.sort_by_key(|finding| finding.severity);
+        self.healthy = self.critical().count() == 0;
+    }
+
+    /// The critical findings.
+    pub fn critical(&self) -> impl Iterator<Item = &Finding> {
+        let findings = self.findings.iter();
+        findings.filter(|finding| finding.severity == Severity::Critical)
+    }
+}

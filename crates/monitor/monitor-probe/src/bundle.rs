@@ -1,0 +1,212 @@
+//! Support bundles. Only what is named here goes in, and all of it is redacted on its own machine.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::process::Command;
+use std::{fs, io};
+
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use hearth_node::Layout;
+use hearth_service::clock::now_s;
+use monitor_core::logs::LogQuery;
+use monitor_core::redact::{MASK, is_secret_name, redact};
+use toml::Value;
+
+use crate::host::summary;
+use crate::http::{NO_QUERY, parse};
+use crate::{Probe, logs, paths};
+
+/// Lines of each log.
+const LOG_LINES: u32 = 2000;
+const HOST_FILES: [&str; 6] = [
+    "/etc/os-release",
+    "/proc/version",
+    "/proc/loadavg",
+    "/proc/meminfo",
+    "/proc/uptime",
+    "/proc/sys/net/ipv4/ip_forward",
+];
+const HOST_COMMANDS: [&str; 2] = ["ip -brief address", "ip route"];
+
+/// The contents of files, by name.
+type Files = BTreeMap<String, String>;
+
+impl Probe {
+    /// The health, facts, settings, logs and metrics of all machines that this node may ask, as a `.tar.gz` file.
+    ///
+    /// # Errors
+    /// When the archive cannot be built.
+    pub async fn support_bundle(&self) -> io::Result<Vec<u8>> {
+        let (facts, report) = self.health().await;
+        let secrets = known_secrets(&self.layout);
+        let mut archive = tar::Builder::new(GzEncoder::new(vec![], Compression::fast()));
+        let mut documents = [
+            ("health.json", serde_json::to_value(report)?),
+            ("facts.json", serde_json::to_value(facts)?),
+        ];
+        for (name, document) in &mut documents {
+            redact_json(document, &secrets);
+            append(&mut archive, name, &format!("{document:#}\n"))?;
+        }
+        // One machine at a time, so that only compressed data adds up.
+        for member in self.known_members() {
+            let files = if self.is_self(&member) {
+                Ok(self.bundle_files().await)
+            } else {
+                let body = self.ask_peer(&member, paths::FILES, NO_QUERY).await;
+                body.and_then(|body| parse(&body))
+            };
+            let files = files.unwrap_or_else(|why| Files::from([("unreachable.txt".to_owned(), why + "\n")]));
+            let is_plain = |name: &str| !name.contains("..") && !name.starts_with('/');
+            for (name, text) in files.iter().filter(|(name, _)| is_plain(name)) {
+                append(&mut archive, &format!("nodes/{}/{name}", member.name), text)?;
+            }
+        }
+        archive.into_inner()?.finish()
+    }
+
+    /// This machine's part of a bundle.
+    pub async fn bundle_files(&self) -> BTreeMap<String, String> {
+        let (node, processes) = (self.layout.spec.name.as_str(), self.layout.processes());
+        let scrapes = processes.iter().map(|process| async move {
+            let text = self.metrics(node, &process.name).await.ok()?;
+            Some((format!("metrics/{}.txt", process.name), text))
+        });
+        let scrapes = futures::future::join_all(scrapes).await;
+        let layout = self.layout.clone();
+        let files = tokio::task::spawn_blocking(move || {
+            let secrets = known_secrets(&layout);
+            let texts = texts(&layout).into_iter().chain(scrapes.into_iter().flatten());
+            let texts = texts.map(|(name, text)| (name, redact(&text, &secrets)));
+            texts.chain(configuration(&layout, &secrets)).collect()
+        });
+        files.await.unwrap_or_default()
+    }
+}
+
+fn append(archive: &mut tar::Builder<impl io::Write>, name: &str, text: &str) -> io::Result<()> {
+    let mut header = tar::Header::new_gnu();
+    header.set_size(text.len() as u64);
+    header.set_mode(0o600);
+    header.set_mtime(now_s());
+    archive.append_data(&mut header, format!("hearth-support/{name}"), text.as_bytes())
+}
+
+/// The secrets that are kept as plain text, to be removed wherever they appear.
+fn known_secrets(layout: &Layout) -> Vec<String> {
+    let read = |path| fs::read_to_string(path).unwrap_or_default();
+    let credentials = read(layout.data.join("admin-credentials"));
+    let password = credentials
+        .lines()
+        .find_map(|line| line.strip_prefix("password: "));
+    let token = read(layout.pki("bootstrap.token"));
+    [password.unwrap_or_default(), &token]
+        .map(|secret| secret.trim().to_owned())
+        .into()
+}
+
+fn configuration(layout: &Layout, secrets: &[String]) -> Files {
+    let spec = Value::try_from(&layout.spec).map_err(|error| error.to_string());
+    let mut files = Files::from([("conf/node.toml".to_owned(), settings(spec, secrets))]);
+    for process in layout.processes() {
+        let config = layout
+            .config(&process)
+            .map(Value::Table)
+            .map_err(|error| summary(&error));
+        files.insert(format!("conf/{}.toml", process.name), settings(config, secrets));
+    }
+    files
+}
+
+/// The host's description and the logs.
+fn texts(layout: &Layout) -> Files {
+    let mut files = Files::from([("host.txt".to_owned(), host())]);
+    for name in logs::names(layout, &LogQuery::default()) {
+        let mut query = LogQuery::default();
+        (query.process, query.lines) = (Some(name.clone()), Some(LOG_LINES));
+        let page = logs::read(layout, &query);
+        let lines = page
+            .entries
+            .iter()
+            .map(|entry| format!("{} {}\n", entry.time, entry.message));
+        files.insert(
+            format!("log/{name}.log"),
+            lines.chain(page.errors.iter().cloned()).collect(),
+        );
+    }
+    files
+}
+
+fn settings(value: Result<Value, String>, secrets: &[String]) -> String {
+    let text = value.and_then(|mut value| {
+        redact_toml("", &mut value, secrets);
+        toml::to_string(&value).map_err(|error| error.to_string())
+    });
+    text.unwrap_or_else(|why| format!("# Cannot be read: {why}\n"))
+}
+
+fn redact_toml(name: &str, value: &mut Value, secrets: &[String]) {
+    match value {
+        Value::Table(table) => {
+            for (key, inner) in table.iter_mut() {
+                // Whatever is below a secret name is secret.
+                redact_toml(
+                    if is_secret_name(name) { name } else { key.as_str() },
+                    inner,
+                    secrets,
+                );
+            }
+        }
+        Value::Array(items) => items.iter_mut().for_each(|item| redact_toml(name, item, secrets)),
+        // A file's name helps, and is no secret. Base64 may begin with a slash, too.
+        Value::String(text) if is_secret_name(name) && !(text.starts_with('/') && text.contains('.')) => {
+            MASK.clone_into(text);
+        }
+        Value::String(text) => *text = redact(text, secrets).trim_end().to_owned(),
+        _ => {}
+    }
+}
+
+fn redact_json(value: &mut serde_json::Value, secrets: &[String]) {
+    match value {
+        serde_json::Value::Object(fields) => {
+            fields.values_mut().for_each(|inner| redact_json(inner, secrets))
+        }
+        serde_json::Value::Array(items) => items.iter_mut().for_each(|item| redact_json(item, secrets)),
+        serde_json::Value::String(text) => *text = redact(text, secrets).trim_end().to_owned(),
+        _ => {}
+    }
+}
+
+fn host() -> String {
+    let mut text = format!("Hearth {}\n", hearth_service::VERSION);
+    for path in HOST_FILES {
+        let contents = fs::read_to_string(path).unwrap_or_else(|error| error.to_string());
+        let _ = write!(text, "\n==> {path}\n{contents}");
+    }
+    for line in HOST_COMMANDS {
+        let mut words = line.split(' ');
+        let output = Command::new(words.next().unwrap_or_default())
+            .args(words)
+            .output();
+        let output = output.map_or_else(|error| error.to_string().into_bytes(), |output| output.stdout);
+        let _ = write!(text, "\n==> {line}\n{}", String::from_utf8_lossy(&output));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_keep_file_names_and_lose_secrets() {
+        let table = "key = '/pki/a.key'\nname = 'x'\nurl = 'https://a:abc@b'\nsecret = '/abc='\n[[tsig_keys]]\nvalue = 'abc'\n";
+        let text = settings(Ok(Value::Table(table.parse().unwrap())), &[]);
+        assert!(
+            !text.contains("abc") && text.contains("/pki/a.key") && text.contains("\"x\""),
+            "{text}"
+        );
+    }
+}

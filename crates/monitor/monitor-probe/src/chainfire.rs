@@ -1,0 +1,80 @@
+//! Chainfire's quorum and members.
+
+use std::time::Duration;
+
+use chainfire_client::{Client, ClientConfig};
+use hearth_node::Layout;
+use hearth_service::error::ErrorKind;
+use hearth_service::tls::Identity;
+use monitor_core::facts::{ChainfireFacts, MemberFacts};
+
+/// Longer than an election.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// `None` if Chainfire cannot be asked with this certificate.
+pub(crate) async fn facts(layout: &Layout, identity: &Identity) -> Option<ChainfireFacts> {
+    let connect =
+        |endpoints: Vec<String>| Client::connect(&ClientConfig::new(endpoints), Some(identity.clone())).ok();
+    let client = connect(layout.chainfire_endpoints())?.with_deadline(QUORUM_TIMEOUT);
+    // The read is linearizable.
+    let listed = Box::pin(client.member_list()).await;
+    let quorum = listed.is_ok();
+    let members: Vec<(MemberFacts, Option<String>)> = match listed {
+        Ok(listed) => {
+            let member = |member: chainfire_client::Member| {
+                let address = member.client_address().map(str::to_owned);
+                let name = if member.name.is_empty() {
+                    format!("{:x}", member.id)
+                } else {
+                    member.name
+                };
+                (
+                    MemberFacts {
+                        name,
+                        learner: member.is_learner,
+                        ..MemberFacts::default()
+                    },
+                    address,
+                )
+            };
+            listed.into_iter().map(member).collect()
+        }
+        // A member of an older release does not know the monitor.
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => return None,
+        Err(_) => {
+            let member = |process: hearth_node::Process| {
+                let address = process.listen(0).map(|address| address.to_string());
+                (
+                    MemberFacts {
+                        name: process.name,
+                        ..MemberFacts::default()
+                    },
+                    address,
+                )
+            };
+            layout.processes_of("chainfire").into_iter().map(member).collect()
+        }
+    };
+    let addresses = members.iter().filter_map(|(_, address)| address.clone());
+    let statuses = connect(addresses.collect())?.status().await;
+    let members = members.into_iter().map(|(mut member, address)| {
+        let status = statuses
+            .iter()
+            .find(|(endpoint, _)| Some(endpoint) == address.as_ref());
+        match status.map(|(_, status)| status) {
+            Some(Ok(status)) => {
+                member.responding = true;
+                member.errors.clone_from(&status.errors);
+                member.used_bytes = status.db_size_in_use.unsigned_abs();
+                member.quota_bytes = status.db_size_quota.unsigned_abs();
+            }
+            Some(Err(error)) => member.responding = error.kind() == ErrorKind::PermissionDenied,
+            None => {}
+        }
+        member
+    });
+    Some(ChainfireFacts {
+        quorum,
+        members: members.collect(),
+    })
+}

@@ -1,0 +1,94 @@
+//! The facts of all machines.
+
+use std::time::Duration;
+
+use futures::StreamExt;
+use hearth_service::clock::now_ms;
+use monitor_core::HealthReport;
+use monitor_core::facts::{ClusterFacts, Contact, Machine, NodeFacts, clock_offset_ms};
+use serde::Serialize;
+
+use crate::http::{NO_QUERY, listens, parse};
+use crate::{Member, Probe, paths};
+
+/// How long another monitor may take.
+const PEER_TIMEOUT: Duration = Duration::from_secs(20);
+/// Machines asked at a time.
+pub(crate) const CONCURRENT_MACHINES: usize = 64;
+/// Time for a volume that is being created or deleted to be so both in its record and on disk.
+const SETTLE: Duration = Duration::from_secs(1);
+
+impl Probe {
+    /// Checks every machine that this node may ask.
+    pub async fn health(&self) -> (ClusterFacts, HealthReport) {
+        let facts = self.cluster().await;
+        let report = HealthReport::of(&facts);
+        // Records and files are not read at one instant, so a missing file must be seen twice.
+        if report
+            .findings
+            .iter()
+            .all(|finding| finding.check != "volume-missing")
+        {
+            return (facts, report);
+        }
+        tokio::time::sleep(SETTLE).await;
+        let facts = self.cluster().await;
+        let report = HealthReport::of(&facts);
+        (facts, report)
+    }
+
+    async fn cluster(&self) -> ClusterFacts {
+        let members = self.members().await;
+        let machines: Vec<_> = members.iter().map(|member| self.machine(member)).collect();
+        ClusterFacts {
+            machines: futures::stream::iter(machines)
+                .buffered(CONCURRENT_MACHINES)
+                .collect()
+                .await,
+            observer: self.layout.spec.name.to_string(),
+            now_ms: now_ms(),
+            local_only: self.is_compute_only(),
+        }
+    }
+
+    async fn machine(&self, member: &Member) -> Machine {
+        Machine {
+            name: member.name.clone(),
+            address: member
+                .address
+                .map(|address| address.to_string())
+                .unwrap_or_default(),
+            roles: member.roles.iter().map(ToString::to_string).collect(),
+            contact: self.contact(member).await,
+        }
+    }
+
+    async fn contact(&self, member: &Member) -> Contact {
+        if self.is_self(member) {
+            return Contact::Reported {
+                facts: Box::new(Box::pin(self.node()).await),
+                clock_offset_ms: 0,
+            };
+        }
+        let sent_ms = now_ms();
+        let body = self.ask_peer(member, paths::FACTS, NO_QUERY).await;
+        match (body.and_then(|body| parse::<NodeFacts>(&body)), member.ports()) {
+            (Ok(facts), _) => Contact::Reported {
+                clock_offset_ms: clock_offset_ms((sent_ms, now_ms()), (facts.started_ms, facts.finished_ms)),
+                facts: Box::new(facts),
+            },
+            (Err(why), Some((_, other))) if listens(other).await => Contact::Unmonitored(why),
+            (Err(why), _) => Contact::Unreachable(why),
+        }
+    }
+
+    pub(crate) async fn ask_peer(
+        &self,
+        member: &Member,
+        path: &str,
+        query: &(impl Serialize + Sync + ?Sized),
+    ) -> Result<String, String> {
+        let (monitor, _) = member.ports().ok_or("it has no address")?;
+        self.http.text(monitor, path, query, PEER_TIMEOUT).await
+    }
+}

@@ -1,0 +1,65 @@
+//! The control sockets of agents and guards: HTTP over a Unix socket, for the local operator only.
+
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use hearth_service::socket::connect;
+use http_body_util::{BodyExt, Limited};
+use hyper_util::rt::TokioIo;
+
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
+
+/// Whether the socket accepts a connection.
+pub async fn accepts(socket: &Path) -> bool {
+    matches!(
+        tokio::time::timeout(Duration::from_secs(2), connect(socket)).await,
+        Ok(Ok(_))
+    )
+}
+
+/// Sends one request and returns the body of a successful response.
+///
+/// # Errors
+/// When the connection fails, or the status is not a success.
+pub async fn request(socket: &Path, method: &str, path: &str) -> io::Result<String> {
+    let stream = connect(socket).await.map_err(|error| {
+        io::Error::new(
+            error.kind(),
+            format!("cannot connect to the control socket: {error}"),
+        )
+    })?;
+    let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream));
+    let (mut sender, connection) = handshake.await.map_err(io::Error::other)?;
+    let request = hyper::Request::builder()
+        .method(method)
+        .uri(path)
+        .header("host", "node");
+    let request = request.body(String::new()).map_err(io::Error::other)?;
+    // The connection ends when the sender is dropped.
+    let exchange = async move {
+        let (head, body) = sender
+            .send_request(request)
+            .await
+            .map_err(io::Error::other)?
+            .into_parts();
+        let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
+        let body = String::from_utf8_lossy(&body.map_err(io::Error::other)?.to_bytes()).into_owned();
+        if head.status.is_success() {
+            return Ok(body);
+        }
+        Err(io::Error::other(format!(
+            "the request failed with {}: {}",
+            head.status,
+            body.trim()
+        )))
+    };
+    tokio::join!(exchange, connection).0
+}
+
+pub(crate) async fn get(socket: &Path, path: &str, timeout: Duration) -> Result<String, String> {
+    match tokio::time::timeout(timeout, request(socket, "GET", path)).await {
+        Ok(response) => response.map_err(|error| error.to_string()),
+        Err(_) => Err(crate::http::TIMED_OUT.to_owned()),
+    }
+}

@@ -1,0 +1,113 @@
+//! The facts that need no running service: address, configuration, certificates and disks.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::IpAddr;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use hearth_node::{Layout, NodeError, Process};
+use hearth_service::tasks::chain;
+use hearth_service::tls::Identity;
+use monitor_core::facts::{CertificateFacts, CertificateKind, DiskFacts};
+use nix::sys::statvfs::statvfs;
+use x509_parser::pem::Pem;
+
+pub(crate) fn address_is_missing(layout: &Layout) -> bool {
+    let (Some(address), Ok(interfaces)) = (layout.spec.address, nix::ifaddrs::getifaddrs()) else {
+        return false;
+    };
+    let mut assigned = interfaces.filter_map(|interface| {
+        let socket = interface.address?;
+        let v4 = socket.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
+        v4.or_else(|| socket.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))
+    });
+    !assigned.any(|own| own == address)
+}
+
+pub(crate) fn config_errors(layout: &Layout, processes: &[Process]) -> Vec<String> {
+    let errors = processes
+        .iter()
+        .filter_map(|process| layout.config(process).err());
+    errors.map(|error| summary(&error)).collect()
+}
+
+/// An error on one line. A parse error also quotes the file, which may have a secret there.
+pub(crate) fn summary(error: &NodeError) -> String {
+    let text = chain(error);
+    let lines = text.lines().filter(|line| !line.contains(" |"));
+    lines.collect::<Vec<_>>().join(": ")
+}
+
+pub(crate) fn certificates(layout: &Layout, processes: &[Process]) -> Vec<CertificateFacts> {
+    let ca = certificate("ca", CertificateKind::Ca, &layout.pki("ca.crt"));
+    let has_ca = ca.error.is_none();
+    let of_processes = processes.iter().map(|process| {
+        let files = layout.tls(&process.name);
+        let mut facts = certificate(&process.name, CertificateKind::Process, &files.cert);
+        // This also finds a key that is missing or belongs to another certificate.
+        if has_ca && facts.error.is_none() {
+            facts.error = Identity::load(&files).err().map(|error| chain(&error));
+        }
+        facts
+    });
+    let public = layout
+        .spec
+        .public
+        .certificate
+        .iter()
+        .filter(|_| layout.spec.runs("api"));
+    let public = public.map(|path| certificate("public", CertificateKind::Public, path));
+    [ca].into_iter().chain(of_processes).chain(public).collect()
+}
+
+fn certificate(name: &str, kind: CertificateKind, path: &Path) -> CertificateFacts {
+    let validity = fs::read(path)
+        .map_err(|error| error.to_string())
+        .and_then(|bytes| {
+            let mut all = Pem::iter_from_buffer(&bytes)
+                .map_while(Result::ok)
+                .filter_map(|pem| {
+                    let validity = pem.parse_x509().ok()?.validity().clone();
+                    let seconds = |time: i64| u64::try_from(time).unwrap_or(0);
+                    Some((
+                        seconds(validity.not_before.timestamp()),
+                        seconds(validity.not_after.timestamp()),
+                    ))
+                });
+            // The CA file also has the CAs that are being retired; a chain begins with its leaf.
+            let chosen = match kind {
+                CertificateKind::Ca => all.max_by_key(|(_, not_after)| *not_after),
+                _ => all.next(),
+            };
+            chosen.ok_or_else(|| "it holds no PEM certificate".to_owned())
+        });
+    let (not_before_s, not_after_s) = validity.clone().unwrap_or_default();
+    CertificateFacts {
+        name: name.to_owned(),
+        kind,
+        not_before_s,
+        not_after_s,
+        error: validity.err().map(|why| format!("{}: {why}", path.display())),
+    }
+}
+
+/// The shared directory is left out: a network file system may hang.
+pub(crate) fn disks(layout: &Layout, processes: &[Process]) -> Vec<DiskFacts> {
+    let own = processes.iter().map(|process| layout.state(&process.name));
+    let mut devices = BTreeSet::new();
+    let directories = [layout.data.clone(), layout.data.join("log")]
+        .into_iter()
+        .chain(own);
+    let disks = directories.filter_map(|path| {
+        devices.insert(fs::metadata(&path).ok()?.dev()).then_some(())?;
+        let stat = statvfs(&path).ok().filter(|stat| stat.blocks() > 0)?;
+        Some(DiskFacts {
+            path: path.display().to_string(),
+            size_bytes: stat.blocks() * stat.fragment_size(),
+            available_bytes: stat.blocks_available() * stat.fragment_size(),
+            out_of_inodes: stat.files() > 0 && stat.files_available() == 0,
+        })
+    });
+    disks.collect()
+}

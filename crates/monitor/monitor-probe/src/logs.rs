@@ -1,0 +1,292 @@
+//! Reading the logs of this node and of the others.
+
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use futures::StreamExt;
+use hearth_node::{Layout, Process};
+use monitor_core::logs::{LogEntry, LogPage, LogQuery, MAX_SINCE_MS, select};
+
+use crate::cluster::CONCURRENT_MACHINES;
+use crate::http::parse;
+use crate::{Member, Probe, ProbeError, paths};
+
+const SUPERVISOR: &str = "supervisor";
+/// How much of a file's end is read first; it grows by `GROWTH` until enough lines match.
+const FIRST_WINDOW_BYTES: u64 = 64 << 10;
+const GROWTH: u64 = 16;
+/// Only so much of one file is searched.
+const MAX_WINDOW_BYTES: u64 = 64 << 20;
+/// The same for the journal, in lines.
+const MAX_JOURNAL_LINES: &str = "20000";
+/// The most lines that an error message has.
+const ERROR_LINES: usize = 10;
+
+/// Which lines of one log to return.
+struct Selection<'a> {
+    /// The node and the process.
+    source: (&'a str, &'a str),
+    since: &'a str,
+    contains: &'a str,
+    limit: usize,
+}
+
+fn is_selected(query: &LogQuery, process: &Process) -> bool {
+    let names = [
+        process.name.as_str(),
+        process.role.name,
+        process.cluster_name.as_str(),
+    ];
+    query
+        .process
+        .as_deref()
+        .is_none_or(|wanted| names.contains(&wanted))
+}
+
+impl Probe {
+    /// The newest matching lines of all machines that this node may ask.
+    ///
+    /// # Errors
+    /// When the query names an unknown node or process.
+    pub async fn logs(&self, query: &LogQuery) -> Result<LogPage, ProbeError> {
+        let mut members = self.members().await;
+        if let Some(node) = &query.node {
+            let is_local = self.layout.spec.node_names().contains(node);
+            members.retain(|member| member.name == *node || (is_local && self.is_self(member)));
+            if members.is_empty() {
+                return Err(ProbeError::UnknownNode(node.clone()));
+            }
+        }
+        if let Some(name) = query.process.as_ref().filter(|name| *name != SUPERVISOR) {
+            members.retain(|member| {
+                self.processes_on(member)
+                    .iter()
+                    .any(|process| is_selected(query, process))
+            });
+            if members.is_empty() {
+                return Err(ProbeError::UnknownProcess(name.clone()));
+            }
+        }
+        let pages: Vec<_> = members.iter().map(|member| self.logs_of(member, query)).collect();
+        let (mut pages, mut all) = (
+            futures::stream::iter(pages).buffered(CONCURRENT_MACHINES),
+            LogPage::default(),
+        );
+        while let Some(page) = pages.next().await {
+            all.merge(page, query.limit());
+        }
+        Ok(all)
+    }
+
+    async fn logs_of(&self, member: &Member, query: &LogQuery) -> LogPage {
+        if self.is_self(member) {
+            return self.own_logs(query).await;
+        }
+        let body = self.ask_peer(member, paths::LOGS, query).await;
+        body.and_then(|body| parse(&body)).unwrap_or_else(|why| {
+            let mut page = LogPage::default();
+            page.errors
+                .push(format!("{} does not respond: {why}", member.name));
+            page
+        })
+    }
+
+    /// The same of this machine.
+    pub async fn own_logs(&self, query: &LogQuery) -> LogPage {
+        let (layout, query) = (self.layout.clone(), query.clone());
+        let page = tokio::task::spawn_blocking(move || read(&layout, &query));
+        page.await.unwrap_or_default()
+    }
+}
+
+/// The names of the logs that a query selects.
+pub(crate) fn names(layout: &Layout, query: &LogQuery) -> Vec<String> {
+    let processes = layout
+        .processes()
+        .into_iter()
+        .filter(|process| is_selected(query, process));
+    let supervisor = query.process.as_deref().is_none_or(|wanted| wanted == SUPERVISOR);
+    let names = processes.map(|process| process.name);
+    names.chain(supervisor.then(|| SUPERVISOR.to_owned())).collect()
+}
+
+pub(crate) fn read(layout: &Layout, query: &LogQuery) -> LogPage {
+    let since = query.since_ms.map(time_text).unwrap_or_default();
+    let mut all = LogPage::default();
+    for name in names(layout, query) {
+        let selection = Selection {
+            source: (layout.spec.name.as_str(), &name),
+            since: &since,
+            contains: query.contains.as_deref().unwrap_or_default(),
+            limit: query.limit(),
+        };
+        let mut page = LogPage::default();
+        match read_log(layout, &selection) {
+            Ok(entries) => page.entries = entries,
+            Err(error) => page
+                .errors
+                .push(format!("{name} on {}: {error}", layout.spec.name)),
+        }
+        all.merge(page, query.limit());
+    }
+    all
+}
+
+/// A time as log lines have it, so that the two compare as text.
+fn time_text(ms: u64) -> String {
+    let ms = ms.min(MAX_SINCE_MS);
+    let seconds = hearth_service::clock::rfc3339(Duration::from_secs(ms / 1000)).unwrap_or_default();
+    format!("{}.{:03}000Z", seconds.trim_end_matches('Z'), ms % 1000)
+}
+
+/// The error with which a process last exited.
+pub(crate) fn last_error(layout: &Layout, name: &str) -> Option<String> {
+    let selection = Selection {
+        source: ("", name),
+        since: "",
+        contains: "",
+        limit: ERROR_LINES,
+    };
+    let entries = read_log(layout, &selection).ok()?;
+    let is_event = |line: &str| {
+        ["INFO", "WARN", "ERROR", "DEBUG", "TRACE"]
+            .iter()
+            .any(|level| line.starts_with(level))
+    };
+    let mut after_events = entries.iter().rev().take_while(|entry| !is_event(&entry.message));
+    let error = after_events.find_map(|entry| entry.message.strip_prefix("error: "))?;
+    Some(format!("{error:.500}"))
+}
+
+fn read_log(layout: &Layout, selection: &Selection<'_>) -> io::Result<Vec<LogEntry>> {
+    let current = layout.log(selection.source.1);
+    if !current.exists() {
+        return Ok(read_journal(layout, selection));
+    }
+    let rotated = (1..).map(|number| current.with_extension(format!("log.{number}")));
+    let mut entries = vec![];
+    for path in [current.clone()]
+        .into_iter()
+        .chain(rotated)
+        .take_while(|path| path.exists())
+    {
+        let (older, wants_older) = read_file(&path, selection, selection.limit - entries.len())?;
+        entries.splice(..0, older);
+        if !wants_older {
+            break;
+        }
+    }
+    Ok(entries)
+}
+
+fn read_file(path: &Path, selection: &Selection<'_>, limit: usize) -> io::Result<(Vec<LogEntry>, bool)> {
+    let mut file = File::open(path)?;
+    let (length, mut window) = (file.metadata()?.len(), FIRST_WINDOW_BYTES);
+    loop {
+        let (start, mut bytes) = (length.saturating_sub(window), vec![]);
+        file.seek(SeekFrom::Start(start))?;
+        (&file).take(length - start).read_to_end(&mut bytes)?;
+        let text = String::from_utf8_lossy(&bytes);
+        // A window begins within a line.
+        let text = if start > 0 {
+            text.split_once('\n').unwrap_or_default().1
+        } else {
+            &text
+        };
+        let (entries, wants_older) =
+            select(text, selection.source, selection.since, selection.contains, limit);
+        if !wants_older || start == 0 || window >= MAX_WINDOW_BYTES {
+            return Ok((entries, wants_older));
+        }
+        window = MAX_WINDOW_BYTES.min(window * GROWTH);
+    }
+}
+
+/// With one systemd unit per process there are no log files.
+fn read_journal(layout: &Layout, selection: &Selection<'_>) -> Vec<LogEntry> {
+    let Some(process) = layout
+        .process(selection.source.1)
+        .filter(|_| Path::new("/run/systemd/system").exists())
+    else {
+        return vec![];
+    };
+    let unit = match process.role.name {
+        role @ ("agent" | "guard") => format!("hearth-{role}@{}.service", process.node),
+        _ => format!("hearth@{}.service", process.name),
+    };
+    let output = Command::new("journalctl")
+        .args([
+            "--quiet",
+            "--no-pager",
+            "--output=cat",
+            "--lines",
+            MAX_JOURNAL_LINES,
+        ])
+        .arg(format!("_SYSTEMD_UNIT={unit}"))
+        .output();
+    let text = output.map(|output| output.stdout).unwrap_or_default();
+    let Selection {
+        source,
+        since,
+        contains,
+        limit,
+    } = *selection;
+    select(&String::from_utf8_lossy(&text), source, since, contains, limit).0
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use hearth_node::NodeSpec;
+
+    use super::*;
+
+    #[test]
+    fn queries_span_windows_rotated_files_and_processes() {
+        let data = tempfile::tempdir().unwrap();
+        let layout = Layout::new(data.path(), NodeSpec::new("a".parse().unwrap())).unwrap();
+        fs::create_dir(data.path().join("log")).unwrap();
+        let lines = |from: u64, to: u64| -> String {
+            (from..to)
+                .map(|ms| format!("{}  INFO line {ms}.\n", time_text(ms)))
+                .collect()
+        };
+        fs::write(data.path().join("log/aegis.log.1"), lines(0, 10)).unwrap();
+        fs::write(layout.log("aegis"), lines(10, 4000)).unwrap();
+        fs::write(
+            layout.log("api"),
+            [lines(3998, 3999).as_bytes(), b"error: \xff\n"].concat(),
+        )
+        .unwrap();
+        let check = |change: &dyn Fn(&mut LogQuery)| {
+            let mut query = LogQuery::default();
+            change(&mut query);
+            let entries = read(&layout, &query).entries.into_iter();
+            entries
+                .map(|entry| format!("{} {}", entry.process, entry.message))
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(
+            check(&|query| query.lines = Some(3)),
+            [
+                "api INFO line 3998.",
+                "api error: \u{fffd}",
+                "aegis INFO line 3999."
+            ]
+        );
+        assert_eq!(
+            check(&|query| query.contains = Some("line 7.".to_owned())),
+            ["aegis INFO line 7."]
+        );
+        let since = check(&|query| {
+            (query.since_ms, query.lines, query.process) = (Some(5), Some(9000), Some("aegis".to_owned()));
+        });
+        assert_eq!((since.len(), since[0].as_str()), (3995, "aegis INFO line 5."));
+        assert_eq!(last_error(&layout, "api").unwrap(), "\u{fffd}");
+        assert_eq!(last_error(&layout, "aegis"), None);
+    }
+}

@@ -1,0 +1,154 @@
+//! The machines of the cluster: from Kindling, or else as last seen, because they matter most when Chainfire is down.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use hearth_node::{Layout, NodeSpec, Process, RoleSet, roles};
+use hearth_service::pki::write_private;
+use kindling_client::types::{MachinePage, MachineState};
+use serde::{Deserialize, Serialize};
+
+use crate::Probe;
+use crate::http::parse;
+
+const KINDLING_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A machine that has joined the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// Node name.
+    pub name: String,
+    /// Absent in a single-machine cluster.
+    pub address: Option<IpAddr>,
+    /// Its role sets.
+    pub roles: Vec<RoleSet>,
+}
+
+impl Member {
+    /// Whether it runs the control plane, and so a monitor that serves the API.
+    #[must_use]
+    pub fn has_control_plane(&self) -> bool {
+        self.roles.contains(&RoleSet::ControlPlane)
+    }
+
+    /// Its monitor, if it is another machine, and a port that every release opens on such a machine.
+    pub(crate) fn ports(&self) -> Option<(SocketAddr, SocketAddr)> {
+        let (monitor, other) = if self.has_control_plane() {
+            (roles::MONITOR, roles::CHAINFIRE_CLIENT)
+        } else {
+            (roles::NODE_MONITOR, roles::RELAY)
+        };
+        Some((
+            (self.address?, monitor.standard).into(),
+            (self.address?, other.standard).into(),
+        ))
+    }
+}
+
+pub(crate) fn monitor_of(layout: &Layout) -> Option<Process> {
+    layout
+        .process("monitor")
+        .or_else(|| layout.process("node-monitor"))
+}
+
+impl Probe {
+    pub(crate) fn is_self(&self, member: &Member) -> bool {
+        member.name == self.layout.spec.name.as_str()
+    }
+
+    pub(crate) fn own_member(&self) -> Member {
+        let spec = &self.layout.spec;
+        Member {
+            name: spec.name.to_string(),
+            address: spec.address,
+            roles: spec.roles.clone(),
+        }
+    }
+
+    /// The machines that this node may ask, by name, as last seen. Always includes this one.
+    #[must_use]
+    pub fn known_members(&self) -> Vec<Member> {
+        let cached = std::fs::read_to_string(self.cache()).ok();
+        let mut members = cached.and_then(|text| parse(&text).ok()).unwrap_or_else(|| {
+            let peer = |peer: &hearth_node::Peer| Member {
+                name: peer.name.to_string(),
+                address: Some(peer.address),
+                roles: vec![RoleSet::ControlPlane],
+            };
+            self.layout.spec.peers.iter().map(peer).collect::<Vec<_>>()
+        });
+        let has_peers = self.layout.spec.runs("kindling");
+        members.retain(|member| has_peers && !self.is_self(member));
+        members.push(self.own_member());
+        members.sort_by(|a, b| a.name.cmp(&b.name));
+        members
+    }
+
+    /// The same after asking Kindling.
+    pub async fn members(&self) -> Vec<Member> {
+        let Some(mut listed) = self.listed_members().await else {
+            return self.known_members();
+        };
+        listed.retain(|member| !self.is_self(member));
+        listed.push(self.own_member());
+        listed.sort_by(|a, b| a.name.cmp(&b.name));
+        if listed != self.known_members()
+            && let Ok(bytes) = serde_json::to_vec(&listed)
+        {
+            // The disk may be full; it is only a cache.
+            let _ = write_private(&self.cache(), &bytes);
+        }
+        listed
+    }
+
+    async fn listed_members(&self) -> Option<Vec<Member>> {
+        let kindling = self.layout.process("kindling")?.listen(0)?;
+        let (mut members, mut query) = (vec![], vec![]);
+        loop {
+            let body = self
+                .http
+                .text(kindling, "/v1/machines", &query, KINDLING_TIMEOUT)
+                .await;
+            let page: MachinePage = parse(&body.ok()?).ok()?;
+            let joined = page
+                .machines
+                .into_iter()
+                .filter(|machine| machine.state == MachineState::Joined);
+            members.extend(joined.map(|machine| {
+                Member {
+                    name: machine.node.to_string(),
+                    address: machine.address,
+                    roles: machine
+                        .roles
+                        .iter()
+                        .filter_map(|role| role.parse().ok())
+                        .collect(),
+                }
+            }));
+            match page.next_page_token {
+                Some(token) => query = vec![("page_token", token)],
+                None => return Some(members),
+            }
+        }
+    }
+
+    fn cache(&self) -> PathBuf {
+        self.layout.state("monitor").join("machines.json")
+    }
+
+    /// The processes that a machine runs, which follow from its roles. So a machine that is down still has them.
+    #[must_use]
+    pub fn processes_on(&self, member: &Member) -> Vec<Process> {
+        let mut layout = self.layout.clone();
+        if let Some(name) = member.name.parse().ok().filter(|_| !self.is_self(member)) {
+            layout.spec = NodeSpec {
+                address: member.address,
+                roles: member.roles.clone(),
+                joined: true,
+                ..NodeSpec::new(name)
+            };
+        }
+        layout.processes()
+    }
+}

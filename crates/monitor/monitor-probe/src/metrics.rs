@@ -1,0 +1,109 @@
+//! The metrics of any process of the cluster, with those that every process has.
+
+use hearth_node::Process;
+use monitor_core::exposition::Exposition;
+
+use crate::http::{NO_QUERY, listens, parse};
+use crate::node::GuardStatus;
+use crate::{Known, Member, Probe, ProbeError, paths};
+
+impl Probe {
+    /// The OpenMetrics text of a process on any machine.
+    ///
+    /// # Errors
+    /// When there is no such process, or it does not respond.
+    pub async fn metrics(&self, node: &str, process: &str) -> Result<String, ProbeError> {
+        let member = self
+            .known_members()
+            .into_iter()
+            .find(|member| member.name == node);
+        let member = member.ok_or_else(|| ProbeError::UnknownNode(node.to_owned()))?;
+        let found = self
+            .processes_on(&member)
+            .into_iter()
+            .find(|known| known.name == process);
+        let found = found.ok_or_else(|| ProbeError::UnknownProcess(process.to_owned()))?;
+        let text = if self.is_self(&member) {
+            self.own_metrics(&found).await
+        } else {
+            self.ask_peer(&member, &format!("{}{}", paths::METRICS, found.name), NO_QUERY)
+                .await
+        };
+        text.map_err(|why| ProbeError::Unavailable(format!("{process} on {node}"), why))
+    }
+
+    async fn own_metrics(&self, process: &Process) -> Result<String, String> {
+        let mut text = match process.role.name {
+            "guard" => guard_metrics(&parse(&self.ask(process, "/status").await?)?),
+            _ => Exposition::new(&self.ask(process, "/metrics").await?),
+        };
+        let ready = u8::from(self.readiness(process).await.is_ok());
+        text.value(
+            "hearth_process_ready",
+            "Whether the process can do its work",
+            ready,
+        );
+        if let Some(known) = Known::from_file(&self.layout.pid_file(&process.name)) {
+            if let Some(time) = known.cpu_time() {
+                text.counter(
+                    "process_cpu_seconds",
+                    "User and system CPU time",
+                    time.as_secs_f64(),
+                );
+            }
+            let open_files = known.open_files().map(|count| count as u64);
+            for (name, help, value) in [
+                (
+                    "process_resident_memory_bytes",
+                    "Resident memory",
+                    known.resident_bytes(),
+                ),
+                (
+                    "process_start_time_seconds",
+                    "When the process started",
+                    known.start_time_s(),
+                ),
+                ("process_open_fds", "Open file descriptors", open_files),
+            ] {
+                text.gauge(name, help, value.map(|value| (vec![], value)));
+            }
+        }
+        Ok(text.finish())
+    }
+
+    /// The first control-plane machine that is up. All monitors choose the same one to relay compute-only nodes' metrics.
+    pub async fn relay(&self, members: &[Member]) -> Member {
+        for member in members.iter().filter(|member| member.has_control_plane()) {
+            match member.ports() {
+                Some((monitor, _)) if !self.is_self(member) && !listens(monitor).await => {}
+                _ => return member.clone(),
+            }
+        }
+        self.own_member()
+    }
+}
+
+fn guard_metrics(status: &GuardStatus) -> Exposition {
+    let (mut text, state) = (Exposition::default(), &status.standing);
+    text.value(
+        "hearth_guard_lease_held",
+        "Whether the fencing agent holds its lease",
+        u8::from(state.lease_held),
+    );
+    text.value(
+        "hearth_guard_fenced",
+        "Whether the node is fenced",
+        u8::from(state.fenced),
+    );
+    text.value(
+        "hearth_guard_ha_guests",
+        "HA guests on the node",
+        state.movable_guests,
+    );
+    text.counter(
+        "hearth_guard_killed_guests",
+        "HA guests that the fencing agent killed",
+        state.guests_killed,
+    );
+    text
+}

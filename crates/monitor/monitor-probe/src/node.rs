@@ -1,0 +1,186 @@
+//! The facts of this node.
+
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::future::join_all;
+use hearth_node::Process;
+use hearth_service::clock::now_ms;
+use monitor_core::ProcessHealth;
+use monitor_core::facts::{GuardFacts, NodeFacts, ProcessFacts};
+use serde::Deserialize;
+
+use crate::http::{NO_QUERY, TIMED_OUT, listens, parse};
+use crate::{Known, Probe, chainfire, control, host, logs};
+
+/// How long a process may take to say that it is ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long it may take to report its facts or metrics.
+pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(8);
+/// Processes asked at a time. On a slow machine all handshakes at once take too long together, and none succeeds.
+const AT_ONCE: usize = 3;
+/// Where a service reports to the monitor.
+const SERVICE_FACTS: &str = "/internal/health";
+
+/// The response of a guard's `/status`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct GuardStatus {
+    pub(crate) standing: GuardState,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct GuardState {
+    pub(crate) lease_held: bool,
+    pub(crate) fenced: bool,
+    pub(crate) movable_guests: u64,
+    pub(crate) guests_killed: u64,
+    trouble: String,
+}
+
+impl Probe {
+    /// The state of these processes, in start order.
+    pub async fn processes(&self, processes: &[Process]) -> Vec<ProcessFacts> {
+        let mut processes = processes.to_vec();
+        processes.sort_by_key(|process| process.role.stage);
+        let probes: Vec<_> = processes.iter().map(|process| self.process(process)).collect();
+        futures::stream::iter(probes).buffered(AT_ONCE).collect().await
+    }
+
+    async fn process(&self, process: &Process) -> ProcessFacts {
+        let pid_file = self.layout.pid_file(&process.name);
+        let readiness = self.readiness(process).await;
+        let known = Known::from_file(&pid_file);
+        let mut health = ProcessHealth::default();
+        if readiness.as_ref().err().is_none_or(|why| why != TIMED_OUT) {
+            health.version = self.version(process).await;
+        }
+        health.name.clone_from(&process.name);
+        health.ready = readiness.is_ok() && known.is_some();
+        health.pid = known.map(|known| known.pid);
+        health.uptime_s = known.and_then(Known::age_s);
+        health.memory_bytes = known.and_then(Known::resident_bytes);
+        health.ports.clone_from(&process.ports);
+        health.detail = readiness.err().unwrap_or_default();
+        ProcessFacts {
+            role: process.role.name.to_owned(),
+            health,
+            ..ProcessFacts::default()
+        }
+    }
+
+    pub(crate) async fn readiness(&self, process: &Process) -> Result<(), String> {
+        let Some(address) = process.listen(0) else {
+            let accepts = control::accepts(&self.layout.control_socket(&process.name)).await;
+            return accepts
+                .then_some(())
+                .ok_or_else(|| "control socket not responding".to_owned());
+        };
+        match self.http.get(address, "/readyz", NO_QUERY, READY_TIMEOUT).await? {
+            (status, _) if status.is_success() => Ok(()),
+            (_, body) => Err(format!("{:.500}", body.trim())),
+        }
+    }
+
+    async fn version(&self, process: &Process) -> Option<String> {
+        let body = self
+            .http
+            .text(process.listen(0)?, "/version", NO_QUERY, READY_TIMEOUT);
+        let value: serde_json::Value = parse(&body.await.ok()?).ok()?;
+        Some(value.get("version")?.as_str()?.to_owned())
+    }
+
+    /// Requests a path from a process's port or control socket.
+    pub(crate) async fn ask(&self, process: &Process, path: &str) -> Result<String, String> {
+        match process.listen(0) {
+            Some(address) => self.http.text(address, path, NO_QUERY, REPORT_TIMEOUT).await,
+            None => control::get(&self.layout.control_socket(&process.name), path, REPORT_TIMEOUT).await,
+        }
+    }
+
+    /// Everything that this node observes of itself.
+    pub async fn node(&self) -> NodeFacts {
+        let (started_ms, processes) = (now_ms(), self.layout.processes());
+        let (layout, own) = (self.layout.clone(), processes.clone());
+        let on_disk = tokio::task::spawn_blocking(move || NodeFacts {
+            address_missing: host::address_is_missing(&layout),
+            config_errors: host::config_errors(&layout, &own),
+            certificates: host::certificates(&layout, &own),
+            disks: host::disks(&layout, &own),
+            ..NodeFacts::default()
+        });
+        let states = self.processes(&processes).await;
+        let mut facts = on_disk.await.unwrap_or_default();
+        facts.config_errors.extend(self.spec_error.clone());
+        facts.processes = states;
+        self.explain_stopped(&mut facts.processes, &processes).await;
+        let is_ready = |process: &&Process| {
+            let mut states = facts.processes.iter();
+            states.any(|state| state.health.ready && state.health.name == process.name)
+        };
+        let ready: Vec<&Process> = processes.iter().filter(is_ready).collect();
+        let is_running = facts.processes.iter().any(|state| state.health.pid.is_some());
+        let chainfire = async {
+            let identity = self.http.identity.as_ref()?;
+            (is_running && self.layout.spec.runs("chainfire")).then_some(())?;
+            chainfire::facts(&self.layout, identity).await
+        };
+        let reports = join_all(ready.iter().map(|process| self.report(process)));
+        let (chainfire, reports) = tokio::join!(chainfire, reports);
+        facts.chainfire = chainfire;
+        for (process, report) in ready.into_iter().zip(reports) {
+            if let Some(Err(why)) = report.map(|body| add_report(&mut facts, process, &body?)) {
+                facts.failed_probes.push((process.role.name.to_owned(), why));
+            }
+        }
+        (facts.started_ms, facts.finished_ms) = (started_ms, now_ms());
+        facts
+    }
+
+    async fn explain_stopped(&self, states: &mut [ProcessFacts], processes: &[Process]) {
+        for state in states.iter_mut().filter(|state| state.health.pid.is_none()) {
+            let name = &state.health.name;
+            state.last_error = logs::last_error(&self.layout, name);
+            // A Hearth process that was started by hand has no pid file, but it tells its version.
+            let process = processes
+                .iter()
+                .find(|process| process.name == *name && state.health.version.is_none());
+            for address in process
+                .into_iter()
+                .flat_map(|process| (0..).map_while(|index| process.listen(index)))
+            {
+                if listens(address).await && Known::from_file(&self.layout.pid_file(name)).is_none() {
+                    state.taken_port = Some(address.port());
+                }
+            }
+        }
+    }
+
+    async fn report(&self, process: &Process) -> Option<Result<String, String>> {
+        let path = match process.role.name {
+            "plasmavmc" | "flaredb-pd" | "agent" => SERVICE_FACTS,
+            "guard" => "/status",
+            _ => return None,
+        };
+        Some(self.ask(process, path).await)
+    }
+}
+
+fn add_report(facts: &mut NodeFacts, process: &Process, body: &str) -> Result<(), String> {
+    match process.role.name {
+        "plasmavmc" => facts.compute = Some(parse(body)?),
+        "flaredb-pd" => facts.flaredb = parse(body)?,
+        "agent" => facts.agents.push(parse(body)?),
+        _ => {
+            let state = parse::<GuardStatus>(body)?.standing;
+            facts.guards.push(GuardFacts {
+                node: process.node.clone(),
+                lease_held: state.lease_held,
+                fenced: state.fenced,
+                reason: state.trouble,
+            });
+        }
+    }
+    Ok(())
+}

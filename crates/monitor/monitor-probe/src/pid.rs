@@ -1,0 +1,122 @@
+//! Processes of this machine, as `/proc` shows them.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+/// A process: its pid and start time (pids are used again).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Known {
+    /// Its process ID.
+    pub pid: u32,
+    start: u64,
+}
+
+/// The kernel counts in hundredths of a second for user space, whatever its own tick is.
+const fn ticks(count: u64) -> Duration {
+    Duration::from_millis(count.saturating_mul(10))
+}
+
+/// A numeric field of `/proc/PID/stat`, counted as in proc(5). `None` for a process that has ended.
+fn stat(pid: u32, field: usize) -> Option<u64> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
+    if matches!(fields.next()?, "Z" | "X") {
+        return None;
+    }
+    fields.nth(field - 4)?.parse().ok()
+}
+
+impl Known {
+    /// The process that has this pid now.
+    #[must_use]
+    pub fn now(pid: u32) -> Option<Known> {
+        Some(Known {
+            pid,
+            start: stat(pid, 22)?,
+        })
+    }
+
+    /// The living process that a pid file of the supervisor names.
+    #[must_use]
+    pub fn from_file(path: &Path) -> Option<Known> {
+        let text = fs::read_to_string(path).ok()?;
+        let (pid, start) = text.trim().split_once(' ')?;
+        let known = Known {
+            pid: pid.parse().ok()?,
+            start: start.parse().ok()?,
+        };
+        known.is_alive().then_some(known)
+    }
+
+    /// Whether it still runs.
+    #[must_use]
+    pub fn is_alive(self) -> bool {
+        Known::now(self.pid) == Some(self)
+    }
+
+    /// Seconds since it was started.
+    #[must_use]
+    pub fn age_s(self) -> Option<u64> {
+        let uptime = fs::read_to_string("/proc/uptime").ok()?;
+        let up = Duration::try_from_secs_f64(uptime.split(' ').next()?.parse().ok()?).ok()?;
+        Some(up.saturating_sub(ticks(self.start)).as_secs())
+    }
+
+    /// When it was started, in seconds since 1970.
+    pub(crate) fn start_time_s(self) -> Option<u64> {
+        let stat = fs::read_to_string("/proc/stat").ok()?;
+        let boot: u64 = stat
+            .lines()
+            .find_map(|line| line.strip_prefix("btime "))?
+            .parse()
+            .ok()?;
+        Some(boot + ticks(self.start).as_secs())
+    }
+
+    /// Memory that it keeps in RAM, in bytes.
+    #[must_use]
+    pub fn resident_bytes(self) -> Option<u64> {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).ok()?;
+        let line = status.lines().find(|l| l.starts_with("VmRSS:"))?;
+        Some(line.split_whitespace().nth(1)?.parse::<u64>().ok()? << 10)
+    }
+
+    /// User and system time.
+    pub(crate) fn cpu_time(self) -> Option<Duration> {
+        Some(ticks(stat(self.pid, 14)? + stat(self.pid, 15)?))
+    }
+
+    pub(crate) fn open_files(self) -> Option<usize> {
+        Some(fs::read_dir(format!("/proc/{}/fd", self.pid)).ok()?.count())
+    }
+
+    /// Sends it a signal, if it still runs.
+    pub fn signal(self, signal: nix::sys::signal::Signal) {
+        if self.is_alive()
+            && let Ok(pid) = i32::try_from(self.pid)
+        {
+            let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), signal);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn knows_itself() {
+        let own = Known::now(std::process::id()).unwrap();
+        assert!(own.is_alive());
+        assert!(own.age_s().unwrap() < 3600);
+        assert!(
+            own.start_time_s()
+                .unwrap()
+                .abs_diff(hearth_service::clock::now_s())
+                < 3600
+        );
+        assert!(own.resident_bytes().unwrap() > 1 << 20);
+        assert!(own.cpu_time().is_some() && own.open_files().unwrap() >= 3);
+    }
+}

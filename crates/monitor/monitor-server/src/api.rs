@@ -1,0 +1,164 @@
+//! The REST API.
+
+use axum::extract::State;
+use axum::http::{HeaderMap, header};
+use axum::response::{IntoResponse, Response};
+use hearth_api::{Api, Json, Path, Query, TimeUnit};
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::{OpContext, ResourceRef};
+use monitor_core::logs::{LogPage, LogQuery, MAX_LINES, MAX_SINCE_MS};
+use monitor_core::{HealthReport, exposition};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use crate::access::HealthReader;
+use crate::app::App;
+use crate::peers::api_error;
+use crate::targets::{self, ScrapeTargetGroup};
+
+pub(crate) fn api() -> Api<App> {
+    let routes = OpenApiRouter::new()
+        .routes(routes!(get_cluster_health))
+        .routes(routes!(list_scrape_targets))
+        .routes(routes!(scrape_health_metrics))
+        .routes(routes!(scrape_process_metrics))
+        .routes(routes!(list_log_entries))
+        .routes(routes!(get_support_bundle));
+    Api::new("Monitor", "The cluster's health, metrics and logs.", routes).timestamp(
+        "checked_ms",
+        TimeUnit::Milliseconds,
+        "checked_at",
+    )
+}
+
+/// The OpenAPI document, as it is committed in `openapi/monitor.json`.
+#[must_use]
+pub fn openapi_json() -> String {
+    api().into_document_text()
+}
+
+/// Get cluster health
+///
+/// Checks every machine and returns the problems, each with its cause and fix. The status is 200 also if the cluster is
+/// unhealthy.
+#[utoipa::path(get, path = "/v1/monitoring/health", tag = "monitoring", responses((status = 200, body = HealthReport)))]
+async fn get_cluster_health(_: HealthReader, State(app): State<App>) -> Result<Json<HealthReport>, ApiError> {
+    Ok(Json(app.health().await?.1.clone()))
+}
+
+/// List scrape targets
+///
+/// Returns every process of the cluster, including those that are down, in the format of Prometheus's `http_sd_configs`.
+#[utoipa::path(get, path = "/v1/monitoring/targets", tag = "monitoring",
+    responses((status = 200, body = Vec<ScrapeTargetGroup>)))]
+async fn list_scrape_targets(
+    _: HealthReader,
+    State(app): State<App>,
+) -> Result<Json<Vec<ScrapeTargetGroup>>, ApiError> {
+    Ok(Json(targets::all(&app.node.probe()?).await))
+}
+
+/// Scrape health metrics
+///
+/// Returns the findings, certificate expiry, free disk space and clock offsets of all machines, for Prometheus.
+#[utoipa::path(get, path = "/v1/monitoring/metrics", tag = "monitoring",
+    responses((status = 200, description = "OpenMetrics text", content((String = "text/plain"), (String = "application/openmetrics-text")))))]
+async fn scrape_health_metrics(
+    _: HealthReader,
+    State(app): State<App>,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let (facts, report) = &*app.health().await?;
+    Ok(open_metrics(&headers, exposition::of_cluster(facts, report)))
+}
+
+/// Scrape process metrics
+///
+/// Returns the metrics of one process on any machine, for Prometheus.
+#[utoipa::path(get, path = "/v1/monitoring/nodes/{node}/processes/{process}/metrics", tag = "monitoring",
+    params(("node" = String, Path, description = "Name of the node"), ("process" = String, Path, description = "Name of the process")),
+    responses((status = 200, description = "OpenMetrics text", content((String = "text/plain"), (String = "application/openmetrics-text"))),
+        (status = 404, description = "No such node or process"), (status = 503, description = "The process does not respond")))]
+async fn scrape_process_metrics(
+    _: HealthReader,
+    State(app): State<App>,
+    Path((node, process)): Path<(String, String)>,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let text = app
+        .node
+        .probe()?
+        .metrics(&node, &process)
+        .await
+        .map_err(api_error)?;
+    Ok(open_metrics(&headers, text))
+}
+
+/// List log entries
+///
+/// Returns the newest matching lines of the logs of Hearth's processes, merged by time.
+#[utoipa::path(get, path = "/v1/monitoring/logs", tag = "monitoring", params(LogQuery),
+    responses((status = 200, body = LogPage), (status = 404, description = "No such node or process")))]
+async fn list_log_entries(
+    ctx: OpContext,
+    State(app): State<App>,
+    Query(query): Query<LogQuery>,
+) -> Result<Json<LogPage>, ApiError> {
+    ctx.check("cluster.log.read", &ResourceRef::Root)?;
+    let invalid = |message: String| Err(ApiError::new(ErrorKind::InvalidArgument, message));
+    if query.lines.is_some_and(|lines| !(1..=MAX_LINES).contains(&lines)) {
+        return invalid(format!("`lines` must be between 1 and {MAX_LINES}"));
+    }
+    if query.since_ms.is_some_and(|since| since > MAX_SINCE_MS) {
+        return invalid("`since_ms` is after the year 9999".to_owned());
+    }
+    app.node.probe()?.logs(&query).await.map(Json).map_err(api_error)
+}
+
+/// Get support bundle
+///
+/// Returns a `.tar.gz` file with the health, settings, recent logs and metrics of all machines, without secrets.
+#[utoipa::path(get, path = "/v1/monitoring/support-bundle", tag = "monitoring",
+    responses((status = 200, description = "A gzip-compressed tar archive", content_type = "application/octet-stream", body = inline(Archive))))]
+async fn get_support_bundle(ctx: OpContext, State(app): State<App>) -> Result<Response, ApiError> {
+    ctx.check("cluster.log.read", &ResourceRef::Root)?;
+    let _one_at_a_time = app.bundling.lock().await;
+    let bytes = Box::pin(app.node.probe()?.support_bundle()).await;
+    let archive = Archive(bytes.map_err(|error| ApiError::internal("building the support bundle", error))?);
+    let headers = [
+        (header::CONTENT_TYPE, "application/octet-stream"),
+        (
+            header::CONTENT_DISPOSITION,
+            "attachment; filename=\"hearth-support.tar.gz\"",
+        ),
+    ];
+    Ok((headers, archive.0).into_response())
+}
+
+#[derive(utoipa::ToSchema)]
+#[schema(value_type = String, format = Binary)]
+struct Archive(Vec<u8>);
+
+/// Prometheus asks for OpenMetrics by name. Browsers and generated clients know it only as plain text.
+fn open_metrics(request: &HeaderMap, text: String) -> Response {
+    let accept = request
+        .get(header::ACCEPT)
+        .and_then(|accept| accept.to_str().ok());
+    let content_type = if accept.is_some_and(|accept| accept.contains("application/openmetrics-text")) {
+        "application/openmetrics-text; version=1.0.0; charset=utf-8"
+    } else {
+        "text/plain; charset=utf-8"
+    };
+    ([(header::CONTENT_TYPE, content_type)], text).into_response()
+}
+
+#[cfg(test)]
+mod tests {
+    /// `UPDATE_EXPECT=1` rewrites the document.
+    #[test]
+    fn the_committed_document_is_current() {
+        let text = super::openapi_json();
+        assert_eq!(hearth_api::lint(&serde_json::from_str(&text).unwrap()), [""; 0]);
+        expect_test::expect_file!["../../../../openapi/monitor.json"].assert_eq(&text);
+    }
+}

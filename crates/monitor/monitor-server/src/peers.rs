@@ -1,0 +1,95 @@
+//! What a node serves to the monitors of the control plane.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use axum::Router;
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use axum::routing::get;
+use hearth_api::{Json, Path, Query};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::health::{self, Health};
+use hearth_service::tls::{Identity, PeerIdentity};
+use monitor_core::facts::NodeFacts;
+use monitor_core::logs::{LogPage, LogQuery};
+use monitor_probe::{Http, Probe, ProbeError, paths};
+
+const MONITOR_IDENTITY: &str = "service/monitor";
+
+/// The node that this process monitors. Clones share the connections.
+#[derive(Clone, Debug)]
+pub(crate) struct Node {
+    data: PathBuf,
+    http: Http,
+}
+
+impl Node {
+    pub(crate) fn new(data: PathBuf, identity: &Identity) -> Self {
+        Self {
+            data,
+            http: Http::new(identity.clone()),
+        }
+    }
+
+    /// With the node spec as it is now.
+    pub(crate) fn probe(&self) -> Result<Probe, ApiError> {
+        Probe::with(&self.data, self.http.clone())
+            .map_err(|error| ApiError::internal("reading the node spec", error))
+    }
+}
+
+pub(crate) fn api_error(error: ProbeError) -> ApiError {
+    let kind = match error {
+        ProbeError::UnknownNode(_) | ProbeError::UnknownProcess(_) => ErrorKind::NotFound,
+        ProbeError::Unavailable(..) => ErrorKind::Unavailable,
+    };
+    ApiError::new(kind, error.to_string())
+}
+
+/// The probe, for a request from a monitor.
+struct ForMonitor(Probe);
+
+impl FromRequestParts<Node> for ForMonitor {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, node: &Node) -> Result<Self, ApiError> {
+        match parts.extensions.get::<PeerIdentity>() {
+            Some(peer) if peer.path == MONITOR_IDENTITY => node.probe().map(Self),
+            _ => Err(ApiError::new(
+                ErrorKind::PermissionDenied,
+                "this route requires a monitor's certificate",
+            )),
+        }
+    }
+}
+
+/// These routes, and the probes of every server.
+pub(crate) fn router(node: Node, name: &str) -> Router {
+    let health = Health::new(name);
+    health.ready();
+    Router::new()
+        .route(paths::FACTS, get(facts))
+        .route(paths::LOGS, get(logs))
+        .route(paths::FILES, get(files))
+        .route(&format!("{}{{process}}", paths::METRICS), get(metrics))
+        .with_state(node)
+        .merge(health::router(health))
+}
+
+async fn facts(ForMonitor(probe): ForMonitor) -> Json<NodeFacts> {
+    Json(probe.node().await)
+}
+
+async fn logs(ForMonitor(probe): ForMonitor, Query(query): Query<LogQuery>) -> Json<LogPage> {
+    Json(probe.own_logs(&query).await)
+}
+
+async fn files(ForMonitor(probe): ForMonitor) -> Json<BTreeMap<String, String>> {
+    Json(probe.bundle_files().await)
+}
+
+async fn metrics(ForMonitor(probe): ForMonitor, Path(process): Path<String>) -> Result<String, ApiError> {
+    let node = probe.layout().spec.name.as_str();
+    probe.metrics(node, &process).await.map_err(api_error)
+}

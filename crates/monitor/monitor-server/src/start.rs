@@ -1,0 +1,90 @@
+//! From a configuration to a running monitor.
+
+use std::time::Duration;
+
+use axum::Router;
+use chainfire_client::Client;
+use hearth_api::RequestStore;
+use hearth_service::server::{BindError, Listener, ServeOptions, serve};
+use hearth_service::tasks::{Kind, RoleFuture, Tasks};
+use hearth_service::tls::{ClientAuth, Identity, TlsError};
+use iam_client::{Authorizer, AuthorizerConfig, StartError};
+
+use crate::app::App;
+use crate::peers::{self, Node};
+use crate::{Config, api};
+
+/// How often the list of machines is saved for the time when Chainfire is down.
+const MEMBERS_PERIOD: Duration = Duration::from_secs(10);
+
+/// Why a monitor cannot start.
+#[derive(Debug, thiserror::Error)]
+pub enum ServerError {
+    /// The certificate cannot be used.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// The port is in use.
+    #[error(transparent)]
+    Bind(#[from] BindError),
+    /// A Chainfire endpoint is invalid.
+    #[error(transparent)]
+    Chainfire(#[from] chainfire_client::Error),
+    /// The issuer or the domain is missing.
+    #[error(transparent)]
+    Authorizer(#[from] StartError),
+}
+
+/// Starts the monitor in the task group and returns once it listens.
+///
+/// # Errors
+/// [`ServerError`] when it cannot start.
+pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
+    Box::pin(async move {
+        let own = config.monitor;
+        let listener = Listener::bind_with(own.listen, config.service.address).await?;
+        let identity = Identity::load(&config.tls)?;
+        let chainfire = Client::connect(&config.chainfire_client, Some(identity.clone()))?;
+        let policy = AuthorizerConfig::new(&own.aegis_url, &own.domain);
+        let authorizer = Authorizer::start(chainfire.clone(), policy, &tasks).await?;
+        let node = Node::new(own.node_dir, &identity);
+        if config.service.address.is_some() {
+            spawn_member_cache(node.clone(), &tasks);
+        }
+        let callers = authorizer.clone();
+        // Every route is a read, so nothing is ever stored under this prefix.
+        let requests = RequestStore::new(&chainfire, "/monitor/v1/requests/", &tasks, move |parts| {
+            callers.caller_scope(parts)
+        });
+        let others = peers::router(node.clone(), &config.service.name);
+        let router = api::api().into_router(App::new(node, authorizer), requests, others);
+        spawn_server(listener, router, identity, &tasks);
+        Ok(())
+    })
+}
+
+fn spawn_member_cache(node: Node, tasks: &Tasks) {
+    let stop = tasks.clone();
+    tasks.spawn("member cache", Kind::Background, async move {
+        let refresh = async {
+            loop {
+                if let Ok(probe) = node.probe() {
+                    probe.members().await;
+                }
+                tokio::time::sleep(MEMBERS_PERIOD).await;
+            }
+        };
+        tokio::select! {
+            () = refresh => {}
+            () = stop.stopping() => {}
+        }
+        Ok(())
+    });
+}
+
+pub(crate) fn spawn_server(listener: Listener, router: Router, identity: Identity, tasks: &Tasks) {
+    tracing::info!(address = %listener.local_addr(), "listening");
+    let (options, stop) = (ServeOptions::tls(identity, ClientAuth::Optional), tasks.clone());
+    tasks.spawn("port", Kind::Critical, async move {
+        Ok(serve(listener, router, options, stop).await?)
+    });
+}

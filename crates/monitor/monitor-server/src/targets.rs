@@ -1,0 +1,67 @@
+//! The scrape targets for Prometheus's HTTP service discovery.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr};
+
+use hearth_node::roles::MONITOR;
+use monitor_probe::{Member, Probe};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+/// Targets that share their labels.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct ScrapeTargetGroup {
+    /// Addresses, as `host:port`.
+    targets: Vec<String>,
+    /// `instance`, `role` and the scheme and path to scrape; for a process also `node` and `process`.
+    labels: BTreeMap<String, String>,
+}
+
+/// One target for each process, and one for the health of the cluster on each control-plane node.
+pub(crate) async fn all(probe: &Probe) -> Vec<ScrapeTargetGroup> {
+    let members = probe.members().await;
+    let relay = probe.relay(&members).await;
+    let group = |monitor: &Member, path: &str, labels: &[(&str, &str)]| {
+        let host = monitor.address.unwrap_or(Ipv4Addr::LOCALHOST.into());
+        let fixed = [("__scheme__", "https"), ("__metrics_path__", path)];
+        let labels = fixed.iter().chain(labels);
+        ScrapeTargetGroup {
+            targets: vec![SocketAddr::new(host, probe.layout().port(MONITOR)).to_string()],
+            labels: labels
+                .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
+                .collect(),
+        }
+    };
+    let mut groups = vec![];
+    for member in &members {
+        let (machine, monitor) = (
+            &member.name,
+            if member.has_control_plane() {
+                member
+            } else {
+                &relay
+            },
+        );
+        if member.has_control_plane() {
+            let instance = format!("{machine}/health");
+            groups.push(group(
+                monitor,
+                "/v1/monitoring/metrics",
+                &[("instance", &instance), ("role", "health")],
+            ));
+        }
+        for process in probe.processes_on(member) {
+            let (name, role) = (process.name.as_str(), process.role.name);
+            let path = format!("/v1/monitoring/nodes/{machine}/processes/{name}/metrics");
+            let instance = format!("{machine}/{name}");
+            let labels = [
+                ("instance", instance.as_str()),
+                ("node", &process.node),
+                ("process", name),
+                ("role", role),
+            ];
+            groups.push(group(monitor, &path, &labels));
+        }
+    }
+    groups
+}

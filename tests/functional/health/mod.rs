@@ -1,0 +1,111 @@
+//! Cluster health, logs and metrics. Faults are really planted, and `hearth status` must name exactly those.
+
+mod machines;
+mod one_machine;
+mod prometheus;
+mod services;
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::{Cmd, Need, Output, Platform, wait};
+
+const STATUS: &str = "-o json status";
+const UNHEALTHY: i32 = 10;
+const FAKETIME: Need = Need::Program("faketime", "faketime");
+const CURL: Need = Need::Program("curl", "curl");
+const API: &str = "https://127.0.0.1:8440";
+
+/// Waits until `hearth status` has exactly these findings, each with a fix, and its exit code agrees with them.
+fn expect(status: impl Fn() -> Cmd, expected: &[&str]) -> Result<Output> {
+    let wanted: BTreeSet<&str> = expected.iter().copied().collect();
+    let output = wait::until(&format!("the findings are {expected:?}"), 180, || {
+        let output = status().run()?;
+        let (mut found, mut critical) = (BTreeSet::new(), false);
+        for (line, next) in output.stderr.lines().zip(output.stderr.lines().skip(1)) {
+            if let Some((severity @ ("critical" | "warning"), rest)) = line.split_once(": ") {
+                ensure!(next.starts_with("  fix: "), "no fix: {output}");
+                found.extend(rest.split(": ").next());
+                critical |= severity == "critical";
+            }
+        }
+        // The disk of the machine that runs the tests.
+        found.retain(|finding| !finding.starts_with("disk-low") || wanted.contains(finding));
+        ensure!(found == wanted, "{}", output.stderr);
+        ensure!(
+            output.code == Some(if critical { UNHEALTHY } else { 0 }),
+            "{output}"
+        );
+        Ok(Some(output))
+    })?;
+    println!("{expected:?}\n{}", output.stderr);
+    Ok(output)
+}
+
+/// Shifts the wall clock of a program and its children, by an offset such as `+40d`.
+fn with_clock(command: Cmd, offset: &str) -> Cmd {
+    command
+        .env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1")
+        .env("FAKETIME", offset)
+        .env("FAKETIME_DONT_FAKE_MONOTONIC", "1")
+        .env("NO_FAKE_STAT", "1")
+}
+
+/// Runs `check` while a file is gone.
+fn without<T>(file: &Path, check: impl FnOnce() -> Result<T>) -> Result<T> {
+    let aside = file.with_extension("aside");
+    fs::rename(file, &aside).with_context(|| format!("cannot move {}", file.display()))?;
+    let outcome = check();
+    fs::rename(&aside, file)?;
+    outcome
+}
+
+/// A firewall of another program, whose chain on `hook` has these rules.
+fn firewall(nft: Cmd, hook: &str, rules: &str) -> Result<()> {
+    let table = format!("table inet other {{ chain c {{ type filter hook {hook} priority 0; {rules}; }}; }}");
+    nft.words("-f -")
+        .stdin(format!("table inet other; delete table inet other\n{table}\n"))
+        .ok()
+        .map(drop)
+}
+
+/// The file of the only image.
+fn image_file(platform: &Platform) -> Result<PathBuf> {
+    let files = fs::read_dir(platform.data().join("plasmavmc/images"))?.flatten();
+    files
+        .map(|entry| entry.path())
+        .find(|path| path.is_file())
+        .context("no image file")
+}
+
+/// An API key for monitoring, made with the commands of the guide.
+fn viewer_key(platform: &Platform) -> Result<String> {
+    let guide = fs::read_to_string(hearth_tests::root().join("docs/guides/monitoring.md"))?;
+    let mut last = None;
+    for command in guide.lines().filter_map(|line| line.strip_prefix("   hearth ")) {
+        last = Some(
+            platform
+                .hearth(command.split('|').next().unwrap_or_default())
+                .ok()?,
+        );
+    }
+    secret(&last.context("the guide has no commands")?)
+}
+
+/// The secret in the JSON of a new API key.
+fn secret(created: &Output) -> Result<String> {
+    Ok(created.json()?["secret"]
+        .as_str()
+        .context("no secret")?
+        .to_owned())
+}
+
+/// The HTTP status and the body of a GET request.
+fn get(platform: &Platform, key: &str, url: &str) -> Result<(String, String)> {
+    let curl = Cmd::new("curl").words("-sS --noproxy * -w %{http_code} -H @- --cacert");
+    let curl = curl.arg(platform.data().join("pki/ca.crt")).arg(url).limit_s(120);
+    let mut body = curl.stdin(format!("Authorization: Bearer {key}")).ok()?.stdout;
+    Ok((body.split_off(body.len() - 3), body))
+}

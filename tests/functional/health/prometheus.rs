@@ -1,0 +1,250 @@
+//! Prometheus with the shipped configuration, rules and dashboards.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::{Cmd, Need, Platform, root, send, wait};
+use nix::sys::signal::Signal;
+use serde_json::Value;
+
+use super::{API, CURL, firewall, get, viewer_key};
+
+const NEEDS: [Need; 3] = [
+    CURL,
+    Need::Program("prometheus", "prometheus"),
+    Need::Program("dig", "bind9-dnsutils"),
+];
+/// Words of PromQL that are followed by a list of labels.
+const GROUPING: [&str; 4] = ["by", "without", "on", "ignoring"];
+const OPERATORS: [&str; 3] = ["and", "or", "unless"];
+
+#[test]
+fn every_panel_and_alert_has_its_series_and_alerts_fire() -> Result<()> {
+    if test_env::requires_full("Prometheus") {
+        return Ok(());
+    }
+    Platform::scenario(&NEEDS, |platform| {
+        // A node's traffic is that of its default route.
+        Cmd::new("ip").words("link add uplink up type bridge").ok()?;
+        Cmd::new("ip").words("route add default dev uplink").ok()?;
+        platform.up("--nodes 1 --no-first-vm")?;
+        // Nothing listens there, so forwarded queries fail.
+        platform
+            .hearth("config set flashdns.forward.upstreams [\"127.0.0.1:9\"] --restart")
+            .ok()?;
+        let key = viewer_key(platform)?;
+        platform
+            .hearth("vm create web --image tiny --memory 96MiB --wait")
+            .ok()?;
+        platform.hearth("vm pause web --wait").ok()?;
+        let directory = platform.sandbox().path().join("prometheus");
+        configure(platform, &directory, &key)?;
+        let mut prometheus = Cmd::new("prometheus")
+            .words(
+                "--config.file=prometheus.yml --storage.tsdb.path=data --web.listen-address=127.0.0.1:9090",
+            )
+            .dir(&directory)
+            .into_command()
+            .stderr(File::create(platform.data().join("log/prometheus.log"))?)
+            .spawn()?;
+        let outcome = has_all_series(platform, &key).and_then(|()| alerts_fire(platform, &key));
+        prometheus.kill()?;
+        prometheus.wait()?;
+        outcome
+    })
+}
+
+/// The shipped files with shorter times.
+fn configure(platform: &Platform, directory: &Path, key: &str) -> Result<()> {
+    let shipped = root().join("monitoring/prometheus");
+    let read = |name: &str| fs::read_to_string(shipped.join(name));
+    fs::create_dir(directory)?;
+    fs::write(directory.join("hearth.key"), format!("{key}\n"))?;
+    fs::copy(
+        platform.data().join("pki/ca.crt"),
+        directory.join("hearth-ca.crt"),
+    )?;
+    fs::write(directory.join("prometheus.yml"), read("prometheus.yml")?)?;
+    fs::write(directory.join("hearth-alerts.yml"), read("hearth-alerts.yml")?)?;
+    Cmd::new("promtool")
+        .words("check config prometheus.yml")
+        .dir(directory)
+        .ok()?;
+    let config = read("prometheus.yml")?
+        .replace(" 30s", " 8s")
+        .replace(" 29s", " 8s");
+    fs::write(
+        directory.join("prometheus.yml"),
+        format!("global: {{evaluation_interval: 2s}}\n{config}"),
+    )?;
+    let rules = read("hearth-alerts.yml")?;
+    let at_once: Vec<&str> = rules
+        .lines()
+        .filter(|line| !line.trim_start().starts_with("for:"))
+        .collect();
+    Ok(fs::write(
+        directory.join("hearth-alerts.yml"),
+        at_once.join("\n"),
+    )?)
+}
+
+fn api(path: &str, query: &str) -> Result<Value> {
+    let curl = Cmd::new("curl")
+        .words("-sS --noproxy * -G --data-urlencode")
+        .arg(format!("query={query}"));
+    let mut response = curl
+        .arg(format!("http://127.0.0.1:9090/api/v1/{path}"))
+        .ok()?
+        .json()?;
+    ensure!(response["status"] == "success", "{query}: {response}");
+    Ok(response["data"].take())
+}
+
+fn has_result(query: &str) -> Result<()> {
+    ensure!(
+        api("query", query)?["result"][0].is_object(),
+        "`{query}` has no result"
+    );
+    Ok(())
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+/// The series selectors of an expression, with their label matchers.
+fn selectors(expression: &str) -> Vec<&str> {
+    let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    let (mut found, mut rest) = (vec![], expression);
+    while let Some(start) = rest.find(is_name) {
+        rest = &rest[start..];
+        let (word, after) = rest.split_at(rest.find(|c| !is_name(c)).unwrap_or(rest.len()));
+        let through = |end: char| rest.find(end).map_or(rest.len(), |at| at + 1);
+        let length = match after.chars().next() {
+            _ if GROUPING.contains(&word) => through(')'),
+            Some('{') => through('}'),
+            _ => word.len(),
+        };
+        let is_call = after.starts_with('(') || after.starts_with(" by ");
+        let is_keyword = GROUPING.contains(&word) || OPERATORS.contains(&word);
+        if !is_call && !is_keyword && !word.starts_with(|c: char| c.is_ascii_digit()) {
+            found.push(&rest[..length]);
+        }
+        rest = &rest[length..];
+    }
+    found
+}
+
+#[test]
+fn selectors_are_found_in_expressions() {
+    let expression = "max by (a, b) (rate(x_total{c=~\"5..\"}[5m])) / y > 0.5 and time() - z";
+    assert_eq!(selectors(expression), ["x_total{c=~\"5..\"}", "y", "z"]);
+}
+
+/// Requests of every kind that a panel or an alert counts, including failing ones.
+fn traffic(platform: &Platform, key: &str) -> Result<()> {
+    get(platform, key, &format!("{API}/v1/databases"))?;
+    for name in ["web.default.hearth.internal", "www.example.com"] {
+        Cmd::new("dig")
+            .words(&format!("+time=5 +tries=1 @127.0.0.1 -p 5300 {name}"))
+            .run()?;
+    }
+    Ok(())
+}
+
+fn has_all_series(platform: &Platform, key: &str) -> Result<()> {
+    let processes = items(&platform.json("status --local")?).count();
+    wait::until_ok("every target is up", 180, || {
+        has_result(&format!("sum(up) == {}", processes + 1))
+    })?;
+    for file in fs::read_dir(root().join("monitoring/grafana"))? {
+        let dashboard: Value = serde_json::from_slice(&fs::read(file?.path())?)?;
+        ensure!(
+            dashboard["panels"][0]["targets"][0].is_object(),
+            "no panels: {dashboard}"
+        );
+        for panel in items(&dashboard["panels"]) {
+            let expressions = items(&panel["targets"]).filter_map(|target| target["expr"].as_str());
+            let expressions: Vec<_> = expressions
+                .map(|text| text.replace("$__rate_interval", "2m"))
+                .collect();
+            wait::until_ok(&format!("the panel {} has data", panel["title"]), 120, || {
+                let mut all = expressions.iter().flat_map(|expression| selectors(expression));
+                let outcome = all.try_for_each(has_result);
+                // The graph of findings has no line for a healthy check.
+                let outcome = outcome.and_then(|()| has_result(expressions.last().context("no query")?));
+                outcome.or_else(|error| traffic(platform, key).and(Err(error)))
+            })?;
+        }
+    }
+    wait::until_ok("no alert fires", 120, || {
+        let mut firing = firing()?;
+        // These depend on the machine that runs the tests, and on the failing queries above.
+        let of_host = [
+            "disk-low",
+            "HearthDiskFillingUp",
+            "HearthNodeMemoryHigh",
+            "HearthChainfireSlowDisk",
+            "HearthDnsErrors",
+        ];
+        firing.retain(|alert| !of_host.iter().any(|name| alert.contains(name)));
+        ensure!(firing.is_empty(), "{firing:?}");
+        Ok(())
+    })
+}
+
+/// The firing alerts, as `NAME: SUMMARY`.
+fn firing() -> Result<BTreeSet<String>> {
+    let alerts = api("alerts", "")?;
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let firing = items(&alerts["alerts"]).filter(|alert| alert["state"] == "firing");
+    let line = |alert: &Value| {
+        format!(
+            "{}: {}",
+            text(&alert["labels"]["alertname"]),
+            text(&alert["annotations"]["summary"])
+        )
+    };
+    Ok(firing.map(line).collect())
+}
+
+fn fires(alert: &str) -> Result<()> {
+    wait::until_ok(&format!("`{alert}` fires"), 240, || {
+        let firing = firing()?;
+        ensure!(firing.iter().any(|found| found.starts_with(alert)), "{firing:?}");
+        Ok(())
+    })
+}
+
+fn alerts_fire(platform: &Platform, key: &str) -> Result<()> {
+    firewall(Cmd::new("nft"), "forward", "policy drop")?;
+    fs::write(platform.data().join("conf/flaredb-gateway.toml"), "[")?;
+    send(platform.pid("flaredb-gateway")?, Signal::SIGKILL);
+    fires("HearthCritical: forward-drop on node01")?;
+    fires("HearthCritical: process-down on node01")?;
+    fires("HearthProcessDown: flaredb-gateway on node01")?;
+    wait::until_ok("failing requests raise alerts", 120, || {
+        traffic(platform, key)?;
+        let firing = format!("{:?}", firing()?);
+        ensure!(
+            firing.contains("HearthApiErrors") && firing.contains("HearthDnsErrors"),
+            "{firing}"
+        );
+        Ok(())
+    })?;
+
+    let rules = api("rules", "")?;
+    ensure!(items(&rules["groups"][0]["rules"]).count() > 10, "{rules}");
+    for rule in items(&rules["groups"][0]["rules"]) {
+        ensure!(rule["health"] == "ok", "{rule}");
+        for selector in selectors(rule["query"].as_str().context("no query")?) {
+            wait::until_ok(&format!("{} has its series", rule["name"]), 60, || {
+                has_result(selector)
+            })?;
+        }
+    }
+    platform.hearth("down --guest-timeout 1").ok()?;
+    fires("HearthUnreachable")
+}

@@ -1,0 +1,175 @@
+//! Faults of one machine's services and disk.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::net::TcpListener;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::{Cmd, Platform, backup_target, send, store, wait};
+use nix::sys::signal::Signal;
+
+use super::{FAKETIME, STATUS, expect, firewall, image_file, with_clock, without};
+
+const MIB: u64 = 1 << 20;
+
+#[test]
+fn faults_of_services_are_named_and_a_full_disk_can_be_emptied() -> Result<()> {
+    if test_env::requires_full("faults of services") {
+        return Ok(());
+    }
+    Platform::scenario(&[FAKETIME, store::NEED], |platform| {
+        platform.sandbox().mount_small(platform.data(), 1024 * MIB)?;
+        platform.up("--nodes 1 --no-first-vm")?;
+        let status = || platform.hearth(STATUS);
+        expect(status, &[])?;
+        processes(platform).context("processes")?;
+        network(platform).context("the host's network")?;
+        vms_and_backups(platform).context("VMs and backups")?;
+        full_disk(platform).context("a full disk")?;
+        quota(platform).context("Chainfire's quota")?;
+
+        platform.hearth("down").ok()?;
+        let stopped = "services-stopped on node01";
+        expect(
+            || with_clock(status(), "+27d"),
+            &["certificate-expiring on node01", stopped],
+        )?;
+        without(&platform.data().join("pki/aegis.key"), || {
+            expect(status, &["certificate-unreadable on node01", stopped])?
+                .says(&["aegis.key"])
+                .map(drop)
+        })?;
+        let _holder = TcpListener::bind("127.0.0.1:8444")?;
+        expect(status, &["port-in-use on node01", stopped])?
+            .says(&["8444"])
+            .map(drop)
+    })
+}
+
+fn processes(platform: &Platform) -> Result<()> {
+    let status = || platform.hearth(STATUS);
+    let collector = platform.pid("metrics")?;
+    send(collector, Signal::SIGSTOP);
+    let hung = expect(status, &["process-not-ready on node01"]);
+    send(collector, Signal::SIGCONT);
+    hung?.says(&["metrics is not ready: timed out"])?;
+
+    let config = platform.data().join("conf/flaredb-1.toml");
+    let original = fs::read(&config)?;
+    fs::write(&config, "[flaredb\n")?;
+    send(platform.pid("flaredb-1")?, Signal::SIGKILL);
+    let expected = [
+        "config-invalid on node01",
+        "process-down on node01",
+        "flaredb-leaderless-regions",
+    ];
+    expect(status, &expected)?.says(&["flaredb-1.toml", "flaredb-1 is not running"])?;
+    fs::write(&config, original)?;
+    expect(status, &[]).map(drop)
+}
+
+fn network(platform: &Platform) -> Result<()> {
+    let status = || platform.hearth(STATUS);
+    firewall(Cmd::new("nft"), "input", "policy drop; iifname lo accept")?;
+    expect(status, &["input-drop on node01"])?;
+    firewall(Cmd::new("nft"), "input", "policy accept")?;
+    Cmd::new("ip").words("link add office up type bridge").ok()?;
+    Cmd::new("ip").words("address add 10.77.0.9/24 dev office").ok()?;
+    platform
+        .hearth("vm create lan --image tiny --memory 96MiB")
+        .ok()?;
+    let overlap = wait::until_ok("the overlap is named", 120, || {
+        status()
+            .refused()?
+            .says(&["critical: network-overlap on node01", "office"])
+            .map(drop)
+    });
+    Cmd::new("ip").words("link delete office").ok()?;
+    platform.hearth("vm delete lan --wait").ok()?;
+    overlap?;
+    expect(status, &[]).map(drop)
+}
+
+fn vms_and_backups(platform: &Platform) -> Result<()> {
+    let status = || platform.hearth(STATUS);
+    backup_target::directory(platform, "target")?;
+    platform
+        .hearth("backup schedule create nightly --all --schedule daily")
+        .ok()?;
+    expect(status, &[])?;
+    expect(|| with_clock(status(), "+2d"), &["backup-overdue"])?.says(&["default/nightly"])?;
+    platform.hearth("backup schedule delete nightly").ok()?;
+
+    for cached in fs::read_dir(platform.data().join("agent-node01/images"))?.flatten() {
+        fs::remove_file(cached.path())?;
+    }
+    without(&image_file(platform)?, || {
+        platform
+            .hearth("vm create web --image tiny --memory 96MiB")
+            .ok()?;
+        expect(status, &["image-missing", "vm-failed on node01"])?.says(&["default/web"])?;
+        platform
+            .hearth("backup schedule create often --vm web --schedule yearly")
+            .ok()?;
+        platform.hearth("vm delete web --wait").ok()
+    })?;
+    platform
+        .hearth("backup schedule update often --schedule")
+        .arg("* * * * *")
+        .ok()?;
+    expect(status, &["backup-failed"])?.says(&["no longer exists"])?;
+    platform.hearth("backup schedule delete often").ok()?;
+    expect(status, &[]).map(drop)
+}
+
+/// A volume takes all the space, as a guest's writes would.
+fn full_disk(platform: &Platform) -> Result<()> {
+    let status = || platform.hearth(STATUS);
+    platform.hearth("volume create big --size 64MiB --wait").ok()?;
+    let id = platform.json("volume show big")?["id"].take();
+    let path = format!(
+        "agent-node01/volumes/{}/disk.qcow2",
+        id.as_str().context("no id")?
+    );
+    let mut disk = File::options().append(true).open(platform.data().join(path))?;
+    let space = nix::sys::statvfs::statvfs(platform.data())?;
+    let free = space.blocks_available() * space.fragment_size();
+    io::copy(&mut io::repeat(1).take(free - 90 * MIB), &mut disk)?;
+    expect(status, &["disk-low on node01"])?;
+    let filled = io::copy(&mut io::repeat(1), &mut disk);
+    ensure!(filled.is_err_and(|error| error.kind() == io::ErrorKind::StorageFull));
+    drop(disk);
+    expect(status, &["disk-full on node01", "chainfire-nospace"])?;
+
+    let credentials = fs::read_to_string(platform.data().join("admin-credentials"))?;
+    let password = credentials
+        .lines()
+        .find_map(|line| line.strip_prefix("password: "));
+    let login = platform.hearth("login --username admin --password-stdin");
+    login.stdin(password.context("no password")?).ok()?;
+    platform.hearth("volume delete big --wait").ok()?;
+    expect(status, &[]).map(drop)
+}
+
+fn quota(platform: &Platform) -> Result<()> {
+    let (status, etcdctl) = (|| platform.hearth(STATUS), || store::at(&store::MEMBERS[..1]));
+    let put = |number: u64| {
+        etcdctl()
+            .words(&format!("put /fill/{number}"))
+            .stdin(vec![b'x'; 1 << 20])
+            .run()
+    };
+    platform
+        .hearth(&format!(
+            "config set chainfire.quota_bytes {} --restart",
+            16 * MIB
+        ))
+        .ok()?;
+    (0..13).try_for_each(|number| put(number).map(drop))?;
+    expect(status, &["chainfire-quota"])?;
+    (13..17).try_for_each(|number| put(number).map(drop))?;
+    expect(status, &["chainfire-nospace"])?.says(&["quota of 16 MiB"])?;
+    etcdctl().words("del --prefix /fill/").ok()?;
+    platform.hearth("chainfire compact").ok()?;
+    expect(status, &[]).map(drop)
+}
