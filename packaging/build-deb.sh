@@ -51,6 +51,9 @@ install -D -m 644 -t "$root/usr/share/doc/hearth/guides" "$here"/docs/guides/*.m
 install -d "$root/usr/share/lintian/overrides"
 printf '%s\n' "# The package ships this target." "hearth: systemd-service-file-refers-to-unusual-wantedby-target hearth.target *" \
   >"$root/usr/share/lintian/overrides/hearth"
+for tool in prometheus grafana; do
+  install -D -m 644 -t "$root/usr/share/hearth/monitoring/$tool" "$here/monitoring/$tool"/*
+done
 install -d "$root/usr/share/bash-completion/completions"
 "$own/bin/hearth" completion bash >"$root/usr/share/bash-completion/completions/hearth"
 "$own/bin/hearth" man "$root/usr/share/man/man1"

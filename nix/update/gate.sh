@@ -36,7 +36,7 @@ begin=$SECONDS
 until is_healthy >/dev/null 2>&1; do
   if [ $((SECONDS - begin)) -ge "$limit" ]; then
     echo "generation $trial is not healthy after $limit s; rolling back to generation $old" >&2
-    hearth status >&2 || true
+    hearth status --local >&2 || true
     systemctl reboot
     exit 1
   fi
