@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use http::Uri;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint};
 
+use crate::external_tls::ExternalTls;
+use crate::socket::Stream;
 use crate::tls::{Identity, peer_identity, server_name};
 
 /// How a channel behaves.
@@ -79,6 +80,24 @@ pub fn channel(
     identity: Option<&Identity>,
     options: &ChannelOptions,
 ) -> Result<Channel, AddressError> {
+    let security = identity.cloned().map_or(Security::Plaintext, Security::Identity);
+    open(endpoint, security, options)
+}
+
+/// The same for a server outside Hearth's PKI.
+///
+/// # Errors
+/// As [`channel`].
+pub fn external_channel(
+    endpoint: &str,
+    tls: Option<&ExternalTls>,
+    options: &ChannelOptions,
+) -> Result<Channel, AddressError> {
+    let security = tls.cloned().map_or(Security::Plaintext, Security::External);
+    open(endpoint, security, options)
+}
+
+fn open(endpoint: &str, security: Security, options: &ChannelOptions) -> Result<Channel, AddressError> {
     let wrong = || AddressError(endpoint.to_owned());
     let uri: Uri = format!("http://{endpoint}").parse().map_err(|_| wrong())?;
     if uri.port_u16().is_none() || uri.host().is_none_or(str::is_empty) {
@@ -96,7 +115,7 @@ pub fn channel(
         builder = builder.timeout(timeout);
     }
     Ok(builder.connect_with_connector_lazy(Connector {
-        identity: identity.cloned(),
+        security,
         expect: options.expect,
     }))
 }
@@ -104,12 +123,16 @@ pub fn channel(
 /// Makes the connections of a channel.
 #[derive(Clone, Debug)]
 struct Connector {
-    identity: Option<Identity>,
+    security: Security,
     expect: Option<&'static str>,
 }
 
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+#[derive(Clone, Debug)]
+enum Security {
+    Plaintext,
+    Identity(Identity),
+    External(ExternalTls),
+}
 
 type Connection = TokioIo<Box<dyn Stream>>;
 
@@ -134,13 +157,13 @@ impl Connector {
         let port = uri.port_u16().ok_or(ConnectError::Address)?;
         let tcp = TcpStream::connect((host.trim_matches(['[', ']']), port)).await?;
         tcp.set_nodelay(true)?;
-        let Some(identity) = &self.identity else {
-            return Ok(TokioIo::new(Box::new(tcp)));
+        let config = match &self.security {
+            Security::Plaintext => return Ok(TokioIo::new(Box::new(tcp))),
+            Security::Identity(identity) => identity.client_config(),
+            Security::External(tls) => tls.client_config(),
         };
         let name = server_name(host).ok_or(ConnectError::Address)?;
-        let tls = TlsConnector::from(identity.client_config())
-            .connect(name, tcp)
-            .await?;
+        let tls = TlsConnector::from(config).connect(name, tcp).await?;
         if let Some(expected) = self.expect {
             let peer = tls
                 .get_ref()

@@ -12,12 +12,13 @@
 //! Invariants: no task runs without a name and a kind; no connection is accepted beyond a named limit; a request that
 //! came over TLS with a client certificate carries its verified `PeerIdentity` and [`machines::PeerNames`], one that came
 //! in plain text carries [`tls::Plaintext`], and nothing but this crate puts them there; nobody is served whose machine
-//! was removed.
+//! was removed. A server outside Hearth's PKI ([`external_tls`]) gets [`server::ExternalClient`] instead.
 
 pub mod client;
 pub mod clock;
 pub mod config;
 pub mod error;
+pub mod external_tls;
 pub mod fail_points;
 pub mod format;
 pub mod fs;

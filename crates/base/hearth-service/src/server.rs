@@ -3,8 +3,11 @@
 //! A connection's first byte tells TLS from plain text: 0x16 opens a TLS handshake record (RFC 8446 section 5.1) and
 //! is no beginning of an HTTP request.
 
+mod authority;
+mod external;
 mod forwarded;
 mod loopback_user;
+mod rejected;
 mod socket_owner;
 mod unknown_path;
 
@@ -26,7 +29,6 @@ use http_body_util::BodyExt;
 use hyper::body::{Body as _, Frame, Incoming};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rustls::pki_types::{CertificateDer, UnixTime};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
@@ -34,17 +36,20 @@ use tokio_rustls::TlsAcceptor;
 use tower::ServiceExt;
 use tracing::Instrument;
 
+pub use self::external::{ExternalClient, ExternalConnection, serve_external};
 pub use self::forwarded::{CLIENT_ADDRESS, PROXY_IDENTITY};
 pub use self::loopback_user::LoopbackUser;
+pub use self::rejected::{log_failed_handshake, log_rejected};
 use crate::error::{ApiError, ErrorBody, ErrorDetail, ErrorKind};
 use crate::machines::PeerNames;
+use crate::socket::Stream;
 use crate::tasks::{Kind, Tasks, chain};
 use crate::tls::{
     ClientAuth, CommonName, Identity, PeerIdentity, Plaintext, RECHECK, bare_common_name, peer_identity,
 };
 
 /// Longest time a client may take for the TLS handshake, or for its first byte where both are accepted.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest time an HTTP/1 client may take for its headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the calls under way usually get to end after a stop was asked for.
@@ -55,13 +60,14 @@ const FIRST_CALL: Duration = Duration::from_secs(1);
 const MAX_DRAINED: usize = 64 * 1024;
 /// Longest wait for them.
 const DRAIN_BODY: Duration = Duration::from_millis(500);
-/// Concurrent HTTP/2 streams on one connection.
+/// Concurrent HTTP/2 streams on one connection, by default.
 const MAX_STREAMS: u32 = 4096;
 /// Bytes of a response that wait on one HTTP/2 stream for a client that does not read: what a stuck one costs.
 const MAX_SEND_BUFFER: usize = 64 << 10;
 /// Pause after a failed accept, so that a lack of file descriptors does not spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-const TLS_HANDSHAKE_RECORD: u8 = 0x16;
+/// The first byte that a TLS client sends.
+pub const TLS_HANDSHAKE_RECORD: u8 = 0x16;
 
 /// The header that carries a request's id, both ways.
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
@@ -81,6 +87,13 @@ pub struct Listener {
     data_dir: Option<PathBuf>,
     /// Replaces the TLS configuration of the server's identity.
     tls_config: Option<Arc<rustls::ServerConfig>>,
+    max_streams: u32,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct ConnectionLimits {
+    max_streams: u32,
+    drain: Duration,
 }
 
 /// A port that could not be bound.
@@ -124,6 +137,7 @@ impl Listener {
             outside: None,
             data_dir: None,
             tls_config: None,
+            max_streams: MAX_STREAMS,
         })
     }
 
@@ -153,6 +167,13 @@ impl Listener {
     #[must_use]
     pub fn with_tls_config(mut self, config: Arc<rustls::ServerConfig>) -> Self {
         self.tls_config = Some(config);
+        self
+    }
+
+    /// Sets how many HTTP/2 streams one connection may have open; a client's further calls wait.
+    #[must_use]
+    pub const fn with_max_streams(mut self, max_streams: u32) -> Self {
+        self.max_streams = max_streams;
         self
     }
 
@@ -217,11 +238,15 @@ pub async fn serve(
             () = tasks.stopping() => return Ok(()),
         };
         let (router, options, stop) = (router.clone(), options.clone(), tasks.clone());
-        let (data_dir, tls) = (listener.data_dir.clone(), listener.tls_config.clone());
+        let port = Port {
+            data_dir: listener.data_dir.clone(),
+            tls_config: listener.tls_config.clone(),
+            max_streams: listener.max_streams,
+        };
         tasks.spawn("connection", Kind::Background, async move {
             let _slot = slot;
             // How a connection ends is the client's doing and worth no more than a debug line.
-            if let Err(error) = accept(stream, remote, router, &options, data_dir, tls, &stop).await {
+            if let Err(error) = accept(stream, remote, router, &options, port, &stop).await {
                 tracing::debug!(%remote, error = %chain(error.as_ref()), "connection ended");
             }
             Ok(())
@@ -231,21 +256,40 @@ pub async fn serve(
 
 type ConnectionError = Box<dyn std::error::Error + Send + Sync>;
 
+/// What a connection needs of its [`Listener`], which must close at the stop while connections drain.
+struct Port {
+    data_dir: Option<PathBuf>,
+    tls_config: Option<Arc<rustls::ServerConfig>>,
+    max_streams: u32,
+}
+
 async fn accept(
     stream: TcpStream,
     remote: SocketAddr,
     router: Router,
     options: &ServeOptions,
-    data_dir: Option<PathBuf>,
-    tls_config: Option<Arc<rustls::ServerConfig>>,
+    port: Port,
     stop: &Tasks,
 ) -> Result<(), ConnectionError> {
+    let Port {
+        data_dir,
+        tls_config,
+        max_streams,
+    } = port;
+    let limits = ConnectionLimits {
+        max_streams,
+        drain: options.drain,
+    };
+    let reject = |reason: &'static str| {
+        log_rejected(&remote, &reason);
+        ConnectionError::from(reason)
+    };
     stream.set_nodelay(true)?;
     let plaintext_allowed = options.plaintext_loopback && remote.ip().to_canonical().is_loopback();
     let encrypted = match (&options.tls, plaintext_allowed) {
         (Some(_), false) => true,
         (None, true) => false,
-        (None, false) => return Err("plain text from another machine is refused".into()),
+        (None, false) => return Err(reject("plain text from another machine is refused")),
         (Some(_), true) => {
             let mut first = [0_u8; 1];
             let read = tokio::time::timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first)).await??;
@@ -257,51 +301,45 @@ async fn accept(
             Some(data_dir) => Some(loopback_user::identify(&stream, data_dir).await),
             None => None,
         };
-        return drive(
-            stream,
-            remote,
-            Peer::Plaintext(user),
-            router,
-            options.drain,
-            stop.stopping(),
-        )
-        .await;
+        let (peer, ending) = (Peer::Plaintext(user), Box::pin(stop.stopping()));
+        return drive(Box::new(stream), remote, peer, router, limits, ending).await;
     }
     let Some((identity, client_auth)) = &options.tls else {
         return Err("a TLS client on a plain-text port".into());
     };
     let trusted = identity.trusted();
     let acceptor = TlsAcceptor::from(tls_config.unwrap_or_else(|| identity.server_config(*client_auth)));
-    let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await??;
+    let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await?;
+    let stream = stream.inspect_err(|error| log_failed_handshake(&remote, error))?;
     let chain = stream
         .get_ref()
         .1
         .peer_certificates()
         .unwrap_or_default()
         .to_vec();
-    let peer =
-        match chain.first() {
-            None => Peer::Anonymous,
-            Some(cert) => match (peer_identity(cert), options.common_names) {
-                (Some(identity), _) => Peer::Certificate(identity, PeerNames::of(cert)),
-                (None, true) => Peer::Named(bare_common_name(cert).ok_or(
-                    "the client's certificate carries neither a spiffe:// identity nor a common name",
-                )?),
-                (None, false) => return Err("the client's certificate carries no spiffe:// identity".into()),
-            },
-        };
+    let peer = match chain.first() {
+        None => Peer::Anonymous,
+        Some(cert) => match (peer_identity(cert), options.common_names) {
+            (Some(identity), _) => Peer::Certificate(identity, PeerNames::of(cert)),
+            (None, true) => Peer::Named(bare_common_name(cert).ok_or_else(|| {
+                reject("the client's certificate carries neither a spiffe:// identity nor a common name")
+            })?),
+            (None, false) => return Err(reject("the client's certificate carries no spiffe:// identity")),
+        },
+    };
     let ending = async {
         tokio::select! {
             () = stop.stopping() => {}
             () = retirement(identity, trusted, &chain), if !chain.is_empty() => {}
         }
     };
+    let (stream, ending) = (Box::new(stream), Box::pin(ending));
     let Peer::Certificate(_, names) = &peer else {
-        return drive(stream, remote, peer, router, options.drain, ending).await;
+        return drive(stream, remote, peer, router, limits, ending).await;
     };
     let names = names.clone();
     tokio::select! {
-        ended = drive(stream, remote, peer, router, options.drain, ending) => ended,
+        ended = drive(stream, remote, peer, router, limits, ending) => ended,
         () = removal(identity, &names) => Err("the client's machine was removed from the cluster".into()),
     }
 }
@@ -335,19 +373,18 @@ enum Peer {
     Anonymous,
     Certificate(PeerIdentity, PeerNames),
     Named(CommonName),
+    External(ExternalClient, Option<CommonName>),
 }
 
-async fn drive<S>(
-    stream: S,
+async fn drive(
+    stream: Box<dyn Stream>,
     remote: SocketAddr,
     peer: Peer,
     router: Router,
-    drain: Duration,
-    ending: impl Future<Output = ()>,
-) -> Result<(), ConnectionError>
-where
-    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-{
+    limits: ConnectionLimits,
+    ending: futures::future::BoxFuture<'_, ()>,
+) -> Result<(), ConnectionError> {
+    let stream = authority::Repaired::new(stream);
     let young = Instant::now() + FIRST_CALL;
     let called = Arc::new(Notify::new());
     let first_call = called.clone();
@@ -364,7 +401,7 @@ where
     builder
         .http2()
         .timer(TokioTimer::new())
-        .max_concurrent_streams(MAX_STREAMS)
+        .max_concurrent_streams(limits.max_streams)
         .initial_stream_window_size(1 << 20)
         .initial_connection_window_size(4 << 20)
         .max_send_buf_size(MAX_SEND_BUFFER)
@@ -382,7 +419,9 @@ where
         () = leaving => connection.as_mut().graceful_shutdown(),
     }
     // Streams that never end by themselves are cut when the time is over.
-    tokio::time::timeout(drain, connection).await.unwrap_or(Ok(()))
+    tokio::time::timeout(limits.drain, connection)
+        .await
+        .unwrap_or(Ok(()))
 }
 
 async fn answer(router: Router, request: Request<Incoming>, remote: SocketAddr, peer: Peer) -> Response {
@@ -449,6 +488,12 @@ fn note_origin(request: &mut Request<Body>, id: &str, remote: SocketAddr, peer: 
             extensions.insert(names);
         }
         Peer::Named(name) => drop(extensions.insert(name)),
+        Peer::External(client, name) => {
+            extensions.insert(client);
+            if let Some(name) = name {
+                extensions.insert(name);
+            }
+        }
         Peer::Anonymous => {}
     }
 }

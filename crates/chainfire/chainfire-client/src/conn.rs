@@ -9,7 +9,12 @@ use std::{
     time::Duration,
 };
 
-use hearth_service::{SyncArc, client::ChannelOptions, tls::Identity};
+use hearth_service::{
+    SyncArc,
+    client::{AddressError, ChannelOptions, channel, external_channel},
+    external_tls::ExternalTls,
+    tls::Identity,
+};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::{Request, Status, metadata::MetadataValue, transport::Channel};
 
@@ -71,7 +76,11 @@ impl Client {
     /// A client of the members in `config`; connects when first used. Without an identity it speaks plain text
     /// (loopback tools only).
     pub fn connect(config: &ClientConfig, identity: Option<Identity>) -> Result<Client> {
-        Client::open(config, identity, None)
+        Client::open(
+            config,
+            &|endpoint| open_channel(endpoint, identity.as_ref()),
+            None,
+        )
     }
 
     /// The same as the user `name` (etcd's `--user`). It signs in when first used and again whenever its token ends; a
@@ -83,10 +92,29 @@ impl Client {
         password: impl Into<String>,
     ) -> Result<Client> {
         let login = Login::new(name.into(), password.into());
-        Client::open(config, identity, Some(Arc::new(login)))
+        Client::open(
+            config,
+            &|endpoint| open_channel(endpoint, identity.as_ref()),
+            Some(login),
+        )
     }
 
-    fn open(config: &ClientConfig, identity: Option<Identity>, login: Option<Arc<Login>>) -> Result<Client> {
+    /// A client of members that run outside a Hearth cluster, with their user's own certificates or in plain text.
+    /// `user` is a name and a password.
+    pub fn connect_standalone(
+        config: &ClientConfig,
+        tls: Option<&ExternalTls>,
+        user: Option<(String, String)>,
+    ) -> Result<Client> {
+        let open = |endpoint: &str| external_channel(endpoint, tls, &ChannelOptions::default());
+        Client::open(
+            config,
+            &open,
+            user.map(|(name, password)| Login::new(name, password)),
+        )
+    }
+
+    fn open(config: &ClientConfig, open: &dyn Fn(&str) -> Opened, login: Option<Login>) -> Result<Client> {
         if config.endpoints.is_empty() {
             return Err(Error::Endpoint {
                 endpoint: String::new(),
@@ -96,12 +124,18 @@ impl Client {
         let endpoints = config
             .endpoints
             .iter()
-            .map(|endpoint| Ok((endpoint.clone(), open_channel(endpoint, identity.as_ref())?)))
+            .map(|endpoint| match open(endpoint) {
+                Ok(channel) => Ok((endpoint.clone(), channel)),
+                Err(error) => Err(Error::Endpoint {
+                    endpoint: endpoint.clone(),
+                    reason: error.to_string(),
+                }),
+            })
             .collect::<Result<Vec<_>>>()?;
         let shared = Shared {
             endpoints,
             current: AtomicUsize::new(0),
-            login,
+            login: login.map(Arc::new),
         };
         Ok(Client {
             shared: SyncArc::new(shared),
@@ -211,16 +245,15 @@ impl Client {
     }
 }
 
+type Opened = std::result::Result<Channel, AddressError>;
+
 /// The seam to the transport: plain text without an identity, mutual TLS with one.
-fn open_channel(endpoint: &str, identity: Option<&Identity>) -> Result<Channel> {
+fn open_channel(endpoint: &str, identity: Option<&Identity>) -> Opened {
     let options = ChannelOptions {
         expect: Some(SERVER_IDENTITY),
         ..ChannelOptions::default()
     };
-    hearth_service::client::channel(endpoint, identity, &options).map_err(|error| Error::Endpoint {
-        endpoint: endpoint.to_owned(),
-        reason: error.to_string(),
-    })
+    channel(endpoint, identity, &options)
 }
 
 /// Wraps a message; `hasleader` makes a member without a leader say so instead of keeping the caller waiting.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::{DeleteRange, KeyRange, Op, OpError, Put, Range, Txn};
 
-/// Most operations, or conditions, in one list of a transaction.
+/// Most operations, or conditions, in one list of a transaction, by default.
 pub const MAX_TXN_OPS: usize = 128;
 /// Deepest nesting of transactions. etcd bounds nothing but the message; the recursion here must end before the stack.
 pub const MAX_TXN_DEPTH: usize = 64;
@@ -40,7 +40,12 @@ pub fn delete(delete: &DeleteRange) -> Result<(), OpError> {
 
 /// Checks a transaction: sizes and keys first, then that no key is written twice.
 pub fn txn(txn: &Txn) -> Result<(), OpError> {
-    sizes(txn, MAX_TXN_OPS, 0)?;
+    txn_within(txn, MAX_TXN_OPS)
+}
+
+/// [`txn`] with another limit than [`MAX_TXN_OPS`].
+pub fn txn_within(txn: &Txn, max_ops: usize) -> Result<(), OpError> {
+    sizes(txn, max_ops, 0)?;
     written(&txn.success)?;
     written(&txn.failure)?;
     Ok(())

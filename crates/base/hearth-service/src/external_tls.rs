@@ -1,0 +1,283 @@
+//! TLS with certificates from the user's own CA, for a server that runs outside a Hearth cluster and for its clients.
+//!
+//! Unlike [`crate::tls`], it needs no SPIFFE identity and accepts the certificates that Go programs accept. Changed files
+//! are picked up without a restart.
+
+mod chain;
+mod verifier;
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Instant, SystemTime};
+
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
+use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
+
+use self::verifier::Verifier;
+use crate::tls::RECHECK;
+
+/// A certificate chain, leaf first, and its private key, as PEM files.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyPairFiles {
+    /// The chain.
+    pub cert: PathBuf,
+    /// The key.
+    pub key: PathBuf,
+}
+
+/// What one side of a connection presents and trusts.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TlsSettings {
+    /// The own certificate. A server without one uses a temporary self-signed certificate.
+    pub key_pair: Option<KeyPairFiles>,
+    /// The CAs that the other side must be signed by. Without it, the other side is not verified.
+    pub ca: Option<PathBuf>,
+    /// A revocation list, PEM or DER.
+    pub crl: Option<PathBuf>,
+    /// If not empty, a client's certificate must have one of these common names.
+    pub allowed_common_names: Vec<String>,
+    /// If not empty, a client's certificate must be valid for one of these hosts.
+    pub allowed_hosts: Vec<String>,
+    /// If not empty, the TLS 1.2 cipher suites to offer, by IANA name.
+    pub cipher_suites: Vec<String>,
+    /// The only protocol version to offer. Default: 1.2 and 1.3.
+    pub only_version: Option<TlsVersion>,
+}
+
+/// A version of TLS.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TlsVersion {
+    /// TLS 1.2.
+    V1_2,
+    /// TLS 1.3.
+    V1_3,
+}
+
+/// Why TLS cannot be set up.
+#[derive(Debug, thiserror::Error)]
+pub enum ExternalTlsError {
+    /// A file is missing or unusable.
+    #[error("cannot use `{path}`: {reason}")]
+    File {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong with it.
+        reason: String,
+    },
+    /// The settings leave nothing to negotiate, for example.
+    #[error("cannot set up TLS")]
+    Setup(#[from] rustls::Error),
+}
+
+fn unusable(path: &Path, reason: impl ToString) -> ExternalTlsError {
+    ExternalTlsError::File {
+        path: path.to_owned(),
+        reason: reason.to_string(),
+    }
+}
+
+/// Loaded [`TlsSettings`]. Clones share the state.
+#[derive(Clone, Debug)]
+pub struct ExternalTls(Arc<(TlsSettings, Mutex<Loaded>)>);
+
+#[derive(Debug)]
+struct Loaded {
+    checked: Instant,
+    modified: Vec<Option<SystemTime>>,
+    server: Arc<ServerConfig>,
+    client: Arc<ClientConfig>,
+}
+
+impl ExternalTls {
+    /// Reads the files.
+    ///
+    /// # Errors
+    /// [`ExternalTlsError`] naming the file at fault.
+    pub fn load(settings: TlsSettings) -> Result<Self, ExternalTlsError> {
+        let loaded = Mutex::new(settings.load()?);
+        Ok(Self(Arc::new((settings, loaded))))
+    }
+
+    /// The configuration for accepting one connection.
+    #[must_use]
+    pub fn server_config(&self) -> Arc<ServerConfig> {
+        self.current().server.clone()
+    }
+
+    /// The configuration for making one connection.
+    #[must_use]
+    pub fn client_config(&self) -> Arc<ClientConfig> {
+        self.current().client.clone()
+    }
+
+    fn current(&self) -> std::sync::MutexGuard<'_, Loaded> {
+        let (settings, loaded) = &*self.0;
+        let mut loaded = loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        if loaded.checked.elapsed() >= RECHECK {
+            loaded.checked = Instant::now();
+            if loaded.modified != settings.modified() {
+                match settings.load() {
+                    Ok(new) => {
+                        tracing::info!("reloaded the TLS files");
+                        *loaded = new;
+                    }
+                    // They may be half replaced; the next check tries again.
+                    Err(error) => tracing::warn!(%error, "keeping the old certificate"),
+                }
+            }
+        }
+        loaded
+    }
+}
+
+/// Whether a cipher suite, named as IANA or Go does, is implemented.
+#[must_use]
+pub fn supports_cipher_suite(name: &str) -> bool {
+    let suites = rustls::crypto::aws_lc_rs::DEFAULT_CIPHER_SUITES;
+    suites.iter().any(|suite| is_named(*suite, name))
+}
+
+fn is_named(suite: rustls::SupportedCipherSuite, name: &str) -> bool {
+    let own = suite
+        .suite()
+        .as_str()
+        .unwrap_or_default()
+        .replace("TLS13_", "TLS_");
+    // Go also names the ChaCha20 suites without their hash.
+    own == name || (name.ends_with("POLY1305") && own.starts_with(name))
+}
+
+impl TlsSettings {
+    fn modified(&self) -> Vec<Option<SystemTime>> {
+        let own = self.key_pair.iter().flat_map(|pair| [&pair.cert, &pair.key]);
+        own.chain(&self.ca)
+            .chain(&self.crl)
+            .map(|path| std::fs::metadata(path).and_then(|meta| meta.modified()).ok())
+            .collect()
+    }
+
+    fn provider(&self) -> Arc<CryptoProvider> {
+        let mut provider = rustls::crypto::aws_lc_rs::default_provider();
+        if !self.cipher_suites.is_empty() {
+            let listed = |suite| self.cipher_suites.iter().any(|name| is_named(suite, name));
+            provider
+                .cipher_suites
+                .retain(|suite| suite.tls13().is_some() || listed(*suite));
+        }
+        Arc::new(provider)
+    }
+
+    fn load(&self) -> Result<Loaded, ExternalTlsError> {
+        let modified = self.modified();
+        let provider = self.provider();
+        let versions: &[&SupportedProtocolVersion] = match self.only_version {
+            None => rustls::ALL_VERSIONS,
+            Some(TlsVersion::V1_2) => &[&rustls::version::TLS12],
+            Some(TlsVersion::V1_3) => &[&rustls::version::TLS13],
+        };
+        let own = match &self.key_pair {
+            Some(files) => read_key_pair(files, &provider)?,
+            None => self_signed(&provider)?,
+        };
+        let own = Arc::new(SingleCertAndKey::from(own));
+        let verifier = Arc::new(Verifier::load(self, &provider)?);
+        let mut server = ServerConfig::builder_with_provider(provider.clone())
+            .with_protocol_versions(versions)?
+            .with_client_cert_verifier(verifier.clone())
+            .with_cert_resolver(own.clone());
+        server.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        let client = ClientConfig::builder_with_provider(provider)
+            .with_protocol_versions(versions)?
+            .dangerous()
+            .with_custom_certificate_verifier(verifier);
+        let mut client = match self.key_pair {
+            Some(_) => client.with_client_cert_resolver(own),
+            None => client.with_no_client_auth(),
+        };
+        client.alpn_protocols = vec![b"h2".to_vec()];
+        Ok(Loaded {
+            checked: Instant::now(),
+            modified,
+            server: Arc::new(server),
+            client: Arc::new(client),
+        })
+    }
+}
+
+/// The file's bytes, without the byte order mark that some editors add.
+fn read(path: &Path) -> Result<Vec<u8>, ExternalTlsError> {
+    let bytes = std::fs::read(path).map_err(|error| unusable(path, error))?;
+    Ok(bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&bytes).to_vec())
+}
+
+fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ExternalTlsError> {
+    let certs: Vec<_> = CertificateDer::pem_slice_iter(&read(path)?)
+        .collect::<Result<_, _>>()
+        .map_err(|error| unusable(path, format!("its PEM is malformed ({error})")))?;
+    if certs.is_empty() {
+        let reason = "it has no PEM certificate; convert a DER file with `openssl x509 -inform der`";
+        return Err(unusable(path, reason));
+    }
+    Ok(certs)
+}
+
+fn read_key_pair(files: &KeyPairFiles, provider: &CryptoProvider) -> Result<CertifiedKey, ExternalTlsError> {
+    let certs = read_certificates(&files.cert)?;
+    let key = PrivateKeyDer::from_pem_slice(&read(&files.key)?).map_err(|_| {
+        let reason = "it has no unencrypted PEM private key; decrypt or convert it with `openssl pkey`";
+        unusable(&files.key, reason)
+    })?;
+    let key = provider.key_provider.load_private_key(key).map_err(|_| {
+        let reason = "the key must be RSA of at least 2048 bits, ECDSA (P-256, P-384, P-521) or Ed25519";
+        unusable(&files.key, reason)
+    })?;
+    // Compared here, because rustls cannot parse a version 1 certificate.
+    let (_, leaf) = X509Certificate::from_der(&certs[0]).map_err(|error| unusable(&files.cert, error))?;
+    if key
+        .public_key()
+        .is_some_and(|public| *public != *leaf.public_key().raw)
+    {
+        let reason = format!(
+            "it is not the key of the first certificate in `{}`",
+            files.cert.display()
+        );
+        return Err(unusable(&files.key, reason));
+    }
+    if !leaf.validity().is_valid() {
+        let (cert, not_after) = (files.cert.display(), leaf.validity().not_after);
+        tracing::warn!(%cert, %not_after, "the certificate has expired or is not valid yet");
+    }
+    Ok(CertifiedKey::new(certs, key))
+}
+
+fn self_signed(provider: &CryptoProvider) -> Result<CertifiedKey, rustls::Error> {
+    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()])
+        .map_err(|error| rustls::Error::General(error.to_string()))?;
+    let key = PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
+    CertifiedKey::from_der(vec![made.cert.der().clone()], key, provider)
+}
+
+/// The serial numbers in a revocation list. As in etcd, the file is trusted: its signature and dates are not checked.
+fn read_revoked(path: &Path) -> Result<Vec<Vec<u8>>, ExternalTlsError> {
+    let bytes = read(path)?;
+    let mut lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(&bytes)
+        .collect::<Result<_, _>>()
+        .map_err(|error| unusable(path, format!("its PEM is malformed ({error})")))?;
+    if lists.is_empty() {
+        lists.push(bytes.into());
+    }
+    let mut serials = Vec::new();
+    for list in &lists {
+        let (_, list) = CertificateRevocationList::from_der(list)
+            .map_err(|_| unusable(path, "it is not a certificate revocation list in PEM or DER form"))?;
+        serials.extend(
+            list.iter_revoked_certificates()
+                .map(|entry| entry.serial().to_bytes_be()),
+        );
+    }
+    Ok(serials)
+}

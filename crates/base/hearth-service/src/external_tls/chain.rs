@@ -1,0 +1,112 @@
+//! Path validation (RFC 5280 section 6.1) for leaf certificates that Go accepts and webpki refuses by policy.
+//!
+//! `openssl x509 -req` makes version 1 certificates, and `openssl req -x509` marks its output as a CA. All other
+//! certificates go through webpki alone.
+
+use rustls::CertificateError;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use x509_parser::extensions::ParsedExtension;
+use x509_parser::oid_registry::{OID_PKCS1_SHA1WITHRSA, OID_SHA1_WITH_RSA};
+use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
+
+/// Most intermediate certificates that a peer may present.
+const MAX_INTERMEDIATES: usize = 6;
+
+/// What a certificate is presented for.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Usage {
+    Client,
+    Server,
+}
+
+pub(super) fn parse<'a>(cert: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, CertificateError> {
+    let parsed = X509Certificate::from_der(cert);
+    parsed
+        .map(|(_, cert)| cert)
+        .map_err(|_| CertificateError::BadEncoding)
+}
+
+/// Whether webpki refuses this leaf whoever signed it.
+pub(super) fn is_unusual(leaf: &X509Certificate<'_>) -> bool {
+    let any_usage = matches!(leaf.extended_key_usage(), Ok(Some(usage)) if usage.value.any);
+    leaf.version() == X509Version::V1 || leaf.is_ca() || any_usage
+}
+
+/// Checks that `leaf` is one of `roots`, or chains to one.
+pub(super) fn verify(
+    leaf: &X509Certificate<'_>,
+    intermediates: &[CertificateDer<'_>],
+    roots: &[CertificateDer<'_>],
+    usage: Usage,
+    now: UnixTime,
+) -> Result<(), CertificateError> {
+    let intermediates = intermediates.iter().take(MAX_INTERMEDIATES).map(parse);
+    let intermediates: Vec<_> = intermediates.collect::<Result<_, _>>()?;
+    let roots: Vec<_> = roots.iter().filter_map(|root| parse(root).ok()).collect();
+    let mut cert = leaf;
+    for depth in 0..=MAX_INTERMEDIATES {
+        check(cert, usage, now)?;
+        let is_root =
+            |root: &X509Certificate<'_>| root.tbs_certificate.as_ref() == cert.tbs_certificate.as_ref();
+        // A version 1 root cannot say that it is a CA.
+        let is_issuer = |root: &X509Certificate<'_>| {
+            (root.is_ca() || root.version() == X509Version::V1)
+                && issued(root, cert, depth)
+                && check(root, usage, now).is_ok()
+        };
+        if roots.iter().any(|root| is_root(root) || is_issuer(root)) {
+            return Ok(());
+        }
+        cert = intermediates
+            .iter()
+            .find(|issuer| issuer.is_ca() && issued(issuer, cert, depth))
+            .ok_or(CertificateError::UnknownIssuer)?;
+    }
+    Err(CertificateError::UnknownIssuer)
+}
+
+/// The checks that concern one certificate alone.
+fn check(cert: &X509Certificate<'_>, usage: Usage, now: UnixTime) -> Result<(), CertificateError> {
+    let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
+    if now < cert.validity().not_before.timestamp() {
+        return Err(CertificateError::NotValidYet);
+    }
+    if now > cert.validity().not_after.timestamp() {
+        return Err(CertificateError::Expired);
+    }
+    cert.extensions_map().map_err(|_| CertificateError::BadEncoding)?;
+    for extension in cert.extensions() {
+        match extension.parsed_extension() {
+            ParsedExtension::ExtendedKeyUsage(allowed) => {
+                let fits = match usage {
+                    Usage::Client => allowed.client_auth,
+                    Usage::Server => allowed.server_auth,
+                };
+                if !fits && !allowed.any {
+                    return Err(CertificateError::InvalidPurpose);
+                }
+            }
+            ParsedExtension::BasicConstraints(_)
+            | ParsedExtension::KeyUsage(_)
+            | ParsedExtension::SubjectAlternativeName(_) => {}
+            ParsedExtension::ParseError { .. } => return Err(CertificateError::BadEncoding),
+            // Name constraints are not evaluated here, so they must not be passed over.
+            ParsedExtension::NameConstraints(_) => return Err(CertificateError::UnhandledCriticalExtension),
+            _ if extension.critical => return Err(CertificateError::UnhandledCriticalExtension),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Whether `issuer` signed `cert`, and may do so with `depth` CAs below it.
+fn issued(issuer: &X509Certificate<'_>, cert: &X509Certificate<'_>, depth: usize) -> bool {
+    let constraints = issuer.basic_constraints().ok().flatten();
+    let max_depth = constraints.and_then(|constraints| constraints.value.path_len_constraint);
+    let key_usage = issuer.key_usage().ok().flatten();
+    issuer.subject().as_raw() == cert.issuer().as_raw()
+        && max_depth.is_none_or(|max| depth <= max as usize)
+        && key_usage.is_none_or(|usage| usage.value.key_cert_sign())
+        && ![OID_PKCS1_SHA1WITHRSA, OID_SHA1_WITH_RSA].contains(&cert.signature_algorithm.algorithm)
+        && cert.verify_signature(Some(issuer.public_key())).is_ok()
+}

@@ -1,0 +1,325 @@
+//! Repairs the HTTP/2 `:authority` of gRPC clients that send their dial target in it.
+//!
+//! grpc-go servers accept any value, so etcd's clients got away with `http://127.0.0.1:2379` (3.4) and
+//! `#initially=[...]` (3.5.0). The h2 crate resets such streams and has no option to allow them, so the value is replaced
+//! before h2 sees it. The replacement has the same decoded length, which keeps the HPACK tables of both ends in step
+//! (RFC 7541 section 4.1). A connection whose first request needs no repair is not inspected further.
+
+use std::io;
+use std::ops::Range;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, BytesMut};
+use loona_hpack::{encoder::encode_integer, huffman::HuffmanDecoder};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::socket::Stream;
+
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+const FRAME_HEADER: usize = 9;
+/// Larger frames are a protocol error, which h2 reports.
+const MAX_FRAME: usize = 16 << 10;
+const HEADERS: u8 = 1;
+const PADDED: u8 = 0x08;
+const PRIORITY: u8 = 0x20;
+/// Index of `:authority` in HPACK's static table.
+const AUTHORITY_INDEX: usize = 1;
+const HUFFMAN: u8 = 0x80;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum State {
+    #[default]
+    Preface,
+    FirstRequest,
+    /// The client sends the value again whenever its table has evicted it.
+    Repairing,
+    PassThrough,
+}
+
+#[derive(Debug, Default)]
+struct Filter {
+    state: State,
+    input: BytesMut,
+    output: BytesMut,
+}
+
+impl Filter {
+    fn feed(&mut self, bytes: &[u8]) {
+        self.input.extend_from_slice(bytes);
+        while self.step().is_some() {}
+        if self.state == State::PassThrough {
+            self.output.unsplit(std::mem::take(&mut self.input));
+        }
+    }
+
+    /// Moves the preface or one frame to the output. `None`: nothing more can be inspected now.
+    fn step(&mut self) -> Option<()> {
+        match self.state {
+            State::PassThrough => return None,
+            State::Preface if self.input.starts_with(PREFACE) => {
+                self.output.extend_from_slice(&self.input.split_to(PREFACE.len()));
+                self.state = State::FirstRequest;
+                return Some(());
+            }
+            State::Preface => {
+                if !PREFACE.starts_with(&self.input) {
+                    self.state = State::PassThrough;
+                }
+                return None;
+            }
+            State::FirstRequest | State::Repairing => {}
+        }
+        let [a, b, c, kind, ..] = *self.input.first_chunk::<FRAME_HEADER>()?;
+        let length = u32::from_be_bytes([0, a, b, c]) as usize;
+        if length > MAX_FRAME {
+            self.state = State::PassThrough;
+            return None;
+        }
+        let frame = self.input.get(..FRAME_HEADER + length)?;
+        let repaired = if kind == HEADERS { repair(frame) } else { None };
+        self.output
+            .extend_from_slice(repaired.as_deref().unwrap_or(frame));
+        self.input.advance(FRAME_HEADER + length);
+        if kind == HEADERS && self.state == State::FirstRequest {
+            self.state = match repaired {
+                Some(_) => State::Repairing,
+                None => State::PassThrough,
+            };
+        }
+        Some(())
+    }
+}
+
+/// The HEADERS frame with a valid authority, if it has an invalid one.
+fn repair(frame: &[u8]) -> Option<Vec<u8>> {
+    let flags = *frame.get(4)?;
+    let start = FRAME_HEADER + usize::from(flags & PADDED != 0) + 5 * usize::from(flags & PRIORITY != 0);
+    let mut block = Block { frame, at: start };
+    let (value, span) = block.authority()?;
+    if value.is_empty() || http::uri::Authority::try_from(value.as_slice()).is_ok() {
+        return None;
+    }
+    let mut repaired = [&frame[..span.start], &zeros(value.len()), &frame[span.end..]].concat();
+    let length = u32::try_from(repaired.len() - FRAME_HEADER).ok()?;
+    repaired[..3].copy_from_slice(&length.to_be_bytes()[1..]);
+    Some(repaired)
+}
+
+/// A string literal of `count` times `0`. Its Huffman code, five zero bits, is the shortest, so the frame never grows.
+fn zeros(count: usize) -> Vec<u8> {
+    let bits = 5 * count;
+    let mut literal = encode_integer(bits.div_ceil(8), 7);
+    literal[0] |= HUFFMAN;
+    literal.resize(literal.len() + bits / 8, 0);
+    if !bits.is_multiple_of(8) {
+        literal.push(0xff >> (bits % 8));
+    }
+    literal
+}
+
+/// A position in a header block (RFC 7541 sections 5 and 6).
+struct Block<'a> {
+    frame: &'a [u8],
+    at: usize,
+}
+
+impl Block<'_> {
+    /// The first literal `:authority`, and where its encoded value is.
+    fn authority(&mut self) -> Option<(Vec<u8>, Range<usize>)> {
+        loop {
+            let (prefix_bits, is_literal) = match self.frame.get(self.at)? {
+                0x80.. => (7, false),
+                0x40.. => (6, true),
+                0x20.. => (5, false),
+                _ => (4, true),
+            };
+            let index = self.integer(prefix_bits)?;
+            if !is_literal {
+                continue;
+            }
+            let is_authority = match index {
+                0 => self.string().and_then(decode)? == b":authority",
+                index => index == AUTHORITY_INDEX,
+            };
+            let start = self.at;
+            let value = self.string()?;
+            if is_authority {
+                return Some((decode(value)?, start..self.at));
+            }
+        }
+    }
+
+    fn byte(&mut self) -> Option<usize> {
+        self.at += 1;
+        self.frame.get(self.at - 1).copied().map(usize::from)
+    }
+
+    fn integer(&mut self, prefix_bits: u8) -> Option<usize> {
+        let mask = (1 << prefix_bits) - 1;
+        let mut value = self.byte()? & mask;
+        if value < mask {
+            return Some(value);
+        }
+        for shift in [0, 7, 14, 21] {
+            let byte = self.byte()?;
+            value += (byte & 0x7f) << shift;
+            if byte < 0x80 {
+                return Some(value);
+            }
+        }
+        None
+    }
+
+    /// Whether the next string is Huffman-coded, and its bytes.
+    fn string(&mut self) -> Option<(bool, &[u8])> {
+        let huffman = self.frame.get(self.at)? & HUFFMAN != 0;
+        let length = self.integer(7)?;
+        self.at += length;
+        Some((huffman, self.frame.get(self.at - length..self.at)?))
+    }
+}
+
+fn decode((huffman, bytes): (bool, &[u8])) -> Option<Vec<u8>> {
+    if huffman {
+        HuffmanDecoder::new().decode(bytes).ok()
+    } else {
+        Some(bytes.to_vec())
+    }
+}
+
+/// A client's connection, with its `:authority` repaired.
+pub(super) struct Repaired {
+    stream: Box<dyn Stream>,
+    filter: Filter,
+}
+
+impl Repaired {
+    pub(super) fn new(stream: Box<dyn Stream>) -> Self {
+        let filter = Filter::default();
+        Self { stream, filter }
+    }
+}
+
+impl AsyncRead for Repaired {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let Self { stream, filter } = &mut *self;
+        while filter.output.is_empty() {
+            if filter.state == State::PassThrough {
+                return Pin::new(stream).poll_read(context, buffer);
+            }
+            let before = buffer.filled().len();
+            ready!(Pin::new(&mut *stream).poll_read(context, buffer))?;
+            if buffer.filled().len() == before {
+                return Poll::Ready(Ok(()));
+            }
+            filter.feed(&buffer.filled()[before..]);
+            buffer.set_filled(before);
+        }
+        let count = filter.output.len().min(buffer.remaining());
+        buffer.put_slice(&filter.output.split_to(count));
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Repaired {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SETTINGS: &[u8] = &[0, 0, 0, 4, 0, 0, 0, 0, 0];
+
+    fn headers(block: &[u8]) -> Vec<u8> {
+        let length = u32::try_from(block.len()).unwrap().to_be_bytes();
+        [&length[1..], &[HEADERS, 4, 0, 0, 0, 1], block].concat()
+    }
+
+    /// POST, the authority as an indexed literal, and a header after it.
+    fn request(authority: &str) -> Vec<u8> {
+        let length = encode_integer(authority.len(), 7);
+        headers(
+            &[
+                &[0x83, 0x41],
+                &length[..],
+                authority.as_bytes(),
+                b"\x40\x02te\x01x",
+            ]
+            .concat(),
+        )
+    }
+
+    fn filtered(input: &[u8], piece: usize) -> (Vec<u8>, State) {
+        let mut filter = Filter::default();
+        input.chunks(piece).for_each(|piece| filter.feed(piece));
+        (filter.output.to_vec(), filter.state)
+    }
+
+    #[test]
+    fn dial_targets_become_valid_and_keep_their_length() {
+        let many = format!("#initially=[{}]", "https://10.0.0.1:2379;".repeat(12));
+        for target in [
+            "http://127.0.0.1:2379",
+            "#initially=[127.0.0.1:2379]",
+            "/run/etcd",
+            &many,
+        ] {
+            let input = [PREFACE, SETTINGS, &request(target), &request(target)].concat();
+            let (output, state) = filtered(&input, 1);
+            assert_eq!((output.clone(), state), filtered(&input, 4096));
+            assert_eq!(state, State::Repairing);
+            let frames = &output[PREFACE.len() + SETTINGS.len()..];
+            let (first, second) = frames.split_at(frames.len() / 2);
+            assert_eq!(first, second);
+            assert_eq!(first, headers(&first[FRAME_HEADER..]));
+            let decoded = loona_hpack::Decoder::new()
+                .decode(&first[FRAME_HEADER..])
+                .unwrap();
+            assert_eq!(decoded[1].1, "0".repeat(target.len()).as_bytes());
+            assert_eq!(decoded[2], (b"te".to_vec(), b"x".to_vec()));
+        }
+    }
+
+    #[test]
+    fn everything_else_passes_unchanged() {
+        let http1 = b"PUT / HTTP/1.1\r\n\r\n".to_vec();
+        let valid = [PREFACE, SETTINGS, &request("[::1]:2379"), b"rest"].concat();
+        let truncated = [PREFACE, &headers(b"\x41\x7f\xff\xff\xff\xff\xff")].concat();
+        let oversized = [PREFACE, &[0xff; 20]].concat();
+        for input in [http1, valid, truncated, oversized] {
+            assert_eq!(filtered(&input, 3), (input, State::PassThrough));
+        }
+    }
+}

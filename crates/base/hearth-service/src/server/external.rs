@@ -1,0 +1,53 @@
+//! Serves connections that were accepted outside Hearth's PKI, by a server that runs with its user's own certificates or none.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use axum::Router;
+
+use super::{ConnectionLimits, Peer, drive};
+use crate::socket::Stream;
+use crate::tasks::{Tasks, chain};
+use crate::tls::CommonName;
+
+/// Marks a request served by [`serve_external`]. It never carries a [`crate::tls::PeerIdentity`], whatever its certificate says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ExternalClient {
+    /// Whether the connection uses TLS.
+    pub encrypted: bool,
+}
+
+/// A connection whose TLS handshake, if any, is complete.
+pub struct ExternalConnection {
+    /// The connection.
+    pub stream: Box<dyn Stream>,
+    /// The client's address.
+    pub remote: SocketAddr,
+    /// Put into every request's extensions.
+    pub client: ExternalClient,
+    /// The same, if the client's certificate was verified and names a user.
+    pub common_name: Option<CommonName>,
+}
+
+impl std::fmt::Debug for ExternalConnection {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "ExternalConnection({})", self.remote)
+    }
+}
+
+/// Serves one connection as [`super::serve`] does, until it ends or `tasks` has stopped and `drain` has passed.
+pub async fn serve_external(
+    connection: ExternalConnection,
+    router: Router,
+    max_streams: u32,
+    drain: Duration,
+    tasks: &Tasks,
+) {
+    let remote = connection.remote;
+    let peer = Peer::External(connection.client, connection.common_name);
+    let limits = ConnectionLimits { max_streams, drain };
+    let ending = Box::pin(tasks.stopping());
+    if let Err(error) = drive(connection.stream, remote, peer, router, limits, ending).await {
+        tracing::debug!(%remote, error = %chain(error.as_ref()), "connection ended");
+    }
+}
