@@ -1,6 +1,6 @@
 //! Automatic compaction, and the task that reclaims space afterwards. Without it storage would grow with every write.
 //!
-//! The leader samples the current revision periodically and compacts to the one of [`RETAIN`] ago. A new leader starts
+//! The leader samples the current revision periodically and compacts what is beyond the [`Retention`]. A new leader starts
 //! sampling again, so history is kept for at least that long.
 
 use std::{collections::VecDeque, time::Duration};
@@ -10,12 +10,51 @@ use chainfire_core::OpError;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::state::error::StorageError;
-use crate::{node::Node, state::record::LogBody};
+use crate::{
+    config::{Chainfire, CompactionMode},
+    node::Node,
+    state::record::LogBody,
+};
 
-/// How long revisions stay readable at least.
-const RETAIN: Duration = Duration::from_secs(3600);
-/// How often the newest revision is noted.
+/// How often the newest revision is noted, unless the retention is short.
 const STEP: Duration = Duration::from_secs(300);
+const MIN_STEP: Duration = Duration::from_millis(100);
+
+/// How much history stays readable at least.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Retention {
+    Time(Duration),
+    Revisions(i64),
+}
+
+impl Retention {
+    /// Reads the settings as etcd does; `None` if automatic compaction is off.
+    pub(crate) fn of(config: &Chainfire) -> Result<Option<Retention>, &'static str> {
+        let text = config.auto_compaction_retention.trim();
+        Ok(match (config.auto_compaction_mode, text.parse::<u32>()) {
+            (_, Ok(0)) => None,
+            (CompactionMode::Revision, Ok(count)) => Some(Retention::Revisions(count.into())),
+            (CompactionMode::Revision, Err(_)) => {
+                return Err("in revision mode it must be a number of revisions");
+            }
+            (CompactionMode::Periodic, Ok(hours)) => {
+                Some(Retention::Time(Duration::from_hours(hours.into())))
+            }
+            (CompactionMode::Periodic, Err(_)) => {
+                let time = humantime::parse_duration(text)
+                    .map_err(|_| "it must be a number of hours, or a duration such as 30m")?;
+                (!time.is_zero()).then_some(Retention::Time(time))
+            }
+        })
+    }
+
+    fn step(self) -> Duration {
+        match self {
+            Retention::Time(time) => (time / 10).clamp(MIN_STEP, STEP),
+            Retention::Revisions(_) => STEP,
+        }
+    }
+}
 
 /// What was newest when.
 #[derive(Debug, Default)]
@@ -23,11 +62,15 @@ struct Notes(VecDeque<(Instant, i64)>);
 
 impl Notes {
     /// Notes the newest revision; the revision before which everything is old enough to forget.
-    fn note(&mut self, now: Instant, revision: i64) -> Option<i64> {
+    fn note(&mut self, now: Instant, revision: i64, retention: Retention) -> Option<i64> {
+        let retain = match retention {
+            Retention::Time(time) => time,
+            Retention::Revisions(count) => return Some(revision - count).filter(|old| *old > 0),
+        };
         self.0.push_back((now, revision));
         let mut old = None;
         while let Some((at, revision)) = self.0.front().copied()
-            && now.duration_since(at) >= RETAIN
+            && now.duration_since(at) >= retain
         {
             old = Some(revision);
             self.0.pop_front();
@@ -38,8 +81,11 @@ impl Notes {
 
 /// Compacts whenever this member leads; never returns.
 pub(crate) async fn run(node: &Node) {
+    let Ok(Some(retention)) = Retention::of(&node.config) else {
+        return std::future::pending().await;
+    };
     let mut notes = Notes::default();
-    let mut steps = interval(STEP);
+    let mut steps = interval(retention.step());
     steps.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let now = steps.tick().await;
@@ -51,7 +97,10 @@ pub(crate) async fn run(node: &Node) {
             let store = node.shared.store();
             (store.revision(), store.compacted())
         };
-        let Some(revision) = notes.note(now, newest).filter(|revision| *revision > compacted) else {
+        let Some(revision) = notes
+            .note(now, newest, retention)
+            .filter(|revision| *revision > compacted)
+        else {
             continue;
         };
         let command = LogBody::Compact(CompactionRequest {
@@ -91,20 +140,46 @@ pub(crate) async fn reclaim(node: &Node) -> Result<(), StorageError> {
 mod tests {
     use super::*;
 
+    const HOUR: Retention = Retention::Time(Duration::from_hours(1));
+
+    #[test]
+    fn the_retention_is_read_as_etcd_reads_it() {
+        let read = |mode, text: &str| {
+            Retention::of(&Chainfire {
+                auto_compaction_mode: mode,
+                auto_compaction_retention: text.to_owned(),
+                ..Chainfire::new("one", "test", Vec::new())
+            })
+        };
+        for text in ["1", "1h", "60m", "0h60m0s", "0.5h30m"] {
+            assert_eq!(read(CompactionMode::Periodic, text), Ok(Some(HOUR)), "{text}");
+        }
+        assert_eq!(read(CompactionMode::Periodic, "0s"), Ok(None));
+        assert_eq!(read(CompactionMode::Revision, "0"), Ok(None));
+        assert!(
+            read(CompactionMode::Revision, "1h").is_err() && read(CompactionMode::Periodic, "-1").is_err()
+        );
+        let thousand = read(CompactionMode::Revision, "1000").unwrap().unwrap();
+        let mut notes = Notes::default();
+        assert_eq!(notes.note(Instant::now(), 1000, thousand), None);
+        assert_eq!(notes.note(Instant::now(), 1500, thousand), Some(500));
+        assert_eq!(HOUR.step(), STEP);
+    }
+
     #[test]
     fn history_is_kept_for_the_whole_time_and_no_longer() {
         let mut notes = Notes::default();
         let start = Instant::now();
         for step in 0..12 {
             assert_eq!(
-                notes.note(start + STEP * step, i64::from(step) * 10),
+                notes.note(start + STEP * step, i64::from(step) * 10, HOUR),
                 None,
                 "step {step}"
             );
         }
-        assert_eq!(notes.note(start + STEP * 12, 120), Some(0));
-        assert_eq!(notes.note(start + STEP * 13, 130), Some(10));
+        assert_eq!(notes.note(start + STEP * 12, 120, HOUR), Some(0));
+        assert_eq!(notes.note(start + STEP * 13, 130, HOUR), Some(10));
         // After a stall several notes are old at once: the newest of them counts.
-        assert_eq!(notes.note(start + STEP * 20, 200), Some(80));
+        assert_eq!(notes.note(start + STEP * 20, 200, HOUR), Some(80));
     }
 }

@@ -1,12 +1,20 @@
 //! The `[chainfire]` table.
 
-use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+    time::Duration,
+};
 
 use hearth_service::config::{ServiceConfig, TlsConfig};
 use raft_host::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::auth::{self, TokenConfig, TokenConfigProblem};
+use crate::{
+    auth::{self, TokenConfig, TokenConfigProblem},
+    compaction::Retention,
+};
 
 /// Configuration of one member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,6 +83,31 @@ pub struct Chainfire {
     /// until keys are deleted and history is compacted. The same on all members.
     #[serde(default = "default_quota_bytes")]
     pub quota_bytes: u64,
+    /// Most operations, or comparisons, in one transaction.
+    #[serde(default = "default_max_txn_ops")]
+    pub max_txn_ops: usize,
+    /// Size of the largest write request, up to 128 MiB. The same on all members.
+    #[serde(default = "default_max_request_bytes")]
+    pub max_request_bytes: usize,
+    /// Most client connections at once, as far as the limit on open files allows. Further ones wait.
+    #[serde(default = "default_max_connections")]
+    pub max_connections: usize,
+    /// Most concurrent calls and streams on one client connection. Further ones wait.
+    #[serde(default = "default_max_concurrent_streams")]
+    pub max_concurrent_streams: u32,
+    /// Interval of the leader's heartbeats. The same on all members.
+    #[serde(default = "default_heartbeat_interval_ms")]
+    pub heartbeat_interval_ms: u64,
+    /// Time without a heartbeat before an election, from five heartbeat intervals to 50 seconds. The same on all members.
+    #[serde(default = "default_election_timeout_ms")]
+    pub election_timeout_ms: u64,
+    /// Whether `auto_compaction_retention` is a time or a number of revisions.
+    #[serde(default)]
+    pub auto_compaction_mode: CompactionMode,
+    /// History that automatic compaction retains: a duration such as `30m` (a bare number is hours), or a number of revisions.
+    /// `0` turns automatic compaction off.
+    #[serde(default = "default_auto_compaction_retention")]
+    pub auto_compaction_retention: String,
     /// Whether this member bootstraps a new cluster with `members` or joins an existing one. Used only when it has no data.
     #[serde(default)]
     pub initial_cluster_state: InitialState,
@@ -99,6 +132,17 @@ pub enum InitialState {
     New,
     /// It was added to a cluster that runs, and asks there for its id.
     Existing,
+}
+
+/// What automatic compaction counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum CompactionMode {
+    /// Time.
+    #[default]
+    Periodic,
+    /// Revisions.
+    Revision,
 }
 
 /// One member.
@@ -130,8 +174,43 @@ fn default_watch_ring_bytes() -> usize {
 }
 
 fn default_max_watchers() -> usize {
+    1_000_000
+}
+
+fn default_max_txn_ops() -> usize {
+    chainfire_core::check::MAX_TXN_OPS
+}
+
+fn default_max_request_bytes() -> usize {
+    DEFAULT_REQUEST_BYTES
+}
+
+fn default_max_connections() -> usize {
     100_000
 }
+
+fn default_max_concurrent_streams() -> u32 {
+    1_000_000
+}
+
+fn default_heartbeat_interval_ms() -> u64 {
+    100
+}
+
+fn default_election_timeout_ms() -> u64 {
+    1_000
+}
+
+fn default_auto_compaction_retention() -> String {
+    "1h".to_owned()
+}
+
+/// etcd's default.
+pub(crate) const DEFAULT_REQUEST_BYTES: usize = 1536 << 10;
+/// The highest `max_request_bytes`: half of what Raft holds uncommitted.
+pub(crate) const MAX_REQUEST_BYTES: usize = 128 << 20;
+/// etcd's limit.
+const MAX_ELECTION_TIMEOUT_MS: u64 = 50_000;
 
 /// etcd's default.
 fn default_watch_progress_notify_interval_ms() -> u64 {
@@ -189,12 +268,51 @@ pub enum ConfigProblem {
     /// A strength that bcrypt does not know.
     #[error("[chainfire] bcrypt_cost is {0}; it must be from 4 to 31")]
     BcryptCost(u32),
+    /// A setting is out of range or malformed.
+    #[error("[chainfire] {0} is invalid: {1}")]
+    Setting(&'static str, String),
     /// Tokens cannot be made so.
     #[error(transparent)]
     Tokens(#[from] TokenConfigProblem),
 }
 
 impl Chainfire {
+    /// The defaults, without listen addresses.
+    pub(crate) fn new(member: &str, cluster: &str, members: Vec<Member>) -> Chainfire {
+        let nowhere = SocketAddr::from(([127, 0, 0, 1], 0));
+        Chainfire {
+            member: member.to_owned(),
+            cluster: cluster.to_owned(),
+            listen_client: nowhere,
+            listen_peer: nowhere,
+            plaintext_loopback: false,
+            client_cert_required: default_client_cert_required(),
+            auth_token: default_auth_token(),
+            auth_token_ttl_s: default_auth_token_ttl_s(),
+            bcrypt_cost: default_bcrypt_cost(),
+            keep_log_entries: default_keep_log_entries(),
+            backup_dir: None,
+            backup_every_s: default_backup_every_s(),
+            backup_keep: default_backup_keep(),
+            watch_ring_bytes: default_watch_ring_bytes(),
+            max_watchers: default_max_watchers(),
+            watch_progress_notify_interval_ms: default_watch_progress_notify_interval_ms(),
+            quota_bytes: default_quota_bytes(),
+            max_txn_ops: default_max_txn_ops(),
+            max_request_bytes: default_max_request_bytes(),
+            max_connections: default_max_connections(),
+            max_concurrent_streams: default_max_concurrent_streams(),
+            heartbeat_interval_ms: default_heartbeat_interval_ms(),
+            election_timeout_ms: default_election_timeout_ms(),
+            auto_compaction_mode: CompactionMode::default(),
+            auto_compaction_retention: default_auto_compaction_retention(),
+            initial_cluster_state: InitialState::default(),
+            join_token_sha256: None,
+            join_token_file: None,
+            members,
+        }
+    }
+
     /// Checks what the types cannot.
     pub fn check(&self) -> Result<(), ConfigProblem> {
         let mut names = BTreeSet::new();
@@ -224,13 +342,98 @@ impl Chainfire {
             return Err(ConfigProblem::BcryptCost(self.bcrypt_cost));
         }
         TokenConfig::parse(&self.auth_token)?;
-        Ok(())
+        self.invalid_setting()
+            .map_or(Ok(()), |(key, reason)| Err(ConfigProblem::Setting(key, reason)))
     }
 
-    /// A member's address as tools connect to it: plain text where it is served, TLS otherwise.
-    pub(crate) fn client_url(&self, address: &str) -> String {
-        let scheme = if self.plaintext_loopback { "http" } else { "https" };
-        format!("{scheme}://{address}")
+    /// The first limit or timing that cannot work, and why.
+    pub(crate) fn invalid_setting(&self) -> Option<(&'static str, String)> {
+        let heartbeat_ms = self.heartbeat_interval_ms;
+        let ranges = [
+            ("max_txn_ops", self.max_txn_ops as u64, 1..=u64::from(u32::MAX)),
+            (
+                "max_request_bytes",
+                self.max_request_bytes as u64,
+                1024..=MAX_REQUEST_BYTES as u64,
+            ),
+            (
+                "max_connections",
+                self.max_connections as u64,
+                1..=u64::from(u32::MAX),
+            ),
+            (
+                "max_concurrent_streams",
+                self.max_concurrent_streams.into(),
+                1..=u64::from(u32::MAX),
+            ),
+            (
+                "heartbeat_interval_ms",
+                heartbeat_ms,
+                1..=MAX_ELECTION_TIMEOUT_MS / 5,
+            ),
+            (
+                "election_timeout_ms",
+                self.election_timeout_ms,
+                heartbeat_ms.saturating_mul(5)..=MAX_ELECTION_TIMEOUT_MS,
+            ),
+        ];
+        if let Some((key, value, range)) = ranges
+            .into_iter()
+            .find(|(_, value, range)| !range.contains(value))
+        {
+            return Some((
+                key,
+                format!(
+                    "it is {value}, but must be from {} to {}",
+                    range.start(),
+                    range.end()
+                ),
+            ));
+        }
+        Retention::of(self)
+            .err()
+            .map(|reason| ("auto_compaction_retention", reason.to_owned()))
+    }
+
+    /// Whether the member runs outside a Hearth cluster.
+    pub(crate) fn is_standalone(&self) -> bool {
+        self.cluster.split('#').next() == Some(crate::standalone::CLUSTER)
+    }
+
+    pub(crate) fn election_timeout(&self) -> Duration {
+        Duration::from_millis(self.election_timeout_ms)
+    }
+
+    /// How long a request or stream waits for a leader: an election is no reason to fail it.
+    pub(crate) fn leader_patience(&self) -> Duration {
+        (3 * self.election_timeout()).max(Duration::from_secs(3))
+    }
+
+    /// The shortest lease, as in etcd: it must outlast an election.
+    pub(crate) fn min_lease_ttl_s(&self) -> i64 {
+        (3 * self.election_timeout_ms).div_ceil(2000).cast_signed()
+    }
+
+    /// The largest gRPC message: a request and etcd's allowance.
+    pub(crate) fn max_message_bytes(&self) -> usize {
+        self.max_request_bytes + (512 << 10)
+    }
+
+    /// The URLs to advertise for a member's `client`. Hearth's members serve plain text only on loopback.
+    pub(crate) fn client_urls(&self, address: &str) -> Vec<String> {
+        if self.is_standalone() {
+            return crate::members::urls::listed(address);
+        }
+        let host = address
+            .rsplit_once(':')
+            .map_or(address, |(host, _)| host.trim_matches(['[', ']']));
+        let is_loopback = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        let scheme = if self.plaintext_loopback && is_loopback {
+            "http"
+        } else {
+            "https"
+        };
+        vec![format!("{scheme}://{address}")]
     }
 
     /// The id of a first member with this name: derived, so that all members agree on it without asking. Members that
@@ -246,7 +449,7 @@ impl Chainfire {
 }
 
 /// FNV-1a, 64 bits, never 0. The ids on disk depend on it: it must not change.
-fn fnv(parts: &[&[u8]]) -> u64 {
+pub(crate) fn fnv(parts: &[&[u8]]) -> u64 {
     let hash = parts
         .iter()
         .flat_map(|part| part.iter())
@@ -266,28 +469,22 @@ mod tests {
             client: String::new(),
             peer: String::new(),
         };
-        Chainfire {
-            member: "one".into(),
-            cluster: "hearth".into(),
-            listen_client: SocketAddr::from(([127, 0, 0, 1], 0)),
-            listen_peer: SocketAddr::from(([127, 0, 0, 1], 0)),
-            plaintext_loopback: false,
-            client_cert_required: true,
-            auth_token: default_auth_token(),
-            auth_token_ttl_s: default_auth_token_ttl_s(),
-            bcrypt_cost: default_bcrypt_cost(),
-            keep_log_entries: default_keep_log_entries(),
-            initial_cluster_state: InitialState::New,
-            join_token_sha256: None,
-            join_token_file: None,
-            backup_dir: None,
-            backup_every_s: default_backup_every_s(),
-            backup_keep: default_backup_keep(),
-            watch_ring_bytes: default_watch_ring_bytes(),
-            max_watchers: default_max_watchers(),
-            watch_progress_notify_interval_ms: default_watch_progress_notify_interval_ms(),
-            quota_bytes: default_quota_bytes(),
-            members: names.iter().map(member).collect(),
+        Chainfire::new("one", "hearth", names.iter().map(member).collect())
+    }
+
+    #[test]
+    fn plain_text_is_advertised_only_where_it_is_served() {
+        let mut config = config(&["one"]);
+        assert_eq!(config.client_urls("127.0.0.1:2379"), ["https://127.0.0.1:2379"]);
+        config.plaintext_loopback = true;
+        for url in [
+            "http://127.0.0.1:1",
+            "http://[::1]:1",
+            "http://localhost:1",
+            "https://10.77.0.1:1",
+            "https://db:1",
+        ] {
+            assert_eq!(config.client_urls(url.split_once("://").unwrap().1), [url]);
         }
     }
 

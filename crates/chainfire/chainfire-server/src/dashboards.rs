@@ -3,7 +3,7 @@
 use std::{
     fmt,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex, PoisonError, Weak,
         atomic::{AtomicI64, AtomicU64},
     },
     time::Duration,
@@ -12,12 +12,21 @@ use std::{
 use prometheus_client::{
     collector::Collector,
     encoding::{DescriptorEncoder, NoLabelSet},
-    metrics::{MetricType, counter::Counter, gauge::Gauge},
+    metrics::{
+        MetricType,
+        counter::Counter,
+        gauge::{ConstGauge, Gauge},
+    },
     registry::{Registry, Unit},
 };
 use raft_host::{NodeId, SYNC_CLASSES_US, Status};
 
-use crate::node::Node;
+use crate::{
+    node::Node,
+    process::ProcessMetrics,
+    state::machine::SharedState,
+    version::{CLUSTER_VERSION, ETCD_VERSION},
+};
 
 type Number = Gauge<i64, AtomicI64>;
 
@@ -45,24 +54,112 @@ impl Collector for Syncs {
     }
 }
 
-/// Memory of this process, as it is when somebody asks (`etcdctl check datascale` does).
+/// The database's sizes, read when they are scraped so that they agree with `Status`.
 #[derive(Debug)]
-struct Memory;
+struct Sizes(Weak<SharedState>);
 
-impl Collector for Memory {
+impl Collector for Sizes {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-        let kib = resident.and_then(|rest| rest.split_whitespace().next()?.parse::<i64>().ok());
-        let Some(kib) = kib else { return Ok(()) };
-        encoder
-            .encode_descriptor(
-                "process_resident_memory",
-                "Resident memory of the process",
-                Some(&Unit::Bytes),
-                MetricType::Gauge,
-            )?
-            .encode_gauge(&(kib * 1024))
+        let Some((total, in_use)) = self.0.upgrade().map(|shared| shared.sizes()) else {
+            return Ok(());
+        };
+        for (name, help, bytes) in [
+            (
+                "etcd_mvcc_db_total_size_in_bytes",
+                "Bytes on disk, or those in use if that is more",
+                total,
+            ),
+            (
+                "etcd_mvcc_db_total_size_in_use_in_bytes",
+                "Bytes that count against the quota",
+                in_use,
+            ),
+        ] {
+            encoder
+                .encode_descriptor(name, help, None, MetricType::Gauge)?
+                .encode_gauge(&number(bytes))?;
+        }
+        Ok(())
+    }
+}
+
+/// Counts this member's proposals.
+#[derive(Debug, Default)]
+pub(crate) struct Proposals {
+    pending: Number,
+    failed: Counter,
+}
+
+/// A pending proposal. Dropped before it was applied, it has failed: it was refused, timed out or was abandoned.
+pub(crate) struct Proposal<'a> {
+    counts: &'a Proposals,
+    applied: bool,
+}
+
+impl Proposals {
+    pub(crate) fn begin(&self) -> Proposal<'_> {
+        self.pending.inc();
+        Proposal {
+            counts: self,
+            applied: false,
+        }
+    }
+}
+
+impl Proposal<'_> {
+    pub(crate) fn applied(mut self) {
+        self.applied = true;
+    }
+}
+
+impl Drop for Proposal<'_> {
+    fn drop(&mut self) {
+        self.counts.pending.dec();
+        if !self.applied {
+            self.counts.failed.inc();
+        }
+    }
+}
+
+/// Registers the metrics that are kept elsewhere or never change.
+fn register_others(registry: &mut Registry, node: &Node) {
+    registry.register_collector(Box::new(ProcessMetrics::new()));
+    registry.register_collector(Box::new(Sizes(Arc::downgrade(&node.shared))));
+    node.peers.traffic().register(registry);
+    let commits = node.shared.commit_times.clone();
+    registry.register(
+        "etcd_disk_backend_commit_duration_seconds",
+        "Time of writing to, or syncing, the storage engine",
+        commits,
+    );
+    let server = registry.sub_registry_with_prefix("etcd_server");
+    server.register(
+        "proposals_pending",
+        "Proposals that wait to be applied",
+        node.proposals.pending.clone(),
+    );
+    server.register(
+        "proposals_failed",
+        "Proposals that were not applied in time",
+        node.proposals.failed.clone(),
+    );
+    server.register(
+        "quota_backend_bytes",
+        "The storage quota",
+        ConstGauge::new(number(node.config.quota_bytes)),
+    );
+    let minor_version = CLUSTER_VERSION.trim_end_matches(".0");
+    for (name, label, value) in [
+        ("etcd_server_id", "server_id", format!("{:x}", node.id)),
+        ("etcd_server_version", "server_version", ETCD_VERSION.to_owned()),
+        (
+            "etcd_cluster_version",
+            "cluster_version",
+            minor_version.to_owned(),
+        ),
+    ] {
+        let labelled = registry.sub_registry_with_label((label.into(), value.into()));
+        labelled.register(name, "Always 1; the label has the value", ConstGauge::new(1_i64));
     }
 }
 
@@ -75,8 +172,6 @@ pub(crate) struct Dashboards {
     leader_changes: Counter<u64, AtomicU64>,
     committed: Number,
     applied: Number,
-    size: Number,
-    size_in_use: Number,
     keys: Number,
     revision: Number,
     compacted: Number,
@@ -91,10 +186,10 @@ fn number(value: impl TryInto<i64>) -> i64 {
 
 impl Dashboards {
     /// Registers them.
-    pub(crate) fn new(registry: &mut Registry) -> Dashboards {
+    pub(crate) fn new(registry: &mut Registry, node: &Node) -> Dashboards {
         let all = Dashboards::default();
         registry.register_collector(Box::new(all.syncs.clone()));
-        registry.register_collector(Box::new(Memory));
+        register_others(registry, node);
         let server = registry.sub_registry_with_prefix("etcd_server");
         let mut gauge = |name: &str, help: &str, gauge: &Number| server.register(name, help, gauge.clone());
         gauge("has_leader", "Whether a leader is known", &all.has_leader);
@@ -109,17 +204,6 @@ impl Dashboards {
         gauge("proposals_applied_total", "Last log entry applied", &all.applied);
         let changes = all.leader_changes.clone();
         server.register("leader_changes_seen", "Changes of leader seen", changes);
-        let mvcc = registry.sub_registry_with_prefix("etcd_mvcc");
-        mvcc.register(
-            "db_total_size_in_bytes",
-            "Bytes of the state on disk",
-            all.size.clone(),
-        );
-        mvcc.register(
-            "db_total_size_in_use_in_bytes",
-            "Bytes of the state in use; equal to the total, as space is reclaimed automatically",
-            all.size_in_use.clone(),
-        );
         let debugging = registry.sub_registry_with_prefix("etcd_debugging_mvcc");
         debugging.register(
             "keys_total",
@@ -154,9 +238,6 @@ impl Dashboards {
         *self.syncs.0.lock().unwrap_or_else(PoisonError::into_inner) = times;
         self.committed.set(number(raft.commit));
         self.applied.set(number(raft.applied));
-        let size = number(node.shared.tables.engine.disk_bytes().unwrap_or(0));
-        self.size.set(size);
-        self.size_in_use.set(size);
         let store = node.shared.store();
         self.keys.set(number(store.index().len()));
         self.revision.set(store.revision());

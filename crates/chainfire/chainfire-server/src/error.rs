@@ -24,6 +24,12 @@ pub enum ServerError {
         /// What it says.
         found: String,
     },
+    /// The certificate is not from a Hearth cluster's CA.
+    #[error(
+        "the certificate `{0}` carries no spiffe:// identity, which a member of a Hearth cluster needs; to run Chainfire \
+         with your own certificates, use `hearthd etcd` (see docs/guides/moving-from-etcd.md)"
+    )]
+    ForeignCertificate(PathBuf),
     /// A port is taken.
     #[error(transparent)]
     Bind(#[from] BindError),

@@ -4,7 +4,7 @@
 //! `auth/table.rs`), the consensus algorithm (`raft-host`), files (`kv-engine` and `raft-host`), or what keys mean.
 //! `chainfire-core` defines what a command does; this crate replicates, stores and serves it.
 //!
-//! Entry points: [`Config`], [`run`]; [`offline`] for operations on stopped members.
+//! Entry points: [`Config`], [`run`]; [`standalone`] in place of etcd; [`offline`] for operations on stopped members.
 //!
 //! Invariants:
 //! 1. the applied index is stored in the same batch as the effects, so a replay applies every entry exactly once;
@@ -37,10 +37,12 @@ mod node;
 pub mod offline;
 mod peer;
 mod probes;
+mod process;
 mod quota;
 #[cfg(feature = "simulation")]
 #[doc(hidden)]
 pub mod simulation;
+pub mod standalone;
 mod start;
 mod state;
 mod status;
@@ -48,6 +50,6 @@ mod version;
 mod watch;
 
 pub use auth::TokenConfigProblem;
-pub use config::{Chainfire, Config, ConfigProblem, InitialState, Member};
+pub use config::{Chainfire, CompactionMode, Config, ConfigProblem, InitialState, Member};
 pub use error::ServerError;
-pub use start::{run, run_on};
+pub use start::{check, run, run_on};

@@ -48,7 +48,7 @@ pub(crate) async fn run(node: &Node, health: &Health, reporter: &HealthReporter)
     let gauges = Gauges::default();
     let shown = gauges.clone();
     health.register(|registry| {
-        dashboards = Some(Dashboards::new(registry));
+        dashboards = Some(Dashboards::new(registry, node));
         let registry = registry.sub_registry_with_prefix("chainfire");
         registry.register(
             "revision",

@@ -25,6 +25,7 @@ use crate::status::{status, storage_status};
 use crate::{
     auth::{Caller, TokenProvider, record::CallerRecord},
     config::Chainfire,
+    dashboards::Proposals,
     leaderless::Leaderless,
     peer::outbox::Peers,
     state::{
@@ -37,12 +38,6 @@ use crate::{
 
 /// Chainfire is one Raft group.
 pub(crate) const GROUP: GroupId = 1;
-/// Largest command, bytes (etcd's default).
-pub(crate) const MAX_REQUEST_BYTES: usize = 1536 * 1024;
-/// What a message may be larger than its command before the connection refuses it, bytes (etcd's allowance).
-pub(crate) const MAX_MESSAGE_BYTES: usize = MAX_REQUEST_BYTES + 512 * 1024;
-/// How long a write waits for a leader before it is refused.
-const LEADER_PATIENCE: Duration = Duration::from_secs(3);
 /// Pause before a proposal that was certainly not applied is made again.
 const PROPOSE_PAUSE: Duration = Duration::from_millis(50);
 /// Ranges with more pairs are fetched on a thread that may block.
@@ -73,6 +68,7 @@ pub(crate) struct NodeInner {
     /// What serves clients. Raft and the way to the peers are in its foundation: they end when no client is left.
     pub(crate) tasks: Tasks,
     pub(crate) no_space: AtomicBool,
+    pub(crate) proposals: Proposals,
 }
 
 impl std::ops::Deref for Node {
@@ -206,30 +202,35 @@ impl Node {
     /// Puts a command through the log. Repeats it by itself as long as it provably was not applied.
     async fn put_through(&self, record: &LogRecord) -> Result<ReplyBody, OpError> {
         let data = bytes::Bytes::from(record.encode_to_vec());
-        if data.len() > MAX_REQUEST_BYTES {
+        if data.len() > self.config.max_request_bytes {
             return Err(OpError::RequestTooLarge);
         }
-        let end = Instant::now() + LEADER_PATIENCE;
+        let proposal = self.proposals.begin();
+        let reply = ReplyRecord::decode(self.replicate(data).await?).map_err(|_| OpError::Corrupt)?;
+        proposal.applied();
+        match reply.body.ok_or(OpError::Corrupt)? {
+            ReplyBody::Refused(place) => Err(ReplyBody::error(place)),
+            body => Ok(body),
+        }
+    }
+
+    /// The state machine's encoded reply.
+    async fn replicate(&self, data: bytes::Bytes) -> Result<bytes::Bytes, OpError> {
+        let end = Instant::now() + self.config.leader_patience();
         loop {
-            let applied = match self.raft.propose(GROUP, data.clone()).await {
-                Ok(applied) => applied,
+            match self.raft.propose(GROUP, data.clone()).await {
+                Ok(applied) => return Ok(applied.response),
                 Err(ProposeError::NotLeader { .. } | ProposeError::Dropped) if Instant::now() < end => {
                     sleep(PROPOSE_PAUSE).await;
                     self.await_leader(end.saturating_duration_since(Instant::now()))
                         .await?;
-                    continue;
                 }
                 Err(ProposeError::NotLeader { .. } | ProposeError::Dropped) => return Err(OpError::NoLeader),
                 Err(ProposeError::Unknown) => return Err(OpError::Timeout),
                 Err(ProposeError::Busy) => return Err(OpError::TooManyRequests),
                 Err(ProposeError::TooBig { .. }) => return Err(OpError::RequestTooLarge),
                 Err(ProposeError::NoGroup(_) | ProposeError::Stopped) => return Err(OpError::Stopped),
-            };
-            let reply = ReplyRecord::decode(applied.response).map_err(|_| OpError::Corrupt)?;
-            return match reply.body.ok_or(OpError::Corrupt)? {
-                ReplyBody::Refused(place) => Err(ReplyBody::error(place)),
-                body => Ok(body),
-            };
+            }
         }
     }
 
@@ -241,6 +242,19 @@ impl Node {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(OpError::Stopped),
             Err(_) => Err(OpError::NoLeader),
+        }
+    }
+
+    /// Resolves when a stream that requires a leader has been without one for too long; never if `required` is false.
+    pub(crate) async fn leader_lost(self, required: bool) {
+        if !required {
+            return std::future::pending().await;
+        }
+        let mut leader = self.leader.clone();
+        while leader.wait_for(|info| info.leader.is_none()).await.is_ok() {
+            if self.await_leader(self.config.leader_patience()).await.is_err() {
+                return;
+            }
         }
     }
 

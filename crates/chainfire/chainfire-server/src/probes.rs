@@ -16,13 +16,11 @@ use tokio::time::timeout;
 
 use crate::{
     node::{GROUP, Node},
-    version::ETCD_VERSION,
+    version::{CLUSTER_VERSION, ETCD_VERSION},
 };
 
 /// How long a read may take before the member counts as unhealthy (etcd's request time-out).
 const READ: Duration = Duration::from_secs(7);
-/// The version that all members agree on, as etcd writes it.
-const CLUSTER_VERSION: &str = "3.6.0";
 
 /// One check of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use axum::middleware;
+use axum::{Router, middleware};
 use chainfire_client::wire::{
     etcdserverpb::{
         auth_server::AuthServer, cluster_server::ClusterServer, kv_server::KvServer,
@@ -15,9 +15,9 @@ use hearth_service::{
     health::{self, Health},
     server::{Listener, ServeOptions, serve},
     tasks::{Kind, RoleFuture, Tasks},
-    tls::{ClientAuth, Identity},
+    tls::{ClientAuth, Identity, TlsError},
 };
-use raft_host::{DefaultFileSystem, FileSystem, GroupConfig, HostConfig, HostHandle, Transport};
+use raft_host::{DefaultFileSystem, FileSystem, GroupConfig, HostConfig, HostHandle, NodeId, Transport};
 use tonic::service::Routes;
 use tonic_health::server::HealthReporter;
 
@@ -26,7 +26,8 @@ use crate::{
     auth::{Hasher, TokenConfig, TokenProvider, service::AuthService},
     backups, compaction,
     config::Config,
-    gateway,
+    dashboards::Proposals,
+    gateway::{self, Policy},
     grpc::{
         call_metrics::{self, CallMetrics},
         cluster::ClusterService,
@@ -41,6 +42,7 @@ use crate::{
     leaderless::{self, Leaderless},
     lease::{lessor::Lessor, queue::Renewals},
     members::{
+        adopt,
         begin::{self, Begun},
         change::Changer,
         handover,
@@ -48,14 +50,16 @@ use crate::{
         join, learner, publish,
     },
     metrics,
-    node::{GROUP, MAX_MESSAGE_BYTES, Node, NodeInner},
+    node::{GROUP, Node, NodeInner},
     peer::{
         consistency,
+        dialer::Dialer,
         outbox::{MAX_FRAME_BYTES, Outbox, Peers},
         service::PeerService,
+        traffic,
         wire::{MEMBER_IDENTITY, Sender, peer_server::PeerServer},
     },
-    probes, quota,
+    probes, process, quota,
     state::{
         machine::{Machine, SharedState},
         members::LEVEL,
@@ -63,10 +67,8 @@ use crate::{
     watch::{Hub, HubLimits, WatchService},
 };
 
-/// Connections of clients at once.
-const MAX_CLIENTS: usize = 4096;
 /// Connections of members at once.
-const MAX_PEERS: usize = 64;
+pub(crate) const MAX_PEERS: usize = 64;
 
 /// Starts a member in the task group and returns when it serves; it goes on until the group stops.
 ///
@@ -80,29 +82,145 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
 ///
 /// # Errors
 /// As [`run`].
-pub async fn run_on<F>(mut config: Config, tasks: Tasks, file_system: Arc<F>) -> Result<(), ServerError>
+pub async fn run_on<F>(config: Config, tasks: Tasks, file_system: Arc<F>) -> Result<(), ServerError>
 where
     F: FileSystem + 'static,
 {
+    let identity = load_identity(&config)?;
+    // Ports first: a second process of the same member ends here, before it touches a file.
+    let client_port = Listener::bind_with(config.chainfire.listen_client, config.service.address).await?;
+    let client_port = client_port
+        .identify_users(&config.service.data_dir)
+        .with_max_streams(config.chainfire.max_concurrent_streams);
+    let peer_port = Listener::bind_with(config.chainfire.listen_peer, config.service.address).await?;
+    let dialer = Dialer::hearth(identity.clone(), &config.chainfire);
+    let started = member(config, dialer, Policy::no_browsers(), &tasks, file_system).await?;
+
+    let client_auth = if started.node.config.client_cert_required {
+        ClientAuth::Required
+    } else {
+        ClientAuth::Optional
+    };
+    let options = ServeOptions {
+        tls: Some((identity.clone(), client_auth)),
+        plaintext_loopback: started.node.config.plaintext_loopback,
+        common_names: true,
+        max_connections: started.max_clients,
+        drain: started.drain,
+    };
+    let clients = serve(client_port, started.client_router, options, tasks.clone());
+    tasks.spawn("client port", Kind::Critical, async move { Ok(clients.await?) });
+    let options = ServeOptions {
+        max_connections: MAX_PEERS,
+        ..ServeOptions::tls(identity, ClientAuth::Required)
+    };
+    let foundation = tasks.foundation();
+    let peers = serve(peer_port, started.peer_router, options, foundation.clone());
+    foundation.spawn("peer port", Kind::Critical, async move { Ok(peers.await?) });
+    Ok(())
+}
+
+/// Checks the settings, and the certificate unless it is still to be issued.
+///
+/// # Errors
+/// What would keep [`run`] from starting.
+pub fn check(config: &Config) -> Result<(), ServerError> {
+    if config.tls.cert.exists() {
+        load_identity(config).map(drop)
+    } else {
+        Ok(config.chainfire.check()?)
+    }
+}
+
+/// The member's certificate, once the settings are checked.
+fn load_identity(config: &Config) -> Result<Identity, ServerError> {
     config.chainfire.check()?;
-    let identity = Identity::load(&config.tls)?;
+    let identity = Identity::load(&config.tls).map_err(|error| match error {
+        TlsError::NoIdentity { path } => ServerError::ForeignCertificate(path),
+        other => other.into(),
+    })?;
     let found = identity.own().path;
     if found != MEMBER_IDENTITY {
         return Err(ServerError::Identity { found });
     }
-    let tokens = TokenProvider::new(&TokenConfig::parse(&config.chainfire.auth_token)?)?;
-    // Ports first: a second process of the same member ends here, before it touches a file.
-    let client_port = Listener::bind_with(config.chainfire.listen_client, config.service.address).await?;
-    let client_port = client_port.identify_users(&config.service.data_dir);
-    let peer_port = Listener::bind_with(config.chainfire.listen_peer, config.service.address).await?;
+    Ok(identity)
+}
 
+/// A running member whose ports are still to be served.
+pub(crate) struct Started {
+    pub(crate) node: Node,
+    pub(crate) client_router: Router,
+    /// The probes and metrics alone.
+    pub(crate) probe_router: Router,
+    /// To be served in the tasks' foundation.
+    pub(crate) peer_router: Router,
+    pub(crate) max_clients: usize,
+    /// How long clients' calls get to end at a stop.
+    pub(crate) drain: Duration,
+}
+
+/// Starts everything of a member but its ports.
+pub(crate) async fn member<F: FileSystem + 'static>(
+    config: Config,
+    dialer: Dialer,
+    policy: Policy,
+    tasks: &Tasks,
+    file_system: Arc<F>,
+) -> Result<Started, ServerError> {
+    let health = Health::new(&config.service.name);
+    // Half of the time for a stop is the clients'.
+    let drain = Duration::from_secs(config.service.shutdown_grace_s) / 2;
+    let max_clients = process::allow_connections(config.chainfire.max_connections);
+    let (node, file) = open_node(config, dialer, tasks, file_system).await?;
+    let (lessor, renewals) = Lessor::new(node.clone());
+    let changer = Changer::new(node.clone());
+    let (reporter, grpc_health) = tonic_health::server::health_reporter();
+    let limits = HubLimits {
+        watchers: node.config.max_watchers,
+        progress_ms: node.config.watch_progress_notify_interval_ms,
+    };
+    let hub = Hub::new(node.shared.clone(), limits);
+    supervise(tasks, &node, &health, &reporter);
+    keep_leases_in(tasks, &lessor, renewals);
+    match_in(tasks, &hub);
+    supervise_membership(tasks, &node, file);
+    give_way_in(tasks, &node, drain);
+
+    let routes = client_routes(&node, &lessor, &hub, &changer).add_service(grpc_health);
+    let routes = counted(without_learners(&node, routes), &health)?;
+    let gateway = gateway::router(&routes, &node, policy)
+        .map_err(|error| ServerError::State(format!("cannot create the JSON gateway: {error}")))?;
+    let probe_router = probes::router(&node).merge(health::metrics_router(health));
+    let peer_service = PeerServer::new(PeerService::new(node.clone(), lessor, changer));
+    Ok(Started {
+        client_router: routes
+            .into_axum_router()
+            .merge(gateway)
+            .merge(probe_router.clone()),
+        probe_router,
+        peer_router: Routes::new(peer_service.max_decoding_message_size(MAX_FRAME_BYTES)).into_axum_router(),
+        node,
+        max_clients,
+        drain,
+    })
+}
+
+/// Finds out who the member is, opens its state and starts Raft.
+async fn open_node<F: FileSystem + 'static>(
+    mut config: Config,
+    dialer: Dialer,
+    tasks: &Tasks,
+    file_system: Arc<F>,
+) -> Result<(Node, MemberFile), ServerError> {
+    let tokens = TokenProvider::new(&TokenConfig::parse(&config.chainfire.auth_token)?)?;
+    adopt::learn_incarnation(&config, &dialer).await?;
     // All ids from here on are those of the cluster's present life.
     let life = incarnation::read(&config.service.data_dir).map_err(|source| ServerError::Incarnation {
         path: config.service.data_dir.join(incarnation::FILE),
         source,
     })?;
     config.chainfire = incarnation::applied_to(&config.chainfire, &life);
-    let begun = begin::begin(&config, &identity).await?;
+    let begun = begin::begin(&config, &dialer).await?;
     let own = begun.file.id;
     let sender = Sender {
         cluster: config.chainfire.cluster_id(),
@@ -111,7 +229,7 @@ where
         level: LEVEL,
         address: join::own_address(&config.chainfire),
     };
-    let peers = Peers::new(sender, identity.clone());
+    let peers = Peers::new(sender, dialer.clone());
     let (raft, shared) = open(&config, &begun, Outbox(peers.clone()), file_system).await?;
     let no_group = || ServerError::State("the group does not run".to_owned());
     let leader = raft.leader(GROUP).ok_or_else(no_group)?;
@@ -119,7 +237,7 @@ where
     let joining = membership.borrow().members.is_empty();
     if joining {
         // Until the first snapshot has come, nothing here says who the members are.
-        let members = begin::others(&config, &identity, &begun).await?;
+        let members = begin::others(&config, &dialer, &begun).await?;
         peers.set(&members, &raft, &shared, &tasks.foundation());
     }
     let node = Node::new(NodeInner {
@@ -135,70 +253,17 @@ where
         peers,
         tasks: tasks.clone(),
         no_space: false.into(),
+        proposals: Proposals::default(),
     });
     let token_ttl = Duration::from_secs(config.chainfire.auth_token_ttl_s);
     node.shared.auth.tokens.set_ttl(token_ttl);
-    let (lessor, renewals) = Lessor::new(node.clone());
-    let changer = Changer::new(node.clone());
-    let health = Health::new(&config.service.name);
-    let (reporter, grpc_health) = tonic_health::server::health_reporter();
-    let limits = HubLimits {
-        watchers: config.chainfire.max_watchers,
-        progress_ms: config.chainfire.watch_progress_notify_interval_ms,
-    };
-    let hub = Hub::new(node.shared.clone(), limits);
-    supervise(&tasks, &node, &health, &reporter);
-    keep_leases_in(&tasks, &lessor, renewals);
-    match_in(&tasks, &hub);
-    supervise_membership(&tasks, &node, begun.file);
-
-    // Half of the time for a stop is the clients'.
-    let drain = Duration::from_secs(config.service.shutdown_grace_s) / 2;
-    give_way_in(&tasks, &node, drain);
-    let client_auth = if config.chainfire.client_cert_required {
-        ClientAuth::Required
-    } else {
-        ClientAuth::Optional
-    };
-    let options = ServeOptions {
-        tls: Some((identity.clone(), client_auth)),
-        plaintext_loopback: config.chainfire.plaintext_loopback,
-        common_names: true,
-        max_connections: MAX_CLIENTS,
-        drain,
-    };
-    let routes = client_routes(&node, &lessor, &hub, &changer).add_service(grpc_health);
-    let routes = counted(without_learners(&node, routes), &health)?;
-    let gateway = gateway::router(&routes, &tasks)
-        .map_err(|error| ServerError::State(format!("cannot create the JSON gateway: {error}")))?;
-    let router = routes
-        .into_axum_router()
-        .merge(gateway)
-        .merge(probes::router(&node))
-        .merge(health::metrics_router(health));
-    let client_tasks = tasks.clone();
-    tasks.spawn("client port", Kind::Critical, async move {
-        Ok(serve(client_port, router, options, client_tasks).await?)
-    });
-    let service = PeerService::new(node, lessor, changer);
-    let service = PeerServer::new(service).max_decoding_message_size(MAX_FRAME_BYTES);
-    let router = Routes::new(service).into_axum_router();
-    let options = ServeOptions {
-        max_connections: MAX_PEERS,
-        ..ServeOptions::tls(identity, ClientAuth::Required)
-    };
-    let foundation = tasks.foundation();
-    let peer_tasks = foundation.clone();
-    foundation.spawn("peer port", Kind::Critical, async move {
-        Ok(serve(peer_port, router, options, peer_tasks).await?)
-    });
     tracing::info!(
         member = config.chainfire.member,
         id = own,
         joining,
         "Chainfire member started"
     );
-    Ok(())
+    Ok((node, begun.file))
 }
 
 /// Opens state and log; both may replay for a while, so not on the runtime's threads.
@@ -209,23 +274,13 @@ async fn open<T: Transport + 'static, F: FileSystem + 'static>(
     file_system: Arc<F>,
 ) -> Result<(HostHandle, Arc<SharedState>), ServerError> {
     let data_dir = config.service.data_dir.clone();
-    let keep_entries = config.chainfire.keep_log_entries;
+    let host = host_config(config, begun.file.id);
     let ring_bytes = config.chainfire.watch_ring_bytes;
-    let own = begun.file.id;
     let initial = begin::initial(&config.chainfire, begun);
     let opened = tokio::task::spawn_blocking(move || {
         let state_dir = data_dir.join(begin::STATE_DIR);
         begin::folder(&state_dir)?;
         let (machine, shared) = Machine::on_disk(&state_dir, ring_bytes)?;
-        let host = HostConfig {
-            node: own,
-            log_dir: data_dir.join(begin::LOG_DIR),
-            incarnation: rand::random(),
-            seed: rand::random(),
-            keep_entries,
-            compact_entries: keep_entries.saturating_mul(2),
-            ..HostConfig::default()
-        };
         let group = GroupConfig {
             id: GROUP,
             initial,
@@ -237,6 +292,25 @@ async fn open<T: Transport + 'static, F: FileSystem + 'static>(
     opened
         .await
         .unwrap_or_else(|error| Err(ServerError::State(format!("opening it failed: {error}"))))
+}
+
+fn host_config(config: &Config, own: NodeId) -> HostConfig {
+    let (settings, defaults) = (&config.chainfire, HostConfig::default());
+    let ticks = |ms: u64| ms / settings.heartbeat_interval_ms;
+    HostConfig {
+        node: own,
+        log_dir: config.service.data_dir.join(begin::LOG_DIR),
+        incarnation: rand::random(),
+        seed: rand::random(),
+        keep_entries: settings.keep_log_entries,
+        compact_entries: settings.keep_log_entries.saturating_mul(2),
+        tick: Duration::from_millis(settings.heartbeat_interval_ms),
+        election_ticks: usize::try_from(ticks(settings.election_timeout_ms)).unwrap_or(usize::MAX),
+        // Time for the disk, and for the longest election.
+        request_timeout_ticks: ticks(3_000 + 2 * settings.election_timeout_ms),
+        max_proposal_bytes: defaults.max_proposal_bytes.max(settings.max_message_bytes()),
+        ..defaults
+    }
 }
 
 /// The tasks that keep this member in step with the cluster's membership.
@@ -264,6 +338,14 @@ fn supervise_membership(tasks: &Tasks, node: &Node, file: MemberFile) {
         leaderless::follow(&follower.leaderless, follower.leader.clone(), &follower.tasks).await;
         Ok(())
     });
+    let prober = node.clone();
+    tasks.spawn("peer probes", Kind::Critical, async move {
+        tokio::select! {
+            () = prober.tasks.stopping() => {}
+            () = traffic::probe(&prober) => {}
+        }
+        Ok(())
+    });
     let member = node.clone();
     tasks.spawn("membership", Kind::Critical, async move {
         Ok(begin::until_out(&member, file).await?)
@@ -271,7 +353,8 @@ fn supervise_membership(tasks: &Tasks, node: &Node, file: MemberFile) {
 }
 
 fn client_routes(node: &Node, lessor: &Lessor, hub: &Hub, changer: &Changer) -> Routes {
-    let kv = KvServer::new(KvService::new(node.clone())).max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let kv = KvServer::new(KvService::new(node.clone()))
+        .max_decoding_message_size(node.config.max_message_bytes());
     let lease = LeaseService::new(node.clone(), lessor.clone());
     let hasher = Hasher::new(node.config.bcrypt_cost);
     let routes = Routes::new(kv)

@@ -564,7 +564,7 @@ async fn the_gateway_speaks_etcds_json() {
     let (code, text) = curl(ours, "/v3/kv/range", r#"{"key":5}"#);
     assert!(code == 400 && text.contains("\"code\":3"), "{code} {text}");
     assert_eq!(curl(ours, "/v3/kv/nothing", "{}").0, 404);
-    assert_eq!(curl_with(ours, "/v3/kv/range", &[]).0, 501);
+    assert_eq!(curl_with(ours, "/v3/kv/range", &[]).0, 405);
     let page = ["-d", "{\"key\":\"YQ==\"}", "-H", "Origin: http://evil.example"];
     assert_eq!(curl_with(ours, "/v3/kv/range", &page).0, 403);
     let (_, status) = curl(ours, "/v3/maintenance/status", "{}");

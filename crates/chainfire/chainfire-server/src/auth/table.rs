@@ -6,7 +6,7 @@
 use chainfire_core::{KeyRange, Op, OpError, Txn};
 use hearth_node::roles::{ROLES, StoreAccess};
 use hearth_service::{
-    server::LoopbackUser,
+    server::{ExternalClient, LoopbackUser},
     tls::{CommonName, PeerIdentity, Plaintext},
 };
 use http::Extensions;
@@ -45,12 +45,17 @@ pub(crate) enum Rights {
     LocalUser,
     /// TLS without a certificate: a tool once it says whose it is, nobody until then.
     Anonymous,
+    /// Any client of a standalone member: only etcd's users and roles restrict it.
+    Standalone,
     Nobody,
 }
 
 impl Rights {
     /// The rights of a request, by what the listener put into its extensions.
     pub(crate) fn of(extensions: &Extensions) -> Rights {
+        if extensions.get::<ExternalClient>().is_some() {
+            return Rights::Standalone;
+        }
         if let Some(identity) = extensions.get::<PeerIdentity>() {
             return Rights::identity(&identity.path);
         }
@@ -104,7 +109,7 @@ impl Rights {
     /// Whether it may read every key of the range.
     pub(crate) fn read(&self, keys: &KeyRange) -> Result<(), OpError> {
         allow(match self {
-            Rights::Unlimited | Rights::Tool | Rights::Anonymous => true,
+            Rights::Unlimited | Rights::Standalone | Rights::Tool | Rights::Anonymous => true,
             Rights::LocalUser => return outside_hearth(keys),
             Rights::Service { read_write, read, .. } => within(read_write, keys) || within(read, keys),
             Rights::Node { keys: own } => own.iter().any(|key| is_key(key, keys)),
@@ -115,7 +120,7 @@ impl Rights {
     /// Whether it may write every key of the range.
     pub(crate) fn write(&self, keys: &KeyRange) -> Result<(), OpError> {
         allow(match self {
-            Rights::Unlimited => true,
+            Rights::Unlimited | Rights::Standalone => true,
             Rights::Tool | Rights::Anonymous => outside_hearth(keys).is_ok(),
             Rights::LocalUser => return outside_hearth(keys),
             Rights::Service { read_write, .. } => within(read_write, keys),
@@ -146,7 +151,7 @@ impl Rights {
         self.not_local_user()?;
         allow(matches!(
             self,
-            Rights::Unlimited | Rights::Tool | Rights::Anonymous
+            Rights::Unlimited | Rights::Standalone | Rights::Tool | Rights::Anonymous
         ))
     }
 

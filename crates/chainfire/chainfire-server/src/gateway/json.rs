@@ -3,8 +3,9 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
-use prost_reflect::{DeserializeOptions, DynamicMessage, MessageDescriptor, SerializeOptions};
+use prost_reflect::{DeserializeOptions, DynamicMessage, Kind, MessageDescriptor, SerializeOptions};
 use serde::de::IgnoredAny;
+use serde_json::Value;
 use tonic::Status;
 
 /// What stands before each message on a gRPC stream: a flag and the length (gRPC over HTTP/2, "Length-Prefixed-Message").
@@ -12,13 +13,20 @@ const FRAME_HEADER: usize = 5;
 
 /// A JSON object as a message in its gRPC frame; no text at all is the empty message.
 pub(super) fn to_frame(kind: &MessageDescriptor, text: &[u8]) -> Result<Bytes, Status> {
-    let message = if text.trim_ascii().is_empty() {
-        DynamicMessage::new(kind.clone())
-    } else {
+    let parse = |text: &[u8]| {
         let options = DeserializeOptions::new().deny_unknown_fields(false);
         let mut reader = serde_json::Deserializer::from_slice(text);
         DynamicMessage::deserialize_with_options(kind.clone(), &mut reader, &options)
-            .map_err(|error| Status::invalid_argument(error.to_string()))?
+            .map_err(|error| Status::invalid_argument(error.to_string()))
+    };
+    let message = if matches!(text.trim_ascii(), b"" | b"null") {
+        DynamicMessage::new(kind.clone())
+    } else {
+        parse(text).or_else(|error| {
+            let mut value: Value = serde_json::from_slice(text).map_err(|_| error)?;
+            unwrap_base64(kind, &mut value);
+            parse(value.to_string().as_bytes())
+        })?
     };
     let length = message.encoded_len();
     let announced =
@@ -28,6 +36,26 @@ pub(super) fn to_frame(kind: &MessageDescriptor, text: &[u8]) -> Result<Bytes, S
     frame.put_u32(announced);
     frame.extend_from_slice(&message.encode_to_vec());
     Ok(frame.freeze())
+}
+
+/// Removes the line breaks that `base64(1)` and MIME encoders put into long values. Go's decoder skips them.
+fn unwrap_base64(kind: &MessageDescriptor, message: &mut Value) {
+    for (name, value) in message.as_object_mut().into_iter().flatten() {
+        let field = kind
+            .get_field_by_name(name)
+            .or_else(|| kind.get_field_by_json_name(name));
+        let values = match value {
+            Value::Array(values) => values.as_mut_slice(),
+            value => std::slice::from_mut(value),
+        };
+        for value in values {
+            match (field.as_ref().map(|field| field.kind()), value) {
+                (Some(Kind::Bytes), Value::String(text)) => text.retain(|c| c != '\n' && c != '\r'),
+                (Some(Kind::Message(inner)), value) => unwrap_base64(&inner, value),
+                _ => {}
+            }
+        }
+    }
 }
 
 /// A message as JSON.
@@ -106,6 +134,12 @@ mod tests {
         let range = "etcdserverpb.RangeRequest";
         check(range, "", "{}");
         check(range, "{}", "{}");
+        check(range, "null", "{}");
+        check(
+            "etcdserverpb.TxnRequest",
+            r#"{"success":[{"requestPut":{"key":"YWJj\r\nZA==\n"}}]}"#,
+            r#"{"success":[{"request_put":{"key":"YWJjZA=="}}]}"#,
+        );
         check(range, r#"{"key":"","limit":0,"sort_order":"NONE"}"#, "{}");
         check(
             range,

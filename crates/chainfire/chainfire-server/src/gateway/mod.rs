@@ -6,10 +6,12 @@
 //! ```text
 //!   HTTP body ──json──> gRPC frames ──> the services ──> gRPC frames ──json──> {...} or {"result":{...}} lines
 //! ```
-//! Calls from web pages are refused: a page that somebody happens to look at must not write to a store on loopback.
+//! A [`Policy`] says which web pages may call.
 
 mod endpoints;
 mod json;
+mod policy;
+mod websocket;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -21,7 +23,10 @@ use axum::{
     routing::any,
 };
 use bytes::{Bytes, BytesMut};
-use hearth_service::tasks::{Kind, Tasks};
+use hearth_service::{
+    tasks::{Kind, Tasks},
+    tls::CommonName,
+};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use http_body_util::BodyExt;
 use prost_reflect::{DescriptorError, DescriptorPool, MethodDescriptor};
@@ -30,10 +35,9 @@ use tokio_stream::{StreamExt, wrappers::ReceiverStream};
 use tonic::{Code, Status, service::Routes};
 use tower::ServiceExt;
 
-use crate::node::MAX_MESSAGE_BYTES;
+pub(crate) use self::policy::Policy;
+use crate::node::Node;
 
-/// Largest JSON text of one message, bytes: base64 takes four bytes for three.
-const MAX_TEXT: usize = MAX_MESSAGE_BYTES * 4 / 3 + 4096;
 /// Requests, or lines, that wait on one stream.
 const STREAM_QUEUE: usize = 8;
 /// Headers that clients pass on as metadata begin so.
@@ -44,10 +48,13 @@ struct Gateway {
     routes: Routes,
     calls: BTreeMap<&'static str, MethodDescriptor>,
     tasks: Tasks,
+    policy: Policy,
+    /// Largest JSON text of one message, bytes.
+    max_text: usize,
 }
 
 /// The gateway to these services, to be merged into the router of the client port.
-pub(crate) fn router(routes: &Routes, tasks: &Tasks) -> Result<Router, DescriptorError> {
+pub(crate) fn router(routes: &Routes, node: &Node, policy: Policy) -> Result<Router, DescriptorError> {
     let pool = DescriptorPool::decode(chainfire_client::wire::DESCRIPTORS)?;
     let mut calls = BTreeMap::new();
     for endpoint in endpoints::ENDPOINTS {
@@ -59,7 +66,10 @@ pub(crate) fn router(routes: &Routes, tasks: &Tasks) -> Result<Router, Descripto
     let gateway = Gateway {
         routes: routes.clone(),
         calls,
-        tasks: tasks.clone(),
+        tasks: node.tasks.clone(),
+        policy,
+        // base64 takes four bytes for three.
+        max_text: node.config.max_message_bytes() * 4 / 3 + 4096,
     };
     Ok(Router::new()
         .route("/v3/{*path}", any(answer))
@@ -69,26 +79,36 @@ pub(crate) fn router(routes: &Routes, tasks: &Tasks) -> Result<Router, Descripto
 }
 
 async fn answer(State(gateway): State<Arc<Gateway>>, request: Request) -> Response {
-    let path = request.uri().path().splitn(3, '/').nth(2).unwrap_or_default();
-    let Some(call) = gateway.calls.get(path) else {
+    let (mut parts, body) = request.into_parts();
+    let path = parts.uri.path().splitn(3, '/').nth(2).unwrap_or_default();
+    let Some(method) = gateway.calls.get(path).filter(|_| gateway.policy.enabled) else {
         return refusal(&Status::not_found("Not Found"));
     };
-    if request.method() != Method::POST {
-        return refusal(&Status::unimplemented("Method Not Allowed"));
-    }
-    if request.headers().contains_key(header::ORIGIN) {
-        return refusal(&Status::permission_denied(
-            "Chainfire does not accept requests from browsers; call it from a program",
-        ));
-    }
-    let outcome = Call {
-        gateway: &gateway,
-        method: call,
+    let cors = match gateway.policy.check(&parts) {
+        Ok(cors) => cors,
+        Err(status) => return refusal(&status),
     };
-    outcome
-        .run(request)
-        .await
-        .unwrap_or_else(|status| refusal(&status))
+    if !cors.is_empty() {
+        // A browser presents its certificate for any page, so a page must bring a token.
+        parts.extensions.remove::<CommonName>();
+    }
+    let mut response = if websocket::is_requested(&parts) {
+        websocket::accept(gateway.clone(), method.clone(), parts).await
+    } else if parts.method == Method::POST {
+        let call = Call {
+            gateway: &gateway,
+            method,
+        };
+        let response = call.run(Request::from_parts(parts, body)).await;
+        response.unwrap_or_else(|status| refusal(&status))
+    } else if parts.method == Method::OPTIONS {
+        StatusCode::OK.into_response()
+    } else {
+        let refusal = refusal(&Status::unimplemented("Method Not Allowed"));
+        (StatusCode::METHOD_NOT_ALLOWED, [(header::ALLOW, "POST")], refusal).into_response()
+    };
+    response.headers_mut().extend(cors);
+    response
 }
 
 /// One call under way.
@@ -103,7 +123,9 @@ impl Call<'_> {
         let body = if self.method.is_client_streaming() {
             self.feed(body).await?
         } else {
-            let read = http_body_util::Limited::new(body, MAX_TEXT).collect().await;
+            let read = http_body_util::Limited::new(body, self.gateway.max_text)
+                .collect()
+                .await;
             let text = read
                 .map_err(|error| Status::invalid_argument(error.to_string()))?
                 .to_bytes();
@@ -142,6 +164,7 @@ impl Call<'_> {
         let mut objects = Objects {
             body: body.into_data_stream(),
             read: BytesMut::new(),
+            max_text: self.gateway.max_text,
         };
         let kind = self.method.input();
         let first = match objects.next().await? {
@@ -221,6 +244,7 @@ impl Call<'_> {
 /// The JSON objects of a request's body.
 struct Objects {
     body: BodyDataStream,
+    max_text: usize,
     read: BytesMut,
 }
 
@@ -230,7 +254,7 @@ impl Objects {
             if let Some(text) = json::take_value(&mut self.read)? {
                 return Ok(Some(text));
             }
-            if self.read.len() > MAX_TEXT {
+            if self.read.len() > self.max_text {
                 return Err(Status::invalid_argument("the message is too large"));
             }
             match self.body.next().await {

@@ -1,6 +1,6 @@
 //! Counts gRPC calls by method and status, under the metric names that dashboards and alerts for etcd expect.
 //!
-//! The table is built once from the descriptors; a call costs one lookup and two atomic additions.
+//! The table is built once from the descriptors; a call costs two lookups and a few atomic additions.
 
 use std::{
     collections::HashMap,
@@ -9,6 +9,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
+    time::Instant,
 };
 
 use axum::{
@@ -22,7 +23,11 @@ use http_body_util::BodyExt;
 use prometheus_client::{
     collector::Collector,
     encoding::{DescriptorEncoder, EncodeMetric},
-    metrics::{MetricType, counter::ConstCounter},
+    metrics::{
+        MetricType,
+        counter::{ConstCounter, Counter},
+        histogram::Histogram,
+    },
 };
 use prost_reflect::{DescriptorError, DescriptorPool, MethodDescriptor};
 use tonic::Code;
@@ -48,6 +53,9 @@ const CODES: [&str; 17] = [
     "Unauthenticated",
 ];
 
+/// Prometheus's default buckets, seconds, which etcd uses too.
+const BUCKETS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
+
 /// One kind of call.
 #[derive(Debug)]
 struct Method {
@@ -56,11 +64,16 @@ struct Method {
     kind: &'static str,
     started: AtomicU64,
     handled: [AtomicU64; CODES.len()],
+    seconds: Histogram,
 }
 
 /// The counts. Clones share them.
 #[derive(Clone, Debug)]
-pub(crate) struct CallMetrics(Arc<HashMap<String, Method>>);
+pub(crate) struct CallMetrics {
+    methods: Arc<HashMap<String, Method>>,
+    received_bytes: Counter,
+    sent_bytes: Counter,
+}
 
 fn kind(method: &MethodDescriptor) -> &'static str {
     match (method.is_client_streaming(), method.is_server_streaming()) {
@@ -85,19 +98,25 @@ impl CallMetrics {
                     kind: kind(&method),
                     started: AtomicU64::new(0),
                     handled: Default::default(),
+                    seconds: Histogram::new(BUCKETS),
                 };
                 table.insert(path, method);
             }
         }
-        Ok(CallMetrics(Arc::new(table)))
+        Ok(CallMetrics {
+            methods: Arc::new(table),
+            received_bytes: Counter::default(),
+            sent_bytes: Counter::default(),
+        })
     }
 
     fn start(&self, path: &str) -> Option<Call> {
-        let method = self.0.get(path)?;
+        let method = self.methods.get(path)?;
         method.started.fetch_add(1, Ordering::Relaxed);
         Some(Call {
             calls: self.clone(),
             path: path.to_owned(),
+            started: Instant::now(),
             ended: false,
         })
     }
@@ -107,6 +126,7 @@ impl CallMetrics {
 struct Call {
     calls: CallMetrics,
     path: String,
+    started: Instant,
     ended: bool,
 }
 
@@ -115,9 +135,11 @@ impl Call {
         if std::mem::replace(&mut self.ended, true) {
             return;
         }
-        let method = self.calls.0.get(&self.path);
-        let count = method.and_then(|method| method.handled.get(usize::try_from(i32::from(code)).ok()?));
-        if let Some(count) = count {
+        let Some(method) = self.calls.methods.get(&self.path) else {
+            return;
+        };
+        method.seconds.observe(self.started.elapsed().as_secs_f64());
+        if let Some(count) = method.handled.get(code as usize) {
             count.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -141,10 +163,20 @@ pub(crate) async fn count(State(calls): State<CallMetrics>, request: Request, ne
     let Some(mut call) = calls.start(request.uri().path()) else {
         return next.run(request).await;
     };
+    let received = calls.received_bytes;
+    let request = request.map(|body| {
+        Body::new(body.map_frame(move |frame| {
+            received.inc_by(frame.data_ref().map_or(0, |data| data.len() as u64));
+            frame
+        }))
+    });
     let response = next.run(request).await;
     call.end_by(response.headers());
     response.map(|body| {
         Body::new(body.map_frame(move |frame| {
+            call.calls
+                .sent_bytes
+                .inc_by(frame.data_ref().map_or(0, |data| data.len() as u64));
             if let Some(trailers) = frame.trailers_ref() {
                 call.end_by(trailers);
             }
@@ -157,7 +189,7 @@ type Labels<'a> = [(&'static str, &'a str); 4];
 
 impl Collector for CallMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let mut methods: Vec<&Method> = self.0.values().collect();
+        let mut methods: Vec<&Method> = self.methods.values().collect();
         methods.sort_by_key(|method| (&method.service, &method.name));
         // All from the start: a rate needs a zero to begin at.
         let mut started = encoder.encode_descriptor(
@@ -177,11 +209,39 @@ impl Collector for CallMetrics {
             None,
             MetricType::Counter,
         )?;
-        for method in methods {
+        for method in &methods {
             for (code, count) in CODES.iter().zip(&method.handled) {
                 let count = ConstCounter::new(count.load(Ordering::Relaxed));
                 count.encode(handled.encode_family(&labels(method, code))?)?;
             }
+        }
+        let mut seconds = encoder.encode_descriptor(
+            "grpc_server_handling_seconds",
+            "Duration of gRPC calls",
+            None,
+            MetricType::Histogram,
+        )?;
+        for method in methods
+            .iter()
+            .filter(|method| method.started.load(Ordering::Relaxed) > 0)
+        {
+            method
+                .seconds
+                .encode(seconds.encode_family(&&labels(method, "")[1..])?)?;
+        }
+        for (name, help, bytes) in [
+            (
+                "etcd_network_client_grpc_received_bytes",
+                "Bytes of gRPC messages from clients",
+                &self.received_bytes,
+            ),
+            (
+                "etcd_network_client_grpc_sent_bytes",
+                "Bytes of gRPC messages to clients",
+                &self.sent_bytes,
+            ),
+        ] {
+            bytes.encode(encoder.encode_descriptor(name, help, None, MetricType::Counter)?)?;
         }
         Ok(())
     }

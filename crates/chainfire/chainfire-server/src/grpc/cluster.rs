@@ -37,7 +37,7 @@ impl ClusterService {
                 .find(|listed| published.is_none() && config.node_id(&listed.name) == member.id);
             let (name, client_ur_ls) = match (published, listed) {
                 (Some(record), _) => (record.name.clone(), record.client_urls.clone()),
-                (None, Some(listed)) => (listed.name.clone(), vec![config.client_url(&listed.client)]),
+                (None, Some(listed)) => (listed.name.clone(), config.client_urls(&listed.client)),
                 (None, None) => (String::new(), Vec::new()),
             };
             pb::Member {

@@ -158,7 +158,7 @@ impl Kv for KvService {
         let credential = Credential::of(&request);
         let message = request.into_inner();
         let txn = convert::txn(message.clone()).map_err(status)?;
-        check::txn(&txn).map_err(status)?;
+        check::txn_within(&txn, self.node.config.max_txn_ops).map_err(status)?;
         credential.rights().txn(&txn).map_err(status)?;
         let mut reply = if txn.is_read_only() {
             if !is_serializable(&message) {

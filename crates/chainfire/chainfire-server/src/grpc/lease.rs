@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::{
     auth::Credential,
     lease::{lessor::Lessor, queue::PendingRenewal},
-    node::Node,
+    node::{Node, wants_leader},
     state::record::{LogBody, ReplyBody},
     status::status,
 };
@@ -107,6 +107,7 @@ impl Lease for LeaseService {
         if message.ttl > chainfire_core::MAX_LEASE_TTL_S {
             return Err(status(OpError::LeaseTtlTooLarge));
         }
+        message.ttl = message.ttl.max(self.node.config.min_lease_ttl_s());
         let chosen_here = message.id == 0;
         loop {
             if chosen_here {
@@ -168,6 +169,7 @@ impl Lease for LeaseService {
         self.node.require_leader(request.metadata())?;
         let credential = Credential::of(&request);
         credential.rights().known().map_err(status)?;
+        let leader_lost = self.node.clone().leader_lost(wants_leader(request.metadata()));
         let asks = request.into_inner();
         let (replies, stream) = mpsc::channel(REPLY_QUEUE);
         let (node, lessor, stop) = (self.node.clone(), self.lessor.clone(), self.node.tasks.clone());
@@ -179,6 +181,7 @@ impl Lease for LeaseService {
                     // The answers to what was asked are still given when the client has no more to ask.
                     () = async { tokio::join!(ask(node, lessor, credential, asks, asked), answer(answers, &replies)); } => {}
                     () = stop.stopping() => drop(replies.try_send(Err(status(OpError::Stopped)))),
+                    () = leader_lost => drop(replies.try_send(Err(status(OpError::NoLeader)))),
                     () = replies.closed() => {}
                 }
                 Ok(())

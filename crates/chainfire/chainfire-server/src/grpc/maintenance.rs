@@ -11,7 +11,7 @@ use tokio::sync::Semaphore;
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status, metadata::MetadataValue};
 
-use crate::version::ETCD_VERSION;
+use crate::version::{CLUSTER_VERSION, ETCD_VERSION};
 use crate::{
     auth::Credential,
     grpc::snapshot,
@@ -100,7 +100,7 @@ impl Maintenance for MaintenanceService {
             .status(GROUP)
             .await
             .ok_or_else(|| status(OpError::Stopped))?;
-        let db_size = bytes(self.node.shared.tables.engine.disk_bytes().unwrap_or(0));
+        let (db_size, db_size_in_use) = self.node.shared.sizes();
         let mut errors = Vec::new();
         if raft.leader.leader.is_none() {
             errors.push(OpError::NoLeader.text().to_owned());
@@ -119,18 +119,18 @@ impl Maintenance for MaintenanceService {
         let mut response = Response::new(pb::StatusResponse {
             header: self.node.header(),
             version: ETCD_VERSION.to_owned(),
-            db_size,
+            db_size: bytes(db_size),
             leader: raft.leader.leader.unwrap_or(0),
             raft_index: raft.commit,
             raft_term: raft.leader.term,
             raft_applied_index: raft.applied,
             errors,
-            db_size_in_use: bytes(self.node.shared.live_bytes()),
+            db_size_in_use: bytes(db_size_in_use),
             is_learner: raft
                 .membership
                 .get(self.node.id)
                 .is_some_and(|member| member.learner),
-            storage_version: String::new(),
+            storage_version: CLUSTER_VERSION.to_owned(),
             db_size_quota: bytes(self.node.config.quota_bytes),
             downgrade_info: None,
         });

@@ -13,7 +13,8 @@ use tonic::Status;
 
 use crate::{
     auth::Caller,
-    node::{MAX_REQUEST_BYTES, Node},
+    config::DEFAULT_REQUEST_BYTES,
+    node::Node,
     state::convert,
     status::{status, storage_status},
 };
@@ -23,7 +24,7 @@ const PIECE_QUEUE: usize = 2;
 /// Most pairs in a piece.
 const PIECE_PAIRS: usize = 1024;
 /// A piece is full at this size, bytes; its last pair may go beyond.
-const PIECE_BYTES: usize = MAX_REQUEST_BYTES;
+const PIECE_BYTES: usize = DEFAULT_REQUEST_BYTES;
 
 type Piece = Result<pb::RangeStreamResponse, Status>;
 

@@ -1,4 +1,5 @@
-//! `Maintenance.Snapshot`: streams a backup of this member's state.
+//! `Maintenance.Snapshot`: streams a backup of this member's state. A standalone member uses etcd's format, so that
+//! existing backup jobs and `etcdutl` keep working.
 //!
 //! The first chunk carries the total length, so the state is read twice from one snapshot. Nothing is buffered in memory or
 //! on the disk, which may be full or failing.
@@ -7,13 +8,14 @@ use std::sync::Arc;
 
 use chainfire_client::wire::etcdserverpb as pb;
 use chainfire_core::OpError;
+use kv_engine::Exported;
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::{Stream, wrappers::ReceiverStream};
 use tonic::Status;
 
 use crate::{
     node::{GROUP, Node},
-    offline::{Maker, Picture, WriteEnd, take_picture},
+    offline::{Export, Maker, Picture, WriteEnd, take_picture},
     status::{status, storage_status},
     version::ETCD_VERSION,
 };
@@ -67,39 +69,55 @@ pub(crate) async fn stream(
 }
 
 fn send(node: &Node, picture: &Picture, sender: &mpsc::Sender<Piece>) -> Result<(), Status> {
-    let mut remaining = picture.length().map_err(|error| storage_status(&error))?;
-    let mut ready: Vec<u8> = Vec::with_capacity(PIECE_BYTES);
-    let header = node.header_at(picture.header.revision);
-    let mut give = |blob: Vec<u8>| {
-        remaining = remaining.saturating_sub(blob.len() as u64);
-        let piece = pb::SnapshotResponse {
-            header,
-            remaining_bytes: remaining,
-            blob: blob.into(),
-            version: ETCD_VERSION.to_owned(),
-        };
-        sender.blocking_send(Ok(piece)).map_err(|_| ())
+    let mut pieces = Pieces {
+        sender,
+        header: node.header_at(picture.header.revision),
+        ready: Vec::with_capacity(PIECE_BYTES),
+        remaining: 0,
     };
-    let written = picture.write(|mut bytes| {
+    if node.config.is_standalone() {
+        let records = |each: &mut dyn FnMut(Exported) -> Result<(), String>| picture.records(each);
+        let export = Export::plan(&records, picture.header.compacted).map_err(Status::data_loss)?;
+        pieces.remaining = export.length();
+        return export
+            .write(&mut |bytes| pieces.push(bytes))
+            .map_err(Status::data_loss);
+    }
+    pieces.remaining = picture.length().map_err(|error| storage_status(&error))?;
+    match picture.write(|bytes| pieces.push(bytes)) {
+        Ok(()) | Err(WriteEnd::Sink(_)) => Ok(()),
+        Err(WriteEnd::Engine(error)) => Err(storage_status(&error)),
+    }
+}
+
+/// Cuts a file of known length into responses.
+struct Pieces<'a> {
+    sender: &'a mpsc::Sender<Piece>,
+    header: Option<pb::ResponseHeader>,
+    ready: Vec<u8>,
+    /// Bytes that have not been pushed yet.
+    remaining: u64,
+}
+
+impl Pieces<'_> {
+    fn push(&mut self, mut bytes: &[u8]) -> Result<(), String> {
         while !bytes.is_empty() {
-            let room = (PIECE_BYTES - ready.len()).min(bytes.len());
-            let (now, later) = bytes.split_at(room);
-            ready.extend_from_slice(now);
+            let (now, later) = bytes.split_at((PIECE_BYTES - self.ready.len()).min(bytes.len()));
+            self.ready.extend_from_slice(now);
+            self.remaining = self.remaining.saturating_sub(now.len() as u64);
             bytes = later;
-            if ready.len() == PIECE_BYTES {
-                give(std::mem::replace(&mut ready, Vec::with_capacity(PIECE_BYTES)))?;
+            if self.ready.len() == PIECE_BYTES || self.remaining == 0 {
+                let piece = pb::SnapshotResponse {
+                    header: self.header,
+                    remaining_bytes: self.remaining,
+                    blob: std::mem::replace(&mut self.ready, Vec::with_capacity(PIECE_BYTES)).into(),
+                    version: ETCD_VERSION.to_owned(),
+                };
+                self.sender
+                    .blocking_send(Ok(piece))
+                    .map_err(|_| "the client is gone")?;
             }
         }
         Ok(())
-    });
-    match written {
-        Ok(()) => {}
-        Err(WriteEnd::Engine(error)) => return Err(storage_status(&error)),
-        Err(WriteEnd::Sink(())) => return Ok(()),
     }
-    if !ready.is_empty() {
-        // A client that is gone needs no last piece.
-        let _ = give(ready);
-    }
-    Ok(())
 }

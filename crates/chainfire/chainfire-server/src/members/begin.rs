@@ -10,7 +10,6 @@
 
 use std::path::Path;
 
-use hearth_service::tls::Identity;
 use raft_host::{NodeId, Peer};
 
 use crate::members::{
@@ -21,7 +20,7 @@ use crate::{
     config::{Chainfire, Config, InitialState},
     error::ServerError,
     node::Node,
-    peer::outbox::Refusal,
+    peer::{dialer::Dialer, outbox::Refusal},
 };
 
 /// Folder of the Raft log within the data folder.
@@ -46,14 +45,14 @@ pub(crate) fn folder(path: &Path) -> Result<(), ServerError> {
 }
 
 /// Finds out who this member is; asks the cluster when it is to join one.
-pub(crate) async fn begin(config: &Config, identity: &Identity) -> Result<Begun, ServerError> {
+pub(crate) async fn begin(config: &Config, dialer: &Dialer) -> Result<Begun, ServerError> {
     let (data_dir, chainfire) = (&config.service.data_dir, &config.chainfire);
     let log_dir = data_dir.join(LOG_DIR);
     folder(data_dir)?;
     let file = match MemberFile::read(data_dir)? {
         Some(file) => file,
         None => {
-            let file = first(chainfire, identity, identity::has_log(&log_dir)).await?;
+            let file = first(chainfire, dialer, identity::has_log(&log_dir)).await?;
             file.write(data_dir)?;
             file
         }
@@ -73,10 +72,10 @@ pub(crate) async fn begin(config: &Config, identity: &Identity) -> Result<Begun,
 }
 
 /// The first start; or the first one of a release that writes the file.
-async fn first(config: &Chainfire, identity: &Identity, has_log: bool) -> Result<MemberFile, ServerError> {
+async fn first(config: &Chainfire, dialer: &Dialer, has_log: bool) -> Result<MemberFile, ServerError> {
     let joined = config.initial_cluster_state == InitialState::Existing && !has_log;
     let id = if joined {
-        join::ask(config, identity, Known { id: 0, disk: 0 }).await?.id
+        join::ask(config, dialer, Known { id: 0, disk: 0 }).await?.id
     } else {
         config.node_id(&config.member)
     };
@@ -103,14 +102,14 @@ pub(crate) fn initial(config: &Chainfire, begun: &Begun) -> Vec<Peer> {
 /// The other members, asked of the cluster.
 pub(crate) async fn others(
     config: &Config,
-    identity: &Identity,
+    dialer: &Dialer,
     begun: &Begun,
 ) -> Result<Vec<(NodeId, String)>, ServerError> {
     let known = Known {
         id: begun.file.id,
         disk: begun.disk,
     };
-    let joined = join::ask(&config.chainfire, identity, known).await;
+    let joined = join::ask(&config.chainfire, dialer, known).await;
     if matches!(joined, Err(ServerError::Removed)) {
         removed(begun.file, &config.service.data_dir)?;
     }

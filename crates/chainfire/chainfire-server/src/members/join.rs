@@ -4,7 +4,7 @@
 
 use std::{path::Path, time::Duration};
 
-use hearth_service::tls::Identity;
+use hearth_service::tasks::chain;
 use raft_host::NodeId;
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
@@ -16,12 +16,13 @@ use crate::{
     error::ServerError,
     node::Node,
     peer::{
-        outbox::{MAX_FRAME_BYTES, Refusal, connect},
+        dialer::Dialer,
+        outbox::{MAX_FRAME_BYTES, Refusal},
         wire::{JoinReply, JoinRequest, peer_client::PeerClient},
     },
 };
 use crate::{
-    members::{change::addresses, urls},
+    members::{adopt, change::addresses, urls},
     state::members::LEVEL,
 };
 
@@ -40,7 +41,7 @@ pub(crate) fn answer(node: &Node, request: &JoinRequest) -> Result<JoinReply, St
         check_token(expected, &request.token)?;
     }
     if request.cluster != node.config.cluster_id() {
-        return Err(Refusal::Cluster.status());
+        return Err(adopt::refusal(&node.config));
     }
     let table = node.shared.members();
     if request.level < table.level() {
@@ -100,11 +101,7 @@ pub(crate) struct Known {
 }
 
 /// Asks the members in the configuration for this one's id and for the others' addresses.
-pub(crate) async fn ask(
-    config: &Chainfire,
-    identity: &Identity,
-    known: Known,
-) -> Result<Joined, ServerError> {
+pub(crate) async fn ask(config: &Chainfire, dialer: &Dialer, known: Known) -> Result<Joined, ServerError> {
     let own = own_address(config);
     let request = JoinRequest {
         address: own.clone(),
@@ -122,7 +119,7 @@ pub(crate) async fn ask(
             .iter()
             .filter(|member| member.name != config.member)
         {
-            match ask_one(&member.peer, identity, &request).await {
+            match ask_one(&member.peer, dialer, &request).await {
                 Ok(reply) => {
                     let members = reply.members.into_iter().map(|m| (m.id, m.address)).collect();
                     return Ok(Joined {
@@ -145,7 +142,9 @@ pub(crate) async fn ask(
                     peer: own,
                 }
             } else {
-                let told = answers.iter().map(|(peer, error)| format!("{peer}: {error}"));
+                let told = answers
+                    .iter()
+                    .map(|(peer, error)| format!("{peer}: {}", chain(error)));
                 ServerError::Unjoined(told.collect::<Vec<_>>().join("; "))
             });
         }
@@ -169,8 +168,14 @@ fn hopeless(error: &Status, own: &str) -> Option<ServerError> {
         .then(|| ServerError::Unjoined(format!("{own} is refused: {}", error.message())))
 }
 
-async fn ask_one(endpoint: &str, identity: &Identity, request: &JoinRequest) -> Result<JoinReply, Status> {
-    let channel = connect(endpoint, identity).map_err(|error| Status::invalid_argument(error.to_string()))?;
+pub(super) async fn ask_one(
+    address: &str,
+    dialer: &Dialer,
+    request: &JoinRequest,
+) -> Result<JoinReply, Status> {
+    let channel = dialer
+        .connect(address)
+        .map_err(|error| Status::invalid_argument(error.to_string()))?;
     let mut peer = PeerClient::new(channel).max_decoding_message_size(MAX_FRAME_BYTES);
     match timeout(ATTEMPT, peer.join(request.clone())).await {
         Ok(reply) => reply.map(tonic::Response::into_inner),
@@ -178,7 +183,7 @@ async fn ask_one(endpoint: &str, identity: &Identity, request: &JoinRequest) -> 
     }
 }
 
-fn token(file: Option<&Path>) -> Result<String, ServerError> {
+pub(super) fn token(file: Option<&Path>) -> Result<String, ServerError> {
     let Some(path) = file else {
         return Ok(String::new());
     };

@@ -8,6 +8,7 @@
 //!   MemberRemove ──rules──> Raft's configuration ──> record.removed: the id is never used again, its process stops
 //! ```
 
+pub(crate) mod adopt;
 pub(crate) mod begin;
 pub(crate) mod change;
 pub(crate) mod handover;

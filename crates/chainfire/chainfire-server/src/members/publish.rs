@@ -85,10 +85,7 @@ fn own_record(node: &Node) -> MemberRecord {
     let own = config.members.iter().find(|member| member.name == config.member);
     MemberRecord {
         name: config.member.clone(),
-        client_urls: own
-            .map(|own| config.client_url(&own.client))
-            .into_iter()
-            .collect(),
+        client_urls: own.map(|own| config.client_urls(&own.client)).unwrap_or_default(),
         disk: node.peers.own().disk,
         level: LEVEL,
         removed: false,

@@ -1,7 +1,7 @@
 //! Peer URLs, as `etcdctl` gives and shows them, and what of them the transport dials.
 //!
 //! Raft's configuration holds one address for each member: its URLs joined by commas. Members from before there were
-//! URLs have a bare `host:port` there. Members always speak TLS to each other, whatever the scheme says.
+//! URLs have a bare `host:port` there. [`crate::peer::dialer`] decides whether the scheme counts.
 
 use chainfire_core::OpError;
 

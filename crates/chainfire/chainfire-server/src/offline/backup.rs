@@ -11,6 +11,7 @@ use prost::Message;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
+use crate::offline::etcd;
 use crate::offline::format::{
     BackupHeader, DIGEST_BYTES, FORMAT, MAGIC, MAX_HEADER_BYTES, PREFIX_BYTES, SECTOR,
 };
@@ -102,8 +103,24 @@ pub struct BackupInfo {
     pub sha256: String,
 }
 
-/// Checks a backup from end to end.
+/// What to do about the checksum of an etcd snapshot. A database copied from etcd's data directory has none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Checksum {
+    /// It must be there and match.
+    Verify,
+    /// It is not looked at.
+    Skip,
+}
+
+/// Checks a backup, or a snapshot of etcd, from end to end.
 pub fn check_backup(path: &Path) -> Result<BackupInfo, BackupError> {
+    check_with(path, Checksum::Verify)
+}
+
+pub(super) fn check_with(path: &Path, checksum: Checksum) -> Result<BackupInfo, BackupError> {
+    if etcd::is_snapshot(path) {
+        return etcd::check(path, checksum);
+    }
     let mut check = crate::state::record_check::RecordCheck::default();
     let info = read_backup(path, |exported| {
         let pairs = exported.pairs.iter();
@@ -210,8 +227,15 @@ impl Hashed {
         self.fill(&mut prefix)?;
         let (magic, rest) = prefix.split_at(MAGIC.len());
         if magic != MAGIC {
-            let what =
-                "its header is unknown (etcd snapshots are bbolt files, which are not supported)".to_owned();
+            let what = match magic {
+                [0x1f, 0x8b, ..]
+                | [b'P', b'K', 3, 4, ..]
+                | [0x28, 0xb5, 0x2f, 0xfd, ..]
+                | [0xfd, b'7', b'z', ..]
+                | [b'B', b'Z', b'h', ..] => "it is compressed; unpack it first",
+                _ => "its header is unknown, and it is no snapshot of etcd (a bbolt file) either",
+            }
+            .to_owned();
             let path = self.path.clone();
             return Err(BackupError::NotOne { path, what });
         }

@@ -1,6 +1,6 @@
 //! Makes the data folder of a member of a new cluster.
 
-use std::{fs, path::PathBuf, sync::Arc};
+use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf, sync::Arc};
 
 use kv_engine::{Engine, ExportReader};
 use raft_host::{DefaultFileSystem, LogConfig, Peer};
@@ -9,7 +9,10 @@ use crate::offline::{error::OfflineError, folder};
 use crate::{
     config::Config,
     incarnation,
-    members::begin::{LOG_DIR, STATE_DIR},
+    members::{
+        begin::{LOG_DIR, STATE_DIR},
+        identity::MemberFile,
+    },
     node::GROUP,
     state::{
         clock::Clock,
@@ -35,6 +38,10 @@ impl<'a> Build<'a> {
     pub(super) fn begin(config: &'a Config) -> Result<Build<'a>, OfflineError> {
         let member = &config.chainfire.member;
         let part = folder::begin(&config.service.data_dir)?;
+        if config.chainfire.is_standalone() {
+            let private = fs::set_permissions(&part, fs::Permissions::from_mode(0o700));
+            private.map_err(folder::failed("restrict the permissions of", &part))?;
+        }
         let state = part.join(STATE_DIR);
         fs::create_dir_all(&state).map_err(folder::failed("create the directory", &state))?;
         let engine = Engine::open(&state, &ENGINE).map_err(|error| OfflineError::engine(member, &error))?;
@@ -99,6 +106,17 @@ impl<'a> Build<'a> {
             &peers,
         );
         begun.map_err(|error| OfflineError::log(self.member(), &error))?;
+        if cluster.is_standalone() {
+            // As in etcd, the data decides who the member is, even if it is started under another name.
+            let file = MemberFile {
+                cluster: cluster.cluster_id(),
+                id: cluster.node_id(self.member()),
+                joined: false,
+                removed: false,
+            };
+            file.write(&self.part)
+                .map_err(|error| OfflineError::state(self.member(), &error))?;
+        }
         Ok(folder::write(&self.part.join(incarnation::FILE), incarnation)?)
     }
 

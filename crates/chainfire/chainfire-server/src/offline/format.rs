@@ -8,7 +8,7 @@
 //!
 //! Changing it: fields of the header are only added; another layout is another format number.
 
-use kv_engine::{EngineError, Export, Keyspace, Snapshot};
+use kv_engine::{EngineError, Export, ExportReader, Exported, Keyspace, Snapshot};
 use prost::Message;
 use sha2::{Digest, Sha256};
 
@@ -103,6 +103,19 @@ impl Picture {
 
     fn export(&self) -> Export {
         self.snapshot.export(&self.keyspaces)
+    }
+
+    /// Gives all stored records to `each`.
+    pub(crate) fn records(&self, each: &mut dyn FnMut(Exported) -> Result<(), String>) -> Result<(), String> {
+        let (mut export, mut reader) = (self.export(), ExportReader::default());
+        while let Some(frame) = export
+            .next_chunk(FRAME_BYTES)
+            .map_err(|error| error.to_string())?
+        {
+            let found = reader.feed(&frame).map_err(|error| error.to_string())?;
+            found.into_iter().try_for_each(&mut *each)?;
+        }
+        Ok(())
     }
 
     /// Length of the whole backup; reads everything once, so that nothing of it has to be kept.

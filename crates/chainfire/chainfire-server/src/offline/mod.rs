@@ -1,5 +1,5 @@
 //! What an operator does to members that do not run: check a backup, restore one, look at data folders, recover from
-//! a lost majority. And the picture that a running member gives away as a backup.
+//! a lost majority. And the picture that a running member gives away as a backup. `etcd` reads and writes etcd's snapshots.
 //!
 //! ```text
 //!  Maintenance.Snapshot ── picture ──> format ──> FILE ──> backup (checks) ──> restore ──┐
@@ -8,13 +8,15 @@
 //! ```
 //!
 //! Invariants:
-//! 1. what comes of it is another cluster: other ids, revisions far ahead, all history before that forgotten;
+//! 1. what comes of it is another cluster: other ids and, unless the bump is 0, revisions far ahead with all
+//!    history before that forgotten;
 //! 2. old data is never changed nor deleted: folders are built beside their place and exchanged (`folder`);
 //! 3. members of one new cluster begin with equal states and the same first entry.
 
 mod backup;
 mod build;
 mod error;
+mod etcd;
 mod folder;
 mod format;
 mod inspect;
@@ -22,14 +24,16 @@ mod picture;
 mod recover;
 mod restore;
 
-pub use backup::{BackupError, BackupInfo, check_backup};
+pub use backup::{BackupError, BackupInfo, Checksum, check_backup};
 pub use error::OfflineError;
+pub(crate) use etcd::Export;
+pub use etcd::export;
 pub use folder::FolderError;
 pub(crate) use format::{Picture, WriteEnd};
 pub use inspect::{Condition, Inspection, inspect, others_with_leader};
 pub(crate) use picture::{Maker, take as take_picture};
 pub use recover::{RecoverOptions, Recovered, recover};
-pub use restore::{RestoreOptions, Restored, restore};
+pub use restore::{RestoreOptions, Restored, default_bump, restore, restore_with};
 
 /// How far revisions jump unless told otherwise: more than any cluster writes between two backups that matter.
 pub const DEFAULT_BUMP: u32 = 1_000_000;

@@ -6,9 +6,10 @@ use serde::Serialize;
 use sha2::{Digest, Sha256};
 
 use crate::offline::{
-    backup::{BackupInfo, check_backup, read_backup},
+    backup::{BackupInfo, Checksum, check_with, read_backup},
     build::{self, Build},
     error::OfflineError,
+    etcd,
     folder::{self, Mark},
 };
 use crate::{config::Config, incarnation};
@@ -19,7 +20,7 @@ const MAX_TOKEN_BYTES: usize = 40;
 /// How to restore.
 #[derive(Clone, Debug)]
 pub struct RestoreOptions {
-    /// How far the revisions jump.
+    /// How far the revisions jump. With 0, the history stays readable.
     pub bump: u32,
     /// Makes the new cluster differ from one that was restored from the same file before. The same on all members.
     pub token: Option<String>,
@@ -34,7 +35,7 @@ pub struct Restored {
     pub incarnation: String,
     /// The new cluster's id.
     pub cluster_id: u64,
-    /// Where its revisions begin; everything before is compacted.
+    /// Its revision; after a jump, everything before is compacted.
     pub revision: i64,
     /// The members whose folders were made.
     pub members: Vec<String>,
@@ -44,11 +45,30 @@ pub struct Restored {
     pub missing: Vec<String>,
 }
 
+/// The bump for a file unless the operator gives one: none for etcd's snapshots, as in `etcdutl`.
+pub fn default_bump(file: &Path) -> u32 {
+    if etcd::is_snapshot(file) {
+        0
+    } else {
+        super::DEFAULT_BUMP
+    }
+}
+
 /// Makes a data folder for each of `configs` from the backup `file`. All members in their list form the new cluster;
 /// folders that are not made now are made by the same call elsewhere, from the same file with the same options.
 pub fn restore(file: &Path, configs: &[Config], options: &RestoreOptions) -> Result<Restored, OfflineError> {
+    restore_with(file, configs, options, Checksum::Verify)
+}
+
+/// [`restore`], with a choice about the checksum of an etcd snapshot.
+pub fn restore_with(
+    file: &Path,
+    configs: &[Config],
+    options: &RestoreOptions,
+    checksum: Checksum,
+) -> Result<Restored, OfflineError> {
     build::check(configs)?;
-    let info = check_backup(file)?;
+    let info = check_with(file, checksum)?;
     let first = configs.first().map(|config| &config.chainfire);
     let all: Vec<String> = first
         .map(|first| first.members.iter().map(|member| member.name.clone()).collect())
@@ -109,7 +129,11 @@ fn build_one(
     bump: u32,
 ) -> Result<(), OfflineError> {
     let build = Build::begin(config)?;
-    read_backup(file, |exported| build.tables.fill(exported))?;
+    if etcd::is_snapshot(file) {
+        etcd::import(file, &build.tables)?;
+    } else {
+        read_backup(file, |exported| build.tables.fill(exported))?;
+    }
     build.rebase(bump)?;
     build.begin_log(incarnation, all)?;
     build.complete(incarnation)

@@ -12,11 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use hearth_service::{
-    client::{ChannelOptions, channel},
-    tasks::{Kind, Tasks},
-    tls::Identity,
-};
+use hearth_service::tasks::{Kind, Tasks};
 use prost::Message;
 use raft_host::{HostHandle, Membership, NodeId, PeerMessage, Transport};
 use tokio::{
@@ -27,8 +23,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, metadata::MetadataValue, transport::Channel};
 
 use crate::{
-    members::urls,
-    peer::wire::{Frame, HelloRequest, MEMBER_IDENTITY, Sender, peer_client::PeerClient},
+    config::MAX_REQUEST_BYTES,
+    peer::{
+        dialer::Dialer,
+        traffic::Traffic,
+        wire::{Frame, HelloRequest, Sender, peer_client::PeerClient},
+    },
     state::machine::SharedState,
 };
 
@@ -40,8 +40,8 @@ const PEER_QUEUE: usize = 4096;
 const FRAME_QUEUE: usize = 16;
 /// Bytes of messages in one frame (a single message may be larger).
 const FRAME_BYTES: usize = 1 << 20;
-/// Largest frame accepted, bytes: one append of Raft with room to spare.
-pub(crate) const MAX_FRAME_BYTES: usize = 16 << 20;
+/// Largest frame accepted, bytes: the largest command that any member may be set to accept, with room to spare.
+pub(crate) const MAX_FRAME_BYTES: usize = MAX_REQUEST_BYTES + (16 << 20);
 /// Pause before a broken stream is made again.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
 /// Longest wait for a peer to say who it is.
@@ -112,7 +112,8 @@ struct Route {
 
 struct NodeInner {
     own: Sender,
-    identity: Identity,
+    dialer: Dialer,
+    traffic: Traffic,
     routes: Mutex<BTreeMap<NodeId, Route>>,
     /// A final refusal by a peer.
     fate: watch::Sender<Option<Refusal>>,
@@ -123,10 +124,11 @@ struct NodeInner {
 pub(crate) struct Peers(Arc<NodeInner>);
 
 impl Peers {
-    pub(crate) fn new(own: Sender, identity: Identity) -> Peers {
+    pub(crate) fn new(own: Sender, dialer: Dialer) -> Peers {
         Peers(Arc::new(NodeInner {
             own,
-            identity,
+            dialer,
+            traffic: Traffic::new(),
             routes: Mutex::new(BTreeMap::new()),
             fate: watch::Sender::new(None),
         }))
@@ -135,6 +137,10 @@ impl Peers {
     /// Who this member says that it is.
     pub(crate) fn own(&self) -> &Sender {
         &self.0.own
+    }
+
+    pub(crate) fn traffic(&self) -> &Traffic {
+        &self.0.traffic
     }
 
     /// Becomes `Some` when a peer says that this member has to end.
@@ -237,9 +243,7 @@ impl Peers {
     }
 
     fn channel(&self, id: NodeId, address: &str) -> Option<Channel> {
-        // The first URL is used; the others are for people and tools.
-        let endpoint = urls::endpoints(address).next()?;
-        match connect(endpoint, &self.0.identity) {
+        match self.0.dialer.connect(address) {
             Ok(channel) => Some(channel),
             Err(error) => {
                 tracing::error!(peer = %format!("{id:x}"), %error, "a member cannot be reached; correct its peer URL");
@@ -275,20 +279,6 @@ impl Peers {
     }
 }
 
-/// A channel to a peer port.
-pub(crate) fn connect(
-    endpoint: &str,
-    identity: &Identity,
-) -> Result<Channel, hearth_service::client::AddressError> {
-    let options = ChannelOptions {
-        connect_timeout: Duration::from_secs(1),
-        timeout: None,
-        keep_alive: Duration::from_secs(2),
-        expect: Some(MEMBER_IDENTITY),
-    };
-    channel(endpoint, Some(identity), &options)
-}
-
 /// Raft's way out.
 pub(crate) struct Outbox(pub(crate) Peers);
 
@@ -317,11 +307,13 @@ struct Delivery {
 impl Delivery {
     async fn run(self, mut queue: mpsc::Receiver<PeerMessage>) {
         let mut told = None;
+        let failures = self.peers.traffic().send_failures(self.id);
         // No connection is made before there is something to say.
         while let Some(first) = queue.recv().await {
             let Err(ended) = self.stream(first, &mut queue, &mut told).await else {
                 return;
             };
+            failures.inc();
             let why = ended.to_string();
             if told.as_ref() != Some(&why) {
                 tracing::info!(peer = %format!("{:x}", self.id), error = why, "lost the connection to a member");
@@ -373,6 +365,7 @@ impl Delivery {
         let call = stub.deliver(ReceiverStream::new(stream));
         tokio::pin!(call);
         let closed = || Status::unavailable("the stream was closed");
+        let sent_bytes = self.peers.traffic().sent_bytes(self.id);
         let mut next = Some(first);
         let mut sender = Some(self.peers.own().clone());
         loop {
@@ -387,6 +380,7 @@ impl Delivery {
                 },
             };
             let frame = fill_frame(&message, queue, sender.take());
+            sent_bytes.inc_by(frame.messages.iter().map(|message| message.len() as u64).sum());
             let opening = frame.sender.is_some();
             tokio::select! {
                 ended = &mut call => return Err(ended.err().unwrap_or_else(closed)),

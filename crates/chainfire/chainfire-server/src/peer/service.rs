@@ -1,12 +1,12 @@
-//! The gRPC service on the peer port. Every caller needs the certificate `service/chainfire`. A sender of Raft messages must
-//! also be a member and present the disk ID that it published.
+//! The gRPC service on the peer port. Every caller needs the certificate `service/chainfire`, or on a standalone member whatever
+//! its peer port demands. A sender of Raft messages must also be a member and present the disk ID that it published.
 
 use chainfire_core::OpError;
 use prost::Message;
 use raft_host::{NodeId, PeerMessage};
 use tonic::{Request, Response, Status, Streaming};
 
-use hearth_service::tls::PeerIdentity;
+use hearth_service::{server::ExternalClient, tls::PeerIdentity};
 
 use crate::peer::wire::MEMBER_IDENTITY;
 use crate::{
@@ -80,6 +80,7 @@ impl PeerService {
             *sender = frame.sender;
         }
         let mut checked: Option<NodeId> = None;
+        let size = frame.messages.iter().map(|message| message.len()).sum();
         for bytes in frame.messages {
             let message = PeerMessage::decode(bytes)
                 .map_err(|error| Status::invalid_argument(format!("not a peer message: {error}")))?;
@@ -98,6 +99,9 @@ impl PeerService {
             // Dropped when the queue is full: Raft sends again.
             let _ = self.node.raft.step(message);
         }
+        if let Some(peer) = checked {
+            self.node.peers.traffic().received(peer, size);
+        }
         Ok(())
     }
 }
@@ -105,6 +109,7 @@ impl PeerService {
 fn check_member<T>(request: &Request<T>) -> Result<(), Status> {
     match request.extensions().get::<PeerIdentity>() {
         Some(identity) if identity.path == MEMBER_IDENTITY => Ok(()),
+        None if request.extensions().get::<ExternalClient>().is_some() => Ok(()),
         _ => Err(Status::permission_denied(
             "only cluster members may use the peer port",
         )),

@@ -11,6 +11,7 @@ use std::{
         Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
         atomic::{AtomicU64, Ordering},
     },
+    time::Instant,
 };
 
 use bytes::Bytes;
@@ -20,6 +21,7 @@ use chainfire_core::{
     timers::LeaseTimers, watch::EventRing,
 };
 use kv_engine::{Engine, EngineConfig, Export, Import};
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prost::Message;
 use raft_host::{Committed, MachineError, Payload, SnapshotSink, SnapshotSource, StateMachine};
 use tokio::sync::{Notify, watch};
@@ -77,6 +79,8 @@ pub(crate) struct SharedState {
     digests: Mutex<Digests>,
     /// Logical bytes of all events ever stored.
     stored_bytes: AtomicU64,
+    /// Seconds that writes to the engine, and its syncs, took.
+    pub(crate) commit_times: Histogram,
     clock: Clock,
 }
 
@@ -130,6 +134,13 @@ impl SharedState {
     pub(crate) fn live_bytes(&self) -> u64 {
         let stored = self.stored_bytes.load(Ordering::Relaxed);
         stored.saturating_sub(self.reclaimer.freed_bytes())
+    }
+
+    /// etcd's database size and the part of it in use. The engine compresses, so the files may be smaller than what counts
+    /// against the quota; the size is the larger of the two, because alerts compare it with the quota.
+    pub(crate) fn sizes(&self) -> (u64, u64) {
+        let in_use = self.live_bytes();
+        (self.tables.engine.disk_bytes().unwrap_or(0).max(in_use), in_use)
     }
 
     pub(crate) fn revisions(&self) -> watch::Receiver<i64> {
@@ -201,6 +212,7 @@ impl Machine {
             leases_changed: Notify::new(),
             reclaimer: Reclaimer::new(tables.clone())?,
             digests: Mutex::new(Digests::new(loaded.stamp)),
+            commit_times: Histogram::new(exponential_buckets(0.000_125, 2.0, 17)),
             tables,
             clock,
         });
@@ -214,14 +226,17 @@ impl Machine {
     }
 
     /// Makes the state the beginning of another cluster: its log is as good as empty (entry `applied` is the first that
-    /// there could be), its revision `bump` higher, and all history before that is forgotten. Returns the revision.
+    /// there could be), its revision `bump` higher, and unless that is 0, all history before is forgotten.
+    /// Returns the revision.
     pub(crate) fn rebase(&mut self, applied: u64, bump: u32) -> Result<i64, MachineError> {
         let mut store = self.shared.store_mut();
         let revision = store
             .revision()
             .checked_add(i64::from(bump))
             .ok_or("there are no revisions left")?;
-        store.jump(revision);
+        if bump > 0 {
+            store.jump(revision);
+        }
         let auth = store.auth().clone();
         store.storage_mut().put_auth(&auth, &[AuthChange::Settings]);
         // Leases get their full time again; who the members are begins anew, under ids never used before.
@@ -527,7 +542,9 @@ impl StateMachine for Machine {
             },
             _ => meta,
         };
+        let start = Instant::now();
         store.storage_mut().commit(&meta)?;
+        self.shared.commit_times.observe(start.elapsed().as_secs_f64());
         if let Some(index) = auth_changed {
             // Before the lock goes: whoever sees what was applied after a change of rights sees the change.
             self.shared.auth.publish(store.auth(), index);
@@ -541,7 +558,9 @@ impl StateMachine for Machine {
     }
 
     fn persist(&mut self) -> Result<u64, MachineError> {
+        let start = Instant::now();
         self.shared.tables.engine.persist()?;
+        self.shared.commit_times.observe(start.elapsed().as_secs_f64());
         Ok(self.applied)
     }
 

@@ -53,7 +53,7 @@ impl Watch for WatchService {
         let needs_leader = wants_leader(request.metadata());
         if needs_leader {
             self.node
-                .await_leader(session::LEADERLESS)
+                .await_leader(self.node.config.leader_patience())
                 .await
                 .map_err(status)?;
         }

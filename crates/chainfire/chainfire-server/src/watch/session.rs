@@ -34,8 +34,6 @@ use crate::{
     status::{status, storage_status},
 };
 
-/// Watchers on one stream.
-const MAX_WATCHERS: usize = 10_000;
 /// Bytes of events in one response, about.
 const PAGE_BYTES: usize = 64 << 10;
 /// Bytes of responses that wait for a client on one stream.
@@ -47,9 +45,6 @@ const MAX_ANNOUNCEMENTS: usize = 128;
 /// Pause before each page from storage, with a turn in hand: writes go between, and so does what the client makes of the
 /// page before. Without it server and client take all processors for as long as it takes to catch up.
 const PAGE_PAUSE: Duration = Duration::from_millis(1);
-/// How long a stream whose client requires a leader lives, or waits to be opened, without one: an election is no reason to
-/// end it, and clients give up watchers that are refused for it.
-pub(super) const LEADERLESS: Duration = Duration::from_secs(3);
 
 /// A response on its way, with its share of the queue.
 type Outgoing = (
@@ -93,7 +88,7 @@ impl Session {
     ) {
         let (responses, queue) = mpsc::channel::<Outgoing>(QUEUE_BYTES / MIN_BYTES + 1);
         let limits = Limits {
-            watchers: MAX_WATCHERS,
+            watchers: node.config.max_watchers,
             page_bytes: PAGE_BYTES,
         };
         let session = Session {
@@ -126,7 +121,7 @@ impl Session {
     ) -> Result<(), Gone> {
         let period = progress_period(self.progress_ms);
         let mut progress = interval_at(Instant::now() + period, period);
-        let leader_lost = leader_lost(self.node.clone(), needs_leader);
+        let leader_lost = self.node.clone().leader_lost(needs_leader);
         tokio::pin!(leader_lost);
         let closed = self.responses.clone();
         let mut requests_open = true;
@@ -364,23 +359,6 @@ async fn share(queue: &Arc<Semaphore>, hand: Option<&Response>) -> Option<OwnedS
 fn progress_period(progress_ms: u64) -> Duration {
     let jitter = rand::random::<u64>() % (progress_ms / 10 + 1);
     Duration::from_millis(progress_ms + jitter)
-}
-
-/// Resolves when there has been no leader for too long.
-async fn leader_lost(node: Node, needed: bool) {
-    if !needed {
-        std::future::pending::<()>().await;
-    }
-    let mut leader = node.leader.clone();
-    loop {
-        if leader.wait_for(|info| info.leader.is_none()).await.is_err() {
-            return;
-        }
-        let back = tokio::time::timeout(LEADERLESS, leader.wait_for(|info| info.leader.is_some())).await;
-        if !matches!(back, Ok(Ok(_))) {
-            return;
-        }
-    }
 }
 
 fn wire(node: &Node, response: Response) -> WatchResponse {

@@ -1,0 +1,79 @@
+//! Gateway calls over WebSocket: each message from the client is a request, and each line of the response is a message.
+
+use std::{convert::Infallible, sync::Arc};
+
+use axum::{
+    body::Body,
+    extract::{
+        FromRequestParts, Request,
+        ws::{Message, WebSocket, WebSocketUpgrade},
+    },
+    response::{IntoResponse, Response},
+};
+use bytes::Bytes;
+use futures::{SinkExt, StreamExt};
+use http::{HeaderValue, header, request::Parts};
+use prost_reflect::MethodDescriptor;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::{Call, Gateway, STREAM_QUEUE, refusal};
+
+/// Browsers cannot set headers on a WebSocket, so they offer the subprotocols `Bearer, TOKEN`.
+const BEARER: &str = "Bearer";
+
+pub(super) fn is_requested(request: &Parts) -> bool {
+    let upgrade = request.headers.get(header::UPGRADE);
+    upgrade.is_some_and(|protocol| protocol.as_bytes().eq_ignore_ascii_case(b"websocket"))
+}
+
+pub(super) async fn accept(gateway: Arc<Gateway>, method: MethodDescriptor, mut request: Parts) -> Response {
+    let upgrade = match WebSocketUpgrade::from_request_parts(&mut request, &()).await {
+        Ok(upgrade) => upgrade.protocols([BEARER]).max_message_size(gateway.max_text),
+        Err(rejection) => return rejection.into_response(),
+    };
+    let offered = request.headers.get(header::SEC_WEBSOCKET_PROTOCOL);
+    let token = offered.and_then(|offered| offered.to_str().ok()?.strip_prefix(BEARER)?.strip_prefix(','));
+    if let Some(Ok(token)) = token.map(|token| HeaderValue::from_str(token.trim())) {
+        request.headers.insert(header::AUTHORIZATION, token);
+    }
+    upgrade.on_upgrade(move |socket| relay(socket, gateway, method, request))
+}
+
+async fn relay(socket: WebSocket, gateway: Arc<Gateway>, method: MethodDescriptor, request: Parts) {
+    let (mut outgoing, mut incoming) = socket.split();
+    let (requests, queue) = mpsc::channel::<Result<Bytes, Infallible>>(STREAM_QUEUE);
+    let receive = async {
+        let mut requests = Some(requests);
+        while let Some(Ok(message)) = incoming.next().await {
+            let is_data = matches!(message, Message::Text(_) | Message::Binary(_));
+            if let Some(open) = requests.as_ref().filter(|_| is_data) {
+                let sent = open.send(Ok(message.into_data())).await;
+                if sent.is_err() || !method.is_client_streaming() {
+                    requests = None;
+                }
+            }
+        }
+    };
+    let respond = async {
+        let call = Call {
+            gateway: &gateway,
+            method: &method,
+        };
+        let request = Request::from_parts(request, Body::from_stream(ReceiverStream::new(queue)));
+        let response = call.run(request).await.unwrap_or_else(|status| refusal(&status));
+        let mut lines = response.into_body().into_data_stream();
+        while let Some(Ok(line)) = lines.next().await {
+            let text = String::from_utf8_lossy(line.trim_ascii_end()).into_owned();
+            if outgoing.send(Message::text(text)).await.is_err() {
+                return;
+            }
+        }
+        let _ = outgoing.send(Message::Close(None)).await;
+    };
+    tokio::select! {
+        () = receive => {}
+        () = respond => {}
+        () = gateway.tasks.stopping() => {}
+    }
+}

@@ -1,0 +1,193 @@
+//! Reads a bbolt file page by page, so that its size does not matter. Every length and page number in it is checked.
+
+use std::{fs::File, os::unix::fs::FileExt};
+
+use bytes::Bytes;
+
+use super::bolt::{
+    BRANCH_PAGE, BUCKET_ELEMENT, BUCKET_HEADER, ELEMENT, LEAF_PAGE, MAGIC, META_BYTES, PAGE_HEADER, VERSION,
+};
+use crate::config::fnv;
+
+/// Deeper trees are damage: they would not fit on any disk.
+const MAX_DEPTH: usize = 48;
+
+/// Why a walk ended early.
+#[derive(Debug)]
+pub(super) enum ReadError {
+    Io(std::io::Error),
+    Damaged {
+        offset: u64,
+        what: String,
+    },
+    /// The file is intact, but what it holds cannot be used.
+    Content(String),
+}
+
+/// Receives a bucket's keys and values.
+pub(super) type Visit<'a> = &'a mut dyn FnMut(Bytes, Bytes) -> Result<(), ReadError>;
+
+/// An open file.
+#[derive(Debug)]
+pub(super) struct Reader {
+    file: File,
+    meta: Meta,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Meta {
+    page_size: u64,
+    root: u64,
+    pages: u64,
+    transaction: u64,
+}
+
+fn number<const N: usize>(bytes: &[u8], at: usize) -> Option<u64> {
+    let bytes: &[u8; N] = bytes.get(at..)?.first_chunk()?;
+    Some(
+        bytes
+            .iter()
+            .rev()
+            .fold(0, |sum, byte| sum << 8 | u64::from(*byte)),
+    )
+}
+
+fn damaged(offset: u64, what: &str) -> ReadError {
+    let what = what.to_owned();
+    ReadError::Damaged { offset, what }
+}
+
+/// Whether the file begins as a bbolt file does.
+pub(super) fn has_magic(file: &File) -> bool {
+    let mut magic = [0; 4];
+    file.read_exact_at(&mut magic, PAGE_HEADER as u64).is_ok() && magic == MAGIC.to_le_bytes()
+}
+
+impl Meta {
+    fn read(file: &File, offset: u64) -> Option<Meta> {
+        let mut body = [0; META_BYTES + 8];
+        file.read_exact_at(&mut body, offset + PAGE_HEADER as u64).ok()?;
+        let meta = Meta {
+            page_size: number::<4>(&body, 8)?,
+            root: number::<8>(&body, 16)?,
+            pages: number::<8>(&body, 40)?,
+            transaction: number::<8>(&body, 48)?,
+        };
+        let valid = number::<4>(&body, 0)? == u64::from(MAGIC)
+            && number::<4>(&body, 4)? == u64::from(VERSION)
+            && number::<8>(&body, META_BYTES)? == fnv(&[&body[..META_BYTES]])
+            && (512..=1 << 20).contains(&meta.page_size);
+        valid.then_some(meta)
+    }
+}
+
+impl Reader {
+    pub(super) fn open(file: File) -> Result<Reader, ReadError> {
+        let length = file.metadata().map_err(ReadError::Io)?.len();
+        let first = Meta::read(&file, 0).ok_or_else(|| damaged(0, "its first page is invalid"))?;
+        let second = Meta::read(&file, first.page_size);
+        let meta = second
+            .filter(|second| second.transaction > first.transaction)
+            .unwrap_or(first);
+        if meta.pages.saturating_mul(meta.page_size) > length {
+            return Err(damaged(length, "it is truncated"));
+        }
+        Ok(Reader { file, meta })
+    }
+
+    /// Visits a top-level bucket in key order; false if there is no such bucket.
+    pub(super) fn bucket(&self, name: &str, visit: Visit<'_>) -> Result<bool, ReadError> {
+        let mut found = None;
+        self.walk().page(self.meta.root, 0, &mut |flags, key, value| {
+            if flags & BUCKET_ELEMENT != 0 && key == name.as_bytes() {
+                found = Some(value);
+            }
+            Ok(())
+        })?;
+        let Some(bucket) = found else { return Ok(false) };
+        let mut visit = |_, key, value| visit(key, value);
+        let root_offset = self.meta.root * self.meta.page_size;
+        match number::<8>(&bucket, 0).filter(|_| bucket.len() >= BUCKET_HEADER) {
+            Some(0) => self
+                .walk()
+                .elements(&bucket.slice(BUCKET_HEADER..), root_offset, 0, &mut visit)?,
+            Some(root) => self.walk().page(root, 0, &mut visit)?,
+            None => return Err(damaged(root_offset, "a bucket is malformed")),
+        }
+        Ok(true)
+    }
+
+    fn walk(&self) -> Walk<'_> {
+        Walk {
+            reader: self,
+            pages_left: self.meta.pages,
+        }
+    }
+}
+
+type VisitElement<'a> = &'a mut dyn FnMut(u32, Bytes, Bytes) -> Result<(), ReadError>;
+
+struct Walk<'a> {
+    reader: &'a Reader,
+    /// A tree that has more pages than the file has a cycle.
+    pages_left: u64,
+}
+
+impl Walk<'_> {
+    fn page(&mut self, id: u64, depth: usize, visit: VisitElement<'_>) -> Result<(), ReadError> {
+        let Reader { file, meta } = self.reader;
+        let offset = id.saturating_mul(meta.page_size);
+        let invalid = || damaged(offset, "a page is invalid");
+        if id >= meta.pages || depth > MAX_DEPTH {
+            return Err(invalid());
+        }
+        let mut header = [0; PAGE_HEADER];
+        file.read_exact_at(&mut header, offset).map_err(ReadError::Io)?;
+        let pages = 1 + number::<4>(&header, 12).ok_or_else(invalid)?;
+        if number::<8>(&header, 0) != Some(id) || id + pages > meta.pages {
+            return Err(invalid());
+        }
+        self.pages_left = self.pages_left.checked_sub(pages).ok_or_else(invalid)?;
+        let mut page = vec![0; usize::try_from(pages * meta.page_size).map_err(|_| invalid())?];
+        file.read_exact_at(&mut page, offset).map_err(ReadError::Io)?;
+        self.elements(&page.into(), offset, depth, visit)
+    }
+
+    fn elements(
+        &mut self,
+        page: &Bytes,
+        offset: u64,
+        depth: usize,
+        visit: VisitElement<'_>,
+    ) -> Result<(), ReadError> {
+        let invalid = || damaged(offset, "a page is invalid");
+        let (kind, count) = number::<2>(page, 8)
+            .zip(number::<2>(page, 10))
+            .ok_or_else(invalid)?;
+        for at in (0..count as usize).map(|index| PAGE_HEADER + index * ELEMENT) {
+            if kind == u64::from(BRANCH_PAGE) {
+                self.page(number::<8>(page, at + 8).ok_or_else(invalid)?, depth + 1, visit)?;
+            } else if kind == u64::from(LEAF_PAGE) {
+                let (flags, key, value) = leaf_element(page, at).ok_or_else(invalid)?;
+                visit(flags, key, value)?;
+            }
+        }
+        let known = [BRANCH_PAGE, LEAF_PAGE].map(u64::from).contains(&kind);
+        known.then_some(()).ok_or_else(invalid)
+    }
+}
+
+fn leaf_element(page: &Bytes, at: usize) -> Option<(u32, Bytes, Bytes)> {
+    let field = |index: usize| usize::try_from(number::<4>(page, at + 4 * index)?).ok();
+    let key_start = at + field(1)?;
+    let value_start = key_start + field(2)?;
+    let end = value_start + field(3)?;
+    let flags = u32::try_from(field(0)?).ok()?;
+    (end <= page.len()).then(|| {
+        (
+            flags,
+            page.slice(key_start..value_start),
+            page.slice(value_start..end),
+        )
+    })
+}

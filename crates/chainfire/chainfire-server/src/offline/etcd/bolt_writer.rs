@@ -1,0 +1,234 @@
+//! Writes a bbolt file front to back from sorted keys, holding one leaf page and the first key of every other in memory.
+//!
+//! The meta pages come first but describe the whole file, so a file is written twice: once into nothing, for its [`Layout`].
+
+use bytes::BufMut;
+
+use super::bolt::{
+    BRANCH_PAGE, BUCKET_ELEMENT, ELEMENT, FREELIST_PAGE, LEAF_PAGE, MAGIC, META_PAGE, PAGE_HEADER, VERSION,
+};
+use crate::config::fnv;
+
+const PAGE_SIZE: usize = 4096;
+const FREELIST: u64 = 2;
+
+/// Receives the file's bytes.
+pub(crate) type Sink<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), String>;
+
+/// What the meta pages say.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Layout {
+    root: u64,
+    pages: u64,
+}
+
+impl Layout {
+    pub(super) fn bytes(self) -> u64 {
+        self.pages * PAGE_SIZE as u64
+    }
+}
+
+/// A file being written. Buckets are written one after the other, each with [`Writer::put`] and [`Writer::end_bucket`].
+pub(super) struct Writer<'a> {
+    sink: Sink<'a>,
+    next_page: u64,
+    /// The elements of the unfinished leaf page, and their size.
+    leaf: Vec<(Vec<u8>, Vec<u8>)>,
+    leaf_bytes: usize,
+    leaf_flags: u32,
+    /// The first key and the id of the current bucket's leaf pages.
+    leaves: Vec<(Vec<u8>, u64)>,
+    buckets: Vec<(&'static str, u64)>,
+}
+
+fn size(bytes: usize) -> Result<u32, String> {
+    u32::try_from(bytes).map_err(|_| "a value is too large for etcd".to_owned())
+}
+
+impl<'a> Writer<'a> {
+    pub(super) fn begin(sink: Sink<'a>, layout: Layout) -> Result<Writer<'a>, String> {
+        let mut writer = Writer {
+            sink,
+            next_page: 0,
+            leaf: Vec::new(),
+            leaf_bytes: 0,
+            leaf_flags: 0,
+            leaves: Vec::new(),
+            buckets: Vec::new(),
+        };
+        for transaction in 0..2 {
+            let mut meta = Vec::new();
+            for number in [MAGIC, VERSION, size(PAGE_SIZE)?, 0] {
+                meta.put_u32_le(number);
+            }
+            for number in [layout.root, 0, FREELIST, layout.pages, transaction] {
+                meta.put_u64_le(number);
+            }
+            meta.put_u64_le(fnv(&[&meta]));
+            writer.page(META_PAGE, 0, &meta)?;
+        }
+        writer.page(FREELIST_PAGE, 0, &[])?;
+        Ok(writer)
+    }
+
+    /// Adds a key, greater than the one before, to the current bucket.
+    pub(super) fn put(&mut self, key: Vec<u8>, value: Vec<u8>) -> Result<(), String> {
+        let bytes = ELEMENT + key.len() + value.len();
+        if !self.leaf.is_empty() && PAGE_HEADER + self.leaf_bytes + bytes > PAGE_SIZE {
+            self.end_leaf()?;
+        }
+        self.leaf_bytes += bytes;
+        self.leaf.push((key, value));
+        Ok(())
+    }
+
+    pub(super) fn end_bucket(&mut self, name: &'static str) -> Result<(), String> {
+        let root = self.end_tree()?;
+        self.buckets.push((name, root));
+        Ok(())
+    }
+
+    pub(super) fn finish(mut self) -> Result<Layout, String> {
+        self.leaf_flags = BUCKET_ELEMENT;
+        self.buckets.sort_unstable();
+        for (name, root) in std::mem::take(&mut self.buckets) {
+            self.put(name.into(), [root.to_le_bytes(), [0; 8]].concat())?;
+        }
+        Ok(Layout {
+            root: self.end_tree()?,
+            pages: self.next_page,
+        })
+    }
+
+    fn end_leaf(&mut self) -> Result<(), String> {
+        let elements = std::mem::take(&mut self.leaf);
+        self.leaf_bytes = 0;
+        let (mut body, mut data) = (Vec::new(), Vec::new());
+        for (index, (key, value)) in elements.iter().enumerate() {
+            body.put_u32_le(self.leaf_flags);
+            body.put_u32_le(size((elements.len() - index) * ELEMENT + data.len())?);
+            body.put_u32_le(size(key.len())?);
+            body.put_u32_le(size(value.len())?);
+            data.extend_from_slice(key);
+            data.extend_from_slice(value);
+        }
+        body.append(&mut data);
+        let id = self.page(LEAF_PAGE, elements.len(), &body)?;
+        let first = elements.into_iter().next().unwrap_or_default();
+        self.leaves.push((first.0, id));
+        Ok(())
+    }
+
+    /// Writes the last leaf and the branches above the leaves; returns the root page.
+    fn end_tree(&mut self) -> Result<u64, String> {
+        self.end_leaf()?;
+        let mut level = std::mem::take(&mut self.leaves);
+        while level.len() > 1 {
+            let longest_key = level.iter().map(|(key, _)| key.len()).max().unwrap_or(0);
+            // bbolt needs two children in every branch, which even shares of at least three guarantee.
+            let fan_out = ((PAGE_SIZE - PAGE_HEADER) / (ELEMENT + longest_key)).max(3);
+            let branches = level.len().div_ceil(fan_out);
+            let share =
+                |index: usize| &level[index * level.len() / branches..(index + 1) * level.len() / branches];
+            level = (0..branches)
+                .map(|index| self.branch(share(index)))
+                .collect::<Result<_, _>>()?;
+        }
+        Ok(level[0].1)
+    }
+
+    fn branch(&mut self, children: &[(Vec<u8>, u64)]) -> Result<(Vec<u8>, u64), String> {
+        let (mut body, mut keys) = (Vec::new(), Vec::new());
+        for (index, (key, page)) in children.iter().enumerate() {
+            body.put_u32_le(size((children.len() - index) * ELEMENT + keys.len())?);
+            body.put_u32_le(size(key.len())?);
+            body.put_u64_le(*page);
+            keys.extend_from_slice(key);
+        }
+        body.append(&mut keys);
+        Ok((
+            children[0].0.clone(),
+            self.page(BRANCH_PAGE, children.len(), &body)?,
+        ))
+    }
+
+    fn page(&mut self, kind: u16, count: usize, body: &[u8]) -> Result<u64, String> {
+        let (id, pages) = (self.next_page, (PAGE_HEADER + body.len()).div_ceil(PAGE_SIZE));
+        let mut page = Vec::with_capacity(pages * PAGE_SIZE);
+        page.put_u64_le(id);
+        page.put_u16_le(kind);
+        page.put_u16_le(u16::try_from(count).map_err(|_| "a page has too many elements")?);
+        page.put_u32_le(size(pages - 1)?);
+        page.extend_from_slice(body);
+        page.resize(pages * PAGE_SIZE, 0);
+        (self.sink)(&page)?;
+        self.next_page += pages as u64;
+        Ok(id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+    use crate::offline::etcd::bolt_reader::{ReadError, Reader};
+
+    type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
+
+    fn written(pairs: &Pairs) -> Vec<u8> {
+        let (mut file, mut layout) = (Vec::new(), Layout::default());
+        for _ in 0..2 {
+            file.clear();
+            let mut sink = |bytes: &[u8]| file.write_all(bytes).map_err(|error| error.to_string());
+            let mut writer = Writer::begin(&mut sink, layout).unwrap();
+            for (key, value) in pairs.clone() {
+                writer.put(key, value).unwrap();
+            }
+            writer.end_bucket("b").unwrap();
+            layout = writer.finish().unwrap();
+        }
+        assert_eq!(layout.bytes(), file.len() as u64);
+        file
+    }
+
+    fn read(bytes: &[u8]) -> Result<Pairs, ReadError> {
+        let mut file = tempfile::tempfile().unwrap();
+        file.write_all(bytes).unwrap();
+        let mut pairs = Vec::new();
+        Reader::open(file)?.bucket("b", &mut |key, value| {
+            pairs.push((key.to_vec(), value.to_vec()));
+            Ok(())
+        })?;
+        Ok(pairs)
+    }
+
+    /// Keys so long that few pages make a deep tree.
+    fn pairs(count: usize) -> Pairs {
+        let pair = |n: usize| (format!("{n:01500}").into_bytes(), vec![7; n % 4 * 2000]);
+        (0..count).map(pair).collect()
+    }
+
+    #[test]
+    fn trees_of_every_shape_are_read_back() {
+        for count in 0..40 {
+            assert!(
+                read(&written(&pairs(count))).unwrap() == pairs(count),
+                "{count} keys"
+            );
+        }
+    }
+
+    #[test]
+    fn damaged_pages_never_panic_or_loop() {
+        let file = written(&pairs(6));
+        let mut refused = 0;
+        for at in (0..file.len()).filter(|at| at % PAGE_SIZE < 48) {
+            let mut damaged = file.clone();
+            damaged[at] = damaged[at].wrapping_add(if at % 2 == 0 { 1 } else { 0x80 });
+            refused += usize::from(read(&damaged).is_err());
+        }
+        assert!(refused > 100, "{refused}");
+        assert!(read(&file[..file.len() - 1]).is_err());
+    }
+}

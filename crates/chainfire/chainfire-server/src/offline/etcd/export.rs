@@ -1,0 +1,244 @@
+//! Writes a member's state as a snapshot that etcd 3.4 to 3.7 restores.
+//!
+//! The file has the shape of etcd 3.5's: 3.4 ignores its two extra keys, and later releases migrate it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::File,
+    io::{BufWriter, Write},
+    os::unix::fs::OpenOptionsExt,
+    path::Path,
+};
+
+use bytes::Bytes;
+use chainfire_client::wire::authpb::UserAddOptions;
+use chainfire_core::{Event, Point, auth::Auth, reclaim::superfluous};
+use kv_engine::Exported;
+use prost::Message;
+use sha2::{Digest, Sha256};
+
+use super::{
+    bolt_writer::{Layout, Sink, Writer},
+    schema, snapshot,
+};
+use crate::{
+    auth::record::{self as auth_record, permission_message},
+    offline::{
+        backup::{BackupError, BackupInfo, check_backup, read_backup},
+        error::OfflineError,
+        folder,
+        format::DIGEST_BYTES,
+    },
+    state::{
+        layout::key_point,
+        record::{EventRecord, value_lease},
+    },
+};
+
+/// Goes through a member's stored records, the same ones in the same order at every call.
+pub(crate) type Records<'a> =
+    &'a dyn Fn(&mut dyn FnMut(Exported) -> Result<(), String>) -> Result<(), String>;
+
+type Bucket = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// A snapshot that is ready to be written.
+pub(crate) struct Export<'a> {
+    records: Records<'a>,
+    /// Changes that are compacted but not reclaimed yet. etcd would keep them until its next compaction.
+    compacted_away: BTreeSet<Point>,
+    small_buckets: Vec<(&'static str, Bucket)>,
+    layout: Layout,
+}
+
+fn event(key: &[u8], value: Bytes) -> Result<(Point, Event), String> {
+    let at = key_point(key).ok_or("the key of a revision is malformed")?;
+    let record = EventRecord::decode(value).map_err(|_| format!("revision {} cannot be read", at.main))?;
+    Ok((at, record.event(at)))
+}
+
+impl<'a> Export<'a> {
+    /// Reads the records twice, to find the file's layout.
+    pub(crate) fn plan(records: Records<'a>, compacted: i64) -> Result<Export<'a>, String> {
+        let (mut compacted_away, mut leases, mut auth) = (BTreeSet::new(), Bucket::new(), Vec::new());
+        records(&mut |Exported { keyspace, pairs }| {
+            for (key, value) in pairs {
+                match keyspace.as_str() {
+                    "revisions" if key_point(&key).is_some_and(|at| at.main <= compacted) => {
+                        let (at, event) = event(&key, value)?;
+                        compacted_away.extend(superfluous(at, &event, compacted));
+                    }
+                    "leases" => {
+                        let id = key.as_ref().try_into().map(i64::from_be_bytes).ok();
+                        let lease = id
+                            .and_then(|id| value_lease(id, &value))
+                            .ok_or("a lease is malformed")?;
+                        let (id, ttl_s) = (lease.id, lease.ttl_s);
+                        leases.insert(key.to_vec(), schema::Lease { id, ttl_s }.encode_to_vec());
+                    }
+                    "auth" => auth.push((key, value)),
+                    _ => {}
+                }
+            }
+            Ok(())
+        })?;
+        let auth = auth_record::restore(auth).ok_or("a user or a role cannot be read")?;
+        let mut small_buckets = vec![(schema::LEASES, leases), (schema::META, meta(compacted))];
+        small_buckets.extend(auth_buckets(&auth));
+        let empty = [
+            schema::ALARMS,
+            schema::CLUSTER,
+            schema::MEMBERS,
+            schema::REMOVED_MEMBERS,
+        ];
+        small_buckets.extend(empty.map(|name| (name, Bucket::new())));
+        let mut export = Export {
+            records,
+            compacted_away,
+            small_buckets,
+            layout: Layout::default(),
+        };
+        export.layout = export.database(&mut |_| Ok(()))?;
+        Ok(export)
+    }
+
+    /// The length of the file.
+    pub(crate) fn length(&self) -> u64 {
+        self.layout.bytes() + DIGEST_BYTES
+    }
+
+    pub(crate) fn write(&self, sink: Sink<'_>) -> Result<(), String> {
+        let mut digest = Sha256::new();
+        let layout = self.database(&mut |bytes| {
+            digest.update(bytes);
+            sink(bytes)
+        })?;
+        if layout != self.layout {
+            return Err("the data changed while it was exported".to_owned());
+        }
+        sink(&digest.finalize())
+    }
+
+    fn database(&self, sink: Sink<'_>) -> Result<Layout, String> {
+        let mut writer = Writer::begin(sink, self.layout)?;
+        (self.records)(&mut |Exported { keyspace, pairs }| {
+            for (key, value) in pairs.into_iter().filter(|_| keyspace == "revisions") {
+                let (at, event) = event(&key, value)?;
+                if !self.compacted_away.contains(&at) {
+                    let (key, value) = schema::encode_event(at, event);
+                    writer.put(key, value)?;
+                }
+            }
+            Ok(())
+        })?;
+        writer.end_bucket(schema::KEYS)?;
+        for (name, bucket) in &self.small_buckets {
+            for (key, value) in bucket {
+                writer.put(key.clone(), value.clone())?;
+            }
+            writer.end_bucket(name)?;
+        }
+        writer.finish()
+    }
+}
+
+/// etcd replaces the Raft keys when it restores the file; 3.6 recognises the storage version by their presence.
+fn meta(compacted: i64) -> Bucket {
+    let mut meta = Bucket::from([
+        (schema::RAFT_INDEX.into(), 1_u64.to_be_bytes().into()),
+        (schema::RAFT_TERM.into(), 1_u64.to_be_bytes().into()),
+        (
+            schema::RAFT_MEMBERS.into(),
+            br#"{"voters":[1],"auto_leave":false}"#.into(),
+        ),
+    ]);
+    if compacted >= 0 {
+        for key in [schema::FINISHED_COMPACTION, schema::SCHEDULED_COMPACTION] {
+            meta.insert(
+                key.into(),
+                schema::encode_revision(Point {
+                    main: compacted,
+                    sub: 0,
+                }),
+            );
+        }
+    }
+    meta
+}
+
+fn auth_buckets(auth: &Auth) -> [(&'static str, Bucket); 3] {
+    let settings = Bucket::from([
+        (schema::AUTH_ENABLED.into(), vec![u8::from(auth.enabled())]),
+        (schema::AUTH_REVISION.into(), auth.revision().to_be_bytes().into()),
+    ]);
+    let users = auth.users().map(|user| {
+        let record = schema::User {
+            name: user.name.clone(),
+            password: user.password.clone(),
+            roles: user.roles.clone(),
+            options: Some(UserAddOptions {
+                no_password: user.no_password,
+            }),
+        };
+        (user.name.clone().into_bytes(), record.encode_to_vec())
+    });
+    let roles = auth.roles().map(|role| {
+        let record = schema::Role {
+            name: role.name.clone(),
+            permissions: role.permissions.iter().map(permission_message).collect(),
+        };
+        (role.name.clone().into_bytes(), record.encode_to_vec())
+    });
+    [
+        (schema::AUTH, settings),
+        (schema::USERS, users.collect()),
+        (schema::ROLES, roles.collect()),
+    ]
+}
+
+/// Converts a backup into a snapshot that etcd restores, and verifies the result. `target` appears whole or not at all.
+pub fn export(backup: &Path, target: &Path) -> Result<BackupInfo, OfflineError> {
+    let compacted = check_backup(backup)?.compacted;
+    let part = target.with_added_extension("export");
+    let exported = write_file(backup, compacted, &part).and_then(|()| Ok(check_backup(&part)?));
+    if exported.is_err() {
+        let _ = std::fs::remove_file(&part);
+    }
+    let info = exported?;
+    hearth_service::fs::rename_durably(&part, target).map_err(folder::failed("rename", &part))?;
+    Ok(info)
+}
+
+fn write_file(backup: &Path, compacted: i64, path: &Path) -> Result<(), OfflineError> {
+    let failed = || folder::failed("write", path);
+    let mut options = File::options();
+    let file = options
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(path);
+    let mut file = BufWriter::new(file.map_err(failed())?);
+    if snapshot::is_snapshot(backup) {
+        let copied = File::open(backup).and_then(|mut source| std::io::copy(&mut source, &mut file));
+        copied.map_err(failed())?;
+    } else {
+        let records: Records<'_> = &|each| {
+            read_backup(backup, each)
+                .map(drop)
+                .map_err(|error| error.to_string())
+        };
+        let mut write_error = None;
+        let mut sink = |bytes: &[u8]| {
+            file.write_all(bytes)
+                .map_err(|error| write_error.insert(error).to_string())
+        };
+        let written = Export::plan(records, compacted).and_then(|export| export.write(&mut sink));
+        if let Some(error) = write_error {
+            return Err(failed()(error).into());
+        }
+        let path = backup.to_owned();
+        written.map_err(|what| BackupError::Content { path, what })?;
+    }
+    let synced = file.flush().and_then(|()| file.get_ref().sync_all());
+    Ok(synced.map_err(failed())?)
+}

@@ -1,0 +1,129 @@
+//! etcd's buckets and records, and their counterparts here.
+
+use bytes::Bytes;
+use chainfire_client::wire::{authpb, mvccpb};
+use chainfire_core::{Event, EventKind, KeyValue, Point};
+use prost::Message;
+
+/// Revision -> `mvccpb.KeyValue`.
+pub(super) const KEYS: &str = "key";
+pub(super) const META: &str = "meta";
+/// Big-endian id -> [`Lease`].
+pub(super) const LEASES: &str = "lease";
+pub(super) const AUTH: &str = "auth";
+/// Name -> [`User`].
+pub(super) const USERS: &str = "authUsers";
+/// Name -> [`Role`].
+pub(super) const ROLES: &str = "authRoles";
+/// Hexadecimal id -> JSON.
+pub(super) const MEMBERS: &str = "members";
+pub(super) const CLUSTER: &str = "cluster";
+pub(super) const ALARMS: &str = "alarm";
+pub(super) const REMOVED_MEMBERS: &str = "members_removed";
+
+// Keys in `meta`. etcd resumes a scheduled compaction at its next start, so it counts like a finished one.
+pub(super) const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
+pub(super) const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
+pub(super) const RAFT_INDEX: &[u8] = b"consistent_index";
+pub(super) const RAFT_TERM: &[u8] = b"term";
+pub(super) const RAFT_MEMBERS: &[u8] = b"confState";
+/// Written since 3.6.
+pub(super) const STORAGE_VERSION: &[u8] = b"storageVersion";
+// Keys in `auth` and `cluster`.
+pub(super) const AUTH_ENABLED: &[u8] = b"authEnabled";
+pub(super) const AUTH_REVISION: &[u8] = b"authRevision";
+pub(super) const CLUSTER_VERSION: &[u8] = b"clusterVersion";
+
+/// Follows the revision of a deletion.
+const TOMBSTONE: u8 = b't';
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Lease {
+    #[prost(int64, tag = "1")]
+    pub(super) id: i64,
+    #[prost(int64, tag = "2")]
+    pub(super) ttl_s: i64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct User {
+    #[prost(string, tag = "1")]
+    pub(super) name: String,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub(super) password: Bytes,
+    #[prost(string, repeated, tag = "3")]
+    pub(super) roles: Vec<String>,
+    #[prost(message, optional, tag = "4")]
+    pub(super) options: Option<authpb::UserAddOptions>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Role {
+    #[prost(string, tag = "1")]
+    pub(super) name: String,
+    #[prost(message, repeated, tag = "2")]
+    pub(super) permissions: Vec<authpb::Permission>,
+}
+
+/// `main u64 | '_' | sub u64`, big-endian.
+pub(super) fn encode_revision(at: Point) -> Vec<u8> {
+    [&at.main.to_be_bytes()[..], b"_", &u64::from(at.sub).to_be_bytes()].concat()
+}
+
+/// A revision, and whether it is a deletion's.
+pub(super) fn decode_revision(key: &[u8]) -> Option<(Point, bool)> {
+    let (main, rest) = key.split_first_chunk()?;
+    let (sub, mark) = rest.strip_prefix(b"_")?.split_first_chunk()?;
+    let at = Point {
+        main: i64::from_be_bytes(*main),
+        sub: u32::try_from(u64::from_be_bytes(*sub)).ok()?,
+    };
+    (at.main >= 0 && matches!(mark, [] | [TOMBSTONE])).then_some((at, !mark.is_empty()))
+}
+
+/// An event's key and value in [`KEYS`].
+pub(super) fn encode_event(at: Point, event: Event) -> (Vec<u8>, Vec<u8>) {
+    let (mut key, kv) = (encode_revision(at), event.kv);
+    let message = match event.kind {
+        EventKind::Delete => {
+            key.push(TOMBSTONE);
+            mvccpb::KeyValue {
+                key: kv.key,
+                ..mvccpb::KeyValue::default()
+            }
+        }
+        EventKind::Put => mvccpb::KeyValue {
+            key: kv.key,
+            create_revision: kv.create_revision,
+            mod_revision: kv.mod_revision,
+            version: kv.version,
+            value: kv.value,
+            lease: kv.lease,
+        },
+    };
+    (key, message.encode_to_vec())
+}
+
+/// An event without its `prev`. `etcdutl snapshot restore --bump-revision` leaves one with an empty key.
+pub(super) fn decode_event(key: &[u8], value: Bytes) -> Option<(Point, Event)> {
+    let (at, deleted) = decode_revision(key)?;
+    let message = mvccpb::KeyValue::decode(value).ok()?;
+    let mut kv = KeyValue {
+        key: message.key,
+        mod_revision: at.main,
+        ..KeyValue::default()
+    };
+    if !deleted && !kv.key.is_empty() {
+        if message.version < 1 || message.mod_revision != at.main {
+            return None;
+        }
+        (kv.create_revision, kv.version) = (message.create_revision, message.version);
+        (kv.value, kv.lease) = (message.value, message.lease);
+    }
+    let kind = if deleted {
+        EventKind::Delete
+    } else {
+        EventKind::Put
+    };
+    Some((at, Event { kind, kv, prev: None }))
+}

@@ -1,0 +1,265 @@
+//! Opens and verifies a snapshot of etcd.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    fs::File,
+    io::{self, Read},
+    path::Path,
+};
+
+use bytes::Bytes;
+use chainfire_core::{
+    Event, EventKind, Point, SavedLease,
+    auth::{Auth, Role, User},
+    check::MAX_KEY_BYTES,
+};
+use prost::Message;
+use sha2::{Digest, Sha256};
+
+use super::{
+    bolt_reader::{self, ReadError, Reader},
+    schema,
+};
+use crate::{
+    auth::record::permission,
+    offline::{
+        backup::{BackupError, BackupInfo, Checksum},
+        format::{DIGEST_BYTES, SECTOR},
+    },
+};
+
+/// The newest storage version whose schema is known.
+const NEWEST_VERSION: (u32, u32) = (3, 7);
+
+type Bucket = BTreeMap<Vec<u8>, Bytes>;
+
+/// A snapshot, with its metadata read.
+pub(super) struct Snapshot {
+    reader: Reader,
+    meta: Bucket,
+}
+
+/// Whether the file is a bbolt file.
+pub(crate) fn is_snapshot(path: &Path) -> bool {
+    File::open(path).is_ok_and(|file| bolt_reader::has_magic(&file))
+}
+
+pub(super) fn explain(path: &Path, error: ReadError) -> BackupError {
+    let path = path.to_owned();
+    match error {
+        ReadError::Io(source) => BackupError::Read { path, source },
+        ReadError::Damaged { offset, what } => BackupError::Damaged { path, offset, what },
+        ReadError::Content(what) => BackupError::Content { path, what },
+    }
+}
+
+fn malformed(what: &str) -> ReadError {
+    ReadError::Content(format!("{what} is malformed"))
+}
+
+fn number(bucket: &Bucket, key: &[u8]) -> u64 {
+    let bytes = bucket.get(key).and_then(|value| value.first_chunk());
+    bytes.map_or(0, |bytes| u64::from_be_bytes(*bytes))
+}
+
+fn text(bucket: &Bucket, key: &[u8]) -> Option<String> {
+    Some(String::from_utf8_lossy(bucket.get(key)?).into_owned())
+}
+
+impl Snapshot {
+    pub(super) fn open(path: &Path) -> Result<Snapshot, ReadError> {
+        let reader = Reader::open(File::open(path).map_err(ReadError::Io)?)?;
+        let mut snapshot = Snapshot {
+            reader,
+            meta: Bucket::new(),
+        };
+        snapshot.meta = snapshot.bucket(schema::META)?;
+        if let Some(version) = text(&snapshot.meta, schema::STORAGE_VERSION) {
+            let mut parts = version.split('.').map(|part| part.parse::<u32>().ok());
+            let found = parts.next().flatten().zip(parts.next().flatten());
+            if found.is_none_or(|found| found > NEWEST_VERSION) {
+                let (major, minor) = NEWEST_VERSION;
+                return Err(ReadError::Content(format!(
+                    "it has etcd's storage version {version:?}, but this release reads up to {major}.{minor}; \
+                     upgrade Hearth, or run `etcdctl downgrade` before taking the snapshot"
+                )));
+            }
+        }
+        Ok(snapshot)
+    }
+
+    /// A bucket that fits into memory; empty if it is missing.
+    fn bucket(&self, name: &str) -> Result<Bucket, ReadError> {
+        let mut bucket = Bucket::new();
+        self.reader.bucket(name, &mut |key, value| {
+            bucket.insert(key.to_vec(), Bytes::copy_from_slice(&value));
+            Ok(())
+        })?;
+        Ok(bucket)
+    }
+
+    /// The oldest readable revision; -1 if nothing was compacted.
+    pub(super) fn compacted(&self) -> Result<i64, ReadError> {
+        let mut compacted = -1;
+        for key in [schema::FINISHED_COMPACTION, schema::SCHEDULED_COMPACTION] {
+            if let Some(value) = self.meta.get(key) {
+                let (at, _) =
+                    schema::decode_revision(value).ok_or_else(|| malformed("the compacted revision"))?;
+                compacted = compacted.max(at.main);
+            }
+        }
+        Ok(compacted)
+    }
+
+    /// Visits all changes in order. Returns the current revision and the number of live keys.
+    pub(super) fn events(
+        &self,
+        visit: &mut dyn FnMut(Point, Event) -> Result<(), ReadError>,
+    ) -> Result<(i64, usize), ReadError> {
+        let mut live: HashMap<Vec<u8>, Point> = HashMap::new();
+        let mut last = Point { main: 0, sub: 0 };
+        let found = self.reader.bucket(schema::KEYS, &mut |key, value| {
+            let decoded = schema::decode_event(&key, value).filter(|(at, _)| *at > last);
+            let (at, mut event) = decoded.ok_or_else(|| malformed(&format!("the change after revision {}", last.main)))?;
+            last = at;
+            let key = &event.kv.key;
+            if key.is_empty() {
+                return Ok(());
+            }
+            if key.len() + key.iter().filter(|byte| **byte == 0).count() > MAX_KEY_BYTES {
+                return Err(ReadError::Content(format!(
+                    "revision {} has a key of {} bytes that starts with `{}`, but keys are limited to {MAX_KEY_BYTES} \
+                     bytes (a zero byte counts twice); delete it in etcd, compact, and take another snapshot",
+                    at.main,
+                    key.len(),
+                    key[..60].escape_ascii()
+                )));
+            }
+            event.prev = match event.kind {
+                EventKind::Put => live.insert(key.to_vec(), at),
+                EventKind::Delete => live.remove(key.as_ref()),
+            };
+            visit(at, event)
+        })?;
+        if !found {
+            return Err(ReadError::Content(
+                "it is a bbolt file, but not one of etcd v3".to_owned(),
+            ));
+        }
+        Ok((last.main.max(self.compacted()?).max(1), live.len()))
+    }
+
+    pub(super) fn leases(&self) -> Result<Vec<SavedLease>, ReadError> {
+        let leases = self.bucket(schema::LEASES)?.into_values().map(|value| {
+            let lease = schema::Lease::decode(value).map_err(|_| malformed("a lease"))?;
+            Ok(SavedLease {
+                id: lease.id,
+                life: 0,
+                ttl_s: lease
+                    .ttl_s
+                    .clamp(chainfire_core::MIN_LEASE_TTL_S, chainfire_core::MAX_LEASE_TTL_S),
+                remaining_s: 0,
+            })
+        });
+        leases.collect()
+    }
+
+    pub(super) fn auth(&self) -> Result<Auth, ReadError> {
+        let settings = self.bucket(schema::AUTH)?;
+        let enabled = settings
+            .get(schema::AUTH_ENABLED)
+            .is_some_and(|value| value[..] == [1]);
+        let revision = number(&settings, schema::AUTH_REVISION).max(1);
+        let mut users = Vec::new();
+        for value in self.bucket(schema::USERS)?.into_values() {
+            let user = schema::User::decode(value).map_err(|_| malformed("a user"))?;
+            users.push(User {
+                name: user.name,
+                password: user.password,
+                no_password: user.options.is_some_and(|options| options.no_password),
+                roles: user.roles,
+                since: revision,
+            });
+        }
+        let mut roles = Vec::new();
+        for value in self.bucket(schema::ROLES)?.into_values() {
+            let role = schema::Role::decode(value).map_err(|_| malformed("a role"))?;
+            let permissions: Result<_, _> = role.permissions.into_iter().map(permission).collect();
+            roles.push(Role {
+                name: role.name,
+                permissions: permissions.map_err(|_| malformed("a permission"))?,
+            });
+        }
+        Ok(Auth::restore(enabled, revision, users, roles))
+    }
+
+    fn peer_urls(&self) -> Result<Vec<String>, ReadError> {
+        let url = |member: Bytes| {
+            let member: serde_json::Value = serde_json::from_slice(&member).ok()?;
+            Some(member["peerURLs"][0].as_str()?.to_owned())
+        };
+        Ok(self
+            .bucket(schema::MEMBERS)?
+            .into_values()
+            .filter_map(url)
+            .collect())
+    }
+}
+
+/// Verifies the checksum and every record of a snapshot.
+pub(crate) fn check(path: &Path, checksum: Checksum) -> Result<BackupInfo, BackupError> {
+    describe(path, checksum).map_err(|error| explain(path, error))
+}
+
+fn describe(path: &Path, checksum: Checksum) -> Result<BackupInfo, ReadError> {
+    let snapshot = Snapshot::open(path)?;
+    let (bytes, sha256) = digest(path, checksum)?;
+    let mut records = 0;
+    let (revision, keys) = snapshot.events(&mut |_, _| {
+        records += 1;
+        Ok(())
+    })?;
+    let (leases, auth) = (snapshot.leases()?.len(), snapshot.auth()?);
+    let version = text(&snapshot.bucket(schema::CLUSTER)?, schema::CLUSTER_VERSION);
+    Ok(BackupInfo {
+        cluster: "etcd".to_owned(),
+        cluster_id: 0,
+        member: String::new(),
+        revision,
+        compacted: snapshot.compacted()?,
+        raft_index: number(&snapshot.meta, schema::RAFT_INDEX),
+        raft_term: number(&snapshot.meta, schema::RAFT_TERM),
+        members: snapshot.peer_urls()?,
+        release: version.map_or_else(|| "etcd".to_owned(), |version| format!("etcd {version}")),
+        keys: keys as u64,
+        leases: leases as u64,
+        records: records + (leases + auth.users().count() + auth.roles().count()) as u64,
+        created_s: 0,
+        bytes,
+        sha256,
+    })
+}
+
+/// The file's length, and the SHA-256 of its database.
+fn digest(path: &Path, checksum: Checksum) -> Result<(u64, String), ReadError> {
+    let mut file = File::open(path).map_err(ReadError::Io)?;
+    let length = file.metadata().map_err(ReadError::Io)?.len();
+    let has_digest = length % SECTOR == DIGEST_BYTES;
+    if !has_digest && checksum == Checksum::Verify {
+        return Err(ReadError::Content(
+            "it has no checksum, so it is incomplete or was copied from etcd's data directory, where the latest \
+             writes may be only in the WAL; use `etcdctl snapshot save`, or restore it with --skip-hash-check"
+                .to_owned(),
+        ));
+    }
+    let end = if has_digest { length - DIGEST_BYTES } else { length };
+    let (mut digest, mut stored) = (Sha256::new(), Vec::new());
+    io::copy(&mut (&mut file).take(end), &mut digest).map_err(ReadError::Io)?;
+    file.read_to_end(&mut stored).map_err(ReadError::Io)?;
+    let digest = digest.finalize();
+    if checksum == Checksum::Verify && digest[..] != stored {
+        let what = "its checksum does not match".to_owned();
+        return Err(ReadError::Damaged { offset: end, what });
+    }
+    Ok((length, hex::encode(digest)))
+}

@@ -1,0 +1,122 @@
+//! Measures the traffic with each peer, under etcd's metric names.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use prometheus_client::{
+    metrics::{
+        counter::Counter,
+        family::Family,
+        histogram::{Histogram, exponential_buckets},
+    },
+    registry::Registry,
+};
+use raft_host::NodeId;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Code;
+
+use crate::{node::Node, peer::wire::StateHashRequest};
+
+const PROBE_PERIOD: Duration = Duration::from_secs(5);
+
+type Peer = [(&'static str, String); 1];
+
+fn to(peer: NodeId) -> Peer {
+    [("To", format!("{peer:x}"))]
+}
+
+/// The metrics. Clones share them.
+#[derive(Debug, Clone)]
+pub(crate) struct Traffic {
+    sent_bytes: Family<Peer, Counter>,
+    received_bytes: Family<Peer, Counter>,
+    send_failures: Family<Peer, Counter>,
+    round_trips: Family<Peer, Histogram>,
+}
+
+impl Traffic {
+    pub(crate) fn new() -> Traffic {
+        let histogram: fn() -> Histogram = || Histogram::new(exponential_buckets(0.0001, 2.0, 16));
+        Traffic {
+            sent_bytes: Family::default(),
+            received_bytes: Family::default(),
+            send_failures: Family::default(),
+            round_trips: Family::new_with_constructor(histogram),
+        }
+    }
+
+    pub(crate) fn register(&self, registry: &mut Registry) {
+        let registry = registry.sub_registry_with_prefix("etcd_network_peer");
+        let Traffic {
+            sent_bytes,
+            received_bytes,
+            send_failures,
+            round_trips,
+        } = self.clone();
+        registry.register("sent_bytes", "Bytes of Raft messages sent to a peer", sent_bytes);
+        registry.register(
+            "received_bytes",
+            "Bytes of Raft messages received from a peer",
+            received_bytes,
+        );
+        registry.register(
+            "sent_failures",
+            "Failed attempts to send to a peer",
+            send_failures,
+        );
+        registry.register(
+            "round_trip_time_seconds",
+            "Round-trip time to a peer",
+            round_trips,
+        );
+    }
+
+    /// The counter of the bytes sent to a peer.
+    pub(crate) fn sent_bytes(&self, peer: NodeId) -> Counter {
+        self.sent_bytes.get_or_create(&to(peer)).clone()
+    }
+
+    /// The counter of the failures to send to a peer.
+    pub(crate) fn send_failures(&self, peer: NodeId) -> Counter {
+        self.send_failures.get_or_create(&to(peer)).clone()
+    }
+
+    pub(crate) fn received(&self, peer: NodeId, bytes: usize) {
+        let from = [("From", format!("{peer:x}"))];
+        self.received_bytes.get_or_create(&from).inc_by(bytes as u64);
+    }
+}
+
+/// Measures the round-trip times for ever.
+pub(crate) async fn probe(node: &Node) {
+    loop {
+        sleep(PROBE_PERIOD).await;
+        let ids: Vec<NodeId> = node
+            .membership
+            .borrow()
+            .members
+            .iter()
+            .map(|member| member.id)
+            .collect();
+        join_all(ids.into_iter().map(|id| probe_one(node, id))).await;
+    }
+}
+
+async fn probe_one(node: &Node, id: NodeId) {
+    let Some(mut peer) = node.peers.get(id) else {
+        return;
+    };
+    let start = Instant::now();
+    // Unlike `Hello`, this call is answered without waiting for the peer's disk.
+    let reply = timeout(
+        PROBE_PERIOD,
+        peer.state_hash(StateHashRequest { index: u64::MAX }),
+    )
+    .await;
+    if reply.is_ok_and(|reply| reply.err().is_none_or(|error| error.code() == Code::NotFound)) {
+        let times = &node.peers.traffic().round_trips;
+        times
+            .get_or_create(&to(id))
+            .observe(start.elapsed().as_secs_f64());
+    }
+}

@@ -1,0 +1,104 @@
+//! Prepares a standalone member's data directory.
+//!
+//! As in etcd, the `--initial-*` flags matter only until the member has data. They end up in its incarnation, from which the
+//! cluster's id is derived; a joining member gets the incarnation from the cluster.
+
+use std::{fs::DirBuilder, os::unix::fs::DirBuilderExt, path::Path};
+
+use hearth_service::format::Format;
+
+use super::{CLUSTER, StandaloneError, error::failed, settings::Settings, short_digest};
+use crate::{
+    config::{Config, InitialState},
+    incarnation,
+    members::identity::MemberFile,
+    offline::{self, DEFAULT_BUMP, RecoverOptions},
+};
+
+/// In `--data-dir`, a directory of this name is etcd's data and a file is a Hearth member's.
+const MEMBER: &str = "member";
+
+/// Creates a directory that only its owner can read, if it is missing.
+pub(super) fn create(path: &Path) -> Result<(), StandaloneError> {
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
+    created.map_err(failed(format!("create the data directory `{}`", path.display())))
+}
+
+/// Refuses the directories of Hearth's own members and of newer builds.
+pub(super) fn check_owner(settings: &Settings, format: Format) -> Result<(), StandaloneError> {
+    if settings.data_dir.join(MEMBER).is_file() {
+        return Err(StandaloneError::HearthData(settings.data_dir.clone()));
+    }
+    Ok(format.check_directory(&settings.config.service.data_dir)?)
+}
+
+fn has_data(config: &Config) -> Result<bool, StandaloneError> {
+    Ok(MemberFile::read(&config.service.data_dir)?.is_some())
+}
+
+/// The configuration to start with, given what the directory holds.
+pub(super) fn member_config(settings: &Settings, format: Format) -> Result<Config, StandaloneError> {
+    check_owner(settings, format)?;
+    let mut config = settings.config.clone();
+    if has_data(&config)? {
+        config.chainfire.initial_cluster_state = InitialState::New;
+    } else if settings.data_dir.join(MEMBER).is_dir() {
+        return Err(StandaloneError::EtcdData(settings.data_dir.clone()));
+    } else if config.chainfire.initial_cluster_state == InitialState::Existing
+        && config.chainfire.members.len() == 1
+    {
+        let message = "--initial-cluster-state=existing needs the running members in --initial-cluster";
+        return Err(StandaloneError::Invalid(message.to_owned()));
+    }
+    config.chainfire.check()?;
+    Ok(config)
+}
+
+/// Gives a new cluster's member its incarnation, and carries out `--force-new-cluster`.
+pub(super) fn prepare(settings: &Settings, config: &Config) -> Result<(), StandaloneError> {
+    let directory = &config.service.data_dir;
+    if has_data(config)? {
+        let old = settings.data_dir.join(MEMBER);
+        if old.is_dir() {
+            tracing::warn!(path = %old.display(), "etcd's old data is not used or updated; remove it once you will not roll back");
+        }
+        return if settings.force_new_cluster {
+            force_new_cluster(config)
+        } else {
+            Ok(())
+        };
+    }
+    create(directory)?;
+    if config.chainfire.initial_cluster_state == InitialState::Existing {
+        return Ok(());
+    }
+    let members = config.chainfire.members.iter();
+    let members: Vec<_> = members
+        .map(|member| format!("{}={}", member.name, member.peer))
+        .collect();
+    let life = short_digest(&format!("{} {}", settings.cluster_token, members.join(" ")));
+    let path = directory.join(incarnation::FILE);
+    hearth_service::fs::write_atomic(&path, life.as_bytes(), 0o600)
+        .map_err(failed(format!("write `{}`", path.display())))
+}
+
+/// Makes this member a cluster of its own, with everything in its log. It runs before anything is served, so it may block.
+fn force_new_cluster(config: &Config) -> Result<(), StandaloneError> {
+    let found = offline::inspect(config);
+    if found.members.len() == 1 && !found.interrupted {
+        tracing::warn!(
+            "--force-new-cluster changes nothing in a cluster of one member; remove it before adding members"
+        );
+        return Ok(());
+    }
+    let options = RecoverOptions {
+        bump: DEFAULT_BUMP,
+        survivor: None,
+        force: true,
+        incarnation: format!("{:016x}", rand::random::<u64>()),
+        stamp: "force-new-cluster".to_owned(),
+    };
+    let recovered = offline::recover(std::slice::from_ref(config), &options)?;
+    tracing::warn!(revision = recovered.revision, old_data = ?recovered.kept, "this member is now a new cluster; remove --force-new-cluster");
+    Ok(())
+}

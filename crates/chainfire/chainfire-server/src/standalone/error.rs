@@ -1,0 +1,55 @@
+//! Errors of `hearthd etcd`.
+
+use std::{io, path::PathBuf};
+
+use hearth_service::{external_tls::ExternalTlsError, format::VersionError, tasks::TaskFailure};
+
+use crate::{ConfigProblem, ServerError, offline::OfflineError};
+
+/// Why a standalone member cannot start or had to stop, or a command failed.
+#[derive(Debug, thiserror::Error)]
+pub enum StandaloneError {
+    /// A flag, variable or key is unknown, unsupported or has an unusable value.
+    #[error("{0}")]
+    Invalid(String),
+    /// The settings contradict each other.
+    #[error(transparent)]
+    Config(#[from] ConfigProblem),
+    /// A certificate, key or revocation list cannot be used.
+    #[error(transparent)]
+    Tls(#[from] ExternalTlsError),
+    /// A file or socket cannot be used.
+    #[error("cannot {action}")]
+    Io {
+        /// What was tried.
+        action: String,
+        /// The system's error.
+        source: io::Error,
+    },
+    /// Starting empty beside etcd's data would look like its loss.
+    #[error(
+        "`{0}` holds etcd's data, which Chainfire does not open in place: run `etcdctl snapshot save FILE` against etcd, \
+         stop it, and run `hearthd etcd restore FILE` with this member's flags; to start empty, use another --data-dir"
+    )]
+    EtcdData(PathBuf),
+    /// Hearth's keys would lose their access rules.
+    #[error("`{0}` belongs to a member of a Hearth cluster; use another --data-dir")]
+    HearthData(PathBuf),
+    /// The data was written by a newer build.
+    #[error(transparent)]
+    Version(#[from] VersionError),
+    /// A restore, export or recovery failed.
+    #[error(transparent)]
+    Offline(#[from] OfflineError),
+    /// The member cannot start.
+    #[error(transparent)]
+    Server(#[from] ServerError),
+    /// The running member failed.
+    #[error(transparent)]
+    Failed(#[from] TaskFailure),
+}
+
+/// Names the action of an I/O error.
+pub(super) fn failed(action: String) -> impl FnOnce(io::Error) -> StandaloneError {
+    move |source| StandaloneError::Io { action, source }
+}

@@ -1,0 +1,132 @@
+//! A member that runs outside a Hearth cluster in place of etcd: `hearthd etcd`.
+//!
+//! ```text
+//!   flags, ETCD_* variables or YAML ──options──> values by flag name ──settings──> the member's Config, ports and TLS
+//! ```
+//! It differs from Hearth's own members only at the edges: it trusts the user's CA instead of SPIFFE identities, reserves no
+//! keys, and streams snapshots in etcd's format.
+
+mod data_dir;
+mod error;
+mod flags;
+mod listen;
+mod options;
+mod serve;
+mod settings;
+#[cfg(test)]
+mod tests;
+mod tls;
+mod urls;
+mod yaml;
+
+use std::{ffi::OsString, path::Path};
+
+use hearth_service::format::Format;
+use sha2::{Digest, Sha256};
+
+pub use self::error::StandaloneError;
+use self::{options::Options, settings::Settings};
+use crate::{
+    offline::{self, Checksum, RestoreOptions},
+    version::ETCD_VERSION,
+};
+
+/// The name of every standalone cluster; their incarnations tell them apart.
+pub(crate) const CLUSTER: &str = "(standalone)";
+
+/// Runs `hearthd etcd ARGUMENTS` and returns what to print. `format` is that of Chainfire's data directory.
+///
+/// # Errors
+/// [`StandaloneError`] for unusable settings or files, and when a running member fails.
+pub fn main(
+    arguments: &[String],
+    environment: &[(OsString, OsString)],
+    format: Format,
+) -> Result<String, StandaloneError> {
+    let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    if words.iter().any(|word| ["-h", "-help", "--help"].contains(word)) {
+        return Ok(flags::help());
+    }
+    if words.iter().any(|word| ["-version", "--version"].contains(word)) {
+        let own = hearth_service::VERSION;
+        return Ok(format!(
+            "etcd Version: {ETCD_VERSION}\nChainfire Version: {own}\n"
+        ));
+    }
+    let options = Options::read(&words, environment)?;
+    let operands: Vec<&str> = options.operands.iter().map(String::as_str).collect();
+    if !matches!(operands[..], ["restore", _]) {
+        options.refuse_restore_flags()?;
+    }
+    match operands[..] {
+        [] => serve::run(Settings::new(&options)?, format).map(|()| String::new()),
+        ["check"] => check(&Settings::new(&options)?, format),
+        ["restore", file] => restore(Path::new(file), &options, format),
+        ["export", backup, file] => {
+            let info = offline::export(Path::new(backup), Path::new(file))?;
+            Ok(format!(
+                "wrote {} keys at revision {} to {file}\n",
+                info.keys, info.revision
+            ))
+        }
+        _ => Err(StandaloneError::Invalid(format!(
+            "unexpected arguments `{}`: the commands are `check`, `restore SNAPSHOT` and `export BACKUP FILE`, and a \
+             boolean flag takes its value after `=`",
+            operands.join(" ")
+        ))),
+    }
+}
+
+/// Everything that a start checks, short of binding ports and opening the data.
+fn check(settings: &Settings, format: Format) -> Result<String, StandaloneError> {
+    data_dir::member_config(settings, format)?;
+    settings.tls.load()?;
+    let warnings = settings
+        .warnings
+        .iter()
+        .map(|warning| format!("warning: {warning}\n"));
+    Ok(warnings.collect::<String>() + "the configuration is valid\n")
+}
+
+fn restore(file: &Path, options: &Options, format: Format) -> Result<String, StandaloneError> {
+    let settings = Settings::new(options)?;
+    let mut config = settings.config.clone();
+    config.chainfire.initial_cluster_state = crate::InitialState::New;
+    config.chainfire.check()?;
+    data_dir::check_owner(&settings, format)?;
+    let bump = options
+        .number("bump-revision")?
+        .unwrap_or_else(|| offline::default_bump(file));
+    if options.is_on("mark-compacted")? && bump == 0 {
+        return Err(StandaloneError::Invalid(
+            "--mark-compacted needs --bump-revision".to_owned(),
+        ));
+    }
+    let checksum = if options.is_on("skip-hash-check")? {
+        Checksum::Skip
+    } else {
+        Checksum::Verify
+    };
+    let token = Some(short_digest(&settings.cluster_token));
+    data_dir::create(&settings.data_dir)?;
+    let restored = offline::restore_with(file, &[config], &RestoreOptions { bump, token }, checksum)?;
+    let (backup, directory) = (&restored.backup, settings.config.service.data_dir.display());
+    if restored.members.is_empty() {
+        return Ok(format!(
+            "nothing was changed: {directory} was already restored from this file; move it away to restore again\n"
+        ));
+    }
+    let (keys, leases, revision) = (backup.keys, backup.leases, restored.revision);
+    let mut report =
+        format!("restored {keys} keys and {leases} leases at revision {revision} into {directory}\n");
+    if !restored.missing.is_empty() {
+        let others = restored.missing.join(", ");
+        report += &format!("restore the same file with the same --initial-cluster on: {others}\n");
+    }
+    Ok(report)
+}
+
+/// Any text, as something that an incarnation may contain.
+fn short_digest(text: &str) -> String {
+    hex::encode(&Sha256::digest(text)[..8])
+}

@@ -1,0 +1,225 @@
+//! Collects the values of etcd's flags from the command line, the environment or a YAML file, by etcd's rules.
+
+use std::{collections::BTreeMap, ffi::OsString, path::Path, str::FromStr, time::Duration};
+
+use super::{
+    StandaloneError,
+    flags::{self, Flag, Support},
+    yaml,
+};
+
+const VARIABLE_PREFIX: &str = "ETCD_";
+
+#[derive(Debug)]
+struct Value {
+    flag: Flag,
+    text: String,
+    /// The flag, variable or key as the user wrote it.
+    source: String,
+}
+
+/// The given flags, by name.
+#[derive(Debug, Default)]
+pub(super) struct Options {
+    values: BTreeMap<&'static str, Value>,
+    /// The arguments that are not flags.
+    pub(super) operands: Vec<String>,
+    pub(super) warnings: Vec<String>,
+}
+
+fn invalid<T>(message: String) -> Result<T, StandaloneError> {
+    Err(StandaloneError::Invalid(message))
+}
+
+/// Go's spellings, and YAML 1.1's.
+fn boolean(text: &str) -> Option<bool> {
+    match text.to_ascii_lowercase().as_str() {
+        "1" | "t" | "true" | "yes" | "on" => Some(true),
+        "0" | "f" | "false" | "no" | "off" => Some(false),
+        _ => None,
+    }
+}
+
+impl Options {
+    pub(super) fn read(
+        arguments: &[&str],
+        environment: &[(OsString, OsString)],
+    ) -> Result<Options, StandaloneError> {
+        let mut options = Options::default();
+        options.read_arguments(arguments)?;
+        options.read_environment(environment)?;
+        if let Some(path) = options.text("config-file").map(str::to_owned) {
+            options.read_file(Path::new(&path))?;
+        }
+        options.check_support()?;
+        Ok(options)
+    }
+
+    fn set(&mut self, flag: Flag, text: &str, source: String) {
+        let text = text.trim().to_owned();
+        self.values.insert(flag.name, Value { flag, text, source });
+    }
+
+    fn read_arguments(&mut self, arguments: &[&str]) -> Result<(), StandaloneError> {
+        let mut arguments = arguments.iter().copied();
+        while let Some(argument) = arguments.next() {
+            let Some(word) = argument.strip_prefix("--").or_else(|| argument.strip_prefix('-')) else {
+                self.operands.push(argument.to_owned());
+                continue;
+            };
+            let (name, attached) = word
+                .split_once('=')
+                .map_or((word, None), |(name, text)| (name, Some(text)));
+            let Some(flag) = flags::find(name) else {
+                return invalid(format!(
+                    "unknown flag `--{name}`; `hearthd etcd --help` lists the flags"
+                ));
+            };
+            let Some(text) = attached.or_else(|| {
+                if flag.is_boolean {
+                    Some("true")
+                } else {
+                    arguments.next()
+                }
+            }) else {
+                return invalid(format!("`--{name}` needs a value"));
+            };
+            self.set(flag, text, format!("`--{name}`"));
+        }
+        Ok(())
+    }
+
+    fn read_environment(&mut self, environment: &[(OsString, OsString)]) -> Result<(), StandaloneError> {
+        for (variable, text) in environment.iter().filter(|(_, text)| !text.is_empty()) {
+            let variable = variable.to_string_lossy();
+            let Some(name) = variable.strip_prefix(VARIABLE_PREFIX) else {
+                continue;
+            };
+            let flag = flags::find(&name.to_ascii_lowercase().replace('_', "-"));
+            match (
+                flag.filter(|flag| flag.support != Support::Restore),
+                text.to_str(),
+            ) {
+                // Only a warning, as in etcd: Kubernetes sets `ETCD_PORT` and the like for a service named etcd.
+                (None, _) => self
+                    .warnings
+                    .push(format!("`{variable}` is not a setting of etcd and is ignored")),
+                (Some(flag), _) if self.values.contains_key(flag.name) => {
+                    let winner = self.source(flag.name);
+                    self.warnings
+                        .push(format!("`{variable}` is overridden by {winner}"));
+                }
+                (Some(flag), Some(text)) => self.set(flag, text, format!("`{variable}`")),
+                (Some(_), None) => return invalid(format!("`{variable}` is not valid UTF-8")),
+            }
+        }
+        Ok(())
+    }
+
+    /// As in etcd, the file replaces all flags and variables.
+    fn read_file(&mut self, path: &Path) -> Result<(), StandaloneError> {
+        for (name, value) in std::mem::take(&mut self.values) {
+            if value.flag.support == Support::Restore {
+                self.values.insert(name, value);
+            } else if name != "config-file" {
+                let source = value.source;
+                self.warnings.push(format!(
+                    "{source} is ignored, because a configuration file is given"
+                ));
+            }
+        }
+        for entry in yaml::read(path)? {
+            let source = format!("`{}` in `{}`", entry.key, path.display());
+            match flags::find(&entry.flag).filter(|flag| flag.support != Support::Restore) {
+                Some(flag) => self.set(flag, &entry.text, source),
+                None => return invalid(format!("unknown key {source}; correct or remove it")),
+            }
+        }
+        Ok(())
+    }
+
+    fn check_support(&mut self) -> Result<(), StandaloneError> {
+        let mut refused = Vec::new();
+        for Value { flag, text, source } in self.values.values().filter(|value| !value.text.is_empty()) {
+            match flag.support {
+                Support::NoEffect(reason) => self.warnings.push(format!("{source} has no effect: {reason}")),
+                Support::Refused(reason) if boolean(text) != Some(false) => {
+                    refused.push(format!("{source} is not supported: {reason}"));
+                }
+                Support::Supported | Support::Restore | Support::Refused(_) => {}
+            }
+        }
+        if refused.is_empty() {
+            Ok(())
+        } else {
+            invalid(refused.join("\n"))
+        }
+    }
+
+    pub(super) fn refuse_restore_flags(&self) -> Result<(), StandaloneError> {
+        match self
+            .values
+            .values()
+            .find(|value| value.flag.support == Support::Restore)
+        {
+            Some(value) => invalid(format!("{} applies only to `restore SNAPSHOT`", value.source)),
+            None => Ok(()),
+        }
+    }
+
+    /// How to name a flag in a message.
+    pub(super) fn source(&self, name: &str) -> String {
+        let given = self.values.get(name).map(|value| value.source.clone());
+        given.unwrap_or_else(|| format!("`--{name}`"))
+    }
+
+    /// The error for a flag's value.
+    pub(super) fn invalid(&self, name: &str, reason: impl std::fmt::Display) -> StandaloneError {
+        let (source, text) = (self.source(name), self.text(name).unwrap_or_default());
+        StandaloneError::Invalid(format!("invalid value {text:?} for {source}: {reason}"))
+    }
+
+    /// A flag's value, unless it is empty.
+    pub(super) fn text(&self, name: &str) -> Option<&str> {
+        debug_assert!(flags::find(name).is_some(), "{name} is not in the table");
+        let text = self.values.get(name).map(|value| value.text.as_str());
+        text.filter(|text| !text.is_empty())
+    }
+
+    pub(super) fn list(&self, name: &str) -> Vec<String> {
+        let items = self.text(name).unwrap_or_default().split(',').map(str::trim);
+        items.filter(|item| !item.is_empty()).map(str::to_owned).collect()
+    }
+
+    fn parse<T>(
+        &self,
+        name: &str,
+        expected: &str,
+        parse: fn(&str) -> Option<T>,
+    ) -> Result<Option<T>, StandaloneError> {
+        let parsed = self
+            .text(name)
+            .map(|text| parse(text).ok_or_else(|| self.invalid(name, expected)));
+        parsed.transpose()
+    }
+
+    pub(super) fn boolean(&self, name: &str) -> Result<Option<bool>, StandaloneError> {
+        self.parse(name, "expected true or false", boolean)
+    }
+
+    pub(super) fn is_on(&self, name: &str) -> Result<bool, StandaloneError> {
+        Ok(self.boolean(name)? == Some(true))
+    }
+
+    pub(super) fn number<T: FromStr>(&self, name: &str) -> Result<Option<T>, StandaloneError> {
+        self.parse(name, "expected a whole number in range, without a unit", |text| {
+            text.parse().ok()
+        })
+    }
+
+    pub(super) fn duration(&self, name: &str) -> Result<Option<Duration>, StandaloneError> {
+        self.parse(name, "expected a duration such as 5s or 10m", |text| {
+            humantime::parse_duration(text).ok()
+        })
+    }
+}

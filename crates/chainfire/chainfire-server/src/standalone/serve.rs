@@ -1,0 +1,130 @@
+//! Runs a standalone member until a signal.
+
+use std::{
+    io,
+    os::{
+        linux::net::SocketAddrExt,
+        unix::{
+            ffi::OsStrExt,
+            net::{SocketAddr, UnixDatagram},
+        },
+    },
+    sync::Arc,
+    time::Duration,
+};
+
+use hearth_service::{
+    format::Format,
+    tasks::{Kind, Tasks},
+};
+use raft_host::DefaultFileSystem;
+use tokio::sync::Semaphore;
+
+use super::{
+    StandaloneError, data_dir,
+    error::failed,
+    listen::{self, Service},
+    settings::Settings,
+};
+use crate::{
+    config::Config,
+    node::Node,
+    peer::dialer::Dialer,
+    start::{self, MAX_PEERS},
+};
+
+/// Connections to the metrics ports at once.
+const MAX_SCRAPERS: usize = 64;
+
+pub(super) fn run(settings: Settings, format: Format) -> Result<(), StandaloneError> {
+    let config = data_dir::member_config(&settings, format)?;
+    hearth_service::telemetry::init(&config.service);
+    tracing::info!(
+        member = config.chainfire.member,
+        version = hearth_service::VERSION,
+        "starting"
+    );
+    for warning in &settings.warnings {
+        tracing::warn!("{warning}");
+    }
+    let grace = Duration::from_secs(config.service.shutdown_grace_s);
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
+    let runtime = runtime.map_err(failed("start the runtime".to_owned()))?;
+    let outcome = runtime.block_on(async {
+        let tasks = Tasks::new();
+        start(&settings, config, &tasks).await?;
+        Ok(tasks.run_until_signal(grace).await?)
+    });
+    // Leftover blocking work, such as a snapshot stream, must not hold the process.
+    runtime.shutdown_timeout(Duration::from_secs(1));
+    outcome
+}
+
+async fn start(settings: &Settings, config: Config, tasks: &Tasks) -> Result<(), StandaloneError> {
+    let tls = settings.tls.load()?;
+    // Ports first: a second process of the same member ends here, before it touches a file.
+    let peer_ports = listen::bind(&settings.peer_ports)?;
+    let client_ports = listen::bind(&settings.client_ports)?;
+    let metrics_ports = listen::bind(&settings.metrics_ports)?;
+    let dialer = Dialer::standalone(tls.to_peers, &config.chainfire);
+    data_dir::prepare(settings, &config)?;
+    let file_system = Arc::new(DefaultFileSystem);
+    let member = start::member(config, dialer, settings.gateway.clone(), tasks, file_system).await?;
+
+    let service = |router, tls, connections, tasks| Service {
+        router,
+        tls,
+        common_name_users: settings.common_name_users,
+        connections: Arc::new(Semaphore::new(connections)),
+        max_streams: member.node.config.max_concurrent_streams,
+        drain: member.drain,
+        tasks,
+    };
+    // Each port holds one permit while it waits for a connection.
+    let clients = member.max_clients + client_ports.len();
+    service(
+        member.client_router,
+        tls.client_ports.clone(),
+        clients,
+        tasks.clone(),
+    )
+    .spawn("client port", client_ports);
+    service(member.probe_router, tls.client_ports, MAX_SCRAPERS, tasks.clone())
+        .spawn("metrics port", metrics_ports);
+    let peers = service(member.peer_router, tls.peer_ports, MAX_PEERS, tasks.foundation());
+    Service {
+        max_streams: u32::MAX,
+        ..peers
+    }
+    .spawn("peer port", peer_ports);
+    announce_readiness(member.node, tasks);
+    Ok(())
+}
+
+/// Once there is a leader, logs etcd's well-known line and notifies systemd: etcd's units have `Type=notify`.
+fn announce_readiness(node: Node, tasks: &Tasks) {
+    tasks.spawn("readiness", Kind::Background, async move {
+        let mut leader = node.leader.clone();
+        let elected = async { leader.wait_for(|info| info.leader.is_some()).await.is_ok() };
+        if tokio::select! { elected = elected => elected, () = node.tasks.stopping() => false } {
+            tracing::info!("ready to serve client requests");
+            if let Err(error) = notify_systemd() {
+                tracing::warn!(%error, "cannot notify systemd");
+            }
+        }
+        Ok(())
+    });
+}
+
+fn notify_systemd() -> io::Result<()> {
+    let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else {
+        return Ok(());
+    };
+    let address = match socket.as_bytes().strip_prefix(b"@") {
+        Some(name) => SocketAddr::from_abstract_name(name)?,
+        None => SocketAddr::from_pathname(&socket)?,
+    };
+    UnixDatagram::unbound()?
+        .send_to_addr(b"READY=1", &address)
+        .map(drop)
+}

@@ -1,0 +1,323 @@
+//! Turns the values of etcd's flags into a member's configuration, with etcd's defaults.
+
+use std::{collections::BTreeMap, path::PathBuf};
+
+use hearth_service::{
+    config::{ServiceConfig, TlsConfig},
+    external_tls::TlsSettings,
+};
+
+use super::{
+    CLUSTER, StandaloneError,
+    options::Options,
+    tls::Tls,
+    urls::{self, Port, Url},
+};
+use crate::{
+    config::{Chainfire, CompactionMode, Config, InitialState, Member},
+    gateway::Policy,
+    members,
+};
+
+/// The member's files are in this subdirectory of `--data-dir`. So etcd's own stay untouched for a rollback, and a restore
+/// can swap directories even where `--data-dir` is a mount point.
+const SUBDIRECTORY: &str = "chainfire";
+const SHUTDOWN_GRACE_S: u64 = 10;
+
+/// Everything that a standalone member is told.
+#[derive(Debug)]
+pub(super) struct Settings {
+    /// Its `tls` and listen addresses are unused: the fields below replace them.
+    pub(super) config: Config,
+    pub(super) data_dir: PathBuf,
+    pub(super) cluster_token: String,
+    pub(super) force_new_cluster: bool,
+    pub(super) client_ports: Vec<Port>,
+    pub(super) peer_ports: Vec<Port>,
+    pub(super) metrics_ports: Vec<Port>,
+    pub(super) tls: Tls<TlsSettings>,
+    /// Whether a client certificate's common name is a user name.
+    pub(super) common_name_users: bool,
+    pub(super) gateway: Policy,
+    pub(super) warnings: Vec<String>,
+}
+
+impl Settings {
+    pub(super) fn new(options: &Options) -> Result<Settings, StandaloneError> {
+        let mut warnings = options.warnings.clone();
+        let name = options.text("name").unwrap_or("default");
+        let data_dir = options
+            .text("data-dir")
+            .map_or_else(|| format!("{name}.etcd"), str::to_owned);
+        let data_dir = PathBuf::from(data_dir);
+
+        let listen = |ports: &mut Vec<Port>, flag, default: &[&str]| {
+            let urls = urls::of(options, flag, default)?;
+            urls::add_ports(ports, options, flag, &urls).map(|()| urls)
+        };
+        let (mut client_ports, mut peer_ports, mut metrics_ports) = (Vec::new(), Vec::new(), Vec::new());
+        let client_urls = listen(
+            &mut client_ports,
+            "listen-client-urls",
+            &["http://localhost:2379"],
+        )?;
+        listen(&mut client_ports, "listen-client-http-urls", &[])?;
+        listen(&mut metrics_ports, "listen-metrics-urls", &[])?;
+        let peer_urls = listen(&mut peer_ports, "listen-peer-urls", &["http://localhost:2380"])?;
+        let members = initial_members(options, name, &client_urls, &peer_urls, &mut warnings)?;
+        for (flag, ports) in [
+            ("client-cert-auth", &client_ports),
+            ("peer-client-cert-auth", &peer_ports),
+        ] {
+            if let Some(port) = ports
+                .iter()
+                .find(|port| port.plaintext)
+                .filter(|_| options.is_on(flag).is_ok_and(|on| on))
+            {
+                warnings.push(format!(
+                    "{} does not apply to plain text on {}",
+                    options.source(flag),
+                    port.address
+                ));
+            }
+        }
+        let clients_use_tls = client_ports.iter().chain(&metrics_ports).any(|port| port.tls);
+        let peers_use_tls = peer_ports.iter().any(|port| port.tls);
+        let tls = Tls::new(options, clients_use_tls, peers_use_tls, &mut warnings)?;
+
+        let service = ServiceConfig {
+            name: name.to_owned(),
+            data_dir: data_dir.join(SUBDIRECTORY),
+            log_level: log_level(options)?.to_owned(),
+            shutdown_grace_s: SHUTDOWN_GRACE_S,
+            renew_certificate_at: None,
+            address: None,
+        };
+        let (ca, cert, key) = Default::default();
+        Ok(Settings {
+            config: Config {
+                service,
+                tls: TlsConfig { ca, cert, key },
+                chainfire: tuned(options, Chainfire::new(name, CLUSTER, members))?,
+            },
+            data_dir,
+            cluster_token: options
+                .text("initial-cluster-token")
+                .unwrap_or("etcd-cluster")
+                .to_owned(),
+            force_new_cluster: options.is_on("force-new-cluster")?,
+            client_ports,
+            peer_ports,
+            metrics_ports,
+            tls,
+            common_name_users: options.is_on("client-cert-auth")?,
+            gateway: gateway(options)?,
+            warnings,
+        })
+    }
+}
+
+fn log_level(options: &Options) -> Result<&str, StandaloneError> {
+    match options.text("log-level") {
+        _ if options.is_on("debug")? => Ok(DEBUG),
+        None => Ok("info"),
+        Some("debug") => Ok(DEBUG),
+        Some(level @ ("info" | "warn" | "error")) => Ok(level),
+        Some("dpanic" | "panic" | "fatal") => Ok("error"),
+        Some(_) => Err(options.invalid("log-level", "expected debug, info, warn, error, panic or fatal")),
+    }
+}
+
+/// Without the libraries, which log every HTTP/2 frame at this level.
+const DEBUG: &str = "info,chainfire_server=debug,hearth_service=debug,raft_host=debug";
+
+fn gateway(options: &Options) -> Result<Policy, StandaloneError> {
+    let or_any = |list: Vec<String>| {
+        if list.is_empty() {
+            vec![Policy::ANY.to_owned()]
+        } else {
+            list
+        }
+    };
+    Ok(Policy {
+        enabled: options.boolean("enable-grpc-gateway")?.unwrap_or(true),
+        origins: or_any(options.list("cors")),
+        plaintext_hosts: or_any(options.list("host-whitelist")),
+    })
+}
+
+/// The URLs of an advertise flag; without it, the listen URLs that others can use.
+fn advertised(
+    options: &Options,
+    flag: &str,
+    listening: &[Url],
+    warnings: &mut Vec<String>,
+) -> Result<Vec<Url>, StandaloneError> {
+    let given = urls::of(options, flag, &[])?;
+    for url in &given {
+        let mut same_port = listening
+            .iter()
+            .filter(|listen| listen.port == url.port)
+            .peekable();
+        if same_port.peek().is_some() && same_port.all(|listen| listen.tls != url.tls) {
+            let (source, url) = (options.source(flag), &url.text);
+            warnings.push(format!(
+                "{source} has {url}, but that port listens with the other scheme"
+            ));
+        }
+    }
+    if !given.is_empty() {
+        return Ok(given);
+    }
+    let local = |url: &Url| match url.port.filter(|_| url.is_wildcard()) {
+        Some(port) => Url::parse(&format!(
+            "http{}://localhost:{port}",
+            if url.tls { "s" } else { "" }
+        )),
+        None => Ok(url.clone()),
+    };
+    let urls: Result<_, _> = listening.iter().map(local).collect();
+    urls.map_err(StandaloneError::Invalid)
+}
+
+/// The members of `--initial-cluster`, sorted by name; without it, this one alone.
+fn initial_members(
+    options: &Options,
+    name: &str,
+    client_urls: &[Url],
+    peer_urls: &[Url],
+    warnings: &mut Vec<String>,
+) -> Result<Vec<Member>, StandaloneError> {
+    const CLIENT_FLAG: &str = "advertise-client-urls";
+    const PEER_FLAG: &str = "initial-advertise-peer-urls";
+    if options.text(CLIENT_FLAG).is_none() && client_urls.iter().any(Url::is_wildcard) {
+        let reason = "listening on all addresses needs --advertise-client-urls";
+        return Err(options.invalid("listen-client-urls", reason));
+    }
+    let own_client = urls::join(&advertised(options, CLIENT_FLAG, client_urls, warnings)?);
+    let own_peer = advertised(options, PEER_FLAG, peer_urls, warnings)?;
+    let mut peers: BTreeMap<String, Vec<Url>> = BTreeMap::new();
+    for entry in options.list("initial-cluster") {
+        let invalid = |reason| options.invalid("initial-cluster", reason);
+        let (member, url) = entry
+            .split_once('=')
+            .ok_or_else(|| invalid(format!("`{entry}` is not NAME=URL")))?;
+        let url = Url::parse(url.trim()).map_err(invalid)?;
+        peers.entry(member.trim().to_owned()).or_default().push(url);
+    }
+    if peers.is_empty() {
+        peers.insert(name.to_owned(), own_peer.clone());
+    }
+    let differs = peers
+        .get(name)
+        .is_some_and(|listed| urls::join(listed) != urls::join(&own_peer));
+    if differs && options.text(PEER_FLAG).is_some() {
+        let source = options.source(PEER_FLAG);
+        warnings.push(format!(
+            "{source} differs from this member's URLs in --initial-cluster, which apply"
+        ));
+    }
+    let mut members: Vec<Member> = Vec::new();
+    for (member, urls) in peers {
+        let texts: Vec<String> = urls::join(&urls).split(',').map(str::to_owned).collect();
+        let peer = members::urls::address(&texts).map_err(|_| {
+            StandaloneError::Invalid(format!(
+                "the peer URLs of `{member}` must be http:// or https:// with a host and a port"
+            ))
+        })?;
+        if let Some(other) = members
+            .iter()
+            .find(|other| members::urls::overlap(&other.peer, &peer))
+        {
+            return Err(options.invalid(
+                "initial-cluster",
+                format!("`{}` and `{member}` share a URL", other.name),
+            ));
+        }
+        let client = if member == name {
+            own_client.clone()
+        } else {
+            String::new()
+        };
+        members.push(Member {
+            name: member,
+            client,
+            peer,
+        });
+    }
+    if !members.iter().any(|member| member.name == name) {
+        return Err(options.invalid(
+            "initial-cluster",
+            format!("it does not list this member, `{name}`; check --name"),
+        ));
+    }
+    Ok(members)
+}
+
+/// Applies the flags that are settings of every Chainfire member.
+fn tuned(options: &Options, mut config: Chainfire) -> Result<Chainfire, StandaloneError> {
+    fn set<T>(field: &mut T, value: Option<T>) {
+        if let Some(value) = value {
+            *field = value;
+        }
+    }
+    set(
+        &mut config.heartbeat_interval_ms,
+        options.number("heartbeat-interval")?,
+    );
+    set(
+        &mut config.election_timeout_ms,
+        options.number("election-timeout")?,
+    );
+    set(
+        &mut config.keep_log_entries,
+        options.number("snapshot-catchup-entries")?,
+    );
+    set(&mut config.max_txn_ops, options.number("max-txn-ops")?);
+    set(
+        &mut config.max_request_bytes,
+        options.number("max-request-bytes")?,
+    );
+    let streams = options.number("max-concurrent-streams")?;
+    set(
+        &mut config.max_concurrent_streams,
+        streams.filter(|streams| *streams > 0),
+    );
+    set(
+        &mut config.auth_token,
+        options.text("auth-token").map(str::to_owned),
+    );
+    set(
+        &mut config.auth_token_ttl_s,
+        options.number("auth-token-ttl")?.filter(|ttl| *ttl > 0),
+    );
+    set(&mut config.bcrypt_cost, options.number("bcrypt-cost")?);
+    let progress = options
+        .duration("watch-progress-notify-interval")?
+        .filter(|interval| !interval.is_zero());
+    let progress_ms = progress.map(|interval| u64::try_from(interval.as_millis()).unwrap_or(u64::MAX));
+    set(&mut config.watch_progress_notify_interval_ms, progress_ms);
+    match options.number::<i64>("quota-backend-bytes")? {
+        None | Some(0) => {}
+        // A negative quota turns it off.
+        Some(bytes) => config.quota_bytes = u64::try_from(bytes).unwrap_or(i64::MAX.unsigned_abs()),
+    }
+    config.auto_compaction_mode = match options.text("auto-compaction-mode") {
+        None | Some("periodic") => CompactionMode::Periodic,
+        Some("revision") => CompactionMode::Revision,
+        Some(_) => return Err(options.invalid("auto-compaction-mode", "expected periodic or revision")),
+    };
+    config.auto_compaction_retention = options
+        .text("auto-compaction-retention")
+        .unwrap_or("0")
+        .to_owned();
+    config.initial_cluster_state = match options.text("initial-cluster-state") {
+        None | Some("new") => InitialState::New,
+        Some("existing") => InitialState::Existing,
+        Some(_) => return Err(options.invalid("initial-cluster-state", "expected new or existing")),
+    };
+    match config.invalid_setting() {
+        Some((key, reason)) => Err(options.invalid(&key.trim_end_matches("_ms").replace('_', "-"), reason)),
+        None => Ok(config),
+    }
+}

@@ -1,0 +1,192 @@
+//! Flags, variables and YAML as users write them.
+
+use super::{
+    options::Options,
+    settings::Settings,
+    urls::{Address, Port},
+};
+use crate::CompactionMode;
+
+/// Words with an `ETCD_` prefix are variables.
+fn read(line: &str) -> Result<Settings, String> {
+    let (variables, arguments): (Vec<_>, Vec<_>) = line
+        .split_whitespace()
+        .partition(|word| word.starts_with("ETCD_"));
+    let variables = variables.iter().map(|word| word.split_once('=').unwrap());
+    let variables: Vec<_> = variables
+        .map(|(name, value)| (name.into(), value.into()))
+        .collect();
+    let settings = Options::read(&arguments, &variables).and_then(|options| Settings::new(&options));
+    settings.map_err(|error| error.to_string())
+}
+
+fn read_yaml(text: impl AsRef<[u8]>, more: &str) -> Result<Settings, String> {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), text).unwrap();
+    read(&format!("--config-file {} {more}", file.path().display()))
+}
+
+fn tcp(address: &str, plaintext: bool, tls: bool) -> Port {
+    let address = Address::Tcp(address.parse().unwrap());
+    Port {
+        address,
+        plaintext,
+        tls,
+    }
+}
+
+#[test]
+fn the_defaults_are_etcds() {
+    let settings = read("").unwrap();
+    let config = &settings.config.chainfire;
+    assert_eq!(settings.data_dir.to_str(), Some("default.etcd"));
+    assert_eq!(settings.client_ports, [tcp("127.0.0.1:2379", true, false)]);
+    assert_eq!(config.members[0].client, "http://localhost:2379");
+    assert_eq!(config.members[0].peer, "http://localhost:2380");
+    assert_eq!(config.auto_compaction_retention, "0");
+    assert!(settings.warnings.is_empty());
+}
+
+#[test]
+fn flags_variables_and_yaml_mean_the_same() {
+    let flags = read(
+        "-name no --listen-client-urls=https://0.0.0.0:2379,http://:2379 --advertise-client-urls https://db:2379/ \
+         --cert-file c --key-file k --trusted-ca-file ca --client-cert-auth --peer-auto-tls=1 \
+         --listen-peer-urls https://[::1]:2380 --initial-cluster z=https://z:1,no=https://db:2380 \
+         --experimental-watch-progress-notify-interval=5s --auto-compaction-mode revision --auto-compaction-retention 10 \
+         --quota-backend-bytes 8589934593 --enable-v2=false",
+    )
+    .unwrap();
+    let config = &flags.config.chainfire;
+    assert_eq!(flags.client_ports, [tcp("0.0.0.0:2379", true, true)]);
+    assert_eq!(
+        (config.watch_progress_notify_interval_ms, config.quota_bytes),
+        (5000, 8_589_934_593)
+    );
+    assert_eq!(config.auto_compaction_mode, CompactionMode::Revision);
+    assert_eq!(config.members[0].client, "https://db:2379");
+    let variables = read(
+        "ETCD_NAME=no ETCD_LISTEN_CLIENT_URLS=https://0.0.0.0:2379,http://:2379 ETCD_ADVERTISE_CLIENT_URLS=https://db:2379 \
+         ETCD_CERT_FILE=c ETCD_KEY_FILE=k ETCD_TRUSTED_CA_FILE=ca ETCD_CLIENT_CERT_AUTH=True ETCD_PEER_AUTO_TLS=true \
+         ETCD_LISTEN_PEER_URLS=https://[::1]:2380 ETCD_INITIAL_CLUSTER=no=https://db:2380,z=https://z:1 ETCD_DATA_DIR= \
+         ETCD_WATCH_PROGRESS_NOTIFY_INTERVAL=5000ms ETCD_AUTO_COMPACTION_MODE=revision ETCD_AUTO_COMPACTION_RETENTION=10 \
+         ETCD_QUOTA_BACKEND_BYTES=8589934593",
+    );
+    let yaml = "# a comment\nname: no\ndata-dir:\nproxy: off\nlisten-client-urls: [ 'https://0.0.0.0:2379', 'http://:2379' ]\n\
+        advertise-client-urls: https://db:2379\nlisten-peer-urls: 'https://[::1]:2380'\n\
+        initial-cluster: >\n  z=https://z:1,\n  no=https://db:2380\n\
+        client-transport-security:\n  cert-file: c\n  key-file: k\n  trusted-ca-file: ca\n  client-cert-auth: yes\n\
+        peer-transport-security:\n  auto-tls: true\n  allowed-cn:\nwatch-progress-notify-interval: 5000000000\n\
+        auto-compaction-mode: revision\nauto-compaction-retention: 10\nquota-backend-bytes: 8589934593\n";
+    let windows = format!("\u{feff}---\n{yaml}").replace('\n', "\r\n");
+    for other in [variables, read_yaml(yaml, ""), read_yaml(windows, "")] {
+        let other = other.unwrap();
+        assert_eq!((&other.config, &other.tls), (&flags.config, &flags.tls));
+        assert_eq!(
+            (&other.client_ports, &other.peer_ports),
+            (&flags.client_ports, &flags.peer_ports)
+        );
+    }
+}
+
+#[test]
+fn what_is_ignored_is_named() {
+    let warnings = |settings: Result<Settings, String>| settings.unwrap().warnings.join("\n");
+    for (line, expected) in [
+        ("--snapshot-count=10000", "`--snapshot-count` has no effect"),
+        (
+            "--experimental-initial-corrupt-check",
+            "`--experimental-initial-corrupt-check` has no effect",
+        ),
+        ("ETCD_WAL_DIR=/wal", "`ETCD_WAL_DIR` has no effect"),
+        ("ETCD_PORT=tcp://10.0.0.1:2379", "`ETCD_PORT` is not a setting"),
+        ("--name a ETCD_NAME=b", "`ETCD_NAME` is overridden by `--name`"),
+        (
+            "--client-cert-auth",
+            "does not apply to plain text on 127.0.0.1:2379",
+        ),
+        (
+            "--advertise-client-urls https://db:2379",
+            "listens with the other scheme",
+        ),
+        (
+            "--cipher-suites TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305,TLS_RSA_WITH_RC4_128_SHA",
+            "not TLS_RSA_WITH_RC4",
+        ),
+    ] {
+        assert!(
+            warnings(read(line)).contains(expected),
+            "{line}: {}",
+            warnings(read(line))
+        );
+    }
+    assert!(warnings(read_yaml("name: a", "--name b")).contains("`--name` is ignored"));
+}
+
+#[test]
+fn what_cannot_work_is_refused_by_name() {
+    for (line, expected) in [
+        ("--nmae a", "unknown flag `--nmae`"),
+        ("--name", "`--name` needs a value"),
+        ("--enable-v2", "`--enable-v2` is not supported"),
+        (
+            "ETCD_DISCOVERY_SRV=example.org",
+            "`ETCD_DISCOVERY_SRV` is not supported",
+        ),
+        (
+            "ETCD_QUOTA_BACKEND_BYTES=8GB",
+            "\"8GB\" for `ETCD_QUOTA_BACKEND_BYTES`",
+        ),
+        (
+            "--heartbeat-interval 500",
+            "`--election-timeout`: it is 1000, but must be from 2500",
+        ),
+        ("--max-request-bytes 999999999", "must be from 1024 to 134217728"),
+        (
+            "--auto-compaction-retention soon",
+            "`--auto-compaction-retention`",
+        ),
+        ("--initial-cluster-state old", "expected new or existing"),
+        ("--client-cert-auth=maybe", "expected true or false"),
+        ("--listen-client-urls 127.0.0.1:2379", "is not of the form"),
+        ("--listen-client-urls http://db:2379", "needs an IP address"),
+        (
+            "--listen-client-urls http://0.0.0.0:2379",
+            "needs --advertise-client-urls",
+        ),
+        (
+            "--listen-client-urls https://127.0.0.1:2379",
+            "needs --cert-file and --key-file",
+        ),
+        (
+            "--listen-client-urls https://127.0.0.1:1 --auto-tls --client-cert-auth",
+            "needs --trusted-ca-file",
+        ),
+        (
+            "--listen-peer-urls https://127.0.0.1:1 --peer-auto-tls --peer-cert-allowed-cn a",
+            "needs --peer-trusted-ca-file",
+        ),
+        (
+            "--initial-cluster a=http://a:1",
+            "does not list this member, `default`",
+        ),
+        ("--initial-cluster default=http://a:1,b=http://a:1", "share a URL"),
+        ("--tls-min-version TLS1.0", "expected TLS1.2 or TLS1.3"),
+    ] {
+        let error = read(line).unwrap_err();
+        assert!(error.contains(expected), "{line}: {error}");
+    }
+    for (text, expected) in [
+        (&b"nmae: a"[..], "unknown key `nmae`"),
+        (
+            b"client-transport-security:\n  cert: a",
+            "unknown key `client-transport-security.cert`",
+        ),
+        (b"name: a\nname: b", "is not valid YAML"),
+        (b"ETCD_NAME=a", "has no `key: value` settings"),
+        (b"\xff\xfen\0", "is not UTF-8"),
+    ] {
+        let error = read_yaml(text, "").unwrap_err();
+        assert!(error.contains(expected), "{error}");
+    }
+}

@@ -1,0 +1,181 @@
+//! The TLS settings of the client ports, the peer ports and the connections to peers, from etcd's flags.
+
+use std::path::PathBuf;
+
+use hearth_service::external_tls::{
+    ExternalTls, ExternalTlsError, KeyPairFiles, TlsSettings, TlsVersion, supports_cipher_suite,
+};
+
+use super::{StandaloneError, options::Options};
+
+/// One value for each use of TLS; `None` where nothing uses it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Tls<T> {
+    pub(super) client_ports: Option<T>,
+    pub(super) peer_ports: Option<T>,
+    pub(super) to_peers: Option<T>,
+}
+
+/// The flags of one kind of port.
+struct Flags {
+    cert: &'static str,
+    key: &'static str,
+    ca: &'static str,
+    auto: &'static str,
+    cert_auth: &'static str,
+    crl: &'static str,
+    allowed_hosts: &'static str,
+    allowed_names: Option<&'static str>,
+}
+
+const CLIENT: Flags = Flags {
+    cert: "cert-file",
+    key: "key-file",
+    ca: "trusted-ca-file",
+    auto: "auto-tls",
+    cert_auth: "client-cert-auth",
+    crl: "client-crl-file",
+    allowed_hosts: "client-cert-allowed-hostname",
+    allowed_names: None,
+};
+
+const PEER: Flags = Flags {
+    cert: "peer-cert-file",
+    key: "peer-key-file",
+    ca: "peer-trusted-ca-file",
+    auto: "peer-auto-tls",
+    cert_auth: "peer-client-cert-auth",
+    crl: "peer-crl-file",
+    allowed_hosts: "peer-cert-allowed-hostname",
+    allowed_names: Some("peer-cert-allowed-cn"),
+};
+
+impl Tls<TlsSettings> {
+    /// `clients` and `peers` say whether any of their ports serves TLS.
+    pub(super) fn new(
+        options: &Options,
+        clients: bool,
+        peers: bool,
+        warnings: &mut Vec<String>,
+    ) -> Result<Self, StandaloneError> {
+        let common = protocol(options, warnings)?;
+        let client_ports = clients.then(|| port(options, &CLIENT, &common)).transpose()?;
+        let peer_ports = peers.then(|| port(options, &PEER, &common)).transpose()?;
+        let own = key_pair(options, "peer-client-cert-file", "peer-client-key-file")?;
+        let to_peers = TlsSettings {
+            key_pair: own.or(key_pair(options, PEER.cert, PEER.key)?),
+            ca: path(options, PEER.ca),
+            crl: path(options, PEER.crl),
+            ..common
+        };
+        // Peers go unverified only where the user asked for self-signed certificates.
+        let can_dial = to_peers.ca.is_some() || options.is_on(PEER.auto)?;
+        if peers && !can_dial {
+            return Err(needs(
+                "an https:// peer URL",
+                "--peer-trusted-ca-file or --peer-auto-tls",
+            ));
+        }
+        Ok(Tls {
+            client_ports,
+            peer_ports,
+            to_peers: can_dial.then_some(to_peers),
+        })
+    }
+
+    pub(super) fn load(&self) -> Result<Tls<ExternalTls>, ExternalTlsError> {
+        let load = |settings: &Option<TlsSettings>| settings.clone().map(ExternalTls::load).transpose();
+        Ok(Tls {
+            client_ports: load(&self.client_ports)?,
+            peer_ports: load(&self.peer_ports)?,
+            to_peers: load(&self.to_peers)?,
+        })
+    }
+}
+
+fn needs(what: &str, missing: &str) -> StandaloneError {
+    StandaloneError::Invalid(format!("{what} needs {missing}"))
+}
+
+fn path(options: &Options, flag: &str) -> Option<PathBuf> {
+    options.text(flag).map(PathBuf::from)
+}
+
+fn key_pair(options: &Options, cert: &str, key: &str) -> Result<Option<KeyPairFiles>, StandaloneError> {
+    match (path(options, cert), path(options, key)) {
+        (Some(cert), Some(key)) => Ok(Some(KeyPairFiles { cert, key })),
+        (None, None) => Ok(None),
+        (Some(_), None) => Err(needs(&options.source(cert), &format!("--{key}"))),
+        (None, Some(_)) => Err(needs(&options.source(key), &format!("--{cert}"))),
+    }
+}
+
+/// As in etcd, giving a CA is what makes client certificates mandatory.
+fn port(options: &Options, flags: &Flags, common: &TlsSettings) -> Result<TlsSettings, StandaloneError> {
+    let settings = TlsSettings {
+        key_pair: key_pair(options, flags.cert, flags.key)?,
+        ca: path(options, flags.ca),
+        crl: path(options, flags.crl),
+        allowed_hosts: options.list(flags.allowed_hosts),
+        allowed_common_names: flags
+            .allowed_names
+            .map(|flag| options.list(flag))
+            .unwrap_or_default(),
+        ..common.clone()
+    };
+    if settings.key_pair.is_none() && !options.is_on(flags.auto)? {
+        let Flags { cert, key, auto, .. } = flags;
+        return Err(needs(
+            "an https:// listen URL",
+            &format!("--{cert} and --{key}, or --{auto}"),
+        ));
+    }
+    let restrictions = [Some(flags.crl), Some(flags.allowed_hosts), flags.allowed_names];
+    let restriction = restrictions
+        .into_iter()
+        .flatten()
+        .find(|flag| options.text(flag).is_some());
+    let verifying = options
+        .is_on(flags.cert_auth)?
+        .then_some(flags.cert_auth)
+        .or(restriction);
+    match verifying.filter(|_| settings.ca.is_none()) {
+        Some(flag) => Err(needs(&options.source(flag), &format!("--{}", flags.ca))),
+        None => Ok(settings),
+    }
+}
+
+/// The protocol versions and cipher suites, which all uses share.
+fn protocol(options: &Options, warnings: &mut Vec<String>) -> Result<TlsSettings, StandaloneError> {
+    let version = |flag| match options.text(flag) {
+        None => Ok(None),
+        Some("TLS1.2") => Ok(Some(TlsVersion::V1_2)),
+        Some("TLS1.3") => Ok(Some(TlsVersion::V1_3)),
+        Some(_) => Err(options.invalid(flag, "expected TLS1.2 or TLS1.3")),
+    };
+    let only_version = match (version("tls-min-version")?, version("tls-max-version")?) {
+        (Some(TlsVersion::V1_3), Some(TlsVersion::V1_2)) => {
+            return Err(options.invalid("tls-max-version", "it is below --tls-min-version"));
+        }
+        (only @ Some(TlsVersion::V1_3), _) | (_, only @ Some(TlsVersion::V1_2)) => only,
+        _ => None,
+    };
+    let listed = options.list("cipher-suites");
+    let (cipher_suites, missing): (Vec<_>, Vec<_>) =
+        listed.into_iter().partition(|name| supports_cipher_suite(name));
+    if !missing.is_empty() {
+        let reason = format!(
+            "only ECDHE with AES-GCM or ChaCha20 is implemented, not {}",
+            missing.join(", ")
+        );
+        if cipher_suites.is_empty() {
+            return Err(options.invalid("cipher-suites", reason));
+        }
+        warnings.push(format!("{}: {reason}", options.source("cipher-suites")));
+    }
+    Ok(TlsSettings {
+        cipher_suites,
+        only_version,
+        ..TlsSettings::default()
+    })
+}

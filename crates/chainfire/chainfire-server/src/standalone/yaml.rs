@@ -1,0 +1,89 @@
+//! Reads etcd's configuration file. Most keys are flag names; the TLS settings and a few others are nested.
+
+use std::path::Path;
+
+use serde_json::Value;
+
+use super::{StandaloneError, error::failed};
+
+/// One setting of the file.
+#[derive(Debug)]
+pub(super) struct Entry {
+    /// The key, after its section if it has one.
+    pub(super) key: String,
+    /// The flag that the key stands for, if it is a known one.
+    pub(super) flag: String,
+    /// The value as the flag takes it.
+    pub(super) text: String,
+}
+
+pub(super) fn read(path: &Path) -> Result<Vec<Entry>, StandaloneError> {
+    let shown = path.display();
+    let bytes = std::fs::read(path).map_err(failed(format!("read the configuration file `{shown}`")))?;
+    let invalid =
+        |reason: String| StandaloneError::Invalid(format!("the configuration file `{shown}` {reason}"));
+    let text = String::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
+    let text = text.ok_or_else(|| invalid("is not UTF-8 text; save it as UTF-8".to_owned()))?;
+    // Keeps a member named `no` or `01` from becoming a boolean or a number.
+    let options = serde_saphyr::options! { strict_booleans: true, leading_zero_numbers_as_strings: true };
+    let document = serde_saphyr::from_str_with_options(text.trim_start_matches('\u{feff}'), options)
+        .map_err(|error| invalid(format!("is not valid YAML: {error}")))?;
+    let Value::Object(keys) = document else {
+        return Err(invalid("has no `key: value` settings".to_owned()));
+    };
+    let mut entries = Vec::new();
+    for (key, value) in keys {
+        match value {
+            Value::Object(section) => {
+                for (inner, value) in section {
+                    let flag = nested_flag(&key, &inner);
+                    entries.push(entry(format!("{key}.{inner}"), flag, &value).map_err(invalid)?);
+                }
+            }
+            Value::Null if SECTIONS.contains(&key.as_str()) => {}
+            value => entries.push(entry(key.clone(), key, &value).map_err(invalid)?),
+        }
+    }
+    Ok(entries)
+}
+
+const SECTIONS: [&str; 4] = [
+    "client-transport-security",
+    "peer-transport-security",
+    "socket-options",
+    "discovery-config",
+];
+
+fn nested_flag(section: &str, key: &str) -> String {
+    match (section, key) {
+        ("client-transport-security", "allowed-hostname") => "client-cert-allowed-hostname".to_owned(),
+        ("client-transport-security", "crl-file") => "client-crl-file".to_owned(),
+        ("client-transport-security", "skip-client-san-verification") => format!("peer-{key}"),
+        ("client-transport-security" | "discovery-config", _) => key.to_owned(),
+        ("peer-transport-security", "allowed-cn" | "allowed-hostname") => format!("peer-cert-{key}"),
+        ("peer-transport-security", _) => format!("peer-{key}"),
+        ("socket-options", _) => format!("socket-{key}"),
+        _ => format!("{section}.{key}"),
+    }
+}
+
+fn entry(key: String, flag: String, value: &Value) -> Result<Entry, String> {
+    let scalar = |value: &Value| match value {
+        Value::Null => Ok(String::new()),
+        Value::String(text) => Ok(text.clone()),
+        // etcd's file gives durations in nanoseconds.
+        Value::Number(number) if flag.ends_with("watch-progress-notify-interval") => {
+            Ok(format!("{number}ns"))
+        }
+        Value::Number(number) if number.is_f64() => Ok(number.as_f64().unwrap_or_default().to_string()),
+        Value::Bool(_) | Value::Number(_) => Ok(value.to_string()),
+        Value::Array(_) | Value::Object(_) => {
+            Err(format!("has a nested value for `{key}`; give a string or a list"))
+        }
+    };
+    let text = match value {
+        Value::Array(items) => items.iter().map(scalar).collect::<Result<Vec<_>, _>>()?.join(","),
+        value => scalar(value)?,
+    };
+    Ok(Entry { key, flag, text })
+}
