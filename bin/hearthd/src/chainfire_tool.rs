@@ -9,7 +9,7 @@ use std::time::SystemTime;
 use anyhow::{Context, Result};
 use chainfire_server::Config;
 use chainfire_server::offline::{
-    self, BackupError, DEFAULT_BUMP, OfflineError, RecoverOptions, RestoreOptions,
+    self, BackupError, Checksum, DEFAULT_BUMP, OfflineError, RecoverOptions, RestoreOptions,
 };
 use clap::Subcommand;
 use hearth_service::format::VersionError;
@@ -27,11 +27,15 @@ pub(crate) enum Tool {
         /// Configuration file of a member (repeatable)
         #[arg(long, required = true)]
         config: Vec<PathBuf>,
-        #[arg(long, default_value_t = DEFAULT_BUMP)]
-        bump_revision: u32,
+        #[arg(long)]
+        bump_revision: Option<u32>,
         #[arg(long)]
         token: Option<String>,
+        #[arg(long)]
+        skip_hash_check: bool,
     },
+    /// Convert a backup into a snapshot that etcd restores
+    Export { backup: PathBuf, file: PathBuf },
     /// Inspect data directories
     Inspect {
         #[arg(long, required = true)]
@@ -104,13 +108,25 @@ fn answer(tool: Tool) -> Result<String> {
             config,
             bump_revision,
             token,
+            skip_hash_check,
         } => {
             let options = RestoreOptions {
-                bump: bump_revision,
+                bump: bump_revision.unwrap_or_else(|| offline::default_bump(&file)),
                 token,
             };
-            serde_json::to_string(&offline::restore(&file, &load(&config)?, &options)?)?
+            let checksum = if skip_hash_check {
+                Checksum::Skip
+            } else {
+                Checksum::Verify
+            };
+            serde_json::to_string(&offline::restore_with(
+                &file,
+                &load(&config)?,
+                &options,
+                checksum,
+            )?)?
         }
+        Tool::Export { backup, file } => serde_json::to_string(&offline::export(&backup, &file)?)?,
         Tool::Inspect { config } => {
             let found: Vec<_> = load(&config)?.iter().map(offline::inspect).collect();
             serde_json::to_string(&found)?

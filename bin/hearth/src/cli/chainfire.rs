@@ -6,11 +6,32 @@ use clap::{Args, Subcommand};
 
 #[derive(Args)]
 pub(crate) struct Chainfire {
-    /// `HOST:PORT` of a member (repeatable; default: this machine's cluster)
-    #[arg(long, global = true)]
-    pub(crate) endpoint: Vec<String>,
+    #[command(flatten)]
+    pub(crate) connection: Connection,
     #[command(subcommand)]
     pub(crate) command: Command,
+}
+
+#[derive(Args)]
+pub(crate) struct Connection {
+    /// `HOST:PORT` of a member, or the URL of a standalone one (repeatable; default: this machine's cluster)
+    #[arg(long, global = true, value_delimiter = ',')]
+    pub(crate) endpoint: Vec<String>,
+    /// CA certificate of standalone members
+    #[arg(long, global = true, value_name = "FILE")]
+    pub(crate) cacert: Option<PathBuf>,
+    /// Client certificate for standalone members
+    #[arg(long, global = true, value_name = "FILE", requires_all = ["key", "cacert"])]
+    pub(crate) cert: Option<PathBuf>,
+    /// Private key of --cert
+    #[arg(long, global = true, value_name = "FILE", requires = "cert")]
+    pub(crate) key: Option<PathBuf>,
+    /// etcd user name, if authentication is enabled
+    #[arg(long, global = true, value_name = "NAME", requires = "password_file")]
+    pub(crate) user: Option<String>,
+    /// File with the password of --user
+    #[arg(long, global = true, value_name = "FILE", requires = "user")]
+    pub(crate) password_file: Option<PathBuf>,
 }
 
 #[derive(Subcommand)]
@@ -27,9 +48,16 @@ pub(crate) enum Command {
         #[arg(long)]
         member: Option<String>,
     },
-    /// Verify a backup and show its contents
+    /// Write a snapshot that etcd can restore
+    Export {
+        file: PathBuf,
+        /// Convert this backup (default: take a new one)
+        #[arg(long, value_name = "FILE")]
+        backup: Option<PathBuf>,
+    },
+    /// Verify a backup or an etcd snapshot and show its contents
     BackupStatus { file: PathBuf },
-    /// Restore a backup into new data directories
+    /// Restore a backup or an etcd snapshot into new data directories
     Restore(Restore),
     /// Inspect the data directories of stopped members
     Inspect {
@@ -103,9 +131,12 @@ pub(crate) struct Restore {
     /// A member's configuration file (repeatable; default: all on this machine)
     #[arg(long)]
     pub(crate) config: Vec<PathBuf>,
-    /// Amount to add to the revision, so that watchers notice the restore
+    /// Amount to add to the revision, so that watchers notice the restore (default: 1000000; 0 for an etcd snapshot)
     #[arg(long)]
     pub(crate) bump_revision: Option<u32>,
+    /// Accept an etcd database without a checksum, as copied from its data directory
+    #[arg(long)]
+    pub(crate) skip_hash_check: bool,
     /// Cluster token: distinguishes restores of the same file; use the same on all members
     #[arg(long)]
     pub(crate) token: Option<String>,

@@ -1,6 +1,7 @@
 //! Backups, and members that do not run: the work is done by `hearthd chainfire-tool`, a child process.
 
 use std::io::{IsTerminal, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
@@ -217,10 +218,37 @@ pub(super) async fn backup(access: &Access, file: &Path, member: Option<&str>, o
     show(&info, file, out)
 }
 
+/// Takes a backup and converts it.
+pub(super) async fn export(access: &Access, file: &Path, out: Output) -> Result<()> {
+    let backup = file.with_added_extension("part");
+    let exported = match download(&access.all()?, &backup).await {
+        Ok(()) => convert(&backup, file, out).await,
+        Err(error) => Err(error),
+    };
+    let _ = std::fs::remove_file(&backup);
+    exported
+}
+
+pub(super) async fn convert(backup: &Path, file: &Path, out: Output) -> Result<()> {
+    show(
+        &tool(vec!["export".into(), backup.into(), file.into()]).await?,
+        file,
+        out,
+    )
+}
+
 async fn download(client: &chainfire_client::Client, part: &Path) -> Result<()> {
     let cannot = || format!("cannot write `{}`", part.display());
     let mut pieces = client.snapshot().await?;
-    let mut file = std::fs::File::create(part).with_context(cannot)?;
+    let mut options = std::fs::File::options();
+    // It holds password hashes and every secret that the keys do.
+    let file = options
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(part);
+    let mut file = file.with_context(cannot)?;
     let mut progress = Progress::new();
     let mut got = 0_u64;
     while let Some((piece, remaining)) = pieces.next().await? {
@@ -254,6 +282,9 @@ pub(super) async fn restore(restore: &Restore, configs: &[PathBuf], out: Output)
     arguments.push((&restore.file).into());
     if let Some(bump) = restore.bump_revision {
         arguments.extend(["--bump-revision".into(), bump.to_string().into()]);
+    }
+    if restore.skip_hash_check {
+        arguments.push("--skip-hash-check".into());
     }
     if let Some(token) = &restore.token {
         arguments.extend(["--token".into(), token.into()]);

@@ -1,12 +1,12 @@
 //! `hearth chainfire status`.
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use chainfire_client::MemberStatus;
 use futures::future::join_all;
 use hearth_types::ErrorKind;
 use serde::Serialize;
 
-use super::{Access, LIMIT};
+use super::Access;
 use crate::failure::fail;
 use crate::output::{Format, Output, Row, note};
 
@@ -113,10 +113,9 @@ pub(super) async fn run(access: &Access, out: Output) -> Result<()> {
     let answers = client.status().await;
     let (members, alarms) = tokio::join!(client.member_list(), client.alarms());
     let (members, alarms) = (members.unwrap_or_default(), alarms.unwrap_or_default());
-    let http = http(access)?;
-    let syncs = join_all(answers.iter().map(|(endpoint, _)| fsync(&http, endpoint))).await;
+    let metrics = join_all(answers.iter().map(|(endpoint, _)| access.metrics(endpoint))).await;
     let (mut rows, mut silent) = (Vec::new(), Vec::new());
-    for ((endpoint, answer), fsync) in answers.into_iter().zip(syncs) {
+    for ((endpoint, answer), metrics) in answers.into_iter().zip(metrics) {
         match answer {
             Ok(status) => {
                 let member = members.iter().find(|member| member.id == status.id);
@@ -125,7 +124,7 @@ pub(super) async fn run(access: &Access, out: Output) -> Result<()> {
                 rows.push(row(
                     member.map_or(String::new(), |member| member.name.clone()),
                     status,
-                    fsync.unwrap_or_default(),
+                    parse(&metrics.unwrap_or_default()),
                     raised.map(|alarm| alarm.kind.clone()).collect(),
                 ));
             }
@@ -192,23 +191,6 @@ fn histogram(row: &MemberRow) {
         let bar = usize::try_from((count * BAR).div_ceil(most)).unwrap_or(0);
         note(format!("  up to {end}  {:<40}  {count}", "#".repeat(bar)));
     }
-}
-
-fn http(access: &Access) -> Result<reqwest::Client> {
-    let mut config = rustls::ClientConfig::clone(&access.identity.client_config());
-    config.alpn_protocols.clear();
-    reqwest::Client::builder()
-        .tls_backend_preconfigured(config)
-        .no_proxy()
-        .timeout(LIMIT)
-        .build()
-        .context("cannot set up the HTTP client")
-}
-
-async fn fsync(http: &reqwest::Client, endpoint: &str) -> Option<Fsync> {
-    let url = format!("https://{endpoint}/metrics");
-    let text = http.get(url).send().await.ok()?.text().await.ok()?;
-    Some(parse(&text))
 }
 
 /// Reads the gauges out of Prometheus' text.

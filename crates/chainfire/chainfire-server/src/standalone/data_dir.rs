@@ -7,7 +7,7 @@ use std::{fs::DirBuilder, os::unix::fs::DirBuilderExt, path::Path};
 
 use hearth_service::format::Format;
 
-use super::{CLUSTER, StandaloneError, error::failed, settings::Settings, short_digest};
+use super::{StandaloneError, error::failed, settings::Settings, short_digest};
 use crate::{
     config::{Config, InitialState},
     incarnation,
@@ -69,7 +69,10 @@ pub(super) fn prepare(settings: &Settings, config: &Config) -> Result<(), Standa
         };
     }
     create(directory)?;
+    let path = directory.join(incarnation::FILE);
     if config.chainfire.initial_cluster_state == InitialState::Existing {
+        // A failed attempt may have left that of another cluster.
+        let _absent = std::fs::remove_file(path);
         return Ok(());
     }
     let members = config.chainfire.members.iter();
@@ -77,7 +80,6 @@ pub(super) fn prepare(settings: &Settings, config: &Config) -> Result<(), Standa
         .map(|member| format!("{}={}", member.name, member.peer))
         .collect();
     let life = short_digest(&format!("{} {}", settings.cluster_token, members.join(" ")));
-    let path = directory.join(incarnation::FILE);
     hearth_service::fs::write_atomic(&path, life.as_bytes(), 0o600)
         .map_err(failed(format!("write `{}`", path.display())))
 }

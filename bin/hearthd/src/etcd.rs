@@ -1,0 +1,30 @@
+//! `hearthd etcd`: Chainfire in place of etcd. It has etcd's command line, so clap does not see its arguments.
+
+use std::ffi::OsString;
+use std::path::Path;
+
+use anyhow::{Result, anyhow};
+
+use crate::data_format::CHAINFIRE;
+
+const NAME: &str = "etcd";
+
+/// etcd's arguments, if the program was started as `hearthd etcd` or through a link named `etcd`.
+pub(crate) fn arguments() -> Option<Vec<OsString>> {
+    let mut arguments = std::env::args_os();
+    let is_linked = Path::new(&arguments.next()?).file_name()? == NAME;
+    (is_linked || arguments.next()? == NAME).then(|| arguments.collect())
+}
+
+/// The entry in `hearthd --help`.
+pub(crate) fn command() -> clap::Command {
+    clap::Command::new(NAME).about("Run Chainfire in place of etcd, with etcd's flags (see `hearthd etcd --help`)")
+}
+
+pub(crate) fn run(arguments: Vec<OsString>) -> Result<()> {
+    let arguments: Result<Vec<_>, _> = arguments.into_iter().map(OsString::into_string).collect();
+    let arguments = arguments.map_err(|argument| anyhow!("the argument {argument:?} is not valid UTF-8"))?;
+    let environment: Vec<_> = std::env::vars_os().collect();
+    print!("{}", chainfire_server::standalone::main(&arguments, &environment, CHAINFIRE)?);
+    Ok(())
+}
