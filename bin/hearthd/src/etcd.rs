@@ -18,13 +18,17 @@ pub(crate) fn arguments() -> Option<Vec<OsString>> {
 
 /// The entry in `hearthd --help`.
 pub(crate) fn command() -> clap::Command {
-    clap::Command::new(NAME).about("Run Chainfire in place of etcd, with etcd's flags (see `hearthd etcd --help`)")
+    clap::Command::new(NAME)
+        .about("Run Chainfire in place of etcd, with etcd's flags (see `hearthd etcd --help`)")
 }
 
 pub(crate) fn run(arguments: Vec<OsString>) -> Result<()> {
     let arguments: Result<Vec<_>, _> = arguments.into_iter().map(OsString::into_string).collect();
     let arguments = arguments.map_err(|argument| anyhow!("the argument {argument:?} is not valid UTF-8"))?;
     let environment: Vec<_> = std::env::vars_os().collect();
-    print!("{}", chainfire_server::standalone::main(&arguments, &environment, CHAINFIRE)?);
+    print!(
+        "{}",
+        chainfire_server::standalone::main(&arguments, &environment, CHAINFIRE)?
+    );
     Ok(())
 }

@@ -57,6 +57,9 @@ pub(crate) fn run(role: &'static Role, args: &RoleArgs) -> Result<()> {
         action,
     })?;
     if args.check_config {
+        if role.name == "chainfire" {
+            chainfire_server::check(&source.load()?)?;
+        }
         println!("{} is valid", path.display());
     }
     Ok(())

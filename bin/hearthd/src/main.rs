@@ -17,6 +17,7 @@ mod allocator;
 mod certificate;
 mod chainfire_tool;
 mod data_format;
+mod etcd;
 mod launch;
 mod roles;
 mod source;
@@ -104,10 +105,13 @@ fn command() -> clap::Command {
     let roles = ROLES
         .iter()
         .map(|role| RoleArgs::augment_args(clap::Command::new(role.name)).about(role.about));
-    Cli::command().subcommands(roles)
+    Cli::command().subcommands(roles).subcommand(etcd::command())
 }
 
 fn run() -> Result<ExitCode> {
+    if let Some(arguments) = etcd::arguments() {
+        return etcd::run(arguments).map(|()| ExitCode::SUCCESS);
+    }
     let matches = command().get_matches();
     if let Some((name, args)) = matches.subcommand()
         && let Some(role) = hearth_node::roles::find(name)

@@ -17,6 +17,7 @@ mod npm_etcd3;
 mod recovery;
 mod scale;
 mod services;
+mod standalone;
 mod start;
 mod storage;
 mod upgrade;

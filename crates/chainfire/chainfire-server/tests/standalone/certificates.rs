@@ -1,0 +1,126 @@
+//! Certificates from the user's own CA.
+
+use super::{Member, OURS, Site, until};
+
+/// `issue NAME SUBJECT [EXTENSIONS [ISSUER [DAYS]]]`; without extensions, the certificate has version 1.
+pub(super) const AUTHORITY: &str = r#"
+    key='-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes'
+    issue() {
+        printf "${3:-}" >extensions
+        openssl req -new $key -keyout $1.key -subj "$2" |
+            openssl x509 -req -CA ${4:-ca}.crt -CAkey ${4:-ca}.key -days ${5:-1} -out $1.crt ${3:+-extfile extensions}
+    }
+    openssl req -x509 $key -keyout ca.key -subj /CN=ca -out ca.crt
+    issue server /CN=server subjectAltName=IP:127.0.0.1
+"#;
+
+const CLIENTS: &str = r#"
+    issue root /CN=root extendedKeyUsage=clientAuth
+    issue nameless /O=example extendedKeyUsage=clientAuth
+    issue uri /CN=root subjectAltName=URI:https://example.org/app
+    issue spiffe /CN=alice subjectAltName=URI:spiffe://hearth.internal/operator/root
+    issue v1 /CN=root
+    issue sub /CN=sub basicConstraints=critical,CA:TRUE
+    issue chained /CN=root '' sub; cat sub.crt >>chained.crt
+    issue any /CN=root extendedKeyUsage=anyExtendedKeyUsage
+
+    openssl req -x509 $key -keyout foreign.key -subj /CN=ca -out foreign.crt
+    issue foreign-v1 /CN=root '' foreign
+    issue expired-v1 /CN=root '' ca -1
+    issue below-leaf /CN=root '' v1; cat v1.crt >>below-leaf.crt
+    issue server-only /CN=root 'basicConstraints=CA:TRUE\nextendedKeyUsage=serverAuth'
+    issue revoked /CN=root extendedKeyUsage=clientAuth
+    printf '[ca]\ndefault_ca=d\n[d]\ndatabase=index\ndefault_md=sha256\ndefault_crl_days=1\n' >ca.cnf; touch index
+    openssl ca -config ca.cnf -cert ca.crt -keyfile ca.key -revoke revoked.crt
+    openssl ca -config ca.cnf -cert ca.crt -keyfile ca.key -gencrl -out crl.pem
+"#;
+
+#[test]
+fn the_certificates_that_etcd_takes_work_and_refusals_are_logged() {
+    let Some(site) = Site::new() else { return };
+    site.run(&format!("{AUTHORITY}{CLIENTS}"));
+    let member = Member::new("one", "https");
+    let flags = format!(
+        "{} --peer-auto-tls --cert-file server.crt --key-file server.key --trusted-ca-file ca.crt --client-cert-auth \
+         --client-crl-file crl.pem",
+        member.flags()
+    );
+    site.refuses(
+        &format!("{OURS} check {flags} --key-file root.key"),
+        "is not the key of the first certificate",
+    );
+    site.refuses(
+        &format!("{OURS} check {flags} --trusted-ca-file ca.key"),
+        "has no PEM certificate",
+    );
+    assert!(site.run(&format!("{OURS} check {flags}")).contains("is valid"));
+    let mut server = site.start(&format!("{OURS} {flags}"));
+    let curl = format!(
+        "curl -sSf --cacert ca.crt {}/v3/kv/put -d '{{\"key\":\"YQ==\"}}'",
+        member.client
+    );
+    let put =
+        |name: &str, more: &str| site.try_run(&format!("{curl} --cert {name}.crt --key {name}.key {more}"));
+    for name in [
+        "root", "nameless", "uri", "spiffe", "v1", "sub", "chained", "any", "ca",
+    ] {
+        for version in ["--tlsv1.3", "--tls-max 1.2"] {
+            assert_eq!(put(name, version).map(drop), Ok(()), "{name} {version}");
+        }
+    }
+    for (name, reason) in [
+        ("foreign", "not signed by a trusted CA"),
+        ("foreign-v1", "not signed by a trusted CA"),
+        ("below-leaf", "not signed by a trusted CA"),
+        ("expired-v1", "Expired"),
+        ("server-only", "InvalidPurpose"),
+        ("revoked", "Revoked"),
+    ] {
+        assert!(put(name, "").is_err(), "{name}");
+        server.logs(reason);
+    }
+    assert!(site.try_run(&curl).is_err() && site.try_run(&curl.replace("https:", "http:")).is_err());
+    server.logs("sent no certificate");
+    server.logs("plain text to a TLS port");
+
+    // No key is reserved, and with authentication only the common name counts.
+    let etcdctl = |name: &str| {
+        format!(
+            "{} --cacert ca.crt --cert {name}.crt --key {name}.key",
+            member.etcdctl()
+        )
+    };
+    let root = etcdctl("v1");
+    assert_eq!(
+        site.run(&format!("{root} put /aegis/x 1 >&2; {root} del --prefix ''")),
+        "2"
+    );
+    site.run(&format!(
+        "{root} user add root --no-password; {root} auth enable; {root} put a 1"
+    ));
+    site.refuses(&format!("{} get a", etcdctl("spiffe")), "permission denied");
+    site.refuses(&format!("{} get a", etcdctl("nameless")), "user name is empty");
+    assert!(put("root", "").is_ok() && put("root", "-H 'Origin: https://example.org'").is_err());
+
+    // A new CA and certificate are used without a restart.
+    site.run(&format!(
+        "mkdir new; cd new\n{AUTHORITY}\nissue root /CN=root; mv *.crt *.key .."
+    ));
+    until("the new certificate is served", || put("root", "").is_ok());
+    assert!(put("v1", "").is_err());
+}
+
+#[test]
+fn a_hearth_member_with_a_foreign_certificate_is_pointed_to_standalone_mode() {
+    let Some(site) = Site::new() else { return };
+    site.run(AUTHORITY);
+    let dir = site.0.path().display();
+    let text = format!(
+        "service = {{ name = 'a', data_dir = '{dir}/a' }}\n\
+         tls = {{ ca = '{dir}/ca.crt', cert = '{dir}/server.crt', key = '{dir}/server.key' }}\n\
+         [chainfire]\nmember = 'a'\ncluster = 'a'\nlisten_client = '127.0.0.1:1'\nlisten_peer = '127.0.0.1:2'\n\
+         members = [{{ name = 'a', client = '127.0.0.1:1', peer = '127.0.0.1:2' }}]\n"
+    );
+    let error = chainfire_server::check(&hearth_service::format::parse_toml(&text).unwrap()).unwrap_err();
+    assert!(error.to_string().contains("use `hearthd etcd`"), "{error}");
+}

@@ -1,0 +1,152 @@
+//! Several standalone members: bootstrap, growth, the metrics of etcd's alerts, and a lost quorum.
+
+use super::{Member, OURS, Site, certificates::AUTHORITY, sample, until};
+use crate::common::free_ports;
+
+/// Every metric that the alerts and the dashboard of etcd's mixin query, and that is above 0 after a write.
+const NOT_ZERO: &str = "etcd_server_has_leader etcd_server_leader_changes_seen_total etcd_server_quota_backend_bytes \
+    etcd_disk_wal_fsync_duration_seconds_count etcd_disk_backend_commit_duration_seconds_count \
+    etcd_mvcc_db_total_size_in_bytes etcd_mvcc_db_total_size_in_use_in_bytes process_resident_memory_bytes \
+    etcd_network_client_grpc_received_bytes_total etcd_network_client_grpc_sent_bytes_total \
+    etcd_network_peer_received_bytes_total etcd_network_peer_sent_bytes_total \
+    etcd_network_peer_round_trip_time_seconds_count grpc_server_handling_seconds_count \
+    grpc_server_started_total{grpc_method=\"Put\" grpc_server_handled_total{grpc_code=\"OK\",grpc_method=\"Put\"";
+
+#[test]
+fn a_cluster_with_peer_certificates_grows_loses_its_quorum_and_recovers() {
+    let Some(site) = Site::new() else { return };
+    site.run(&format!(
+        "{AUTHORITY}\nissue peer /CN=peer subjectAltName=IP:127.0.0.1"
+    ));
+    let [a, b, c] = ["a", "b", "c"].map(|name| {
+        let member = Member::new(name, "http");
+        let peer = member.peer.replace("http:", "https:");
+        Member { peer, ..member }
+    });
+    let command = |member: &Member, more: &str| {
+        format!(
+            "{OURS} {} --peer-cert-file peer.crt --peer-key-file peer.key --peer-trusted-ca-file ca.crt \
+             --peer-client-cert-auth --peer-cert-allowed-cn peer {more}",
+            member.flags()
+        )
+    };
+    let probes = format!("http://127.0.0.1:{}", free_ports(1)[0]);
+    let pair = format!(
+        "--initial-cluster a={},b={} --initial-cluster-token t",
+        a.peer, b.peer
+    );
+    let mut first = site.spawn(&command(&a, &format!("{pair} --listen-metrics-urls {probes}")));
+    let second = site.start(&command(&b, &pair));
+    first.ready();
+    let etcdctl = a.etcdctl();
+    site.run(&format!("{etcdctl} put k v"));
+
+    // A joining member needs neither the token nor more than `member add` prints.
+    let add = format!("{etcdctl} member add c --learner --peer-urls {}", c.peer);
+    until("the member is added", || site.try_run(&add).is_ok());
+    let third = site.start(&command(
+        &c,
+        &format!(
+            "--initial-cluster a={},c={} --initial-cluster-state existing",
+            a.peer, c.peer
+        ),
+    ));
+    until("the learner has the data", || {
+        site.try_run(&format!(
+            "{} get k --consistency s --print-value-only",
+            c.etcdctl()
+        ))
+        .as_deref()
+            == Ok("v")
+    });
+    until("all URLs are advertised", || {
+        let list = site.run(&format!("{etcdctl} member list"));
+        [&a, &b, &c]
+            .iter()
+            .all(|m| list.contains(&format!("{}, {}, {}", m.name, m.peer, m.client)))
+    });
+    let intruder = format!(
+        "curl -sS --cacert ca.crt --cert server.crt --key server.key {}",
+        a.peer
+    );
+    assert!(site.try_run(&intruder).is_err());
+    first.logs("the common name \"server\" is not allowed");
+
+    let metrics = || site.run(&format!("curl -sSf {probes}/metrics"));
+    until("round trips and syncs are measured", || {
+        let metrics = metrics();
+        metrics.contains("round_trip_time_seconds_count")
+            && sample(&metrics, "etcd_disk_wal_fsync_duration_seconds_count") > 0.0
+    });
+    let before = metrics();
+    for name in NOT_ZERO.split_whitespace() {
+        assert!(sample(&before, name) > 0.0, "{name}");
+    }
+    let in_use = site.run(&format!(
+        "{etcdctl} endpoint status -w json | jq '.[0].Status.dbSizeInUse'"
+    ));
+    assert_eq!(
+        sample(&before, "etcd_mvcc_db_total_size_in_use_in_bytes").to_string(),
+        in_use
+    );
+    site.run(&format!(
+        "curl -sSf {probes}/readyz {probes}/livez {probes}/health"
+    ));
+    site.refuses(&format!("curl -sSf {probes}/v3/kv/range -d '{{}}'"), "404");
+
+    let lease = site.run(&format!(
+        "curl -sSf {}/v3/lease/grant -d '{{\"TTL\":600}}' | jq -c '{{ID}}'",
+        a.client
+    ));
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let mut renewals = runtime.block_on(super::protocol::websocket(&a, "lease/keepalive", &lease));
+    assert!(
+        runtime
+            .block_on(super::protocol::next_line(&mut renewals))
+            .contains("\"TTL\":\"600\"")
+    );
+    drop((second, third));
+    assert!(
+        runtime
+            .block_on(super::protocol::next_line(&mut renewals))
+            .contains("no leader")
+    );
+    assert!(
+        site.try_run(&format!(
+            "curl -sSf {}/v3/kv/put -d '{{\"key\":\"YQ==\"}}'",
+            a.client
+        ))
+        .is_err()
+    );
+    let after = metrics();
+    let total = |metrics: &str, name| -> f64 {
+        metrics
+            .lines()
+            .filter(|line| line.starts_with(name))
+            .map(|line| sample(line, name))
+            .sum()
+    };
+    for name in [
+        "etcd_server_proposals_failed_total",
+        "etcd_network_peer_sent_failures_total",
+    ] {
+        assert!(total(&after, name) > total(&before, name), "{name}");
+    }
+    site.refuses(&format!("curl -sSf {probes}/health"), "503");
+    drop(first);
+
+    for _ in 0..2 {
+        let _alone = site.start(&command(&a, &format!("{pair} --force-new-cluster")));
+        assert_eq!(
+            site.run(&format!(
+                "{etcdctl} get k --print-value-only; {etcdctl} member list | wc -l"
+            )),
+            "v\n1"
+        );
+    }
+    assert_eq!(
+        site.run("ls a.etcd | wc -l"),
+        "2",
+        "the second start makes no further copy"
+    );
+}

@@ -1,0 +1,210 @@
+//! `hearthd etcd`, used as etcd is: from a shell, with etcdctl, curl and openssl.
+
+mod certificates;
+mod cluster;
+mod protocol;
+mod snapshots;
+
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt,
+    path::PathBuf,
+    process::{Child, Command},
+    time::{Duration, Instant},
+};
+
+use hearth_service::format::Format;
+
+use crate::common::{PATIENCE, free_ports};
+
+/// Gives a started copy of this binary its arguments, one a line.
+const ARGUMENTS: &str = "CHAINFIRE_TEST_ETCD_ARGUMENTS";
+/// In a site's shell, the program under test. The real one is `etcd`.
+const OURS: &str = "./chainfire";
+
+/// Not a test: the body of `hearthd etcd`.
+#[test]
+#[ignore = "entry point of a child process"]
+fn process() {
+    let Ok(arguments) = std::env::var(ARGUMENTS) else {
+        return;
+    };
+    let arguments: Vec<String> = arguments.lines().map(str::to_owned).collect();
+    let environment: Vec<_> = std::env::vars_os().collect();
+    match chainfire_server::standalone::main(&arguments, &environment, Format::new("the data directory", 1)) {
+        Ok(output) => print!("{output}"),
+        Err(error) => {
+            eprintln!("{}", hearth_service::tasks::chain(&error));
+            std::process::exit(1);
+        }
+    }
+}
+
+/// A working directory.
+struct Site(tempfile::TempDir);
+
+/// A running server; killed when dropped.
+struct Server {
+    child: Child,
+    log: PathBuf,
+}
+
+/// A member's name and ports.
+struct Member {
+    name: &'static str,
+    client: String,
+    peer: String,
+}
+
+impl Member {
+    fn new(name: &'static str, scheme: &str) -> Member {
+        let [client, peer] = [(); 2].map(|()| format!("{scheme}://127.0.0.1:{}", free_ports(1)[0]));
+        Member { name, client, peer }
+    }
+
+    fn flags(&self) -> String {
+        let Member { name, client, peer } = self;
+        format!(
+            "--name {name} --listen-client-urls {client} --advertise-client-urls {client} --listen-peer-urls {peer} \
+             --initial-advertise-peer-urls {peer} --initial-cluster {name}={peer} --bcrypt-cost 4"
+        )
+    }
+
+    fn etcdctl(&self) -> String {
+        format!(
+            "etcdctl --command-timeout 60s --dial-timeout 60s --endpoints {}",
+            self.client
+        )
+    }
+}
+
+impl Site {
+    /// `None` if a program is missing.
+    fn new() -> Option<Site> {
+        let site = Site(tempfile::tempdir().unwrap());
+        if site
+            .try_run("command -v etcd && command -v etcdctl && command -v openssl && command -v curl")
+            .is_err()
+        {
+            test_env::skip("etcd, etcdctl, openssl or curl is not installed");
+            return None;
+        }
+        let run = match std::env::var("HEARTH_TEST_HEARTHD") {
+            Ok(hearthd) => format!("exec '{hearthd}' etcd \"$@\""),
+            Err(_) => format!(
+                "{ARGUMENTS}=$(printf '%s\\n' \"$@\") exec '{}' --exact standalone::process --ignored --nocapture",
+                std::env::current_exe().unwrap().display()
+            ),
+        };
+        fs::write(site.path(OURS), format!("#!/bin/bash\n{run}\n")).unwrap();
+        fs::set_permissions(site.path(OURS), fs::Permissions::from_mode(0o755)).unwrap();
+        Some(site)
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    fn shell(&self, script: &str) -> Command {
+        let mut command = Command::new("bash");
+        command
+            .args(["-euo", "pipefail", "-c", script])
+            .current_dir(self.0.path());
+        command.env("ETCDCTL_API", "3").env("no_proxy", "*");
+        command
+    }
+
+    /// The script's standard output, or all of its output if it fails.
+    fn try_run(&self, script: &str) -> Result<String, String> {
+        let output = self.shell(script).output().unwrap();
+        let stdout = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+        if output.status.success() {
+            return Ok(stdout);
+        }
+        Err(stdout + &String::from_utf8_lossy(&output.stderr))
+    }
+
+    #[track_caller]
+    fn run(&self, script: &str) -> String {
+        match self.try_run(script) {
+            Ok(output) => output,
+            Err(output) => panic!("{script}\n{output}"),
+        }
+    }
+
+    #[track_caller]
+    fn refuses(&self, script: &str, expected: &str) {
+        let outcome = self.try_run(script);
+        assert!(
+            outcome.as_ref().is_err_and(|error| error.contains(expected)),
+            "{script}\n{outcome:?}"
+        );
+    }
+
+    fn spawn(&self, command: &str) -> Server {
+        let (log, path) = tempfile::NamedTempFile::new_in(self.0.path())
+            .unwrap()
+            .keep()
+            .unwrap();
+        let mut command = self.shell(&format!("exec {command}"));
+        let child = command
+            .stdout(log.try_clone().unwrap())
+            .stderr(log)
+            .spawn()
+            .unwrap();
+        Server { child, log: path }
+    }
+
+    fn start(&self, command: &str) -> Server {
+        let mut server = self.spawn(command);
+        server.ready();
+        server
+    }
+}
+
+impl Server {
+    fn log(&self) -> String {
+        fs::read_to_string(&self.log).unwrap()
+    }
+
+    #[track_caller]
+    fn logs(&mut self, expected: &str) {
+        until(expected, || {
+            let ended = self.child.try_wait().unwrap().is_some();
+            let found = self.log().contains(expected);
+            assert!(found || !ended, "it ended without `{expected}`:\n{}", self.log());
+            found
+        });
+    }
+
+    fn ready(&mut self) {
+        self.logs("ready to serve client requests");
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+        if std::thread::panicking() {
+            eprintln!("--- {}\n{}", self.log.display(), self.log());
+        }
+    }
+}
+
+#[track_caller]
+fn until(what: &str, mut holds: impl FnMut() -> bool) {
+    let end = Instant::now() + PATIENCE;
+    while !holds() {
+        assert!(Instant::now() < end, "not within {PATIENCE:?}: {what}");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+/// The value of the first sample that starts with `prefix`.
+#[track_caller]
+fn sample(metrics: &str, prefix: &str) -> f64 {
+    let line = metrics.lines().find(|line| line.starts_with(prefix));
+    let line = line.unwrap_or_else(|| panic!("no metric {prefix}"));
+    line.rsplit(' ').next().unwrap().parse().unwrap()
+}

@@ -1,0 +1,152 @@
+//! Limits and timing as settings, and the corners of etcd's wire protocol.
+
+use chainfire_client::wire::etcdserverpb::{
+    self as pb, kv_client::KvClient, watch_client::WatchClient, watch_request::RequestUnion,
+};
+use futures::{SinkExt, StreamExt};
+use tokio::{net::TcpStream, time::timeout};
+use tokio_tungstenite::{
+    MaybeTlsStream, WebSocketStream,
+    tungstenite::{Message, client::IntoClientRequest},
+};
+use tonic::transport::Endpoint;
+
+use super::{Member, OURS, PATIENCE, Site, until};
+
+type WebSocket = WebSocketStream<MaybeTlsStream<TcpStream>>;
+
+/// Opens a gateway call that requires a leader, and sends its first request.
+pub(super) async fn websocket(member: &Member, path: &str, first: &str) -> WebSocket {
+    let url = format!("{}/v3/{path}", member.client.replace("http:", "ws:"));
+    let mut request = url.into_client_request().unwrap();
+    request
+        .headers_mut()
+        .insert("grpc-metadata-hasleader", "true".parse().unwrap());
+    let (mut socket, _) = tokio_tungstenite::connect_async(request).await.unwrap();
+    socket.send(Message::text(first)).await.unwrap();
+    socket
+}
+
+pub(super) async fn next_line(socket: &mut WebSocket) -> String {
+    timeout(PATIENCE, socket.next())
+        .await
+        .unwrap()
+        .unwrap()
+        .unwrap()
+        .to_string()
+}
+
+#[test]
+fn limits_timing_and_compaction_are_settings() {
+    let Some(site) = Site::new() else { return };
+    let member = Member::new("one", "http");
+    let _server = site.start(&format!(
+        "env ETCD_MAX_TXN_OPS=200 ETCD_MAX_REQUEST_BYTES=3000000 {OURS} {} --heartbeat-interval 250 --election-timeout 2500 \
+         --auto-compaction-retention 1s --listen-client-http-urls unix://etcd.sock:0",
+        member.flags()
+    ));
+    let (etcdctl, url) = (member.etcdctl(), &member.client);
+    let txn = |count| format!("{{ echo; seq -f 'put k%g v' {count}; echo; echo; }} | {etcdctl} txn");
+    site.run(&txn(200));
+    site.refuses(&txn(201), "too many operations");
+    // `base64` breaks its lines, which etcd accepts.
+    let put = |bytes| {
+        format!(
+            "head -c {bytes} /dev/zero | base64 -w 7600 | jq -Rs '{{key: \"YQ==\", value: .}}' | curl -sS --fail-with-body -d @- {url}/v3beta/kv/put"
+        )
+    };
+    site.run(&put(2_900_000));
+    site.refuses(&put(3_100_000), "request is too large");
+    assert!(site.run(&format!("{etcdctl} lease grant 1")).ends_with("TTL(4s)"));
+    until("history is compacted", || {
+        site.try_run(&format!("{etcdctl} get k1 --rev 2")).is_err()
+    });
+    assert_eq!(
+        site.run("etcdctl --command-timeout 60s --endpoints unix://etcd.sock:0 get k1 --print-value-only"),
+        "v"
+    );
+}
+
+#[tokio::test]
+async fn old_clients_browsers_and_websockets_are_served() {
+    let Some(site) = Site::new() else { return };
+    let member = Member::new("one", "http");
+    let flags = "--cors https://ui.example --host-whitelist 127.0.0.1";
+    let _server = site.start(&format!("{OURS} {} {flags}", member.flags()));
+    let url = &member.client;
+    let status = site.run(&format!(
+        "printf '\\0\\0\\0\\0\\0' | curl -sS --http2-prior-knowledge -H 'Host: #initially=[127.0.0.1:2379]' -H 'te: trailers' \
+         -H 'content-type: application/grpc' --data-binary @- -D - -o /dev/null {url}/etcdserverpb.Maintenance/Status"
+    ));
+    assert!(status.contains("grpc-status: 0"), "{status}");
+
+    let range = |more: &str| {
+        site.run(&format!(
+            "curl -sSi {url}/v3/kv/range -d '{{\"key\":\"YQ==\"}}' {more}"
+        ))
+    };
+    for (more, expected) in [
+        (
+            "-H 'Origin: https://ui.example'",
+            "access-control-allow-origin: https://ui.example",
+        ),
+        (
+            "-X OPTIONS -H 'Origin: https://ui.example'",
+            "access-control-allow-methods: POST",
+        ),
+        ("-H 'Origin: https://other.example'", "403 Forbidden"),
+        ("-H 'Host: rebound.example'", "403 Forbidden"),
+        ("-X PUT", "405 Method Not Allowed"),
+    ] {
+        assert!(range(more).contains(expected), "{more}: {}", range(more));
+    }
+    assert_eq!(
+        site.run(&format!(
+            "curl -sS {url}/v3/maintenance/status -d '{{}}' | jq -r .storageVersion"
+        )),
+        "3.6.0"
+    );
+
+    let mut watch = websocket(&member, "watch", r#"{"create_request":{"key":"YQ=="}}"#).await;
+    assert!(next_line(&mut watch).await.contains("\"created\":true"));
+    let mut put = websocket(&member, "kv/put", r#"{"key":"YQ==","value":"Yg=="}"#).await;
+    assert!(next_line(&mut put).await.contains("\"revision\":\"2\""));
+    assert!(next_line(&mut watch).await.contains("\"value\":\"Yg==\""));
+}
+
+/// A Go client puts all of its watchers on one stream, or opens a stream for each context.
+#[tokio::test]
+async fn one_connection_carries_more_than_4096_streams_and_10000_watchers() {
+    if test_env::requires_full("thousands of watchers and streams") {
+        return;
+    }
+    let cluster = crate::common::Cluster::start(1).await;
+    let channel = Endpoint::from_shared(format!("http://{}", cluster.members[0].client))
+        .unwrap()
+        .connect_lazy();
+    let create = pb::WatchRequest {
+        request_union: Some(RequestUnion::CreateRequest(pb::WatchCreateRequest {
+            key: "a".into(),
+            ..Default::default()
+        })),
+    };
+    let mut streams = Vec::new();
+    for watchers in std::iter::once(10_005).chain(std::iter::repeat_n(1, 4200)) {
+        let mut client = WatchClient::new(channel.clone());
+        let opened = client.watch(tokio_stream::iter(vec![create.clone(); watchers]));
+        let mut stream = timeout(PATIENCE, opened).await.unwrap().unwrap().into_inner();
+        for _ in 0..watchers {
+            let response = stream.message().await.unwrap().unwrap();
+            assert!(response.created && !response.canceled, "{response:?}");
+        }
+        streams.push(stream);
+    }
+    let get = pb::RangeRequest {
+        key: "a".into(),
+        ..Default::default()
+    };
+    timeout(PATIENCE, KvClient::new(channel).range(get))
+        .await
+        .unwrap()
+        .unwrap();
+}
