@@ -35,6 +35,7 @@ fn commands_backup_and_two_lost_disks() -> Result<()> {
         leadership_history_space(platform).context("leadership, history, space")?;
         a_fourth_member(platform).context("a fourth member")?;
         let backup = backup(platform).context("backup")?;
+        standalone(platform, &backup).context("a standalone member")?;
         records(platform, "before").context("records")?;
         two_disks_lost(platform).context("two of three disks are lost")?;
         has_records(platform, &["before"], &["before"]).context("after the recovery")?;
@@ -297,6 +298,43 @@ fn has_records(platform: &Platform, expected: &[&str], users: &[&str]) -> Result
         platform.settled(name, "running", 120)?;
     }
     looking(platform)
+}
+
+/// The cluster's data in etcd's format, served by `hearthd` under the name `etcd`.
+fn standalone(platform: &Platform, backup: &std::path::Path) -> Result<()> {
+    let folder = platform.sandbox().path();
+    let export = |words: &str| {
+        platform
+            .hearth("-o json chainfire export")
+            .dir(folder)
+            .words(words)
+    };
+    let revision = export("converted.db --backup").arg(backup).ok()?.json()?["revision"].clone();
+    ensure!(export("live.db").ok()?.json()?["revision"].as_i64() >= revision.as_i64());
+    store::etcdctl()
+        .dir(folder)
+        .words("snapshot status live.db")
+        .ok()?;
+
+    std::os::unix::fs::symlink(program("hearthd")?, folder.join("etcd"))?;
+    let etcd = || {
+        let urls = format!("--listen-client-urls http://{CLIENT} --listen-peer-urls http://{PEER}");
+        Cmd::new(folder.join("etcd")).dir(folder).words(&urls)
+    };
+    etcd().words("restore converted.db").ok()?;
+    let _member = Running(etcd().words("--log-level error").into_command().spawn()?);
+    let endpoint = format!("--endpoint http://{CLIENT}");
+    wait::until_ok("the standalone member serves", 60, || {
+        let status = json(platform, &format!("status {endpoint}"))?;
+        ensure!(status[0]["revision"].as_i64() >= revision.as_i64(), "{status}");
+        Ok(())
+    })?;
+    refused(
+        platform,
+        &format!("status --endpoint https://{CLIENT}"),
+        BAD_ARGUMENT,
+        &["--cacert"],
+    )
 }
 
 /// The commands of a chapter of the guide, as far as they are for this machine's cluster.

@@ -26,7 +26,7 @@ const CLIENTS: &str = r#"
 
     openssl req -x509 $key -keyout foreign.key -subj /CN=ca -out foreign.crt
     issue foreign-v1 /CN=root '' foreign
-    issue expired-v1 /CN=root '' ca -1
+    issue expired-v1 /CN=root '' ca 0; sleep 1
     issue below-leaf /CN=root '' v1; cat v1.crt >>below-leaf.crt
     issue server-only /CN=root 'basicConstraints=CA:TRUE\nextendedKeyUsage=serverAuth'
     issue revoked /CN=root extendedKeyUsage=clientAuth

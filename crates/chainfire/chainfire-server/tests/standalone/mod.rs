@@ -83,10 +83,10 @@ impl Site {
     fn new() -> Option<Site> {
         let site = Site(tempfile::tempdir().unwrap());
         if site
-            .try_run("command -v etcd && command -v etcdctl && command -v openssl && command -v curl")
+            .try_run("command -v etcd && command -v etcdctl && command -v openssl && command -v curl && command -v jq")
             .is_err()
         {
-            test_env::skip("etcd, etcdctl, openssl or curl is not installed");
+            test_env::skip("etcd, etcdctl, openssl, curl or jq is not installed");
             return None;
         }
         let run = match std::env::var("HEARTH_TEST_HEARTHD") {

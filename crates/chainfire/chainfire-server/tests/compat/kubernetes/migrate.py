@@ -45,10 +45,12 @@ def run(*command, **environment):
     return subprocess.check_output(command, env=os.environ | environment, text=True)
 
 
-def command_of(*phase):
-    """The command in the static pod that kubeadm writes for a phase."""
-    manifest = run("kubeadm", "init", "phase", *phase, "--config=kubeadm.yaml", "--dry-run", KUBEADM_INIT_DRYRUN_DIR=f"{HERE}/dry")
-    return re.findall(r"^    - (--\S+)$", manifest, re.MULTILINE)
+def flags_of(pod, *phase):
+    """The flags in the static pod that kubeadm writes in a phase."""
+    dry_run = HERE / "manifests"
+    dry_run.mkdir(exist_ok=True)
+    run("kubeadm", "init", "phase", *phase, "--config=kubeadm.yaml", "--dry-run", KUBEADM_INIT_DRYRUN_DIR=str(dry_run))
+    return re.findall(r"^    - (--\S+)$", (dry_run / f"{pod}.yaml").read_text(), re.MULTILINE)
 
 
 def until(what, attempt):
@@ -157,8 +159,8 @@ def main(chainfire):
     Path("kubeadm.yaml").write_text(CONFIG.replace("VERSION", version))
     Path("tokens.csv").write_text("admin,admin,1,system:masters\n")
     run("kubeadm", "init", "phase", "certs", "all", "--config=kubeadm.yaml")
-    flags = command_of("etcd", "local")
-    apiserver = ["kube-apiserver", *command_of("control-plane", "apiserver"), "--token-auth-file=tokens.csv"]
+    flags = flags_of("etcd", "etcd", "local")
+    apiserver = ["kube-apiserver", *flags_of("kube-apiserver", "control-plane", "apiserver"), "--token-auth-file=tokens.csv"]
     # Debian's etcd 3.4 predates these two; Chainfire gets kubeadm's line as it is.
     etcd = ["etcd", *(flag for flag in flags if not flag.startswith(("--feature-gates", "--watch-progress")))]
 
