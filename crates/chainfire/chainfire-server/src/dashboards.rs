@@ -40,7 +40,7 @@ impl Collector for Syncs {
         let bounds = SYNC_CLASSES_US
             .iter()
             .map(|us| Duration::from_micros(*us).as_secs_f64())
-            .chain([f64::MAX]);
+            .chain([f64::INFINITY]);
         let buckets: Vec<(f64, u64)> = bounds.zip(classes.iter().copied()).collect();
         let count = classes.iter().sum();
         encoder

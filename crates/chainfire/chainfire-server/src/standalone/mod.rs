@@ -119,6 +119,12 @@ fn restore(file: &Path, options: &Options, format: Format) -> Result<String, Sta
     let (keys, leases, revision) = (backup.keys, backup.leases, restored.revision);
     let mut report =
         format!("restored {keys} keys and {leases} leases at revision {revision} into {directory}\n");
+    let (before, now) = (backup.members.len(), 1 + restored.missing.len());
+    if now < before {
+        report += &format!(
+            "warning: the snapshot's cluster had {before} members, but --initial-cluster lists {now}\n"
+        );
+    }
     if !restored.missing.is_empty() {
         let others = restored.missing.join(", ");
         report += &format!("restore the same file with the same --initial-cluster on: {others}\n");

@@ -82,6 +82,16 @@ fn a_cluster_with_peer_certificates_grows_loses_its_quorum_and_recovers() {
     for name in NOT_ZERO.split_whitespace() {
         assert!(sample(&before, name) > 0.0, "{name}");
     }
+    // Without this bucket, `histogram_quantile` has no result.
+    for line in before
+        .lines()
+        .filter(|line| line.starts_with("# TYPE") && line.ends_with("histogram"))
+    {
+        sample(
+            &before,
+            &format!("{}_bucket{{le=\"+Inf\"", line.split(' ').nth(2).unwrap()),
+        );
+    }
     let in_use = site.run(&format!(
         "{etcdctl} endpoint status -w json | jq '.[0].Status.dbSizeInUse'"
     ));
