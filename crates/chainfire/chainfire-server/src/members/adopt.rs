@@ -1,17 +1,20 @@
-//! A new member learns the incarnation of a cluster that was restored or recovered.
+//! A joining member learns the incarnation of its cluster.
 //!
-//! The cluster's id is derived from its incarnation, so without it the member would be refused as a stranger.
+//! The cluster's id is derived from the incarnation, so without it the member would be refused as a stranger.
 
-use hearth_service::tls::Identity;
 use tonic::Status;
 
-use super::identity::MemberFile;
-use super::join;
-use crate::config::{Chainfire, Config, InitialState};
-use crate::error::ServerError;
-use crate::incarnation;
-use crate::peer::outbox::Refusal;
-use crate::peer::wire::JoinRequest;
+use super::{
+    begin,
+    identity::{self, MemberFile},
+    join,
+};
+use crate::{
+    config::{Chainfire, Config, InitialState},
+    error::ServerError,
+    incarnation,
+    peer::{dialer::Dialer, outbox::Refusal, wire::JoinRequest},
+};
 
 /// The metadata of a refusal that carries the cluster's name with its incarnation.
 const CLUSTER_NAME: &str = "chainfire-cluster-name";
@@ -26,22 +29,22 @@ pub(crate) fn refusal(own: &Chainfire) -> Status {
 }
 
 /// Stores the incarnation of the cluster that a member without any data is about to join.
-pub(crate) async fn learn_incarnation(config: &Config, identity: &Identity) -> Result<(), ServerError> {
+pub(crate) async fn learn_incarnation(config: &Config, dialer: &Dialer) -> Result<(), ServerError> {
     let (directory, own) = (&config.service.data_dir, &config.chainfire);
     let path = directory.join(incarnation::FILE);
     let has_data = path.exists()
         || MemberFile::read(directory)?.is_some()
-        || super::identity::has_log(&directory.join(super::begin::LOG_DIR));
+        || identity::has_log(&directory.join(begin::LOG_DIR));
     if own.initial_cluster_state != InitialState::Existing || has_data {
         return Ok(());
     }
-    // Without an address, this request can only be refused.
+    // Without a cluster id, this request can only be refused.
     let request = JoinRequest {
         token: join::token(own.join_token_file.as_deref())?,
         ..JoinRequest::default()
     };
     for member in own.members.iter().filter(|member| member.name != own.member) {
-        let Err(status) = join::ask_one(&member.peer, identity, &request).await else {
+        let Err(status) = join::ask_one(&member.peer, dialer, &request).await else {
             continue;
         };
         let Some(name) = status
@@ -55,7 +58,7 @@ pub(crate) async fn learn_incarnation(config: &Config, identity: &Identity) -> R
             .strip_prefix(&own.cluster)
             .and_then(|rest| rest.strip_prefix('#'));
         if let Some(learned) = learned.filter(|learned| incarnation::is_valid(learned)) {
-            super::begin::folder(directory)?;
+            begin::folder(directory)?;
             hearth_service::fs::write_atomic(&path, learned.as_bytes(), 0o666)
                 .map_err(|source| ServerError::Incarnation { path, source })?;
         }
