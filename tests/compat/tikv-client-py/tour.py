@@ -1,4 +1,4 @@
-"""What a program in Python does with PyPI's `tikv-client` 0.0.4: `tour.py PLACEMENT_DRIVER`. A line `ok NAME` for each step."""
+"""What a program in Python does with PyPI's `tikv-client` 0.0.4: `tour.py RAW_PORT TXN_PORT`. A line `ok NAME` for each step."""
 
 import asyncio
 import os
@@ -24,6 +24,12 @@ async def raw(address):
     await client.delete_range(b"k4", end=b"k6")
     assert await client.scan_keys(None, end=None, limit=10) == [b"k6"]
     print("ok raw deletions")
+    keys = [b"u" + (254).to_bytes(8, "big"), b"*id", b"r\0\0\0*id", b"x\1\2\3id"]
+    client = await RawClient.connect([address])
+    for key in keys:
+        await client.put(key, key)
+    assert [await client.get(key) for key in keys] == keys
+    print("ok binary keys")
 
 
 async def transactions(address, pessimistic):
@@ -49,7 +55,7 @@ async def transactions(address, pessimistic):
     assert (await new.get(key(1)), await new.get(key(2))) == (b"new", None)
     assert await new.batch_get([key(1), key(4)]) == [(key(1), b"new"), (key(4), b"v4")]
     rest = [(key(n), b"v%d" % n) for n in (3, 4, 5)]
-    assert await new.scan(key(1), end=key(6), limit=10, include_start=False) == rest
+    assert await new.scan(key(1), end=key(6), limit=2**32 - 1, include_start=False) == rest
     print("ok transactions", "with locks" if pessimistic else "without locks")
 
 
@@ -70,14 +76,14 @@ async def conflict(address):
         raise AssertionError("both committed")
 
 
-async def main(address):
-    await raw(address)
+async def main(raw_address, address):
+    await raw(raw_address)
     for pessimistic in (False, True):
         await transactions(address, pessimistic)
     await conflict(address)
 
 
-asyncio.run(main(sys.argv[1]))
+asyncio.run(main(*sys.argv[1:]))
 # The package's threads cannot be stopped, and call into the interpreter while it is taken down.
 sys.stdout.flush()
 os._exit(0)

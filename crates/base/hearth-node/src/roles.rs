@@ -94,6 +94,10 @@ pub const DNS: Port = Port::new(5300, 12);
 pub const FLASHDNS_API: Port = Port::new(8081, 13);
 /// FlareDB's placement driver.
 pub const FLAREDB_PD: Port = Port::new(2389, 14);
+/// The placement driver, for transactional API V1 clients.
+pub const FLAREDB_V1_TXN: Port = Port::new(2390, 21);
+/// The placement driver, for raw API V1 clients.
+pub const FLAREDB_V1_RAW: Port = Port::new(2391, 22);
 /// The first FlareDB store.
 pub const FLAREDB_STORE: Port = Port::new(20160, 15);
 /// The metrics collector.
@@ -279,12 +283,13 @@ pub static ROLES: &[Role] = &[
         identity: "service/flaredb-pd",
         sets: &[RoleSet::ControlPlane, RoleSet::Database],
         stage: 2,
-        ports: &[FLAREDB_PD],
+        ports: &[FLAREDB_PD, FLAREDB_V1_TXN, FLAREDB_V1_RAW],
         store: StoreAccess::Prefixes {
             write: &["/flaredb/"],
             read: &[],
         },
         settings: flaredb_pd,
+        newer_keys: &["v1_txn_port", "v1_raw_port"],
         ..SERVICE
     },
     Role {
@@ -524,6 +529,8 @@ fn flaredb_pd(layout: &Layout, process: &Process) -> Value {
     json!({
         "name": process.cluster_name,
         "listen": process.listen(0),
+        "v1_txn_port": layout.port(FLAREDB_V1_TXN),
+        "v1_raw_port": layout.port(FLAREDB_V1_RAW),
         "replicas": if grows { 3 } else { layout.spec.local_members },
         "first_stores": grows.then_some(1),
         "plaintext_loopback": true,

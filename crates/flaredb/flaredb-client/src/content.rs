@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flaredb_core::keys::{KeyspaceId, Mode, PREFIX_BYTES, bounds, prefix};
+use flaredb_core::keys::{KeyspaceId, Mode, PREFIX_BYTES, bounds, prefix, prefixed, prefixed_end};
 use hearth_service::tls::Identity;
 use prost::Message;
 use tokio::time::{Instant, sleep};
@@ -54,6 +54,8 @@ pub struct Content {
     page: VecDeque<Item>,
     /// Where the next page begins; `None`: there is none.
     next: Option<(Mode, Bytes)>,
+    /// The end of the range, with its prefix, if only one is read.
+    end: Option<Bytes>,
 }
 
 impl std::fmt::Debug for Content {
@@ -77,6 +79,29 @@ impl Content {
             passed: BTreeSet::new(),
             page: VecDeque::new(),
             next: Some((Mode::Raw, start)),
+            end: None,
+        }
+    }
+
+    /// Reads the keys of one mode from `start` to before `end` (empty: no end).
+    pub(crate) fn range(
+        router: Router,
+        keyspace: KeyspaceId,
+        mode: Mode,
+        start: &[u8],
+        end: &[u8],
+        ts: u64,
+    ) -> Content {
+        let (start, end) = (prefixed(mode, keyspace, start), prefixed_end(mode, keyspace, end));
+        Content {
+            fates: Fates::with_router(router.clone()),
+            router,
+            keyspace,
+            ts,
+            passed: BTreeSet::new(),
+            page: VecDeque::new(),
+            next: (start < end).then_some((mode, start)),
+            end: Some(end),
         }
     }
 
@@ -122,6 +147,7 @@ impl Content {
                     start: from.clone(),
                     ts: self.ts,
                     passed: passed.clone(),
+                    end: self.end.clone().unwrap_or_default(),
                 };
                 let stub = ContentClient::new(place.connection);
                 async move {
@@ -132,11 +158,15 @@ impl Content {
             })
             .await?;
         let own = prefix(mode, self.keyspace);
+        let end = self.end.clone().unwrap_or_else(|| bounds(mode, self.keyspace).1);
         for entry in reply.entries {
             if !entry.key.starts_with(&own) {
                 return Err(Error::Invalid(
                     "a store returned a key of another keyspace".to_owned(),
                 ));
+            }
+            if entry.key >= end {
+                break;
             }
             self.page.push_back(Item {
                 mode,
@@ -145,7 +175,6 @@ impl Content {
                 ends_at_s: entry.ends_at_s,
             });
         }
-        let (_, end) = bounds(mode, self.keyspace);
         let behind = if reply.next.is_empty() {
             next_start(&route)
         } else {
@@ -153,7 +182,9 @@ impl Content {
         };
         self.next = match behind.filter(|next| *next < end) {
             Some(next) => Some((mode, next)),
-            None if mode == Mode::Raw => Some((Mode::Txn, bounds(Mode::Txn, self.keyspace).0)),
+            None if mode == Mode::Raw && self.end.is_none() => {
+                Some((Mode::Txn, bounds(Mode::Txn, self.keyspace).0))
+            }
             None => None,
         };
         self.clear(reply.obstacles).await

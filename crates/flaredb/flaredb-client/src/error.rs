@@ -1,5 +1,6 @@
 //! What a caller can branch on.
 
+use flaredb_core::quota::FULL;
 use hearth_service::error::{ApiError, ErrorKind};
 use tonic::{Code, Status};
 
@@ -28,6 +29,9 @@ pub enum Error {
 
 impl From<Error> for ApiError {
     fn from(error: Error) -> ApiError {
+        if let Some(why) = error.quota_exceeded() {
+            return ApiError::new(ErrorKind::ResourceExhausted, why);
+        }
         let told = ApiError::new(error.kind(), error.to_string());
         match error {
             Error::Unavailable(_) => told.hint("retry in a moment"),
@@ -46,6 +50,14 @@ impl Error {
             Error::Unknown(_) => ErrorKind::DeadlineExceeded,
             Error::NoKeyspace(_) => ErrorKind::NotFound,
             Error::Refused(_) => ErrorKind::PermissionDenied,
+        }
+    }
+
+    /// The store's message, if it refused a write because the database is full.
+    pub fn quota_exceeded(&self) -> Option<&str> {
+        match self {
+            Error::Invalid(why) if why.starts_with("the database `") && why.contains(FULL) => Some(why),
+            _ => None,
         }
     }
 

@@ -3,9 +3,12 @@
 use bytes::Bytes;
 use flaredb_core::tso::physical_ms;
 use hearth_service::tls::Identity;
+use tonic::transport::Channel;
 
-use crate::router::Router;
+use crate::remote::Remote;
+use crate::router::{Attempt, Router};
 use crate::wire::kvrpcpb as kv;
+use crate::wire::tikvpb::tikv_client::TikvClient;
 use crate::{Error, Pd, Result};
 
 /// What became of a transaction.
@@ -31,9 +34,44 @@ pub(crate) struct Met {
     pub(crate) ttl_ms: u64,
 }
 
+/// What to do after meeting a lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Resolution {
+    /// It is gone: try again.
+    Removed,
+    /// Its transaction will commit after the reader's timestamp: read past it.
+    Bypass,
+    /// Its transaction is running: try again later.
+    Wait,
+}
+
 /// Asks for fates. A transaction whose time is over is ended by the question. Clones share connections.
 #[derive(Clone)]
-pub struct Fates(Router);
+pub struct Fates(Stores);
+
+/// Whose transactions they are.
+#[derive(Clone)]
+enum Stores {
+    Own(Router),
+    Remote(Remote),
+}
+
+impl Stores {
+    /// One call at the region of `key`, repeated until it is answered.
+    async fn call<T, F>(
+        &self,
+        key: &Bytes,
+        attempt: impl Fn(TikvClient<Channel>, Option<kv::Context>) -> F,
+    ) -> Result<T>
+    where
+        F: Future<Output = Attempt<T>>,
+    {
+        match self {
+            Stores::Own(router) => router.call(key, true, attempt).await,
+            Stores::Remote(remote) => Ok(remote.call(key, attempt).await?.0),
+        }
+    }
+}
 
 impl std::fmt::Debug for Fates {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -48,7 +86,33 @@ fn refused(error: &kv::KeyError) -> String {
 impl Fates {
     /// Asks as the holder of this certificate.
     pub fn new(pd: Pd, identity: Option<Identity>) -> Fates {
-        Fates(Router::new(pd, identity))
+        Fates::with_router(Router::new(pd, identity))
+    }
+
+    pub(crate) fn with_router(router: Router) -> Fates {
+        Fates(Stores::Own(router))
+    }
+
+    pub(crate) fn of_remote(remote: Remote) -> Fates {
+        Fates(Stores::Remote(remote))
+    }
+
+    /// Removes a lock whose transaction is over. `ts` is the timestamp of the reader that met it, or 0 for a writer.
+    pub(crate) async fn resolve(&self, lock: &kv::LockInfo, ts: u64, now: u64) -> Result<Resolution> {
+        let lock = Met {
+            key: lock.key.clone(),
+            primary: lock.primary_lock.clone(),
+            start_ts: lock.lock_version,
+            ttl_ms: lock.lock_ttl,
+        };
+        let commit_ts = match self.met(&lock, ts, now).await? {
+            Some(Fate::Committed(at)) => at,
+            Some(Fate::RolledBack) => 0,
+            Some(Fate::Running) => return Ok(Resolution::Wait),
+            None => return Ok(Resolution::Bypass),
+        };
+        self.end(&lock.key, lock.start_ts, commit_ts).await?;
+        Ok(Resolution::Removed)
     }
 
     /// The fate of the transaction `start_ts`, by the key that decides. `now`: a timestamp of now.
@@ -95,7 +159,7 @@ impl Fates {
     pub(crate) async fn end(&self, key: &Bytes, start_ts: u64, commit_ts: u64) -> Result<()> {
         let error = self
             .0
-            .call(key, true, |mut stub, context| async move {
+            .call(key, |mut stub, context| async move {
                 let request = kv::ResolveLockRequest {
                     context,
                     start_version: start_ts,
@@ -115,6 +179,8 @@ impl Fates {
         }
         let Some(lock) = status.lock_info else {
             return Ok(match status.commit_version {
+                // Older TiKV releases report a running transaction only by its TTL.
+                0 if status.lock_ttl > 0 => Fate::Running,
                 0 => Fate::RolledBack,
                 at => Fate::Committed(at),
             });
@@ -128,6 +194,10 @@ impl Fates {
         for key in &lock.secondaries {
             let found = self.secondary(key, start_ts).await?;
             match (found.locks.first(), found.commit_ts) {
+                // In TiKV such a transaction has fallen back to two phases, and its other keys do not decide it.
+                (Some(lock), _) if !lock.use_async_commit && matches!(self.0, Stores::Remote(_)) => {
+                    return Ok(Fate::Running);
+                }
                 (Some(sealed), _) => latest = latest.max(sealed.min_commit_ts),
                 (None, 0) => return Ok(Fate::RolledBack),
                 (None, at) => return Ok(Fate::Committed(at)),
@@ -138,7 +208,7 @@ impl Fates {
 
     async fn status(&self, request: &kv::CheckTxnStatusRequest) -> Result<kv::CheckTxnStatusResponse> {
         self.0
-            .call(&request.primary_key, true, |mut stub, context| async move {
+            .call(&request.primary_key, |mut stub, context| async move {
                 let request = kv::CheckTxnStatusRequest {
                     context,
                     ..request.clone()
@@ -152,7 +222,7 @@ impl Fates {
     async fn secondary(&self, key: &Bytes, start_ts: u64) -> Result<kv::CheckSecondaryLocksResponse> {
         let reply = self
             .0
-            .call(key, true, |mut stub, context| async move {
+            .call(key, |mut stub, context| async move {
                 let request = kv::CheckSecondaryLocksRequest {
                     context,
                     keys: vec![key.clone()],

@@ -1,5 +1,7 @@
 //! Databases as tenants see them, with a token of Aegis: the gateway's REST interface (`openapi/flaredb.json`).
 
+mod keys;
+
 use std::path::Path;
 use std::time::Duration;
 
@@ -9,6 +11,7 @@ use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+pub use self::keys::GatewayKeys;
 use crate::wire::own::{Database, DatabaseState};
 
 /// The gateway's certificate. It reaches every tenant's database, within that one's limits, and no built-in keyspace.
@@ -91,6 +94,50 @@ pub struct DatabaseDetail {
     pub pd: Vec<String>,
 }
 
+/// A database, with its settings and the endpoints for TiKV clients.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[schema(as = DatabaseDetail)]
+#[non_exhaustive]
+pub struct DatabaseDescription {
+    /// The database.
+    pub database: DatabaseView,
+    /// `host:port` of the placement drivers, for API V2 clients.
+    pub pd: Vec<String>,
+    /// `host:port` of the placement drivers, for transactional API V1 clients.
+    #[serde(default)]
+    pub pd_v1_txn: Vec<String>,
+    /// `host:port` of the placement drivers, for raw API V1 clients.
+    #[serde(default)]
+    pub pd_v1_raw: Vec<String>,
+    /// Seconds for which overwritten versions stay readable. Null: the cluster's setting.
+    pub gc_life_time_s: Option<u64>,
+}
+
+impl DatabaseDescription {
+    /// A database whose placement drivers are at `pd`, and serve API V1 on these ports of the same hosts (0: not at all).
+    pub fn new(
+        database: Database,
+        pd: Vec<String>,
+        v1_txn_port: u32,
+        v1_raw_port: u32,
+    ) -> DatabaseDescription {
+        let at = |port: u32| {
+            let hosts = pd
+                .iter()
+                .filter_map(|address| address.rsplit_once(':'))
+                .filter(|_| port != 0);
+            hosts.map(|(host, _)| format!("{host}:{port}")).collect()
+        };
+        DatabaseDescription {
+            gc_life_time_s: Some(database.gc_life_time_s).filter(|seconds| *seconds > 0),
+            database: database.into(),
+            pd_v1_txn: at(v1_txn_port),
+            pd_v1_raw: at(v1_raw_port),
+            pd,
+        }
+    }
+}
+
 /// A page of keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct KeyList {
@@ -140,6 +187,15 @@ impl GatewayClient {
     /// # Errors
     /// [`RestError`]; 404 also for one that the caller may not see.
     pub async fn database(&self, name: &str) -> Result<DatabaseDetail, RestError> {
+        let path = format!("/v1/databases/{}", segment(name));
+        self.0.json(self.0.request(Method::GET, &path)).await
+    }
+
+    /// The same, with its settings and all endpoints.
+    ///
+    /// # Errors
+    /// [`RestError`]; 404 also for one that the caller may not see.
+    pub async fn describe(&self, name: &str) -> Result<DatabaseDescription, RestError> {
         let path = format!("/v1/databases/{}", segment(name));
         self.0.json(self.0.request(Method::GET, &path)).await
     }

@@ -18,8 +18,8 @@ use crate::wire::own::databases_client::DatabasesClient;
 use crate::wire::own::placement_client::PlacementClient;
 use crate::wire::own::{
     CancelRequest, ChangeRequest, ChangeStoreRequest, CreateRequest, Database, DeleteRequest, HeartbeatReply,
-    HeartbeatRequest, HoldRequest, JoinReply, JoinRequest, ListRequest, SettleReply, SettleRequest,
-    StatusReply, StatusRequest, StoreChange, WaitReply, WaitRequest,
+    HeartbeatRequest, HoldRequest, JoinReply, JoinRequest, ListReply, ListRequest, SettleReply,
+    SettleRequest, StatusReply, StatusRequest, StoreChange, WaitReply, WaitRequest,
 };
 use crate::wire::pdpb::{self, pd_client::PdClient};
 use crate::{Error, Result, from_wire};
@@ -207,10 +207,15 @@ impl Pd {
 
     /// Databases that were made, and not deleted.
     pub async fn databases(&self) -> Result<Vec<Database>> {
+        Ok(self.database_list().await?.databases)
+    }
+
+    /// The same, with the ports at which API V1 clients reach them.
+    pub async fn database_list(&self) -> Result<ListReply> {
         let reply = self
             .call(|channel| async move { DatabasesClient::new(channel).list(ListRequest {}).await })
             .await?;
-        Ok(reply.into_inner().databases)
+        Ok(reply.into_inner())
     }
 
     /// Deletes a database: nobody reaches it any more when this comes back.
@@ -328,22 +333,8 @@ impl Pd {
             count: 1,
             ..Default::default()
         };
-        self.call(|channel| {
-            let request = request.clone();
-            async move {
-                let stream = futures::stream::iter([request]);
-                let mut replies = PdClient::new(channel).tso(stream).await?.into_inner();
-                let reply = replies.message().await?;
-                let stamp = reply.and_then(|r| r.timestamp);
-                let stamp = stamp.ok_or_else(|| Status::unavailable("the stream of timestamps ended"))?;
-                let number = |n: i64| u64::try_from(n).unwrap_or(0);
-                Ok(flaredb_core::tso::compose(
-                    number(stamp.physical),
-                    number(stamp.logical),
-                ))
-            }
-        })
-        .await
+        self.call(|channel| request_timestamp(channel, request.clone()))
+            .await
     }
 
     /// A store that starts; see `proto/flaredb`.
@@ -406,6 +397,21 @@ impl Pd {
             .await?;
         Ok(reply.into_inner())
     }
+}
+
+pub(crate) async fn request_timestamp(
+    channel: Channel,
+    request: pdpb::TsoRequest,
+) -> std::result::Result<u64, Status> {
+    let stream = futures::stream::iter([request]);
+    let mut replies = PdClient::new(channel).tso(stream).await?.into_inner();
+    let stamp = replies.message().await?.and_then(|reply| reply.timestamp);
+    let stamp = stamp.ok_or_else(|| Status::unavailable("the stream of timestamps ended"))?;
+    let number = |n: i64| u64::try_from(n).unwrap_or(0);
+    Ok(flaredb_core::tso::compose(
+        number(stamp.physical),
+        number(stamp.logical),
+    ))
 }
 
 fn route(

@@ -37,8 +37,8 @@ pub struct Swap {
 /// The raw half of a keyspace. Clones share connections and what is known of regions.
 #[derive(Clone)]
 pub struct Raw {
-    router: Router,
-    keyspace: KeyspaceId,
+    pub(crate) router: Router,
+    pub(crate) keyspace: KeyspaceId,
 }
 
 impl std::fmt::Debug for Raw {

@@ -20,7 +20,7 @@ use crate::{Error, Pd, Result, Route};
 /// The certificate that a store must show.
 pub(crate) const STORE_IDENTITY: &str = "service/flaredb";
 /// Time for a call with all its repetitions.
-const DEADLINE: Duration = Duration::from_secs(15);
+pub(crate) const DEADLINE: Duration = Duration::from_secs(15);
 /// Time one attempt has: longer than a store waits for Raft.
 pub(crate) const ATTEMPT: Duration = Duration::from_secs(8);
 /// Pause before the second attempt; it doubles up to [`MAX_PAUSE`].
@@ -29,7 +29,7 @@ const MAX_PAUSE: Duration = Duration::from_millis(100);
 /// Regions remembered; beyond that all are forgotten and asked for again.
 const MAX_ROUTES: usize = 16_384;
 /// Largest answer of a store: 64 MiB of pairs, and what is around them.
-const MAX_ANSWER_BYTES: usize = 65 << 20;
+const MAX_ANSWER_BYTES: usize = 66 << 20;
 
 /// Clones share connections and what is known of regions.
 #[derive(Clone)]
@@ -185,6 +185,9 @@ impl Router {
         match outcome {
             Ok(Ok((None, error, reply))) if error.is_empty() => Ok((reply, route)),
             Ok(Ok((None, error, _))) => Err(Failed::Final(Error::Invalid(error))),
+            Ok(Ok((Some(error), ..))) if error.raft_entry_too_large.is_some() => {
+                Err(Failed::Final(Error::Invalid(error.message)))
+            }
             Ok(Ok((Some(error), ..))) => {
                 self.learn(&route, &error);
                 Err(Failed::Moved(error.message))

@@ -18,6 +18,22 @@ pub enum Access {
     Some(BTreeSet<KeyspaceId>),
 }
 
+/// Why a certificate selects no keyspace for an API V1 client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NoV1Keyspace {
+    /// It has access to none.
+    #[error(
+        "this certificate has no access to any database; it may be revoked, so get a new one with `hearth db credentials`"
+    )]
+    NoAccess,
+    /// It has access to several.
+    #[error(
+        "this certificate has access to several databases, and an API V1 client cannot choose one; use a certificate from \
+         `hearth db credentials`"
+    )]
+    Ambiguous,
+}
+
 /// Grants of the configuration: keyspaces by identity path (`tenant/acme`). The reserved keyspaces cannot be granted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Grants(BTreeMap<String, BTreeSet<KeyspaceId>>);
@@ -56,11 +72,33 @@ impl Access {
             (Access::Some(_), None) => false,
         }
     }
+
+    /// The keyspace of an API V1 client, which cannot name one: `DEFAULT` if it has access to that, else its only one.
+    pub fn v1_keyspace(&self) -> Result<KeyspaceId, NoV1Keyspace> {
+        match self {
+            Access::Some(reached) if !reached.contains(&DEFAULT) => match reached.first() {
+                None => Err(NoV1Keyspace::NoAccess),
+                Some(only) if reached.len() == 1 => Ok(*only),
+                Some(_) => Err(NoV1Keyspace::Ambiguous),
+            },
+            _ => Ok(DEFAULT),
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_v1_client_gets_default_or_its_only_database() {
+        let of = |ids: &[u32]| Access::Some(ids.iter().copied().map(KeyspaceId).collect()).v1_keyspace();
+        assert_eq!(Access::All.v1_keyspace(), Ok(DEFAULT));
+        assert_eq!(of(&[0, 7]), Ok(DEFAULT));
+        assert_eq!(of(&[7]), Ok(KeyspaceId(7)));
+        assert_eq!(of(&[7, 8]), Err(NoV1Keyspace::Ambiguous));
+        assert_eq!(of(&[]), Err(NoV1Keyspace::NoAccess));
+    }
 
     #[test]
     fn who_reaches_what() {

@@ -1,7 +1,7 @@
 //! Who waits for whose lock: whoever closes a circle is told so, instead of waiting until somebody's patience ends.
 //!
-//! Stores answer at once where a lock is held, and clients come again. So a wait is a fact for a while after each answer, and
-//! forgotten when nobody says it again.
+//! A store holds a request for a second at most, and then the client comes again. So a wait is a fact for a while after each
+//! request, and forgotten when nobody says it again.
 
 use std::collections::{BTreeMap, BTreeSet};
 

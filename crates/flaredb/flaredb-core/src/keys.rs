@@ -96,10 +96,30 @@ pub fn keyspace_of(key: &[u8]) -> Result<(Mode, KeyspaceId), KeyError> {
     Ok((mode, KeyspaceId(id)))
 }
 
-/// Whether a key is one of API version 2. Clients of version 1 send what the user wrote; a text never begins so. (A keyspace
-/// has a number below 589 824 then: numbers are given out in turn.)
-pub fn has_keyspace(key: &[u8]) -> bool {
-    matches!(key, [b'r' | b'x', 0..=8, _, _, ..])
+/// A user's key as it is stored.
+pub fn prefixed(mode: Mode, id: KeyspaceId, key: &[u8]) -> Bytes {
+    [prefix(mode, id).as_slice(), key].concat().into()
+}
+
+/// The exclusive end of a user's range as it is stored. An empty one is the end of the keyspace.
+pub fn prefixed_end(mode: Mode, id: KeyspaceId, end: &[u8]) -> Bytes {
+    if end.is_empty() {
+        bounds(mode, id).1
+    } else {
+        prefixed(mode, id, end)
+    }
+}
+
+/// The exclusive end of the range of all keys with this prefix. Empty: the range has no end.
+pub fn prefix_end(prefix: &[u8]) -> Bytes {
+    let mut end = prefix.to_vec();
+    while let Some(last) = end.pop() {
+        if let Some(next) = last.checked_add(1) {
+            end.push(next);
+            break;
+        }
+    }
+    end.into()
 }
 
 /// The key in its memory-comparable form.
@@ -174,14 +194,13 @@ mod tests {
         }
         let long = [b"r\0\0\0".as_slice(), &[7; MAX_USER_KEY_BYTES + 1]].concat();
         assert!(matches!(keyspace_of(&long), Err(KeyError::TooLong(_))));
-        for (key, expected) in [
-            (&b"r\0\0\x01abc"[..], true),
-            (b"x\0\0\0", true),
-            (b"xylophone", false),
-            (b"r\0", false),
-            (b"k\0\0\0", false),
+        for (prefix, end) in [
+            (&b"a"[..], &b"b"[..]),
+            (b"a\xff\xff", b"b"),
+            (b"\xff", b""),
+            (b"", b""),
         ] {
-            assert_eq!(has_keyspace(key), expected, "{key:?}");
+            assert_eq!(prefix_end(prefix), end);
         }
         let (from, to) = bounds(Mode::Raw, KeyspaceId(255));
         assert_eq!((&from[..], &to[..]), (&b"r\0\0\xff"[..], &b"r\0\x01\0"[..]));

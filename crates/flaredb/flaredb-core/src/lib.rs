@@ -3,7 +3,7 @@
 //! What it deliberately does not know: Raft, engines, sockets, clocks, kvproto's messages. Time and randomness are
 //! inputs; what is stored is reached through [`txn::Reader`] and comes back as [`txn::Change`]s.
 //!
-//! Entry points: [`keys`], [`region::Region`], [`region::layout`], [`merge`], [`raw`], [`tso::Oracle`], [`txn`].
+//! Entry points: [`keys`], [`codec`], [`region::Region`], [`region::layout`], [`merge`], [`raw`], [`tso::Oracle`], [`txn`].
 //!
 //! Invariants:
 //! 1. Regions cover the key space exactly once, and no region lies in two keyspaces ([`region::layout`],
@@ -14,6 +14,7 @@
 //! 4. What a command does to a store depends on the store's content and on the command only: replicas apply it alike.
 
 pub mod access;
+pub mod codec;
 pub mod deadlock;
 pub mod keys;
 pub mod map;

@@ -132,11 +132,11 @@ impl RegionMap {
         self.entries.get(id).filter(|entry| entry.region.contains(key))
     }
 
-    /// The region before the one that a key lies in.
+    /// The region directly before the one that a key lies in. `None` also while that part of the map has a hole.
     pub fn find_before(&self, key: &[u8]) -> Option<&Entry> {
         let start = self.find(key)?.region.start.clone();
-        let (_, id) = self.starts.range(..start).next_back()?;
-        self.entries.get(id)
+        let (_, id) = self.starts.range(..start.clone()).next_back()?;
+        self.entries.get(id).filter(|entry| entry.region.end == start)
     }
 
     /// A region by its number.

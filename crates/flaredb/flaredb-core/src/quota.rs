@@ -1,5 +1,10 @@
 //! What one database may use: room, and requests in a second.
 
+/// The largest write, in bytes of its Raft log entry.
+pub const MAX_WRITE_BYTES: usize = 8 << 20;
+/// Part of the message with which a store refuses a write to a full database. kvproto has no code for that.
+pub const FULL: &str = "is full: its quota is";
+
 /// A bucket that fills at a steady rate and holds one second's worth.
 #[derive(Clone, Debug)]
 pub struct Bucket {

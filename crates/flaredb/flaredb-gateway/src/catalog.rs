@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use flaredb_client::gateway::DatabaseDescription;
 use flaredb_client::wire::own::{Database, DatabaseState};
 use flaredb_client::{KeyspaceId, Raw};
 use hearth_service::error::{ApiError, ErrorKind};
@@ -21,7 +22,14 @@ struct Entry {
     slots: Arc<Semaphore>,
 }
 
-type Entries = Arc<BTreeMap<String, Entry>>;
+#[derive(Default)]
+struct Listed {
+    databases: BTreeMap<String, Entry>,
+    v1_txn_port: u32,
+    v1_raw_port: u32,
+}
+
+type Entries = Arc<Listed>;
 
 /// The placement driver's list of databases.
 pub(crate) struct Catalog {
@@ -66,7 +74,7 @@ fn permitted<'a>(
         )
         .hint("list your databases with `hearth db list`")
     };
-    let entry = entries.get(name).ok_or_else(missing)?;
+    let entry = entries.databases.get(name).ok_or_else(missing)?;
     match actions
         .iter()
         .try_for_each(|action| check(ctx, action, &entry.database))
@@ -94,14 +102,22 @@ impl Catalog {
         let (asked, entries) = &mut *turn.map_err(silent)?;
         if asked.is_none_or(|asked| asked + max_age < called) {
             let now = Instant::now();
-            let mut all = self.connections.pd().databases().await?;
+            let list = self.connections.pd().database_list().await?;
+            let mut all = list.databases;
             all.retain(|database| database.state() != DatabaseState::Deleting);
             let entry = |database: Database| {
-                let before = entries.get(&database.name).map(|entry| entry.slots.clone());
+                let before = entries
+                    .databases
+                    .get(&database.name)
+                    .map(|entry| entry.slots.clone());
                 let slots = before.unwrap_or_else(|| Arc::new(Semaphore::new(MAX_AT_ONCE)));
                 (database.name.clone(), Entry { database, slots })
             };
-            *entries = Arc::new(all.into_iter().map(entry).collect());
+            *entries = Arc::new(Listed {
+                databases: all.into_iter().map(entry).collect(),
+                v1_txn_port: list.v1_txn_port,
+                v1_raw_port: list.v1_raw_port,
+            });
             *asked = Some(now);
         }
         Ok(entries.clone())
@@ -109,16 +125,28 @@ impl Catalog {
 
     pub(crate) async fn list(&self, ctx: &OpContext) -> Result<Vec<Database>, ApiError> {
         let entries = self.entries(ctx, Duration::ZERO).await?;
-        let all = entries.values().map(|entry| &entry.database);
+        let all = entries.databases.values().map(|entry| &entry.database);
         Ok(all
             .filter(|database| check(ctx, SEE, database).is_ok())
             .cloned()
             .collect())
     }
 
-    pub(crate) async fn find(&self, ctx: &OpContext, name: &str) -> Result<Database, ApiError> {
+    /// A database whose placement drivers are at `pd`.
+    pub(crate) async fn describe(
+        &self,
+        ctx: &OpContext,
+        name: &str,
+        pd: &[String],
+    ) -> Result<DatabaseDescription, ApiError> {
         let entries = self.entries(ctx, Duration::ZERO).await?;
-        Ok(permitted(ctx, &[SEE], &entries, name)?.database.clone())
+        let database = permitted(ctx, &[SEE], &entries, name)?.database.clone();
+        Ok(DatabaseDescription::new(
+            database,
+            pd.to_vec(),
+            entries.v1_txn_port,
+            entries.v1_raw_port,
+        ))
     }
 
     /// For a caller who may do all of `actions`.

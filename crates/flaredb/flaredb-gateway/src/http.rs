@@ -3,7 +3,7 @@
 use axum::Router;
 use axum::extract::State;
 use chainfire_client::Client;
-use flaredb_client::gateway::{DatabaseDetail, DatabaseView};
+use flaredb_client::gateway::{DatabaseDescription, DatabaseView};
 use hearth_api::{Api, Json, ListQuery, Pagination, Path, RequestStore};
 use hearth_service::error::ApiError;
 use hearth_service::tasks::Tasks;
@@ -26,7 +26,7 @@ fn api() -> Api<App> {
         .routes(routes!(get_database))
         .routes(routes!(keys::list_keys))
         .routes(routes!(keys::get_key, keys::put_key, keys::delete_key));
-    Api::new("FlareDB", "Tenant databases and their raw keys.", routes)
+    Api::new("FlareDB", "Tenant databases and their keys.", routes)
         .body_limit(keys::MAX_VALUE_BYTES)
         // A request without a body stores the empty value.
         .edit_document(|document| {
@@ -79,17 +79,14 @@ async fn list_databases(
 /// Returns its quotas, its usage and the endpoints for TiKV clients. Requires `db.database.get`.
 #[utoipa::path(get, path = "/v1/databases/{name}", tag = "databases",
     params(("name" = String, Path, description = "Name of the database.")),
-    responses((status = 200, body = DatabaseDetail),
+    responses((status = 200, body = DatabaseDescription),
         (status = 404, description = "The database does not exist, or the caller may not see it")))]
 async fn get_database(
     ctx: OpContext,
     State(app): State<App>,
     Path(name): Path<String>,
-) -> Result<Json<DatabaseDetail>, ApiError> {
-    Ok(Json(DatabaseDetail {
-        database: app.catalog.find(&ctx, &name).await?.into(),
-        pd: app.public_pd.to_vec(),
-    }))
+) -> Result<Json<DatabaseDescription>, ApiError> {
+    app.catalog.describe(&ctx, &name, &app.public_pd).await.map(Json)
 }
 
 #[cfg(test)]

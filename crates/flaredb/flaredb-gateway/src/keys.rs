@@ -1,4 +1,4 @@
-//! Raw keys as resources of HTTP. A value's entity tag is its SHA-256, so that a conditional request (RFC 9110, section 13) is a
+//! Keys as resources of HTTP. A value's entity tag is its SHA-256, so that a conditional request (RFC 9110, section 13) is a
 //! compare-and-swap.
 
 use axum::body::{Body, Bytes};
@@ -6,7 +6,10 @@ use axum::extract::{FromRequestParts, State};
 use axum::http::header::{CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH, X_CONTENT_TYPE_OPTIONS};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, StatusCode};
-use flaredb_client::Raw;
+use axum::response::{IntoResponse, Response};
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use flaredb_client::{Kv, Mode, Pair, Raw, prefix_end};
 use hearth_api::{Json, Path, Query};
 use hearth_service::error::{ApiError, ErrorKind};
 use http_body_util::BodyExt;
@@ -19,6 +22,8 @@ use crate::app::App;
 
 pub(crate) const MAX_VALUE_BYTES: usize = 1 << 20;
 const MAX_LISTED: usize = 1000;
+/// A page with values ends once they have so many bytes.
+const MAX_LISTED_BYTES: usize = 4 << 20;
 const READ: &str = "db.key.read";
 const WRITE: &str = "db.key.write";
 
@@ -40,6 +45,9 @@ struct BinaryValue(Vec<u8>);
 pub(crate) struct KeyPage {
     /// The keys, in byte order.
     keys: Vec<String>,
+    /// Their values in Base64, if requested.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    values: Option<Vec<String>>,
     /// Whether more keys follow.
     more: bool,
     /// The `page_token` of the next page. Absent on the last page.
@@ -69,6 +77,33 @@ struct Preconditions {
     /// With `*`, write only if the key does not exist. The check is atomic with the write.
     #[param(rename = "If-None-Match", nullable = false)]
     if_none_match: Option<String>,
+}
+
+#[derive(utoipa::IntoParams)]
+#[into_params(parameter_in = Header)]
+#[expect(dead_code, reason = "only describes the header")]
+struct Revalidation {
+    /// Respond with 304 and no body if the value has this `ETag`.
+    #[param(rename = "If-None-Match", nullable = false)]
+    if_none_match: Option<String>,
+}
+
+/// Which keys: those of TiKV's raw clients, or those of its transactional clients. The two sets are separate.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum KeyMode {
+    #[default]
+    Raw,
+    Txn,
+}
+
+impl KeyMode {
+    fn keys(self, raw: &Raw) -> Kv {
+        raw.kv(match self {
+            KeyMode::Raw => Mode::Raw,
+            KeyMode::Txn => Mode::Txn,
+        })
+    }
 }
 
 /// How keys are written in the request and the response: as UTF-8 text or in hexadecimal.
@@ -117,6 +152,10 @@ pub(crate) struct Listing {
     #[serde(alias = "page_size")]
     #[param(minimum = 1, maximum = 1000)]
     limit: Option<usize>,
+    /// Also return the values. A page then ends after 4 MiB.
+    values: bool,
+    #[param(inline)]
+    mode: KeyMode,
     #[param(inline)]
     encoding: Encoding,
 }
@@ -125,9 +164,11 @@ pub(crate) struct Listing {
 #[serde(default, deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct Options {
-    /// Time to live of the written value, in seconds. Default (0): no expiry.
+    /// Time to live of the written value, in seconds; only for raw keys. Default (0): no expiry.
     #[param(format = Int64, maximum = 4294967295_u32)]
     ttl_s: u32,
+    #[param(inline)]
+    mode: KeyMode,
     #[param(inline)]
     encoding: Encoding,
 }
@@ -136,6 +177,7 @@ struct Options {
 pub(crate) struct Target {
     database: String,
     key: Vec<u8>,
+    mode: KeyMode,
     ttl_s: u64,
 }
 
@@ -148,6 +190,7 @@ impl FromRequestParts<App> for Target {
         Ok(Target {
             database,
             key: options.encoding.read(&key)?,
+            mode: options.mode,
             ttl_s: options.ttl_s.into(),
         })
     }
@@ -163,18 +206,20 @@ fn is_conditional(headers: &HeaderMap) -> bool {
     headers.contains_key(IF_MATCH) || headers.contains_key(IF_NONE_MATCH)
 }
 
+/// Whether a header of entity tags matches the current one. `If-None-Match` ignores the mark of a weak tag.
+fn matches(headers: &HeaderMap, header: HeaderName, current: &str) -> bool {
+    let weak_mark: &[u8] = if header == IF_NONE_MATCH { b"W/" } else { b"" };
+    let lists = headers.get_all(header).into_iter();
+    lists
+        .flat_map(|list| list.as_bytes().split(|byte| *byte == b','))
+        .map(<[u8]>::trim_ascii)
+        .any(|named| named == b"*" || named.strip_prefix(weak_mark).unwrap_or(named) == current.as_bytes())
+}
+
 /// Whether the conditions hold for the value that is there (RFC 9110, sections 13.1.1 and 13.1.2).
 fn conditions_hold(headers: &HeaderMap, current: Option<&[u8]>) -> bool {
     let current = current.map(tag);
-    let names_it = |header| {
-        let lists = headers.get_all(header).into_iter();
-        let mut named = lists
-            .flat_map(|list| list.as_bytes().split(|byte| *byte == b','))
-            .map(<[u8]>::trim_ascii);
-        current
-            .as_ref()
-            .is_some_and(|tag| named.any(|named| named == b"*" || named == tag.as_bytes()))
-    };
+    let names_it = |header| current.as_ref().is_some_and(|tag| matches(headers, header, tag));
     (!headers.contains_key(IF_MATCH) || names_it(IF_MATCH)) && !names_it(IF_NONE_MATCH)
 }
 
@@ -212,15 +257,13 @@ async fn write(
     value: Option<&[u8]>,
 ) -> Result<(), ApiError> {
     let Target { key, ttl_s, .. } = target;
+    let keys = target.mode.keys(raw);
     if !is_conditional(headers) {
-        return match value {
-            Some(value) => Ok(raw.put(key, value, *ttl_s).await?),
-            None => Ok(raw.delete(key).await?),
-        };
+        return Ok(keys.set(key, value, *ttl_s).await?);
     }
-    let current = raw.get(key).await?;
+    let current = keys.get(key).await?;
     let current = current.as_deref();
-    if conditions_hold(headers, current) && raw.compare_and_swap(key, current, value, *ttl_s).await?.swapped {
+    if conditions_hold(headers, current) && keys.compare_and_set(key, current, value, *ttl_s).await? {
         return Ok(());
     }
     Err(ApiError::new(
@@ -232,7 +275,7 @@ async fn write(
 
 /// List keys
 ///
-/// Requires `db.key.read`.
+/// Each page of transactional keys is read at one timestamp. Requires `db.key.read`.
 #[utoipa::path(get, path = "/v1/databases/{name}/keys", tag = "keys",
     params(("name" = String, Path, description = "Name of the database."), Listing),
     responses((status = 200, body = KeyPage)))]
@@ -243,11 +286,16 @@ pub(crate) async fn list_keys(
     Query(listing): Query<Listing>,
 ) -> Result<Json<KeyPage>, ApiError> {
     let opened = app.catalog.open(&ctx, &[READ], &name).await?;
+    if listing.values || listing.mode == KeyMode::Txn {
+        let read = tokio::time::timeout_at(ctx.deadline().into(), listing.scan(&opened.raw)).await;
+        let late = |_| flaredb_client::Error::Unavailable("the keys could not be read in time".to_owned());
+        return read.map_err(late)?.map(Json);
+    }
     let found = opened
         .raw
         .keys(&listing.start()?, b"", listing.limit()? + 1)
         .await?;
-    listing.page(found).map(Json)
+    listing.page(found, listing.limit()?).map(Json)
 }
 
 impl Listing {
@@ -271,9 +319,34 @@ impl Listing {
         Ok(self.encoding.read(&self.prefix)?.max(next))
     }
 
+    /// The page by a read of keys and values.
+    async fn scan(&self, raw: &Raw) -> Result<KeyPage, ApiError> {
+        let (mut limit, end) = (self.limit()?, prefix_end(&self.encoding.read(&self.prefix)?));
+        let mut content = self.mode.keys(raw).scan(&self.start()?, &end).await?;
+        let (mut pairs, mut bytes) = (Vec::new(), 0);
+        while pairs.len() <= limit
+            && let Some(item) = content.next().await?
+        {
+            if bytes >= MAX_LISTED_BYTES {
+                limit = pairs.len();
+            }
+            let value = if self.values { item.value } else { Bytes::new() };
+            bytes += value.len();
+            pairs.push(Pair { key: item.key, value });
+        }
+        let values = pairs
+            .iter()
+            .take(limit)
+            .map(|pair| BASE64_STANDARD.encode(&pair.value));
+        Ok(KeyPage {
+            values: self.values.then(|| values.collect()),
+            ..self.page(pairs.iter().map(|pair| pair.key.clone()).collect(), limit)?
+        })
+    }
+
     /// The page, given the keys from [`Self::start`] on: one more than the limit, if there are as many.
-    fn page(&self, mut found: Vec<Bytes>) -> Result<KeyPage, ApiError> {
-        let (prefix, limit) = (self.encoding.read(&self.prefix)?, self.limit()?);
+    fn page(&self, mut found: Vec<Bytes>, limit: usize) -> Result<KeyPage, ApiError> {
+        let prefix = self.encoding.read(&self.prefix)?;
         found.retain(|key| key.starts_with(&prefix));
         let more = found.len() > limit;
         found.truncate(limit);
@@ -282,6 +355,7 @@ impl Listing {
                 .iter()
                 .map(|key| self.encoding.write(key))
                 .collect::<Result<_, _>>()?,
+            values: None,
             more,
             next_page_token: found.last().filter(|_| more).map(hex::encode),
         })
@@ -292,21 +366,27 @@ impl Listing {
 ///
 /// Requires `db.key.read`.
 #[utoipa::path(get, path = "/v1/databases/{name}/keys/{key}", operation_id = "get_key", tag = "keys",
-    params(KeyPath, Options),
+    params(KeyPath, Options, Revalidation),
     responses((status = 200, body = inline(BinaryValue), content_type = BINARY,
             headers(("ETag" = String, description = "The SHA-256 of the value."))),
+        (status = 304, description = "The value has the `ETag` of `If-None-Match`"),
         (status = 404, description = "The key or the database does not exist")))]
 pub(crate) async fn get_key(
     ctx: OpContext,
     State(app): State<App>,
     target: Target,
-) -> Result<([(HeaderName, &'static str); 2], Tagged, Bytes), ApiError> {
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
     let opened = app.catalog.open(&ctx, &[READ], &target.database).await?;
-    let value = opened.raw.get(&target.key).await?;
+    let value = target.mode.keys(&opened.raw).get(&target.key).await?;
     let value = value.ok_or_else(|| ApiError::new(ErrorKind::NotFound, "there is no such key"))?;
+    let tag = tag(&value);
+    if matches(&headers, IF_NONE_MATCH, &tag) {
+        return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
+    }
     // A tenant's bytes must never be rendered as a page of the cluster's origin.
     let kind = [(CONTENT_TYPE, BINARY), (X_CONTENT_TYPE_OPTIONS, "nosniff")];
-    Ok((kind, [(ETAG, tag(&value))], value))
+    Ok((kind, [(ETAG, tag)], value).into_response())
 }
 
 /// Set value
@@ -317,6 +397,7 @@ pub(crate) async fn get_key(
     request_body(content = inline(BinaryValue), content_type = BINARY),
     responses((status = 204, headers(("ETag" = String, description = "The SHA-256 of the value."))),
         (status = 412, description = "The precondition failed"),
+        (status = 429, description = "The database is full, or has too many requests in progress"),
         (status = 504, description = "The outcome is unknown: the value may have been set")))]
 pub(crate) async fn put_key(
     ctx: OpContext,
@@ -367,7 +448,7 @@ mod tests {
         loop {
             let start = listing.start().unwrap();
             let found = stored.into_iter().filter(|key| **key >= *start).take(3);
-            let page = listing.page(found.map(Bytes::from_static).collect()).unwrap();
+            let page = listing.page(found.map(Bytes::from_static).collect(), 2).unwrap();
             assert_eq!(page.more, page.next_page_token.is_some());
             pages.push(page.keys);
             listing.page_token = page.next_page_token;

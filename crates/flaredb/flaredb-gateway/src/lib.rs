@@ -1,6 +1,6 @@
 //! The gateway: tenants' databases over HTTPS, for whoever has a token or an API key of Aegis. kvproto has no place for one.
 //!
-//! What it does not know: regions and stores (`flaredb-client` finds them), transactions, the built-in keyspaces.
+//! What it does not know: regions and stores (`flaredb-client` finds them), transactions of several keys, the built-in keyspaces.
 //!
 //! Entry points: [`Config`], [`run`].
 //!

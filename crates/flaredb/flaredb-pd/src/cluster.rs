@@ -72,6 +72,9 @@ pub(crate) struct DatabaseRecord {
     /// Stands in its clients' certificates.
     #[prost(uint64, tag = "9")]
     pub(crate) generation: u64,
+    /// 0: the placement driver's setting. Any other value needs version 2 of the format.
+    #[prost(uint64, tag = "10")]
+    pub(crate) gc_life_time_s: u64,
     /// Found on the stores without a record; its stage is `Gone` until it is adopted or deleted.
     #[prost(bool, tag = "20")]
     pub(crate) orphan: bool,
@@ -81,6 +84,13 @@ pub(crate) struct DatabaseRecord {
     /// The first revision of the rules that has that change; 0: not known.
     #[prost(uint64, tag = "22")]
     pub(crate) changed_at: u64,
+}
+
+impl DatabaseRecord {
+    /// Its own GC life time, while it is in use.
+    pub(crate) fn own_gc_life_time_s(&self) -> Option<u64> {
+        (self.gc_life_time_s > 0 && self.stage() == Stage::Enabled).then_some(self.gc_life_time_s)
+    }
 }
 
 /// The project that a database belongs to.
@@ -189,6 +199,15 @@ impl Cluster {
         own.max(self.gc_safe_point)
     }
 
+    /// How long the old versions of a keyspace stay readable. `None`: those of all, so the longest time.
+    pub(crate) fn gc_life_ms(&self, keyspace: Option<KeyspaceId>, default_ms: u64) -> u64 {
+        let own = |record: &DatabaseRecord| record.own_gc_life_time_s().map(|s| s.saturating_mul(1_000));
+        match keyspace {
+            Some(id) => self.databases.get(&id).and_then(own).unwrap_or(default_ms),
+            None => self.databases.values().filter_map(own).fold(default_ms, u64::max),
+        }
+    }
+
     /// What holds the safe point of a keyspace (`None`: the one of all) back most.
     pub(crate) fn barrier(&self, keyspace: Option<KeyspaceId>, now_ms: u64) -> Option<&BarrierRecord> {
         let holding = self
@@ -252,6 +271,28 @@ mod tests {
     use flaredb_core::region::layout;
 
     use super::*;
+
+    #[test]
+    fn the_common_safe_point_waits_for_the_longest_life_time() {
+        let mut cluster = Cluster::default();
+        for (id, gc_life_time_s, stage) in [
+            (3, 9, Stage::Enabled),
+            (4, 1, Stage::Enabled),
+            (5, 99, Stage::Gone),
+        ] {
+            cluster.set_database(DatabaseRecord {
+                id,
+                gc_life_time_s,
+                stage: stage.into(),
+                ..DatabaseRecord::default()
+            });
+        }
+        let life = |id: Option<u32>| cluster.gc_life_ms(id.map(KeyspaceId), 5_000);
+        assert_eq!(
+            [None, Some(0), Some(3), Some(4)].map(life),
+            [9_000, 5_000, 9_000, 1_000]
+        );
+    }
 
     #[test]
     fn a_split_that_is_not_known_yet_settles_nothing() {

@@ -25,8 +25,17 @@ pub struct Config {
 pub struct Pd {
     /// Name, unique among placement drivers.
     pub name: String,
-    /// Listen address for gRPC, and for HTTP/1 at `/pd/api/v1/regions`.
+    /// Listen address for API V2 clients, stores and tools: gRPC, and HTTP/1 at `/pd/api/v1`.
     pub listen: SocketAddr,
+    /// Port for transactional API V1 clients, such as JuiceFS, on the hosts of `listen` and `advertise`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub v1_txn_port: Option<u16>,
+    /// Port for raw API V1 clients, on the hosts of `listen` and `advertise`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub v1_raw_port: Option<u16>,
+    /// Also serve API V1 clients at `listen`, as release 0.1.0 did. There they are recognized by their keys, so some binary keys fail.
+    #[serde(default = "default_v1_fallback")]
+    pub v1_fallback: bool,
     /// Address for clients, as `host:port`. Default: the listen port at `service.address`, or the listen address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
@@ -45,7 +54,8 @@ pub struct Pd {
     /// Seconds for which the boundaries of two small neighboring regions must be stable before they merge. 0: never merge.
     #[serde(default = "default_merge_after_s")]
     pub merge_after_s: u64,
-    /// Seconds for which an overwritten version of a transactional key stays readable. At least 1.
+    /// Seconds for which an overwritten version of a transactional key stays readable, unless its database sets another
+    /// time. At least 1.
     #[serde(default = "default_gc_life_time_s")]
     pub gc_life_time_s: u64,
     /// Additional keyspace grants. Must match those of the stores.
@@ -61,6 +71,10 @@ pub struct Grant {
     pub identity: String,
     /// Keyspace IDs.
     pub keyspaces: Vec<u32>,
+}
+
+const fn default_v1_fallback() -> bool {
+    true
 }
 
 const fn default_replicas() -> usize {

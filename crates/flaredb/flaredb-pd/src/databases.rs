@@ -29,6 +29,7 @@ use crate::cluster::{Cluster, DatabaseRecord, ProjectRecord, SILENT, Stage};
 use crate::gc::{BarrierWish, Wish};
 use crate::keep::KeepError;
 use crate::leader::{Event, Owner, Shared, Term};
+use crate::members::Member;
 use crate::pd::access;
 
 /// Databases at once.
@@ -36,6 +37,7 @@ const MAX_DATABASES: usize = 10_000;
 /// Identities of one of them.
 const MAX_IDENTITIES: usize = 64;
 const MAX_IDENTITY_BYTES: usize = 256;
+const MAX_GC_LIFE_TIME_S: u64 = 365 * 24 * 3_600;
 /// How long a client waits for a new database.
 const MAKING_PATIENCE: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(200);
@@ -47,6 +49,7 @@ const ERASE_PERIOD: Duration = Duration::from_secs(1);
 pub(crate) struct DatabaseService {
     pub(crate) shared: Shared,
     pub(crate) grants: Arc<Grants>,
+    pub(crate) own: Member,
 }
 
 impl DatabaseService {
@@ -127,6 +130,8 @@ impl Databases for DatabaseService {
             .filter_map(|id| cluster.shown_database(*id));
         Ok(Response::new(ListReply {
             databases: databases.collect(),
+            v1_txn_port: self.own.v1_txn_port.map_or(0, u32::from),
+            v1_raw_port: self.own.v1_raw_port.map_or(0, u32::from),
         }))
     }
 
@@ -265,6 +270,7 @@ impl Cluster {
                 .clone()
                 .map(|ProjectRecord { id, name }| Project { id, name }),
             generation: record.generation,
+            gc_life_time_s: record.gc_life_time_s,
         })
     }
 
@@ -324,7 +330,17 @@ pub(crate) fn new_generation() -> u64 {
 pub(crate) fn check(request: &CreateRequest) -> Result<(), Status> {
     let name = request.name.parse::<Name>();
     name.map_err(|error| Status::invalid_argument(error.to_string()))?;
+    check_gc_life_time(request.gc_life_time_s)?;
     check_readers(&request.identities, request.project.as_ref())
+}
+
+fn check_gc_life_time(seconds: u64) -> Result<(), Status> {
+    if seconds > MAX_GC_LIFE_TIME_S {
+        return Err(Status::invalid_argument(
+            "the GC life time must not exceed 365 days",
+        ));
+    }
+    Ok(())
 }
 
 fn check_readers(identities: &[String], project: Option<&Project>) -> Result<(), Status> {
@@ -380,6 +396,7 @@ impl Owner {
             created_at_ms: now_ms(),
             project: request.project.map(ProjectRecord::from),
             generation: new_generation(),
+            gc_life_time_s: request.gc_life_time_s,
             ..DatabaseRecord::default()
         };
         self.note_database(record).await?;
@@ -397,7 +414,14 @@ impl Owner {
     }
 
     pub(crate) async fn write_database(&self, record: DatabaseRecord) -> Result<(), KeepError> {
-        self.keep.database(&record).await?;
+        let version_2 = {
+            let cluster = self.term.cluster();
+            let others = cluster.databases.values().filter(|other| other.id != record.id);
+            others
+                .chain([&record])
+                .any(|each| each.own_gc_life_time_s().is_some())
+        };
+        self.keep.database(&record, version_2).await?;
         tracing::info!(database = record.name, stage = ?record.stage(), record.orphan, "updating a database");
         self.term.cluster().set_database(record);
         Ok(())
@@ -423,7 +447,10 @@ impl Owner {
         &mut self,
         request: ChangeRequest,
     ) -> Result<Result<KeyspaceId, Status>, KeepError> {
-        if let Err(status) = check_readers(&request.identities, request.project.as_ref()) {
+        let checked = check_gc_life_time(request.gc_life_time_s.unwrap_or(0));
+        if let Err(status) =
+            checked.and_then(|()| check_readers(&request.identities, request.project.as_ref()))
+        {
             return Ok(Err(status));
         }
         let mut record = match self.living(&request.name) {
@@ -436,6 +463,7 @@ impl Owner {
         };
         record.quota_bytes = request.quota_bytes.unwrap_or(record.quota_bytes);
         record.quota_rps = request.quota_rps.unwrap_or(record.quota_rps);
+        record.gc_life_time_s = request.gc_life_time_s.unwrap_or(record.gc_life_time_s);
         if request.revoke_credentials || !request.identities.is_empty() {
             record.identities = request.identities;
         }

@@ -1,31 +1,27 @@
 //! What TiKV's transactional client for Go asks of the etcd that it expects on this port: the safe point, under the key where
-//! TiDB keeps it. Without an answer the client refuses to read after two minutes.
+//! TiDB keeps it. Without an answer the client refuses to read after two minutes. It also refreshes the member list.
 
 use std::pin::Pin;
-use std::sync::Arc;
 
+use chainfire_client::wire::etcdserverpb::cluster_server::Cluster;
 use chainfire_client::wire::etcdserverpb::kv_server::Kv;
 use chainfire_client::wire::etcdserverpb::{
-    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-    RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
+    self as pb, CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
+    PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
 };
 use chainfire_client::wire::mvccpb::KeyValue;
-use flaredb_core::access::Grants;
 use futures::Stream;
 use tonic::{Request, Response, Status};
 
-use crate::gc;
-use crate::leader::Shared;
-use crate::pd::access;
+use crate::pd::{PdService, scheme};
+use crate::{gc, keep};
 
 /// The safe point as decimal text.
 const SAFE_POINT: &[u8] = b"/tidb/store/gcworker/saved_safe_point";
 
 /// Serves whoever gets in; each sees the safe point of what it reaches.
-pub(crate) struct EtcdService {
-    pub(crate) shared: Shared,
-    pub(crate) grants: Arc<Grants>,
-}
+#[derive(Clone)]
+pub(crate) struct EtcdService(pub(crate) PdService);
 
 fn elsewhere() -> Status {
     Status::unimplemented("the placement driver does not store client data; use Chainfire for the etcd API")
@@ -36,8 +32,18 @@ impl Kv for EtcdService {
     type RangeStreamStream = Pin<Box<dyn Stream<Item = Result<RangeStreamResponse, Status>> + Send>>;
 
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
-        let of = gc::reached(access(&self.shared, &self.grants, &request)?);
-        let safe_point = gc::safe_point(&self.shared.term()?.cluster(), of.as_deref());
+        let PdService { shared, client, .. } = &self.0;
+        let safe_point = match shared.term() {
+            Ok(term) => {
+                let of = gc::reached(self.0.access(request.extensions())?);
+                gc::safe_point(&term.cluster(), of.as_deref())
+            }
+            // etcd clients ask every member in turn. No keyspace's safe point is earlier than the common one.
+            Err(_) => {
+                let stored = keep::safe_point(client).await;
+                stored.map_err(|error| Status::unavailable(error.to_string()))?
+            }
+        };
         let asked = request.into_inner();
         if asked.key != SAFE_POINT || !asked.range_end.is_empty() {
             return Ok(Response::new(RangeResponse::default()));
@@ -83,6 +89,55 @@ impl Kv for EtcdService {
         &self,
         _request: Request<CompactionRequest>,
     ) -> Result<Response<CompactionResponse>, Status> {
+        Err(elsewhere())
+    }
+}
+
+#[tonic::async_trait]
+impl Cluster for EtcdService {
+    async fn member_list(
+        &self,
+        request: Request<pb::MemberListRequest>,
+    ) -> Result<Response<pb::MemberListResponse>, Status> {
+        let all = self.0.members().await?;
+        let serving = all.serving(scheme(request.extensions()), self.0.api);
+        let members = serving.into_iter().map(|(member, url)| pb::Member {
+            id: member.id(),
+            name: member.name.clone(),
+            client_ur_ls: vec![url],
+            ..Default::default()
+        });
+        Ok(Response::new(pb::MemberListResponse {
+            header: Some(pb::ResponseHeader::default()),
+            members: members.collect(),
+        }))
+    }
+
+    async fn member_add(
+        &self,
+        _request: Request<pb::MemberAddRequest>,
+    ) -> Result<Response<pb::MemberAddResponse>, Status> {
+        Err(elsewhere())
+    }
+
+    async fn member_remove(
+        &self,
+        _request: Request<pb::MemberRemoveRequest>,
+    ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
+        Err(elsewhere())
+    }
+
+    async fn member_update(
+        &self,
+        _request: Request<pb::MemberUpdateRequest>,
+    ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
+        Err(elsewhere())
+    }
+
+    async fn member_promote(
+        &self,
+        _request: Request<pb::MemberPromoteRequest>,
+    ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
         Err(elsewhere())
     }
 }

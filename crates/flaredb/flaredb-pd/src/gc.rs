@@ -194,7 +194,12 @@ impl Owner {
                 let cluster = self.term.cluster();
                 let current = keyspace.map_or(cluster.gc_safe_point, |id| cluster.safe_point(id));
                 let barrier = cluster.barrier(keyspace, now_ms()).map(|held| held.ts);
-                safepoint::next(now, self.gc_life_ms, current, barrier)
+                safepoint::next(
+                    now,
+                    cluster.gc_life_ms(keyspace, self.gc_life_ms),
+                    current,
+                    barrier,
+                )
             };
             if let Some(next) = next {
                 self.advance(keyspace, next).await?;

@@ -1,63 +1,132 @@
-//! What clients read over HTTP/1 on the same port.
+//! The regions of PD's HTTP API, on the same ports as gRPC. A caller sees those of the keyspaces that it has access to.
 
-use std::sync::Arc;
-
-use axum::extract::State;
-use axum::response::{IntoResponse, Response};
+use axum::extract::{Path, Query, State};
+use axum::http::Extensions;
 use axum::routing::get;
-use axum::{Extension, Json, Router};
-use flaredb_core::access::{Access, Grants};
-use flaredb_core::keys::encode_border;
-use hearth_service::tls::{PeerIdentity, Plaintext};
-use http::StatusCode;
-use serde_json::json;
+use axum::{Json, Router};
+use flaredb_core::codec::Codec;
+use flaredb_core::map::Entry;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tonic::Status;
 
-use crate::leader::Shared;
-use crate::pd::reach;
+use crate::http_api::{self, Reply};
+use crate::lookup::{self, Lookup};
+use crate::pd::PdService;
 
-/// `/pd/api/v1/regions`. Regions of keyspaces that the caller does not reach are left
-/// out of the list; they are counted, as they say nothing.
-pub(crate) fn router(shared: Shared, grants: Arc<Grants>) -> Router {
-    Router::new()
+/// What PD returns of a key range when no limit is given.
+const DEFAULT_LIMIT: i32 = 16;
+
+/// All routes below `/pd/api/v1`.
+pub(crate) fn router(service: PdService) -> Router {
+    let regions = Router::new()
         .route("/pd/api/v1/regions", get(regions))
-        .with_state((shared, grants))
+        .route("/pd/api/v1/regions/count", get(count))
+        .route("/pd/api/v1/regions/key", get(in_range))
+        .route("/pd/api/v1/regions/store/{id}", get(on_store))
+        .route("/pd/api/v1/region/id/{id}", get(by_id))
+        .route("/pd/api/v1/region/key/{key}", get(by_key));
+    http_api::router(regions, service)
 }
 
-async fn regions(
-    State((shared, grants)): State<(Shared, Arc<Grants>)>,
-    identity: Option<Extension<PeerIdentity>>,
-    plaintext: Option<Extension<Plaintext>>,
-) -> Response {
-    let access = match (identity, plaintext) {
-        (Some(identity), _) => reach(&shared, &grants, &identity.path),
-        (None, Some(_)) => Grants::of_plaintext(),
-        (None, None) => Access::Some(std::collections::BTreeSet::new()),
-    };
-    let term = match shared.term() {
-        Ok(term) => term,
-        Err(status) => {
-            return (StatusCode::SERVICE_UNAVAILABLE, status.message().to_owned()).into_response();
-        }
-    };
-    let cluster = term.cluster();
-    let reached = cluster
-        .regions
+/// `None`: the region is outside the caller's view.
+fn describe(codec: Codec, entry: &Entry) -> Option<Value> {
+    let region = &entry.region;
+    let (start, end) = codec.boundaries(region)?;
+    Some(json!({
+        "id": region.id,
+        "start_key": hex::encode_upper(start),
+        "end_key": hex::encode_upper(end),
+        "epoch": { "conf_ver": region.epoch.conf_ver, "version": region.epoch.version },
+        "peers": region.replicas.iter().map(|r| json!({ "id": r.store, "store_id": r.store })).collect::<Vec<_>>(),
+        "leader": { "id": entry.leader, "store_id": entry.leader },
+        "approximate_size": entry.bytes >> 20,
+        "approximate_keys": entry.keys,
+    }))
+}
+
+fn list(lookup: &Lookup<'_>, count: usize, entries: &[Entry]) -> Reply {
+    let regions: Vec<Value> = entries
         .iter()
-        .filter(|entry| access.reaches(entry.region.keyspace().map(|(_, id)| id)));
-    let regions: Vec<_> = reached
-        .map(|entry| {
-            let region = &entry.region;
-            json!({
-                "id": region.id,
-                "start_key": hex::encode_upper(encode_border(&region.start)),
-                "end_key": hex::encode_upper(encode_border(&region.end)),
-                "epoch": { "conf_ver": region.epoch.conf_ver, "version": region.epoch.version },
-                "peers": region.replicas.iter().map(|r| json!({ "id": r.store, "store_id": r.store })).collect::<Vec<_>>(),
-                "leader": { "id": entry.leader, "store_id": entry.leader },
-                "approximate_size": entry.bytes >> 20,
-                "approximate_keys": entry.keys,
-            })
-        })
+        .filter_map(|entry| describe(lookup.codec, entry))
         .collect();
-    Json(json!({ "count": cluster.regions.len(), "regions": regions })).into_response()
+    Ok(Json(json!({ "count": count, "regions": regions })))
+}
+
+fn one(lookup: &Lookup<'_>, entry: Option<Entry>) -> Reply {
+    let region = entry.and_then(|entry| describe(lookup.codec, &entry));
+    Ok(Json(
+        region.ok_or_else(|| Status::not_found("there is no such region"))?,
+    ))
+}
+
+/// The count is that of the whole cluster, which reveals nothing.
+async fn regions(State(service): State<PdService>, caller: Extensions) -> Reply {
+    let lookup = service.lookup(&caller, &[])?;
+    let count = service.shared.term()?.cluster().regions.len();
+    list(&lookup, count, &lookup.all()?)
+}
+
+async fn count(State(service): State<PdService>, caller: Extensions) -> Reply {
+    let lookup = service.lookup(&caller, &[])?;
+    list(&lookup, service.shared.term()?.cluster().regions.len(), &[])
+}
+
+async fn on_store(State(service): State<PdService>, Path(store): Path<u64>, caller: Extensions) -> Reply {
+    let lookup = service.lookup(&caller, &[])?;
+    let mut entries = lookup.all()?;
+    entries.retain(|entry| entry.region.replica(store).is_some());
+    list(&lookup, entries.len(), &entries)
+}
+
+async fn by_id(State(service): State<PdService>, Path(id): Path<u64>, caller: Extensions) -> Reply {
+    let lookup = service.lookup(&caller, &[])?;
+    one(&lookup, lookup.by_id(id)?)
+}
+
+/// The bytes of a key in a URL. The extractors take only UTF-8, so keys are read from the URL itself.
+fn unescape(key: &str, format: Option<&str>) -> Result<Vec<u8>, Status> {
+    match format {
+        Some("hex") => {
+            hex::decode(key).map_err(|_| Status::invalid_argument("a key is not valid hexadecimal"))
+        }
+        Some(_) => Err(Status::invalid_argument("`format` must be `hex`, or left out")),
+        None => Ok(percent_encoding::percent_decode_str(&key.replace('+', " ")).collect()),
+    }
+}
+
+#[derive(Deserialize)]
+struct KeyOptions {
+    format: Option<String>,
+    limit: Option<i32>,
+}
+
+async fn by_key(
+    State(service): State<PdService>,
+    Query(options): Query<KeyOptions>,
+    uri: http::Uri,
+    caller: Extensions,
+) -> Reply {
+    let key = uri.path().rsplit('/').next().unwrap_or_default();
+    let key = unescape(key, options.format.as_deref())?;
+    let lookup = service.lookup(&caller, &[])?;
+    one(&lookup, lookup.region(&key).await?)
+}
+
+async fn in_range(
+    State(service): State<PdService>,
+    Query(options): Query<KeyOptions>,
+    uri: http::Uri,
+    caller: Extensions,
+) -> Reply {
+    let parameter = |name: &str| {
+        let mut pairs = uri.query().unwrap_or_default().split('&');
+        let value = pairs.find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
+        unescape(value.unwrap_or_default(), options.format.as_deref())
+    };
+    let (start, end) = (parameter("key")?, parameter("end_key")?);
+    let lookup = service.lookup(&caller, &[])?;
+    let limit = lookup::limit(options.limit.unwrap_or(DEFAULT_LIMIT));
+    let entries = lookup.scan(&start, &end, limit).await?;
+    list(&lookup, entries.len(), &entries)
 }

@@ -11,9 +11,10 @@ use crate::cluster::{BarrierRecord, Cluster, ClusterRecord, DatabaseRecord, Stor
 use crate::restore::{RESTORE_KEY, RestoreRecord};
 
 pub(crate) const LEADER: &str = "/flaredb/v1/leader";
-/// The version of all records below, as a decimal number. Version 1 does not write the key.
+/// The version of all records below, as a decimal number. Version 1 does not write the key. Version 2: a database has its own GC
+/// life time, which an older release would ignore.
 const FORMAT_KEY: &str = "/flaredb/v1/format";
-const FORMAT: Format = Format::new("the placement driver's state", 1);
+const FORMAT: Format = Format::new("the placement driver's state", 2);
 const CLUSTER: &str = "/flaredb/v1/cluster";
 const TSO: &str = "/flaredb/v1/tso";
 const IDS: &str = "/flaredb/v1/ids";
@@ -162,9 +163,16 @@ impl Keep {
         self.write(vec![Op::put(key, safe_point.to_string())]).await
     }
 
-    pub(crate) async fn database(&self, record: &DatabaseRecord) -> Result<(), KeepError> {
+    /// `version_2`: whether the records need that version of the format once this one is written.
+    pub(crate) async fn database(&self, record: &DatabaseRecord, version_2: bool) -> Result<(), KeepError> {
         let key = format!("{DATABASES}{:08x}", record.id);
-        self.write(vec![Op::put(key, record.encode_to_vec())]).await
+        let format = if version_2 {
+            Op::put(FORMAT_KEY, "2")
+        } else {
+            Op::delete(FORMAT_KEY)
+        };
+        self.write(vec![Op::put(key, record.encode_to_vec()), format])
+            .await
     }
 
     /// A barrier, or that there is none any more.
@@ -217,4 +225,10 @@ pub(crate) async fn cluster_id(client: &Client) -> Result<u64, Error> {
     let kept = client.get(CLUSTER).await?;
     let record = kept.and_then(|kv| ClusterRecord::decode(kv.value).ok());
     Ok(record.map_or(0, |record| record.id))
+}
+
+/// The safe point of all keyspaces, for a placement driver that does not lead.
+pub(crate) async fn safe_point(client: &Client) -> Result<u64, KeepError> {
+    let stored = client.get(GC).await?;
+    stored.map_or(Ok(0), |kv| number(&kv.value, "safe point"))
 }

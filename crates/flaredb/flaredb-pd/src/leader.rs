@@ -33,6 +33,7 @@ use crate::cluster::{Cluster, StoreRecord};
 use crate::databases;
 use crate::gc::{BarrierWish, Wish};
 use crate::keep::{Keep, KeepError, LEADER};
+use crate::members;
 use crate::plan::{MAX_ORDERS, Settings};
 use crate::restore;
 
@@ -222,6 +223,7 @@ impl Leader {
     async fn term(&self, events: &mut mpsc::Receiver<Event>) -> Result<(), KeepError> {
         let lease = self.client.lease_grant(LEASE_TTL_S).await?;
         let mut alive = lease.keep_alive_in(&self.tasks);
+        members::register(&self.client, &lease, &self.address, &self.value).await?;
         let election = self.client.election(LEADER);
         let leadership = tokio::select! {
             () = alive.lost() => return Ok(()),

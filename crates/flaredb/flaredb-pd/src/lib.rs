@@ -13,6 +13,7 @@
 //!
 //! ```text
 //!   /flaredb/v1/leader          election, value: name and address
+//!   /flaredb/v1/members/ADDRESS the same for every running placement driver, under its lease
 //!   /flaredb/v1/cluster         number of the cluster, whether the first regions are laid out
 //!   /flaredb/v1/tso             no timestamp at or behind this millisecond was given out
 //!   /flaredb/v1/ids             no number at or above this was given out
@@ -33,8 +34,11 @@ mod drain;
 mod etcd;
 mod gc;
 mod http;
+mod http_api;
 mod keep;
 mod leader;
+mod lookup;
+mod members;
 mod orphans;
 mod pd;
 mod placement;

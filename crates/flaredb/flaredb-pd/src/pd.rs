@@ -2,61 +2,54 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use chainfire_client::Client;
-use flaredb_client::to_wire;
 use flaredb_client::wire::keyspacepb::keyspace_server::Keyspace;
 use flaredb_client::wire::keyspacepb::{
-    self, KeyspaceMeta, KeyspaceState, LoadKeyspaceRequest, LoadKeyspaceResponse,
+    self, GetAllKeyspacesRequest, GetAllKeyspacesResponse, KeyspaceMeta, KeyspaceState, LoadKeyspaceRequest,
+    LoadKeyspaceResponse,
 };
 use flaredb_client::wire::metapb;
 use flaredb_client::wire::pdpb::{self as pb, pd_server::Pd as PdApi};
+use flaredb_client::{Pd, Splitter};
 use flaredb_core::access::{Access, Grants};
-use flaredb_core::keys;
+use flaredb_core::keys::{self, KeyspaceId};
 use flaredb_core::map::Entry;
 use futures::{Stream, StreamExt};
-use hearth_service::tls::{PeerIdentity, Plaintext};
-use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep};
+use hearth_service::tls::{Identity, PeerIdentity, Plaintext};
+use http::Extensions;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::cluster::Store;
 use crate::gc::{self, BarrierWish, Wish};
-use crate::keep::LEADER;
 use crate::leader::{Event, Shared};
-use crate::version1;
+use crate::lookup::{self, Lookup};
+use crate::members::{Member, Members};
+use crate::version1::Api;
 
-/// Regions of one answer, at most.
-const MAX_REGIONS: usize = 4096;
-/// How long a request waits for a region that was just split off; TiKV's clients give up after two seconds.
-const HOLE_PATIENCE: Duration = Duration::from_millis(1_500);
-const HOLE_PAUSE: Duration = Duration::from_millis(20);
 /// The TiKV release whose protocol this speaks: clients switch features on by it.
-const STORE_VERSION: &str = "8.5.0";
+pub(crate) const STORE_VERSION: &str = "8.5.0";
 
-/// Who leads, as the election's value says.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Member {
-    pub(crate) name: String,
-    pub(crate) address: String,
-}
-
-/// Serves clients. Clones share everything.
+/// Serves the clients of one port. Clones share everything.
 #[derive(Clone)]
 pub(crate) struct PdService {
     pub(crate) shared: Shared,
     pub(crate) client: Client,
     pub(crate) own: Member,
+    pub(crate) identity: Identity,
     pub(crate) grants: Arc<Grants>,
+    pub(crate) api: Api,
 }
 
 type Answer<T> = Result<Response<T>, Status>;
 
 /// What a caller reaches: by the configuration, and by the databases that name it.
 pub(crate) fn access<T>(shared: &Shared, grants: &Grants, request: &Request<T>) -> Result<Access, Status> {
-    let extensions = request.extensions();
+    access_of(shared, grants, request.extensions())
+}
+
+fn access_of(shared: &Shared, grants: &Grants, extensions: &Extensions) -> Result<Access, Status> {
     if let Some(identity) = extensions.get::<PeerIdentity>() {
         return Ok(reach(shared, grants, &identity.path));
     }
@@ -67,7 +60,7 @@ pub(crate) fn access<T>(shared: &Shared, grants: &Grants, request: &Request<T>) 
 }
 
 /// What the holder of a certificate reaches.
-pub(crate) fn reach(shared: &Shared, grants: &Grants, path: &str) -> Access {
+fn reach(shared: &Shared, grants: &Grants, path: &str) -> Access {
     match (grants.of_identity(path), shared.term()) {
         (Access::Some(mut reached), Ok(term)) => {
             reached.extend(term.cluster().readers.get(path).into_iter().flatten());
@@ -103,76 +96,53 @@ impl PdService {
         }
     }
 
-    /// A region for a caller who may know of it.
-    fn shown(&self, access: &Access, entry: Option<&Entry>) -> Result<pb::GetRegionResponse, Status> {
-        let header = self.header();
-        let Some(entry) = entry else {
-            return Ok(pb::GetRegionResponse {
-                header,
-                ..Default::default()
-            });
-        };
-        if !access.reaches(entry.region.keyspace().map(|(_, id)| id)) {
-            return Err(Status::permission_denied(
-                "this certificate has no access to the keyspace of this key",
-            ));
+    /// What a caller reaches through this port: on a V1 port, one keyspace.
+    pub(crate) fn access(&self, caller: &Extensions) -> Result<Access, Status> {
+        // Only the leader knows the databases.
+        self.shared.term()?;
+        let access = access_of(&self.shared, &self.grants, caller)?;
+        if !matches!(self.api, Api::V1(_)) {
+            return Ok(access);
         }
-        let region = shown(entry);
-        Ok(pb::GetRegionResponse {
-            header,
-            region: region.region,
-            leader: region.leader,
+        let keyspace = access.v1_keyspace();
+        let keyspace = keyspace.map_err(|error| Status::permission_denied(error.to_string()))?;
+        Ok(Access::Some([keyspace].into()))
+    }
+
+    /// The region map as the sender of a request with these keys sees it.
+    pub(crate) fn lookup(&self, caller: &Extensions, keys: &[&[u8]]) -> Result<Lookup<'_>, Status> {
+        Lookup::new(&self.shared, self.api, self.access(caller)?, keys)
+    }
+
+    pub(crate) async fn members(&self) -> Result<Members, Status> {
+        Members::load(&self.client, &self.own).await
+    }
+
+    fn region_response(&self, lookup: &Lookup<'_>, entry: Option<Entry>) -> Response<pb::GetRegionResponse> {
+        let found = entry.and_then(|entry| lookup.to_wire(&entry)).unwrap_or_default();
+        Response::new(pb::GetRegionResponse {
+            header: self.header(),
+            region: found.region,
+            leader: found.leader,
             ..Default::default()
         })
     }
+}
 
-    /// The region that a key lies in. One that was just split off is known as soon as it has a leader: clients take a hole in
-    /// the map for an error, so they wait for it.
-    async fn region_of(&self, key: &[u8]) -> Result<Option<Entry>, Status> {
-        let end = Instant::now() + HOLE_PATIENCE;
-        loop {
-            let term = self.shared.term()?;
-            let (found, laid_out) = {
-                let cluster = term.cluster();
-                (cluster.regions.find(key).cloned(), cluster.record.bootstrapped)
-            };
-            if found.is_some() || !laid_out || Instant::now() >= end {
-                return Ok(found);
-            }
-            sleep(HOLE_PAUSE).await;
-        }
-    }
-
-    fn scan(&self, access: &Access, start: &[u8], end: &[u8], limit: i32) -> Result<Vec<pb::Region>, Status> {
-        let (start, end) = (border(start)?, border(end)?);
-        let limit = usize::try_from(limit).ok().filter(|limit| *limit > 0);
-        let limit = limit.unwrap_or(MAX_REGIONS).min(MAX_REGIONS);
-        let term = self.shared.term()?;
-        let cluster = term.cluster();
-        let entries = cluster.regions.overlapping(&start, &end);
-        let reached = entries.filter(|entry| access.reaches(entry.region.keyspace().map(|(_, id)| id)));
-        Ok(reached.take(limit).map(shown).collect())
+/// The scheme of the URLs for a caller.
+pub(crate) fn scheme(caller: &Extensions) -> &'static str {
+    if caller.get::<Plaintext>().is_some() {
+        "http"
+    } else {
+        "https"
     }
 }
 
-fn border(encoded: &[u8]) -> Result<Bytes, Status> {
-    keys::decode_border(encoded).map_err(|e| Status::invalid_argument(e.to_string()))
-}
-
-fn shown(entry: &Entry) -> pb::Region {
-    // Clients give up where nobody leads. Any replica tells them who does, once somebody does.
-    let first = entry.region.replicas.iter().find(|replica| !replica.learner);
-    let store = Some(entry.leader).filter(|leader| *leader != 0);
-    let leader = store
-        .or(first.map(|replica| replica.store))
-        .map(|store| metapb::Peer {
-            id: store,
-            store_id: store,
-            ..Default::default()
-        });
-    pb::Region {
-        region: Some(to_wire(&entry.region)),
-        leader,
+fn shown_keyspace(name: String, id: KeyspaceId) -> KeyspaceMeta {
+    KeyspaceMeta {
+        keyspace: Some(keyspacepb::keyspace_meta::Keyspace::Id(id.0)),
+        name,
+        state: KeyspaceState::Enabled.into(),
         ..Default::default()
     }
 }
@@ -188,16 +158,12 @@ fn shown_store(store: &Store) -> metapb::Store {
     }
 }
 
-fn shown_member(member: &Member) -> pb::Member {
-    let mut hash = 0xcbf2_9ce4_8422_2325_u64;
-    for byte in member.name.bytes() {
-        hash = (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
-    }
+fn shown_member((member, url): (&Member, String)) -> pb::Member {
     pb::Member {
         name: member.name.clone(),
-        member_id: hash >> 1 | 1,
-        client_urls: vec![format!("http://{}", member.address)],
-        peer_urls: vec![format!("http://{}", member.address)],
+        member_id: member.id(),
+        client_urls: vec![url.clone()],
+        peer_urls: vec![url],
         ..Default::default()
     }
 }
@@ -219,18 +185,25 @@ impl PdApi for PdService {
 
     async fn get_members(&self, request: Request<pb::GetMembersRequest>) -> Answer<pb::GetMembersResponse> {
         access(&self.shared, &self.grants, &request)?;
-        let unavailable = |e: chainfire_client::Error| Status::unavailable(e.to_string());
-        let kept = self.client.get(LEADER).await.map_err(unavailable)?;
-        let leader: Option<Member> = kept.and_then(|kv| serde_json::from_slice(&kv.value).ok());
-        let Some(leader) = leader else {
-            return Err(Status::unavailable(
-                "no placement driver is the leader at the moment",
-            ));
-        };
-        let mut members = vec![shown_member(&leader)];
-        if leader.name != self.own.name {
-            members.push(shown_member(&self.own));
+        if self.shared.term().is_ok() {
+            // A V1 client without a database fails when it connects, not after the retries of its first request.
+            self.access(request.extensions())?;
         }
+        let unavailable = |e: chainfire_client::Error| Status::unavailable(e.to_string());
+        let all = self.members().await?;
+        // Clients choose TLS by their own settings, and Hearth's older releases expect this scheme.
+        let Some(url) = all.leader.url("http", self.api) else {
+            return Err(Status::unavailable(format!(
+                "the leading placement driver `{}` does not serve this API V1 port; upgrade it, or see its log",
+                all.leader.name
+            )));
+        };
+        let leader = shown_member((&all.leader, url));
+        let members = all
+            .serving("http", self.api)
+            .into_iter()
+            .map(shown_member)
+            .collect();
         let mut header = self.header();
         if let Some(header) = header.as_mut().filter(|header| header.cluster_id == 0) {
             // A follower knows the number from Chainfire.
@@ -238,8 +211,8 @@ impl PdApi for PdService {
         }
         Ok(Response::new(pb::GetMembersResponse {
             header,
-            leader: Some(shown_member(&leader)),
-            etcd_leader: Some(shown_member(&leader)),
+            leader: Some(leader.clone()),
+            etcd_leader: Some(leader),
             members,
             ..Default::default()
         }))
@@ -326,46 +299,38 @@ impl PdApi for PdService {
     }
 
     async fn get_region(&self, request: Request<pb::GetRegionRequest>) -> Answer<pb::GetRegionResponse> {
-        let access = access(&self.shared, &self.grants, &request)?;
-        let asked = request.into_inner().region_key;
-        if let Some((mode, key)) = version1::asked(&asked, &access) {
-            let entry = self.region_of(&key).await?;
-            let mut answer = self.shown(&access, entry.as_ref())?;
-            if let (Some(region), Some(entry)) = (&mut answer.region, &entry) {
-                (region.start_key, region.end_key) = version1::borders(mode, &entry.region);
-            }
-            return Ok(Response::new(answer));
-        }
-        let entry = self.region_of(&border(&asked)?).await?;
-        self.shown(&access, entry.as_ref()).map(Response::new)
+        let key = &request.get_ref().region_key;
+        let lookup = self.lookup(request.extensions(), &[key])?;
+        let entry = lookup.region(key).await?;
+        Ok(self.region_response(&lookup, entry))
     }
 
     async fn get_prev_region(&self, request: Request<pb::GetRegionRequest>) -> Answer<pb::GetRegionResponse> {
-        let access = access(&self.shared, &self.grants, &request)?;
-        let key = border(&request.into_inner().region_key)?;
-        let term = self.shared.term()?;
-        let entry = term.cluster().regions.find_before(&key).cloned();
-        self.shown(&access, entry.as_ref()).map(Response::new)
+        let key = &request.get_ref().region_key;
+        let lookup = self.lookup(request.extensions(), &[key])?;
+        let entry = lookup.previous(key).await?;
+        Ok(self.region_response(&lookup, entry))
     }
 
     async fn get_region_by_id(
         &self,
         request: Request<pb::GetRegionByIdRequest>,
     ) -> Answer<pb::GetRegionResponse> {
-        let access = access(&self.shared, &self.grants, &request)?;
-        let id = request.into_inner().region_id;
-        let term = self.shared.term()?;
-        let entry = term.cluster().regions.get(id).cloned();
-        self.shown(&access, entry.as_ref()).map(Response::new)
+        let lookup = self.lookup(request.extensions(), &[])?;
+        let entry = lookup.by_id(request.get_ref().region_id)?;
+        Ok(self.region_response(&lookup, entry))
     }
 
     async fn scan_regions(
         &self,
         request: Request<pb::ScanRegionsRequest>,
     ) -> Answer<pb::ScanRegionsResponse> {
-        let access = access(&self.shared, &self.grants, &request)?;
-        let request = request.into_inner();
-        let regions = self.scan(&access, &request.start_key, &request.end_key, request.limit)?;
+        let (start, end) = (&request.get_ref().start_key, &request.get_ref().end_key);
+        let lookup = self.lookup(request.extensions(), &[start, end])?;
+        let entries = lookup
+            .scan(start, end, lookup::limit(request.get_ref().limit))
+            .await?;
+        let regions: Vec<pb::Region> = entries.iter().filter_map(|entry| lookup.to_wire(entry)).collect();
         Ok(Response::new(pb::ScanRegionsResponse {
             header: self.header(),
             region_metas: regions.iter().filter_map(|r| r.region.clone()).collect(),
@@ -378,21 +343,112 @@ impl PdApi for PdService {
         &self,
         request: Request<pb::BatchScanRegionsRequest>,
     ) -> Answer<pb::BatchScanRegionsResponse> {
-        let access = access(&self.shared, &self.grants, &request)?;
-        let request = request.into_inner();
-        let mut regions: Vec<pb::Region> = Vec::new();
-        for range in &request.ranges {
-            for region in self.scan(&access, &range.start_key, &range.end_key, request.limit)? {
-                if regions.last().is_none_or(|last| last.region != region.region)
-                    && regions.len() < MAX_REGIONS
-                {
-                    regions.push(region);
-                }
+        let (ranges, limit) = (&request.get_ref().ranges, lookup::limit(request.get_ref().limit));
+        let keys: Vec<&[u8]> = ranges
+            .iter()
+            .flat_map(|range| [&*range.start_key, &*range.end_key])
+            .collect();
+        let lookup = self.lookup(request.extensions(), &keys)?;
+        let mut entries: Vec<Entry> = Vec::new();
+        for range in ranges {
+            entries.extend(lookup.scan(&range.start_key, &range.end_key, limit).await?);
+            entries.dedup_by_key(|entry| entry.region.id);
+            if entries.len() >= limit {
+                break;
             }
         }
         Ok(Response::new(pb::BatchScanRegionsResponse {
             header: self.header(),
-            regions,
+            regions: entries
+                .iter()
+                .take(limit)
+                .filter_map(|entry| lookup.to_wire(entry))
+                .collect(),
+        }))
+    }
+
+    async fn split_regions(
+        &self,
+        request: Request<pb::SplitRegionsRequest>,
+    ) -> Answer<pb::SplitRegionsResponse> {
+        let given: Vec<&[u8]> = request.get_ref().split_keys.iter().map(|key| &**key).collect();
+        let access = self.access(request.extensions())?;
+        let lookup = self.lookup(request.extensions(), &given)?;
+        let keys = given
+            .iter()
+            .map(|key| lookup.key(key))
+            .collect::<Result<Vec<Bytes>, Status>>()?;
+        let reached = |key: &Bytes| access.reaches(keys::keyspace_of(key).ok().map(|(_, id)| id));
+        if !keys.iter().all(reached) {
+            return Err(Status::permission_denied(
+                "this certificate has no access to the keyspace of this key",
+            ));
+        }
+        let failed = |error: flaredb_client::Error| {
+            Status::new(hearth_service::error::grpc_code(error.kind()), error.to_string())
+        };
+        let identity = Some(self.identity.clone());
+        let pd = Pd::connect(std::slice::from_ref(&self.own.address), identity.clone()).map_err(failed)?;
+        let regions_id = Splitter::new(pd, identity).split(keys).await.map_err(failed)?;
+        Ok(Response::new(pb::SplitRegionsResponse {
+            header: self.header(),
+            finished_percentage: 100,
+            regions_id,
+        }))
+    }
+
+    /// The scheduler balances all regions continuously, so there is nothing to start for those that exist.
+    async fn scatter_region(
+        &self,
+        request: Request<pb::ScatterRegionRequest>,
+    ) -> Answer<pb::ScatterRegionResponse> {
+        let lookup = self.lookup(request.extensions(), &[])?;
+        let mut ids = request.get_ref().regions_id.clone();
+        if ids.is_empty() {
+            ids.push(request.get_ref().region_id);
+        }
+        let mut failed_regions_id = Vec::new();
+        for id in &ids {
+            if lookup.by_id(*id)?.is_none() {
+                failed_regions_id.push(*id);
+            }
+        }
+        Ok(Response::new(pb::ScatterRegionResponse {
+            header: self.header(),
+            finished_percentage: ((ids.len() - failed_regions_id.len()) * 100 / ids.len()) as u64,
+            failed_regions_id,
+        }))
+    }
+
+    async fn get_operator(
+        &self,
+        request: Request<pb::GetOperatorRequest>,
+    ) -> Answer<pb::GetOperatorResponse> {
+        let region_id = request.get_ref().region_id;
+        let known = self
+            .lookup(request.extensions(), &[])?
+            .by_id(region_id)?
+            .is_some();
+        let term = self.shared.term()?;
+        let planned = term.planned(&term.cluster());
+        let step = planned
+            .into_iter()
+            .find(|step| known && step.region == region_id && step.held_s == 0);
+        Ok(Response::new(match step {
+            Some(step) => pb::GetOperatorResponse {
+                header: self.header(),
+                region_id,
+                desc: step.what.into(),
+                status: pb::OperatorStatus::Running.into(),
+                ..Default::default()
+            },
+            None => pb::GetOperatorResponse {
+                header: self.failed(
+                    pb::ErrorType::RegionNotFound,
+                    format!("region {region_id} has no operator"),
+                ),
+                ..Default::default()
+            },
         }))
     }
 
@@ -400,7 +456,7 @@ impl PdApi for PdService {
         &self,
         request: Request<pb::GetGcSafePointRequest>,
     ) -> Answer<pb::GetGcSafePointResponse> {
-        let of = gc::reached(access(&self.shared, &self.grants, &request)?);
+        let of = gc::reached(self.access(request.extensions())?);
         let safe_point = gc::safe_point(&self.shared.term()?.cluster(), of.as_deref());
         Ok(Response::new(pb::GetGcSafePointResponse {
             header: self.header(),
@@ -413,7 +469,7 @@ impl PdApi for PdService {
         request: Request<pb::UpdateGcSafePointRequest>,
     ) -> Answer<pb::UpdateGcSafePointResponse> {
         let wish = Wish {
-            of: gc::reached(access(&self.shared, &self.grants, &request)?),
+            of: gc::reached(self.access(request.extensions())?),
             ts: request.into_inner().safe_point,
             now: self.shared.timestamp().await?,
         };
@@ -428,7 +484,7 @@ impl PdApi for PdService {
         &self,
         request: Request<pb::UpdateServiceGcSafePointRequest>,
     ) -> Answer<pb::UpdateServiceGcSafePointResponse> {
-        let of = gc::reached(access(&self.shared, &self.grants, &request)?);
+        let of = gc::reached(self.access(request.extensions())?);
         let request = request.into_inner();
         let wish = Wish {
             of,
@@ -455,7 +511,12 @@ impl PdApi for PdService {
 #[tonic::async_trait]
 impl Keyspace for PdService {
     async fn load_keyspace(&self, request: Request<LoadKeyspaceRequest>) -> Answer<LoadKeyspaceResponse> {
-        let access = access(&self.shared, &self.grants, &request)?;
+        if matches!(self.api, Api::V1(_)) {
+            return Err(Status::failed_precondition(
+                "this port serves API V1 clients; connect API V2 clients to the placement driver's main port, by default 2389",
+            ));
+        }
+        let access = self.access(request.extensions())?;
         let name = request.into_inner().name;
         let found = self.shared.term()?.cluster().keyspace(&name);
         // Whoever does not reach it hears that there is none.
@@ -470,12 +531,27 @@ impl Keyspace for PdService {
         };
         Ok(Response::new(LoadKeyspaceResponse {
             header: self.header(),
-            keyspace: Some(KeyspaceMeta {
-                keyspace: Some(keyspacepb::keyspace_meta::Keyspace::Id(id.0)),
-                name,
-                state: KeyspaceState::Enabled.into(),
-                ..Default::default()
-            }),
+            keyspace: Some(shown_keyspace(name, id)),
+        }))
+    }
+
+    async fn get_all_keyspaces(
+        &self,
+        request: Request<GetAllKeyspacesRequest>,
+    ) -> Answer<GetAllKeyspacesResponse> {
+        let access = self.access(request.extensions())?;
+        let GetAllKeyspacesRequest { start_id, limit, .. } = request.into_inner();
+        let all = self.shared.term()?.cluster().keyspaces();
+        let reached = all
+            .into_iter()
+            .filter(|(_, id)| id.0 >= start_id && access.reaches(Some(*id)));
+        let limit = if limit == 0 { usize::MAX } else { limit as usize };
+        Ok(Response::new(GetAllKeyspacesResponse {
+            header: self.header(),
+            keyspaces: reached
+                .take(limit)
+                .map(|(name, id)| shown_keyspace(name, id))
+                .collect(),
         }))
     }
 }

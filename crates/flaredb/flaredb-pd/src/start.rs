@@ -1,9 +1,11 @@
 //! Bringing a placement driver up: the port, then the election and the services.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use chainfire_client::Client;
+use chainfire_client::wire::etcdserverpb::cluster_server::ClusterServer;
 use chainfire_client::wire::etcdserverpb::kv_server::KvServer;
 use flaredb_client::wire::keyspacepb::keyspace_server::KeyspaceServer;
 use flaredb_client::wire::own::databases_server::DatabasesServer;
@@ -11,7 +13,7 @@ use flaredb_client::wire::own::placement_server::PlacementServer;
 use flaredb_client::wire::own::recovery_server::RecoveryServer;
 use flaredb_client::wire::pdpb::pd_server::PdServer;
 use flaredb_core::access::Grants;
-use flaredb_core::keys::KeyspaceId;
+use flaredb_core::keys::{KeyspaceId, Mode};
 use hearth_service::health::{self, Health};
 use hearth_service::server::{BindError, Listener, ServeOptions, serve};
 use hearth_service::tasks::{Kind, RoleFuture, Tasks};
@@ -23,9 +25,11 @@ use crate::databases::DatabaseService;
 use crate::etcd::EtcdService;
 use crate::http;
 use crate::leader::{Leader, Shared};
-use crate::pd::{Member, PdService};
+use crate::members::Member;
+use crate::pd::PdService;
 use crate::placement::PlacementService;
 use crate::plan::Settings;
+use crate::version1::Api;
 
 /// Connections at once.
 const MAX_CONNECTIONS: usize = 4096;
@@ -76,6 +80,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
             return Err(ServerError::Replicas(replicas));
         }
         let port = Listener::bind_with(config.flaredb_pd.listen, config.service.address).await?;
+        let txn_port = bind_v1(&config, config.flaredb_pd.v1_txn_port).await;
+        let raw_port = bind_v1(&config, config.flaredb_pd.v1_raw_port).await;
         let client = Client::connect(&config.chainfire_client, Some(identity.clone()))?;
         let mut grants = Grants::default();
         for grant in &config.flaredb_pd.access {
@@ -87,6 +93,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
         let own = Member {
             name: config.flaredb_pd.name.clone(),
             address: config.flaredb_pd.address(config.service.address),
+            v1_txn_port: txn_port.as_ref().map(|port| port.local_addr().port()),
+            v1_raw_port: raw_port.as_ref().map(|port| port.local_addr().port()),
         };
         let value = serde_json::to_string(&own).map_err(|_| ServerError::Name(own.name.clone()))?;
         let (shared, events) = Shared::new();
@@ -117,40 +125,69 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
         let databases = DatabaseService {
             shared: shared.clone(),
             grants: grants.clone(),
-        };
-        let etcd = EtcdService {
-            shared: shared.clone(),
-            grants: grants.clone(),
+            own: own.clone(),
         };
         let service = PdService {
             shared: shared.clone(),
             client,
             own,
-            grants: grants.clone(),
+            identity: identity.clone(),
+            grants,
+            api: Api::V2 {
+                fallback: config.flaredb_pd.v1_fallback,
+            },
         };
         let health = Health::new(&config.service.name);
         health.ready();
-        let routes = Routes::new(PdServer::new(service.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
-            .add_service(KeyspaceServer::new(service))
+        let routes = client_routes(&service, &tasks)
+            .await
             .add_service(RecoveryServer::new(databases.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
             .add_service(DatabasesServer::new(databases))
-            .add_service(KvServer::new(etcd))
-            .add_service(health::grpc("pdpb.PD", &tasks).await)
             .add_service(PlacementServer::new(placement).max_decoding_message_size(MAX_MESSAGE_BYTES));
-        let router = routes
-            .into_axum_router()
-            .merge(http::router(shared, grants))
-            .merge(health::router(health));
+        let mut ports = vec![(port, routes, service.clone())];
+        for (port, mode) in [(txn_port, Mode::Txn), (raw_port, Mode::Raw)] {
+            let Some(port) = port else { continue };
+            let service = PdService {
+                api: Api::V1(mode),
+                ..service.clone()
+            };
+            ports.push((port, client_routes(&service, &tasks).await, service));
+        }
         let options = ServeOptions {
             plaintext_loopback: config.flaredb_pd.plaintext_loopback,
             max_connections: MAX_CONNECTIONS,
             ..ServeOptions::tls(identity, ClientAuth::Required)
         };
-        let stop = tasks.clone();
-        tasks.spawn("port", Kind::Critical, async move {
-            Ok(serve(port, router, options, stop).await?)
-        });
+        for (port, routes, service) in ports {
+            let router = routes
+                .into_axum_router()
+                .merge(http::router(service))
+                .merge(health::router(health.clone()));
+            let (options, stop) = (options.clone(), tasks.clone());
+            tasks.spawn("port", Kind::Critical, async move {
+                Ok(serve(port, router, options, stop).await?)
+            });
+        }
         tracing::info!(name = config.flaredb_pd.name, "placement driver started");
         Ok(())
     })
+}
+
+/// The gRPC services that TiKV clients use.
+async fn client_routes(service: &PdService, tasks: &Tasks) -> Routes {
+    let etcd = EtcdService(service.clone());
+    Routes::new(PdServer::new(service.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
+        .add_service(KeyspaceServer::new(service.clone()))
+        .add_service(KvServer::new(etcd.clone()))
+        .add_service(ClusterServer::new(etcd))
+        .add_service(health::grpc("pdpb.PD", tasks).await)
+}
+
+/// Binds a port for API V1 clients. An upgrade adds these ports, and must not take the database down where one is in use.
+async fn bind_v1(config: &Config, port: Option<u16>) -> Option<Listener> {
+    let address = SocketAddr::new(config.flaredb_pd.listen.ip(), port?);
+    let bound = Listener::bind_with(address, config.service.address).await;
+    bound
+        .inspect_err(|error| tracing::error!(%error, cause = %error.source, "not serving this port for API V1 clients"))
+        .ok()
 }

@@ -1,68 +1,63 @@
-//! Regions for clients of API version 1, which know of no keyspaces: theirs is `DEFAULT`, as if there were nothing else
-//! (`flaredb-server` has the other half). A raw client sends its key as it is, a transactional one encoded.
+//! Which API version and mode a client uses. Region lookups do not say, so each has its own port.
+//!
+//! Release 0.1.0 had one port and told clients apart by the keys that they looked up. [`fallback`] keeps their programs working
+//! there. It only routes: stores go by the version in each request, and refuse one that was routed to the wrong region.
 
-use bytes::Bytes;
 use flaredb_core::access::Access;
-use flaredb_core::keys::{self, DEFAULT, Mode};
-use flaredb_core::region::Region;
+use flaredb_core::keys::{self, KeyspaceId, Mode};
 
-/// The key that such a client asks for, as it is kept; `None`: it is a client of version 2.
-pub(crate) fn asked(region_key: &[u8], access: &Access) -> Option<(Mode, Bytes)> {
-    let (mode, user) = match keys::decode_border(region_key) {
-        // The first region of all, for whoever may see what lies between keyspaces.
-        Ok(_) if region_key.is_empty() && access.reaches(None) => return None,
-        Ok(key) if keys::has_keyspace(&key) => return None,
-        Ok(key) if !region_key.is_empty() => (Mode::Txn, key),
-        _ => (Mode::Raw, Bytes::copy_from_slice(region_key)),
-    };
-    let kept = [keys::prefix(mode, DEFAULT).as_slice(), &user].concat();
-    Some((mode, kept.into()))
+/// What the clients of a port use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Api {
+    V1(Mode),
+    V2 {
+        /// Whether [`fallback`] applies.
+        fallback: bool,
+    },
 }
 
-/// A region's borders as that client has them: those of the keyspace are those of everything.
-pub(crate) fn borders(mode: Mode, region: &Region) -> (Bytes, Bytes) {
-    let prefix = keys::prefix(mode, DEFAULT);
-    let user = |border: &Bytes| match border.strip_prefix(prefix.as_slice()) {
-        None | Some([]) => Bytes::new(),
-        Some(user) if mode == Mode::Txn => keys::encode(user),
-        Some(user) => Bytes::copy_from_slice(user),
+/// The mode of a V1 client that looks up these keys on the V2 port. `None`: they are keys of V2.
+///
+/// `last` is the highest keyspace ID in use.
+pub(crate) fn fallback(lookups: &[&[u8]], access: &Access, last: KeyspaceId) -> Option<Mode> {
+    let unlimited = *access == Access::All;
+    let given = lookups.iter().filter(|key| !key.is_empty());
+    let Ok(decoded) = given
+        .map(|key| keys::decode_border(key))
+        .collect::<Result<Vec<_>, _>>()
+    else {
+        return Some(Mode::Raw);
     };
-    (user(&region.start), user(&region.end))
+    let Some(first) = decoded.first() else {
+        // The start of the whole key space, for whoever may see what lies between keyspaces.
+        return (!unlimited).then_some(Mode::Raw);
+    };
+    let named = first
+        .get(..keys::PREFIX_BYTES)
+        .and_then(|prefix| keys::keyspace_of(prefix).ok());
+    let is_v2 = named.is_some_and(|(_, id)| id <= last || unlimited);
+    (!is_v2).then_some(Mode::Txn)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
+    use flaredb_core::access::Grants;
+    use flaredb_core::keys::encode;
 
     use super::*;
 
     #[test]
-    fn keys_without_a_keyspace_lie_in_the_default_one() {
-        let tenant = Access::Some(BTreeSet::from([DEFAULT]));
-        let kept = |mode, user: &str| {
-            let key = [keys::prefix(mode, DEFAULT).as_slice(), user.as_bytes()].concat();
-            Some((mode, Bytes::from(key)))
-        };
-        assert_eq!(asked(b"k1", &tenant), kept(Mode::Raw, "k1"));
-        assert_eq!(asked(b"", &tenant), kept(Mode::Raw, ""));
-        assert_eq!(asked(b"", &Access::All), None);
-        assert_eq!(
-            asked(&keys::encode(b"xylophone"), &tenant),
-            kept(Mode::Txn, "xylophone")
-        );
-        assert_eq!(asked(&keys::encode(b""), &tenant), kept(Mode::Txn, ""));
-        assert_eq!(asked(&keys::encode(b"x\0\0\x07k"), &tenant), None);
-
-        let (start, end) = keys::bounds(Mode::Txn, DEFAULT);
-        let whole = Region {
-            id: 1,
-            start,
-            end,
-            ..Region::default()
-        };
-        assert_eq!(borders(Mode::Txn, &whole), (Bytes::new(), Bytes::new()));
-        let (low, high) = whole.split(b"x\0\0\0m", 2).unwrap();
-        assert_eq!(borders(Mode::Txn, &low), (Bytes::new(), keys::encode(b"m")));
-        assert_eq!(borders(Mode::Txn, &high), (keys::encode(b"m"), Bytes::new()));
+    fn the_fallback_takes_only_existing_keyspaces_for_v2() {
+        let of = |lookups: &[&[u8]]| fallback(lookups, &Grants::of_plaintext(), KeyspaceId(7));
+        assert_eq!(of(&[b"k1"]), Some(Mode::Raw));
+        assert_eq!(of(&[b"r\0\0\0k"]), Some(Mode::Raw));
+        assert_eq!(of(&[b""]), Some(Mode::Raw));
+        assert_eq!(of(&[&encode(b"a"), b"b"]), Some(Mode::Raw));
+        for key in [&b""[..], b"xylophone", b"x\0\0\x08k", b"r\x01\x02\x03k"] {
+            assert_eq!(of(&[&encode(key), b""]), Some(Mode::Txn), "{key:?}");
+        }
+        assert_eq!(of(&[b"", &encode(b"k")]), Some(Mode::Txn));
+        assert_eq!(of(&[&encode(b"x\0\0\x07k")]), None);
+        assert_eq!(fallback(&[b""], &Access::All, KeyspaceId(7)), None);
     }
 }

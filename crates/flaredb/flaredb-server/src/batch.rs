@@ -1,6 +1,8 @@
 //! kvproto's `BatchCommands`: many requests on one stream, as client-go sends them. Each is the call of its own name, made by
 //! the same caller; answers go out as they come.
 
+use std::sync::Arc;
+
 use flaredb_client::wire::tikvpb::batch_commands_request::request::Cmd as Asked;
 use flaredb_client::wire::tikvpb::batch_commands_response::{Response as Answer, response::Cmd as Answered};
 use flaredb_client::wire::tikvpb::tikv_server::Tikv;
@@ -8,19 +10,22 @@ use flaredb_client::wire::tikvpb::{
     BatchCommandsEmptyResponse, BatchCommandsRequest, BatchCommandsResponse, batch_commands_request,
 };
 use futures::stream::{self, Stream, StreamExt};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::{Code, Extensions, Request, Status, Streaming};
 
 use crate::refused::Refused;
-use crate::service::TikvService;
+use crate::version1::Version1;
 
 /// Requests of one stream that are worked on at once.
-const MAX_AT_ONCE: usize = 256;
+const MAX_AT_ONCE: usize = 512;
+/// How many of them may wait for a lock. The request that releases it may be behind them on the stream.
+const MAX_WAITING: usize = 256;
 /// Answers in one message.
 const MAX_ANSWERS: usize = 128;
 
 /// Serves one stream.
 pub(crate) fn serve(
-    service: TikvService,
+    service: Version1,
     caller: Extensions,
     asked: Streaming<BatchCommandsRequest>,
 ) -> impl Stream<Item = Result<BatchCommandsResponse, Status>> + Send {
@@ -36,11 +41,17 @@ pub(crate) fn serve(
         };
         stream::iter(each)
     });
+    let waiting = Arc::new(Semaphore::new(MAX_WAITING));
     let answers = requests.map(move |request| {
-        let (service, caller) = (service.clone(), caller.clone());
+        let (service, caller, waiting) = (service.clone(), caller.clone(), waiting.clone());
         async move {
             let (id, request) = request?;
-            let cmd = answer(&service, caller, request.cmd).await?;
+            // An empty response fails only this request; clients report an unknown command.
+            let Some(mut asked) = request.cmd else {
+                return Ok((id, Answer { cmd: None }));
+            };
+            let _permit = permit_wait(&waiting, &mut asked);
+            let cmd = answer(&service, caller, asked).await?;
             Ok((id, Answer { cmd: Some(cmd) }))
         }
     });
@@ -58,6 +69,18 @@ pub(crate) fn serve(
         })
 }
 
+/// Without a permit, a lock request waits for as short a time as kvproto can express.
+fn permit_wait<'a>(waiting: &'a Semaphore, asked: &mut Asked) -> Option<SemaphorePermit<'a>> {
+    let Asked::PessimisticLock(request) = asked else {
+        return None;
+    };
+    let permit = waiting.try_acquire().ok();
+    if permit.is_none() && request.wait_timeout >= 0 {
+        request.wait_timeout = 1;
+    }
+    permit
+}
+
 /// Whether a request was certainly not carried out. Anything else ends the stream, which is how clients learn that they do not know:
 /// told that a commit was refused, they would report a transaction as failed that may yet be committed.
 fn is_refusal(status: &Status) -> bool {
@@ -70,7 +93,7 @@ fn is_refusal(status: &Status) -> bool {
 macro_rules! calls {
     ($service:ident, $caller:ident, $asked:ident; $($name:ident => $call:ident,)*) => {
         match $asked {
-            $(Some(Asked::$name(request)) => {
+            $(Asked::$name(request) => {
                 let mut request = Request::new(request);
                 *request.extensions_mut() = $caller;
                 let answer = $service.$call(request).await;
@@ -81,18 +104,14 @@ macro_rules! calls {
                     Err(status) => return Err(status),
                 })
             })*
-            Some(Asked::Empty(request)) => Answered::Empty(BatchCommandsEmptyResponse {
+            Asked::Empty(request) => Answered::Empty(BatchCommandsEmptyResponse {
                 test_id: request.test_id,
             }),
-            None => {
-                let why = "unsupported command; closing the stream";
-                return Err(Status::unimplemented(why));
-            }
         }
     };
 }
 
-async fn answer(service: &TikvService, caller: Extensions, asked: Option<Asked>) -> Result<Answered, Status> {
+async fn answer(service: &Version1, caller: Extensions, asked: Asked) -> Result<Answered, Status> {
     Ok(calls!(service, caller, asked;
         Get => kv_get,
         Scan => kv_scan,

@@ -59,7 +59,13 @@ async fn read(store: &Store, access: &Access, request: ReadRequest) -> Result<Re
     let reading = store.reading(Some(&context), access, mode).await?;
     store.check(&reading.region, [&request.start])?;
     let (_, last) = keys::bounds(mode, keyspace);
+    let last = Some(request.end.clone())
+        .filter(|end| !end.is_empty() && *end < last)
+        .unwrap_or(last);
     let (start, end) = reading.region.clip(&request.start, &last);
+    if start >= end {
+        return Ok(ReadReply::default());
+    }
     let store = store.clone();
     let page = move || match mode {
         Mode::Raw => raw_page(&store, &reading, &start, &end),

@@ -2,6 +2,7 @@
 
 use flaredb_client::to_wire;
 use flaredb_client::wire::{errorpb, metapb};
+use flaredb_core::quota::MAX_WRITE_BYTES;
 use flaredb_core::region::Region;
 
 pub(crate) fn peer(store: u64) -> metapb::Peer {
@@ -93,7 +94,10 @@ pub(crate) fn over_rate(reason: String, wait_ms: u64) -> errorpb::Error {
 
 pub(crate) fn too_large(region: u64, bytes: usize) -> errorpb::Error {
     errorpb::Error {
-        message: "the request is too large for one Raft log entry; write less at once".to_owned(),
+        message: format!(
+            "the request is too large for one Raft log entry; write less at once ({bytes} bytes, the limit is \
+             {MAX_WRITE_BYTES})"
+        ),
         raft_entry_too_large: Some(errorpb::RaftEntryTooLarge {
             region_id: region,
             entry_size: bytes as u64,

@@ -76,7 +76,8 @@ impl EarlyCommit {
         let seals = applied.locks.iter().filter(|lock| lock.use_async_commit);
         let sealed_ts = seals.fold(applied.commit_ts, |latest, lock| latest.max(lock.min_commit_ts));
         let too_late = (sealed_ts == 0).then(|| kv::KeyError {
-            retryable: "the transaction could not be committed before its max_commit_ts; restart it"
+            // Its locks are gone, and JuiceFS restarts a transaction only if the message has TiKV's name for that.
+            retryable: "the transaction could not be committed before its max_commit_ts; restart it (TxnLockNotFound)"
                 .to_owned(),
             ..Default::default()
         });

@@ -21,6 +21,7 @@
 //! ```
 
 mod batch;
+mod checksum;
 mod collect;
 mod config;
 mod content;
@@ -31,6 +32,7 @@ mod handover;
 mod heartbeat;
 mod identity;
 mod load;
+mod lock_wait;
 mod machine;
 mod merge;
 mod metrics;
@@ -42,12 +44,14 @@ mod planted;
 mod raw;
 mod record;
 mod refused;
+mod response_size;
 mod rules;
 mod service;
 #[cfg(feature = "planted-bugs")]
 pub mod simulation;
 mod snapshot;
 mod split;
+mod split_request;
 mod start;
 mod store;
 mod sweep;

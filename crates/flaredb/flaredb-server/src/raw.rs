@@ -8,13 +8,10 @@ use flaredb_core::raw::{RawValue, end_of};
 use hearth_service::clock::now_s;
 
 use crate::record::{Act, KeyRange, Put, RawCas, RawWrite};
-use crate::store::{Reading, Refusal, Store};
+use crate::response_size::{self, ResponseSize};
+use crate::store::{Reading, Refusal, Store, check_write_size};
 use crate::tables::{StorageError, borders, borrow};
 
-/// Pairs of one scan, at most (what clients allow themselves, too).
-const MAX_SCAN_PAIRS: u32 = 10_240;
-/// Bytes of one answer's pairs, at most.
-const MAX_ANSWER_BYTES: usize = 64 << 20;
 /// Ranges of one batch of scans, at most.
 const MAX_RANGES: usize = 1_024;
 
@@ -50,11 +47,12 @@ pub(crate) async fn batch_get(
     store.check(&reading.region, &request.keys)?;
     let now = now_s();
     let mut pairs = Vec::new();
-    let mut bytes = 0;
+    let mut size = ResponseSize::default();
     for key in &request.keys {
         if let Some(found) = live(&reading, store, key, now)? {
-            bytes += key.len() + found.value.len();
-            check_size(bytes)?;
+            if let Err(refusal) = size.add(key, &found.value) {
+                return Err(response_size::split_if_exceeded(store, &reading.region, refusal).await);
+            }
             pairs.push(pair(key.clone(), found.value));
         }
     }
@@ -69,16 +67,6 @@ fn pair(key: Bytes, value: Bytes) -> kv::KvPair {
     }
 }
 
-fn check_size(bytes: usize) -> Result<(), Refusal> {
-    if bytes > MAX_ANSWER_BYTES {
-        return Err(tonic::Status::resource_exhausted(format!(
-            "the response would exceed {MAX_ANSWER_BYTES} bytes; request less at once"
-        ))
-        .into());
-    }
-    Ok(())
-}
-
 /// One write of raw keys, with the region that it is for.
 pub(crate) async fn write(
     store: &Store,
@@ -90,6 +78,7 @@ pub(crate) async fn write(
     let region = store.admit(context, access, Mode::Raw)?;
     store.check(&region, &deletes)?;
     store.check(&region, puts.iter().map(|(key, ..)| key))?;
+    check_write_size(&region, puts.iter().map(|(_, value, _)| value.len()).sum())?;
     if !puts.is_empty() {
         store.rules.check_room(&region, access)?;
     }
@@ -133,6 +122,7 @@ pub(crate) async fn compare_and_swap(
 ) -> Result<(bool, Option<Bytes>), Refusal> {
     let region = store.admit(request.context.as_ref(), access, Mode::Raw)?;
     store.check(&region, [&request.key])?;
+    check_write_size(&region, request.value.len() + request.previous_value.len())?;
     if !request.delete {
         store.rules.check_room(&region, access)?;
     }
@@ -171,7 +161,18 @@ pub(crate) async fn scan(
         key_only: request.key_only,
         reverse: request.reverse,
     };
-    blocking(store, move |store| scan_one(&store, &reading, &scan, &mut 0)).await
+    response_size::scan(store, reading, move |store, reading| {
+        scan_one(store, reading, &scan, &mut ResponseSize::default())
+    })
+    .await
+}
+
+pub(crate) fn check_ranges(ranges: &[kv::KeyRange]) -> Result<(), Refusal> {
+    if ranges.len() > MAX_RANGES {
+        let why = format!("more than {MAX_RANGES} ranges; scan fewer at once");
+        return Err(tonic::Status::invalid_argument(why).into());
+    }
+    Ok(())
 }
 
 pub(crate) async fn batch_scan(
@@ -179,14 +180,11 @@ pub(crate) async fn batch_scan(
     access: &Access,
     request: kv::RawBatchScanRequest,
 ) -> Result<Vec<kv::KvPair>, Refusal> {
-    if request.ranges.len() > MAX_RANGES {
-        let why = format!("more than {MAX_RANGES} ranges; scan fewer at once");
-        return Err(tonic::Status::invalid_argument(why).into());
-    }
+    check_ranges(&request.ranges)?;
     let reading = store.reading(request.context.as_ref(), access, Mode::Raw).await?;
-    blocking(store, move |store| {
+    response_size::scan(store, reading, move |store, reading| {
         let mut pairs = Vec::new();
-        let mut bytes = 0;
+        let mut size = ResponseSize::default();
         for range in request.ranges {
             let scan = Scan {
                 start: range.start_key,
@@ -195,22 +193,11 @@ pub(crate) async fn batch_scan(
                 key_only: request.key_only,
                 reverse: request.reverse,
             };
-            pairs.extend(scan_one(&store, &reading, &scan, &mut bytes)?);
+            pairs.extend(scan_one(store, reading, &scan, &mut size)?);
         }
         Ok(pairs)
     })
     .await
-}
-
-/// Runs a long read on a thread that may block.
-async fn blocking<T: Send + 'static>(
-    store: &Store,
-    read: impl FnOnce(Store) -> Result<T, Refusal> + Send + 'static,
-) -> Result<T, Refusal> {
-    let store = store.clone();
-    tokio::task::spawn_blocking(move || read(store))
-        .await
-        .map_err(|_| tonic::Status::internal("the read ended early"))?
 }
 
 /// One range within the region. Going backwards, the range is from `end` to before `start`, as kvproto has it.
@@ -218,42 +205,51 @@ fn scan_one(
     store: &Store,
     reading: &Reading,
     scan: &Scan,
-    bytes: &mut usize,
+    size: &mut ResponseSize,
 ) -> Result<Vec<kv::KvPair>, Refusal> {
-    if scan.limit > MAX_SCAN_PAIRS {
-        let why = format!("more than {MAX_SCAN_PAIRS} pairs; scan fewer at once");
-        return Err(tonic::Status::invalid_argument(why).into());
-    }
     let (low, high) = if scan.reverse {
         (&scan.end, &scan.start)
     } else {
         (&scan.start, &scan.end)
     };
+    let mut pairs = Vec::new();
+    for found in live_pairs(store, reading, low, high, scan.reverse)?.take(scan.limit as usize) {
+        let (key, value) = found?;
+        let value = if scan.key_only { Bytes::new() } else { value };
+        size.add(&key, &value)?;
+        pairs.push(pair(key, value));
+    }
+    Ok(pairs)
+}
+
+type Pairs<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), Refusal>> + 'a>;
+
+/// The keys and values of the region from `low` to before `high` that have not expired.
+pub(crate) fn live_pairs<'a>(
+    store: &'a Store,
+    reading: &'a Reading,
+    low: &[u8],
+    high: &[u8],
+    reverse: bool,
+) -> Result<Pairs<'a>, Refusal> {
     let (low, high) = reading.region.clip(low, high);
     if !high.is_empty() && low >= high {
-        return Ok(Vec::new());
+        return Ok(Box::new(std::iter::empty()));
     }
     let range = reading
         .picture
         .range(&store.tables.raw, borrow(&borders(&low, &high)))?;
-    let mut range: Box<dyn Iterator<Item = _>> = if scan.reverse {
-        Box::new(range.rev())
-    } else {
-        Box::new(range)
-    };
     let now = now_s();
-    let mut pairs = Vec::new();
-    while pairs.len() < scan.limit as usize {
-        let Some(next) = range.next() else { break };
-        let (key, stored) = next?;
-        let found = value(stored)?;
-        if !found.is_alive(now) {
-            continue;
-        }
-        let value = if scan.key_only { Bytes::new() } else { found.value };
-        *bytes += key.len() + value.len();
-        check_size(*bytes)?;
-        pairs.push(pair(key, value));
-    }
-    Ok(pairs)
+    let live = range.filter_map(move |pair| {
+        let decoded = pair.map_err(Refusal::from).and_then(|(key, stored)| {
+            let found = value(stored)?;
+            Ok(found.is_alive(now).then_some((key, found.value)))
+        });
+        decoded.transpose()
+    });
+    Ok(if reverse {
+        Box::new(live.rev())
+    } else {
+        Box::new(live)
+    })
 }

@@ -14,6 +14,16 @@ fn aborted(why: String) -> kv::KeyError {
     }
 }
 
+/// For responses that have no error but the region's. `RaftEntryTooLarge` is the only one of those that clients report with its
+/// message instead of retrying.
+fn terminal(why: String) -> errorpb::Error {
+    errorpb::Error {
+        message: why,
+        raft_entry_too_large: Some(errorpb::RaftEntryTooLarge::default()),
+        ..Default::default()
+    }
+}
+
 macro_rules! refused {
     ($field:ident = $make:expr; $($kind:ident)*) => {
         $(impl Refused for kv::$kind {
@@ -26,10 +36,10 @@ macro_rules! refused {
 }
 
 refused!(error = |why| why; RawGetResponse RawPutResponse RawBatchPutResponse RawDeleteResponse RawBatchDeleteResponse
-    RawDeleteRangeResponse RawGetKeyTtlResponse RawCasResponse DeleteRangeResponse UnsafeDestroyRangeResponse);
+    RawDeleteRangeResponse RawGetKeyTtlResponse RawCasResponse RawChecksumResponse DeleteRangeResponse UnsafeDestroyRangeResponse);
 refused!(error = |why| Some(aborted(why)); GetResponse ScanResponse CommitResponse CleanupResponse BatchGetResponse
     BatchRollbackResponse ScanLockResponse ResolveLockResponse GcResponse CheckTxnStatusResponse TxnHeartBeatResponse
     CheckSecondaryLocksResponse);
 refused!(errors = |why| vec![aborted(why)]; PrewriteResponse PessimisticLockResponse PessimisticRollbackResponse);
-refused!(region_error = |why| Some(errorpb::Error { message: why, ..Default::default() }); RawBatchGetResponse
-    RawScanResponse RawBatchScanResponse);
+refused!(region_error = |why| Some(terminal(why)); RawBatchGetResponse RawScanResponse RawBatchScanResponse
+    SplitRegionResponse);

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use flaredb_client::wire::own;
 use flaredb_core::access::{Access, Grants};
 use flaredb_core::keys::KeyspaceId;
-use flaredb_core::quota::{Bucket, share};
+use flaredb_core::quota::{Bucket, FULL, share};
 use flaredb_core::region::Region;
 use hearth_service::clock::now_ms;
 use hearth_service::tls::{PeerIdentity, Plaintext};
@@ -186,7 +186,7 @@ impl Rules {
         let database = region.keyspace().and_then(|(_, id)| current.databases.get(&id));
         match database.map(|database| &database.rule) {
             Some(rule) if rule.full => Err(Refusal::Full(format!(
-                "the database `{}` is full: its quota is {} bytes; delete data, or have the quota raised",
+                "the database `{}` {FULL} {} bytes; delete data, or have the quota raised",
                 rule.name, rule.quota_bytes
             ))),
             _ => Ok(()),

@@ -1,21 +1,16 @@
-//! kvproto's `Tikv` service: each call is one function of [`crate::raw`] or [`crate::txn`] and an answer.
-
-use std::pin::Pin;
+//! The calls of kvproto's `Tikv` service, with the keys of API V2: each is one function of [`crate::raw`] or [`crate::txn`] and
+//! an answer. Requests arrive through [`crate::version1`].
 
 use bytes::Bytes;
 use flaredb_client::wire::kvrpcpb as kv;
-use flaredb_client::wire::tikvpb::tikv_server::Tikv;
-use flaredb_client::wire::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use flaredb_core::access::Access;
-use futures::Stream;
 use hearth_service::clock::now_s;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 
-use crate::batch;
 use crate::raw;
 use crate::refused::Refused;
 use crate::store::{Refusal, Store};
-use crate::{txn, txn_service};
+use crate::{checksum, split_request, txn, txn_service};
 
 /// Most keys of one batch.
 const MAX_BATCH: usize = 65_536;
@@ -29,7 +24,7 @@ pub(crate) struct TikvService {
 type Answer<T> = Result<Response<T>, Status>;
 
 impl TikvService {
-    fn access<T>(&self, request: &Request<T>) -> Result<Access, Status> {
+    pub(crate) fn access<T>(&self, request: &Request<T>) -> Result<Access, Status> {
         self.store.rules.access(request.extensions())
     }
 }
@@ -88,21 +83,8 @@ fn with_ttls(request: &kv::RawBatchPutRequest) -> Result<Vec<(Bytes, Bytes, u64)
     Ok(pairs.iter().enumerate().map(each).collect())
 }
 
-#[tonic::async_trait]
-impl Tikv for TikvService {
-    type BatchCommandsStream = Pin<Box<dyn Stream<Item = Result<BatchCommandsResponse, Status>> + Send>>;
-
-    async fn batch_commands(
-        &self,
-        request: Request<Streaming<BatchCommandsRequest>>,
-    ) -> Answer<Self::BatchCommandsStream> {
-        self.access(&request)?;
-        let caller = request.extensions().clone();
-        let answers = batch::serve(self.clone(), caller, request.into_inner());
-        Ok(Response::new(Box::pin(answers)))
-    }
-
-    async fn raw_get(&self, request: Request<kv::RawGetRequest>) -> Answer<kv::RawGetResponse> {
+impl TikvService {
+    pub(crate) async fn raw_get(&self, request: Request<kv::RawGetRequest>) -> Answer<kv::RawGetResponse> {
         let access = self.access(&request)?;
         let request = request.into_inner();
         check_cf(&request.cf)?;
@@ -114,7 +96,7 @@ impl Tikv for TikvService {
         })
     }
 
-    async fn raw_batch_get(
+    pub(crate) async fn raw_batch_get(
         &self,
         request: Request<kv::RawBatchGetRequest>,
     ) -> Answer<kv::RawBatchGetResponse> {
@@ -129,7 +111,7 @@ impl Tikv for TikvService {
         })
     }
 
-    async fn raw_put(&self, request: Request<kv::RawPutRequest>) -> Answer<kv::RawPutResponse> {
+    pub(crate) async fn raw_put(&self, request: Request<kv::RawPutRequest>) -> Answer<kv::RawPutResponse> {
         let access = self.access(&request)?;
         let request = request.into_inner();
         check_cf(&request.cf)?;
@@ -138,7 +120,7 @@ impl Tikv for TikvService {
         answer!(done, RawPutResponse, |()| kv::RawPutResponse::default())
     }
 
-    async fn raw_batch_put(
+    pub(crate) async fn raw_batch_put(
         &self,
         request: Request<kv::RawBatchPutRequest>,
     ) -> Answer<kv::RawBatchPutResponse> {
@@ -151,7 +133,10 @@ impl Tikv for TikvService {
         answer!(done, RawBatchPutResponse, |()| kv::RawBatchPutResponse::default())
     }
 
-    async fn raw_delete(&self, request: Request<kv::RawDeleteRequest>) -> Answer<kv::RawDeleteResponse> {
+    pub(crate) async fn raw_delete(
+        &self,
+        request: Request<kv::RawDeleteRequest>,
+    ) -> Answer<kv::RawDeleteResponse> {
         let access = self.access(&request)?;
         let request = request.into_inner();
         check_cf(&request.cf)?;
@@ -160,7 +145,7 @@ impl Tikv for TikvService {
         answer!(done, RawDeleteResponse, |()| kv::RawDeleteResponse::default())
     }
 
-    async fn raw_batch_delete(
+    pub(crate) async fn raw_batch_delete(
         &self,
         request: Request<kv::RawBatchDeleteRequest>,
     ) -> Answer<kv::RawBatchDeleteResponse> {
@@ -175,7 +160,7 @@ impl Tikv for TikvService {
         })
     }
 
-    async fn raw_scan(&self, request: Request<kv::RawScanRequest>) -> Answer<kv::RawScanResponse> {
+    pub(crate) async fn raw_scan(&self, request: Request<kv::RawScanRequest>) -> Answer<kv::RawScanResponse> {
         let access = self.access(&request)?;
         let request = request.into_inner();
         check_cf(&request.cf)?;
@@ -186,7 +171,7 @@ impl Tikv for TikvService {
         })
     }
 
-    async fn raw_batch_scan(
+    pub(crate) async fn raw_batch_scan(
         &self,
         request: Request<kv::RawBatchScanRequest>,
     ) -> Answer<kv::RawBatchScanResponse> {
@@ -200,7 +185,7 @@ impl Tikv for TikvService {
         })
     }
 
-    async fn raw_delete_range(
+    pub(crate) async fn raw_delete_range(
         &self,
         request: Request<kv::RawDeleteRangeRequest>,
     ) -> Answer<kv::RawDeleteRangeResponse> {
@@ -213,7 +198,7 @@ impl Tikv for TikvService {
         })
     }
 
-    async fn raw_get_key_ttl(
+    pub(crate) async fn raw_get_key_ttl(
         &self,
         request: Request<kv::RawGetKeyTtlRequest>,
     ) -> Answer<kv::RawGetKeyTtlResponse> {
@@ -228,7 +213,10 @@ impl Tikv for TikvService {
         })
     }
 
-    async fn raw_compare_and_swap(&self, request: Request<kv::RawCasRequest>) -> Answer<kv::RawCasResponse> {
+    pub(crate) async fn raw_compare_and_swap(
+        &self,
+        request: Request<kv::RawCasRequest>,
+    ) -> Answer<kv::RawCasResponse> {
         let access = self.access(&request)?;
         let request = request.into_inner();
         check_cf(&request.cf)?;
@@ -241,13 +229,34 @@ impl Tikv for TikvService {
         })
     }
 
-    async fn kv_prewrite(&self, request: Request<kv::PrewriteRequest>) -> Answer<kv::PrewriteResponse> {
+    pub(crate) async fn raw_checksum(
+        &self,
+        request: Request<kv::RawChecksumRequest>,
+    ) -> Answer<kv::RawChecksumResponse> {
+        let access = self.access(&request)?;
+        let done = checksum::checksum(&self.store, &access, request.into_inner()).await;
+        answer!(done, RawChecksumResponse, |response| response)
+    }
+
+    pub(crate) async fn split_region(
+        &self,
+        request: Request<kv::SplitRegionRequest>,
+    ) -> Answer<kv::SplitRegionResponse> {
+        let access = self.access(&request)?;
+        let done = split_request::split(&self.store, &access, request.into_inner()).await;
+        answer!(done, SplitRegionResponse, |response| response)
+    }
+
+    pub(crate) async fn kv_prewrite(
+        &self,
+        request: Request<kv::PrewriteRequest>,
+    ) -> Answer<kv::PrewriteResponse> {
         let access = self.access(&request)?;
         let answer = txn_service::prewrite(&self.store, &access, request.into_inner()).await?;
         Ok(Response::new(answer))
     }
 
-    async fn kv_pessimistic_lock(
+    pub(crate) async fn kv_pessimistic_lock(
         &self,
         request: Request<kv::PessimisticLockRequest>,
     ) -> Answer<kv::PessimisticLockResponse> {
@@ -256,7 +265,7 @@ impl Tikv for TikvService {
         Ok(Response::new(answer))
     }
 
-    async fn kv_pessimistic_rollback(
+    pub(crate) async fn kv_pessimistic_rollback(
         &self,
         request: Request<kv::PessimisticRollbackRequest>,
     ) -> Answer<kv::PessimisticRollbackResponse> {
@@ -265,13 +274,13 @@ impl Tikv for TikvService {
         Ok(Response::new(answer))
     }
 
-    async fn kv_commit(&self, request: Request<kv::CommitRequest>) -> Answer<kv::CommitResponse> {
+    pub(crate) async fn kv_commit(&self, request: Request<kv::CommitRequest>) -> Answer<kv::CommitResponse> {
         let access = self.access(&request)?;
         let answer = txn_service::commit(&self.store, &access, request.into_inner()).await?;
         Ok(Response::new(answer))
     }
 
-    async fn kv_batch_rollback(
+    pub(crate) async fn kv_batch_rollback(
         &self,
         request: Request<kv::BatchRollbackRequest>,
     ) -> Answer<kv::BatchRollbackResponse> {
@@ -280,13 +289,16 @@ impl Tikv for TikvService {
         Ok(Response::new(answer))
     }
 
-    async fn kv_cleanup(&self, request: Request<kv::CleanupRequest>) -> Answer<kv::CleanupResponse> {
+    pub(crate) async fn kv_cleanup(
+        &self,
+        request: Request<kv::CleanupRequest>,
+    ) -> Answer<kv::CleanupResponse> {
         let access = self.access(&request)?;
         let answer = txn_service::cleanup(&self.store, &access, request.into_inner()).await?;
         Ok(Response::new(answer))
     }
 
-    async fn kv_txn_heart_beat(
+    pub(crate) async fn kv_txn_heart_beat(
         &self,
         request: Request<kv::TxnHeartBeatRequest>,
     ) -> Answer<kv::TxnHeartBeatResponse> {
@@ -295,7 +307,7 @@ impl Tikv for TikvService {
         Ok(Response::new(answer))
     }
 
-    async fn kv_check_txn_status(
+    pub(crate) async fn kv_check_txn_status(
         &self,
         request: Request<kv::CheckTxnStatusRequest>,
     ) -> Answer<kv::CheckTxnStatusResponse> {
@@ -304,7 +316,7 @@ impl Tikv for TikvService {
         Ok(Response::new(answer))
     }
 
-    async fn kv_check_secondary_locks(
+    pub(crate) async fn kv_check_secondary_locks(
         &self,
         request: Request<kv::CheckSecondaryLocksRequest>,
     ) -> Answer<kv::CheckSecondaryLocksResponse> {
@@ -313,7 +325,7 @@ impl Tikv for TikvService {
         Ok(Response::new(answer))
     }
 
-    async fn kv_resolve_lock(
+    pub(crate) async fn kv_resolve_lock(
         &self,
         request: Request<kv::ResolveLockRequest>,
     ) -> Answer<kv::ResolveLockResponse> {
@@ -322,7 +334,7 @@ impl Tikv for TikvService {
         Ok(Response::new(answer))
     }
 
-    async fn kv_get(&self, request: Request<kv::GetRequest>) -> Answer<kv::GetResponse> {
+    pub(crate) async fn kv_get(&self, request: Request<kv::GetRequest>) -> Answer<kv::GetResponse> {
         let access = self.access(&request)?;
         let found = txn::get(&self.store, &access, &request.into_inner()).await;
         answer!(found, GetResponse, |found| match found {
@@ -338,7 +350,10 @@ impl Tikv for TikvService {
         })
     }
 
-    async fn kv_batch_get(&self, request: Request<kv::BatchGetRequest>) -> Answer<kv::BatchGetResponse> {
+    pub(crate) async fn kv_batch_get(
+        &self,
+        request: Request<kv::BatchGetRequest>,
+    ) -> Answer<kv::BatchGetResponse> {
         let access = self.access(&request)?;
         let request = request.into_inner();
         check_batch(request.keys.len())?;
@@ -349,7 +364,7 @@ impl Tikv for TikvService {
         })
     }
 
-    async fn kv_scan(&self, request: Request<kv::ScanRequest>) -> Answer<kv::ScanResponse> {
+    pub(crate) async fn kv_scan(&self, request: Request<kv::ScanRequest>) -> Answer<kv::ScanResponse> {
         let access = self.access(&request)?;
         let found = txn::scan(&self.store, &access, request.into_inner()).await;
         answer!(found, ScanResponse, |pairs| kv::ScanResponse {
@@ -358,7 +373,10 @@ impl Tikv for TikvService {
         })
     }
 
-    async fn kv_scan_lock(&self, request: Request<kv::ScanLockRequest>) -> Answer<kv::ScanLockResponse> {
+    pub(crate) async fn kv_scan_lock(
+        &self,
+        request: Request<kv::ScanLockRequest>,
+    ) -> Answer<kv::ScanLockResponse> {
         let access = self.access(&request)?;
         let found = txn::scan_lock(&self.store, &access, request.into_inner()).await;
         answer!(found, ScanLockResponse, |locks| kv::ScanLockResponse {
@@ -367,13 +385,13 @@ impl Tikv for TikvService {
         })
     }
 
-    async fn kv_gc(&self, request: Request<kv::GcRequest>) -> Answer<kv::GcResponse> {
+    pub(crate) async fn kv_gc(&self, request: Request<kv::GcRequest>) -> Answer<kv::GcResponse> {
         // Stores collect by the placement driver's safe point; who asks here has an old client, and loses nothing.
         self.access(&request)?;
         Ok(Response::new(kv::GcResponse::default()))
     }
 
-    async fn kv_delete_range(
+    pub(crate) async fn kv_delete_range(
         &self,
         request: Request<kv::DeleteRangeRequest>,
     ) -> Answer<kv::DeleteRangeResponse> {
@@ -382,7 +400,7 @@ impl Tikv for TikvService {
         answer!(done, DeleteRangeResponse, |()| kv::DeleteRangeResponse::default())
     }
 
-    async fn unsafe_destroy_range(
+    pub(crate) async fn unsafe_destroy_range(
         &self,
         request: Request<kv::UnsafeDestroyRangeRequest>,
     ) -> Answer<kv::UnsafeDestroyRangeResponse> {

@@ -92,9 +92,7 @@ async fn look(store: &Store, pd: &Pd, region: Region, limits: Limits) -> Result<
         // The placement driver would take it for empty, and merge it.
         known.measured = false;
     }
-    let (tables, measured_region) = (store.tables.clone(), region.clone());
-    let measured = tokio::task::spawn_blocking(move || measure(&tables, &measured_region, limits)).await;
-    let measured = measured.map_err(|_| StorageError::Damaged("measure of a region"))??;
+    let measured = measure_blocking(store, &region, limits).await?;
     if let Some(known) = store.shared.lock().get_mut(&region.id) {
         (known.bytes, known.keys, known.measured) = (measured.bytes, measured.keys, true);
     }
@@ -103,6 +101,33 @@ async fn look(store: &Store, pd: &Pd, region: Region, limits: Limits) -> Result<
     }
     cut(store, pd, &region, measured.cuts).await;
     Ok(())
+}
+
+/// Splits a region now if it holds more than this. `false`: it does not.
+pub(crate) async fn shrink(
+    store: &Store,
+    region: &Region,
+    bytes: u64,
+    keys: u64,
+) -> Result<bool, StorageError> {
+    let limits = Limits {
+        bytes,
+        keys,
+        requests: 0,
+        period: Duration::ZERO,
+    };
+    let cuts = measure_blocking(store, region, limits).await?.cuts;
+    if cuts.is_empty() || region.keyspace().is_none() {
+        return Ok(false);
+    }
+    cut(store, &store.pd, region, cuts).await;
+    Ok(true)
+}
+
+async fn measure_blocking(store: &Store, region: &Region, limits: Limits) -> Result<Measured, StorageError> {
+    let (tables, region) = (store.tables.clone(), region.clone());
+    let measured = tokio::task::spawn_blocking(move || measure(&tables, &region, limits)).await;
+    measured.map_err(|_| StorageError::Damaged("measure of a region"))?
 }
 
 /// Splits the region at these keys, in their order.

@@ -40,8 +40,9 @@ use crate::waiters::Waiters;
 
 /// Connections at once.
 const MAX_CONNECTIONS: usize = 4096;
-/// Largest request, bytes: the largest entry with what is around it.
-const MAX_MESSAGE_BYTES: usize = MAX_ENTRY_BYTES * 2;
+/// Largest gRPC message, bytes. It is far above the largest write, because a message carries many requests, and because one
+/// that is too large ends its stream with all other requests on it.
+const MAX_MESSAGE_BYTES: usize = 512 << 20;
 /// Time for the last answers at a stop. It is always used up: the streams of other stores never end.
 const DRAIN: Duration = Duration::from_secs(1);
 /// Pause before the placement driver is asked for a number again.

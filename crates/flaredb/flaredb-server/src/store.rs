@@ -8,7 +8,7 @@ use flaredb_client::wire::errorpb;
 use flaredb_client::wire::kvrpcpb::Context;
 use flaredb_client::{Fates, Pd};
 use flaredb_core::access::Access;
-use flaredb_core::keys::Mode;
+use flaredb_core::keys::{KeyspaceId, Mode};
 use flaredb_core::region::Region;
 use hearth_service::SyncArc;
 use hearth_service::clock::now_s;
@@ -26,7 +26,7 @@ use crate::tables::{StorageError, Tables};
 use crate::waiters::Waiters;
 
 /// Largest entry of a log, bytes. Clients cut their batches far below.
-pub(crate) const MAX_ENTRY_BYTES: usize = 8 << 20;
+pub(crate) const MAX_ENTRY_BYTES: usize = flaredb_core::quota::MAX_WRITE_BYTES;
 
 /// Every so many-th key is remembered.
 const SAMPLE_EVERY: u64 = 16;
@@ -36,7 +36,7 @@ const SAMPLE_EVERY: u64 = 16;
 pub(crate) enum Refusal {
     /// The client has to look where the region or its leader is; nothing was done.
     Region(Box<errorpb::Error>),
-    /// The keyspace is at its limit of bytes.
+    /// A limit is reached, such as the keyspace's quota. Clients must not retry.
     Full(String),
     /// Everything else.
     Status(Status),
@@ -118,6 +118,11 @@ impl Store {
         }
     }
 
+    /// The half and the keyspace of the region that a request names, if it has a replica here.
+    pub(crate) fn keyspace_of(&self, context: Option<&Context>) -> Option<(Mode, KeyspaceId)> {
+        self.shared.lock().get(&context?.region_id)?.region.keyspace()
+    }
+
     /// The region that a request is for, if the request may be made here and now.
     pub(crate) fn admit(
         &self,
@@ -153,7 +158,7 @@ impl Store {
     }
 
     /// The region and those that may have been split off it.
-    fn stale(&self, region: &Region) -> Refusal {
+    pub(crate) fn stale(&self, region: &Region) -> Refusal {
         let current = self.shared.get(region.id).unwrap_or_else(|| region.clone());
         let mut all = vec![current.clone()];
         let next = self.shared.those(|r| r.start == current.end).pop();
@@ -220,9 +225,7 @@ impl Store {
             act: Some(act),
         };
         let data = Bytes::from(command.encode_to_vec());
-        if data.len() > MAX_ENTRY_BYTES {
-            return Err(convert::too_large(region.id, data.len()).into());
-        }
+        check_write_size(region, data.len())?;
         let applied = match self.raft.propose(region.id, data).await {
             Ok(applied) => applied,
             Err(ProposeError::NotLeader { leader }) => {
@@ -249,6 +252,14 @@ impl Store {
         }
         Ok(outcome)
     }
+}
+
+/// Fails when so many bytes do not fit into a log entry. Callers check values first, to avoid copying huge ones.
+pub(crate) fn check_write_size(region: &Region, bytes: usize) -> Result<(), Refusal> {
+    if bytes > MAX_ENTRY_BYTES {
+        return Err(convert::too_large(region.id, bytes).into());
+    }
+    Ok(())
 }
 
 /// Whether the caller may touch the region: it lies in a keyspace that the caller reaches, in the half that is meant.

@@ -13,17 +13,17 @@ use futures::stream::{self, StreamExt};
 use tonic::Status;
 
 use crate::early_commit::EarlyCommit;
+use crate::lock_wait;
 use crate::mvcc::Mvcc;
 use crate::record::{Act, KeyRange};
-use crate::store::{Reading, Refusal, Store};
+use crate::response_size::{self, ResponseSize};
+use crate::store::{Reading, Refusal, Store, check_write_size};
 use crate::txn_apply::{error_to_wire, lock_to_wire, too_old};
 use crate::txn_record::{
     Cleanup, Commit, Fate, HeartBeat, Resolve, Rollback, TxnAct, TxnCommand, TxnOutcome, Unclaim,
 };
 use crate::waiters;
 
-/// Pairs of one scan, at most.
-const MAX_SCAN_PAIRS: u32 = 65_536;
 /// Locks of one scan, at most; clients ask for the next ones.
 const MAX_LOCKS: u32 = 65_536;
 /// Looks at the regions of a range until all are done, and the pause after one that was not.
@@ -31,13 +31,13 @@ const MAX_PASSES: usize = 64;
 const PASS_PAUSE: Duration = Duration::from_millis(100);
 /// Regions of such a range that are emptied at once.
 const DESTROYED_AT_ONCE: usize = 256;
-/// Bytes of one answer's pairs, at most.
-const MAX_ANSWER_BYTES: usize = 64 << 20;
 
 /// Puts a command through the log.
 pub(crate) async fn put_through(store: &Store, region: &Region, act: TxnAct) -> Result<TxnOutcome, Refusal> {
+    let holders = lock_wait::may_release(&act);
     let command = TxnCommand { act: Some(act) };
     let outcome = store.write(region, Act::Txn(command)).await?;
+    store.waiters.releases.notify(&holders);
     outcome
         .txn
         .ok_or_else(|| Status::internal("the state machine did not answer").into())
@@ -110,14 +110,6 @@ fn failed(error: kv::KeyError) -> kv::KvPair {
     }
 }
 
-fn check_size(bytes: usize) -> Result<(), Refusal> {
-    if bytes > MAX_ANSWER_BYTES {
-        let why = format!("the response would exceed {MAX_ANSWER_BYTES} bytes; request less at once");
-        return Err(Status::resource_exhausted(why).into());
-    }
-    Ok(())
-}
-
 pub(crate) async fn batch_get(
     store: &Store,
     access: &Access,
@@ -132,13 +124,14 @@ pub(crate) async fn batch_get(
         reading: &reading,
     };
     let mut pairs = Vec::new();
-    let mut bytes = 0;
+    let mut size = ResponseSize::default();
     for key in &request.keys {
         match at.get(store, key)? {
             Ok(None) => {}
             Ok(Some(value)) => {
-                bytes += key.len() + value.len();
-                check_size(bytes)?;
+                if let Err(refusal) = size.add(key, &value) {
+                    return Err(response_size::split_if_exceeded(store, &reading.region, refusal).await);
+                }
                 pairs.push(kv::KvPair {
                     key: key.clone(),
                     value,
@@ -157,15 +150,11 @@ pub(crate) async fn scan(
     access: &Access,
     request: kv::ScanRequest,
 ) -> Result<Vec<kv::KvPair>, Refusal> {
-    if request.limit > MAX_SCAN_PAIRS {
-        let why = format!("more than {MAX_SCAN_PAIRS} pairs; scan fewer at once");
-        return Err(Status::invalid_argument(why).into());
-    }
     let reading = store.reading(request.context.as_ref(), access, Mode::Txn).await?;
-    let store = store.clone();
-    tokio::task::spawn_blocking(move || scan_all(&store, &reading, &request))
-        .await
-        .map_err(|_| Status::internal("the read ended early"))?
+    response_size::scan(store, reading, move |store, reading| {
+        scan_all(store, reading, &request)
+    })
+    .await
 }
 
 fn scan_all(store: &Store, reading: &Reading, request: &kv::ScanRequest) -> Result<Vec<kv::KvPair>, Refusal> {
@@ -188,15 +177,14 @@ fn scan_all(store: &Store, reading: &Reading, request: &kv::ScanRequest) -> Resu
     }
     let mut found = Mvcc::new(&store.tables, &reading.picture).keys(&low, &high, request.reverse)?;
     let mut pairs = Vec::new();
-    let mut bytes = 0;
+    let mut size = ResponseSize::default();
     while pairs.len() < request.limit as usize {
         let Some(key) = found.next()? else { break };
         match at.get(store, &key)? {
             Ok(None) => {}
             Ok(Some(value)) => {
                 let value = if request.key_only { Bytes::new() } else { value };
-                bytes += key.len() + value.len();
-                check_size(bytes)?;
+                size.add(&key, &value)?;
                 pairs.push(kv::KvPair {
                     key,
                     value,
@@ -286,6 +274,7 @@ pub(crate) async fn prewrite(
     )?;
     let mutations = mutations(&request)?;
     store.check(&region, mutations.iter().map(|m| &m.key))?;
+    check_write_size(&region, mutations.iter().map(|m| m.value.len()).sum())?;
     if mutations.iter().any(|m| matches!(m.op(), Op::Put | Op::Insert)) {
         store.rules.check_room(&region, access)?;
     }
@@ -335,9 +324,14 @@ pub(crate) async fn claim(
         min_commit_ts: request.min_commit_ts,
         only_existing: request.lock_only_if_exists,
     });
-    let mut outcome = put_through(store, &region, act).await?;
-    waiters::judge(store, request, &mut outcome).await;
-    Ok(outcome)
+    let deadline = lock_wait::deadline(request.wait_timeout);
+    loop {
+        let mut outcome = put_through(store, &region, act.clone()).await?;
+        waiters::judge(store, request, &mut outcome).await;
+        if !lock_wait::wait(store, &outcome.errors, deadline).await? {
+            return Ok(outcome);
+        }
+    }
 }
 
 pub(crate) async fn unclaim(

@@ -269,7 +269,9 @@ pub(crate) fn error_to_wire(error: &KeyError) -> kv::KeyError {
         }
         KeyError::Exists(key) => wire.already_exist = Some(kv::AlreadyExist { key: key.clone() }),
         KeyError::NoLock(key, _) => {
-            wire.retryable = "the transaction holds no lock on the key: it was rolled back".to_owned();
+            // JuiceFS restarts a transaction only if the message has TiKV's name for this error.
+            wire.retryable =
+                "the transaction holds no lock on the key: it was rolled back (TxnLockNotFound)".to_owned();
             wire.txn_lock_not_found = Some(kv::TxnLockNotFound { key: key.clone() });
         }
         KeyError::NoTxn(key, start_ts) => {

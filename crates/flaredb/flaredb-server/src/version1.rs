@@ -1,20 +1,41 @@
-//! Clients of API version 1 (PyPI's `tikv-client` is one), which know of no keyspaces: their key `k` is `k` in the keyspace
-//! `DEFAULT`, of raw keys or of transactions. Requests of version 2 pass untouched.
+//! kvproto's `Tikv` service for both API versions. Requests of V2 pass untouched. A V1 client knows no keyspaces: its keys get
+//! their prefix on the way in and lose it on the way out.
+//!
+//! The request's context gives the version, the call gives the mode, and the certificate gives the keyspace. The bytes of a key
+//! decide nothing.
 
 use std::pin::Pin;
 
 use bytes::Bytes;
+use flaredb_client::from_wire;
 use flaredb_client::wire::deadlock::WaitForEntry;
-use flaredb_client::wire::kvrpcpb as kv;
-use flaredb_client::wire::tikvpb::BatchCommandsRequest;
 use flaredb_client::wire::tikvpb::tikv_server::Tikv;
-use flaredb_core::keys::{self, DEFAULT, Mode};
+use flaredb_client::wire::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
+use flaredb_client::wire::{errorpb, kvrpcpb as kv, metapb};
+use flaredb_core::codec::Codec;
+use flaredb_core::keys::{self, KeyspaceId, Mode};
+use futures::Stream;
+use http::Extensions;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::service::TikvService;
+use crate::{batch, split_request};
 
 /// The service for clients of both versions.
+#[derive(Clone)]
 pub(crate) struct Version1(pub(crate) TikvService);
+
+/// The part of the key space that a V1 client sees.
+#[derive(Clone, Copy)]
+struct View {
+    mode: Mode,
+    keyspace: KeyspaceId,
+}
+
+/// Whether a request is of API V1, which is also the default of one without a context.
+pub(crate) fn is_v1(context: Option<&kv::Context>) -> bool {
+    context.is_none_or(|context| context.api_version < i32::from(kv::ApiVersion::V2))
+}
 
 /// What is done to each key of a message.
 type Act<'a> = &'a mut dyn FnMut(&mut Bytes);
@@ -68,6 +89,16 @@ impl Keys for kv::RawBatchScanRequest {
     }
 }
 
+impl Keys for kv::RawChecksumRequest {
+    fn each(&mut self, act: Act<'_>) {
+        self.ranges.each(act);
+    }
+
+    fn ends(&mut self, act: Act<'_>) {
+        self.ranges.iter_mut().for_each(|range| act(&mut range.end_key));
+    }
+}
+
 macro_rules! keys {
     ($($kind:ty { $($field:ident)* } $(to $end:ident $(or $start:ident)?)?;)*) => {
         $(impl Keys for $kind {
@@ -92,7 +123,8 @@ keys! {
     kv::KvPair { key error };
     kv::Mutation { key };
     kv::LockInfo { primary_lock key secondaries shared_lock_infos };
-    kv::KeyError { locked conflict already_exist deadlock commit_ts_expired txn_not_found assertion_failed };
+    kv::KeyError { locked conflict already_exist deadlock commit_ts_expired txn_not_found assertion_failed
+        primary_mismatch txn_lock_not_found };
     kv::WriteConflict { key primary };
     kv::AlreadyExist { key };
     kv::Deadlock { lock_key deadlock_key wait_chain };
@@ -100,6 +132,9 @@ keys! {
     kv::CommitTsExpired { key };
     kv::TxnNotFound { primary_key };
     kv::AssertionFailed { key };
+    kv::PrimaryMismatch { lock_info };
+    kv::TxnLockNotFound { key };
+    kv::SplitRegionRequest { split_keys };
 
     kv::RawGetRequest { key };
     kv::RawGetResponse {};
@@ -123,6 +158,7 @@ keys! {
     kv::RawGetKeyTtlResponse {};
     kv::RawCasRequest { key };
     kv::RawCasResponse {};
+    kv::RawChecksumResponse {};
 
     kv::GetRequest { key };
     kv::GetResponse { error };
@@ -160,31 +196,126 @@ keys! {
     kv::UnsafeDestroyRangeResponse {};
 }
 
-/// Puts a request's keys where they are kept. False: it is one of version 2, whatever it says, and stays as it is.
-fn enter(mode: Mode, request: &mut impl Keys) -> bool {
-    let mut named = false;
-    request.each(&mut |key| named |= keys::has_keyspace(key));
-    if named {
-        return false;
+impl View {
+    /// Puts a request's keys where they are stored.
+    fn enter(self, request: &mut dyn Keys) {
+        let View { mode, keyspace } = self;
+        let (first, end) = keys::bounds(mode, keyspace);
+        request.each(&mut |key| *key = keys::prefixed(mode, keyspace, key));
+        request.ends(&mut |open| {
+            if *open == first {
+                *open = end.clone();
+            }
+        });
     }
-    let prefix = keys::prefix(mode, DEFAULT);
-    request.each(&mut |key| *key = [prefix.as_slice(), key].concat().into());
-    request.ends(&mut |end| {
-        if *end == prefix.as_slice() {
-            (_, *end) = keys::bounds(mode, DEFAULT);
+
+    /// Shows a response's keys as the client wrote them.
+    fn leave(self, response: &mut dyn Keys) {
+        let prefix = keys::prefix(self.mode, self.keyspace);
+        response.each(&mut |key| {
+            if key.starts_with(&prefix) {
+                *key = key.slice(prefix.len()..);
+            }
+        });
+    }
+
+    /// Translates a region's boundaries. `false`: it is outside the view.
+    fn leave_region(self, region: &mut metapb::Region) -> bool {
+        let codec = Codec::V1(self.mode, self.keyspace);
+        let Some(boundaries) = from_wire(region)
+            .ok()
+            .and_then(|stored| codec.boundaries(&stored))
+        else {
+            return false;
+        };
+        (region.start_key, region.end_key) = boundaries;
+        true
+    }
+
+    /// Clients put the regions of an error into their cache, so these need the client's boundaries too.
+    fn leave_error(self, error: &mut Option<errorpb::Error>) {
+        let Some(error) = error else { return };
+        if let Some(stale) = &mut error.epoch_not_match {
+            stale
+                .current_regions
+                .retain_mut(|region| self.leave_region(region));
         }
-    });
-    true
+        if let Some(outside) = &mut error.key_not_in_region {
+            self.leave(&mut outside.key);
+            let mut region = metapb::Region {
+                start_key: std::mem::take(&mut outside.start_key),
+                end_key: std::mem::take(&mut outside.end_key),
+                ..Default::default()
+            };
+            if self.leave_region(&mut region) {
+                (outside.start_key, outside.end_key) = (region.start_key, region.end_key);
+            }
+        }
+    }
 }
 
-/// Shows an answer's keys as that client wrote them.
-fn leave(mode: Mode, answer: &mut impl Keys) {
-    let prefix = keys::prefix(mode, DEFAULT);
-    answer.each(&mut |key| {
-        if key.starts_with(&prefix) {
-            *key = key.slice(prefix.len()..);
+impl Version1 {
+    /// The view of a request's sender. `None`: the request is of API V2.
+    fn view(
+        &self,
+        mode: Mode,
+        context: Option<&kv::Context>,
+        caller: &Extensions,
+    ) -> Result<Option<View>, Status> {
+        if !is_v1(context) {
+            return Ok(None);
         }
-    });
+        let store = &self.0.store;
+        let access = store.rules.access(caller)?;
+        let keyspace = access.v1_keyspace();
+        let keyspace = keyspace.map_err(|error| Status::permission_denied(error.to_string()))?;
+        // A scan of any other region would find nothing and look complete.
+        if let Some(found) = store.keyspace_of(context)
+            && found != (mode, keyspace)
+            && access.reaches(Some(found.1))
+        {
+            return Err(Status::invalid_argument(match mode {
+                Mode::Raw => {
+                    "the region does not hold this client's keys; connect raw API V1 clients to the placement driver's \
+                     `v1_raw_port`, by default 2391"
+                }
+                Mode::Txn => {
+                    "the region does not hold this client's keys; connect transactional API V1 clients to the placement \
+                     driver's `v1_txn_port`, by default 2390"
+                }
+            }));
+        }
+        Ok(Some(View { mode, keyspace }))
+    }
+
+    async fn split(
+        &self,
+        mut request: Request<kv::SplitRegionRequest>,
+    ) -> Result<Response<kv::SplitRegionResponse>, Status> {
+        let mode = split_request::mode(&self.0.store, request.get_ref());
+        let view = self.view(mode, request.get_ref().context.as_ref(), request.extensions())?;
+        let body = request.get_mut();
+        // Older clients send one key, in a field of its own.
+        if !body.split_key.is_empty() {
+            body.split_keys.push(std::mem::take(&mut body.split_key));
+        }
+        let Some(view) = view else {
+            return self.0.split_region(request).await;
+        };
+        view.enter(body);
+        let mut response = self.0.split_region(request).await?;
+        let body = response.get_mut();
+        view.leave_error(&mut body.region_error);
+        for region in body
+            .regions
+            .iter_mut()
+            .chain(&mut body.left)
+            .chain(&mut body.right)
+        {
+            view.leave_region(region);
+        }
+        Ok(response)
+    }
 }
 
 type Pending<'a, T> = Pin<Box<dyn Future<Output = Result<Response<T>, Status>> + Send + 'a>>;
@@ -200,33 +331,41 @@ macro_rules! calls {
             'life0: 'async_trait,
             Self: 'async_trait,
         {
-            let context = request.get_ref().context.as_ref();
-            let old = context.is_some_and(|context| context.api_version < i32::from(kv::ApiVersion::V2));
-            if !old || !enter(Mode::$mode, request.get_mut()) {
-                return self.0.$call(request);
-            }
             Box::pin(async move {
-                let mut answer = self.0.$call(request).await?;
-                leave(Mode::$mode, answer.get_mut());
-                Ok(answer)
+                let view = self.view(Mode::$mode, request.get_ref().context.as_ref(), request.extensions())?;
+                if let Some(view) = view {
+                    view.enter(request.get_mut());
+                }
+                let mut response = self.0.$call(request).await?;
+                if let Some(view) = view {
+                    view.leave(response.get_mut());
+                    view.leave_error(&mut response.get_mut().region_error);
+                }
+                Ok(response)
             })
         })*
     };
 }
 
+#[tonic::async_trait]
 impl Tikv for Version1 {
-    type BatchCommandsStream = <TikvService as Tikv>::BatchCommandsStream;
+    type BatchCommandsStream = Pin<Box<dyn Stream<Item = Result<BatchCommandsResponse, Status>> + Send>>;
 
-    /// Clients that send many requests on one stream speak version 2.
-    fn batch_commands<'life0, 'async_trait>(
-        &'life0 self,
+    async fn batch_commands(
+        &self,
         request: Request<Streaming<BatchCommandsRequest>>,
-    ) -> Pending<'async_trait, Self::BatchCommandsStream>
-    where
-        'life0: 'async_trait,
-        Self: 'async_trait,
-    {
-        self.0.batch_commands(request)
+    ) -> Result<Response<Self::BatchCommandsStream>, Status> {
+        self.0.access(&request)?;
+        let caller = request.extensions().clone();
+        let responses = batch::serve(self.clone(), caller, request.into_inner());
+        Ok(Response::new(Box::pin(responses)))
+    }
+
+    async fn split_region(
+        &self,
+        request: Request<kv::SplitRegionRequest>,
+    ) -> Result<Response<kv::SplitRegionResponse>, Status> {
+        self.split(request).await
     }
 
     calls! {
@@ -241,6 +380,7 @@ impl Tikv for Version1 {
         Raw raw_delete_range(RawDeleteRangeRequest) -> RawDeleteRangeResponse;
         Raw raw_get_key_ttl(RawGetKeyTtlRequest) -> RawGetKeyTtlResponse;
         Raw raw_compare_and_swap(RawCasRequest) -> RawCasResponse;
+        Raw raw_checksum(RawChecksumRequest) -> RawChecksumResponse;
         Txn kv_get(GetRequest) -> GetResponse;
         Txn kv_scan(ScanRequest) -> ScanResponse;
         Txn kv_batch_get(BatchGetRequest) -> BatchGetResponse;
@@ -267,7 +407,8 @@ mod tests {
 
     #[test]
     fn open_ranges_end_with_the_keyspace() {
-        let (first, last) = keys::bounds(Mode::Raw, DEFAULT);
+        let (mode, keyspace) = (Mode::Raw, KeyspaceId(7));
+        let (first, last) = keys::bounds(mode, keyspace);
         for (reverse, start, end) in [(false, &first, &last), (true, &last, &first)] {
             let mut scan = kv::RawScanRequest {
                 reverse,
@@ -278,7 +419,8 @@ mod tests {
                 reverse,
                 ..Default::default()
             };
-            assert!(enter(Mode::Raw, &mut scan) && enter(Mode::Raw, &mut batch));
+            View { mode, keyspace }.enter(&mut scan);
+            View { mode, keyspace }.enter(&mut batch);
             assert_eq!((&scan.start_key, &scan.end_key), (start, end));
             let range = &batch.ranges[0];
             assert_eq!((&range.start_key, &range.end_key), (start, end));

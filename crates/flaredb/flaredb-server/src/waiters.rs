@@ -1,5 +1,4 @@
-//! Deadlocks: a store answers at once where a lock is held, so it tells the placement driver who waits for whom, and hears when
-//! a wait closes a circle.
+//! Deadlocks: a store tells the placement driver who waits for whom, and hears when a wait closes a circle.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
@@ -8,6 +7,7 @@ use flaredb_client::wire::deadlock::WaitForEntry;
 use flaredb_client::wire::kvrpcpb as kv;
 use flaredb_client::wire::own::{WaitRequest, Waiting};
 
+use crate::lock_wait::Releases;
 use crate::store::Store;
 use crate::txn_record::TxnOutcome;
 
@@ -16,11 +16,14 @@ const MAX_WAITERS: usize = 16_384;
 
 /// Transactions that were told of a lock here: the driver is to hear when they wait no more.
 #[derive(Debug, Default)]
-pub(crate) struct Waiters(Mutex<BTreeSet<u64>>);
+pub(crate) struct Waiters {
+    reported: Mutex<BTreeSet<u64>>,
+    pub(crate) releases: Releases,
+}
 
 impl Waiters {
     fn note(&self, waiter: u64) {
-        let mut waiters = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiters = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
         if waiters.len() >= MAX_WAITERS {
             waiters.clear();
         }
@@ -28,7 +31,7 @@ impl Waiters {
     }
 
     fn take(&self, waiter: u64) -> bool {
-        self.0
+        self.reported
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .remove(&waiter)

@@ -1,66 +1,50 @@
-//! TiKV's client-go, unmodified: one long-lived client works again after the stores and the placement driver were restarted.
+//! TiKV's client-go, unmodified, in an old and a current release: long-lived clients of both API versions work with random binary
+//! keys through splits, store kills and restarts of the placement driver.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-use crate::common::{Cluster, Options, until};
+use crate::common::{Cluster, Options};
+use crate::databases::{client_of, create, wanted};
 
 /// The program in tests/compat/client-go.
 struct GoClient {
     child: Child,
     replies: BufReader<ChildStdout>,
     log: PathBuf,
-    writes: usize,
 }
 
 impl GoClient {
-    fn start(program: &Path, cluster: &Cluster, identity: Option<&str>) -> GoClient {
+    fn start(
+        name: &str,
+        program: &Path,
+        cluster: &Cluster,
+        identity: Option<&str>,
+        args: &[&str],
+    ) -> GoClient {
         let mut command = Command::new(program);
-        command.args(["-pd", &cluster.pd_address]);
         if let Some(files) = identity.map(|identity| cluster.files(identity)) {
-            command
-                .arg("-ca")
-                .arg(files.ca)
-                .arg("-cert")
-                .arg(files.cert)
-                .arg("-key")
-                .arg(files.key);
+            for (flag, path) in [("-ca", files.ca), ("-cert", files.cert), ("-key", files.key)] {
+                command.arg(flag).arg(path);
+            }
         }
-        let log = cluster
-            .folder
-            .path()
-            .join(identity.map_or("go-plain.log", |_| "go-tls.log"));
+        let log = cluster.folder.path().join(format!("{name}.log"));
         command
+            .args(args)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(File::create(&log).unwrap());
         let mut child = command.spawn().unwrap();
         let replies = BufReader::new(child.stdout.take().unwrap());
-        GoClient {
-            child,
-            replies,
-            log,
-            writes: 0,
-        }
+        GoClient { child, replies, log }
     }
 
-    /// Whether a new key could be written and read back, both raw and in a transaction.
-    fn write(&mut self) -> bool {
-        self.writes += 1;
-        let key = format!("{}-{}", self.child.id(), self.writes);
-        let mut reply = String::new();
-        if writeln!(self.child.stdin.as_mut().unwrap(), "{key}").is_ok() {
-            self.replies.read_line(&mut reply).unwrap();
-        }
-        assert!(
-            !reply.is_empty(),
-            "the client ended: {}",
-            std::fs::read_to_string(&self.log).unwrap()
-        );
-        print!("{reply}");
-        reply == format!("ok {key}\n")
+    fn log_tail(&self) -> String {
+        let log = std::fs::read_to_string(&self.log).unwrap();
+        let lines: Vec<&str> = log.lines().collect();
+        lines[lines.len().saturating_sub(15)..].join("\n")
     }
 }
 
@@ -71,71 +55,126 @@ impl Drop for GoClient {
     }
 }
 
-/// Vets and builds the program.
-fn build() -> Option<PathBuf> {
+/// Builds the program with one of its two module files.
+fn build(name: &str, flags: &[&str]) -> Option<PathBuf> {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/compat/client-go");
-    let program = Path::new(env!("CARGO_TARGET_TMPDIR")).join("client-go");
-    let go = |args: &[&str]| {
-        Command::new("nice")
+    let program = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
+    let go = |verb: &[&str]| {
+        let mut command = Command::new("nice");
+        command
             .arg("go")
-            .args(args)
-            .current_dir(&source)
-            .output()
-            .unwrap()
+            .args(verb)
+            .args(flags)
+            .arg(".")
+            .current_dir(&source);
+        let output = command.output().unwrap();
+        (!output.status.success()).then(|| String::from_utf8_lossy(&output.stderr).into_owned())
     };
-    let listed = go(&["list", "-deps", "."]);
-    if !listed.status.success() {
-        let errors = String::from_utf8_lossy(&listed.stderr);
+    if let Some(errors) = go(&["list", "-deps"]) {
         let why = errors.lines().last().unwrap_or_default();
         test_env::skip(format_args!(
             "client-go needs Go 1.25 and its module proxy ({why})"
         ));
         return None;
     }
-    for args in [
-        &["vet", "."][..],
-        &["build", "-o", program.to_str().unwrap(), "."],
-    ] {
-        let output = go(args);
-        assert!(
-            output.status.success(),
-            "{}",
-            String::from_utf8_lossy(&output.stderr)
-        );
-    }
+    assert_eq!(go(&["build", "-o", program.to_str().unwrap()]), None);
     Some(program)
 }
 
-async fn all_write(clients: &mut [GoClient], when: &str) {
+fn begin(clients: &mut [GoClient], step: &str) {
     for client in clients {
-        until(&format!("client-go writes {when}"), async || client.write()).await;
+        // If it has ended, `finish` says why.
+        let _ = writeln!(client.child.stdin.as_mut().unwrap(), "{step}");
     }
 }
 
+fn finish(clients: &mut [GoClient], step: &str) {
+    for client in clients {
+        let mut reply = String::new();
+        client.replies.read_line(&mut reply).unwrap();
+        assert!(
+            reply == format!("ok {step}\n"),
+            "{}: {reply}{}",
+            client.log.display(),
+            client.log_tail()
+        );
+    }
+    println!("ok {step}");
+}
+
+fn run(clients: &mut [GoClient], step: &str) {
+    begin(clients, step);
+    finish(clients, step);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_client_outlives_restarts() {
+async fn one_client_outlives_splits_kills_and_restarts() {
     if test_env::requires_full("client-go") {
         return;
     }
-    let Some(program) = build() else { return };
-    let mut cluster = Cluster::start(&Options::default());
+    let Some(current) = build("client-go", &[]) else {
+        return;
+    };
+    let Some(old) = build("client-go-old", &["-modfile=old.mod", "-tags=old"]) else {
+        return;
+    };
+    let mut cluster = Cluster::start(&Options {
+        region_max_keys: 200,
+        ..Options::default()
+    });
     drop(cluster.raw("tenant/a", "DEFAULT").await);
-    let mut clients = [None, Some("tenant/a")].map(|identity| GoClient::start(&program, &cluster, identity));
-    all_write(&mut clients, "at first").await;
+    let pd = cluster.pd();
+    let databases = ["current-v1", "current-v2", "old-v1"].map(|name| create(&pd, wanted(name, 0, 0)));
+    let identities: Vec<String> = futures::future::join_all(databases)
+        .await
+        .iter()
+        .map(client_of)
+        .collect();
+    let main = cluster.pd_address.as_str();
+    let v1 = ["-raw", &cluster.v1_raw_address, "-txn", &cluster.v1_txn_address];
+    let v2 = ["-raw", main, "-txn", main, "-keyspace", "current-v2"];
+    let clients = &mut [
+        GoClient::start("current-v1", &current, &cluster, Some(&identities[0]), &v1),
+        GoClient::start("current-v2", &current, &cluster, Some(&identities[1]), &v2),
+        GoClient::start("old-v1", &old, &cluster, Some(&identities[2]), &v1),
+        // In V2 that release has only raw keys, and only those of DEFAULT.
+        GoClient::start(
+            "old-v2",
+            &old,
+            &cluster,
+            None,
+            &["-raw", main, "-keyspace", "DEFAULT"],
+        ),
+    ];
+    for step in ["write", "split", "write", "verify", "limits", "locks", "juicefs"] {
+        run(clients, step);
+    }
 
-    cluster.stores[0].kill();
-    all_write(&mut clients, "while a store is down").await;
-    cluster.stores[0].start();
+    for index in 0..cluster.stores.len() {
+        begin(clients, "write");
+        cluster.stores[index].kill();
+        finish(clients, "write");
+        cluster.stores[index].start();
+    }
+    run(clients, "verify");
 
     // With all stores down, the clients are sure to give up on the leader's store, whichever it is.
     cluster.stores.iter_mut().for_each(|store| store.kill());
-    assert!(clients.iter_mut().all(|client| !client.write()));
+    run(clients, "fail");
     cluster.stores.iter_mut().for_each(|store| store.start());
-    all_write(&mut clients, "after the stores' restart").await;
+    run(clients, "write");
 
-    cluster.pd.stop().await;
-    assert!(clients.iter_mut().all(|client| !client.write()));
+    begin(clients, "write");
+    cluster.pd.kill();
     cluster.pd.start();
-    all_write(&mut clients, "after the placement driver's restart").await;
+    finish(clients, "write");
+    for step in ["write", "verify", "gc", "verify"] {
+        run(clients, step);
+    }
+    let databases = pd.databases().await.unwrap();
+    assert!(
+        databases.iter().all(|database| database.regions >= 8),
+        "{databases:?}"
+    );
     cluster.assert_alive();
 }

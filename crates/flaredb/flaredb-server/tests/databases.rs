@@ -15,7 +15,7 @@ use flaredb_core::keys::{KeyspaceId, Mode, bounds};
 use hearth_service::client::{ChannelOptions, channel};
 use tonic::transport::Channel;
 
-fn wanted(name: &str, quota_bytes: u64, quota_rps: u64) -> CreateRequest {
+pub(crate) fn wanted(name: &str, quota_bytes: u64, quota_rps: u64) -> CreateRequest {
     CreateRequest {
         name: name.to_owned(),
         quota_bytes,
@@ -25,7 +25,7 @@ fn wanted(name: &str, quota_bytes: u64, quota_rps: u64) -> CreateRequest {
     }
 }
 
-fn client_of(database: &Database) -> String {
+pub(crate) fn client_of(database: &Database) -> String {
     gateway::client_identity(None, &database.name, database.generation)
 }
 
@@ -36,7 +36,7 @@ async fn open(cluster: &Cluster, identity: &str, name: &str) -> Result<Raw, Erro
 }
 
 /// Makes a database and waits until it can be used, whatever answer got lost on the way.
-async fn create(pd: &Pd, request: CreateRequest) -> Database {
+pub(crate) async fn create(pd: &Pd, request: CreateRequest) -> Database {
     let end = Instant::now() + PATIENCE;
     let mut made = pd.create_database(&request).await;
     loop {
@@ -184,6 +184,7 @@ fn context(route: &Route) -> Option<kv::Context> {
             conf_ver: route.region.epoch.conf_ver,
             version: route.region.epoch.version,
         }),
+        api_version: kv::ApiVersion::V2.into(),
         ..Default::default()
     })
 }
@@ -233,6 +234,7 @@ async fn changed(cluster: &Cluster, pd: &Pd) {
         quota_bytes: None,
         identities: vec!["tenant/new".to_owned()],
         revoke_credentials: true,
+        gc_life_time_s: None,
         project: None,
     };
     let end = Instant::now() + PATIENCE;

@@ -7,7 +7,7 @@ use std::process::Command;
 use crate::common::{Cluster, Options};
 
 /// Steps of the tour.
-const STEPS: usize = 6;
+const STEPS: usize = 7;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_raw_and_a_transactional_tour() {
@@ -43,7 +43,7 @@ async fn a_raw_and_a_transactional_tour() {
     let out = Command::new("timeout")
         .args(["120", "python3"])
         .arg(tour)
-        .arg(&cluster.pd_address)
+        .args([&cluster.v1_raw_address, &cluster.v1_txn_address])
         .env("PYTHONPATH", packages.path())
         .output()
         .unwrap();

@@ -1,6 +1,9 @@
-//! Transactions as clients step through them: commit in one phase, and deadlocks.
+//! Transactions as clients step through them: commit in one phase, lock waits, deadlocks, and reads of the newest value.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+use flaredb_client::wire::kvrpcpb as kv;
+use flaredb_client::{DEFAULT, Mode, Raw};
 
 use crate::common;
 use crate::common::txn::{Txn, put};
@@ -29,6 +32,9 @@ async fn one_phase_is_enough_and_circles_are_found() {
     assert!(late[0].conflict.is_some(), "{late:?}");
 
     circle(&db).await;
+    lock_waits(&db).await;
+    newest_read(&db).await;
+    single_keys(&cluster, &db).await;
     cluster.assert_alive();
 }
 
@@ -39,7 +45,7 @@ async fn circle(db: &Txn) {
     let mut starts = Vec::new();
     for member in 0..MEMBERS {
         let start = db.now().await;
-        assert_eq!(db.claim(&key(member), &key(member), start).await, []);
+        assert_eq!(db.claim(&key(member), &key(member), start, 1).await, []);
         starts.push(start);
     }
     // Waits are forgotten unless they are said again, as clients do: on a slow machine some rounds are needed.
@@ -47,7 +53,7 @@ async fn circle(db: &Txn) {
     let deadlock = 'found: loop {
         assert!(Instant::now() < end, "nobody hears of the circle");
         for (member, start) in starts.iter().enumerate() {
-            let errors = db.claim(&key(member + 1), &key(member), *start).await;
+            let errors = db.claim(&key(member + 1), &key(member), *start, 1).await;
             if let Some(deadlock) = &errors[0].deadlock {
                 break 'found (member, deadlock.clone());
             }
@@ -58,4 +64,103 @@ async fn circle(db: &Txn) {
     assert_eq!(told.lock_ts, starts[(member + 1) % MEMBERS]);
     assert_eq!(told.wait_chain.len(), MEMBERS);
     assert_eq!(told.deadlock_key, common::txn::key(&key(member)));
+}
+
+/// A request for a held lock stays in the store until its time is over, or the holder is done.
+async fn lock_waits(db: &Txn) {
+    let holder = db.now().await;
+    assert_eq!(db.claim("w", "w", holder, -1).await, []);
+    let (waiter, began) = (db.now().await, Instant::now());
+    assert!(db.claim("w", "w", waiter, 300).await[0].locked.is_some());
+    assert!(began.elapsed() >= Duration::from_millis(300));
+
+    // On a slow machine the wait ends before the release, which is then tried again.
+    let end = Instant::now() + PATIENCE;
+    for round in 0.. {
+        assert!(Instant::now() < end, "no release ends a wait");
+        let (name, holder, waiter) = (format!("w{round}"), db.now().await, db.now().await);
+        assert_eq!(db.claim(&name, &name, holder, -1).await, []);
+        let key = &common::txn::key(&name);
+        let release = async {
+            tokio::time::sleep(Duration::from_millis(300)).await;
+            db.call(key, |mut stub, context| async move {
+                let request = kv::PessimisticRollbackRequest {
+                    context: Some(context),
+                    start_version: holder,
+                    for_update_ts: holder,
+                    keys: vec![key.clone()],
+                };
+                Ok((
+                    stub.kv_pessimistic_rollback(request)
+                        .await?
+                        .into_inner()
+                        .region_error,
+                    (),
+                ))
+            })
+            .await;
+        };
+        if tokio::join!(db.claim(&name, &name, waiter, 0), release)
+            .0
+            .is_empty()
+        {
+            return;
+        }
+    }
+}
+
+/// JuiceFS reads at the highest timestamp. Such a reader may pass the locks of a running transaction.
+async fn newest_read(db: &Txn) {
+    let start = db.now().await;
+    for key in ["n1", "n2"] {
+        assert_eq!(db.prewrite(&put(key, "new"), "n1", start, 600_000).await, []);
+    }
+    assert!(db.get("n2", u64::MAX).await.unwrap_err().locked.is_some());
+    let (primary, now) = (&common::txn::key("n1"), db.now().await);
+    let status = db.call(primary, |mut stub, context| async move {
+        let request = kv::CheckTxnStatusRequest {
+            context: Some(context),
+            primary_key: primary.clone(),
+            lock_ts: start,
+            caller_start_ts: u64::MAX,
+            current_ts: now,
+            ..Default::default()
+        };
+        let mut reply = stub.kv_check_txn_status(request).await?.into_inner();
+        Ok((reply.region_error.take(), reply))
+    });
+    assert_eq!(status.await.action(), kv::Action::MinCommitTsPushed);
+    // It was not pushed beyond all timestamps.
+    assert_eq!(db.commit("n1", start, db.now().await).await, None);
+}
+
+/// What the CLI and the gateway use. `n2` still has the lock of a committed transaction.
+async fn single_keys(cluster: &Cluster, db: &Txn) {
+    let keys = Raw::new(cluster.pd(), Some(cluster.identity("tenant/a")), DEFAULT).kv(Mode::Txn);
+    assert_eq!(
+        common::answered(|| keys.get(b"n2")).await.unwrap().unwrap(),
+        "new"
+    );
+    // A client died with this lock.
+    assert_eq!(db.prewrite(&put("n3", "lost"), "n3", db.now().await, 1).await, []);
+    common::answered(|| keys.set(b"n3", Some(b"1"), 0)).await.unwrap();
+    assert_eq!(
+        keys.compare_and_set(b"n3", Some(b"lost"), None, 0).await,
+        Ok(false)
+    );
+    assert_eq!(
+        keys.compare_and_set(b"n3", Some(b"1"), Some(b"2"), 0).await,
+        Ok(true)
+    );
+    common::answered(|| keys.set(b"n1", None, 0)).await.unwrap();
+    assert!(
+        keys.set(b"n3", Some(b"3"), 60)
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("TTL")
+    );
+    let found = common::pairs(&keys, b"n", b"o").await;
+    assert_eq!(found, [("n2".into(), "new".into()), ("n3".into(), "2".into())]);
+    assert_eq!(common::pairs(&keys, b"n", b"n3").await.len(), 1);
 }

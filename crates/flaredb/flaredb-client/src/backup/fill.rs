@@ -10,11 +10,10 @@ use hearth_service::tls::Identity;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use crate::fate::Met;
 use crate::router::{Place, Router};
 use crate::wire::kvrpcpb as kv;
 use crate::wire::tikvpb::tikv_client::TikvClient;
-use crate::{Error, Fate, Fates, Item, Pd, Result};
+use crate::{Error, Fates, Item, Pd, Result};
 
 /// Keys of one request.
 const MAX_KEYS: usize = 1_024;
@@ -27,7 +26,7 @@ const PATIENCE: Duration = Duration::from_secs(300);
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// What waits to be written.
-pub(super) struct Fill {
+pub(crate) struct Fill {
     router: Router,
     fates: Fates,
     keyspace: KeyspaceId,
@@ -37,7 +36,7 @@ pub(super) struct Fill {
 }
 
 impl Fill {
-    pub(super) fn new(pd: &Pd, identity: Option<Identity>, keyspace: KeyspaceId) -> Fill {
+    pub(crate) fn new(pd: &Pd, identity: Option<Identity>, keyspace: KeyspaceId) -> Fill {
         Fill {
             router: Router::new(pd.clone(), identity.clone()),
             fates: Fates::new(pd.clone(), identity),
@@ -48,7 +47,7 @@ impl Fill {
     }
 
     /// Puts a key, now or with later ones.
-    pub(super) async fn add(&mut self, item: Item) -> Result<()> {
+    pub(crate) async fn add(&mut self, item: Item) -> Result<()> {
         let size = item.key.len() + item.value.len();
         let another = self.waiting.first().is_some_and(|first| first.mode != item.mode);
         if another || self.waiting.len() >= MAX_KEYS || self.bytes + size > MAX_BYTES {
@@ -64,7 +63,7 @@ impl Fill {
     }
 
     /// Writes what waits.
-    pub(super) async fn flush(&mut self) -> Result<()> {
+    pub(crate) async fn flush(&mut self) -> Result<()> {
         let items = std::mem::take(&mut self.waiting);
         self.bytes = 0;
         let mut rest = items.as_slice();
@@ -166,18 +165,7 @@ impl Fill {
             let Some(found) = &error.locked else {
                 return Err(Error::Invalid(described(error)));
             };
-            let lock = Met {
-                key: found.key.clone(),
-                primary: found.primary_lock.clone(),
-                start_ts: found.lock_version,
-                ttl_ms: found.lock_ttl,
-            };
-            let commit_ts = match self.fates.met(&lock, 0, now).await? {
-                Some(Fate::Committed(at)) => at,
-                Some(Fate::RolledBack) => 0,
-                Some(Fate::Running) | None => continue,
-            };
-            self.fates.end(&lock.key, lock.start_ts, commit_ts).await?;
+            self.fates.resolve(found, 0, now).await?;
         }
         Ok(())
     }
@@ -197,7 +185,7 @@ fn pair(item: &Item) -> kv::KvPair {
     }
 }
 
-fn described(error: &kv::KeyError) -> String {
+pub(crate) fn described(error: &kv::KeyError) -> String {
     match &error.conflict {
         Some(conflict) => format!(
             "another client is writing to the database; stop it and retry (key `{}`)",

@@ -1,7 +1,7 @@
 //! The file's format.
 //!
 //! ```text
-//!   "FLAREDB-BACKUP" 0 0 | format u32 | header length u32 | header (Header)
+//!   "FLAREDB-BACKUP" 0 0 | format u32 | header length u32 | header (Header and Settings)
 //!   pair, repeated:  kind u8 | key length u32 | value length u32 | end u64 | key | value
 //!   0 u8 | raw pairs u64 | transactional pairs u64
 //!   SHA-256 of everything before it
@@ -50,6 +50,13 @@ pub struct Header {
     pub release: String,
 }
 
+/// More fields of the same message. [`Header`] cannot gain any: programs build it with a literal.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub(super) struct Settings {
+    #[prost(uint64, tag = "6")]
+    pub(super) gc_life_time_s: u64,
+}
+
 /// How much a backup holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
@@ -90,14 +97,14 @@ fn length_of(bytes: &[u8]) -> io::Result<[u8; 4]> {
 }
 
 impl<W: Write> Writer<W> {
-    pub(super) fn new(out: W, header: &Header) -> io::Result<Writer<W>> {
+    pub(super) fn new(out: W, header: &Header, settings: Settings) -> io::Result<Writer<W>> {
         let mut writer = Writer {
             out,
             digest: Sha256::new(),
             totals: Totals::default(),
             last: None,
         };
-        let header = header.encode_to_vec();
+        let header = [header.encode_to_vec(), settings.encode_to_vec()].concat();
         writer.put(MAGIC)?;
         writer.put(&FORMAT.to_le_bytes())?;
         writer.put(&length_of(&header)?)?;
@@ -150,6 +157,7 @@ pub(super) struct Reader<R> {
     input: R,
     digest: Sha256,
     header: Header,
+    settings: Settings,
     totals: Totals,
     last: Option<(Mode, Bytes)>,
 }
@@ -160,6 +168,7 @@ impl<R: Read> Reader<R> {
             input,
             digest: Sha256::new(),
             header: Header::default(),
+            settings: Settings::default(),
             totals: Totals::default(),
             last: None,
         };
@@ -176,12 +185,17 @@ impl<R: Read> Reader<R> {
         }
         let length = reader.length()?;
         let header = reader.bytes(length, MAX_HEADER_BYTES)?;
+        reader.settings = Settings::decode(header.clone()).map_err(|_| BackupError::Damaged)?;
         reader.header = Header::decode(header).map_err(|_| BackupError::Damaged)?;
         Ok(reader)
     }
 
     pub(super) fn header(&self) -> &Header {
         &self.header
+    }
+
+    pub(super) fn settings(&self) -> Settings {
+        self.settings
     }
 
     pub(super) fn totals(&self) -> Totals {
@@ -283,7 +297,7 @@ mod tests {
             item(Mode::Txn, "b", "2", 0),
         ];
         let mut file = Vec::new();
-        let mut writer = Writer::new(&mut file, &header).unwrap();
+        let mut writer = Writer::new(&mut file, &header, Settings { gc_life_time_s: 7 }).unwrap();
         items.iter().for_each(|item| writer.add(item).unwrap());
         assert_eq!(writer.finish().unwrap().pairs(), 4);
         (header, items, file)
@@ -302,7 +316,7 @@ mod tests {
     fn what_is_written_is_read() {
         let (header, items, file) = sample();
         assert_eq!(read(&file).unwrap(), (header.clone(), items));
-        let mut writer = Writer::new(Vec::new(), &header).unwrap();
+        let mut writer = Writer::new(Vec::new(), &header, Settings { gc_life_time_s: 7 }).unwrap();
         writer.add(&item(Mode::Txn, "b", "", 0)).unwrap();
         assert!(writer.add(&item(Mode::Txn, "b", "", 0)).is_err());
         assert!(writer.add(&item(Mode::Raw, "c", "", 0)).is_err());

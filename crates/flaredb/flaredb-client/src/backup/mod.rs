@@ -6,7 +6,7 @@
 //! ```
 //! A restoration that ended early is repeated: what it has put is a part of the file, and stays.
 
-mod fill;
+pub(crate) mod fill;
 mod format;
 
 use std::io::{self, Read, Seek, Write};
@@ -18,7 +18,7 @@ use tokio::time::sleep;
 
 use self::fill::Fill;
 pub use self::format::{Header, Totals};
-use self::format::{Reader, Writer};
+use self::format::{Reader, Settings, Writer};
 use crate::wire::own::{Database, HoldRequest};
 use crate::{Content, Error, Item, Pd};
 
@@ -69,6 +69,23 @@ impl Subject {
         Content::new(&self.pd, self.identity.clone(), self.keyspace, ts)
     }
 
+    /// Runs `work` while what can be read from now on is kept from garbage collection.
+    pub(crate) async fn holding<T, E: From<Error>>(
+        &self,
+        work: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, E> {
+        let ts = self.pd.timestamp().await?;
+        self.hold(ts, HOLD_S).await?;
+        let done = tokio::select! {
+            done = work => done,
+            lost = self.keep_holding(ts) => Err(lost.into()),
+        };
+        if let Err(error) = self.hold(ts, 0).await {
+            tracing::debug!(%error, "old versions are held for some minutes more");
+        }
+        done
+    }
+
     /// Has what can be read at `ts` kept, until it is dropped or for good.
     async fn hold(&self, ts: u64, ttl_s: u32) -> Result<(), Error> {
         let request = HoldRequest {
@@ -116,8 +133,11 @@ pub async fn save(
         quota_rps: database.quota_rps,
         release: env!("CARGO_PKG_VERSION").to_owned(),
     };
+    let settings = Settings {
+        gc_life_time_s: database.gc_life_time_s,
+    };
     let written = tokio::select! {
-        written = copy(subject.content(ts), &header, out, progress) => written,
+        written = copy(subject.content(ts), &header, settings, out, progress) => written,
         lost = subject.keep_holding(ts) => Err(lost.into()),
     };
     if let Err(error) = subject.hold(ts, 0).await {
@@ -129,10 +149,11 @@ pub async fn save(
 async fn copy(
     mut content: Content,
     header: &Header,
+    settings: Settings,
     out: impl Write,
     mut progress: impl FnMut(Totals),
 ) -> Result<Totals, BackupError> {
-    let mut writer = Writer::new(out, header)?;
+    let mut writer = Writer::new(out, header, settings)?;
     while let Some(item) = content.next().await? {
         writer.add(&item)?;
         progress(writer.totals());
@@ -145,6 +166,7 @@ async fn copy(
 pub struct Backup<R> {
     input: R,
     header: Header,
+    settings: Settings,
     totals: Totals,
 }
 
@@ -154,10 +176,11 @@ impl<R: Read + Seek> Backup<R> {
         input.rewind()?;
         let mut reader = Reader::open(&mut input)?;
         while reader.pair()?.is_some() {}
-        let (header, totals) = (reader.header().clone(), reader.totals());
+        let (header, settings, totals) = (reader.header().clone(), reader.settings(), reader.totals());
         Ok(Backup {
             input,
             header,
+            settings,
             totals,
         })
     }
@@ -165,6 +188,11 @@ impl<R: Read + Seek> Backup<R> {
     /// What it is of.
     pub fn header(&self) -> &Header {
         &self.header
+    }
+
+    /// The database's own GC life time in seconds; 0: it had none.
+    pub fn gc_life_time_s(&self) -> u64 {
+        self.settings.gc_life_time_s
     }
 
     /// What it holds.
@@ -180,16 +208,7 @@ impl<R: Read + Seek> Backup<R> {
         progress: impl FnMut(Totals),
     ) -> Result<u64, BackupError> {
         // What an earlier restoration has put is read at one timestamp, too, and may be much.
-        let ts = subject.pd.timestamp().await?;
-        subject.hold(ts, HOLD_S).await?;
-        let done = tokio::select! {
-            done = self.complete(subject, progress) => done,
-            lost = subject.keep_holding(ts) => Err(lost.into()),
-        };
-        if let Err(error) = subject.hold(ts, 0).await {
-            tracing::debug!(%error, "old versions are held for some minutes more");
-        }
-        done
+        subject.holding(self.complete(subject, progress)).await
     }
 
     async fn complete(

@@ -124,8 +124,11 @@ pub fn check_status<R: Reader>(
     let mut changes = Vec::new();
     let mut action = Action::None;
     let caller = request.caller_start_ts;
-    // Only for transactions that take part: others do not look at it when they commit.
-    if lock.min_commit_ts != 0 && caller != u64::MAX && caller != 0 {
+    if caller == u64::MAX {
+        // A read of the newest value may pass: the transaction is not committed yet, so it takes effect after that read began.
+        action = Action::Pushed;
+    } else if lock.min_commit_ts != 0 && caller != 0 {
+        // Only for transactions that take part: others do not look at it when they commit.
         if lock.min_commit_ts <= caller {
             lock.min_commit_ts = caller + 1;
             changes.push(Change::PutLock(key.clone(), lock.clone()));

@@ -11,6 +11,7 @@
 )]
 
 pub mod txn;
+pub mod v1;
 pub mod writers;
 
 use std::net::IpAddr;
@@ -19,7 +20,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant, SystemTime};
 
-use flaredb_client::{Error, Pd, Raw};
+use bytes::Bytes;
+use flaredb_client::{Error, Kv, Pd, Raw};
 use hearth_service::config::TlsConfig;
 use hearth_service::pki::{Authority, LeafRequest};
 use hearth_service::tasks::Tasks;
@@ -209,6 +211,15 @@ where
     }
 }
 
+/// The keys and values of a range.
+pub async fn pairs(keys: &Kv, start: &[u8], end: &[u8]) -> Vec<(Bytes, Bytes)> {
+    let (mut content, mut found) = (answered(|| keys.scan(start, end)).await.unwrap(), Vec::new());
+    while let Some(item) = content.next().await.unwrap() {
+        found.push((item.key, item.value));
+    }
+    found
+}
+
 /// What differs between tests.
 pub struct Options {
     pub stores: usize,
@@ -246,6 +257,9 @@ pub struct Cluster {
     pub stores: Vec<Server>,
     pub chainfire_address: String,
     pub pd_address: String,
+    /// The placement driver's ports for API V1 clients.
+    pub v1_txn_address: String,
+    pub v1_raw_address: String,
     pub store_addresses: Vec<String>,
     authority: Authority,
     pub folder: TempDir,
@@ -269,6 +283,7 @@ impl Cluster {
         std::fs::write(folder.path().join("ca.crt"), authority.cert_pem()).unwrap();
         let (client, peer) = (port(), port());
         let pd_address = format!("127.0.0.1:{}", port());
+        let (v1_txn_port, v1_raw_port) = (port(), port());
         let frame = |name: &str, identity: &str| frame(folder.path(), &authority, name, identity);
         let server = |name: &str, role: &'static str, text: String| server(folder.path(), name, role, &text);
         let chainfire = server(
@@ -288,6 +303,7 @@ impl Cluster {
             format!(
                 "{}[chainfire_client]\nendpoints = [\"127.0.0.1:{client}\"]\n[flaredb_pd]\nname = \"pd-1\"\n\
                  listen = \"{pd_address}\"\nplaintext_loopback = true\nreplicas = 3\ndead_after_s = 10\n\
+                 v1_txn_port = {v1_txn_port}\nv1_raw_port = {v1_raw_port}\n\
                  gc_life_time_s = {}\nmerge_after_s = {}\n{}",
                 frame("pd", "service/flaredb-pd"),
                 options.gc_life_time_s,
@@ -324,6 +340,8 @@ impl Cluster {
             stores,
             chainfire_address: format!("127.0.0.1:{client}"),
             pd_address,
+            v1_txn_address: format!("127.0.0.1:{v1_txn_port}"),
+            v1_raw_address: format!("127.0.0.1:{v1_raw_port}"),
             store_addresses,
             authority,
             folder,
@@ -427,7 +445,7 @@ pub async fn forged(cluster: &Cluster) {
 
     let (start, end) = bounds(Mode::Raw, IAM);
     let route = cluster.pd().region(&start).await.unwrap();
-    let key = bytes::Bytes::from([start.as_ref(), b"secret"].concat());
+    let key = Bytes::from([start.as_ref(), b"secret"].concat());
     let options = hearth_service::client::ChannelOptions::default();
     let mut refused = 0;
     for (number, address) in cluster.store_addresses.iter().enumerate() {
@@ -442,6 +460,7 @@ pub async fn forged(cluster: &Cluster) {
                     version: route.region.epoch.version,
                 }),
                 replica_read: true,
+                api_version: kv::ApiVersion::V2.into(),
                 ..Default::default()
             });
             macro_rules! refused {

@@ -80,6 +80,7 @@ impl Txn {
                 conf_ver: route.region.epoch.conf_ver,
                 version: route.region.epoch.version,
             }),
+            api_version: kv::ApiVersion::V2.into(),
             ..Default::default()
         };
         Ok((TikvClient::new(connection), context))
@@ -156,8 +157,8 @@ impl Txn {
         self.call(&primary, ask).await
     }
 
-    /// A pessimistic lock; the errors.
-    pub async fn claim(&self, user: &str, primary: &str, start_ts: u64) -> Vec<kv::KeyError> {
+    /// A pessimistic lock, for which the store waits up to `wait_ms`; the errors.
+    pub async fn claim(&self, user: &str, primary: &str, start_ts: u64, wait_ms: i64) -> Vec<kv::KeyError> {
         let key = key(user);
         let ask = |mut stub: TikvClient<Channel>, context| {
             let mutation = kv::Mutation {
@@ -172,6 +173,7 @@ impl Txn {
                     primary_lock: self::key(primary),
                     start_version: start_ts,
                     for_update_ts: start_ts,
+                    wait_timeout: wait_ms,
                     lock_ttl: 60_000,
                     ..Default::default()
                 };

@@ -130,6 +130,7 @@ impl Store {
             lock_ttl: claim.ttl_ms,
             for_update_ts: claim.for_update_ts,
             min_commit_ts: claim.min_commit_ts,
+            wait_timeout: 1,
             return_values: true
         }));
         Some(Said {

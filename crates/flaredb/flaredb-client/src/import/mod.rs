@@ -1,0 +1,302 @@
+//! Imports: the keys of any cluster that speaks TiKV's protocol, copied into a keyspace.
+//!
+//! The source and the target are walked side by side in key order, and only differences are written. So an import that ended
+//! early is simply run again.
+
+mod reader;
+
+use std::cmp::Ordering;
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use flaredb_core::keys::{MAX_USER_KEY_BYTES, Mode, prefix_end};
+use flaredb_core::quota::MAX_WRITE_BYTES;
+
+use self::reader::Reader;
+use crate::backup::Subject;
+use crate::backup::fill::Fill;
+pub use crate::remote::tls::SourceTls;
+use crate::{Content, Error, Item, Kv, Raw};
+
+/// A TTL arrives as whole seconds from now, so the same expiry time is not read twice alike.
+const EXPIRY_TOLERANCE_S: u64 = 5;
+
+/// The source's `storage.api-version`, and for version 1 its `storage.enable-ttl`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ApiVersion {
+    /// Version 1, TiKV's default. TTLs are not read.
+    V1,
+    /// Version 1 with TTLs.
+    V1Ttl,
+    /// Version 2, with keyspaces.
+    V2,
+}
+
+/// What to import.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Source {
+    /// `host:port` of its placement drivers.
+    pub endpoints: Vec<String>,
+    /// Which of its keys.
+    pub mode: Mode,
+    /// Its API version.
+    pub api: ApiVersion,
+    /// Its keyspace, in version 2.
+    pub keyspace: String,
+    /// Only keys with this prefix, which they keep. The target's other keys are left alone.
+    pub prefix: Bytes,
+    /// `None`: plain text.
+    pub tls: Option<SourceTls>,
+}
+
+impl Source {
+    /// All keys of one mode in a cluster of API version 1, in plain text.
+    pub fn new(endpoints: Vec<String>, mode: Mode) -> Source {
+        Source {
+            endpoints,
+            mode,
+            api: ApiVersion::V1,
+            keyspace: "DEFAULT".to_owned(),
+            prefix: Bytes::new(),
+            tls: None,
+        }
+    }
+}
+
+/// What to do where the target has a key that the source has not, or has with another value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OnConflict {
+    /// Fail before anything is written.
+    Fail,
+    /// Overwrite or delete it.
+    Sync,
+}
+
+/// What an import has done.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Summary {
+    /// Keys that were written.
+    pub written: u64,
+    /// Keys that the target had already.
+    pub unchanged: u64,
+    /// Keys that were deleted from the target.
+    pub deleted: u64,
+    /// The size of the source's keys and values.
+    pub bytes: u64,
+    /// The source's timestamp at which transactional keys were read.
+    pub timestamp: Option<u64>,
+}
+
+/// Why an import failed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ImportError {
+    /// A certificate or key file is unusable.
+    #[error("cannot use `{path}`: {reason}")]
+    Tls {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong with it.
+        reason: String,
+    },
+    /// The source does not answer, or refuses.
+    #[error("cannot read the source: {}", cause(.0))]
+    Source(Error),
+    /// The target does not do its part.
+    #[error(transparent)]
+    Target(#[from] Error),
+    /// The target has a key that the source has not, or has with another value.
+    #[error("the database is not empty: the key `{0}` is not in the source, or has another value there")]
+    Conflict(String),
+    /// The source has a pair that FlareDB cannot store.
+    #[error(
+        "the key `{0}` is too large: a key may have {MAX_USER_KEY_BYTES} bytes, and with its value {MAX_WRITE_BYTES}"
+    )]
+    TooLarge(String),
+}
+
+/// The error's own text names FlareDB, which the source need not be.
+fn cause(error: &Error) -> String {
+    match error {
+        Error::Unavailable(why) | Error::Unknown(why) | Error::Refused(why) | Error::Invalid(why) => {
+            why.clone()
+        }
+        Error::Address(_) | Error::NoKeyspace(_) => error.to_string(),
+    }
+}
+
+/// The start of a key, for a message.
+fn shown(item: &Item) -> String {
+    item.key
+        .get(..200)
+        .unwrap_or(&item.key)
+        .escape_ascii()
+        .to_string()
+}
+
+/// A source that has answered.
+pub struct Import {
+    reader: Reader,
+    mode: Mode,
+    prefix: Bytes,
+}
+
+impl std::fmt::Debug for Import {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Import")
+            .field("mode", &self.mode)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Import {
+    /// Connects to the source.
+    pub async fn open(source: &Source) -> Result<Import, ImportError> {
+        Ok(Import {
+            reader: Reader::open(source).await.map_err(ImportError::Source)?,
+            mode: source.mode,
+            prefix: source.prefix.clone(),
+        })
+    }
+
+    /// Makes the target's keys equal the source's. Nobody else may write to them meanwhile.
+    pub async fn run(
+        mut self,
+        target: &Subject,
+        on_conflict: OnConflict,
+        mut progress: impl FnMut(Summary) + Send,
+    ) -> Result<Summary, ImportError> {
+        let done = target
+            .holding(Box::pin(self.copy(target, on_conflict, &mut progress)))
+            .await;
+        self.reader.release().await;
+        done
+    }
+
+    async fn copy(
+        &mut self,
+        target: &Subject,
+        on_conflict: OnConflict,
+        progress: &mut (dyn FnMut(Summary) + Send),
+    ) -> Result<Summary, ImportError> {
+        self.reader.begin().await.map_err(ImportError::Source)?;
+        let keys = Raw::new(target.pd.clone(), target.identity.clone(), target.keyspace).kv(self.mode);
+        if on_conflict == OnConflict::Fail {
+            let mut walk = self.walk(&keys).await?;
+            while walk.existing.is_some()
+                && let Some(step) = walk.next().await?
+            {
+                step.check()?;
+            }
+        }
+        let mut fill = Fill::new(&target.pd, target.identity.clone(), target.keyspace);
+        let mut summary = Summary {
+            timestamp: self.reader.timestamp(),
+            ..Summary::default()
+        };
+        let mut walk = self.walk(&keys).await?;
+        while let Some(step) = walk.next().await? {
+            if on_conflict == OnConflict::Fail {
+                step.check()?;
+            }
+            apply(step, &keys, &mut fill, &mut summary).await?;
+            progress(summary);
+        }
+        fill.flush().await?;
+        self.reader.hold().await.map_err(ImportError::Source)?;
+        Ok(summary)
+    }
+
+    async fn walk(&mut self, keys: &Kv) -> Result<Walk<'_>, ImportError> {
+        let mut target = keys.scan(&self.prefix, &prefix_end(&self.prefix)).await?;
+        self.reader.rewind();
+        Ok(Walk {
+            wanted: self.reader.next().await.map_err(ImportError::Source)?,
+            existing: target.next().await?,
+            source: &mut self.reader,
+            target,
+        })
+    }
+}
+
+/// One key of the source, the target or both.
+enum Step {
+    Missing(Item),
+    Extra(Item),
+    Both { wanted: Item, existing: Item },
+}
+
+impl Step {
+    fn check(&self) -> Result<(), ImportError> {
+        match self {
+            Step::Extra(existing) => Err(ImportError::Conflict(shown(existing))),
+            Step::Both { wanted, existing } if wanted.value != existing.value => {
+                Err(ImportError::Conflict(shown(existing)))
+            }
+            Step::Missing(_) | Step::Both { .. } => Ok(()),
+        }
+    }
+}
+
+async fn apply(step: Step, keys: &Kv, fill: &mut Fill, summary: &mut Summary) -> Result<(), ImportError> {
+    let (wanted, existing) = match step {
+        Step::Missing(wanted) => (wanted, None),
+        Step::Both { wanted, existing } => (wanted, Some(existing)),
+        Step::Extra(existing) => {
+            keys.set(&existing.key, None, 0).await?;
+            summary.deleted += 1;
+            return Ok(());
+        }
+    };
+    let size = wanted.key.len() + wanted.value.len();
+    summary.bytes += size as u64;
+    let same = |existing: Item| {
+        existing.value == wanted.value && existing.ends_at_s.abs_diff(wanted.ends_at_s) <= EXPIRY_TOLERANCE_S
+    };
+    if existing.is_some_and(same) {
+        summary.unchanged += 1;
+        return Ok(());
+    }
+    if wanted.key.len() > MAX_USER_KEY_BYTES || size > MAX_WRITE_BYTES {
+        return Err(ImportError::TooLarge(shown(&wanted)));
+    }
+    fill.add(wanted).await?;
+    summary.written += 1;
+    Ok(())
+}
+
+/// Both sides, each with its next key. Writes stay behind the target's next key, so the walk never meets them.
+struct Walk<'a> {
+    source: &'a mut Reader,
+    wanted: Option<Item>,
+    target: Content,
+    existing: Option<Item>,
+}
+
+impl Walk<'_> {
+    async fn next(&mut self) -> Result<Option<Step>, ImportError> {
+        let order = match (&self.wanted, &self.existing) {
+            (Some(wanted), Some(existing)) => wanted.key.cmp(&existing.key),
+            (Some(_), None) => Ordering::Less,
+            (None, _) => Ordering::Greater,
+        };
+        let (mut wanted, mut existing) = (None, None);
+        if order.is_le() {
+            let next = self.source.next().await.map_err(ImportError::Source)?;
+            wanted = std::mem::replace(&mut self.wanted, next);
+        }
+        if order.is_ge() {
+            let next = self.target.next().await?;
+            existing = std::mem::replace(&mut self.existing, next);
+        }
+        Ok(match (wanted, existing) {
+            (Some(wanted), Some(existing)) => Some(Step::Both { wanted, existing }),
+            (Some(wanted), None) => Some(Step::Missing(wanted)),
+            (None, existing) => existing.map(Step::Extra),
+        })
+    }
+}

@@ -1,0 +1,278 @@
+//! Reads the keys of another cluster in order: transactional ones at one timestamp, raw ones as they are when their page is read.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+use flaredb_core::keys::{self, Mode};
+use futures::{StreamExt, TryStreamExt, stream};
+use hearth_service::clock::now_s;
+use tokio::time::{Instant, sleep};
+
+use super::{ApiVersion, Source};
+use crate::backup::fill::described;
+use crate::fate::Resolution;
+use crate::remote::Remote;
+use crate::wire::kvrpcpb as kv;
+use crate::{Error, Fates, Item, Result};
+
+/// Pairs of one scan. kvproto has no limit in bytes, and a value may have 8 MiB.
+const PAGE: u32 = 256;
+const TTLS_AT_ONCE: usize = 32;
+/// How long the service safe point outlives an import that was killed, and how often it is renewed.
+const HOLD_S: i64 = 600;
+const HOLD_PERIOD: Duration = Duration::from_secs(60);
+/// How long a running transaction may block the read.
+const LOCK_PATIENCE: Duration = Duration::from_secs(300);
+const PAUSE: Duration = Duration::from_millis(100);
+
+pub(super) struct Reader {
+    remote: Remote,
+    mode: Mode,
+    has_ttls: bool,
+    /// Bytes before the user's key.
+    hidden: usize,
+    start: Bytes,
+    /// Empty: no end.
+    end: Bytes,
+    /// The timestamp of the snapshot, and when it was last held. Raw keys have none.
+    snapshot: Option<(u64, Instant)>,
+    /// Transactions that commit after the snapshot.
+    passed: Vec<u64>,
+    page: VecDeque<Item>,
+    next: Option<Bytes>,
+}
+
+impl Reader {
+    /// Connects. It holds nothing before [`Reader::begin`].
+    pub(super) async fn open(source: &Source) -> Result<Reader> {
+        let remote = Remote::connect(source).await?;
+        let (mode, end) = (source.mode, keys::prefix_end(&source.prefix));
+        let (hidden, start, end) = match source.api {
+            ApiVersion::V1 | ApiVersion::V1Ttl => (0, source.prefix.clone(), end),
+            ApiVersion::V2 => {
+                let id = remote.keyspace(&source.keyspace).await?;
+                let start = keys::prefixed(mode, id, &source.prefix);
+                (keys::PREFIX_BYTES, start, keys::prefixed_end(mode, id, &end))
+            }
+        };
+        Ok(Reader {
+            remote,
+            mode,
+            // Never ask a plain V1 cluster: TiKV panics.
+            has_ttls: mode == Mode::Raw && source.api != ApiVersion::V1,
+            hidden,
+            start,
+            end,
+            snapshot: None,
+            passed: Vec::new(),
+            page: VecDeque::new(),
+            next: None,
+        })
+    }
+
+    /// Takes the snapshot, and keeps it from garbage collection.
+    pub(super) async fn begin(&mut self) -> Result<()> {
+        if self.mode == Mode::Txn {
+            self.snapshot = Some((self.remote.timestamp().await?, Instant::now()));
+        }
+        self.hold().await
+    }
+
+    pub(super) fn timestamp(&self) -> Option<u64> {
+        self.snapshot.map(|(ts, _)| ts)
+    }
+
+    /// Renews the service safe point. TiKV serves a collected snapshot without an error, so this also is the proof that what
+    /// was read so far is complete.
+    pub(super) async fn hold(&mut self) -> Result<()> {
+        let Some(ts) = self.timestamp() else { return Ok(()) };
+        if self.remote.hold(ts, HOLD_S).await? > ts {
+            return Err(Error::Invalid(
+                "the snapshot was garbage-collected during the import".to_owned(),
+            ));
+        }
+        self.snapshot = Some((ts, Instant::now()));
+        Ok(())
+    }
+
+    /// Removes the service safe point. If that fails, it expires.
+    pub(super) async fn release(&self) {
+        if let Some(ts) = self.timestamp() {
+            let released = tokio::time::timeout(Duration::from_secs(5), self.remote.hold(ts, 0)).await;
+            if !matches!(released, Ok(Ok(_))) {
+                tracing::debug!("the source keeps old versions for some minutes more");
+            }
+        }
+    }
+
+    /// Continues from the first key.
+    pub(super) fn rewind(&mut self) {
+        self.page.clear();
+        self.next = Some(self.start.clone());
+    }
+
+    pub(super) async fn next(&mut self) -> Result<Option<Item>> {
+        let began = Instant::now();
+        loop {
+            if self
+                .snapshot
+                .is_some_and(|(_, held)| held.elapsed() >= HOLD_PERIOD)
+            {
+                self.hold().await?;
+            }
+            if let Some(item) = self.page.pop_front() {
+                return Ok(Some(item));
+            }
+            let Some(from) = self.next.clone() else {
+                return Ok(None);
+            };
+            let Some(lock) = Box::pin(self.read_page(&from)).await? else {
+                continue;
+            };
+            if self.page.is_empty() && !Box::pin(self.resolve(&lock)).await? {
+                if began.elapsed() >= LOCK_PATIENCE {
+                    let why = format!("a transaction holds the key `{}`", lock.key.escape_ascii());
+                    return Err(Error::Unavailable(why));
+                }
+                sleep(PAUSE).await;
+            }
+        }
+    }
+
+    /// `false`: the lock's transaction has to be waited for.
+    async fn resolve(&mut self, lock: &kv::LockInfo) -> Result<bool> {
+        let (ts, now) = (
+            self.timestamp().unwrap_or_default(),
+            self.remote.timestamp().await?,
+        );
+        let resolution = Fates::of_remote(self.remote.clone())
+            .resolve(lock, ts, now)
+            .await?;
+        if resolution == Resolution::Bypass {
+            self.passed.push(lock.lock_version);
+        }
+        Ok(resolution != Resolution::Wait)
+    }
+
+    /// Reads up to the first lock, and returns that.
+    async fn read_page(&mut self, from: &Bytes) -> Result<Option<kv::LockInfo>> {
+        let (mut pairs, region_end) = match self.timestamp() {
+            Some(ts) => self.scan(from, ts).await?,
+            None => self.raw_scan(from).await?,
+        };
+        let failed = pairs.iter().position(|pair| pair.error.is_some());
+        let error = failed.and_then(|index| pairs.split_off(index).into_iter().next()?.error);
+        let after_last = pairs
+            .last()
+            .map(|last| Bytes::from([&last.key[..], &[0]].concat()));
+        let next = match (&error, pairs.len() >= PAGE as usize) {
+            (Some(_), _) => after_last.or_else(|| Some(from.clone())),
+            (None, true) => after_last,
+            (None, false) => Some(region_end).filter(|end| !end.is_empty()),
+        };
+        let ttls: Vec<Option<u64>> = {
+            let keys: Vec<Bytes> = pairs.iter().map(|pair| pair.key.clone()).collect();
+            stream::iter(keys)
+                .map(|key| self.ttl(key))
+                .buffered(TTLS_AT_ONCE)
+                .try_collect()
+                .await?
+        };
+        let mut previous = None;
+        for (pair, ttl_s) in pairs.into_iter().zip(ttls) {
+            let ordered = previous
+                .replace(pair.key.clone())
+                .is_none_or(|previous| previous < pair.key);
+            if !ordered || pair.key < *from || !self.is_before_end(&pair.key) {
+                return Err(Error::Invalid(
+                    "it returned keys out of order, or outside the range".to_owned(),
+                ));
+            }
+            // A key without a TTL result has expired or was deleted since the scan.
+            let Some(ttl_s) = ttl_s else { continue };
+            self.page.push_back(Item {
+                mode: self.mode,
+                key: pair.key.slice(self.hidden..),
+                value: pair.value,
+                ends_at_s: flaredb_core::raw::end_of(ttl_s, now_s()),
+            });
+        }
+        self.next = next.filter(|next| self.is_before_end(next));
+        match error {
+            None => Ok(None),
+            Some(kv::KeyError {
+                locked: Some(lock), ..
+            }) => Ok(Some(lock)),
+            Some(other) => Err(Error::Invalid(described(&other))),
+        }
+    }
+
+    fn is_before_end(&self, key: &Bytes) -> bool {
+        self.end.is_empty() || *key < self.end
+    }
+
+    async fn scan(&self, from: &Bytes, ts: u64) -> Result<(Vec<kv::KvPair>, Bytes)> {
+        let scan = self.remote.call(from, |mut stub, context| async move {
+            let request = kv::ScanRequest {
+                context: context.map(|context| kv::Context {
+                    resolved_locks: self.passed.clone(),
+                    ..context
+                }),
+                start_key: from.clone(),
+                end_key: self.end.clone(),
+                limit: PAGE,
+                version: ts,
+                ..Default::default()
+            };
+            let reply = stub.kv_scan(request).await?.into_inner();
+            // With an error of the whole response, its pairs are incomplete.
+            let pairs = match reply.error {
+                None => reply.pairs,
+                error => vec![kv::KvPair {
+                    error,
+                    ..Default::default()
+                }],
+            };
+            Ok((reply.region_error, String::new(), pairs))
+        });
+        scan.await
+    }
+
+    async fn raw_scan(&self, from: &Bytes) -> Result<(Vec<kv::KvPair>, Bytes)> {
+        let scan = self.remote.call(from, |mut stub, context| async move {
+            let request = kv::RawScanRequest {
+                context,
+                start_key: from.clone(),
+                end_key: self.end.clone(),
+                limit: PAGE,
+                ..Default::default()
+            };
+            let reply = stub.raw_scan(request).await?.into_inner();
+            Ok((reply.region_error, String::new(), reply.kvs))
+        });
+        scan.await
+    }
+
+    /// The seconds that a key has left; 0: it does not expire. `None`: it is gone.
+    async fn ttl(&self, key: Bytes) -> Result<Option<u64>> {
+        if !self.has_ttls {
+            return Ok(Some(0));
+        }
+        let key = &key;
+        let ttl = self.remote.call(key, |mut stub, context| async move {
+            let request = kv::RawGetKeyTtlRequest {
+                context,
+                key: key.clone(),
+                ..Default::default()
+            };
+            let reply = stub.raw_get_key_ttl(request).await?.into_inner();
+            Ok((
+                reply.region_error,
+                reply.error,
+                (!reply.not_found).then_some(reply.ttl),
+            ))
+        });
+        Ok(Box::pin(ttl).await?.0)
+    }
+}

@@ -1,0 +1,189 @@
+//! Single keys and ranges of either mode, for tools. Each write of a transactional key is a transaction of its own.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use flaredb_core::keys::{KeyspaceId, Mode, prefixed};
+use tokio::time::{Instant, sleep};
+
+use crate::backup::fill::described;
+use crate::fate::Resolution;
+use crate::router::DEADLINE;
+use crate::wire::kvrpcpb as kv;
+use crate::{Content, Error, Fates, Raw, Result};
+
+/// How long the lock holds if the store fails between the two steps of a one-phase commit.
+const LOCK_TTL_MS: u64 = 5_000;
+/// Pause while another transaction holds the key.
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// The raw or the transactional keys of a keyspace. Clones share connections.
+#[derive(Clone, Debug)]
+pub struct Kv {
+    raw: Raw,
+    mode: Mode,
+}
+
+impl Raw {
+    /// The keys of one mode in this keyspace, over the same connections.
+    pub fn kv(&self, mode: Mode) -> Kv {
+        let raw = self.clone();
+        Kv { raw, mode }
+    }
+}
+
+impl Kv {
+    /// Its keyspace.
+    pub fn keyspace(&self) -> KeyspaceId {
+        self.raw.keyspace
+    }
+
+    /// The current value of a key.
+    pub async fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
+        match self.mode {
+            Mode::Raw => self.raw.get(key).await,
+            Mode::Txn => self.read(key, self.raw.pd().timestamp().await?).await,
+        }
+    }
+
+    /// Sets a key, or with `None` deletes it. Only raw keys can have a TTL; 0 is none.
+    pub async fn set(&self, key: &[u8], value: Option<&[u8]>, ttl_s: u64) -> Result<()> {
+        match (self.mode, value) {
+            (Mode::Raw, Some(value)) => self.raw.put(key, value, ttl_s).await,
+            (Mode::Raw, None) => self.raw.delete(key).await,
+            (Mode::Txn, _) => self.write(key, None, value, ttl_s).await.map(drop),
+        }
+    }
+
+    /// The same, atomically, if the key's value is `expected`. Returns whether it was.
+    pub async fn compare_and_set(
+        &self,
+        key: &[u8],
+        expected: Option<&[u8]>,
+        value: Option<&[u8]>,
+        ttl_s: u64,
+    ) -> Result<bool> {
+        match self.mode {
+            Mode::Raw => Ok(self
+                .raw
+                .compare_and_swap(key, expected, value, ttl_s)
+                .await?
+                .swapped),
+            Mode::Txn => self.write(key, Some(expected), value, ttl_s).await,
+        }
+    }
+
+    /// The keys from `start` to before `end` (empty: no end), ascending. Transactional keys are read at one timestamp.
+    pub async fn scan(&self, start: &[u8], end: &[u8]) -> Result<Content> {
+        let ts = match self.mode {
+            Mode::Raw => 0,
+            Mode::Txn => self.raw.pd().timestamp().await?,
+        };
+        Ok(Content::range(
+            self.raw.router.clone(),
+            self.keyspace(),
+            self.mode,
+            start,
+            end,
+            ts,
+        ))
+    }
+
+    async fn read(&self, key: &[u8], ts: u64) -> Result<Option<Bytes>> {
+        let key = &prefixed(Mode::Txn, self.keyspace(), key);
+        let (deadline, mut passed) = (Instant::now() + DEADLINE, Vec::new());
+        loop {
+            let resolved = &passed;
+            let reply = self.raw.router.call(key, true, |mut stub, context| async move {
+                let request = kv::GetRequest {
+                    context: context.map(|context| kv::Context {
+                        resolved_locks: resolved.clone(),
+                        ..context
+                    }),
+                    key: key.clone(),
+                    version: ts,
+                    ..Default::default()
+                };
+                let mut reply = stub.kv_get(request).await?.into_inner();
+                Ok((reply.region_error.take(), String::new(), reply))
+            });
+            let reply = Box::pin(reply).await?;
+            let Some(error) = reply.error else {
+                return Ok((!reply.not_found).then_some(reply.value));
+            };
+            passed.extend(self.back_off(&error, ts, deadline).await?);
+        }
+    }
+
+    /// A transaction with a one-phase commit, started anew after a conflict. `false`: the value is not the expected one.
+    async fn write(
+        &self,
+        key: &[u8],
+        expected: Option<Option<&[u8]>>,
+        value: Option<&[u8]>,
+        ttl_s: u64,
+    ) -> Result<bool> {
+        if ttl_s != 0 {
+            return Err(Error::Invalid("only raw keys can have a TTL".to_owned()));
+        }
+        let mutation = &kv::Mutation {
+            op: value.map_or(kv::Op::Del, |_| kv::Op::Put).into(),
+            key: prefixed(Mode::Txn, self.keyspace(), key),
+            value: Bytes::copy_from_slice(value.unwrap_or_default()),
+            ..Default::default()
+        };
+        let deadline = Instant::now() + DEADLINE;
+        loop {
+            let start_ts = self.raw.pd().timestamp().await?;
+            if let Some(expected) = expected
+                && self.read(key, start_ts).await?.as_deref() != expected
+            {
+                return Ok(false);
+            }
+            let reply = self
+                .raw
+                .router
+                .call(&mutation.key, false, |mut stub, context| async move {
+                    let request = kv::PrewriteRequest {
+                        context,
+                        mutations: vec![mutation.clone()],
+                        primary_lock: mutation.key.clone(),
+                        start_version: start_ts,
+                        lock_ttl: LOCK_TTL_MS,
+                        txn_size: 1,
+                        try_one_pc: true,
+                        ..Default::default()
+                    };
+                    let reply = stub.kv_prewrite(request).await?.into_inner();
+                    Ok((reply.region_error, String::new(), reply.errors))
+                });
+            match Box::pin(reply).await?.first() {
+                None => return Ok(true),
+                Some(error) => drop(self.back_off(error, 0, deadline).await?),
+            }
+        }
+    }
+
+    /// Prepares the next attempt after an error, or fails. Returns a transaction whose locks the reader at `ts` may pass.
+    async fn back_off(&self, error: &kv::KeyError, ts: u64, deadline: Instant) -> Result<Option<u64>> {
+        if error.locked.is_none() && error.conflict.is_none() && error.retryable.is_empty() {
+            return Err(Error::Invalid(described(error)));
+        }
+        if Instant::now() >= deadline {
+            return Err(Error::Unavailable("another transaction holds the key".to_owned()));
+        }
+        if let Some(lock) = &error.locked {
+            let (fates, now) = (
+                Fates::with_router(self.raw.router.clone()),
+                self.raw.pd().timestamp().await?,
+            );
+            match Box::pin(fates.resolve(lock, ts, now)).await? {
+                Resolution::Removed => return Ok(None),
+                Resolution::Bypass => return Ok(Some(lock.lock_version)),
+                Resolution::Wait => {}
+            }
+        }
+        sleep(PAUSE).await;
+        Ok(None)
+    }
+}

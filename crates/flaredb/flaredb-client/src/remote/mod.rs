@@ -1,0 +1,305 @@
+//! A client of another cluster that speaks TiKV's protocol. It uses nothing but kvproto, and assumes nothing that only FlareDB
+//! does: requests carry the cluster ID, peers have their own IDs, and boundaries are arbitrary keys.
+
+pub(crate) mod tls;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use flaredb_core::keys::{self, KeyspaceId, Mode};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Status;
+use tonic::transport::Channel;
+
+use self::tls::SourceTls;
+use crate::import::{ApiVersion, Source};
+use crate::pd::request_timestamp;
+use crate::router::Attempt;
+use crate::wire::keyspacepb::{self, keyspace_client::KeyspaceClient};
+use crate::wire::kvrpcpb as kv;
+use crate::wire::pdpb::{self, pd_client::PdClient};
+use crate::wire::tikvpb::tikv_client::TikvClient;
+use crate::{Error, Result};
+
+/// How long the cluster may be unavailable once it has been reached.
+const PATIENCE: Duration = Duration::from_secs(120);
+const PD_TIMEOUT: Duration = Duration::from_secs(5);
+const STORE_TIMEOUT: Duration = Duration::from_secs(60);
+const PAUSE: Duration = Duration::from_millis(200);
+
+type Header = Option<pdpb::RequestHeader>;
+
+/// Clones share connections.
+#[derive(Clone)]
+pub(crate) struct Remote(Arc<Inner>);
+
+struct Inner {
+    endpoints: Vec<String>,
+    tls: Option<SourceTls>,
+    api: ApiVersion,
+    mode: Mode,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    channels: BTreeMap<String, Channel>,
+    leader: Option<(Channel, Header)>,
+    /// Reads go through the keys in order, so the last region is the one to remember.
+    region: Option<Location>,
+}
+
+#[derive(Clone)]
+struct Location {
+    start: Bytes,
+    end: Bytes,
+    store: Channel,
+    context: kv::Context,
+}
+
+/// Includes the causes: a failed connection says only "transport error" by itself.
+fn failure(status: &Status) -> Error {
+    match (Error::of(status), std::error::Error::source(status)) {
+        (Error::Unavailable(_), Some(cause)) => Error::Unavailable(hearth_service::tasks::chain(cause)),
+        (error, _) => error,
+    }
+}
+
+async fn within<T>(limit: Duration, call: impl Future<Output = std::result::Result<T, Status>>) -> Result<T> {
+    match timeout(limit, call).await {
+        Ok(result) => result.map_err(|status| failure(&status)),
+        Err(_) => Err(Error::Unavailable("timed out".to_owned())),
+    }
+}
+
+/// PD reports most errors in the header of a successful response.
+fn check(header: Option<pdpb::ResponseHeader>) -> std::result::Result<(), Status> {
+    match header.and_then(|header| header.error) {
+        Some(error) if error.r#type() != pdpb::ErrorType::Ok => Err(Status::unavailable(error.message)),
+        _ => Ok(()),
+    }
+}
+
+impl Remote {
+    /// Fails at once if no placement driver answers.
+    pub(crate) async fn connect(source: &Source) -> Result<Remote> {
+        let remote = Remote(Arc::new(Inner {
+            endpoints: source.endpoints.clone(),
+            tls: source.tls.clone(),
+            api: source.api,
+            mode: source.mode,
+            state: Mutex::default(),
+        }));
+        remote.leader().await?;
+        Ok(remote)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn channel(&self, address: &str) -> Result<Channel> {
+        let mut state = self.state();
+        if let Some(known) = state.channels.get(address) {
+            return Ok(known.clone());
+        }
+        let channel = tls::connect(address, self.0.tls.as_ref())?;
+        state.channels.insert(address.to_owned(), channel.clone());
+        Ok(channel)
+    }
+
+    async fn leader(&self) -> Result<(Channel, Header)> {
+        if let Some(known) = self.state().leader.clone() {
+            return Ok(known);
+        }
+        let mut why = Error::Address(String::new());
+        for endpoint in &self.0.endpoints {
+            let mut stub = PdClient::new(self.channel(endpoint)?);
+            let request = pdpb::GetMembersRequest {
+                header: Some(pdpb::RequestHeader::default()),
+            };
+            let members = match within(PD_TIMEOUT, stub.get_members(request)).await {
+                Ok(members) => members.into_inner(),
+                Err(Error::Unavailable(cause)) => {
+                    why = Error::Unavailable(format!("{endpoint}: {cause}"));
+                    continue;
+                }
+                Err(refused) => return Err(refused),
+            };
+            let Some(url) = members
+                .leader
+                .and_then(|leader| leader.client_urls.into_iter().next())
+            else {
+                why = Error::Unavailable(format!("{endpoint} knows no leader"));
+                continue;
+            };
+            let header = pdpb::RequestHeader {
+                cluster_id: members.header.map_or(0, |header| header.cluster_id),
+                ..Default::default()
+            };
+            let leader = (self.channel(&url)?, Some(header));
+            self.state().leader = Some(leader.clone());
+            return Ok(leader);
+        }
+        Err(why)
+    }
+
+    /// Repeats an attempt while the cluster is unavailable, each time with new routes.
+    async fn retry<T, F: Future<Output = Result<T>>>(&self, attempt: impl Fn() -> F) -> Result<T> {
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            match attempt().await {
+                Err(Error::Unavailable(_)) if Instant::now() < deadline => {
+                    let mut state = self.state();
+                    (state.leader, state.region) = (None, None);
+                }
+                result => return result,
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    async fn pd<T, F>(&self, call: impl Fn(Channel, Header) -> F) -> Result<T>
+    where
+        F: Future<Output = std::result::Result<T, Status>>,
+    {
+        self.retry(|| async {
+            let (channel, header) = self.leader().await?;
+            within(PD_TIMEOUT, call(channel, header)).await
+        })
+        .await
+    }
+
+    pub(crate) async fn timestamp(&self) -> Result<u64> {
+        self.pd(|channel, header| {
+            let request = pdpb::TsoRequest {
+                header,
+                count: 1,
+                ..Default::default()
+            };
+            request_timestamp(channel, request)
+        })
+        .await
+    }
+
+    pub(crate) async fn keyspace(&self, name: &str) -> Result<KeyspaceId> {
+        let reply = self.pd(|channel, header| async move {
+            let request = keyspacepb::LoadKeyspaceRequest {
+                header,
+                name: name.to_owned(),
+                ..Default::default()
+            };
+            let loaded = KeyspaceClient::new(channel).load_keyspace(request).await;
+            // No retry helps on a port for API V1.
+            loaded.map_err(|status| match status.code() {
+                tonic::Code::FailedPrecondition => Status::invalid_argument(status.message()),
+                _ => status,
+            })
+        });
+        let meta = reply.await?.into_inner().keyspace;
+        match meta.ok_or_else(|| Error::NoKeyspace(name.to_owned()))?.keyspace {
+            Some(keyspacepb::keyspace_meta::Keyspace::Id(id)) => Ok(KeyspaceId(id)),
+            None => Ok(keys::DEFAULT),
+        }
+    }
+
+    /// Sets a service safe point, or with a TTL of 0 removes it. Returns the earliest timestamp that is still readable.
+    pub(crate) async fn hold(&self, ts: u64, ttl_s: i64) -> Result<u64> {
+        self.pd(|channel, header| async move {
+            let request = pdpb::UpdateServiceGcSafePointRequest {
+                header,
+                service_id: format!("hearth-import-{ts}").into(),
+                ttl: ttl_s,
+                safe_point: ts,
+            };
+            let reply = PdClient::new(channel)
+                .update_service_gc_safe_point(request)
+                .await?
+                .into_inner();
+            check(reply.header).map(|()| reply.min_safe_point)
+        })
+        .await
+    }
+
+    async fn locate(&self, key: &Bytes) -> Result<Location> {
+        let contains = |known: &Location| known.start <= *key && (known.end.is_empty() || *key < known.end);
+        if let Some(known) = self.state().region.clone().filter(contains) {
+            return Ok(known);
+        }
+        let encoded = self.0.mode == Mode::Txn || self.0.api == ApiVersion::V2;
+        let (channel, header) = self.leader().await?;
+        let mut stub = PdClient::new(channel);
+        let request = pdpb::GetRegionRequest {
+            header: header.clone(),
+            region_key: if encoded { keys::encode(key) } else { key.clone() },
+            need_buckets: false,
+        };
+        let found = within(PD_TIMEOUT, stub.get_region(request)).await?.into_inner();
+        let leader = found.leader.filter(|leader| leader.store_id != 0);
+        let (Some(region), Some(leader)) = (found.region, leader) else {
+            return Err(Error::Unavailable("a region has no leader".to_owned()));
+        };
+        let request = pdpb::GetStoreRequest {
+            header,
+            store_id: leader.store_id,
+        };
+        let store = within(PD_TIMEOUT, stub.get_store(request))
+            .await?
+            .into_inner()
+            .store;
+        let store =
+            store.ok_or_else(|| Error::Unavailable(format!("store {} is not known", leader.store_id)))?;
+        let mismatch =
+            || Error::Invalid("its region boundaries do not fit this mode and API version".to_owned());
+        let decode = |boundary: Bytes| match encoded {
+            true => keys::decode_border(&boundary).map_err(|_| mismatch()),
+            false => Ok(boundary),
+        };
+        let api_version = match self.0.api {
+            // A cluster with TTLs also expects V1 in requests.
+            ApiVersion::V1 | ApiVersion::V1Ttl => kv::ApiVersion::V1,
+            ApiVersion::V2 => kv::ApiVersion::V2,
+        };
+        let location = Location {
+            start: decode(region.start_key)?,
+            end: decode(region.end_key)?,
+            store: self.channel(&store.address)?,
+            context: kv::Context {
+                region_id: region.id,
+                region_epoch: region.region_epoch,
+                peer: Some(leader),
+                api_version: api_version.into(),
+                not_fill_cache: true,
+                ..Default::default()
+            },
+        };
+        if !contains(&location) {
+            return Err(mismatch());
+        }
+        self.state().region = Some(location.clone());
+        Ok(location)
+    }
+
+    /// One call at the region of `key`; it must be safe to repeat. Also returns the end of that region.
+    pub(crate) async fn call<T, F>(
+        &self,
+        key: &Bytes,
+        attempt: impl Fn(TikvClient<Channel>, Option<kv::Context>) -> F,
+    ) -> Result<(T, Bytes)>
+    where
+        F: Future<Output = Attempt<T>>,
+    {
+        self.retry(|| async {
+            let location = Box::pin(self.locate(key)).await?;
+            let stub = TikvClient::new(location.store).max_decoding_message_size(usize::MAX);
+            match within(STORE_TIMEOUT, attempt(stub, Some(location.context))).await? {
+                (Some(error), ..) => Err(Error::Unavailable(error.message)),
+                (None, error, reply) if error.is_empty() => Ok((reply, location.end)),
+                (None, error, _) => Err(Error::Invalid(error)),
+            }
+        })
+        .await
+    }
+}

@@ -1,0 +1,110 @@
+//! Connections to another cluster, whose certificates are ordinary ones from its own CA.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hearth_service::client::{ChannelOptions, channel};
+use http::Uri;
+use hyper_util::rt::TokioIo;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::{ClientConfig, RootCertStore};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tonic::transport::{Channel, Endpoint};
+
+use crate::import::ImportError;
+use crate::{Error, Result};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The CA of another cluster, and the client certificate for it.
+#[derive(Clone, Debug)]
+pub struct SourceTls(Arc<ClientConfig>);
+
+fn unusable(path: &Path, reason: impl ToString) -> ImportError {
+    ImportError::Tls {
+        path: path.to_owned(),
+        reason: reason.to_string(),
+    }
+}
+
+fn read(path: &Path) -> std::result::Result<Vec<u8>, ImportError> {
+    let bytes = std::fs::read(path).map_err(|error| unusable(path, error))?;
+    Ok(bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&bytes).to_vec())
+}
+
+fn certificates(path: &Path) -> std::result::Result<Vec<CertificateDer<'static>>, ImportError> {
+    let parsed: std::result::Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(path)?).collect();
+    let found = parsed.ok().filter(|found| !found.is_empty());
+    found.ok_or_else(|| {
+        unusable(
+            path,
+            "it has no complete certificate in PEM format (ASCII or UTF-8)",
+        )
+    })
+}
+
+impl SourceTls {
+    /// Reads PEM files: the CA, and if the source requires one, a client certificate and its key.
+    pub fn load(ca: &Path, client: Option<(&Path, &Path)>) -> std::result::Result<SourceTls, ImportError> {
+        let mut roots = RootCertStore::empty();
+        for certificate in certificates(ca)? {
+            roots.add(certificate).map_err(|error| unusable(ca, error))?;
+        }
+        let builder =
+            ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
+                .with_safe_default_protocol_versions()
+                .map_err(|error| unusable(ca, error))?
+                .with_root_certificates(roots);
+        let mut config = match client {
+            None => builder.with_no_client_auth(),
+            Some((cert, key)) => {
+                let secret = PrivateKeyDer::from_pem_slice(&read(key)?).map_err(|_| {
+                    unusable(
+                        key,
+                        "it has no unencrypted private key in PEM format (ASCII or UTF-8)",
+                    )
+                })?;
+                let config = builder.with_client_auth_cert(certificates(cert)?, secret);
+                config.map_err(|error| {
+                    unusable(
+                        cert,
+                        format!("it is invalid, or not the certificate of the key ({error})"),
+                    )
+                })?
+            }
+        };
+        config.alpn_protocols = vec![b"h2".to_vec()];
+        Ok(SourceTls(Arc::new(config)))
+    }
+}
+
+/// A channel to `host:port`, which may have a scheme. It connects when first used.
+pub(super) fn connect(url: &str, tls: Option<&SourceTls>) -> Result<Channel> {
+    let address = url
+        .split_once("://")
+        .map_or(url, |(_, rest)| rest)
+        .trim_end_matches('/');
+    let invalid = || Error::Address(url.to_owned());
+    let plain = channel(address, None, &ChannelOptions::default()).map_err(|_| invalid())?;
+    let Some(SourceTls(config)) = tls.cloned() else {
+        return Ok(plain);
+    };
+    let connector = tower::service_fn(move |uri: Uri| {
+        let connector = TlsConnector::from(config.clone());
+        async move {
+            let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
+            let tcp = TcpStream::connect((host.as_str(), uri.port_u16().unwrap_or_default())).await?;
+            tcp.set_nodelay(true)?;
+            let name = ServerName::try_from(host).map_err(io::Error::other)?;
+            Ok::<_, io::Error>(TokioIo::new(connector.connect(name, tcp).await?))
+        }
+    });
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|_| invalid())?;
+    Ok(endpoint
+        .connect_timeout(CONNECT_TIMEOUT)
+        .connect_with_connector_lazy(connector))
+}

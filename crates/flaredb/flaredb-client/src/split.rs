@@ -1,0 +1,61 @@
+//! Splitting regions at chosen keys.
+
+use bytes::Bytes;
+use hearth_service::tls::Identity;
+
+use crate::router::{Place, Router, stub};
+use crate::wire::kvrpcpb as kv;
+use crate::{Pd, Result};
+
+/// Keys of one request: each is a round of the region's log.
+const MAX_KEYS: usize = 32;
+
+/// Splits regions. Clones share connections.
+#[derive(Clone)]
+pub struct Splitter(Router);
+
+impl std::fmt::Debug for Splitter {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Splitter").finish_non_exhaustive()
+    }
+}
+
+impl Splitter {
+    /// Works as the holder of this certificate.
+    pub fn new(pd: Pd, identity: Option<Identity>) -> Splitter {
+        Splitter(Router::new(pd, identity))
+    }
+
+    /// Makes each key, given with its keyspace's prefix, the start of a region. Returns the IDs of the new regions.
+    pub async fn split(&self, mut keys: Vec<Bytes>) -> Result<Vec<u64>> {
+        keys.sort();
+        let (mut rest, mut created) = (keys.as_slice(), Vec::new());
+        while let Some(first) = rest.first() {
+            let split = |place: Place| {
+                let own = rest
+                    .iter()
+                    .take(MAX_KEYS)
+                    .take_while(|key| place.region.contains(key));
+                let request = kv::SplitRegionRequest {
+                    split_keys: own.cloned().collect(),
+                    context: Some(place.context),
+                    ..Default::default()
+                };
+                async move {
+                    let count = request.split_keys.len();
+                    let reply = stub(place.connection).split_region(request).await?.into_inner();
+                    Ok((reply.region_error, String::new(), (count, reply.regions)))
+                }
+            };
+            let ((count, regions), route) = self.0.call_at(first, true, split).await?;
+            created.extend(
+                regions
+                    .iter()
+                    .map(|region| region.id)
+                    .filter(|id| *id != route.region.id),
+            );
+            rest = rest.get(count.max(1)..).unwrap_or_default();
+        }
+        Ok(created)
+    }
+}

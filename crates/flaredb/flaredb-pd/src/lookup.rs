@@ -1,0 +1,214 @@
+//! Region lookups, in the keys of the client that asks.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use flaredb_client::to_wire;
+use flaredb_client::wire::{metapb, pdpb as pb};
+use flaredb_core::access::Access;
+use flaredb_core::codec::Codec;
+use flaredb_core::keys::{self, KeyError, METRICS};
+use flaredb_core::map::{Entry, RegionMap};
+use tokio::time::{Instant, sleep};
+use tonic::Status;
+
+use crate::leader::Shared;
+use crate::version1::{self, Api};
+
+/// Regions of one response, at most.
+const MAX_REGIONS: usize = 4096;
+/// How long a request waits for a region that was just split off; TiKV's clients give up after two seconds.
+const HOLE_PATIENCE: Duration = Duration::from_millis(1_500);
+const HOLE_PAUSE: Duration = Duration::from_millis(20);
+
+/// The region map as one caller sees it.
+pub(crate) struct Lookup<'a> {
+    shared: &'a Shared,
+    access: Access,
+    pub(crate) codec: Codec,
+}
+
+/// The number of regions that a request's `limit` stands for.
+pub(crate) fn limit(requested: i32) -> usize {
+    let limit = usize::try_from(requested).ok().filter(|limit| *limit > 0);
+    limit.unwrap_or(MAX_REGIONS).min(MAX_REGIONS)
+}
+
+impl<'a> Lookup<'a> {
+    /// For a request with these keys, on the port of `api`.
+    pub(crate) fn new(
+        shared: &'a Shared,
+        api: Api,
+        access: Access,
+        lookups: &[&[u8]],
+    ) -> Result<Lookup<'a>, Status> {
+        let term = shared.term()?;
+        let v1 = match api {
+            Api::V1(mode) => Some(mode),
+            Api::V2 { fallback: true } if !lookups.is_empty() => {
+                let last = term.cluster().databases.keys().next_back().copied();
+                version1::fallback(lookups, &access, last.unwrap_or(METRICS))
+            }
+            Api::V2 { .. } => None,
+        };
+        let codec = match v1 {
+            Some(mode) => {
+                let keyspace = access.v1_keyspace();
+                Codec::V1(
+                    mode,
+                    keyspace.map_err(|error| Status::permission_denied(error.to_string()))?,
+                )
+            }
+            None => Codec::V2,
+        };
+        Ok(Lookup {
+            shared,
+            access,
+            codec,
+        })
+    }
+
+    /// The stored form of a key in the request.
+    pub(crate) fn key(&self, key: &[u8]) -> Result<Bytes, Status> {
+        self.codec
+            .decode_key(key)
+            .map_err(|error| self.wrong_port(&error))
+    }
+
+    fn wrong_port(&self, error: &KeyError) -> Status {
+        let served = match self.codec {
+            Codec::V1(..) => "transactional API V1",
+            Codec::V2 => "API V2",
+        };
+        tracing::debug!(%error, "cannot decode a key in a region lookup");
+        Status::invalid_argument(format!(
+            "the key is not encoded, but this port serves {served} clients; connect raw API V1 clients to the placement \
+             driver's `v1_raw_port`, by default 2391"
+        ))
+    }
+
+    fn reaches(&self, entry: &Entry) -> bool {
+        self.access.reaches(entry.region.keyspace().map(|(_, id)| id))
+    }
+
+    /// Fails unless the caller has access to the region.
+    fn permitted(&self, entry: Option<Entry>) -> Result<Option<Entry>, Status> {
+        if entry.as_ref().is_some_and(|entry| !self.reaches(entry)) {
+            return Err(Status::permission_denied(match self.codec {
+                Codec::V1(..) => "this certificate has no access to the keyspace of this key",
+                Codec::V2 => {
+                    "this certificate has no access to the keyspace of this key; API V1 clients have their own ports, by \
+                     default 2390 (transactional) and 2391 (raw)"
+                }
+            }));
+        }
+        Ok(entry)
+    }
+
+    /// Reads the map until `read` calls its result complete. A region that was just split off is known only once it has a
+    /// leader, and clients take a hole in the map for an error.
+    async fn settled<T>(&self, read: impl Fn(&RegionMap) -> (T, bool)) -> Result<T, Status> {
+        let deadline = Instant::now() + HOLE_PATIENCE;
+        loop {
+            let term = self.shared.term()?;
+            {
+                let cluster = term.cluster();
+                let (found, complete) = read(&cluster.regions);
+                if complete || !cluster.record.bootstrapped || Instant::now() >= deadline {
+                    return Ok(found);
+                }
+            }
+            sleep(HOLE_PAUSE).await;
+        }
+    }
+
+    /// The region that a key lies in.
+    pub(crate) async fn region(&self, key: &[u8]) -> Result<Option<Entry>, Status> {
+        let key = self.key(key)?;
+        let read = |map: &RegionMap| {
+            let found = map.find(&key).cloned();
+            let complete = found.is_some();
+            (found, complete)
+        };
+        self.permitted(self.settled(read).await?)
+    }
+
+    /// The region before that one.
+    pub(crate) async fn previous(&self, key: &[u8]) -> Result<Option<Entry>, Status> {
+        let key = self.key(key)?;
+        let first = match self.codec {
+            Codec::V1(mode, id) => keys::bounds(mode, id).0,
+            Codec::V2 => Bytes::new(),
+        };
+        let read = |map: &RegionMap| {
+            if map.find(&key).is_some_and(|entry| entry.region.start == first) {
+                return (None, true);
+            }
+            let found = map.find_before(&key).cloned();
+            let complete = found.is_some();
+            (found, complete)
+        };
+        self.permitted(self.settled(read).await?)
+    }
+
+    pub(crate) fn by_id(&self, id: u64) -> Result<Option<Entry>, Status> {
+        let entry = self.shared.term()?.cluster().regions.get(id).cloned();
+        let entry = self.permitted(entry)?;
+        Ok(entry.filter(|entry| self.codec.boundaries(&entry.region).is_some()))
+    }
+
+    /// All regions in the caller's view.
+    pub(crate) fn all(&self) -> Result<Vec<Entry>, Status> {
+        let term = self.shared.term()?;
+        let cluster = term.cluster();
+        let seen = |entry: &&Entry| self.reaches(entry) && self.codec.boundaries(&entry.region).is_some();
+        Ok(cluster.regions.iter().filter(seen).cloned().collect())
+    }
+
+    /// The regions of a range that the caller has access to.
+    pub(crate) async fn scan(&self, start: &[u8], end: &[u8], limit: usize) -> Result<Vec<Entry>, Status> {
+        let start = self.key(start)?;
+        let end = self
+            .codec
+            .decode_end(end)
+            .map_err(|error| self.wrong_port(&error))?;
+        let read = |map: &RegionMap| {
+            let (mut found, mut complete) = (Vec::new(), true);
+            let mut covered = Some(&start);
+            for entry in map.overlapping(&start, &end) {
+                complete &= covered.is_some_and(|covered| entry.region.start <= *covered);
+                covered = Some(&entry.region.end).filter(|end| !end.is_empty());
+                if self.reaches(entry) {
+                    found.push(entry.clone());
+                }
+                if found.len() >= limit {
+                    return (found, complete);
+                }
+            }
+            (
+                found,
+                complete && covered.is_none_or(|covered| !end.is_empty() && end <= *covered),
+            )
+        };
+        self.settled(read).await
+    }
+
+    /// `None`: the region is outside the caller's view.
+    pub(crate) fn to_wire(&self, entry: &Entry) -> Option<pb::Region> {
+        let mut region = to_wire(&entry.region);
+        (region.start_key, region.end_key) = self.codec.boundaries(&entry.region)?;
+        // Clients give up where nobody leads. Any replica tells them who does, once somebody does.
+        let first = entry.region.replicas.iter().find(|replica| !replica.learner);
+        let store = Some(entry.leader).filter(|leader| *leader != 0);
+        let leader = store.or(first.map(|replica| replica.store));
+        Some(pb::Region {
+            region: Some(region),
+            leader: leader.map(|store| metapb::Peer {
+                id: store,
+                store_id: store,
+                ..Default::default()
+            }),
+            ..Default::default()
+        })
+    }
+}

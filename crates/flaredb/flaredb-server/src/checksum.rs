@@ -1,0 +1,47 @@
+//! `RawChecksum`: the XOR of the CRC-64 of every key and value in some ranges, as TiKV computes it.
+
+use crc::{CRC_64_XZ, Crc};
+use flaredb_client::wire::kvrpcpb as kv;
+use flaredb_core::access::Access;
+use flaredb_core::keys::{Mode, PREFIX_BYTES};
+use tonic::Status;
+
+use crate::raw;
+use crate::response_size;
+use crate::store::{Refusal, Store};
+use crate::version1::is_v1;
+
+static CRC: Crc<u64> = Crc::<u64>::new(&CRC_64_XZ);
+
+/// Covers the parts of the ranges that lie in the request's region. Keys count as the client sends them: with their prefix in
+/// API V2, and without it in V1.
+pub(crate) async fn checksum(
+    store: &Store,
+    access: &Access,
+    request: kv::RawChecksumRequest,
+) -> Result<kv::RawChecksumResponse, Refusal> {
+    if request.algorithm != i32::from(kv::ChecksumAlgorithm::Crc64Xor) {
+        return Err(Status::invalid_argument("unknown checksum algorithm; use Crc64_Xor").into());
+    }
+    raw::check_ranges(&request.ranges)?;
+    let context = request.context.as_ref();
+    let hidden = if is_v1(context) { PREFIX_BYTES } else { 0 };
+    let reading = store.reading(context, access, Mode::Raw).await?;
+    response_size::scan(store, reading, move |store, reading| {
+        let mut total = kv::RawChecksumResponse::default();
+        for range in &request.ranges {
+            for pair in raw::live_pairs(store, reading, &range.start_key, &range.end_key, false)? {
+                let (key, value) = pair?;
+                let key = key.get(hidden..).unwrap_or_default();
+                let mut digest = CRC.digest();
+                digest.update(key);
+                digest.update(&value);
+                total.checksum ^= digest.finalize();
+                total.total_kvs += 1;
+                total.total_bytes += (key.len() + value.len()) as u64;
+            }
+        }
+        Ok(total)
+    })
+    .await
+}

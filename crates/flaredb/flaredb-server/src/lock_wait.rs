@@ -1,0 +1,104 @@
+//! A request for a pessimistic lock that another transaction holds waits in the store until that lock is released.
+//!
+//! Waiting writes nothing to the log. It ends after [`MAX_WAIT`], as in TiKV, so that the client can check whether the holder is
+//! still alive. That also covers a release that this store does not serve, after a change of leader.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use flaredb_client::wire::kvrpcpb as kv;
+use flaredb_core::txn::Reader;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+
+use crate::mvcc::Mvcc;
+use crate::store::{Refusal, Store};
+use crate::txn_record::TxnAct;
+
+/// Below `flaredb_core::deadlock::REMEMBERED_MS`, so that the deadlock detector does not forget a waiter.
+const MAX_WAIT: Duration = Duration::from_secs(1);
+/// With so many entries, those that nobody waits for any more are removed.
+const PRUNE_AT: usize = 1_024;
+
+/// The transactions that requests wait for, by start timestamp. Dropping a sender wakes its waiters.
+#[derive(Debug, Default)]
+pub(crate) struct Releases(Mutex<BTreeMap<u64, watch::Sender<()>>>);
+
+impl Releases {
+    fn holders(&self) -> MutexGuard<'_, BTreeMap<u64, watch::Sender<()>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn subscribe(&self, holder: u64) -> watch::Receiver<()> {
+        let mut holders = self.holders();
+        if holders.len() >= PRUNE_AT {
+            holders.retain(|_, sender| !sender.is_closed());
+        }
+        holders
+            .entry(holder)
+            .or_insert_with(|| watch::Sender::new(()))
+            .subscribe()
+    }
+
+    /// Wakes the requests that wait for these transactions.
+    pub(crate) fn notify(&self, transactions: &[u64]) {
+        for start_ts in transactions {
+            self.holders().remove(start_ts);
+        }
+    }
+}
+
+/// The transactions whose locks a command may release.
+pub(crate) fn may_release(act: &TxnAct) -> Vec<u64> {
+    match act {
+        TxnAct::Commit(request) => vec![request.start_ts],
+        TxnAct::Rollback(request) | TxnAct::Secondaries(request) => vec![request.start_ts],
+        TxnAct::Cleanup(request) => vec![request.start_ts],
+        TxnAct::Unclaim(request) => vec![request.start_ts],
+        TxnAct::Check(request) => vec![request.start_ts],
+        TxnAct::Resolve(request) => request.fates.iter().map(|fate| fate.start_ts).collect(),
+        TxnAct::Prewrite(_)
+        | TxnAct::Claim(_)
+        | TxnAct::HeartBeat(_)
+        | TxnAct::Seal(_)
+        | TxnAct::Destroy(_)
+        | TxnAct::Collect(_) => Vec::new(),
+    }
+}
+
+/// When a request stops waiting. Its `wait_timeout` is in milliseconds; 0 is the default, and a negative one does not wait.
+pub(crate) fn deadline(wait_timeout: i64) -> Instant {
+    let wait = match u64::try_from(wait_timeout) {
+        Ok(0) => MAX_WAIT,
+        Ok(ms) => Duration::from_millis(ms).min(MAX_WAIT),
+        Err(_) => Duration::ZERO,
+    };
+    Instant::now() + wait
+}
+
+/// Waits if a request failed only because keys are locked. `true`: the first of those locks is gone, so try again.
+pub(crate) async fn wait(store: &Store, errors: &[kv::KeyError], deadline: Instant) -> Result<bool, Refusal> {
+    let only_locked = errors.iter().all(|error| error.locked.is_some());
+    let first = errors.first().and_then(|error| error.locked.as_ref());
+    let Some(lock) = first.filter(|_| only_locked) else {
+        return Ok(false);
+    };
+    while Instant::now() < deadline {
+        // Subscribing first leaves no moment in which a release is missed.
+        let mut released = store.waiters.releases.subscribe(lock.lock_version);
+        if !is_held(store, lock)? {
+            return Ok(true);
+        }
+        if timeout_at(deadline, released.changed()).await.is_err() {
+            break;
+        }
+    }
+    Ok(false)
+}
+
+fn is_held(store: &Store, lock: &kv::LockInfo) -> Result<bool, Refusal> {
+    let snapshot = store.tables.engine.snapshot()?;
+    let current = Mvcc::new(&store.tables, &snapshot).lock(&lock.key)?;
+    Ok(current.is_some_and(|current| current.start_ts == lock.lock_version))
+}

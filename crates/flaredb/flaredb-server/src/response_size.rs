@@ -1,0 +1,69 @@
+//! Bounds the response to a read of many keys without cutting it short.
+//!
+//! kvproto has no "more follows": a client takes fewer pairs than its limit for the end of the region. But clients do page by
+//! region. So a region that holds more than one response can carry is split, and the client is told to look it up again.
+
+use flaredb_core::region::Region;
+use tonic::{Code, Status};
+
+use crate::convert;
+use crate::split;
+use crate::store::{Reading, Refusal, Store};
+
+const MAX_BYTES: u64 = 64 << 20;
+const MAX_PAIRS: u64 = 65_536;
+
+/// The size of a response that is being built.
+#[derive(Default)]
+pub(crate) struct ResponseSize {
+    bytes: u64,
+    pairs: u64,
+}
+
+impl ResponseSize {
+    /// Counts a pair, and fails if it does not fit.
+    pub(crate) fn add(&mut self, key: &[u8], value: &[u8]) -> Result<(), Refusal> {
+        self.bytes += (key.len() + value.len()) as u64;
+        self.pairs += 1;
+        if self.bytes > MAX_BYTES || self.pairs > MAX_PAIRS {
+            let why = format!(
+                "the response would exceed {MAX_BYTES} bytes or {MAX_PAIRS} pairs; request less at once"
+            );
+            return Err(Status::resource_exhausted(why).into());
+        }
+        Ok(())
+    }
+}
+
+/// Runs a read that counts its pairs with [`ResponseSize`], on a thread that may block.
+pub(crate) async fn scan<T: Send + 'static>(
+    store: &Store,
+    reading: Reading,
+    read: impl FnOnce(&Store, &Reading) -> Result<T, Refusal> + Send + 'static,
+) -> Result<T, Refusal> {
+    let (own, region) = (store.clone(), reading.region.clone());
+    let result = tokio::task::spawn_blocking(move || read(&own, &reading)).await;
+    match result.map_err(|_| Status::internal("the read ended early"))? {
+        Ok(found) => Ok(found),
+        Err(refusal) => Err(split_if_exceeded(store, &region, refusal).await),
+    }
+}
+
+/// Turns the failure of [`ResponseSize::add`] into a split of the region. Other refusals pass.
+pub(crate) async fn split_if_exceeded(store: &Store, region: &Region, refusal: Refusal) -> Refusal {
+    let why = match refusal {
+        Refusal::Status(status) if status.code() == Code::ResourceExhausted => status.message().to_owned(),
+        other => return other,
+    };
+    match split::shrink(store, region, MAX_BYTES, MAX_PAIRS).await {
+        Err(error) => error.into(),
+        // The request names the same keys many times.
+        Ok(false) => Refusal::Full(why),
+        Ok(true) => match store.shared.get(region.id) {
+            Some(now) if now.epoch.version == region.epoch.version => {
+                convert::busy("the region is being split").into()
+            }
+            _ => store.stale(region),
+        },
+    }
+}

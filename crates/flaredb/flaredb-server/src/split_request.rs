@@ -1,0 +1,83 @@
+//! `SplitRegion`: a client splits a region at keys of its choice, usually before a bulk load.
+
+use flaredb_client::to_wire;
+use flaredb_client::wire::kvrpcpb as kv;
+use flaredb_core::access::Access;
+use flaredb_core::keys::Mode;
+use flaredb_core::region::Region;
+use tonic::Status;
+
+use crate::convert;
+use crate::record::{Act, Split};
+use crate::store::{Refusal, Store};
+
+/// Clients cannot split a database into more regions per store than this. Even an idle region costs processor time, and no
+/// quota counts that.
+const MAX_REGIONS: usize = 1_024;
+
+/// The mode of the request's keys: the region's, because older clients do not set `is_raw_kv`.
+pub(crate) fn mode(store: &Store, request: &kv::SplitRegionRequest) -> Mode {
+    let half = store.keyspace_of(request.context.as_ref());
+    half.map_or(Mode::Txn, |(mode, _)| mode)
+}
+
+/// Splits at `split_keys`, and responds with the parts in key order. A key that is a boundary already is skipped.
+pub(crate) async fn split(
+    store: &Store,
+    access: &Access,
+    request: kv::SplitRegionRequest,
+) -> Result<kv::SplitRegionResponse, Refusal> {
+    let mut lower = store.admit(request.context.as_ref(), access, mode(store, &request))?;
+    let mut keys = request.split_keys;
+    store.check(&lower, &keys)?;
+    keys.retain(|key| *key != lower.start);
+    keys.sort();
+    keys.dedup();
+    let mut parts = Vec::new();
+    if !keys.is_empty() {
+        let count = check_limit(store, &lower, keys.len())?;
+        let first_id = store.pd.alloc_ids(count).await;
+        let first_id =
+            first_id.map_err(|error| convert::busy(&format!("cannot allocate region IDs: {error}")))?;
+        // From the end: the lower part keeps its ID, and the next key lies in it.
+        for (at, id) in keys.into_iter().rev().zip(first_id..) {
+            let halves = lower.split(&at, id);
+            let (left, right) = halves.map_err(|error| Status::invalid_argument(error.to_string()))?;
+            store.write(&lower, Act::Split(Split { at, id })).await?;
+            parts.push(to_wire(&right));
+            lower = left;
+        }
+    }
+    parts.push(to_wire(&lower));
+    parts.reverse();
+    let (left, right) = match parts.as_slice() {
+        [left, right] => (Some(left.clone()), Some(right.clone())),
+        _ => (None, None),
+    };
+    Ok(kv::SplitRegionResponse {
+        region_error: None,
+        left,
+        right,
+        regions: parts,
+    })
+}
+
+/// Returns `count` if the region's database may have so many more regions.
+fn check_limit(store: &Store, region: &Region, count: usize) -> Result<u32, Refusal> {
+    let database = |region: &Region| region.keyspace().map(|(_, id)| id);
+    let Some(id) = database(region) else {
+        return Err(Refusal::Full(
+            "a region outside all databases cannot be split".to_owned(),
+        ));
+    };
+    let existing = store.shared.those(|other| database(other) == Some(id)).len();
+    let allowed = u32::try_from(count)
+        .ok()
+        .filter(|_| existing + count <= MAX_REGIONS);
+    allowed.ok_or_else(|| {
+        Refusal::Full(format!(
+            "clients can split a database into at most {MAX_REGIONS} regions per store, and it has {existing}; use fewer \
+             split keys: regions also split by size and load"
+        ))
+    })
+}

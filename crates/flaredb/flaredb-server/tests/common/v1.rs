@@ -1,0 +1,282 @@
+//! A client of API V1 that works as client-go does: it follows the placement driver's member list, and sends its requests on
+//! `BatchCommands` streams.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use flaredb_client::wire::pdpb::{self, pd_client::PdClient};
+pub use flaredb_client::wire::tikvpb::batch_commands_request::request::Cmd as Request;
+pub use flaredb_client::wire::tikvpb::batch_commands_response::response::Cmd as Response;
+use flaredb_client::wire::tikvpb::tikv_client::TikvClient;
+use flaredb_client::wire::tikvpb::{BatchCommandsRequest, batch_commands_request};
+use flaredb_client::wire::{errorpb, kvrpcpb as kv};
+use flaredb_core::keys::{Mode, encode};
+use hearth_service::client::{ChannelOptions, channel};
+use hearth_service::tls::Identity;
+use tonic::Status;
+use tonic::transport::Channel;
+
+use super::{Cluster, PATIENCE};
+
+pub struct V1 {
+    pub pd: PdClient<Channel>,
+    mode: Mode,
+    identity: Option<Identity>,
+}
+
+/// Repeats a call until it succeeds.
+pub async fn retried<T, F: Future<Output = Result<T, Status>>>(call: impl Fn() -> F) -> T {
+    let end = Instant::now() + PATIENCE;
+    loop {
+        match call().await {
+            Ok(done) => return done,
+            Err(status) => assert!(Instant::now() < end, "{status}"),
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// Sends requests in one message, and returns their responses in the same order.
+pub async fn batch(
+    mut store: TikvClient<Channel>,
+    requests: Vec<Option<Request>>,
+) -> Result<Vec<Option<Response>>, Status> {
+    let mut responses = vec![None; requests.len()];
+    let message = BatchCommandsRequest {
+        request_ids: (0..).take(requests.len()).collect(),
+        requests: requests
+            .into_iter()
+            .map(|cmd| batch_commands_request::Request { cmd })
+            .collect(),
+        ..Default::default()
+    };
+    let mut stream = store
+        .batch_commands(tokio_stream::once(message))
+        .await?
+        .into_inner();
+    while let Some(message) = stream.message().await? {
+        for (id, response) in message.request_ids.into_iter().zip(message.responses) {
+            responses[id as usize] = response.cmd;
+        }
+    }
+    Ok(responses)
+}
+
+/// Makes a region error a reason to retry.
+pub fn routed(error: &Option<errorpb::Error>) -> Result<(), Status> {
+    error
+        .as_ref()
+        .map_or(Ok(()), |error| Err(Status::unavailable(&error.message)))
+}
+
+impl V1 {
+    pub async fn connect(cluster: &Cluster, address: &str, mode: Mode, identity: Option<&str>) -> V1 {
+        let identity = identity.map(|path| cluster.identity(path));
+        let connect = |address: &str| {
+            PdClient::new(channel(address, identity.as_ref(), &ChannelOptions::default()).unwrap())
+        };
+        let members = retried(|| async {
+            connect(address)
+                .get_members(pdpb::GetMembersRequest::default())
+                .await
+        })
+        .await;
+        let leader = members.into_inner().leader.unwrap();
+        let pd = connect(leader.client_urls[0].trim_start_matches("http://"));
+        V1 { pd, mode, identity }
+    }
+
+    /// A key as this client sends it to the placement driver.
+    pub fn encode(&self, key: &[u8]) -> Bytes {
+        match self.mode {
+            Mode::Raw => Bytes::copy_from_slice(key),
+            Mode::Txn => encode(key),
+        }
+    }
+
+    pub fn lookup(&self, key: &[u8]) -> pdpb::GetRegionRequest {
+        pdpb::GetRegionRequest {
+            region_key: self.encode(key),
+            ..Default::default()
+        }
+    }
+
+    /// The leader of the key's region, and the context of a request to it.
+    pub async fn locate(&self, key: &[u8]) -> Result<(TikvClient<Channel>, Option<kv::Context>), Status> {
+        let found = self.pd.clone().get_region(self.lookup(key)).await?.into_inner();
+        let (region, leader) = found
+            .region
+            .zip(found.leader)
+            .ok_or_else(|| Status::unavailable("no region"))?;
+        let sent = self.encode(key);
+        assert!(
+            region.start_key <= sent && (region.end_key.is_empty() || sent < region.end_key),
+            "{region:?}"
+        );
+        let request = pdpb::GetStoreRequest {
+            store_id: leader.store_id,
+            ..Default::default()
+        };
+        let store = self
+            .pd
+            .clone()
+            .get_store(request)
+            .await?
+            .into_inner()
+            .store
+            .unwrap();
+        let connection = channel(&store.address, self.identity.as_ref(), &ChannelOptions::default()).unwrap();
+        let context = kv::Context {
+            region_id: region.id,
+            region_epoch: region.region_epoch,
+            peer: Some(leader),
+            ..Default::default()
+        };
+        Ok((
+            TikvClient::new(connection).max_decoding_message_size(usize::MAX),
+            Some(context),
+        ))
+    }
+
+    /// One request on a stream to the key's region.
+    pub async fn send(
+        &self,
+        key: &[u8],
+        request: impl FnOnce(Option<kv::Context>) -> Request,
+    ) -> Result<Response, Status> {
+        let (store, context) = self.locate(key).await?;
+        Ok(batch(store, vec![Some(request(context))])
+            .await?
+            .remove(0)
+            .unwrap())
+    }
+
+    async fn timestamp(&self) -> Result<u64, Status> {
+        let request = pdpb::TsoRequest {
+            count: 1,
+            ..Default::default()
+        };
+        let mut stream = self
+            .pd
+            .clone()
+            .tso(tokio_stream::once(request))
+            .await?
+            .into_inner();
+        let timestamp = stream.message().await?.unwrap().timestamp.unwrap();
+        Ok((timestamp.physical << 18 | timestamp.logical).cast_unsigned())
+    }
+
+    /// Sets a key, raw or in a transaction. Returns the store's refusal, which is empty if there is none.
+    pub async fn put(&self, key: &[u8], value: &[u8]) -> String {
+        retried(|| async {
+            let (start_version, bytes) = (self.timestamp().await?, Bytes::copy_from_slice);
+            let request = |context| match self.mode {
+                Mode::Raw => Request::RawPut(kv::RawPutRequest {
+                    context,
+                    key: bytes(key),
+                    value: bytes(value),
+                    ..Default::default()
+                }),
+                Mode::Txn => Request::Prewrite(kv::PrewriteRequest {
+                    context,
+                    mutations: vec![kv::Mutation {
+                        key: bytes(key),
+                        value: bytes(value),
+                        ..Default::default()
+                    }],
+                    primary_lock: bytes(key),
+                    start_version,
+                    lock_ttl: 60_000,
+                    try_one_pc: true,
+                    ..Default::default()
+                }),
+            };
+            match self.send(key, request).await? {
+                Response::RawPut(reply) => routed(&reply.region_error).map(|()| reply.error),
+                Response::Prewrite(reply) => {
+                    routed(&reply.region_error)?;
+                    Ok(reply.errors.iter().map(|error| format!("{error:?}")).collect())
+                }
+                other => panic!("{other:?}"),
+            }
+        })
+        .await
+    }
+
+    /// One scan in the region of `start`, with the highest limit and no end.
+    pub async fn scan(&self, start: &[u8]) -> Result<(Option<errorpb::Error>, Vec<kv::KvPair>), Status> {
+        let (version, start_key, limit) = (self.timestamp().await?, Bytes::copy_from_slice(start), u32::MAX);
+        let request = |context| match self.mode {
+            Mode::Raw => Request::RawScan(kv::RawScanRequest {
+                context,
+                start_key,
+                limit,
+                ..Default::default()
+            }),
+            Mode::Txn => Request::Scan(kv::ScanRequest {
+                context,
+                start_key,
+                limit,
+                version,
+                ..Default::default()
+            }),
+        };
+        match self.send(start, request).await? {
+            Response::RawScan(reply) => Ok((reply.region_error, reply.kvs)),
+            Response::Scan(reply) if reply.error.is_none() => Ok((reply.region_error, reply.pairs)),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// The boundaries of all its regions.
+    pub async fn regions(&self) -> Vec<(Bytes, Bytes)> {
+        let request = pdpb::ScanRegionsRequest {
+            start_key: self.encode(b""),
+            ..Default::default()
+        };
+        retried(|| async {
+            let found = self
+                .pd
+                .clone()
+                .scan_regions(request.clone())
+                .await?
+                .into_inner()
+                .region_metas;
+            let found: Vec<_> = found
+                .into_iter()
+                .map(|region| (region.start_key, region.end_key))
+                .collect();
+            let (starts, ends) = (
+                found.iter().map(|region| &region.0),
+                found.iter().map(|region| &region.1),
+            );
+            let whole =
+                !found.is_empty() && starts.cycle().skip(1).zip(ends).all(|(start, end)| start == end);
+            whole
+                .then_some(found)
+                .ok_or_else(|| Status::unavailable("the map has a hole"))
+        })
+        .await
+    }
+
+    /// Everything that it sees, region by region.
+    pub async fn all(&self) -> Vec<(Bytes, Bytes)> {
+        retried(|| async {
+            let (mut all, regions) = (Vec::new(), self.regions().await);
+            for (start, _) in &regions {
+                let start = match self.mode {
+                    Mode::Raw => start.clone(),
+                    Mode::Txn => flaredb_core::keys::decode_border(start).unwrap(),
+                };
+                let (error, pairs) = self.scan(&start).await?;
+                routed(&error)?;
+                all.extend(pairs.into_iter().map(|pair| (pair.key, pair.value)));
+            }
+            let stable = regions == self.regions().await;
+            stable
+                .then_some(all)
+                .ok_or_else(|| Status::unavailable("a region was split"))
+        })
+        .await
+    }
+}

@@ -1,0 +1,92 @@
+//! Imports, with the keyspace DEFAULT of the same cluster as the source: it is read with nothing but kvproto.
+
+use flaredb_client::backup::Subject;
+use flaredb_client::import::{ApiVersion, Import, ImportError, OnConflict, Source, SourceTls, Summary};
+use flaredb_client::{KeyspaceId, Mode, Pair, Raw};
+
+use crate::common::txn::{Txn, put};
+use crate::common::{Cluster, answered, pairs};
+
+async fn run(source: &Source, target: &Subject, on_conflict: OnConflict) -> Result<Summary, ImportError> {
+    Import::open(source).await?.run(target, on_conflict, |_| {}).await
+}
+
+/// `default` and `keyspace` have the same keys with different values, in several regions.
+pub(crate) async fn from_every_api(cluster: &Cluster, default: &Raw, keyspace: KeyspaceId) {
+    let target = Subject {
+        pd: cluster.pd(),
+        identity: Some(cluster.identity("operator/root")),
+        keyspace,
+    };
+    let copy = default.in_keyspace(keyspace);
+    // More than a page.
+    let pair = |number| Pair {
+        key: format!("i{number:03}").into(),
+        value: format!("{number}").into(),
+    };
+    let many: Vec<Pair> = (0..300).map(pair).collect();
+    answered(|| default.put_all(&many, 0)).await.unwrap();
+    answered(|| default.put(b"j", b"brief", 3_600)).await.unwrap();
+    // One client died after its commit, another before it.
+    let db = Txn::new(cluster);
+    let start = db.now().await;
+    for key in ["i1", "i2"] {
+        assert_eq!(
+            db.prewrite(&put(key, "committed"), "i1", start, 600_000).await,
+            []
+        );
+    }
+    assert_eq!(db.commit("i1", start, db.now().await).await, None);
+    assert_eq!(db.prewrite(&put("i3", "lost"), "i3", db.now().await, 1).await, []);
+
+    for (mode, address, with_prefix) in [
+        (Mode::Raw, &cluster.v1_raw_address, 300),
+        (Mode::Txn, &cluster.v1_txn_address, 2),
+    ] {
+        let (original, copy) = (default.kv(mode), copy.kv(mode));
+        let mut source = Source::new(vec![address.clone()], mode);
+        let before = pairs(&copy, b"", b"").await;
+        let refused = run(&source, &target, OnConflict::Fail).await;
+        assert!(matches!(refused, Err(ImportError::Conflict(_))), "{refused:?}");
+        assert_eq!(pairs(&copy, b"", b"").await, before);
+
+        source.prefix = "i".into();
+        assert_eq!(
+            run(&source, &target, OnConflict::Fail).await.unwrap().written,
+            with_prefix
+        );
+        let again = run(&source, &target, OnConflict::Fail).await.unwrap();
+        assert_eq!((again.written, again.unchanged), (0, with_prefix));
+
+        answered(|| copy.set(b"extra", Some(b""), 0)).await.unwrap();
+        let mut source = Source::new(vec![cluster.pd_address.clone()], mode);
+        let files = cluster.files("tenant/a");
+        source.api = ApiVersion::V2;
+        source.tls = Some(SourceTls::load(&files.ca, Some((&files.cert, &files.key))).unwrap());
+        let synced = run(&source, &target, OnConflict::Sync).await.unwrap();
+        assert_eq!((synced.deleted, synced.unchanged), (1, with_prefix));
+        assert_eq!(pairs(&copy, b"", b"").await, pairs(&original, b"", b"").await);
+
+        source.keyspace = "nothing".to_owned();
+        let missing = Import::open(&source).await.unwrap_err().to_string();
+        assert!(missing.contains("no keyspace `nothing`"), "{missing}");
+    }
+    let brief = copy
+        .kv(Mode::Raw)
+        .scan(b"j", b"k")
+        .await
+        .unwrap()
+        .next()
+        .await
+        .unwrap()
+        .unwrap();
+    assert!(brief.ends_at_s > hearth_service::clock::now_s());
+    let status = answered(|| target.pd.status()).await.unwrap();
+    assert!(
+        status
+            .keyspaces
+            .iter()
+            .all(|keyspace| keyspace.held_by.is_empty()),
+        "{status:?}"
+    );
+}

@@ -1,0 +1,81 @@
+//! Requests and responses that are too large fail alone, or are paged.
+
+use bytes::Bytes;
+use flaredb_client::wire::kvrpcpb as kv;
+use flaredb_client::{Mode, Pair};
+
+use crate::common::v1::{Request, Response, V1, batch, retried, routed};
+use crate::common::{Cluster, Options, answered};
+
+/// An oversize value and an unknown command leave the other requests of their stream alone.
+pub(crate) async fn on_a_stream(cluster: &Cluster) {
+    let client = V1::connect(cluster, &cluster.v1_raw_address, Mode::Raw, None).await;
+    let (huge, unknown) = retried(|| async {
+        let (store, context) = client.locate(b"big").await?;
+        let put = |bytes| {
+            Some(Request::RawPut(kv::RawPutRequest {
+                context: context.clone(),
+                key: "big".into(),
+                value: vec![0; bytes].into(),
+                ..Default::default()
+            }))
+        };
+        let responses = batch(store, vec![put(20 << 20), None, put(1)]).await?;
+        let [
+            Some(Response::RawPut(huge)),
+            unknown,
+            Some(Response::RawPut(small)),
+        ] = &responses[..]
+        else {
+            panic!("{responses:?}");
+        };
+        routed(&small.region_error).map(|()| (huge.region_error.clone().unwrap(), unknown.clone()))
+    })
+    .await;
+    assert!(
+        huge.raft_entry_too_large.is_some() && huge.message.contains("too large"),
+        "{huge:?}"
+    );
+    assert_eq!(unknown, None);
+
+    let refused = retried(|| async {
+        let (mut store, context) = client.locate(b"b").await?;
+        let request = kv::SplitRegionRequest {
+            context,
+            split_keys: (0..2_000).map(|number| format!("b{number}").into()).collect(),
+            ..Default::default()
+        };
+        let error = store.split_region(request).await?.into_inner().region_error;
+        match error {
+            Some(error) if error.raft_entry_too_large.is_some() => Ok(error.message),
+            other => routed(&other).map(|()| String::new()),
+        }
+    });
+    assert!(refused.await.contains("at most 1024 regions"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_scan_beyond_one_response_is_paged_by_region() {
+    if test_env::requires_full("scans of more than one response") {
+        return;
+    }
+    let mut cluster = Cluster::start(&Options::default());
+    let raw = cluster.raw("tenant/a", "DEFAULT").await;
+    let pair = |number: u32| Pair {
+        key: Bytes::copy_from_slice(&number.to_be_bytes()),
+        value: Bytes::new(),
+    };
+    let pairs: Vec<Pair> = (0..70_000).map(pair).collect();
+    answered(|| raw.put_all(&pairs, 0)).await.unwrap();
+    let client = V1::connect(&cluster, &cluster.v1_raw_address, Mode::Raw, None).await;
+    assert_eq!(client.regions().await.len(), 1);
+    let found = client.all().await;
+    assert!(
+        found
+            .iter()
+            .map(|(key, _)| key)
+            .eq(pairs.iter().map(|pair| &pair.key))
+    );
+    assert!(client.regions().await.len() > 1);
+    cluster.assert_alive();
+}

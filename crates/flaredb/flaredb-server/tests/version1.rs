@@ -1,0 +1,352 @@
+//! API V1 on the wire: any byte string is a key, regions come in the client's own keys, and the certificate selects the database.
+
+use std::collections::BTreeMap;
+use std::process::Command;
+
+use bytes::Bytes;
+use chainfire_client::wire::etcdserverpb::{MemberListRequest, cluster_client::ClusterClient};
+use flaredb_client::wire::kvrpcpb as kv;
+use flaredb_client::wire::own::{ChangeRequest, CreateRequest, Database};
+use flaredb_client::wire::pdpb::{self, pd_client::PdClient};
+use flaredb_client::{DEFAULT, KeyspaceId, Mode, Raw};
+use hearth_service::client::{ChannelOptions, channel};
+use serde_json::Value;
+use tonic::Code;
+
+use crate::common::v1::{Request, Response, V1, batch, retried, routed};
+use crate::common::{Cluster, Options, answered, pairs, until};
+use crate::databases::{client_of, create, wanted};
+use crate::{import, limits};
+
+/// Keys that look like those of V2, or like encoded ones, and the keys that those would be mistaken for.
+const KEYS: [&[u8]; 9] = [
+    b"",
+    b"*id",
+    b"r\0\0\0*id",
+    b"x\0\0\0*id",
+    b"x\0\0\x01",
+    b"r\x01\x02\x03id",
+    b"u\0\0\0\0\0\0\0\xfe",
+    b"x\0\0\0*id\0\xfe",
+    b"\xff\xff\xff\xff\xff",
+];
+
+fn address(cluster: &Cluster, mode: Mode) -> &str {
+    match mode {
+        Mode::Raw => &cluster.v1_raw_address,
+        Mode::Txn => &cluster.v1_txn_address,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn v1_clients_have_any_key_their_own_regions_and_databases() {
+    let mut cluster = Cluster::start(&Options::default());
+    let raw = cluster.raw("operator/root", "DEFAULT").await;
+    let request = CreateRequest {
+        gc_life_time_s: 3_600,
+        ..wanted("shop", 0, 0)
+    };
+    let shop = create(&cluster.pd(), request).await;
+    let tenant = client_of(&shop);
+    for mode in [Mode::Raw, Mode::Txn] {
+        for (identity, keyspace) in [
+            (None, DEFAULT),
+            (Some(tenant.as_str()), KeyspaceId(shop.keyspace)),
+        ] {
+            let client = V1::connect(&cluster, address(&cluster, mode), mode, identity).await;
+            any_key(&client, &raw.in_keyspace(keyspace), mode).await;
+            regions(&client, mode).await;
+        }
+        // Programs of release 0.1.0 use the main port.
+        let old = V1::connect(&cluster, &cluster.pd_address, mode, None).await;
+        assert_eq!(old.put(b"old", b"1").await, "");
+        assert_eq!(
+            answered(|| async { raw.kv(mode).get(b"old").await })
+                .await
+                .unwrap()
+                .unwrap(),
+            "1"
+        );
+        assert_eq!(old.regions().await.len(), 3);
+    }
+    wrong_port(&cluster).await;
+    checksum(&cluster).await;
+    members_and_http(&cluster).await;
+    limits::on_a_stream(&cluster).await;
+    import::from_every_api(&cluster, &raw, KeyspaceId(shop.keyspace)).await;
+    quota_and_revocation(&cluster, &shop).await;
+    cluster.assert_alive();
+}
+
+async fn any_key(client: &V1, stored: &Raw, mode: Mode) {
+    let value = |key: &[u8]| Bytes::from(format!("{mode:?} {:?} {key:?}", stored.kv(mode).keyspace()));
+    let expected: BTreeMap<Bytes, Bytes> = KEYS.iter().map(|key| (Bytes::from(*key), value(key))).collect();
+    for (key, value) in &expected {
+        assert_eq!(client.put(key, value).await, "", "{key:?}");
+    }
+    let expected = Vec::from_iter(expected);
+    assert_eq!(client.all().await, expected);
+    assert_eq!(pairs(&stored.kv(mode), b"", b"").await, expected);
+}
+
+/// Splits at the store and at the placement driver; then every call that returns a region.
+async fn regions(client: &V1, mode: Mode) {
+    let before = client.all().await;
+    let (low, high, none) = (client.encode(KEYS[2]), client.encode(KEYS[7]), Bytes::new());
+    let (store, stale) = retried(|| async {
+        let (mut store, context) = client.locate(KEYS[2]).await?;
+        let request = kv::SplitRegionRequest {
+            context: context.clone(),
+            split_keys: vec![KEYS[2].into()],
+            is_raw_kv: mode == Mode::Raw,
+            ..Default::default()
+        };
+        let reply = store.split_region(request).await?.into_inner();
+        routed(&reply.region_error)?;
+        assert_eq!(reply.regions.last().unwrap().start_key, low);
+        Ok((store, context))
+    })
+    .await;
+
+    let request = match mode {
+        Mode::Raw => Request::RawGet(kv::RawGetRequest {
+            context: stale,
+            ..Default::default()
+        }),
+        Mode::Txn => Request::Get(kv::GetRequest {
+            context: stale,
+            ..Default::default()
+        }),
+    };
+    let error = match batch(store, vec![Some(request)])
+        .await
+        .unwrap()
+        .remove(0)
+        .unwrap()
+    {
+        Response::RawGet(reply) => reply.region_error,
+        Response::Get(reply) => reply.region_error,
+        other => panic!("{other:?}"),
+    };
+    let current = error.unwrap().epoch_not_match.unwrap().current_regions;
+    assert_eq!((&current[0].start_key, &current[0].end_key), (&none, &low));
+
+    let request = pdpb::SplitRegionsRequest {
+        split_keys: vec![high.clone(), low.clone()],
+        ..Default::default()
+    };
+    retried(|| async { client.pd.clone().split_regions(request.clone()).await }).await;
+    let expected = [
+        (none.clone(), low.clone()),
+        (low.clone(), high.clone()),
+        (high.clone(), none),
+    ];
+    until("three regions", async || client.regions().await == expected).await;
+    assert_eq!(client.all().await, before);
+
+    let mut pd = client.pd.clone();
+    let middle = pd
+        .get_prev_region(client.lookup(KEYS[7]))
+        .await
+        .unwrap()
+        .into_inner()
+        .region
+        .unwrap();
+    assert_eq!((&middle.start_key, &middle.end_key), (&low, &high));
+    assert_eq!(
+        pd.get_prev_region(client.lookup(b"*id"))
+            .await
+            .unwrap()
+            .into_inner()
+            .region,
+        None
+    );
+    let request = pdpb::GetRegionByIdRequest {
+        region_id: middle.id,
+        ..Default::default()
+    };
+    assert_eq!(
+        pd.get_region_by_id(request)
+            .await
+            .unwrap()
+            .into_inner()
+            .region
+            .unwrap()
+            .start_key,
+        low
+    );
+    let request = pdpb::BatchScanRegionsRequest {
+        ranges: vec![pdpb::KeyRange {
+            start_key: low.clone(),
+            end_key: Bytes::new(),
+        }],
+        ..Default::default()
+    };
+    let found = pd.batch_scan_regions(request).await.unwrap().into_inner().regions;
+    let starts: Vec<Bytes> = found
+        .into_iter()
+        .map(|found| found.region.unwrap().start_key)
+        .collect();
+    assert_eq!(starts, [low, high]);
+}
+
+/// A client on the other mode's port is told so, and never gets an empty result.
+async fn wrong_port(cluster: &Cluster) {
+    let raw = V1::connect(cluster, &cluster.v1_txn_address, Mode::Raw, None).await;
+    assert!(
+        raw.locate(b"k")
+            .await
+            .unwrap_err()
+            .message()
+            .contains("v1_raw_port")
+    );
+    let (error, _) = raw.scan(KEYS[6]).await.unwrap();
+    assert!(error.unwrap().message.contains("v1_raw_port"));
+    let txn = V1::connect(cluster, &cluster.v1_raw_address, Mode::Txn, None).await;
+    assert!(txn.put(b"k", b"1").await.contains("v1_txn_port"));
+}
+
+async fn checksum(cluster: &Cluster) {
+    let client = V1::connect(cluster, &cluster.v1_raw_address, Mode::Raw, None).await;
+    assert_eq!(client.put(b"1234", b"56789").await, "");
+    let total = retried(|| async {
+        let (mut store, context) = client.locate(b"1").await?;
+        let request = kv::RawChecksumRequest {
+            context,
+            ranges: vec![kv::KeyRange {
+                start_key: "1".into(),
+                end_key: "2".into(),
+            }],
+            ..Default::default()
+        };
+        let reply = store.raw_checksum(request).await?.into_inner();
+        routed(&reply.region_error).map(|()| reply)
+    })
+    .await;
+    // The published check value of CRC-64/XZ, which is that of "123456789".
+    assert_eq!(
+        (total.checksum, total.total_kvs, total.total_bytes),
+        (0x995d_c9bb_df19_39fa, 1, 9)
+    );
+}
+
+async fn members_and_http(cluster: &Cluster) {
+    let url = format!("http://{}", cluster.v1_txn_address);
+    let mut etcd =
+        ClusterClient::new(channel(&cluster.v1_txn_address, None, &ChannelOptions::default()).unwrap());
+    let members = etcd
+        .member_list(MemberListRequest::default())
+        .await
+        .unwrap()
+        .into_inner()
+        .members;
+    assert_eq!(members[0].client_ur_ls, std::slice::from_ref(&url));
+
+    let get = |path: &str| {
+        let mut curl = Command::new("curl");
+        let output = curl
+            .args(["-sSf", "--noproxy", "*", &format!("{url}/pd/api/v1/{path}")])
+            .output()
+            .unwrap();
+        serde_json::from_slice::<Value>(&output.stdout).map_err(|_| String::from_utf8(output.stderr).unwrap())
+    };
+    let hex = |key: &[u8]| {
+        flaredb_core::keys::encode(key)
+            .iter()
+            .map(|byte| format!("{byte:02X}"))
+            .collect::<String>()
+    };
+    let middle = get(&format!("region/key/{}?format=hex", hex(KEYS[2]))).unwrap();
+    for (path, pointer, expected) in [
+        ("health", "/0/health", Value::from(true)),
+        ("members", "/leader/client_urls/0", url.as_str().into()),
+        ("leader", "/name", "pd-1".into()),
+        ("version", "/version", "v8.5.0".into()),
+        ("stores", "/count", 3.into()),
+        ("stores", "/stores/0/status", serde_json::json!({})),
+        ("cluster", "/max_peer_count", 3.into()),
+        ("cluster/status", "/is_initialized", true.into()),
+        ("config", "/replication/max-replicas", 3.into()),
+        ("config/replicate", "/max-replicas", 3.into()),
+        ("gc/safepoint", "/service_gc_safe_points", serde_json::json!([])),
+        ("regions", "/regions/1/start_key", hex(KEYS[2]).into()),
+        (
+            "regions/key?key=s%00%00%00%00%00%00%00%F8&limit=1",
+            "/regions/0/id",
+            middle["id"].clone(),
+        ),
+        (
+            &format!("region/id/{}", middle["id"]),
+            "/end_key",
+            hex(KEYS[7]).into(),
+        ),
+        (
+            &format!("store/{}", middle["leader"]["store_id"]),
+            "/store/id",
+            middle["leader"]["store_id"].clone(),
+        ),
+    ] {
+        assert_eq!(get(path).unwrap().pointer(pointer), Some(&expected), "{path}");
+    }
+    assert_eq!(
+        get("regions/count").unwrap()["count"],
+        get("regions").unwrap()["count"]
+    );
+    assert!(get("store/999999").unwrap_err().contains("404"));
+    assert!(get("region/key/zz?format=hex").unwrap_err().contains("400"));
+}
+
+async fn quota_and_revocation(cluster: &Cluster, shop: &Database) {
+    let identity = cluster.identity("service/flaredb-pd");
+    let config = chainfire_client::ClientConfig::new(vec![cluster.chainfire_address.clone()]);
+    let chainfire = chainfire_client::Client::connect(&config, Some(identity)).unwrap();
+    let format = async || {
+        chainfire
+            .get("/flaredb/v1/format")
+            .await
+            .unwrap()
+            .map(|kv| kv.value)
+    };
+    assert_eq!((shop.gc_life_time_s, format().await), (3_600, Some("2".into())));
+
+    let (pd, tenant) = (cluster.pd(), client_of(shop));
+    let mut change = ChangeRequest {
+        name: shop.name.clone(),
+        quota_bytes: Some(1),
+        gc_life_time_s: Some(0),
+        ..ChangeRequest::default()
+    };
+    answered(|| pd.change_database(&change)).await.unwrap();
+    assert_eq!(format().await, None);
+    for mode in [Mode::Raw, Mode::Txn] {
+        let client = V1::connect(cluster, address(cluster, mode), mode, Some(&tenant)).await;
+        until("it is full", async || {
+            client.put(b"more", b"1").await.contains("`shop` is full")
+        })
+        .await;
+    }
+    let raw = Raw::new(
+        cluster.pd(),
+        Some(cluster.identity(&tenant)),
+        KeyspaceId(shop.keyspace),
+    );
+    assert!(
+        answered(|| raw.put(b"more", b"1", 0))
+            .await
+            .unwrap_err()
+            .quota_exceeded()
+            .is_some()
+    );
+
+    change.revoke_credentials = true;
+    answered(|| pd.change_database(&change)).await.unwrap();
+    let connection = channel(
+        &cluster.v1_txn_address,
+        Some(&cluster.identity(&tenant)),
+        &ChannelOptions::default(),
+    );
+    let refused = PdClient::new(connection.unwrap())
+        .get_members(pdpb::GetMembersRequest::default())
+        .await;
+    assert_eq!(refused.unwrap_err().code(), Code::PermissionDenied);
+}
