@@ -32,6 +32,7 @@ pub(crate) fn belong_to_their_project(platform: &Platform) -> Result<()> {
     table(platform, &keys)?;
     invisible(platform, &keys[2])?;
     values(platform, &keys[1])?;
+    super::database_keys::with_the_cli(platform, &keys[1])?;
     certificates(platform)?;
     ids.iter()
         .try_for_each(|id| platform.hearth(&format!("iam key revoke {id}")).ok().map(drop))
@@ -95,6 +96,7 @@ fn invisible(platform: &Platform, stranger: &str) -> Result<()> {
 
 fn values(platform: &Platform, token: &str) -> Result<()> {
     const IF_ONE: &str = "-HIf-Match:\"6b86b273ff34fce19d6b804eff5a3f5747ada4eaa22f1d49c01e52ddb7875b4b\"";
+    let unless_one = &IF_ONE.replace("If-Match:", "If-None-Match:W/");
     let check = |(method, path, more, expected, part): (&str, &str, &[&str], u16, &str)| {
         let url = format!("{GATEWAY}/v1/databases/shop/keys{path}");
         let (status, body) = https_with(platform, method, &url, Some(token), more)?;
@@ -107,7 +109,21 @@ fn values(platform: &Platform, token: &str) -> Result<()> {
     let steps: &[(&str, &str, &[&str], u16, &str)] = &[
         ("PUT", "/a%2F1", &["-d1", "-HIf-None-Match:*"], 204, ""),
         ("PUT", "/a%2F1", &["-d2", "-HIf-None-Match:*"], 412, ""),
+        ("GET", "/a%2F1", &[unless_one], 304, ""),
         ("PUT", "/a%2F1", &["-dnew", IF_ONE], 204, ""),
+        ("GET", "/a%2F1", &[unless_one], 200, "new"),
+        // Transactional keys are a set of their own.
+        ("PUT", "/a%2F1?mode=txn", &["-d1", "-HIf-None-Match:*"], 204, ""),
+        ("PUT", "/a%2F1?mode=txn", &["-d2", "-HIf-None-Match:*"], 412, ""),
+        (
+            "GET",
+            "?mode=txn&values=true",
+            &[],
+            200,
+            r#"["a/1"],"values":["MQ=="]"#,
+        ),
+        ("DELETE", "/a%2F1?mode=txn", &[IF_ONE], 204, ""),
+        ("PUT", "/a%2F1?mode=txn&ttl_s=1", &[], 400, "only raw keys"),
         ("DELETE", "/a%2F1", &[IF_ONE], 412, ""),
         ("GET", "/a%2F1", &[], 200, "new"),
         ("PUT", "/a%2F2", &["-d1"], 204, ""),
@@ -147,6 +163,7 @@ fn certificates(platform: &Platform) -> Result<()> {
     let noted = platform.json("iam audit --action db.certificate.create")?;
     ensure!(noted[0]["actor_name"] == "olga", "{noted}");
 
+    ensure!(files["address_v1_txn"] == "127.0.0.1:2390", "{files}");
     let shown = ["--cert", text(&files["cert"])?, "--key", text(&files["key"])?];
     let reached = || -> Result<usize> {
         let (_, body) = https_with(platform, "GET", REGIONS, None, &shown)?;

@@ -1,6 +1,7 @@
 //! Permissions and isolation between tenants.
 
-pub(crate) mod databases;
+pub(crate) mod database_keys;
+mod databases;
 pub(crate) mod isolation;
 pub(crate) mod kindling;
 pub(crate) mod rights;

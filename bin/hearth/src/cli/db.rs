@@ -1,8 +1,9 @@
 //! Arguments of `hearth db` and `hearth metrics`.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use hearth_types::Name;
 
 use super::quota::{Limit, count_limit, size_limit};
@@ -38,6 +39,9 @@ pub(crate) enum Db {
         /// Rate limit in requests per second
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
         quota_rps: Option<u64>,
+        /// How long overwritten versions stay readable, such as 3h (default: the cluster's setting)
+        #[arg(long, value_name = "DURATION", value_parser = gc_life_time)]
+        gc_life_time: Option<u64>,
         /// Owning project (default: none, so only cluster-wide roles apply)
         #[arg(long)]
         project: Option<Name>,
@@ -64,7 +68,7 @@ pub(crate) enum Db {
         #[arg(long, value_name = "FOLDER", default_value = ".")]
         out: PathBuf,
     },
-    /// Change a database's quotas, project or access
+    /// Change a database's quotas, GC life time, project or access
     Set {
         /// Its name
         name: Name,
@@ -74,6 +78,9 @@ pub(crate) enum Db {
         /// Rate limit in requests per second, or none
         #[arg(long, value_name = "N", value_parser = count_limit)]
         quota_rps: Option<Limit>,
+        /// How long overwritten versions stay readable, such as 3h, or default
+        #[arg(long, value_name = "DURATION", value_parser = gc_life_time)]
+        gc_life_time: Option<u64>,
         /// Move it to another project; this revokes its client certificates
         #[arg(long)]
         project: Option<Name>,
@@ -103,12 +110,141 @@ pub(crate) enum Db {
         /// The file
         file: PathBuf,
     },
-    /// Delete a database and its data
+    /// Copy the keys of a TiKV or FlareDB cluster into a database; run it again to resume
+    Import(DbImport),
+    /// Print the value of a key
+    Get(DbKey),
+    /// Set the value of a key
+    Put {
+        #[command(flatten)]
+        key: DbKey,
+        /// The value (default: standard input, byte for byte)
+        value: Option<OsString>,
+        /// Expire a raw key after this time, such as 30m
+        #[arg(long, value_name = "DURATION", value_parser = seconds)]
+        ttl: Option<u64>,
+    },
+    /// List keys and values in key order
+    Scan(DbScan),
+    /// Delete a database and its data, or with KEY only that key
     #[command(visible_alias = "rm")]
     Delete {
-        /// Its name
-        name: Name,
+        /// The database
+        name: String,
+        /// Delete only this key. Scripts should use delete-key, which cannot delete the database
+        key: Option<OsString>,
+        /// The kind of the key (default: raw)
+        #[arg(long, requires = "key")]
+        mode: Option<KeyMode>,
+        /// The key is in hexadecimal
+        #[arg(long, requires = "key")]
+        hex: bool,
     },
+    /// Delete a key
+    DeleteKey(DbKey),
+}
+
+/// Seconds; 0 stands for the cluster's setting.
+fn gc_life_time(text: &str) -> Result<u64, String> {
+    match text {
+        "default" => Ok(0),
+        _ => Some(seconds(text)?)
+            .filter(|seconds| *seconds > 0)
+            .ok_or_else(|| "use at least 1s, or default".to_owned()),
+    }
+}
+
+#[derive(Clone, Copy, Default, ValueEnum)]
+pub(crate) enum KeyMode {
+    /// Keys of TiKV's raw clients
+    #[default]
+    Raw,
+    /// Keys of TiKV's transactional clients, such as JuiceFS
+    Txn,
+}
+
+#[derive(Args)]
+pub(crate) struct DbKeys {
+    /// The database; on a machine with the cluster's keys also DEFAULT
+    pub(crate) name: String,
+    /// The kind of keys; the two are separate
+    #[arg(long, default_value = "raw")]
+    pub(crate) mode: KeyMode,
+    /// Keys and values are in hexadecimal, in arguments and in the output
+    #[arg(long)]
+    pub(crate) hex: bool,
+}
+
+#[derive(Args)]
+pub(crate) struct DbKey {
+    #[command(flatten)]
+    pub(crate) keys: DbKeys,
+    /// The key
+    pub(crate) key: OsString,
+}
+
+#[derive(Args)]
+pub(crate) struct DbScan {
+    #[command(flatten)]
+    pub(crate) keys: DbKeys,
+    /// Only keys with this prefix
+    #[arg(long)]
+    pub(crate) prefix: Option<OsString>,
+    /// Only keys after this one
+    #[arg(long, value_name = "KEY")]
+    pub(crate) after: Option<OsString>,
+    /// Maximum number of keys
+    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) limit: u32,
+    /// Leave out the values
+    #[arg(long)]
+    pub(crate) keys_only: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum SourceApi {
+    /// API V1, TiKV's default; TTLs are not copied
+    V1,
+    /// API V1 with enable-ttl. Use it only on such a cluster: asking another one for a TTL can crash its stores
+    V1ttl,
+    /// API V2, with keyspaces
+    V2,
+}
+
+#[derive(Args)]
+pub(crate) struct DbImport {
+    /// The database; created if it does not exist
+    pub(crate) name: String,
+    /// The source's placement drivers, separated by commas
+    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', required = true)]
+    pub(crate) from: Vec<String>,
+    /// The kind of keys that the source's programs use
+    #[arg(long)]
+    pub(crate) mode: KeyMode,
+    /// The source's API version
+    #[arg(long, default_value = "v1")]
+    pub(crate) api: SourceApi,
+    /// The source's keyspace, with --api v2 (default: DEFAULT)
+    #[arg(long)]
+    pub(crate) keyspace: Option<String>,
+    /// Only keys with this prefix; the database's other keys are left alone
+    #[arg(long)]
+    pub(crate) prefix: Option<OsString>,
+    /// The prefix is in hexadecimal
+    #[arg(long, requires = "prefix")]
+    pub(crate) hex: bool,
+    /// Overwrite keys that differ from the source, and delete those that it does not have
+    #[arg(long)]
+    pub(crate) sync: bool,
+    /// The source's CA certificate (default: connect without TLS)
+    #[arg(long, value_name = "FILE")]
+    pub(crate) from_ca: Option<PathBuf>,
+    /// A client certificate for the source
+    #[arg(long, value_name = "FILE", requires_all = ["from_ca", "from_key"])]
+    pub(crate) from_cert: Option<PathBuf>,
+    /// The key of that certificate
+    #[arg(long, value_name = "FILE", requires = "from_cert")]
+    pub(crate) from_key: Option<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]

@@ -188,6 +188,7 @@ pub(crate) async fn restore(env: &Env, pd: &Pd, identity: Identity, name: &str, 
                 name: name.to_owned(),
                 quota_bytes: backup.header().quota_bytes,
                 quota_rps: backup.header().quota_rps,
+                gc_life_time_s: backup.gc_life_time_s(),
                 ..CreateRequest::default()
             };
             pd.create_database(&request).await.map_err(told)?;

@@ -2,14 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
-use flaredb_client::gateway::{DatabaseDetail, DatabaseView};
-use flaredb_client::wire::own::{ChangeRequest, CreateRequest, Project};
+use flaredb_client::gateway::{DatabaseDescription, DatabaseView};
+use flaredb_client::wire::own::{ChangeRequest, CreateRequest, Database, Project};
 use flaredb_client::{Error, Pd};
 use hearth_service::pki::{signing_request, write_private};
 use hearth_types::{ErrorKind, Name};
 use iam_client::wire::NewDatabaseCertificate;
+use serde::Serialize;
 
 use super::Env;
 use super::session::aegis_for_credentials;
@@ -84,7 +86,8 @@ pub(crate) async fn project(env: &Env, name: Option<Name>) -> Result<Option<Proj
 }
 
 pub(crate) async fn create(env: &Env, pd: &Pd, request: CreateRequest) -> Result<()> {
-    show(env, &pd.create_database(&request).await.map_err(told)?.into())?;
+    let created = pd.create_database(&request).await.map_err(told)?;
+    show_changed(env, created, Some(request.gc_life_time_s))?;
     note(format!(
         "`hearth db credentials {}` issues a client certificate",
         request.name
@@ -93,7 +96,20 @@ pub(crate) async fn create(env: &Env, pd: &Pd, request: CreateRequest) -> Result
 }
 
 pub(crate) async fn change(env: &Env, pd: &Pd, request: ChangeRequest) -> Result<()> {
-    show(env, &pd.change_database(&request).await.map_err(told)?.into())
+    let changed = pd.change_database(&request).await.map_err(told)?;
+    show_changed(env, changed, request.gc_life_time_s)
+}
+
+/// An older placement driver ignores a GC life time.
+fn show_changed(env: &Env, database: Database, gc_life_time_s: Option<u64>) -> Result<()> {
+    if gc_life_time_s.is_some_and(|wanted| wanted != database.gc_life_time_s) {
+        return Err(fail(
+            ErrorKind::FailedPrecondition,
+            "the placement driver's release has no GC life time per database; the other settings were applied",
+            "upgrade the cluster, then use `hearth db set --gc-life-time`",
+        ));
+    }
+    show(env, database)
 }
 
 /// As the placement driver has them; without one as the gateway shows them.
@@ -115,16 +131,33 @@ pub(crate) async fn list(env: &Env, pd: Option<Pd>) -> Result<()> {
 }
 
 pub(crate) async fn show_one(env: &Env, pd: Option<Pd>, name: &Name) -> Result<()> {
-    let all = all(env, pd).await?;
+    let Some(pd) = pd else {
+        let described = env.context.flaredb().await?.describe(name.as_str()).await?;
+        return show_view(env, &described.database, described.gc_life_time_s);
+    };
+    let all = pd.databases().await.map_err(told)?;
     // Those before the last one of that name are just being deleted.
-    let found = all.iter().rfind(|database| database.name == name.as_str());
+    let found = all.into_iter().rfind(|database| database.name == name.as_str());
     show(
         env,
         found.ok_or_else(|| told(Error::NoKeyspace(name.to_string())))?,
     )
 }
 
-pub(super) fn show(env: &Env, database: &DatabaseView) -> Result<()> {
+pub(super) fn show(env: &Env, database: Database) -> Result<()> {
+    let gc_life_time_s = Some(database.gc_life_time_s).filter(|seconds| *seconds > 0);
+    show_view(env, &database.into(), gc_life_time_s)
+}
+
+#[derive(Serialize)]
+struct WithSettings<'a> {
+    #[serde(flatten)]
+    database: &'a DatabaseView,
+    /// Null: the cluster's setting.
+    gc_life_time_s: Option<u64>,
+}
+
+fn show_view(env: &Env, database: &DatabaseView, gc_life_time_s: Option<u64>) -> Result<()> {
     let [project, room, rate] = terms(database);
     let mut fields = vec![
         ("name", database.name.clone()),
@@ -137,11 +170,19 @@ pub(super) fn show(env: &Env, database: &DatabaseView) -> Result<()> {
     if !database.identities.is_empty() {
         fields.push(("identities", database.identities.join(", ")));
     }
-    env.out.one(database, &fields)
+    let life_time = gc_life_time_s.map(|seconds| humantime::format_duration(Duration::from_secs(seconds)));
+    fields.extend(life_time.map(|time| ("GC life time", time.to_string())));
+    env.out.one(
+        &WithSettings {
+            database,
+            gc_life_time_s,
+        },
+        &fields,
+    )
 }
 
-pub(crate) async fn delete(pd: &Pd, name: &Name) -> Result<()> {
-    pd.delete_database(name.as_str()).await.map_err(told)?;
+pub(crate) async fn delete(pd: &Pd, name: &str) -> Result<()> {
+    pd.delete_database(name).await.map_err(told)?;
     note(format!(
         "deleted the database `{name}`; its data is being removed"
     ));
@@ -150,7 +191,13 @@ pub(crate) async fn delete(pd: &Pd, name: &Name) -> Result<()> {
 
 /// A certificate for a client, signed by Aegis; its key is made here and stays here.
 pub(crate) async fn credentials(env: &Env, name: &Name, days: u32, out: &Path) -> Result<()> {
-    let DatabaseDetail { database, pd } = env.context.flaredb().await?.database(name.as_str()).await?;
+    let DatabaseDescription {
+        database,
+        pd,
+        pd_v1_txn,
+        pd_v1_raw,
+        ..
+    } = env.context.flaredb().await?.describe(name.as_str()).await?;
     let (key, csr) = signing_request(name.as_str())?;
     let new = NewDatabaseCertificate {
         database: name.clone(),
@@ -165,7 +212,12 @@ pub(crate) async fn credentials(env: &Env, name: &Name, days: u32, out: &Path) -
         .await?;
     std::fs::create_dir_all(out)
         .with_context(|| format!("cannot create the directory `{}`", out.display()))?;
-    let mut fields = vec![("address", pd.join(",")), ("keyspace", database.name)];
+    let mut fields = vec![
+        ("address", pd.join(",")),
+        ("keyspace", database.name),
+        ("address_v1_txn", pd_v1_txn.join(",")),
+        ("address_v1_raw", pd_v1_raw.join(",")),
+    ];
     for (field, file, text) in [
         ("ca", "ca.crt".to_owned(), issued.ca),
         ("cert", format!("{name}.crt"), issued.certificate),

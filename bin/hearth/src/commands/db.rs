@@ -1,5 +1,8 @@
 //! The database: its stores, regions and keyspaces.
 
+mod import;
+mod keys;
+
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -11,7 +14,7 @@ use hearth_types::ErrorKind;
 use serde::Serialize;
 
 use super::{Env, backups, data_dir, databases};
-use crate::cli::{Db, DbStore, Limit};
+use crate::cli::{Db, DbKey, DbKeys, DbStore, Limit};
 use crate::cluster::init::tls_files;
 use crate::cluster::layout::Layout;
 use crate::failure::fail;
@@ -35,6 +38,7 @@ pub(crate) async fn run(env: &Env, command: Db) -> Result<()> {
             name,
             quota_bytes,
             quota_rps,
+            gc_life_time,
             project,
             identity,
         } => {
@@ -43,6 +47,7 @@ pub(crate) async fn run(env: &Env, command: Db) -> Result<()> {
                 identities: identity,
                 quota_bytes: quota_bytes.unwrap_or(0),
                 quota_rps: quota_rps.unwrap_or(0),
+                gc_life_time_s: gc_life_time.unwrap_or(0),
                 project: databases::project(env, project).await?,
             };
             databases::create(env, &pd()?, request).await
@@ -54,6 +59,7 @@ pub(crate) async fn run(env: &Env, command: Db) -> Result<()> {
             name,
             quota_bytes,
             quota_rps,
+            gc_life_time,
             project,
             revoke_credentials,
             identity,
@@ -63,13 +69,29 @@ pub(crate) async fn run(env: &Env, command: Db) -> Result<()> {
                 name: name.to_string(),
                 quota_bytes: quota_bytes.map(limit),
                 quota_rps: quota_rps.map(limit),
+                gc_life_time_s: gc_life_time,
                 identities: identity,
                 project: databases::project(env, project).await?,
                 revoke_credentials,
             };
             databases::change(env, &pd()?, request).await
         }
-        Db::Delete { name } => databases::delete(&pd()?, &name).await,
+        Db::Import(import) => import::run(env, import).await,
+        Db::Get(key) => keys::get(env, key).await,
+        Db::Put { key, value, ttl } => keys::put(env, key, value, ttl).await,
+        Db::Scan(scan) => keys::scan(env, scan).await,
+        Db::DeleteKey(key) => keys::delete(env, key).await,
+        Db::Delete { name, key: None, .. } => databases::delete(&pd()?, &name).await,
+        Db::Delete {
+            name,
+            key: Some(key),
+            mode,
+            hex,
+        } => {
+            let mode = mode.unwrap_or_default();
+            let keys = DbKeys { name, mode, hex };
+            keys::delete(env, DbKey { keys, key }).await
+        }
         Db::Backup { name, file } => {
             let (pd, identity) = operator(env)?;
             backups::backup(env, &pd, identity, &name, &file).await

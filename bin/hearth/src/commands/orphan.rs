@@ -249,7 +249,7 @@ async fn adopt_database(env: &Env, orphan: &Database, name: Option<Name>) -> Res
         }
         adopted => adopted.map_err(databases::told)?,
     };
-    databases::show(env, &adopted.into())?;
+    databases::show(env, adopted)?;
     note(format!(
         "earlier certificates are no longer valid for it; `hearth db credentials {}` issues a new one",
         request.name

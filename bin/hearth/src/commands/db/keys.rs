@@ -1,0 +1,314 @@
+//! `hearth db get`, `put`, `delete-key` and `scan`. The operator talks to the stores; everybody else uses the gateway, with
+//! their own permissions.
+
+use std::ffi::{OsStr, OsString};
+use std::fmt::Write as _;
+use std::io::{ErrorKind as IoErrorKind, IsTerminal, Read, Write};
+use std::os::unix::ffi::OsStrExt;
+
+use anyhow::{Context, Result};
+use flaredb_client::gateway::GatewayKeys;
+use flaredb_client::{Error, IAM, KeyspaceId, Kv, METRICS, Mode, Pair, Raw, prefix_end};
+use hearth_types::ErrorKind;
+use serde::Serialize;
+
+use super::operator;
+use crate::cli::{DbKey, DbKeys, DbScan, KeyMode};
+use crate::cluster::layout::Layout;
+use crate::commands::databases::told;
+use crate::commands::{Env, data_dir};
+use crate::failure::fail;
+use crate::output::{Format, note, print, table};
+
+/// Standard input is read up to this: twice the largest value, for hexadecimal, and a little more.
+const MAX_INPUT_BYTES: u64 = 17 << 20;
+
+impl From<KeyMode> for Mode {
+    fn from(mode: KeyMode) -> Mode {
+        match mode {
+            KeyMode::Raw => Mode::Raw,
+            KeyMode::Txn => Mode::Txn,
+        }
+    }
+}
+
+/// The bytes of an argument.
+pub(super) fn argument(text: &OsStr, is_hex: bool) -> Result<Vec<u8>> {
+    decode(text.as_bytes(), is_hex)
+}
+
+fn decode(given: &[u8], is_hex: bool) -> Result<Vec<u8>> {
+    if !is_hex {
+        return Ok(given.to_vec());
+    }
+    hex::decode(given.trim_ascii()).map_err(|error| {
+        fail(
+            ErrorKind::InvalidArgument,
+            format!("invalid hexadecimal: {error}"),
+            "with --hex, write every key and value as pairs of digits, such as 00ff",
+        )
+    })
+}
+
+/// Hearth's own databases are written only by their services.
+pub(super) fn check_writable(name: &str, keyspace: KeyspaceId) -> Result<()> {
+    if [IAM, METRICS].contains(&keyspace) {
+        let message = format!("the database `{name}` belongs to Hearth and cannot be written to");
+        return Err(fail(
+            ErrorKind::PermissionDenied,
+            message,
+            "use DEFAULT, or one from `hearth db create`",
+        ));
+    }
+    Ok(())
+}
+
+/// A store's refusal says by itself what to do.
+fn failed(error: Error) -> anyhow::Error {
+    match error {
+        Error::Unknown(_) => fail(
+            error.kind(),
+            error.to_string(),
+            "read the key before retrying the write",
+        ),
+        other => other.into(),
+    }
+}
+
+enum Keys {
+    Direct(Kv),
+    Gateway(GatewayKeys),
+}
+
+impl Keys {
+    async fn open(env: &Env, keys: &DbKeys) -> Result<Keys> {
+        if !Layout::exists(&data_dir(&env.global)) {
+            let gateway = env.context.flaredb().await?;
+            return Ok(Keys::Gateway(gateway.keys(&keys.name, keys.mode.into())));
+        }
+        let (pd, identity) = operator(env)?;
+        let keyspace = pd.keyspace(&keys.name).await.map_err(told)?;
+        Ok(Keys::Direct(
+            Raw::new(pd, Some(identity), keyspace).kv(keys.mode.into()),
+        ))
+    }
+
+    /// The bytes of the key that a command names.
+    fn key(&self, key: &DbKey) -> Result<Vec<u8>> {
+        let bytes = argument(&key.key, key.keys.hex)?;
+        if bytes.is_empty() && matches!(self, Keys::Gateway(_)) {
+            let message = "the REST API cannot address the empty key";
+            return Err(fail(
+                ErrorKind::InvalidArgument,
+                message,
+                "use a TiKV client for it",
+            ));
+        }
+        Ok(bytes)
+    }
+
+    async fn set(&self, target: &DbKey, value: Option<&[u8]>, ttl_s: u64) -> Result<()> {
+        let key = self.key(target)?;
+        match self {
+            Keys::Direct(kv) => {
+                check_writable(&target.keys.name, kv.keyspace())?;
+                kv.set(&key, value, ttl_s).await.map_err(failed)
+            }
+            Keys::Gateway(gateway) => Ok(gateway.set(&key, value, ttl_s).await?),
+        }
+    }
+
+    /// Up to `limit` pairs, and whether more follow.
+    async fn list(
+        &self,
+        prefix: &[u8],
+        after: Option<&[u8]>,
+        limit: usize,
+        values: bool,
+    ) -> Result<(Vec<Pair>, bool)> {
+        let mut pairs: Vec<Pair> = Vec::new();
+        match self {
+            Keys::Direct(kv) => {
+                let next = after.map(|after| [after, &[0]].concat()).unwrap_or_default();
+                let mut content = kv.scan(prefix.max(&next), &prefix_end(prefix)).await?;
+                while let Some(item) = content.next().await? {
+                    if pairs.len() == limit {
+                        return Ok((pairs, true));
+                    }
+                    let value = if values { item.value } else { Default::default() };
+                    pairs.push(Pair { key: item.key, value });
+                }
+                Ok((pairs, false))
+            }
+            Keys::Gateway(gateway) => loop {
+                let after = pairs.last().map(|last| &*last.key).or(after);
+                let (page, more) = gateway.list(prefix, after, limit - pairs.len(), values).await?;
+                pairs.extend(page);
+                if !more || pairs.len() >= limit {
+                    return Ok((pairs, more));
+                }
+            },
+        }
+    }
+}
+
+/// A pair for programs. What is not UTF-8 text, or with `--hex` everything, is in the field that ends in `_hex`.
+#[derive(Debug, PartialEq, Serialize)]
+struct Shown {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_hex: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_hex: Option<String>,
+}
+
+impl Shown {
+    fn new(key: &[u8], value: Option<&[u8]>, is_hex: bool) -> Shown {
+        let fields = |bytes: &[u8]| match std::str::from_utf8(bytes) {
+            Ok(text) if !is_hex => (Some(text.to_owned()), None),
+            _ => (None, Some(hex::encode(bytes))),
+        };
+        let ((key, key_hex), (value, value_hex)) = (fields(key), value.map(fields).unwrap_or_default());
+        Shown {
+            key,
+            key_hex,
+            value,
+            value_hex,
+        }
+    }
+}
+
+/// Bytes for people: text, with `\xNN` for what is not UTF-8.
+fn readable(bytes: &[u8], is_hex: bool) -> String {
+    if is_hex {
+        return hex::encode(bytes);
+    }
+    let mut text = String::new();
+    for chunk in bytes.utf8_chunks() {
+        let _ = write!(text, "{}{}", chunk.valid(), chunk.invalid().escape_ascii());
+    }
+    text
+}
+
+fn other_mode(mode: KeyMode) -> &'static str {
+    match mode {
+        KeyMode::Raw => "the keys of transactional clients need --mode txn",
+        KeyMode::Txn => "the keys of raw clients need --mode raw",
+    }
+}
+
+pub(super) async fn get(env: &Env, target: DbKey) -> Result<()> {
+    let keys = Keys::open(env, &target.keys).await?;
+    let (key, is_hex) = (keys.key(&target)?, target.keys.hex);
+    let missing = || {
+        fail(
+            ErrorKind::NotFound,
+            "there is no such key",
+            other_mode(target.keys.mode),
+        )
+    };
+    let value = match keys {
+        Keys::Direct(kv) => kv.get(&key).await?.ok_or_else(missing)?,
+        Keys::Gateway(gateway) => gateway.get(&key).await?,
+    };
+    if env.out.format != Format::Table {
+        return env.out.one(&Shown::new(&key, Some(&value), is_hex), &[]);
+    }
+    let mut out = std::io::stdout();
+    if is_hex || out.is_terminal() {
+        return print(&readable(&value, is_hex));
+    }
+    match out.write_all(&value).and_then(|()| out.flush()) {
+        Err(error) if error.kind() == IoErrorKind::BrokenPipe => Ok(()),
+        written => written.context("cannot write to standard output"),
+    }
+}
+
+fn read_input() -> Result<Vec<u8>> {
+    let (stdin, mut input) = (std::io::stdin(), Vec::new());
+    if stdin.is_terminal() {
+        let hint = "give it as an argument, or on standard input";
+        return Err(fail(ErrorKind::InvalidArgument, "the value is missing", hint));
+    }
+    let mut limited = stdin.lock().take(MAX_INPUT_BYTES);
+    limited
+        .read_to_end(&mut input)
+        .context("cannot read standard input")?;
+    if limited.limit() == 0 {
+        let hint = "a key with its value must not exceed 8 MiB";
+        return Err(fail(ErrorKind::InvalidArgument, "the value is too large", hint));
+    }
+    Ok(input)
+}
+
+pub(super) async fn put(env: &Env, target: DbKey, value: Option<OsString>, ttl_s: Option<u64>) -> Result<()> {
+    if ttl_s == Some(0) {
+        let hint = "leave out --ttl for a key that does not expire";
+        return Err(fail(
+            ErrorKind::InvalidArgument,
+            "a TTL must be at least 1s",
+            hint,
+        ));
+    }
+    let value = match value {
+        Some(value) => argument(&value, target.keys.hex)?,
+        None => decode(&read_input()?, target.keys.hex)?,
+    };
+    let keys = Keys::open(env, &target.keys).await?;
+    keys.set(&target, Some(&value), ttl_s.unwrap_or(0)).await
+}
+
+pub(super) async fn delete(env: &Env, target: DbKey) -> Result<()> {
+    Keys::open(env, &target.keys).await?.set(&target, None, 0).await
+}
+
+pub(super) async fn scan(env: &Env, scan: DbScan) -> Result<()> {
+    let (is_hex, values) = (scan.keys.hex, !scan.keys_only);
+    let optional = |text: &Option<OsString>| text.as_deref().map(|text| argument(text, is_hex)).transpose();
+    let (prefix, after) = (
+        optional(&scan.prefix)?.unwrap_or_default(),
+        optional(&scan.after)?,
+    );
+    let keys = Keys::open(env, &scan.keys).await?;
+    let (pairs, more) = keys
+        .list(&prefix, after.as_deref(), scan.limit as usize, values)
+        .await?;
+    if env.out.format == Format::Table {
+        let header: &[&str] = if values { &["key", "value"] } else { &["key"] };
+        let row = |pair: &Pair| vec![readable(&pair.key, is_hex), readable(&pair.value, is_hex)];
+        print(&table(header, pairs.iter().map(row)))?;
+    } else {
+        let shown = pairs
+            .iter()
+            .map(|pair| Shown::new(&pair.key, values.then_some(&*pair.value), is_hex));
+        env.out.one(&shown.collect::<Vec<_>>(), &[])?;
+    }
+    if more {
+        note("more keys follow; raise --limit, or continue with --after");
+    } else if pairs.is_empty() && after.is_none() {
+        note(format!("no keys found; {}", other_mode(scan.keys.mode)));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn binary_keys_and_values_are_shown_without_loss() {
+        let json = |key, value, is_hex| serde_json::to_string(&Shown::new(key, value, is_hex)).unwrap();
+        assert_eq!(
+            json(b"k", Some(b"\xff"), false),
+            r#"{"key":"k","value_hex":"ff"}"#
+        );
+        assert_eq!(json(b"k", None, true), r#"{"key_hex":"6b"}"#);
+        assert_eq!(readable(b"vol\xfd\xc3\xa9", false), "vol\\xfd\u{e9}");
+        assert_eq!(decode(b"00FF\n", true).unwrap(), [0, 255]);
+        assert_eq!(decode(b" a\n", false).unwrap(), b" a\n");
+        assert!(decode(b"0x00", true).is_err());
+    }
+}
