@@ -5,15 +5,14 @@ use anyhow::{Result, ensure};
 use hearth_tests::{Cmd, Platform, wait};
 use serde_json::json;
 
-/// `token` is that of an operator in the project of the database `shop`.
-pub(super) fn with_the_cli(platform: &Platform, token: &str) -> Result<()> {
+/// Olga is an operator in the project of the database `shop`.
+pub(super) fn with_the_cli(platform: &Platform) -> Result<()> {
     let operator = |words: &str| platform.hearth(words);
     let tenant = |words: &str| {
         let elsewhere = platform.sandbox().path().join("no-cluster");
         platform
-            .hearth(words)
+            .hearth_as("olga", words)
             .env("HEARTH_DATA_DIR", elsewhere)
-            .env("HEARTH_TOKEN", token)
     };
     for mode in ["raw", "txn"] {
         round_trip(&operator, &tenant, mode)?;

@@ -32,7 +32,7 @@ pub(crate) fn belong_to_their_project(platform: &Platform) -> Result<()> {
     table(platform, &keys)?;
     invisible(platform, &keys[2])?;
     values(platform, &keys[1])?;
-    super::database_keys::with_the_cli(platform, &keys[1])?;
+    super::database_keys::with_the_cli(platform)?;
     certificates(platform)?;
     ids.iter()
         .try_for_each(|id| platform.hearth(&format!("iam key revoke {id}")).ok().map(drop))

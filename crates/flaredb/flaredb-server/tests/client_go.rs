@@ -6,7 +6,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-use crate::common::{Cluster, Options};
+use crate::common::{Cluster, Options, until};
 use crate::databases::{client_of, create, wanted};
 
 /// The program in tests/compat/client-go.
@@ -79,6 +79,14 @@ fn build(name: &str, flags: &[&str]) -> Option<PathBuf> {
     }
     assert_eq!(go(&["build", "-o", program.to_str().unwrap()]), None);
     Some(program)
+}
+
+fn http(address: &str, path: &str) -> String {
+    let url = format!("http://{address}/pd/api/v1/{path}");
+    let output = Command::new("curl")
+        .args(["-sL", "--noproxy", "*", &url])
+        .output();
+    String::from_utf8(output.unwrap().stdout).unwrap()
 }
 
 fn begin(clients: &mut [GoClient], step: &str) {
@@ -168,6 +176,24 @@ async fn one_client_outlives_splits_kills_and_restarts() {
     cluster.pd.kill();
     cluster.pd.start();
     finish(clients, "write");
+    run(clients, "verify");
+
+    // The first one comes back as a follower, and sends each client on to the right port of the leader.
+    let (_second, second_address) = cluster.second_pd();
+    until("both are members", async || {
+        http(&cluster.v1_txn_address, "members").contains(&second_address)
+    })
+    .await;
+    cluster.pd.kill();
+    until("the second leads", async || {
+        http(&second_address, "leader").contains("pd-2")
+    })
+    .await;
+    cluster.pd.start();
+    until("the first redirects", async || {
+        http(&cluster.v1_txn_address, "stores").contains("state_name")
+    })
+    .await;
     for step in ["write", "verify", "gc", "verify"] {
         run(clients, step);
     }

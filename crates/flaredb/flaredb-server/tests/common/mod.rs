@@ -351,6 +351,24 @@ impl Cluster {
         cluster
     }
 
+    /// Starts a second placement driver, which nobody is configured with. Returns it with its port for transactional V1 clients.
+    pub fn second_pd(&self) -> (Server, String) {
+        let mut config: flaredb_pd::Config =
+            toml::from_str(&std::fs::read_to_string(&self.pd.config).unwrap()).unwrap();
+        let (own, v1_txn_port) = (&mut config.flaredb_pd, port());
+        own.name = "pd-2".to_owned();
+        own.listen.set_port(port());
+        (own.v1_txn_port, own.v1_raw_port) = (Some(v1_txn_port), Some(port()));
+        let mut second = server(
+            self.folder.path(),
+            "pd-2",
+            "flaredb-pd",
+            &toml::to_string(&config).unwrap(),
+        );
+        second.start();
+        (second, format!("127.0.0.1:{v1_txn_port}"))
+    }
+
     pub fn assert_alive(&mut self) {
         self.chainfire.assert_alive();
         self.pd.assert_alive();
