@@ -38,6 +38,23 @@ install_openapi_tools() {
   PATH=$prefix/bin:$PATH
 }
 
+# scim2-tester's Python environment, whose interpreter tests find as `scim-python`.
+install_scim_tester() {
+  local requirements=tests/compat/scim/requirements.txt prefix
+  prefix=$TOOLS/scim-$(sha256sum <"$requirements" | cut -c 1-12)
+  if [ ! -x "$prefix/bin/scim-python" ]; then
+    echo "installing scim2-tester into $prefix" >&2
+    rm -rf "$prefix"
+    if python3 -m venv "$prefix/venv" && "$prefix/venv/bin/pip" install --quiet --no-compile --requirement "$requirements"; then
+      # A symbolic link would lose the environment.
+      printf '#!/bin/sh\nexec "%s" "$@"\n' "$prefix/venv/bin/python" | install -D /dev/stdin "$prefix/bin/scim-python"
+    else
+      echo "warning: scim2-tester could not be installed; it needs Python 3.11 with venv" >&2
+    fi
+  fi
+  PATH=$prefix/bin:$PATH
+}
+
 # The npm packages: eslint, and the OpenID Connect libraries that tests find through NODE_PATH.
 install_npm_tools() {
   local source=tests/compat/npm prefix
@@ -71,4 +88,5 @@ install_tools() {
   done
   install_openapi_tools
   install_npm_tools
+  [ "${1:-}" != full ] || install_scim_tester
 }

@@ -29,6 +29,7 @@ pub mod seal;
 mod server;
 pub mod store;
 mod trail;
+mod user_tasks;
 
 pub use config::{AegisConfig, Config};
 pub use server::{RunError, run};

@@ -164,6 +164,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         let health = Health::new(&config.service.name);
         health.register(|registry| aegis.metrics().register(registry));
         watch_readiness(&aegis, &health, &tasks);
+        crate::user_tasks::spawn(&aegis, &tasks);
         sweep_forever(&aegis, &tasks);
         send_logout_tokens_forever(&aegis, &tasks);
         tend_forever(&aegis, witness, config.aegis.ca_key.clone(), &tasks);

@@ -63,6 +63,19 @@ pub(crate) struct Trail {
     head: Mutex<Option<Head>>,
 }
 
+impl Audited {
+    /// Replaces a user's label by the name that people write.
+    pub(crate) fn with_full_names(mut self, snapshot: &iam_client::Snapshot) -> Self {
+        for record in &mut self.records {
+            let user = record.actor.strip_prefix("user/").and_then(|id| id.parse().ok());
+            if let Some(name) = user.and_then(|id| snapshot.name_of(id)) {
+                name.clone_into(&mut record.actor_name);
+            }
+        }
+        self
+    }
+}
+
 impl Commit {
     /// Adds who did it, what it is called, to what it was done, and more for people.
     pub(crate) fn audit(self, by: &Acting, action: &str, target: &str, detail: &str) -> Audited {

@@ -24,7 +24,7 @@ const fn group(name: &'static str, tests: &'static [&'static str], missing: &'st
     Group { name, tests, missing }
 }
 
-const GROUPS: [Group; 36] = [
+const GROUPS: [Group; 55] = [
     group(
         "1 no algorithm, or the caller's own",
         &["iam-authn/tests/negative_tokens.rs algorithms_of_the_callers_choice_are_refused"],
@@ -293,6 +293,101 @@ const GROUPS: [Group; 36] = [
     group(
         "36 applications' permissions that are granted without being held",
         &["iam-server/tests/applications.rs nobody_grants_an_applications_permission_without_holding_it"],
+        "",
+    ),
+    group(
+        "37 names that look like another's",
+        &["iam-server/tests/people/users.rs look_alikes_and_forged_text_are_refused"],
+        "",
+    ),
+    group(
+        "38 taking over a stronger user by a link, an address or a key",
+        &["iam-server/tests/people/users.rs a_help_desk_cannot_take_over_an_administrator"],
+        "",
+    ),
+    group(
+        "39 diverting links and passwords to another SMTP or LDAP server",
+        &["iam-server/tests/people/users.rs only_an_administrator_chooses_where_links_and_passwords_go"],
+        "",
+    ),
+    group(
+        "40 recovering an administrator without the operator's key",
+        &["iam-server/tests/people/users.rs only_the_operator_recovers_an_administrator"],
+        "",
+    ),
+    group(
+        "41 what a deleted user leaves behind",
+        &["iam-server/tests/people/users.rs a_deleted_user_leaves_nothing_to_a_successor"],
+        "",
+    ),
+    group(
+        "42 a link that is used twice",
+        &["iam-server/tests/people/links.rs a_link_works_once_and_ends_the_sessions"],
+        "",
+    ),
+    group(
+        "43 expired and void links",
+        &["iam-server/tests/people/links.rs forged_expired_and_void_links_all_look_the_same"],
+        "",
+    ),
+    group(
+        "44 forged links",
+        &["iam-server/tests/people/links.rs forged_expired_and_void_links_all_look_the_same"],
+        "",
+    ),
+    group(
+        "45 probing for accounts and flooding mailboxes by forgotten passwords",
+        &["iam-server/tests/people/links.rs a_forgotten_password_reveals_no_account_and_floods_no_mailbox"],
+        "",
+    ),
+    group(
+        "46 changing the email address in somebody's open browser",
+        &["iam-server/tests/people/links.rs invitations_and_new_addresses_go_by_email"],
+        "",
+    ),
+    group(
+        "47 signing in without a required second factor",
+        &["iam-server/tests/people/mfa.rs the_password_alone_opens_nothing_once_mfa_is_required"],
+        "",
+    ),
+    group(
+        "48 enrolling a second factor beside the owner's passkey",
+        &["iam-server/tests/people/mfa.rs a_stolen_password_does_not_enrol_beside_a_passkey"],
+        "",
+    ),
+    group(
+        "49 another user's keys and sessions on the account page",
+        &["iam-server/tests/people/account.rs users_manage_their_own_account_and_no_other"],
+        "",
+    ),
+    group(
+        "50 planting an SSH key with a stolen token",
+        &["iam-server/tests/people/account.rs a_stolen_token_plants_no_ssh_key_or_address"],
+        "",
+    ),
+    group(
+        "51 markup in the organisation's name or logo",
+        &["iam-server/tests/people/account.rs every_page_shows_the_organisation_as_text"],
+        "",
+    ),
+    group(
+        "52 privilege escalation by a CSV file",
+        &["iam-server/tests/people/import.rs a_file_with_a_mistake_or_an_escalation_changes_nothing"],
+        "",
+    ),
+    group(
+        "53 privilege escalation by SCIM",
+        &["iam-server/tests/people/scim.rs scim_gives_no_more_than_the_rest_api"],
+        "",
+    ),
+    group(
+        "54 an empty password at the directory",
+        &["iam-server/tests/people/ldap.rs only_the_right_password_of_the_right_entry_signs_in"],
+        "",
+    ),
+    group(
+        "55 LDAP filter injection, and entries named like local users",
+        &["iam-server/tests/people/ldap.rs only_the_right_password_of_the_right_entry_signs_in"],
         "",
     ),
 ];

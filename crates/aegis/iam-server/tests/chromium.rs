@@ -157,7 +157,8 @@ async fn a_passkey_is_made_and_used() {
     browser.fill("[name=password]", PASSWORD).await;
     browser.click("[action='/sign-in'] button").await;
     browser.sees("You are signed in as root").await;
-    let adding = "form:has([value=begin-passkey])";
+    let adding = "details:has([value=begin-passkey])";
+    browser.click(&format!("{adding} summary")).await;
     browser.fill(&format!("{adding} [name=password]"), PASSWORD).await;
     browser.click(&format!("{adding} button")).await;
     browser.sees("Passkey name").await;

@@ -48,7 +48,230 @@ fn row(method: &'static str, path: &'static str, url: &'static str, body: Kind, 
     }
 }
 
+/// Only the administrator of the root gets past the permission check.
+const ROOT: fn(u16) -> [u16; 8] = |status| [401, 401, 403, 403, 403, 403, status, 403];
+
 fn table() -> Vec<Row> {
+    user_rows().into_iter().chain(other_rows()).collect()
+}
+
+/// Accounts, links, directories and the sign-in settings.
+fn user_rows() -> Vec<Row> {
+    vec![
+        row("DELETE", "/v1/users/{user}", "/v1/users/nobody", Empty, ROOT(404)),
+        row(
+            "POST",
+            "/v1/users/{user}/password-link",
+            "/v1/users/vera/password-link",
+            Empty,
+            ROOT(201),
+        ),
+        row(
+            "POST",
+            "/v1/users/{user}/recover",
+            "/v1/users/vera/recover",
+            Empty,
+            ROOT(403),
+        ),
+        row(
+            "GET",
+            "/v1/users/{user}/ssh-keys",
+            "/v1/users/vera/ssh-keys",
+            Empty,
+            ROOT(200),
+        ),
+        row(
+            "POST",
+            "/v1/users/{user}/ssh-keys",
+            "/v1/users/vera/ssh-keys",
+            Json(r#"{"public_key":"x"}"#),
+            ROOT(400),
+        ),
+        row(
+            "DELETE",
+            "/v1/users/{user}/ssh-keys/{key}",
+            "/v1/users/vera/ssh-keys/none",
+            Empty,
+            ROOT(404),
+        ),
+        row("POST", "/v1/user-imports", "/v1/user-imports", Empty, ROOT(400)),
+        row(
+            "PATCH",
+            "/v1/groups/{group}",
+            "/v1/groups/readers",
+            Json(r#"{"add":["user/vera"]}"#),
+            ROOT(200),
+        ),
+        row(
+            "GET",
+            "/v1/whoami/profile",
+            "/v1/whoami/profile",
+            Empty,
+            [401, 401, 200, 200, 200, 200, 200, 412],
+        ),
+        row(
+            "PATCH",
+            "/v1/whoami/profile",
+            "/v1/whoami/profile",
+            Json(r#"{"display_name":"x"}"#),
+            [401, 401, 200, 200, 200, 200, 200, 412],
+        ),
+        row(
+            "GET",
+            "/v1/whoami/ssh-keys",
+            "/v1/whoami/ssh-keys",
+            Empty,
+            EVERYONE,
+        ),
+        row(
+            "POST",
+            "/v1/whoami/ssh-keys",
+            "/v1/whoami/ssh-keys",
+            Json(r#"{"public_key":"x"}"#),
+            [401, 401, 400, 400, 400, 400, 400, 412],
+        ),
+        row(
+            "DELETE",
+            "/v1/whoami/ssh-keys/{key}",
+            "/v1/whoami/ssh-keys/none",
+            Empty,
+            [401, 401, 404, 404, 404, 404, 404, 412],
+        ),
+        row(
+            "DELETE",
+            "/v1/projects/{project}",
+            "/v1/projects/alpha",
+            Empty,
+            [401, 401, 403, 403, 403, 404, 412, 404],
+        ),
+        row(
+            "POST",
+            "/v1/projects/{project}/undelete",
+            "/v1/projects/none/undelete",
+            Empty,
+            ROOT(404),
+        ),
+        row(
+            "DELETE",
+            "/v1/organisations/{organisation}",
+            "/v1/organisations/default",
+            Empty,
+            ROOT(412),
+        ),
+        row(
+            "GET",
+            "/v1/sign-in-settings",
+            "/v1/sign-in-settings",
+            Empty,
+            EVERYONE,
+        ),
+        row(
+            "PATCH",
+            "/v1/sign-in-settings",
+            "/v1/sign-in-settings",
+            Json(r#"{}"#),
+            ROOT(200),
+        ),
+        row(
+            "PUT",
+            "/v1/sign-in-settings/logo",
+            "/v1/sign-in-settings/logo",
+            Empty,
+            ROOT(400),
+        ),
+        row(
+            "DELETE",
+            "/v1/sign-in-settings/logo",
+            "/v1/sign-in-settings/logo",
+            Empty,
+            ROOT(204),
+        ),
+        row("GET", "/v1/smtp", "/v1/smtp", Empty, ROOT(404)),
+        row(
+            "POST",
+            "/v1/smtp/test",
+            "/v1/smtp/test",
+            Json(r#"{"to":"a@example.org"}"#),
+            ROOT(412),
+        ),
+        row(
+            "PUT",
+            "/v1/smtp",
+            "/v1/smtp",
+            Json(r#"{"host":"127.0.0.1","from":"a@example.org"}"#),
+            ROOT(200),
+        ),
+        row("DELETE", "/v1/smtp", "/v1/smtp", Empty, ROOT(204)),
+        row("GET", "/v1/directories", "/v1/directories", Empty, ROOT(200)),
+        row(
+            "GET",
+            "/v1/directories/{directory}",
+            "/v1/directories/none",
+            Empty,
+            ROOT(404),
+        ),
+        row(
+            "PUT",
+            "/v1/directories/{directory}",
+            "/v1/directories/none",
+            Json(r#"{"url":"junk"}"#),
+            ROOT(400),
+        ),
+        row(
+            "DELETE",
+            "/v1/directories/{directory}",
+            "/v1/directories/none",
+            Empty,
+            ROOT(404),
+        ),
+        row(
+            "POST",
+            "/v1/directories/{directory}/sync",
+            "/v1/directories/none/sync",
+            Empty,
+            ROOT(404),
+        ),
+        row("GET", "/account/forgot", "/account/forgot", Empty, ALWAYS(200)),
+        row(
+            "GET",
+            "/account/password",
+            "/account/password",
+            Empty,
+            ALWAYS(404),
+        ),
+        row("GET", "/account/email", "/account/email", Empty, ALWAYS(404)),
+        row(
+            "POST",
+            "/account/forgot",
+            "/account/forgot",
+            Form("token=x"),
+            ALWAYS(403),
+        ),
+        row(
+            "POST",
+            "/account/password",
+            "/account/password",
+            Form("token=x"),
+            ALWAYS(403),
+        ),
+        row(
+            "POST",
+            "/account/email",
+            "/account/email",
+            Form("token=x"),
+            ALWAYS(403),
+        ),
+        row(
+            "POST",
+            "/second-factor/enrol",
+            "/second-factor/enrol",
+            Form("token=x"),
+            ALWAYS(403),
+        ),
+    ]
+}
+
+fn other_rows() -> Vec<Row> {
     let accounts = "/v1/projects/{project}/service-accounts";
     let account = "/v1/projects/{project}/service-accounts/{account}";
     let secrets = "/v1/projects/{project}/service-accounts/{account}/secrets";

@@ -22,6 +22,7 @@ mod oauth_clients;
 mod openapi;
 mod openid;
 mod passkeys;
+mod people;
 mod processes;
 mod races;
 mod rights;

@@ -12,7 +12,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 const VERIFIED: u8 = 0x05;
 
 /// What a telephone or a security key does.
-struct Device {
+pub(crate) struct Device {
     pair: EcdsaKeyPair,
     id: &'static str,
     user: String,
@@ -50,7 +50,7 @@ impl Device {
     }
 
     /// Makes a passkey for whoever is signed in to the browser.
-    async fn register(server: &Server, browser: &mut Browser, id: &'static str) -> (Self, Answer) {
+    pub(crate) async fn register(server: &Server, browser: &mut Browser, id: &'static str) -> (Self, Answer) {
         let page = browser.get(server, "/account").await;
         let token = field(&page.text, "token").unwrap();
         let begin = [

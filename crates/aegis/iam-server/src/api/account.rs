@@ -1,38 +1,43 @@
-//! The page on which people turn their second factor on and off, and add and remove passkeys.
+//! The account page's requests: profile, password, second factors, keys and sessions.
 
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
-use hearth_api::Path;
 use hearth_service::error::{ApiError, ErrorKind, http_status};
-use iam_client::OpContext;
-use qrcodegen::{QrCode, QrCodeEcc};
+use iam_client::wire::PasswordChange;
+use iam_client::wire::people::ProfileUpdate;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::account_page::{ACCOUNT, AccountPage, form_start};
 use super::extract::Caller;
-use super::pages::{PageForm, escape, failure, notice, page};
-use super::passkeys;
+use super::link_pages::{check_repeated, password_was_set};
+use super::pages::{PageForm, failure, notice, page, set_cookie};
 use super::sign_in::{self, Then, browser};
+use super::{factor_pages, passkeys};
+use crate::app::Aegis;
 use crate::app::openid::Browser;
-use crate::app::{Aegis, NewFactor, Passkey, now_ms};
 
-const ACCOUNT: &str = "account";
-const PASSWORD: &str = "<label>Password\n<input name=\"password\" type=\"password\" \
-                        autocomplete=\"current-password\" required></label>\n";
-const CODE: &str =
-    "<label>Code\n<input class=\"code\" name=\"code\" autocomplete=\"one-time-code\" required></label>\n";
-
-/// The CSRF token.
+/// A form of the account page. Each action reads only its own fields.
 #[derive(Deserialize, Serialize, ToSchema)]
 pub(super) struct AccountForm {
+    /// The CSRF token.
     token: String,
-    /// `begin`, `confirm` or `remove` for two-factor authentication; `begin-passkey`, `add-passkey` or
-    /// `remove-passkey`.
+    /// `profile`, `email` or `password`; `begin`, `confirm` or `remove` for two-factor authentication; `begin-passkey`,
+    /// `add-passkey` or `remove-passkey`; `add-ssh-key`, `delete-ssh-key`, `revoke-api-key` or `end-session`.
     act: String,
+    /// The current password.
     #[serde(default)]
     password: String,
     #[serde(default)]
+    new_password: String,
+    /// The new password again.
+    #[serde(default)]
+    repeated: String,
+    #[serde(default)]
     code: String,
+    /// The TOTP key that the page has shown.
+    #[serde(default)]
+    key: String,
     /// The passkey to remove.
     #[serde(default)]
     passkey: String,
@@ -44,115 +49,46 @@ pub(super) struct AccountForm {
     client_data: String,
     #[serde(default)]
     device_data: String,
+    #[serde(default)]
+    display_name: String,
+    #[serde(default)]
+    given_name: String,
+    #[serde(default)]
+    family_name: String,
+    #[serde(default)]
+    email: String,
+    /// The new SSH key.
+    #[serde(default)]
+    public_key: String,
+    /// ID of the SSH key, API key or session.
+    #[serde(default)]
+    id: String,
 }
 
-fn form(browser: &Browser, fields: &str, act: &str, button: &str) -> String {
-    format!(
-        "<form method=\"post\" action=\"/account\">\n<input type=\"hidden\" name=\"token\" value=\"{}\">\n{fields}\
-         <p class=\"buttons\"><button name=\"act\" value=\"{act}\">{button}</button></p>\n</form>\n",
-        browser.form_token(ACCOUNT, "")
-    )
+/// What follows a successful action.
+enum Outcome {
+    /// The account page with this confirmation.
+    Done(&'static str),
+    /// Another page.
+    Page(Response),
 }
 
-async fn overview(aegis: &Aegis, browser: &Browser, status: StatusCode, problem: &str) -> Response {
-    let has_factor = match aegis.has_factor(browser.principal()).await {
-        Ok(has) => has,
-        Err(error) => return failure(error),
-    };
-    let (text, form) = if has_factor {
-        let fields = format!("{PASSWORD}{CODE}");
-        let text =
-            "Two-factor authentication is on. Each sign-in requires a code from your authenticator app.";
-        (text, form(browser, &fields, "remove", "Turn off"))
-    } else {
-        let text = "Two-factor authentication is off. Turn it on to protect your account if your password is stolen.";
-        (text, form(browser, PASSWORD, "begin", "Set up"))
-    };
-    let known = match aegis.passkeys(browser.principal()).await {
-        Ok(known) => known,
-        Err(error) => return failure(error),
-    };
-    let name = escape(browser.name().as_str());
-    let body = format!(
-        "<p>You are signed in as <strong>{name}</strong>.</p>\n{}<h2>Two-factor authentication</h2>\n<p>{text}</p>\n{form}{}",
-        notice(problem),
-        passkeys_part(aegis, browser, &known),
-    );
-    page(status, "Your account", &body)
-}
-
-fn days_ago(time_ms: u64) -> String {
-    match now_ms().saturating_sub(time_ms) / 86_400_000 {
-        0 => "today".to_owned(),
-        1 => "yesterday".to_owned(),
-        days => format!("{days} days ago"),
-    }
-}
-
-fn passkeys_part(aegis: &Aegis, browser: &Browser, known: &[Passkey]) -> String {
-    let add = if aegis.passkey_host().is_some() {
-        form(browser, PASSWORD, "begin-passkey", "Add a passkey")
-    } else {
-        "<p class=\"quiet\">Passkeys require a host name, and this cluster is reached by its IP \
-         address.</p>\n"
-            .to_owned()
-    };
-    let rows = known.iter().map(|one| {
-        let used = one.used_ms.map_or_else(|| "never used".to_owned(), |at| format!("used {}", days_ago(at)));
-        format!(
-            "<label><input type=\"radio\" name=\"passkey\" value=\"{}\" required>{} <span class=\"quiet\">added \
-             {}, {used}</span></label>\n",
-            one.handle,
-            escape(&one.name),
-            days_ago(one.created_ms),
-        )
-    });
-    let list = if known.is_empty() {
-        "<p>A passkey lets you sign in with your fingerprint, face or PIN instead of a password.</p>\n"
-            .to_owned()
-    } else {
-        let fields = rows.chain([PASSWORD.to_owned()]).collect::<String>();
-        form(browser, &fields, "remove-passkey", "Remove passkey")
-    };
-    format!("<h2>Passkeys</h2>\n{list}{add}")
-}
-
-/// The address as a picture. `None` when it is too long for one.
-fn picture(address: &str) -> Option<String> {
-    let code = QrCode::encode_text(address, QrCodeEcc::Medium).ok()?;
-    let size = code.size();
-    let dark = (0..size)
-        .flat_map(|y| (0..size).map(move |x| (x, y)))
-        .filter(|(x, y)| code.get_module(*x, *y));
-    let path: String = dark.map(|(x, y)| format!("M{x} {y}h1v1h-1z")).collect();
-    let width = size + 8;
-    Some(format!(
-        "<svg class=\"qr\" viewBox=\"-4 -4 {width} {width}\" role=\"img\" aria-label=\"The key as a QR code\">\
-         <path d=\"{path}\"/></svg>\n"
-    ))
-}
-
-fn begun(browser: &Browser, new: &NewFactor) -> Response {
-    let body = format!(
-        "<p>Scan the QR code with your authenticator app, or enter the key. Then enter the code from the app.</p>\n{}\
-         <p class=\"quiet\"><code>{}</code></p>\n{}",
-        picture(&new.address).unwrap_or_default(),
-        escape(&new.key),
-        form(browser, CODE, "confirm", "Turn on"),
-    );
-    page(StatusCode::OK, "Set up two-factor authentication", &body)
-}
-
-fn confirmed(codes: &[String]) -> Response {
-    let items: String = codes
-        .iter()
-        .map(|code| format!("<li><code>{}</code></li>\n", escape(code)))
-        .collect();
-    let body = format!(
-        "<p>Each sign-in now requires a code. Store these recovery codes in a safe place, not on your phone. Each \
-         can be used once instead of a code. They are not shown again.</p>\n<ul>\n{items}</ul>\n"
-    );
-    page(StatusCode::OK, "Two-factor authentication is on", &body)
+async fn overview(
+    aegis: &Aegis,
+    browser: &Browser,
+    status: StatusCode,
+    message: &str,
+    failed: &str,
+) -> Response {
+    aegis.account(browser).await.map_or_else(failure, |account| {
+        let content = AccountPage {
+            aegis,
+            browser,
+            account: &account,
+            failed,
+        };
+        page(status, "Your account", &content.render(message))
+    })
 }
 
 /// Show account page
@@ -164,7 +100,7 @@ fn confirmed(codes: &[String]) -> Response {
     ))]
 pub(super) async fn show(aegis: Aegis, headers: HeaderMap) -> Response {
     match browser(&aegis, &headers).await {
-        Ok(Some(browser)) => overview(&aegis, &browser, StatusCode::OK, "").await,
+        Ok(Some(browser)) => overview(&aegis, &browser, StatusCode::OK, "", "").await,
         Ok(None) => sign_in::form(&aegis, StatusCode::OK, &Then::Account, None, "", ""),
         Err(response) => *response,
     }
@@ -172,7 +108,7 @@ pub(super) async fn show(aegis: Aegis, headers: HeaderMap) -> Response {
 
 /// Update account
 ///
-/// Turns two-factor authentication on or off, or adds or removes a passkey.
+/// Submits a form of the account page.
 #[utoipa::path(post, path = "/account", tag = "pages",
     request_body(content = AccountForm, content_type = "application/x-www-form-urlencoded"),
     responses(
@@ -191,88 +127,149 @@ pub(super) async fn change(
         Ok(None) => return sign_in::form(&aegis, StatusCode::UNAUTHORIZED, &Then::Account, None, "", ""),
         Err(response) => return *response,
     };
-    if !browser.made_form(ACCOUNT, "", &given.token) {
-        return overview(
-            &aegis,
-            &browser,
-            StatusCode::FORBIDDEN,
+    let outcome = if browser.made_form(ACCOUNT, "", &given.token) {
+        perform(&aegis, &browser, &given, &caller).await
+    } else {
+        Err(ApiError::new(
+            ErrorKind::PermissionDenied,
             "the page has expired; try again",
-        )
-        .await;
-    }
-    let done = match given.act.as_str() {
+        ))
+    };
+    let (status, message, failed) = match outcome {
+        Ok(Outcome::Page(response)) => return response,
+        Ok(Outcome::Done(text)) => (
+            StatusCode::OK,
+            format!("<p class=\"notice done\" role=\"status\">{text}</p>\n"),
+            "",
+        ),
+        Err(error) if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) => {
+            return failure(error);
+        }
+        Err(error) => (
+            http_status(error.kind),
+            notice(&error.to_string()),
+            given.act.as_str(),
+        ),
+    };
+    overview(&aegis, &browser, status, &message, failed).await
+}
+
+async fn perform(
+    aegis: &Aegis,
+    browser: &Browser,
+    given: &AccountForm,
+    caller: &Caller,
+) -> Result<Outcome, ApiError> {
+    let (password, mut update) = (&given.password, ProfileUpdate::default());
+    let (result, done) = match given.act.as_str() {
+        "profile" => {
+            update.display_name = Some(given.display_name.clone());
+            update.given_name = Some(given.given_name.clone());
+            update.family_name = Some(given.family_name.clone());
+            (
+                aegis
+                    .update_browser_profile(browser, &update, password, caller)
+                    .await,
+                "Your profile is saved.",
+            )
+        }
+        "email" => {
+            update.email = Some(given.email.clone());
+            (
+                aegis
+                    .update_browser_profile(browser, &update, password, caller)
+                    .await,
+                "Open the link that was sent to the new address.",
+            )
+        }
+        "password" => {
+            check_repeated(&given.new_password, &given.repeated)?;
+            let change = PasswordChange {
+                old_password: password.clone(),
+                new_password: given.new_password.clone(),
+            };
+            aegis.change_browser_password(browser, &change, caller).await?;
+            return Ok(Outcome::Page(set_cookie(password_was_set(), "")));
+        }
+        "add-ssh-key" => (
+            aegis
+                .add_browser_ssh_key(browser, &given.public_key, password, caller)
+                .await,
+            "The SSH key is added.",
+        ),
+        "delete-ssh-key" => (
+            aegis.delete_browser_ssh_key(browser, &given.id, caller).await,
+            "The SSH key is deleted. Existing VMs keep it.",
+        ),
+        "revoke-api-key" => (
+            aegis.revoke_browser_api_key(browser, &given.id, caller).await,
+            "The API key is revoked.",
+        ),
+        "end-session" => (
+            aegis.end_own_session(browser, &given.id, caller).await,
+            "The session has ended.",
+        ),
+        "remove" => (
+            aegis.remove_factor(browser, password, &given.code, caller).await,
+            "The authenticator app is removed.",
+        ),
+        "add-passkey" => (
+            aegis
+                .add_passkey(
+                    browser,
+                    &given.name,
+                    &given.client_data,
+                    &given.device_data,
+                    caller,
+                )
+                .await,
+            "The passkey is added.",
+        ),
+        "remove-passkey" => (
+            aegis
+                .remove_passkey(browser, password, &given.passkey, caller)
+                .await,
+            "The passkey is removed.",
+        ),
+        _ => return setup_step(aegis, browser, given, caller).await.map(Outcome::Page),
+    };
+    result.map(|()| Outcome::Done(done))
+}
+
+/// The actions that lead to a page on which a second factor is set up.
+async fn setup_step(
+    aegis: &Aegis,
+    browser: &Browser,
+    given: &AccountForm,
+    caller: &Caller,
+) -> Result<Response, ApiError> {
+    match given.act.as_str() {
         "begin" => {
-            let new = aegis.begin_factor(&browser, &given.password, caller.origin).await;
-            new.map(|new| begun(&browser, &new))
+            let new = aegis.begin_factor(browser, &given.password, caller).await?;
+            Ok(factor_pages::setup(&new, "", &form_start(browser), ""))
         }
-        "confirm" => {
-            let codes = aegis.confirm_factor(&browser, &given.code, &caller).await;
-            codes.map(|codes| confirmed(&codes))
-        }
-        "remove" => {
-            let removed = aegis
-                .remove_factor(&browser, &given.password, &given.code, &caller)
-                .await;
-            after(removed, &aegis, &browser).await
-        }
+        "confirm" => match aegis.confirm_factor(browser, &given.code, caller).await {
+            Ok(codes) => Ok(factor_pages::recovery_codes(&codes, &Then::Account)),
+            Err(error) => match aegis.pending_factor(browser, &given.key).await? {
+                Some(new) => Ok(factor_pages::setup(
+                    &new,
+                    "",
+                    &form_start(browser),
+                    &error.message,
+                )),
+                None => Err(error),
+            },
+        },
         "begin-passkey" => {
-            let begun = aegis
-                .begin_passkey(&browser, &given.password, caller.origin)
-                .await;
-            match (begun, aegis.passkeys(browser.principal()).await) {
-                (Ok(challenge), Ok(known)) => {
-                    let form =
-                        passkeys::maker(&browser, &browser.form_token(ACCOUNT, ""), &challenge, &known);
-                    let text = "<p>Your browser will ask for your fingerprint, face or PIN.</p>\n";
-                    Ok(page(StatusCode::OK, "Add a passkey", &format!("{text}{form}")))
-                }
-                (Err(error), _) | (_, Err(error)) => Err(error),
-            }
-        }
-        "add-passkey" => {
-            let (client, device) = (&given.client_data, &given.device_data);
-            let added = aegis
-                .add_passkey(&browser, &given.name, client, device, &caller)
-                .await;
-            after(added, &aegis, &browser).await
-        }
-        "remove-passkey" => {
-            let removed = aegis
-                .remove_passkey(&browser, &given.password, &given.passkey, &caller)
-                .await;
-            after(removed, &aegis, &browser).await
+            let challenge = aegis.begin_passkey(browser, &given.password, caller).await?;
+            let known = aegis.passkeys(browser.principal()).await?;
+            let form = passkeys::maker(browser, &browser.form_token(ACCOUNT, ""), &challenge, &known);
+            let body = format!("<p>Your browser will ask for your fingerprint, face or PIN.</p>\n{form}");
+            Ok(page(StatusCode::OK, "Add a passkey", &body))
         }
         _ => Err(ApiError::new(
             ErrorKind::InvalidArgument,
             "unknown action; use one of the buttons",
         )),
-    };
-    match done {
-        Ok(response) => response,
-        Err(error) if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) => failure(error),
-        Err(error) => overview(&aegis, &browser, http_status(error.kind), &error.to_string()).await,
     }
-}
-
-/// The page again, once something was done.
-async fn after(done: Result<(), ApiError>, aegis: &Aegis, browser: &Browser) -> Result<Response, ApiError> {
-    done?;
-    Ok(overview(aegis, browser, StatusCode::OK, "").await)
-}
-
-/// Reset two-factor authentication
-///
-/// Removes the user's TOTP key, recovery codes and passkeys. The password is unchanged.
-#[utoipa::path(delete, path = "/v1/users/{user}/factor", tag = "users",
-    params(
-        ("user" = String, Path, description = "Name of the user", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
-    ),
-    responses((status = 204, description = "Reset")))]
-pub(super) async fn reset(
-    aegis: Aegis,
-    context: OpContext,
-    Path(user): Path<String>,
-) -> Result<StatusCode, ApiError> {
-    aegis.reset_factor(&context, &user).await?;
-    Ok(StatusCode::NO_CONTENT)
 }

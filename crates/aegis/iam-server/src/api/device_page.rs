@@ -42,7 +42,7 @@ fn form(status: StatusCode, browser: &Browser, code: &str, problem: &str) -> Res
          <label>Code\n<input class=\"code\" name=\"user_code\" value=\"{}\" autocomplete=\"off\" spellcheck=\"false\" \
          required autofocus></label>\n\
          <p class=\"buttons\"><button name=\"decision\" value=\"review\">Continue</button></p>\n</form>\n",
-        escape(browser.name().as_str()),
+        escape(browser.username()),
         notice(problem),
         browser.form_token(DEVICE, ""),
         escape(code),
@@ -68,7 +68,7 @@ fn review(browser: &Browser, code: &str, device: &DeviceSummary) -> Response {
          <input type=\"hidden\" name=\"user_code\" value=\"{code}\">\n\
          <p class=\"buttons\"><button name=\"decision\" value=\"approve\">Approve</button>\n\
          <button class=\"other\" name=\"decision\" value=\"deny\">Deny</button></p>\n</form>\n",
-        escape(browser.name().as_str()),
+        escape(browser.username()),
         escape(&device.client),
         from.unwrap_or_default(),
         browser.form_token(DEVICE, code),

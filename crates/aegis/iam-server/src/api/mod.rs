@@ -4,29 +4,37 @@
 //! lacks; `tests/endpoints.rs` walks it and fails for an endpoint without its row of expected answers.
 
 mod account;
+mod account_page;
 mod admin;
 mod applications;
 mod audit;
 mod authorities;
 mod authzen;
+mod branding;
 mod clients;
 mod cors;
 mod device_page;
 mod document;
 mod extract;
+mod factor_pages;
 mod federation;
 mod form_post;
 mod grpc;
 mod issuers;
 mod keys;
+mod link_pages;
 mod oauth;
 mod openid;
 mod pages;
 mod passkeys;
 mod people;
 mod rights;
+mod scim;
+mod settings;
 mod sign_in;
 mod sign_ins;
+mod upload;
+mod users;
 
 use axum::Router;
 use axum::extract::FromRef;
@@ -91,7 +99,8 @@ fn endpoints() -> OpenApiRouter<Aegis> {
         .routes(routes!(sign_in::second_factor))
         .routes(routes!(passkeys::by_passkey))
         .routes(routes!(account::show, account::change))
-        .routes(routes!(account::reset))
+        .routes(routes!(factor_pages::enrol_second_factor))
+        .merge(link_pages::endpoints())
         .routes(routes!(openid::consent))
         .routes(routes!(sign_in::sign_out))
         .routes(routes!(device_page::show, device_page::decide))
@@ -114,13 +123,19 @@ fn endpoints() -> OpenApiRouter<Aegis> {
             rights::move_folder,
             rights::delete_folder
         ))
-        .routes(routes!(admin::get_project, rights::move_project))
+        .routes(routes!(
+            admin::get_project,
+            rights::move_project,
+            admin::delete_project
+        ))
+        .routes(routes!(admin::undelete_project))
+        .routes(routes!(admin::delete_organisation))
         .routes(routes!(sign_ins::own))
         .routes(routes!(sign_ins::end_own))
         .routes(routes!(sign_ins::of_user))
         .routes(routes!(sign_ins::end_of_user))
-        .routes(routes!(people::list_users, people::create_user))
-        .routes(routes!(people::get_user, people::change_user))
+        .merge(users::endpoints())
+        .merge(settings::endpoints())
         .routes(routes!(
             people::list_service_accounts,
             people::create_service_account
@@ -138,12 +153,6 @@ fn endpoints() -> OpenApiRouter<Aegis> {
         .routes(routes!(clients::get_account_keys, clients::set_account_keys))
         .routes(routes!(keys::list, keys::create))
         .routes(routes!(keys::revoke))
-        .routes(routes!(people::list_groups))
-        .routes(routes!(
-            people::get_group,
-            people::put_group,
-            people::delete_group
-        ))
         .routes(routes!(admin::list_bindings, admin::create_binding))
         .routes(routes!(admin::delete_binding))
         .routes(routes!(rights::list_denies, rights::create_deny))
@@ -231,7 +240,12 @@ pub fn openapi() -> String {
 
 /// The router, with `health` beside the API.
 pub fn router(aegis: Aegis, requests: RequestStore, health: Router) -> Router {
+    let with_state = scim::router()
+        .route("/", get(branding::start_page))
+        .route("/logo", get(branding::logo));
+    let branding = axum::middleware::map_response_with_state(aegis.clone(), branding::apply);
     let others = health
+        .merge(with_state.with_state(aegis.clone()))
         .route_service(
             "/hearth.aegis.v1.Decisions/Check",
             DecisionsServer::new(aegis.clone()).max_decoding_message_size(MAX_BODY),
@@ -239,5 +253,8 @@ pub fn router(aegis: Aegis, requests: RequestStore, health: Router) -> Router {
         .route("/pages.css", get(pages::style))
         .route("/passkeys.js", get(passkeys::script));
     let cors = axum::middleware::from_fn_with_state(aegis.clone(), cors::handle);
-    api().into_router(aegis, requests, others).layer(cors)
+    api()
+        .into_router(aegis, requests, others)
+        .layer(branding)
+        .layer(cors)
 }

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::extract::Caller;
+use super::factor_pages::ask_second_factor;
 use super::oauth::{Credentials, Given, OAuthRefusal, no_store};
 use super::pages::{PageForm, escape, failure, onward, page, redirect};
 use super::sign_in::{self, Then, ask_sign_out, browser, raw_query, signed_out};
@@ -58,14 +59,10 @@ pub(super) async fn proceed(
         (Next::Go(to), _) if after_form => onward(&to),
         (Next::Go(to), _) => redirect(&to),
         (Next::Post { action, fields }, _) => super::form_post::respond(&action, &fields),
-        (Next::SetUpFactor, _) => {
-            let body = format!(
-                "<p>This application requires two-factor authentication. Set it up on your \
-                 <a href=\"/account\">account page</a>, then <a href=\"/oauth2/authorize?{}\">continue</a>.</p>\n",
-                escape(text)
-            );
-            page(StatusCode::FORBIDDEN, "Two-factor authentication required", &body)
-        }
+        (Next::SetUpFactor, Some(browser)) => match aegis.step_up(browser, caller).await {
+            Ok(()) => ask_second_factor(aegis, &Then::Authorize(text.to_owned()), browser).await,
+            Err(error) => failure(error),
+        },
         (
             Next::Consent {
                 client,
@@ -74,6 +71,14 @@ pub(super) async fn proceed(
             },
             Some(browser),
         ) => ask_consent(browser, text, &client, &redirect_uri, scopes),
+        (Next::SetUpFactor, None) => sign_in::form(
+            aegis,
+            StatusCode::OK,
+            &Then::Authorize(text.to_owned()),
+            None,
+            "",
+            "",
+        ),
         (Next::Consent { client, .. } | Next::SignIn { client }, _) => {
             let then = Then::Authorize(text.to_owned());
             let username = request.login_hint.as_deref().unwrap_or_default();
@@ -106,7 +111,7 @@ fn ask_consent(browser: &Browser, text: &str, client: &str, redirect_uri: &str, 
          <input type=\"hidden\" name=\"token\" value=\"{}\">\n\
          <p class=\"buttons\"><button name=\"decision\" value=\"agree\">Continue</button>\n\
          <button class=\"other\" name=\"decision\" value=\"refuse\">Deny</button></p>\n</form>\n",
-        escape(browser.name().as_str()),
+        escape(browser.username()),
         escape(client),
         escape(&host),
         escape(text),

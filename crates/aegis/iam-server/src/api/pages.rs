@@ -16,10 +16,10 @@ use serde::de::DeserializeOwned;
 
 use super::extract::host;
 use super::oauth::no_store;
-use crate::app::{Aegis, is_same_origin};
+use crate::app::{Aegis, Branding, is_same_origin};
 
-const POLICY: &str = "default-src 'none'; style-src 'self'; form-action 'self'; frame-ancestors 'none'; \
-                      base-uri 'none'";
+const POLICY: &str = "default-src 'none'; style-src 'self'; img-src 'self'; form-action 'self'; \
+                      frame-ancestors 'none'; base-uri 'none'";
 /// In the head of pages that ask for a passkey.
 const SCRIPT: &str = "<script src=\"/passkeys.js\" defer></script>\n";
 /// `__Host-`: only over TLS, for the whole host, and set by nobody but this host (RFC 6265bis section 4.1.3.2).
@@ -61,14 +61,38 @@ pub(super) fn page(status: StatusCode, title: &str, body: &str) -> Response {
     with_head(status, title, head, body)
 }
 
+/// A page without the organisation's name and logo. `branding` renders it into the response. All fields are HTML.
+#[derive(Clone)]
+pub(super) struct PageContent {
+    title: String,
+    head: String,
+    body: String,
+}
+
+impl PageContent {
+    pub(super) fn render(&self, branding: &Branding) -> String {
+        let (Self { title, head, body }, name) = (self, escape(&branding.name));
+        let logo = branding
+            .logo_hash
+            .as_ref()
+            .map(|hash| format!("<img src=\"/logo?{}\" alt=\"\">", escape(hash)));
+        let logo = logo.unwrap_or_default();
+        format!(
+            "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
+             <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
+             <meta name=\"color-scheme\" content=\"light dark\">\n{head}<title>{title} - {name}</title>\n\
+             <link rel=\"stylesheet\" href=\"/pages.css\">\n</head>\n\
+             <body>\n<main>\n<p class=\"brand\">{logo}{name}</p>\n<h1>{title}</h1>\n{body}</main>\n</body>\n</html>\n"
+        )
+    }
+}
+
 fn with_head(status: StatusCode, title: &str, head: &str, body: &str) -> Response {
-    let page = format!(
-        "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
-         <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
-         <meta name=\"color-scheme\" content=\"light dark\">\n{head}<title>{title} - Hearth</title>\n\
-         <link rel=\"stylesheet\" href=\"/pages.css\">\n</head>\n\
-         <body>\n<main>\n<p class=\"brand\">Hearth</p>\n<h1>{title}</h1>\n{body}</main>\n</body>\n</html>\n"
-    );
+    let content = PageContent {
+        title: title.to_owned(),
+        head: head.to_owned(),
+        body: body.to_owned(),
+    };
     let scripts = if head == SCRIPT { "; script-src 'self'" } else { "" };
     let policy = format!("{POLICY}{scripts}");
     let headers = [
@@ -78,7 +102,7 @@ fn with_head(status: StatusCode, title: &str, head: &str, body: &str) -> Respons
         (header::REFERRER_POLICY, "same-origin"),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     ];
-    no_store((status, headers, page).into_response())
+    no_store((status, headers, axum::Extension(content), ()).into_response())
 }
 
 /// Says what went wrong, and sends the browser nowhere.

@@ -61,7 +61,7 @@ pub(super) fn maker(browser: &Browser, token: &str, challenge: &str, known: &[Pa
          <label>Passkey name\n<input name=\"name\" maxlength=\"50\" placeholder=\"laptop\" autofocus></label>\n\
          {OUTPUT}<p class=\"buttons\"><button>Create passkey</button></p>\n</form>\n",
         URL_SAFE_NO_PAD.encode(browser.principal().as_uuid().as_bytes()),
-        escape(browser.name().as_str()),
+        escape(browser.username()),
         known.join(" "),
         ALGORITHMS.map(|one| one.to_string()).join(" "),
         hidden(&["client_data", "device_data"]),

@@ -1,11 +1,12 @@
-//! Sign-in, users, service accounts, groups.
+//! Sign-in and service accounts.
 
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
+use iam_client::wire::people::User;
 use iam_client::wire::{
-    BootstrapRequest, GroupMembers, GroupView, NewSecret, NewServiceAccount, NewUser, Page, PasswordChange,
-    ServiceAccountView, SessionRequest, TokenResponse, UserChange, UserView, WhoAmI,
+    BootstrapRequest, NewSecret, NewServiceAccount, Page, PasswordChange, ServiceAccountView, SessionRequest,
+    TokenResponse, WhoAmI,
 };
 
 use super::extract::{Caller, Unfiltered, page_of};
@@ -19,7 +20,7 @@ use crate::app::{Aegis, Revised};
 #[utoipa::path(post, path = "/v1/bootstrap", tag = "sign-in",
     request_body = BootstrapRequest,
     responses(
-        (status = 201, description = "The administrator", body = UserView),
+        (status = 201, description = "The administrator", body = User),
         (status = 403, description = "Invalid bootstrap token"),
         (status = 412, description = "The first administrator already exists"),
     ))]
@@ -27,8 +28,10 @@ pub(super) async fn bootstrap(
     aegis: Aegis,
     caller: Caller,
     Json(body): Json<BootstrapRequest>,
-) -> Result<Created<UserView>, ApiError> {
-    Ok(Created(aegis.bootstrap(&body, &caller).await?))
+) -> Result<Created<User>, ApiError> {
+    let Revised { value, revision } = aegis.bootstrap(&body, &caller).await?;
+    let value = User::new(value.id, value.name);
+    Ok(Created(Revised { value, revision }))
 }
 
 /// Sign in with password
@@ -72,73 +75,7 @@ pub(super) async fn change_password(
     caller: Caller,
     Json(body): Json<PasswordChange>,
 ) -> Result<Gone, ApiError> {
-    Ok(Gone(aegis.change_password(&context, &body, caller.origin).await?))
-}
-
-/// List users
-///
-/// Lists all users by name.
-#[utoipa::path(get, path = "/v1/users", tag = "users",
-    params(Pagination, PageAlias),
-    responses((status = 200, description = "A page of users", body = Page<UserView>)))]
-pub(super) async fn list_users(
-    aegis: Aegis,
-    context: OpContext,
-    query: ListQuery<Unfiltered>,
-) -> Result<Json<Page<UserView>>, ApiError> {
-    let users = aegis.users(&context)?;
-    Ok(page_of(query.page, users, |user| user.name.to_string()))
-}
-
-/// Create user
-///
-/// Requires a token for the audience `hearth-credentials`.
-#[utoipa::path(post, path = "/v1/users", tag = "users",
-    request_body = NewUser,
-    responses(
-        (status = 201, description = "The user", body = UserView),
-        (status = 409, description = "The name is in use"),
-    ))]
-pub(super) async fn create_user(
-    aegis: Aegis,
-    context: OpContext,
-    Json(body): Json<NewUser>,
-) -> Result<Created<UserView>, ApiError> {
-    Ok(Created(aegis.create_user(&context, &body).await?))
-}
-
-/// Get user
-///
-/// Returns a user by name.
-#[utoipa::path(get, path = "/v1/users/{user}", tag = "users",
-    params(
-        ("user" = String, Path, description = "Name of the user", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
-    ),
-    responses((status = 200, description = "The user", body = UserView)))]
-pub(super) async fn get_user(
-    aegis: Aegis,
-    context: OpContext,
-    Path(user): Path<String>,
-) -> Result<Json<UserView>, ApiError> {
-    Ok(Json(aegis.user(&context, &user)?))
-}
-
-/// Enable or disable user
-///
-/// Revokes the user's tokens and API keys. Users cannot disable themselves.
-#[utoipa::path(patch, path = "/v1/users/{user}", tag = "users",
-    params(
-        ("user" = String, Path, description = "Name of the user", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
-    ),
-    request_body = UserChange,
-    responses((status = 200, description = "The user", body = UserView)))]
-pub(super) async fn change_user(
-    aegis: Aegis,
-    context: OpContext,
-    Path(user): Path<String>,
-    Json(body): Json<UserChange>,
-) -> Result<Revised<UserView>, ApiError> {
-    aegis.change_user(&context, &user, &body).await
+    Ok(Gone(aegis.change_password(&context, &body, &caller).await?))
 }
 
 /// List service accounts
@@ -216,69 +153,4 @@ pub(super) async fn create_secret(
     use axum::response::IntoResponse as _;
     let secret = aegis.create_secret(&context, &project, &account).await?;
     Ok(no_store(Created(secret).into_response()))
-}
-
-/// List groups
-///
-/// Lists the groups with their members.
-#[utoipa::path(get, path = "/v1/groups", tag = "users",
-    params(Pagination, PageAlias),
-    responses((status = 200, description = "A page of groups", body = Page<GroupView>)))]
-pub(super) async fn list_groups(
-    aegis: Aegis,
-    context: OpContext,
-    query: ListQuery<Unfiltered>,
-) -> Result<Json<Page<GroupView>>, ApiError> {
-    let groups = aegis.groups(&context)?;
-    Ok(page_of(query.page, groups, |group| group.name.to_string()))
-}
-
-/// Create or update group
-///
-/// Replaces all members. The caller must hold every permission that new members gain.
-#[utoipa::path(put, path = "/v1/groups/{group}", tag = "users",
-    params(
-        ("group" = String, Path, description = "Name of the group", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
-    ),
-    request_body = GroupMembers,
-    responses((status = 200, description = "The group", body = GroupView)))]
-pub(super) async fn put_group(
-    aegis: Aegis,
-    context: OpContext,
-    Path(group): Path<String>,
-    Json(body): Json<GroupMembers>,
-) -> Result<Revised<GroupView>, ApiError> {
-    aegis.put_group(&context, &group, &body).await
-}
-
-/// Delete group
-///
-/// Also deletes its role bindings.
-#[utoipa::path(delete, path = "/v1/groups/{group}", tag = "users",
-    params(
-        ("group" = String, Path, description = "Name of the group", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
-    ),
-    responses((status = 204, description = "Deleted")))]
-pub(super) async fn delete_group(
-    aegis: Aegis,
-    context: OpContext,
-    Path(group): Path<String>,
-) -> Result<Gone, ApiError> {
-    Ok(Gone(aegis.delete_group(&context, &group).await?))
-}
-
-/// Get group
-///
-/// Returns a group with its members.
-#[utoipa::path(get, path = "/v1/groups/{group}", tag = "users",
-    params(
-        ("group" = String, Path, description = "Name of the group", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
-    ),
-    responses((status = 200, description = "The group", body = GroupView)))]
-pub(super) async fn get_group(
-    aegis: Aegis,
-    context: OpContext,
-    Path(group): Path<String>,
-) -> Result<Json<GroupView>, ApiError> {
-    aegis.group(&context, &group).map(Json)
 }

@@ -9,7 +9,7 @@ use utoipa::ToSchema;
 
 use super::extract::Caller;
 use super::pages::{PageForm, cookie, escape, failure, notice, onward, page, redirect, set_cookie};
-use super::{federation, openid, passkeys};
+use super::{factor_pages, federation, openid, passkeys};
 use crate::app::Aegis;
 use crate::app::openid::{Browser, SignedIn, Step};
 
@@ -88,7 +88,8 @@ pub(super) fn form(
          spellcheck=\"false\" required{on_name}></label>\n\
          <label>Password\n<input name=\"password\" type=\"password\" autocomplete=\"current-password\" \
          required{on_password}></label>\n\
-         <p class=\"buttons\"><button>Sign in</button></p>\n</form>\n{}{}",
+         <p class=\"buttons\"><button>Sign in</button></p>\n</form>\n{}{}\
+         <p class=\"forgot quiet\"><a href=\"/account/forgot\">Forgot your password?</a></p>\n",
         notice(problem),
         escape(&then.to_path()),
         escape(name),
@@ -168,7 +169,10 @@ pub(super) async fn after_first_factor(
 ) -> Response {
     match signed_in {
         SignedIn::Wholly(browser) => go_on(aegis, then, &browser, caller).await,
-        SignedIn::Half(half) => set_cookie(ask_code(aegis, StatusCode::OK, then, ""), &half.cookie()),
+        SignedIn::Half(half) => set_cookie(
+            factor_pages::ask_second_factor(aegis, then, &half).await,
+            &half.cookie(),
+        ),
     }
 }
 
@@ -190,7 +194,7 @@ pub(super) struct FactorForm {
     then: String,
 }
 
-fn ask_code(aegis: &Aegis, status: StatusCode, then: &Then, problem: &str) -> Response {
+pub(super) fn ask_code(aegis: &Aegis, status: StatusCode, then: &Then, problem: &str) -> Response {
     let body = format!(
         "<p>Enter the code from your authenticator app, or a recovery code.</p>\n{}\
          <form method=\"post\" action=\"/second-factor\">\n\
@@ -249,18 +253,28 @@ pub(super) struct SignOutForm {
 
 const SIGN_OUT: &str = "sign-out";
 
+/// The form that signs this browser out. `content` is HTML.
+pub(super) fn sign_out_form(browser: &Browser, request: &str, content: &str) -> String {
+    format!(
+        "<form id=\"sign-out\" method=\"post\" action=\"/sign-out\">\n\
+         <input type=\"hidden\" name=\"request\" value=\"{}\">\n\
+         <input type=\"hidden\" name=\"token\" value=\"{}\">\n{content}</form>\n",
+        escape(request),
+        browser.form_token(SIGN_OUT, request),
+    )
+}
+
 /// Asks whether to sign out.
 pub(super) fn ask_sign_out(browser: &Browser, request: &str) -> Response {
     let body = format!(
         "<p>You are signed in as <strong>{}</strong>. Applications that you signed in to from this browser will ask you \
-         to sign in again.</p>\n\
-         <form method=\"post\" action=\"/sign-out\">\n\
-         <input type=\"hidden\" name=\"request\" value=\"{}\">\n\
-         <input type=\"hidden\" name=\"token\" value=\"{}\">\n\
-         <p class=\"buttons\"><button>Sign out</button></p>\n</form>\n",
-        escape(browser.name().as_str()),
-        escape(request),
-        browser.form_token(SIGN_OUT, request),
+         to sign in again.</p>\n{}",
+        escape(browser.username()),
+        sign_out_form(
+            browser,
+            request,
+            "<p class=\"buttons\"><button>Sign out</button></p>\n"
+        ),
     );
     page(StatusCode::OK, "Sign out?", &body)
 }

@@ -1,36 +1,28 @@
-//! Organisations, projects, users, service accounts, groups.
+//! Organisations, projects and service accounts.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, OrganisationId, PrincipalId, ProjectId};
-use iam_authn::{Secret, SecretKind, password};
-use iam_authz::{
-    Change, Group, Organisation, Principal, PrincipalKind, Project, ResourceRef, Subject, visible,
-};
-use iam_client::records::principal_key;
+use iam_authn::{Secret, SecretKind};
+use iam_authz::{Change, Organisation, Principal, PrincipalKind, Project, ResourceRef, Subject, visible};
 use iam_client::wire::{
-    GroupMembers, GroupView, NewOrganisation, NewProject, NewSecret, NewServiceAccount, NewUser,
-    OrganisationView, ProjectView, ServiceAccountView, UserChange, UserView,
+    NewOrganisation, NewProject, NewSecret, NewServiceAccount, OrganisationView, ProjectView,
+    ServiceAccountView,
 };
 use iam_client::{OpContext, ProjectRef, Snapshot};
 use uuid::Uuid;
 
-use super::changes::{graph, judge, refuse_acting_as, refuse_gain, refuse_ordinary_token};
+use super::changes::{judge, refuse_acting_as};
 use super::mutate::Plan;
-use super::paths::{find_account, find_folder, find_organisation, no_such, parse_subject, subject_path};
-use super::setup::user_record;
+use super::paths::{find_account, find_folder, find_organisation, no_such};
 use super::signin::find_user;
 use super::{Aegis, Revised, invalid, now_ms, random};
 use crate::store::Commit;
-use crate::store::records::{
-    AccountSecretRecord, PasswordRecord, VERSION, account_keys_key, account_secrets, password_key,
-};
+use crate::store::records::{AccountSecretRecord, VERSION, account_keys_key, account_secrets};
 
-/// Most members of one group.
-const MAX_MEMBERS: usize = 1000;
 /// Most secrets of one service account, so that old ones are taken away.
 const MAX_SECRETS: usize = 10;
 /// Most bindings that go with their principal in one transaction (which takes at most 128 operations).
-const MAX_BINDINGS_GONE: usize = 100;
+pub(super) const MAX_BINDINGS_GONE: usize = 100;
 
 /// The permissions to read a user and a service account.
 pub(super) const READ_PRINCIPAL: [&str; 2] = ["iam.user.get", "iam.serviceaccount.get"];
@@ -59,17 +51,12 @@ pub(super) fn project_view(snapshot: &Snapshot, id: ProjectId, project: &Project
     }
 }
 
-fn group_view(snapshot: &Snapshot, id: PrincipalId, group: &Group) -> GroupView {
-    let members = group.members.iter().map(|member| subject_path(snapshot, member));
-    GroupView {
-        id,
-        name: group.name.clone(),
-        members: members.collect(),
-    }
-}
-
 /// Deletes the bindings of a principal along with it.
-fn without_bindings(mut commit: Commit, snapshot: &Snapshot, subject: &Subject) -> Result<Commit, ApiError> {
+pub(super) fn without_bindings(
+    mut commit: Commit,
+    snapshot: &Snapshot,
+    subject: &Subject,
+) -> Result<Commit, ApiError> {
     let bindings: Vec<_> = snapshot
         .world()
         .bindings()
@@ -255,124 +242,6 @@ impl Aegis {
         .await
     }
 
-    /// All users.
-    ///
-    /// # Errors
-    /// 403.
-    pub fn users(&self, context: &OpContext) -> Result<Vec<UserView>, ApiError> {
-        context.check("iam.user.list", &ResourceRef::Root)?;
-        let snapshot = self.authorizer().snapshot();
-        let users = snapshot
-            .world()
-            .principals()
-            .filter(|(_, principal)| principal.kind == PrincipalKind::User);
-        Ok(users
-            .map(|(id, user)| UserView {
-                id,
-                name: user.name.clone(),
-                disabled: user.disabled,
-            })
-            .collect())
-    }
-
-    /// One user.
-    ///
-    /// # Errors
-    /// 403, 404.
-    pub fn user(&self, context: &OpContext, name: &str) -> Result<UserView, ApiError> {
-        context.check("iam.user.get", &ResourceRef::Root)?;
-        let snapshot = self.authorizer().snapshot();
-        let (id, user) = find_user(&snapshot, name).ok_or_else(|| no_such("user", name))?;
-        Ok(UserView {
-            id,
-            name: user.name.clone(),
-            disabled: user.disabled,
-        })
-    }
-
-    /// Adds a user.
-    ///
-    /// # Errors
-    /// As every change; 400 for a weak password, 401 with an ordinary token.
-    pub async fn create_user(
-        &self,
-        context: &OpContext,
-        new: &NewUser,
-    ) -> Result<Revised<UserView>, ApiError> {
-        // Before the costly hash; the change itself checks again at its own revision.
-        context.check("iam.user.create", &ResourceRef::Root)?;
-        // Whoever makes a user knows its password.
-        refuse_ordinary_token(context)?;
-        password::check(&new.password, new.name.as_str()).map_err(|error| invalid(error.to_string()))?;
-        let hash = self.inner.hashing.hash(&new.password, random()?).await?;
-        let id = PrincipalId::from_uuid(Uuid::now_v7());
-        self.mutate(context, |snapshot| {
-            context.check("iam.user.create", &ResourceRef::Root)?;
-            refuse_taken_user(snapshot, &new.name)?;
-            Ok(Plan {
-                value: UserView {
-                    id,
-                    name: new.name.clone(),
-                    disabled: false,
-                },
-                commit: Commit::default()
-                    .put(principal_key(id), &user_record(&new.name))
-                    .put(
-                        password_key(id),
-                        &PasswordRecord {
-                            v: VERSION,
-                            hash: hash.clone(),
-                        },
-                    ),
-                action: "iam.user.create",
-                target: format!("user/{id}"),
-                detail: new.name.to_string(),
-            })
-        })
-        .await
-    }
-
-    /// Disables a user (every token of it is void at once) or enables it (it must sign in again).
-    ///
-    /// # Errors
-    /// As every change; 412 for the last administrator.
-    pub async fn change_user(
-        &self,
-        context: &OpContext,
-        name: &str,
-        change: &UserChange,
-    ) -> Result<Revised<UserView>, ApiError> {
-        self.mutate(context, |snapshot| {
-            context.check("iam.user.update", &ResourceRef::Root)?;
-            let (id, user) = find_user(snapshot, name).ok_or_else(|| no_such("user", name))?;
-            if change.disabled && context.actor().subject() == &Subject::User(id) {
-                // Whoever disables keeps the means to enable: this is what keeps one administrator at least.
-                return Err(
-                    ApiError::new(ErrorKind::FailedPrecondition, "you cannot disable yourself")
-                        .hint("ask another administrator"),
-                );
-            }
-            let mut changed = user.clone();
-            changed.disabled = change.disabled;
-            changed.epoch += 1;
-            let put = Change::PutPrincipal(id, changed);
-            // Whoever enables a user gives it back what is bound to it.
-            refuse_gain(context, snapshot, &put)?;
-            Ok(Plan {
-                value: UserView {
-                    id,
-                    name: user.name.clone(),
-                    disabled: change.disabled,
-                },
-                commit: Commit::default().change(snapshot.world(), &put),
-                action: "iam.user.update",
-                target: format!("user/{id}"),
-                detail: format!("disabled: {}", change.disabled),
-            })
-        })
-        .await
-    }
-
     /// The service accounts of a project.
     ///
     /// # Errors
@@ -523,129 +392,6 @@ impl Aegis {
                 action: "iam.serviceaccount.update",
                 target: format!("service-account/{id}"),
                 detail: format!("secret {handle} made"),
-            })
-        })
-        .await
-    }
-
-    /// All groups.
-    ///
-    /// # Errors
-    /// 403.
-    pub fn groups(&self, context: &OpContext) -> Result<Vec<GroupView>, ApiError> {
-        context.check("iam.group.list", &ResourceRef::Root)?;
-        let snapshot = self.authorizer().snapshot();
-        let groups = snapshot.world().groups();
-        Ok(groups
-            .map(|(id, group)| group_view(&snapshot, id, group))
-            .collect())
-    }
-
-    /// One group.
-    ///
-    /// # Errors
-    /// 403, 404.
-    pub fn group(&self, context: &OpContext, name: &str) -> Result<GroupView, ApiError> {
-        context.check("iam.group.list", &ResourceRef::Root)?;
-        let snapshot = self.authorizer().snapshot();
-        let found = snapshot
-            .world()
-            .groups()
-            .find(|(_, group)| group.name.as_str() == name);
-        let (id, group) = found.ok_or_else(|| no_such("group", name))?;
-        Ok(group_view(&snapshot, id, group))
-    }
-
-    /// Makes a group, or gives one its members. Whoever adds a member gives it what is bound to the group, and must
-    /// hold all of that.
-    ///
-    /// # Errors
-    /// As every change; 412 for cycles and groups nested too deep.
-    pub async fn put_group(
-        &self,
-        context: &OpContext,
-        name: &str,
-        wanted: &GroupMembers,
-    ) -> Result<Revised<GroupView>, ApiError> {
-        let name: Name = name
-            .parse()
-            .map_err(|error: hearth_types::NameError| invalid(error.to_string()))?;
-        if wanted.members.len() > MAX_MEMBERS {
-            return Err(invalid(format!(
-                "a group has at most {MAX_MEMBERS} members; nest groups"
-            )));
-        }
-        let fresh = PrincipalId::from_uuid(Uuid::now_v7());
-        self.mutate(context, |snapshot| {
-            let existing = snapshot
-                .world()
-                .groups()
-                .find(|(_, group)| group.name == name)
-                .map(|(id, _)| id);
-            let action = if existing.is_some() {
-                "iam.group.update"
-            } else {
-                "iam.group.create"
-            };
-            context.check(action, &ResourceRef::Root)?;
-            let id = existing.unwrap_or(fresh);
-            let members = wanted
-                .members
-                .iter()
-                .map(|path| parse_subject(snapshot, path))
-                .collect::<Result<Vec<_>, _>>()?;
-            if members
-                .iter()
-                .any(|member| matches!(member, Subject::Workload(_)))
-            {
-                return Err(invalid(
-                    "workloads cannot be members of groups; bind roles to them",
-                ));
-            }
-            let group = Group {
-                name: name.clone(),
-                members,
-            };
-            snapshot.world().check_group(id, &group).map_err(graph)?;
-            let change = Change::PutGroup(id, group);
-            refuse_gain(context, snapshot, &change)?;
-            Ok(Plan {
-                value: GroupView {
-                    id,
-                    name: name.clone(),
-                    members: wanted.members.clone(),
-                },
-                commit: Commit::default().change(snapshot.world(), &change),
-                action,
-                target: format!("group/{id}"),
-                detail: wanted.members.join(" "),
-            })
-        })
-        .await
-    }
-
-    /// Removes a group with its bindings.
-    ///
-    /// # Errors
-    /// As every change.
-    pub async fn delete_group(&self, context: &OpContext, name: &str) -> Result<Revised<()>, ApiError> {
-        self.mutate(context, |snapshot| {
-            context.check("iam.group.delete", &ResourceRef::Root)?;
-            let mut groups = snapshot.world().groups();
-            let (id, _) = groups
-                .find(|(_, group)| group.name.as_str() == name)
-                .ok_or_else(|| no_such("group", name))?;
-            let change = Change::RemoveGroup(id);
-            // Its members would leave the guard-rails that name it.
-            refuse_gain(context, snapshot, &change)?;
-            let commit = Commit::default().change(snapshot.world(), &change);
-            let commit = without_bindings(commit, snapshot, &Subject::Group(id))?;
-            Ok(Plan {
-                value: (),
-                commit,
-                action: "iam.group.delete",
-                target: format!("group/{id}"),
-                detail: name.to_owned(),
             })
         })
         .await

@@ -14,7 +14,7 @@ use super::changes::refuse_acting_as;
 use super::openid::Browser;
 use super::paths::no_such;
 use super::signin::find_user;
-use super::{Acting, Aegis, Caller, Origin, now_ms, random};
+use super::{Acting, Aegis, Caller, now_ms, random};
 use crate::store::records::{FactorRecord, VERSION, factor_key};
 use crate::store::{Commit, StoreError, Stored};
 
@@ -85,7 +85,12 @@ impl Aegis {
     }
 
     /// Checks a code of a person whose password was right.
-    pub(super) async fn check_factor(&self, person: PrincipalId, typed: &str) -> Result<(), ApiError> {
+    pub(super) async fn check_factor(
+        &self,
+        person: PrincipalId,
+        typed: &str,
+        caller: &Caller,
+    ) -> Result<(), ApiError> {
         let mut retry = Retry::with_limit(MAX_TRIES);
         while retry.attempt().await.is_ok() {
             let found = self.factor(person).await?.filter(|(_, record)| record.confirmed);
@@ -110,7 +115,11 @@ impl Aegis {
                 .put(&stored.key, &record);
             match self.store().commit(commit).await {
                 Ok(_) if fits => return Ok(()),
-                Ok(_) => return Err(wrong_code()),
+                Ok(_) => {
+                    self.record_failed_sign_in(Some(person), "incorrect second factor", caller)
+                        .await;
+                    return Err(wrong_code());
+                }
                 Err(StoreError::Conflict) => {}
                 Err(other) => return Err(other.into()),
             }
@@ -126,10 +135,77 @@ impl Aegis {
         &self,
         browser: &Browser,
         password: &str,
-        origin: Origin,
+        caller: &Caller,
     ) -> Result<NewFactor, ApiError> {
-        self.verify_password(browser.name().as_str(), password, origin)
-            .await?;
+        self.confirm_identity(browser, password, caller).await?;
+        self.new_factor(browser).await
+    }
+
+    /// Whether the user has an authenticator app or a passkey.
+    async fn has_any_factor(&self, user: PrincipalId) -> Result<bool, ApiError> {
+        Ok(self.has_factor(user).await? || !self.passkeys(user).await?.is_empty())
+    }
+
+    /// Begins to set up an app during a sign-in. `None` if the user has a second factor, which must be shown instead.
+    ///
+    /// # Errors
+    /// When the store is unavailable.
+    pub async fn begin_enrolment(&self, half: &Browser) -> Result<Option<NewFactor>, ApiError> {
+        if self.has_any_factor(half.principal).await? {
+            return Ok(None);
+        }
+        self.new_factor(half).await.map(Some)
+    }
+
+    /// Turns that app on and completes the sign-in. Returns the session and the recovery codes.
+    ///
+    /// # Errors
+    /// 401 for a wrong code, 412 if the user has a second factor.
+    pub async fn confirm_enrolment(
+        &self,
+        half: &Browser,
+        typed: &str,
+        caller: &Caller,
+    ) -> Result<(Browser, Vec<String>), ApiError> {
+        // The password alone must not add a factor beside a passkey.
+        if self.has_any_factor(half.principal).await? {
+            return Err(ApiError::new(
+                ErrorKind::FailedPrecondition,
+                "this account already has a second factor",
+            )
+            .hint("sign in again"));
+        }
+        let codes = self.confirm_factor(half, typed, caller).await?;
+        Ok((
+            self.complete_sign_in(half, "otp", Commit::default(), caller)
+                .await?,
+            codes,
+        ))
+    }
+
+    /// The factor that is being set up, if `key` is its key.
+    ///
+    /// # Errors
+    /// When the store is unavailable.
+    pub async fn pending_factor(&self, browser: &Browser, key: &str) -> Result<Option<NewFactor>, ApiError> {
+        let pending = self
+            .factor(browser.principal)
+            .await?
+            .filter(|(_, record)| !record.confirmed);
+        let pending = pending.map(|(_, record)| self.factor_to_scan(browser, &record.key));
+        Ok(pending.filter(|pending| SecretHash::of(&pending.key).is_of(key)))
+    }
+
+    fn factor_to_scan(&self, browser: &Browser, key: &[u8]) -> NewFactor {
+        // A colon separates the issuer from the account in the address.
+        let issuer = self.branding().name.replace(':', "");
+        NewFactor {
+            key: totp::base32(key),
+            address: totp::address(key, &issuer, browser.username()),
+        }
+    }
+
+    async fn new_factor(&self, browser: &Browser) -> Result<NewFactor, ApiError> {
         let found = self.factor(browser.principal).await?;
         if found.as_ref().is_some_and(|(_, record)| record.confirmed) {
             let message = "two-factor authentication is already on";
@@ -146,17 +222,14 @@ impl Aegis {
         self.store()
             .commit(Commit::default().guard(&place, at).put(&place, &record))
             .await?;
-        Ok(NewFactor {
-            key: totp::base32(&key),
-            address: totp::address(&key, "Hearth", browser.name().as_str()),
-        })
+        Ok(self.factor_to_scan(browser, &key))
     }
 
     /// Turns the factor on, with a first code as the proof that the app has the key. Returns the recovery codes, which
     /// are shown this once.
     ///
     /// # Errors
-    /// 401 for a wrong code: begin again.
+    /// 401 for a wrong code.
     pub async fn confirm_factor(
         &self,
         browser: &Browser,
@@ -200,9 +273,8 @@ impl Aegis {
         typed: &str,
         caller: &Caller,
     ) -> Result<(), ApiError> {
-        self.verify_password(browser.name().as_str(), password, caller.origin)
-            .await?;
-        self.check_factor(browser.principal, typed).await?;
+        self.confirm_identity(browser, password, caller).await?;
+        self.check_factor(browser.principal, typed, caller).await?;
         let commit = Commit::default().delete(factor_key(browser.principal));
         self.commit(commit.audit(
             &browser.acting(caller),

@@ -128,6 +128,12 @@ fn keys_of(snapshot: &Snapshot, holder: PrincipalId) -> impl Iterator<Item = (Uu
         .filter(move |(_, key)| key.principal == holder)
 }
 
+pub(super) fn working_keys(snapshot: &Snapshot, holder: &Subject, id: PrincipalId) -> Vec<ApiKeyView> {
+    let now_s = now_ms() / 1000;
+    let working = keys_of(snapshot, id).filter(|(_, key)| snapshot.holder(key, now_s).is_some());
+    working.map(|(id, key)| view(snapshot, id, key, holder)).collect()
+}
+
 impl Commit {
     /// Deletes the API keys of a holder that `gone` says.
     pub(super) fn without_keys(
@@ -154,11 +160,7 @@ impl Aegis {
         may(context, &snapshot, &holder, Act::See, || {
             no_such("subject", subject.unwrap_or_default())
         })?;
-        let now_s = now_ms() / 1000;
-        let working = keys_of(&snapshot, id).filter(|(_, key)| snapshot.holder(key, now_s).is_some());
-        Ok(working
-            .map(|(id, key)| view(&snapshot, id, key, &holder))
-            .collect())
+        Ok(working_keys(&snapshot, &holder, id))
     }
 
     /// Makes an API key for the caller, or for a service account whose rights the caller holds.

@@ -1,5 +1,6 @@
 //! What Aegis does, without HTTP.
 
+mod account;
 mod applications;
 mod ask;
 mod assertion;
@@ -13,26 +14,39 @@ mod directory;
 mod exchange;
 mod factor;
 mod federation;
+mod groups;
 mod issuers;
 mod keys;
+mod ldap;
 mod limiter;
+mod mail;
 mod metrics;
 mod mfa;
 mod mutate;
 pub mod openid;
+mod outbound;
 mod passkeys;
+mod password_policy;
 mod paths;
 mod places;
 mod policy;
+mod project_deletion;
 mod provision;
 mod restore;
 mod roles;
+pub mod scim;
 mod session;
 mod setup;
+mod sign_in_failures;
+mod sign_in_settings;
 mod signed_in;
 mod signin;
 mod signing;
+mod ssh_keys;
 mod sweep;
+mod user_import;
+mod user_links;
+mod users;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -45,6 +59,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::server::RequestId;
 use iam_client::{Allowed, Authorizer, OpContext};
 
+pub use account::Account;
 pub use authzen::AccessRequest;
 pub use device::{Decision, DeviceError, DeviceSummary};
 pub use exchange::Exchange;
@@ -57,7 +72,9 @@ pub use passkeys::{Passkey, ShownPasskey};
 pub use restore::Witness;
 pub use session::SessionError;
 pub use setup::{Secrets, SetupError};
+pub use sign_in_settings::{Branding, MAX_LOGO_BYTES};
 pub use signin::Origin;
+pub use user_import::MAX_IMPORT_BYTES;
 
 use crate::archive::Archive;
 use crate::seal::Sealer;
@@ -100,6 +117,9 @@ struct Inner {
     sealer: Arc<Sealer>,
     hashing: signin::Hashing,
     failures: limiter::Limiter,
+    /// Audit records of failed sign-ins.
+    failure_records: limiter::Limiter,
+    reset_queue: user_links::ResetQueue,
     /// Device flows begun: each one leaves a record for ten minutes, and nobody has signed in yet. Also API keys that
     /// people make for themselves.
     begun: limiter::Limiter,
@@ -145,6 +165,7 @@ impl Aegis {
 
     /// Writes an act together with its record.
     async fn commit(&self, audited: Audited) -> Result<i64, StoreError> {
+        let audited = audited.with_full_names(&self.authorizer().snapshot());
         self.inner.trail.commit(audited).await
     }
 }
@@ -198,6 +219,17 @@ impl Acting {
         Self {
             actor: subject.to_string(),
             name: name.to_owned(),
+            request_id: caller.request_id.0.clone(),
+            address: caller.origin.address.to_string(),
+            ..Self::default()
+        }
+    }
+
+    /// A caller who is not signed in.
+    pub(crate) fn anonymous(caller: &Caller) -> Self {
+        Self {
+            actor: "anonymous".to_owned(),
+            name: "anonymous".to_owned(),
             request_id: caller.request_id.0.clone(),
             address: caller.origin.address.to_string(),
             ..Self::default()

@@ -20,7 +20,7 @@ use uuid::Uuid;
 
 use super::openid::Browser;
 use super::signin::refuse_when_limited;
-use super::{Aegis, Caller, Origin, invalid, ms, now_ms};
+use super::{Aegis, Caller, invalid, ms, now_ms};
 use crate::store::records::{PasskeyRecord, VERSION, passkey_key, passkeys_of};
 use crate::store::{Commit, StoreError};
 
@@ -168,14 +168,14 @@ impl Aegis {
         &self,
         browser: &Browser,
         password: &str,
-        origin: Origin,
+        caller: &Caller,
     ) -> Result<String, ApiError> {
-        self.verify_password(browser.name().as_str(), password, origin)
-            .await?;
+        self.confirm_identity(browser, password, caller).await?;
         // A passkey stands in for the second factor. Whoever signed in with the password before that was on must not get
         // around it for good.
         if browser.mfa_at().is_none() && self.has_factor(browser.principal()).await? {
-            let message = "this session was started without two-factor authentication; sign out at /oauth2/logout first";
+            let message =
+                "this session was started without two-factor authentication; sign out and sign in again";
             return Err(ApiError::new(ErrorKind::FailedPrecondition, message));
         }
         if self.passkeys(browser.principal()).await?.len() >= MAX_PASSKEYS {
@@ -265,8 +265,7 @@ impl Aegis {
         handle: &str,
         caller: &Caller,
     ) -> Result<(), ApiError> {
-        self.verify_password(browser.name().as_str(), password, caller.origin)
-            .await?;
+        self.confirm_identity(browser, password, caller).await?;
         let all = self.passkeys(browser.principal()).await?;
         let one = all.into_iter().find(|one| one.handle == handle);
         let one = one.ok_or_else(|| ApiError::new(ErrorKind::NotFound, "passkey not found"))?;

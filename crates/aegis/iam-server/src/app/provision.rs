@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, PrincipalId};
-use iam_authn::names::{self, FoldedName, NameKind};
+use iam_authn::names::{self, NameKind};
 use iam_authz::{Change, Group, Principal, PrincipalKind, Subject};
 use iam_client::Snapshot;
 use iam_client::records::{ProfileRecord, VERSION, profile_key};
@@ -184,11 +184,6 @@ fn claim_name(
     }
 }
 
-/// Whether two texts are the same name.
-pub(super) fn same_name(one: &str, other: &str) -> bool {
-    FoldedName::new(one) == FoldedName::new(other)
-}
-
 impl Commit {
     /// Whether it writes nothing.
     pub(crate) fn is_empty(&self) -> bool {
@@ -198,11 +193,15 @@ impl Commit {
     /// The snapshot as it will be after this commit.
     pub(crate) fn applied_to(&self, snapshot: &Snapshot) -> Snapshot {
         let mut next = snapshot.clone();
-        self.deletes.iter().for_each(|key| next.apply(key, None));
+        self.apply_to(&mut next);
+        next
+    }
+
+    pub(crate) fn apply_to(&self, snapshot: &mut Snapshot) {
+        self.deletes.iter().for_each(|key| snapshot.apply(key, None));
         self.puts
             .iter()
-            .for_each(|(key, value)| next.apply(key, Some(value)));
-        next
+            .for_each(|(key, value)| snapshot.apply(key, Some(value)));
     }
 
     /// Writes a profile if it differs, or deletes one that has become empty.

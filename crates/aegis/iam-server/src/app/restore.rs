@@ -31,11 +31,17 @@ use crate::store::records::{
 use crate::store::trust_records::{
     AUTHORITIES_KEY, AuthoritiesRecord, HOME_KEY, HomeRecord, LINKS, PROVIDERS,
 };
+use crate::store::user_records::{DELETED_PROJECTS, DIRECTORIES, LOGO_KEY, SMTP_KEY, SSH_KEYS, USER_LINKS};
 use crate::store::{Commit, FORMAT, StoreError};
 
 /// What says who somebody is and what they may do. A record of that kind under a new prefix belongs here.
-const LASTING: [&str; 13] = [
+const LASTING: [&str; 18] = [
     PUBLIC_PREFIX,
+    DELETED_PROJECTS,
+    DIRECTORIES,
+    LOGO_KEY,
+    SMTP_KEY,
+    SSH_KEYS,
     ROOT_KEY,
     AUTHORITIES_KEY,
     BOOTSTRAP_KEY,
@@ -50,7 +56,8 @@ const LASTING: [&str; 13] = [
     LINKS,
 ];
 /// What people get again by signing in.
-const SIGN_INS: [&str; 8] = [
+const SIGN_INS: [&str; 9] = [
+    USER_LINKS,
     SESSIONS,
     BROWSERS,
     HALF_BROWSERS,

@@ -8,7 +8,7 @@ use hearth_service::SyncArc;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::pki::{Authority, PkiError};
 use hearth_types::{BindingId, Name, OrganisationId, PrincipalId, ProjectId};
-use iam_authn::{SecretHash, password};
+use iam_authn::SecretHash;
 use iam_authz::{Node, PrincipalKind, Role, Subject};
 use iam_client::Authorizer;
 use iam_client::records::{
@@ -23,7 +23,7 @@ use super::authorities::{CA_KEY, opened, sealed};
 use super::mutate::{Plan, read_policy};
 use super::signin::Hashing;
 use super::signing::{Signing, new_key};
-use super::{Acting, Aegis, Caller, Inner, Revised, Settings, invalid, limiter, random};
+use super::{Acting, Aegis, Caller, Inner, Revised, Settings, limiter};
 use crate::archive::Archive;
 use crate::seal::{SealError, Sealer};
 use crate::store::records::{
@@ -127,6 +127,8 @@ impl Aegis {
                 sealer: secrets.sealer.clone(),
                 hashing: Hashing::default(),
                 failures: limiter::Limiter::default(),
+                failure_records: limiter::Limiter::default(),
+                reset_queue: super::user_links::ResetQueue::default(),
                 begun: limiter::Limiter::default(),
                 metrics,
                 trail,
@@ -247,9 +249,9 @@ impl Aegis {
         if record.used {
             return Err(done());
         }
-        password::check(&request.password, request.username.as_str())
-            .map_err(|error| invalid(error.to_string()))?;
-        let hash = self.inner.hashing.hash(&request.password, random()?).await?;
+        let hash = self
+            .hash_new_password(&request.password, request.username.as_str())
+            .await?;
         let id = PrincipalId::from_uuid(Uuid::now_v7());
         let binding = BindingId::from_uuid(Uuid::now_v7());
         let by = Acting::principal(&Subject::User(id), request.username.as_str(), caller);

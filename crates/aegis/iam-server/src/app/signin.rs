@@ -8,16 +8,15 @@ use hearth_types::PrincipalId;
 use iam_authn::names::FoldedName;
 use iam_authn::password;
 use iam_authz::{Principal, PrincipalKind, Subject};
-use iam_client::wire::{PasswordChange, SessionRequest, TokenResponse};
-use iam_client::{CLI_CLIENT, OpContext, Snapshot};
+use iam_client::wire::{SessionRequest, TokenResponse};
+use iam_client::{CLI_CLIENT, Snapshot};
 use tokio::sync::Semaphore;
 
-use super::mutate::Plan;
-use super::paths::is_named;
+use super::paths::{find_by_email, is_named};
 use super::session::Holder;
-use super::{Acting, Aegis, Caller, Revised, invalid, random};
+use super::{Acting, Aegis, Caller, invalid};
 use crate::store::Commit;
-use crate::store::records::{PasswordRecord, VERSION, password_key};
+use crate::store::records::{PasswordRecord, password_key};
 
 /// Hashes at once: each takes 19 MiB and a core.
 const CONCURRENT: usize = 2;
@@ -105,44 +104,70 @@ pub(super) fn find_user<'a>(snapshot: &'a Snapshot, name: &str) -> Option<(Princ
 }
 
 impl Aegis {
-    /// Checks a name and a password, and returns whose they are. Takes as long for an unknown name.
+    /// Checks a username or verified email address and a password, here or at the user's directory, and returns whose they
+    /// are. Takes as long for an unknown name.
     pub(super) async fn verify_password(
         &self,
         username: &str,
         password: &str,
-        origin: Origin,
+        caller: &Caller,
     ) -> Result<(PrincipalId, Principal), ApiError> {
-        refuse_when_limited(self.inner.failures.wait(origin.address, username, Instant::now()))?;
+        // Folded, so that another spelling gets no further tries.
+        let (address, typed) = (caller.origin.address, FoldedName::new(username));
+        refuse_when_limited(self.inner.failures.wait(address, typed.as_str(), Instant::now()))?;
         let snapshot = self.inner.authorizer.snapshot();
-        let user = find_user(&snapshot, username);
-        let stored = match user {
-            // A read for unknown names too, so that the answer takes as long.
-            None => {
-                self.store()
-                    .get(&password_key(PrincipalId::from_uuid(uuid::Uuid::nil())))
-                    .await?
-            }
-            Some((id, _)) => self.store().get(&password_key(id)).await?,
-        };
-        let stored = stored
-            .map(|stored| stored.read::<PasswordRecord>())
-            .transpose()?
-            .map(|record| record.hash);
-        let fits = self.inner.hashing.verify(password, stored).await?;
-        match user {
-            Some((id, principal)) if fits && !principal.disabled => {
-                self.inner.metrics.sign_in(true);
-                Ok((id, principal.clone()))
+        let user = find_user(&snapshot, username).or_else(|| find_by_email(&snapshot, username));
+        let known = user.map(|(id, _)| id);
+        // The same reads for unknown names, so that the answer takes as long.
+        let key = password_key(known.unwrap_or(PrincipalId::from_uuid(uuid::Uuid::nil())));
+        let stored = self.store().get(&key).await?;
+        let stored = stored.map(|stored| stored.read::<PasswordRecord>()).transpose()?;
+        let directories = self.stored_directories().await?;
+        let fits = self
+            .inner
+            .hashing
+            .verify(password, stored.map(|record| record.hash))
+            .await?;
+        let verified = match user {
+            Some((id, user))
+                if snapshot
+                    .profile(id)
+                    .is_none_or(|profile| profile.directory.is_none()) =>
+            {
+                fits.then(|| (id, user.clone()))
             }
             _ => {
-                self.inner
-                    .failures
-                    .failed(origin.address, username, Instant::now());
-                self.inner.metrics.sign_in(false);
-                tracing::info!(address = %origin.address, "a sign-in failed");
-                Err(wrong())
+                let id = self
+                    .verify_at_directory(&directories, known, username, password)
+                    .await;
+                let id = id.inspect_err(|_| {
+                    self.inner
+                        .failures
+                        .failed(address, typed.as_str(), Instant::now())
+                })?;
+                id.and_then(|id| {
+                    Some((
+                        id,
+                        self.inner.authorizer.snapshot().world().principal(id)?.clone(),
+                    ))
+                })
             }
-        }
+        };
+        let (id, reason) = match verified {
+            Some((id, user)) if !user.disabled => {
+                self.inner.metrics.sign_in(true);
+                return Ok((id, user));
+            }
+            Some((id, _)) => (Some(id), "the user is disabled"),
+            None if known.is_some() => (known, "incorrect password"),
+            None => (None, "unknown username"),
+        };
+        self.inner
+            .failures
+            .failed(address, typed.as_str(), Instant::now());
+        self.inner.metrics.sign_in(false);
+        self.record_failed_sign_in(id, reason, caller).await;
+        Err(wrong())
     }
 
     /// Signs in with a password.
@@ -155,12 +180,18 @@ impl Aegis {
         caller: &Caller,
     ) -> Result<TokenResponse, ApiError> {
         let (id, principal) = self
-            .verify_password(&request.username, &request.password, caller.origin)
+            .verify_password(&request.username, &request.password, caller)
             .await?;
         let mfa_at = match (self.has_factor(id).await?, request.code.as_deref()) {
+            (false, _) if self.requires_mfa(id) => {
+                let message = "this account requires a second factor and has no authenticator app";
+                return Err(ApiError::new(ErrorKind::Unauthenticated, message).hint(
+                    "sign in with `hearth login` alone; the browser asks for a passkey or sets up the app",
+                ));
+            }
             (false, _) => None,
             (true, Some(code)) => {
-                self.check_factor(id, code).await?;
+                self.check_factor(id, code, caller).await?;
                 Some(super::now_ms() / 1000)
             }
             (true, None) => {
@@ -182,58 +213,6 @@ impl Aegis {
             &by,
             "by password",
         )
-        .await
-    }
-
-    /// Changes the caller's own password; other sign-ins of the user end.
-    ///
-    /// # Errors
-    /// 401 when the old password is wrong.
-    pub async fn change_password(
-        &self,
-        context: &OpContext,
-        change: &PasswordChange,
-        origin: Origin,
-    ) -> Result<Revised<()>, ApiError> {
-        let Subject::User(id) = *context.actor().subject() else {
-            return Err(ApiError::new(
-                ErrorKind::FailedPrecondition,
-                "only users have passwords",
-            ));
-        };
-        if context.actor().cap().is_some() || context.actor().api_key().is_some() {
-            return Err(ApiError::new(
-                ErrorKind::PermissionDenied,
-                "a restricted token or an API key cannot change the password",
-            ));
-        }
-        let name = context.actor().name().to_owned();
-        self.verify_password(&name, &change.old_password, origin).await?;
-        password::check(&change.new_password, &name).map_err(|error| invalid(error.to_string()))?;
-        let hash = self.inner.hashing.hash(&change.new_password, random()?).await?;
-        self.mutate(context, |snapshot| {
-            let principal = snapshot
-                .world()
-                .principal(id)
-                .filter(|user| !user.disabled)
-                .ok_or_else(wrong)?;
-            let mut changed = principal.clone();
-            changed.epoch += 1;
-            let change = iam_authz::Change::PutPrincipal(id, changed);
-            Ok(Plan {
-                value: (),
-                commit: Commit::default().change(snapshot.world(), &change).put(
-                    password_key(id),
-                    &PasswordRecord {
-                        v: VERSION,
-                        hash: hash.clone(),
-                    },
-                ),
-                action: "user.change-own-password",
-                target: format!("user/{id}"),
-                detail: String::new(),
-            })
-        })
         .await
     }
 }

@@ -5,6 +5,7 @@ mod memory;
 pub mod openid_records;
 pub mod records;
 pub mod trust_records;
+pub mod user_records;
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::format::{Format, VersionError};

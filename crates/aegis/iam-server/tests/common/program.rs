@@ -44,13 +44,10 @@ pub(crate) async fn call(server: &Server, token: &str, method: &str, path: &str,
 
 /// Creates a user with a display name, an email address and the usual password.
 pub(crate) async fn create_person(server: &Server, root: &str, name: &str, display_name: &str, email: &str) {
-    let id = server.post("/v1/users", Some(root), &json!({"name": name.split(['.', '@']).next().unwrap().to_lowercase(), "password": super::PASSWORD})).await.str("/id");
-    let profile =
-        json!({"v": 1, "name": name, "display_name": display_name, "email": email, "email_verified": true});
-    memory(server)
-        .commit(Commit::default().put(format!("/aegis/v1/public/profiles/{id}"), &profile))
-        .await
-        .unwrap();
+    let new =
+        json!({"name": name, "password": super::PASSWORD, "display_name": display_name, "email": email});
+    let made = server.post("/v1/users", Some(root), &new).await;
+    assert_eq!(made.status, 201, "{}", made.text);
 }
 
 /// Changes every record under `/aegis/v1/secret/PREFIX`, so that a test need not wait for time to pass.

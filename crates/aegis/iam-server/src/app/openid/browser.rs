@@ -30,6 +30,7 @@ pub struct Browser {
     pub(in crate::app) epoch: u64,
     pub(super) proof: Proof,
     name: Name,
+    username: String,
     cookie: Secret,
 }
 
@@ -43,6 +44,12 @@ impl Browser {
     #[must_use]
     pub const fn name(&self) -> &Name {
         &self.name
+    }
+
+    /// The user's name as people write it.
+    #[must_use]
+    pub fn username(&self) -> &str {
+        &self.username
     }
 
     /// The value of its cookie.
@@ -208,6 +215,7 @@ impl Aegis {
                 methods: methods.iter().map(|&method| method.to_owned()).collect(),
             },
             name: person.name.clone(),
+            username: self.username(principal),
         };
         Ok(Authentication {
             browser,
@@ -254,6 +262,7 @@ impl Aegis {
             principal: record.principal,
             epoch: record.epoch,
             proof: record.proof,
+            username: self.username(record.principal),
             name: person.name,
             cookie,
         }))
@@ -271,7 +280,7 @@ impl Aegis {
         before: Option<&Browser>,
         caller: &Caller,
     ) -> Result<SignedIn, ApiError> {
-        let (principal, person) = self.verify_password(username, password, caller.origin).await?;
+        let (principal, person) = self.verify_password(username, password, caller).await?;
         self.after_first_factor(principal, &person, ("pwd", "by password"), before, caller)
             .await
     }
@@ -355,7 +364,7 @@ impl Aegis {
                 "the sign-in has expired; sign in again",
             )
         })?;
-        self.check_factor(half.principal, code).await?;
+        self.check_factor(half.principal, code, caller).await?;
         self.complete_sign_in(&half, "otp", Commit::default(), caller)
             .await
     }

@@ -1,0 +1,163 @@
+//! SCIM 2.0 over HTTP (RFC 7644 section 3). Its discovery endpoints describe it, so it is not in the OpenAPI document.
+
+use axum::Router;
+use axum::body::Body;
+use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::any;
+use hearth_api::Path;
+use hearth_service::error::{ApiError, ErrorKind};
+use iam_client::OpContext;
+use serde_json::{Value, json};
+
+use super::upload;
+use crate::app::Aegis;
+use crate::app::scim::{Kind, ScimType, Write, parse_body, parse_query};
+
+/// Enough for a group with all its members.
+const MAX_BODY: usize = 1 << 20;
+const CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/scim+json");
+
+pub(super) fn router() -> Router<Aegis> {
+    Router::new().route("/scim/v2/{*path}", any(serve))
+}
+
+fn respond(status: StatusCode, body: &Value) -> Response {
+    (status, [(header::CONTENT_TYPE, CONTENT_TYPE)], body.to_string()).into_response()
+}
+
+fn error_body(status: StatusCode, scim_type: Option<String>, detail: &str) -> Value {
+    let mut body = json!({"schemas": ["urn:ietf:params:scim:api:messages:2.0:Error"], "status": status.as_str(), "detail": detail});
+    if let Some(scim_type) = scim_type {
+        body["scimType"] = scim_type.into();
+    }
+    body
+}
+
+/// The common response, with its logging and headers, and SCIM's body (section 3.12).
+fn failure(mut error: ApiError) -> Response {
+    let named = error
+        .source
+        .as_ref()
+        .and_then(|source| source.downcast_ref::<ScimType>())
+        .map(ToString::to_string);
+    let scim_type = match error.kind {
+        ErrorKind::InvalidArgument => named.or_else(|| Some(ScimType::InvalidValue.to_string())),
+        ErrorKind::AlreadyExists => Some("uniqueness".to_owned()),
+        // In SCIM, 412 means a failed `If-Match`.
+        ErrorKind::FailedPrecondition => {
+            error.kind = ErrorKind::InvalidArgument;
+            Some(ScimType::Mutability.to_string())
+        }
+        _ => None,
+    };
+    let detail = error.to_string();
+    let (mut parts, _) = error.into_response().into_parts();
+    parts.headers.insert(header::CONTENT_TYPE, CONTENT_TYPE);
+    parts.headers.remove(header::CONTENT_LENGTH);
+    let body = error_body(parts.status, scim_type, &detail);
+    Response::from_parts(parts, body.to_string().into())
+}
+
+fn method_not_allowed() -> Response {
+    let status = StatusCode::METHOD_NOT_ALLOWED;
+    respond(
+        status,
+        &error_body(status, None, "this endpoint does not support the method"),
+    )
+}
+
+async fn serve(
+    aegis: Aegis,
+    context: Result<OpContext, ApiError>,
+    path: Result<Path<String>, ApiError>,
+    method: Method,
+    uri: Uri,
+    body: Body,
+) -> Response {
+    let served = async {
+        route(
+            &aegis,
+            &context?,
+            &path?.0,
+            &method,
+            &parse_query(uri.query().unwrap_or_default()),
+            body,
+        )
+        .await
+    };
+    served.await.unwrap_or_else(failure)
+}
+
+async fn route(
+    aegis: &Aegis,
+    context: &OpContext,
+    path: &str,
+    method: &Method,
+    query: &Value,
+    body: Body,
+) -> Result<Response, ApiError> {
+    let path = path.trim_end_matches('/');
+    let (endpoint, id) = path
+        .split_once('/')
+        .map_or((path, None), |(endpoint, id)| (endpoint, Some(id)));
+    let body = async { parse_body(&upload::read(body, MAX_BODY).await?) };
+    let ok = |resource: Value| respond(StatusCode::OK, &resource);
+    let kind = match endpoint {
+        "Users" => Kind::User,
+        "Groups" => Kind::Group,
+        ".search" if method == Method::POST && id.is_none() => {
+            return aegis
+                .scim_search(context, &[Kind::User, Kind::Group], &body.await?)
+                .await
+                .map(ok);
+        }
+        "Bulk" | "Me" => {
+            return Err(ApiError::new(
+                ErrorKind::Unimplemented,
+                format!("/{endpoint} is not supported"),
+            ));
+        }
+        _ => {
+            let found = aegis
+                .scim_discovery(endpoint, id)
+                .ok_or_else(|| ApiError::new(ErrorKind::NotFound, "no such SCIM endpoint"))?;
+            return Ok(if method == Method::GET {
+                ok(found)
+            } else {
+                method_not_allowed()
+            });
+        }
+    };
+    let write = match (method.as_str(), id) {
+        ("GET", None) => return aegis.scim_search(context, &[kind], query).await.map(ok),
+        ("POST", Some(".search")) => return aegis.scim_search(context, &[kind], &body.await?).await.map(ok),
+        ("GET", Some(id)) => return aegis.scim_get(context, kind, id, query).await.map(ok),
+        ("DELETE", Some(id)) => {
+            return aegis
+                .scim_delete(context, kind, id)
+                .await
+                .map(|()| StatusCode::NO_CONTENT.into_response());
+        }
+        ("POST", None) => Write::Create,
+        ("PUT", Some(id)) => Write::Replace(id),
+        ("PATCH", Some(id)) => Write::Patch(id),
+        _ => return Ok(method_not_allowed()),
+    };
+    let resource = aegis
+        .scim_write(context, kind, write, &body.await?, query)
+        .await?;
+    if !matches!(write, Write::Create) {
+        return Ok(ok(resource));
+    }
+    let location = format!(
+        "{}/{endpoint}/{}",
+        aegis.scim_base(),
+        resource["id"].as_str().unwrap_or_default()
+    );
+    Ok((
+        [(header::LOCATION, location)],
+        respond(StatusCode::CREATED, &resource),
+    )
+        .into_response())
+}

@@ -1,0 +1,349 @@
+//! What users do with their own account, in a browser or through the API.
+
+use std::time::Instant;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::PrincipalId;
+use iam_authz::Subject;
+use iam_client::OpContext;
+use iam_client::records::api_key_key;
+use iam_client::wire::people::{ProfileUpdate, SshKey, User};
+use iam_client::wire::{ApiKeyView, PasswordChange, SignInView};
+use uuid::Uuid;
+
+use super::changes::refuse_ordinary_token;
+use super::mutate::Plan;
+use super::openid::Browser;
+use super::paths::no_such;
+use super::provision::{UserSpec, clean_email};
+use super::signin::refuse_when_limited;
+use super::users::{assign, refuse_directory_entry, user_by_id, user_view};
+use super::{Acting, Aegis, Caller, Passkey, Revised, invalid, now_ms};
+use crate::store::Commit;
+
+/// A user without a password confirms a sensitive change by having signed in at most this many seconds ago.
+const RECENT_SIGN_IN_S: u64 = 600;
+
+/// Everything on the account page.
+#[derive(Debug)]
+pub struct Account {
+    /// The user.
+    pub user: User,
+    /// Whether the user has a password, here or in a directory.
+    pub has_password: bool,
+    /// Whether an authenticator app is set up.
+    pub has_factor: bool,
+    /// The passkeys.
+    pub passkeys: Vec<Passkey>,
+    /// The SSH keys.
+    pub ssh_keys: Vec<SshKey>,
+    /// The API keys that work.
+    pub api_keys: Vec<ApiKeyView>,
+    /// The sessions.
+    pub sessions: Vec<SignInView>,
+    /// The ID of this browser's session.
+    pub current_session: String,
+}
+
+/// The caller, who must be a user with an unrestricted token.
+pub(super) fn own_user(context: &OpContext) -> Result<PrincipalId, ApiError> {
+    let actor = context.actor();
+    let Subject::User(id) = *actor.subject() else {
+        return Err(ApiError::new(
+            ErrorKind::FailedPrecondition,
+            "only users have an account to change",
+        ));
+    };
+    if actor.cap().is_some() || actor.api_key().is_some() {
+        let message = "a restricted token or an API key cannot change its owner's account";
+        return Err(ApiError::new(ErrorKind::PermissionDenied, message).hint("sign in with `hearth login`"));
+    }
+    Ok(id)
+}
+
+impl Aegis {
+    /// A user's name as people write it.
+    #[must_use]
+    pub fn username(&self, user: PrincipalId) -> String {
+        self.authorizer()
+            .snapshot()
+            .name_of(user)
+            .unwrap_or_default()
+            .to_owned()
+    }
+
+    /// Users need no permission to change their own account, and each change leaves an audit record: without a rate limit,
+    /// anybody could fill the store.
+    pub(super) fn limit_own_changes(&self, user: PrincipalId, by: &Acting) -> Result<(), ApiError> {
+        if let (true, Ok(address)) = (by.actor == Subject::User(user).to_string(), by.address.parse()) {
+            let now = Instant::now();
+            refuse_when_limited(self.inner.begun.wait_address(address, now))?;
+            self.inner.begun.count(address, now);
+        }
+        Ok(())
+    }
+
+    async fn signs_in_with_password(&self, user: PrincipalId) -> Result<bool, ApiError> {
+        let is_from_directory = refuse_directory_entry(&self.authorizer().snapshot(), user).is_err();
+        Ok(is_from_directory || self.has_password(user).await?)
+    }
+
+    /// Checks that it is the user, and not somebody at an unlocked screen, who makes a sensitive change.
+    pub(super) async fn confirm_identity(
+        &self,
+        browser: &Browser,
+        password: &str,
+        caller: &Caller,
+    ) -> Result<(), ApiError> {
+        if self.signs_in_with_password(browser.principal()).await? {
+            return self
+                .verify_password(browser.name().as_str(), password, caller)
+                .await
+                .map(drop);
+        }
+        if now_ms() / 1000 > browser.auth_at() + RECENT_SIGN_IN_S {
+            let message = "this change requires a sign-in within the last 10 minutes";
+            return Err(ApiError::new(ErrorKind::Unauthenticated, message).hint("sign out and sign in again"));
+        }
+        Ok(())
+    }
+
+    /// Reads everything on the account page.
+    ///
+    /// # Errors
+    /// When the store is unavailable.
+    pub async fn account(&self, browser: &Browser) -> Result<Account, ApiError> {
+        let (id, snapshot) = (browser.principal(), self.authorizer().snapshot());
+        Ok(Account {
+            user: user_view(&snapshot, id)?,
+            has_password: self.signs_in_with_password(id).await?,
+            has_factor: self.has_factor(id).await?,
+            passkeys: self.passkeys(id).await?,
+            ssh_keys: self.ssh_keys_of(id).await?,
+            api_keys: super::keys::working_keys(&snapshot, &Subject::User(id), id),
+            sessions: self.sign_ins_of(id).await?,
+            current_session: browser.handle().to_owned(),
+        })
+    }
+
+    /// Gets the caller's profile.
+    ///
+    /// # Errors
+    /// 412 for a caller who is no user.
+    pub fn own_profile(&self, context: &OpContext) -> Result<User, ApiError> {
+        match context.actor().subject() {
+            Subject::User(id) => user_view(&self.authorizer().snapshot(), *id),
+            _ => Err(ApiError::new(
+                ErrorKind::FailedPrecondition,
+                "only users have a profile",
+            )),
+        }
+    }
+
+    /// Updates the caller's profile.
+    ///
+    /// # Errors
+    /// 401 for a new address with an ordinary token; 412 for a user of a directory, or for a new address without SMTP.
+    pub async fn update_own_profile(
+        &self,
+        context: &OpContext,
+        update: &ProfileUpdate,
+    ) -> Result<User, ApiError> {
+        let id = own_user(context)?;
+        if update.email.is_some() {
+            refuse_ordinary_token(context)?;
+        }
+        self.update_profile(id, update, &Acting::of(context)).await?;
+        self.own_profile(context)
+    }
+
+    /// Updates the profile of the browser's user. A new address requires the password.
+    ///
+    /// # Errors
+    /// As [`Self::update_own_profile`]; 401 for a wrong password.
+    pub async fn update_browser_profile(
+        &self,
+        browser: &Browser,
+        update: &ProfileUpdate,
+        password: &str,
+        caller: &Caller,
+    ) -> Result<(), ApiError> {
+        if update.email.is_some() {
+            self.confirm_identity(browser, password, caller).await?;
+        }
+        self.update_profile(browser.principal(), update, &browser.acting(caller))
+            .await
+    }
+
+    async fn update_profile(
+        &self,
+        id: PrincipalId,
+        update: &ProfileUpdate,
+        by: &Acting,
+    ) -> Result<(), ApiError> {
+        refuse_directory_entry(&self.authorizer().snapshot(), id)?;
+        self.limit_own_changes(id, by)?;
+        if update.email.is_some() {
+            let email = clean_email(update.email.as_deref())?;
+            let email = email.ok_or_else(|| invalid("only an administrator can remove an email address"))?;
+            self.request_email_change(id, &email, by).await?;
+        }
+        if update.display_name.is_none() && update.given_name.is_none() && update.family_name.is_none() {
+            return Ok(());
+        }
+        let changed = self.mutate_as(by, |snapshot| {
+            user_by_id(snapshot, id)?;
+            let mut spec = UserSpec::of(snapshot, id);
+            assign(&mut spec.profile.display_name, update.display_name.as_ref());
+            assign(&mut spec.profile.given_name, update.given_name.as_ref());
+            assign(&mut spec.profile.family_name, update.family_name.as_ref());
+            Ok(Plan {
+                value: (),
+                commit: Commit::default().put_user(snapshot, id, &spec)?.0,
+                action: "user.change-own-profile",
+                target: format!("user/{id}"),
+                detail: String::new(),
+            })
+        });
+        changed.await.map(drop)
+    }
+
+    /// Changes the caller's password, which ends all of the user's sessions.
+    ///
+    /// # Errors
+    /// 400 for a weak password, 401 if the old one is wrong, 412 for a user of a directory.
+    pub async fn change_password(
+        &self,
+        context: &OpContext,
+        change: &PasswordChange,
+        caller: &Caller,
+    ) -> Result<Revised<()>, ApiError> {
+        self.replace_password(own_user(context)?, change, &Acting::of(context), caller)
+            .await
+    }
+
+    /// The same for the browser's user.
+    ///
+    /// # Errors
+    /// As [`Self::change_password`].
+    pub async fn change_browser_password(
+        &self,
+        browser: &Browser,
+        change: &PasswordChange,
+        caller: &Caller,
+    ) -> Result<(), ApiError> {
+        self.replace_password(browser.principal(), change, &browser.acting(caller), caller)
+            .await
+            .map(drop)
+    }
+
+    async fn replace_password(
+        &self,
+        id: PrincipalId,
+        change: &PasswordChange,
+        by: &Acting,
+        caller: &Caller,
+    ) -> Result<Revised<()>, ApiError> {
+        refuse_directory_entry(&self.authorizer().snapshot(), id)?;
+        let name = self.username(id);
+        let (_, verified) = self.verify_password(&name, &change.old_password, caller).await?;
+        let hash = self.hash_new_password(&change.new_password, &name).await?;
+        self.mutate_as(by, |snapshot| {
+            if user_by_id(snapshot, id)?.epoch != verified.epoch {
+                return Err(
+                    ApiError::new(ErrorKind::Unauthenticated, "the account has changed")
+                        .hint("sign in again"),
+                );
+            }
+            let spec = UserSpec {
+                revoke_tokens: true,
+                ..UserSpec::of(snapshot, id)
+            };
+            Ok(Plan {
+                value: (),
+                commit: Commit::default()
+                    .put_password(id, &hash)
+                    .put_user(snapshot, id, &spec)?
+                    .0,
+                action: "user.change-own-password",
+                target: format!("user/{id}"),
+                detail: String::new(),
+            })
+        })
+        .await
+    }
+
+    /// Adds an SSH key of the browser's user.
+    ///
+    /// # Errors
+    /// 400, 401 for a wrong password, 429 for more than ten keys.
+    pub async fn add_browser_ssh_key(
+        &self,
+        browser: &Browser,
+        text: &str,
+        password: &str,
+        caller: &Caller,
+    ) -> Result<(), ApiError> {
+        self.confirm_identity(browser, password, caller).await?;
+        self.add_ssh_key_of(browser.principal(), text, &browser.acting(caller))
+            .await
+            .map(drop)
+    }
+
+    /// Deletes an SSH key of the browser's user.
+    ///
+    /// # Errors
+    /// 404.
+    pub async fn delete_browser_ssh_key(
+        &self,
+        browser: &Browser,
+        id: &str,
+        caller: &Caller,
+    ) -> Result<(), ApiError> {
+        self.delete_ssh_key_of(browser.principal(), id, &browser.acting(caller))
+            .await
+    }
+
+    /// Ends a session of the browser's user.
+    ///
+    /// # Errors
+    /// 404.
+    pub async fn end_own_session(
+        &self,
+        browser: &Browser,
+        id: &str,
+        caller: &Caller,
+    ) -> Result<(), ApiError> {
+        self.end_sign_in_of(browser.principal(), id, &browser.acting(caller))
+            .await
+    }
+
+    /// Revokes an API key of the browser's user.
+    ///
+    /// # Errors
+    /// 404.
+    pub async fn revoke_browser_api_key(
+        &self,
+        browser: &Browser,
+        id: &str,
+        caller: &Caller,
+    ) -> Result<(), ApiError> {
+        let (user, by) = (browser.principal(), browser.acting(caller));
+        let missing = || no_such("API key", id);
+        let id: Uuid = id.parse().map_err(|_| missing())?;
+        let revoked = self.mutate_as(&by, |snapshot| {
+            let key = snapshot
+                .api_key(id)
+                .filter(|key| key.principal == user)
+                .ok_or_else(missing)?;
+            Ok(Plan {
+                value: (),
+                commit: Commit::default().replace(api_key_key(id), Some(key), None),
+                action: "key.revoke",
+                target: format!("user/{user}"),
+                detail: format!("key {id} ({})", key.name),
+            })
+        });
+        revoked.await.map(drop)
+    }
+}

@@ -1,0 +1,275 @@
+//! Administration of groups.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::PrincipalId;
+use iam_authz::{Change, ResourceRef, Subject};
+use iam_client::records::profile_key;
+use iam_client::wire::GroupMembers;
+use iam_client::wire::people::{Group, GroupUpdate};
+use iam_client::{OpContext, Snapshot};
+use uuid::Uuid;
+
+use super::changes::{refuse_acting_as, refuse_gain};
+use super::directory::without_bindings;
+use super::mutate::Plan;
+use super::paths::{find_group, no_such, parse_subject, subject_path};
+use super::provision::{GroupSpec, MAX_MEMBERS};
+use super::users::{Edit, Target, Written, refuse_directory_entry};
+use super::{Aegis, Revised, invalid};
+use crate::store::Commit;
+
+impl Target<'_> {
+    fn group(self, snapshot: &Snapshot) -> Result<PrincipalId, ApiError> {
+        match self {
+            Self::New(id) => Ok(id),
+            Self::Named(name) => find_group(snapshot, name)
+                .map(|(id, _)| id)
+                .ok_or_else(|| no_such("group", name)),
+            Self::Id(id) => snapshot
+                .world()
+                .group(id)
+                .map(|_| id)
+                .ok_or_else(|| no_such("group", &id.to_string())),
+        }
+    }
+}
+
+fn group_view(snapshot: &Snapshot, id: PrincipalId) -> Result<Group, ApiError> {
+    let group = snapshot
+        .world()
+        .group(id)
+        .ok_or_else(|| no_such("group", &id.to_string()))?;
+    let (spec, mut view) = (GroupSpec::of(snapshot, id), Group::new(id, group.name.clone()));
+    view.members = spec
+        .members
+        .iter()
+        .map(|member| subject_path(snapshot, member))
+        .collect();
+    view.display_name = spec.name;
+    (view.require_mfa, view.directory) = (spec.profile.require_mfa, spec.profile.directory);
+    Ok(view)
+}
+
+fn written_view(written: Written) -> Result<Revised<Group>, ApiError> {
+    let (id, snapshot) = &written.value;
+    Ok(Revised {
+        value: group_view(snapshot, *id)?,
+        revision: written.revision,
+    })
+}
+
+fn parse_members(snapshot: &Snapshot, paths: &[String]) -> Result<Vec<Subject>, ApiError> {
+    if paths.len() > MAX_MEMBERS {
+        return Err(invalid(format!(
+            "a group has at most {MAX_MEMBERS} members; nest groups"
+        )));
+    }
+    paths.iter().map(|path| parse_subject(snapshot, path)).collect()
+}
+
+fn check_permission(
+    context: &OpContext,
+    snapshot: &Snapshot,
+    id: PrincipalId,
+) -> Result<&'static str, ApiError> {
+    let action = match snapshot.world().group(id) {
+        Some(_) => "iam.group.update",
+        None => "iam.group.create",
+    };
+    context.check(action, &ResourceRef::Root)?;
+    Ok(action)
+}
+
+/// Checks that the caller may bring a group into this state, and plans the writes. Adding a member grants what is bound to
+/// the group, so the caller must hold all of that.
+pub(super) fn plan_group(
+    context: &OpContext,
+    snapshot: &Snapshot,
+    id: PrincipalId,
+    spec: &GroupSpec,
+) -> Result<Plan<()>, ApiError> {
+    let (action, old) = (
+        check_permission(context, snapshot, id)?,
+        GroupSpec::of(snapshot, id),
+    );
+    let (commit, group) = Commit::default().put_group(snapshot, id, spec)?;
+    if (&old.name, &old.members) != (&spec.name, &group.members) {
+        refuse_directory_entry(snapshot, id)?;
+    }
+    if old.profile.require_mfa && !spec.profile.require_mfa {
+        refuse_acting_as(context, snapshot, &Subject::Group(id))?;
+    }
+    let members: Vec<_> = group
+        .members
+        .iter()
+        .map(|member| subject_path(snapshot, member))
+        .collect();
+    refuse_gain(context, snapshot, &Change::PutGroup(id, group))?;
+    Ok(Plan {
+        value: (),
+        commit,
+        action,
+        target: format!("group/{id}"),
+        // The record's changes name the members who came and went; a long list adds nothing to that.
+        detail: if members.len() <= 20 {
+            members.join(" ")
+        } else {
+            format!("{} members", members.len())
+        },
+    })
+}
+
+impl Aegis {
+    /// Lists all groups.
+    ///
+    /// # Errors
+    /// 403.
+    pub fn groups(&self, context: &OpContext) -> Result<Vec<Group>, ApiError> {
+        context.check("iam.group.list", &ResourceRef::Root)?;
+        let snapshot = self.authorizer().snapshot();
+        let groups = snapshot.world().groups();
+        groups.map(|(id, _)| group_view(&snapshot, id)).collect()
+    }
+
+    /// Gets a group.
+    ///
+    /// # Errors
+    /// 403, 404.
+    pub fn group(&self, context: &OpContext, name: &str) -> Result<Group, ApiError> {
+        context.check("iam.group.list", &ResourceRef::Root)?;
+        let snapshot = self.authorizer().snapshot();
+        group_view(&snapshot, Target::Named(name).group(&snapshot)?)
+    }
+
+    /// Creates or updates a group on behalf of the caller.
+    pub(super) async fn write_group(
+        &self,
+        context: &OpContext,
+        target: Target<'_>,
+        edit: Edit<'_, GroupSpec>,
+    ) -> Result<Written, ApiError> {
+        if !matches!(target, Target::New(_)) {
+            context.check("iam.group.update", &ResourceRef::Root)?;
+        }
+        self.write_group_at(context, &|snapshot| target.group(snapshot), edit)
+            .await
+    }
+
+    /// Updates the group of that name, which is created if there is none.
+    pub(super) async fn upsert_group(
+        &self,
+        context: &OpContext,
+        name: &str,
+        edit: Edit<'_, GroupSpec>,
+    ) -> Result<Written, ApiError> {
+        let fresh = PrincipalId::from_uuid(Uuid::now_v7());
+        let locate = |snapshot: &Snapshot| Ok(find_group(snapshot, name).map_or(fresh, |(id, _)| id));
+        let named: Edit<'_, GroupSpec> = &|snapshot, id, spec| {
+            if id == fresh {
+                name.clone_into(&mut spec.name);
+            }
+            edit(snapshot, id, spec)
+        };
+        self.write_group_at(context, &locate, named).await
+    }
+
+    async fn write_group_at(
+        &self,
+        context: &OpContext,
+        locate: &(dyn Fn(&Snapshot) -> Result<PrincipalId, ApiError> + Sync),
+        edit: Edit<'_, GroupSpec>,
+    ) -> Result<Written, ApiError> {
+        self.mutate(context, |snapshot| {
+            let id = locate(snapshot)?;
+            // Before the edit, whose errors tell which members exist.
+            check_permission(context, snapshot, id)?;
+            let mut spec = GroupSpec::of(snapshot, id);
+            edit(snapshot, id, &mut spec)?;
+            Ok(plan_group(context, snapshot, id, &spec)?.written(snapshot, id))
+        })
+        .await
+    }
+
+    /// Creates a group or replaces its members.
+    ///
+    /// # Errors
+    /// As every change; 412 for cycles and groups nested too deep.
+    pub async fn put_group(
+        &self,
+        context: &OpContext,
+        name: &str,
+        wanted: &GroupMembers,
+    ) -> Result<Revised<Group>, ApiError> {
+        let edit: Edit<'_, GroupSpec> = &|snapshot, _, spec| {
+            spec.members = parse_members(snapshot, &wanted.members)?;
+            Ok(())
+        };
+        written_view(self.upsert_group(context, name, edit).await?)
+    }
+
+    /// Adds and removes members of a group, renames it, or sets whether its members need a second factor.
+    ///
+    /// # Errors
+    /// As [`Self::put_group`]; 404.
+    pub async fn update_group(
+        &self,
+        context: &OpContext,
+        name: &str,
+        update: &GroupUpdate,
+    ) -> Result<Revised<Group>, ApiError> {
+        let edit: Edit<'_, GroupSpec> = &|snapshot, _, spec| {
+            let (added, removed) = (
+                parse_members(snapshot, &update.add)?,
+                parse_members(snapshot, &update.remove)?,
+            );
+            if added.iter().any(|member| removed.contains(member)) {
+                return Err(ApiError::new(
+                    ErrorKind::InvalidArgument,
+                    "a member cannot be both added and removed",
+                ));
+            }
+            spec.members.retain(|member| !removed.contains(member));
+            spec.members.extend(added);
+            if let Some(name) = &update.display_name {
+                spec.name.clone_from(name);
+            }
+            spec.profile.require_mfa = update.require_mfa.unwrap_or(spec.profile.require_mfa);
+            Ok(())
+        };
+        written_view(self.write_group(context, Target::Named(name), edit).await?)
+    }
+
+    /// Deletes a group with its role bindings.
+    ///
+    /// # Errors
+    /// As every change.
+    pub async fn delete_group(&self, context: &OpContext, name: &str) -> Result<Revised<()>, ApiError> {
+        self.remove_group(context, Target::Named(name)).await
+    }
+
+    pub(super) async fn remove_group(
+        &self,
+        context: &OpContext,
+        target: Target<'_>,
+    ) -> Result<Revised<()>, ApiError> {
+        self.mutate(context, |snapshot| {
+            context.check("iam.group.delete", &ResourceRef::Root)?;
+            let id = target.group(snapshot)?;
+            let change = Change::RemoveGroup(id);
+            // Its members would escape the deny policies that name it.
+            refuse_gain(context, snapshot, &change)?;
+            let mut commit = Commit::default().change(snapshot.world(), &change);
+            if let Some(profile) = snapshot.profile(id) {
+                commit = commit.replace(profile_key(id), Some(profile), None);
+            }
+            Ok(Plan {
+                value: (),
+                commit: without_bindings(commit, snapshot, &Subject::Group(id))?,
+                action: "iam.group.delete",
+                target: format!("group/{id}"),
+                detail: snapshot.name_of(id).unwrap_or_default().to_owned(),
+            })
+        })
+        .await
+    }
+}

@@ -1,0 +1,167 @@
+//! Reads users and groups from directory entries, in the schemas of RFC 2798, RFC 2307 and Active Directory.
+
+use ldap3::SearchEntry;
+
+use crate::app::provision::ExternalUser;
+
+/// Attributes with an entry's stable ID, which survives a rename.
+const IDS: [&str; 3] = ["objectGUID", "entryUUID", "nsUniqueId"];
+/// `ACCOUNTDISABLE` in Active Directory's `userAccountControl`.
+const ACCOUNT_DISABLED: u32 = 2;
+/// The value of `pwdAccountLockedTime` for a lock by an administrator. Others are lockouts after failed binds.
+const LOCKED_PERMANENTLY: &str = "000001010000Z";
+
+pub(super) fn user_attributes(username: &str) -> Vec<&str> {
+    let profile = ["displayName", "cn", "givenName", "sn", "mail"];
+    let status = ["userAccountControl", "nsAccountLock", "pwdAccountLockedTime"];
+    [username, "uid"]
+        .into_iter()
+        .chain(IDS)
+        .chain(profile)
+        .chain(status)
+        .collect()
+}
+
+pub(super) fn group_attributes() -> Vec<&'static str> {
+    ["cn", "member", "uniqueMember", "memberUid"]
+        .into_iter()
+        .chain(IDS)
+        .collect()
+}
+
+/// The values of an attribute, whose name is case-insensitive.
+pub(super) fn values<'a>(entry: &'a SearchEntry, attribute: &str) -> &'a [String] {
+    let found = entry
+        .attrs
+        .iter()
+        .find(|(name, _)| name.eq_ignore_ascii_case(attribute));
+    found.map_or(&[], |(_, values)| values)
+}
+
+fn first(entry: &SearchEntry, attribute: &str) -> Option<String> {
+    values(entry, attribute).first().cloned()
+}
+
+/// A DN for comparison: servers differ in case and in spaces around separators.
+pub(super) fn normalize_dn(dn: &str) -> String {
+    // `uniqueMember` may end in a bit string (RFC 4517 section 3.3.21).
+    let dn = dn
+        .rsplit_once("#'")
+        .filter(|(_, bits)| bits.ends_with("'B"))
+        .map_or(dn, |(dn, _)| dn);
+    let parts = dn
+        .split(',')
+        .map(|part| Vec::from_iter(part.split('=').map(str::trim)).join("="));
+    Vec::from_iter(parts).join(",").to_lowercase()
+}
+
+/// A GUID is binary, but arrives as text when its bytes happen to be UTF-8, so every ID is taken as bytes.
+fn stable_id(entry: &SearchEntry) -> String {
+    let bytes = |attribute: &str| {
+        let binary = entry
+            .bin_attrs
+            .iter()
+            .find(|(name, _)| name.eq_ignore_ascii_case(attribute));
+        binary
+            .and_then(|(_, values)| values.first().cloned())
+            .or_else(|| first(entry, attribute).map(String::into_bytes))
+    };
+    let id = IDS.into_iter().find_map(bytes);
+    id.map_or_else(|| normalize_dn(&entry.dn), |id| id.escape_ascii().to_string())
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct LdapUser {
+    pub(super) dn: String,
+    pub(super) id: String,
+    /// What `memberUid` refers to.
+    pub(super) uid: Option<String>,
+    pub(super) disabled: bool,
+    /// The name is empty if the entry lacks the attribute.
+    pub(super) user: ExternalUser,
+}
+
+impl LdapUser {
+    pub(super) fn new(entry: &SearchEntry, username_attribute: &str) -> Self {
+        let flags = first(entry, "userAccountControl").and_then(|flags| flags.parse::<u32>().ok());
+        let disabled = flags.is_some_and(|flags| flags & ACCOUNT_DISABLED != 0)
+            || first(entry, "nsAccountLock").is_some_and(|lock| lock.eq_ignore_ascii_case("true"))
+            || first(entry, "pwdAccountLockedTime").is_some_and(|time| time == LOCKED_PERMANENTLY);
+        Self {
+            dn: entry.dn.clone(),
+            id: stable_id(entry),
+            uid: first(entry, "uid"),
+            disabled,
+            user: ExternalUser {
+                name: first(entry, username_attribute).unwrap_or_default(),
+                display_name: first(entry, "displayName").or_else(|| first(entry, "cn")),
+                given_name: first(entry, "givenName"),
+                family_name: first(entry, "sn"),
+                email: first(entry, "mail"),
+                email_verified: true,
+            },
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct LdapGroup {
+    pub(super) dn: String,
+    pub(super) id: String,
+    pub(super) name: String,
+    /// Normalized DNs of users and groups.
+    pub(super) member_dns: Vec<String>,
+    pub(super) member_uids: Vec<String>,
+    /// Active Directory has returned only a range of the members.
+    pub(super) is_truncated: bool,
+}
+
+impl LdapGroup {
+    pub(super) fn new(entry: &SearchEntry) -> Self {
+        let dns = values(entry, "member")
+            .iter()
+            .chain(values(entry, "uniqueMember"));
+        Self {
+            dn: entry.dn.clone(),
+            id: stable_id(entry),
+            name: first(entry, "cn").unwrap_or_default(),
+            member_dns: dns.map(|dn| normalize_dn(dn)).collect(),
+            member_uids: values(entry, "memberUid").to_vec(),
+            is_truncated: entry
+                .attrs
+                .keys()
+                .any(|name| name.to_lowercase().starts_with("member;range=")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_an_active_directory_user() {
+        let attrs = [
+            ("sAMAccountName", "JDoe"),
+            ("cn", "Doe, Jane"),
+            ("userAccountControl", "514"),
+        ];
+        let entry = SearchEntry {
+            dn: "CN=Doe\\, Jane,OU=Staff,DC=example,DC=org".to_owned(),
+            attrs: attrs
+                .map(|(name, value)| (name.to_owned(), vec![value.to_owned()]))
+                .into(),
+            bin_attrs: [("objectGUID".to_owned(), vec![vec![0xff, b'a']])].into(),
+        };
+        let user = LdapUser::new(&entry, "samaccountname");
+        assert_eq!(
+            (user.user.name.as_str(), user.id.as_str(), user.disabled),
+            ("JDoe", "\\xffa", true)
+        );
+        assert_eq!(user.user.display_name.as_deref(), Some("Doe, Jane"));
+        assert_eq!(
+            normalize_dn(&user.dn),
+            normalize_dn("cn=doe\\, jane, ou = Staff, dc=example,dc=org#'01'B")
+        );
+    }
+}

@@ -1,0 +1,276 @@
+//! LDAP directories and Active Directory: their settings here, the protocol in `client`, sign-in and synchronization in `sync`.
+//!
+//! Aegis only reads a directory. Passwords are checked by a bind and never stored.
+
+mod client;
+mod entries;
+mod sync;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use iam_authz::ResourceRef;
+use iam_client::OpContext;
+use iam_client::wire::settings::{Directory, DirectoryKind, DirectorySettings, DirectorySync};
+
+use self::client::Connection;
+use super::outbound::service_login;
+use super::paths::no_such;
+use super::sign_in_settings::require_administrator;
+use super::{Acting, Aegis, invalid};
+use crate::store::records::VERSION;
+use crate::store::user_records::{
+    DIRECTORIES, DIRECTORY_SYNCS, DirectoryRecord, DirectorySyncRecord, LdapServerRecord,
+};
+use crate::store::{Commit, StoreError};
+
+const MAX_DIRECTORIES: usize = 8;
+const SYNC_INTERVALS_S: std::ops::RangeInclusive<u64> = 60..=7 * 24 * 3600;
+const DEFAULT_SYNC_INTERVAL_S: u64 = 900;
+
+/// A directory's record and the revision that it was read at. Changes that follow from it are guarded by that revision.
+#[derive(Clone, Debug)]
+pub(super) struct StoredDirectory {
+    record: DirectoryRecord,
+    revision: i64,
+}
+
+fn server_record(settings: &DirectorySettings) -> Result<LdapServerRecord, ApiError> {
+    let is_server = |url: &url::Url| {
+        let has_more = !matches!(url.path(), "" | "/")
+            || url.query().is_some()
+            || !url.username().is_empty()
+            || url.password().is_some();
+        matches!(url.scheme(), "ldap" | "ldaps")
+            && url.host_str().is_some_and(|host| !host.is_empty())
+            && !has_more
+    };
+    let url = url::Url::parse(settings.url.trim()).ok().filter(is_server);
+    Ok(LdapServerRecord {
+        url: url
+            .ok_or_else(|| invalid("the URL must be ldaps://HOST[:PORT] or ldap://HOST[:PORT]"))?
+            .into(),
+        allow_plaintext: settings.allow_plaintext,
+        ca: settings.ca.clone(),
+        login: service_login(
+            "bind_dn",
+            settings.bind_dn.as_deref(),
+            settings.bind_password.as_deref(),
+        )?,
+    })
+}
+
+/// Accepts a filter without its outer parentheses, as `ldapsearch` does.
+fn filter(given: Option<&str>, default: &str) -> Result<String, ApiError> {
+    let text = given.unwrap_or(default).trim();
+    let text = if text.starts_with('(') {
+        text.to_owned()
+    } else {
+        format!("({text})")
+    };
+    match ldap3::parse_filter(&text) {
+        Ok(_) => Ok(text),
+        Err(()) => Err(
+            invalid(format!("`{}` is not an LDAP filter", text.escape_debug()))
+                .hint(format!("the default is `{default}`")),
+        ),
+    }
+}
+
+/// Connects, and fills in what the settings leave open from the server's root DSE.
+async fn resolve(name: Name, settings: &DirectorySettings) -> Result<DirectoryRecord, ApiError> {
+    let server = server_record(settings)?;
+    let sync_interval_s = settings.sync_interval_s.unwrap_or(DEFAULT_SYNC_INTERVAL_S);
+    if !SYNC_INTERVALS_S.contains(&sync_interval_s) {
+        return Err(invalid(
+            "the synchronization interval must be between 1 minute and 7 days",
+        ));
+    }
+    let mut connection = Connection::open(&server).await?;
+    let (detected, naming_context) = connection.describe().await?;
+    let kind = settings.kind.unwrap_or(detected);
+    let (users, username, groups) = match kind {
+        DirectoryKind::ActiveDirectory => (
+            "(&(objectCategory=person)(objectClass=user)(!(isCriticalSystemObject=TRUE)))",
+            "sAMAccountName",
+            "(&(objectClass=group)(!(isCriticalSystemObject=TRUE)))",
+        ),
+        _ => (
+            "(|(objectClass=inetOrgPerson)(objectClass=posixAccount))",
+            "uid",
+            "(|(objectClass=groupOfNames)(objectClass=groupOfUniqueNames)(objectClass=posixGroup))",
+        ),
+    };
+    let base_dn = settings.base_dn.clone().or(naming_context);
+    let base_dn = base_dn.ok_or_else(|| {
+        invalid("the server has no single naming context").hint("give the base DN, such as dc=example,dc=org")
+    })?;
+    let username_attribute = settings
+        .username_attribute
+        .as_deref()
+        .unwrap_or(username)
+        .to_owned();
+    if username_attribute.is_empty()
+        || !username_attribute
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || c == '-')
+    {
+        return Err(invalid(
+            "the username attribute must be an attribute's name, such as `uid`",
+        ));
+    }
+    let record = DirectoryRecord {
+        v: VERSION,
+        name,
+        server,
+        kind,
+        user_filter: filter(settings.user_filter.as_deref(), users)?,
+        username_attribute,
+        group_base_dn: settings.group_base_dn.clone().unwrap_or_else(|| base_dn.clone()),
+        group_filter: filter(settings.group_filter.as_deref(), groups)?,
+        base_dn,
+        sync_interval_s,
+    };
+    // Settings that cannot be synchronized are not stored.
+    connection.read_all(&record).await?;
+    Ok(record)
+}
+
+fn sync_view(record: DirectorySyncRecord) -> DirectorySync {
+    let mut view = DirectorySync::default();
+    (view.time_ms, view.users, view.groups) = (record.time_ms, record.users, record.groups);
+    (view.changes, view.skipped, view.error) = (record.changes, record.skipped, record.error);
+    view
+}
+
+impl Aegis {
+    pub(super) async fn stored_directories(&self) -> Result<Vec<StoredDirectory>, StoreError> {
+        let all = self.store().list(DIRECTORIES).await?;
+        all.iter()
+            .map(|stored| {
+                Ok(StoredDirectory {
+                    record: stored.read()?,
+                    revision: stored.mod_revision,
+                })
+            })
+            .collect()
+    }
+
+    async fn stored_directory(&self, name: &str) -> Result<StoredDirectory, ApiError> {
+        let mut all = self.stored_directories().await?.into_iter();
+        all.find(|one| one.record.name.as_str() == name)
+            .ok_or_else(|| no_such("directory", name))
+    }
+
+    async fn last_sync(&self, name: &Name) -> Result<(DirectorySyncRecord, i64), StoreError> {
+        match self.store().get(&format!("{DIRECTORY_SYNCS}{name}")).await? {
+            Some(stored) => Ok((stored.read()?, stored.mod_revision)),
+            None => Ok((DirectorySyncRecord::default(), 0)),
+        }
+    }
+
+    async fn directory_view(&self, record: DirectoryRecord) -> Result<Directory, ApiError> {
+        let (mut view, (last, _)) = (Directory::default(), self.last_sync(&record.name).await?);
+        view.last_sync = (last.time_ms > 0).then(|| sync_view(last));
+        view.name = record.name.into();
+        let (settings, server) = (&mut view.settings, record.server);
+        (settings.url, settings.allow_plaintext, settings.ca) =
+            (server.url, server.allow_plaintext, server.ca);
+        settings.bind_dn = server.login.map(|(dn, _)| dn);
+        (settings.kind, settings.sync_interval_s) = (Some(record.kind), Some(record.sync_interval_s));
+        (settings.base_dn, settings.user_filter) = (Some(record.base_dn), Some(record.user_filter));
+        (settings.group_base_dn, settings.group_filter) =
+            (Some(record.group_base_dn), Some(record.group_filter));
+        settings.username_attribute = Some(record.username_attribute);
+        Ok(view)
+    }
+
+    /// Lists the LDAP directories.
+    ///
+    /// # Errors
+    /// 403.
+    pub async fn directories(&self, context: &OpContext) -> Result<Vec<Directory>, ApiError> {
+        context.check("iam.provider.list", &ResourceRef::Root)?;
+        let mut views = Vec::new();
+        for stored in self.stored_directories().await? {
+            views.push(self.directory_view(stored.record).await?);
+        }
+        Ok(views)
+    }
+
+    /// Gets an LDAP directory.
+    ///
+    /// # Errors
+    /// 403, 404.
+    pub async fn directory(&self, context: &OpContext, name: &str) -> Result<Directory, ApiError> {
+        context.check("iam.provider.list", &ResourceRef::Root)?;
+        self.directory_view(self.stored_directory(name).await?.record)
+            .await
+    }
+
+    /// Adds an LDAP directory or replaces its settings, after trying them.
+    ///
+    /// # Errors
+    /// 400, 403; 412 if the directory cannot be read with them.
+    pub async fn set_directory(
+        &self,
+        context: &OpContext,
+        name: &str,
+        settings: &DirectorySettings,
+    ) -> Result<Directory, ApiError> {
+        require_administrator(context, &self.authorizer().snapshot())?;
+        let name: Name = name
+            .parse()
+            .map_err(|error: hearth_types::NameError| invalid(error.to_string()))?;
+        let others = self.stored_directories().await?;
+        if others.iter().filter(|other| other.record.name != name).count() >= MAX_DIRECTORIES {
+            let message = format!("the limit of {MAX_DIRECTORIES} directories is reached");
+            return Err(ApiError::new(ErrorKind::ResourceExhausted, message));
+        }
+        let record = resolve(name.clone(), settings).await?;
+        let commit = Commit::default().put(format!("{DIRECTORIES}{name}"), &record);
+        let (by, target) = (Acting::of(context), format!("directory/{name}"));
+        self.commit(commit.audit(&by, "directory.set", &target, &record.server.url))
+            .await?;
+        self.directory_view(record).await
+    }
+
+    /// Synchronizes users and groups with a directory now.
+    ///
+    /// # Errors
+    /// 403, 404; 412 if the directory cannot be read.
+    pub async fn sync_directory(&self, context: &OpContext, name: &str) -> Result<DirectorySync, ApiError> {
+        context.check("iam.provider.set", &ResourceRef::Root)?;
+        self.synchronize(&self.stored_directory(name).await?)
+            .await
+            .map(sync_view)
+    }
+
+    /// Deletes a directory. Its users are disabled; they and its groups keep their IDs and role bindings, and are
+    /// recognised if it is added again.
+    ///
+    /// # Errors
+    /// 403, 404.
+    pub async fn delete_directory(&self, context: &OpContext, name: &str) -> Result<(), ApiError> {
+        context.check("iam.provider.delete", &ResourceRef::Root)?;
+        let (by, snapshot) = (Acting::of(context), self.authorizer().snapshot());
+        let own = context.actor().subject().id().and_then(|id| snapshot.profile(id));
+        if own.is_some_and(|profile| profile.directory.as_deref() == Some(name)) {
+            let message = "your own account comes from this directory and would be disabled";
+            return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
+                .hint("sign in as a local administrator"));
+        }
+        let found = self.stored_directory(name).await;
+        if found.is_ok() {
+            let commit = Commit::default()
+                .delete(format!("{DIRECTORIES}{name}"))
+                .delete(format!("{DIRECTORY_SYNCS}{name}"));
+            self.commit(commit.audit(&by, "directory.delete", &format!("directory/{name}"), ""))
+                .await?;
+        }
+        // Also without the record: an earlier deletion may have been interrupted.
+        match (found, self.detach_all(name, &by).await?) {
+            (Err(error), 0) => Err(error),
+            _ => Ok(()),
+        }
+    }
+}

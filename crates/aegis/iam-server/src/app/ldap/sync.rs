@@ -1,0 +1,471 @@
+//! Makes users and groups follow a directory: all of them periodically, and one user at each sign-in.
+//!
+//! An entry is recognised by its stable ID, never by its name, so it cannot take over a local user or group. Nothing is
+//! deleted: a user who has left the directory is disabled, and a group that is gone is emptied.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::tasks::chain;
+use hearth_types::PrincipalId;
+use iam_authz::Subject;
+use iam_client::Snapshot;
+use uuid::Uuid;
+
+use super::StoredDirectory;
+use super::client::Connection;
+use super::entries::{LdapGroup, LdapUser, normalize_dn};
+use crate::app::mutate::Plan;
+use crate::app::provision::{GroupSpec, MAX_MEMBERS, UserSpec};
+use crate::app::users::user_ids;
+use crate::app::{Acting, Aegis, invalid, now_ms};
+use crate::store::records::VERSION;
+use crate::store::user_records::{DIRECTORIES, DIRECTORY_SYNCS, DirectorySyncRecord};
+use crate::store::{Commit, StoreError};
+
+const MAX_SKIPPED_SHOWN: usize = 100;
+
+/// Plans a change of one user or group, and returns whom it is about.
+type Step<'a> = &'a (dyn Fn(&Snapshot) -> Result<(Subject, Commit), ApiError> + Sync);
+
+fn group_ids(snapshot: &Snapshot) -> impl Iterator<Item = PrincipalId> {
+    snapshot.world().groups().map(|(id, _)| id)
+}
+
+fn belongs_to(snapshot: &Snapshot, id: PrincipalId, directory: &str) -> bool {
+    snapshot
+        .profile(id)
+        .is_some_and(|profile| profile.directory.as_deref() == Some(directory))
+}
+
+/// The user or group among `ids` that stands for an entry. One without a directory stems from a deleted one.
+fn linked(
+    snapshot: &Snapshot,
+    mut ids: impl Iterator<Item = PrincipalId>,
+    directory: &str,
+    entry: &str,
+) -> Option<PrincipalId> {
+    ids.find(|id| {
+        snapshot.profile(*id).is_some_and(|profile| {
+            profile.directory_id.as_deref() == Some(entry)
+                && profile.directory.as_ref().is_none_or(|name| name == directory)
+        })
+    })
+}
+
+fn fresh_id() -> PrincipalId {
+    PrincipalId::from_uuid(Uuid::now_v7())
+}
+
+/// The directory enables only those whom it has disabled itself.
+fn follow_status(spec: &mut UserSpec, disabled: bool) {
+    if disabled && !spec.disabled || !disabled && spec.profile.disabled_by_directory {
+        (spec.disabled, spec.profile.disabled_by_directory) = (disabled, disabled);
+    }
+}
+
+fn plan_user(snapshot: &Snapshot, directory: &str, entry: &LdapUser) -> Result<(Subject, Commit), ApiError> {
+    let known = linked(snapshot, user_ids(snapshot), directory, &entry.id);
+    let id = known.unwrap_or_else(fresh_id);
+    let mut spec = UserSpec::of(snapshot, id);
+    (spec.profile.directory, spec.profile.directory_id) =
+        (Some(directory.to_owned()), Some(entry.id.clone()));
+    spec.adopt(snapshot, id, &entry.user);
+    follow_status(&mut spec, entry.disabled);
+    let renamed = UserSpec {
+        name: entry.user.name.clone(),
+        ..spec.clone()
+    };
+    let (commit, _) = match Commit::default().put_user(snapshot, id, &renamed) {
+        // A new name that cannot be used must not keep a user from being disabled.
+        Err(_) if known.is_some() => Commit::default().put_user(snapshot, id, &spec)?,
+        planned => planned?,
+    };
+    Ok((Subject::User(id), commit))
+}
+
+fn plan_group_name(
+    snapshot: &Snapshot,
+    directory: &str,
+    entry: &LdapGroup,
+) -> Result<(Subject, Commit), ApiError> {
+    let id = linked(snapshot, group_ids(snapshot), directory, &entry.id).unwrap_or_else(fresh_id);
+    let mut spec = GroupSpec::of(snapshot, id);
+    (spec.profile.directory, spec.profile.directory_id) =
+        (Some(directory.to_owned()), Some(entry.id.clone()));
+    spec.name.clone_from(&entry.name);
+    Ok((
+        Subject::Group(id),
+        Commit::default().put_group(snapshot, id, &spec)?.0,
+    ))
+}
+
+fn plan_members(
+    snapshot: &Snapshot,
+    id: PrincipalId,
+    members: &BTreeSet<Subject>,
+) -> Result<(Subject, Commit), ApiError> {
+    let mut spec = GroupSpec::of(snapshot, id);
+    // Members keep their order, so that an unchanged group is not written.
+    spec.members.retain(|member| members.contains(member));
+    spec.members.extend(members.iter().cloned());
+    Ok((
+        Subject::Group(id),
+        Commit::default().put_group(snapshot, id, &spec)?.0,
+    ))
+}
+
+/// One synchronization, or the part of it for one sign-in.
+struct Run<'a> {
+    aegis: &'a Aegis,
+    directory: &'a StoredDirectory,
+    report: DirectorySyncRecord,
+    /// Users and groups by their normalized DN.
+    by_dn: HashMap<String, Subject>,
+    by_uid: HashMap<String, Subject>,
+}
+
+impl<'a> Run<'a> {
+    fn new(aegis: &'a Aegis, directory: &'a StoredDirectory) -> Self {
+        Self {
+            aegis,
+            directory,
+            report: DirectorySyncRecord::default(),
+            by_dn: HashMap::new(),
+            by_uid: HashMap::new(),
+        }
+    }
+
+    fn name(&self) -> &'a str {
+        self.directory.record.name.as_str()
+    }
+
+    /// Applies a step. If the entry cannot be represented, it is noted and the result is `None`.
+    async fn apply(&mut self, dn: &str, step: Step<'_>) -> Result<Option<Subject>, ApiError> {
+        let guard = (format!("{DIRECTORIES}{}", self.name()), self.directory.revision);
+        match self
+            .aegis
+            .apply_step(self.name(), &Acting::itself(), guard, step)
+            .await
+        {
+            Ok((subject, changed)) => {
+                self.report.changes += usize::from(changed);
+                Ok(Some(subject))
+            }
+            Err(error)
+                if matches!(
+                    error.kind,
+                    ErrorKind::InvalidArgument | ErrorKind::AlreadyExists | ErrorKind::FailedPrecondition
+                ) =>
+            {
+                if self.report.skipped.len() < MAX_SKIPPED_SHOWN {
+                    self.report.skipped.push(format!("{dn:.200}: {}", error.message));
+                }
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn users(&mut self, entries: &[LdapUser]) -> Result<(), ApiError> {
+        let (name, snapshot) = (self.name(), self.aegis.authorizer().snapshot());
+        let present: BTreeSet<&str> = entries.iter().map(|entry| entry.id.as_str()).collect();
+        let has_left = |id: &PrincipalId| {
+            let entry = snapshot
+                .profile(*id)
+                .and_then(|profile| profile.directory_id.as_deref());
+            belongs_to(&snapshot, *id, name) && entry.is_none_or(|entry| !present.contains(entry))
+        };
+        let departed: Vec<_> = user_ids(&snapshot).filter(has_left).collect();
+        for id in departed {
+            let step: Step<'_> = &|snapshot| {
+                let mut spec = UserSpec::of(snapshot, id);
+                follow_status(&mut spec, true);
+                Ok((
+                    Subject::User(id),
+                    Commit::default().put_user(snapshot, id, &spec)?.0,
+                ))
+            };
+            self.apply(snapshot.name_of(id).unwrap_or_default(), step).await?;
+        }
+        for entry in entries {
+            if let Some(user) = self
+                .apply(&entry.dn, &|snapshot| plan_user(snapshot, name, entry))
+                .await?
+            {
+                self.by_uid
+                    .extend(entry.uid.clone().map(|uid| (uid, user.clone())));
+                self.by_dn.insert(normalize_dn(&entry.dn), user);
+            }
+        }
+        Ok(())
+    }
+
+    /// Creates and renames groups, and returns the IDs of those that exist here with their entries.
+    async fn group_names<'e>(
+        &mut self,
+        entries: &'e [LdapGroup],
+    ) -> Result<BTreeMap<PrincipalId, &'e LdapGroup>, ApiError> {
+        let (name, mut groups) = (self.name(), BTreeMap::new());
+        for entry in entries {
+            let applied = self
+                .apply(&entry.dn, &|snapshot| plan_group_name(snapshot, name, entry))
+                .await?;
+            let snapshot = self.aegis.authorizer().snapshot();
+            // A group whose new name cannot be used keeps the old one.
+            let id = applied
+                .and_then(|group| group.id())
+                .or_else(|| linked(&snapshot, group_ids(&snapshot), name, &entry.id));
+            if let Some(id) = id {
+                self.by_dn.insert(normalize_dn(&entry.dn), Subject::Group(id));
+                groups.insert(id, entry);
+            }
+        }
+        Ok(groups)
+    }
+
+    async fn groups(&mut self, entries: &[LdapGroup]) -> Result<(), ApiError> {
+        let groups = self.group_names(entries).await?;
+        let snapshot = self.aegis.authorizer().snapshot();
+        let own: Vec<_> = group_ids(&snapshot)
+            .filter(|id| belongs_to(&snapshot, *id, self.name()))
+            .collect();
+        for id in own {
+            let (entry, mut members) = (groups.get(&id), BTreeSet::new());
+            if let Some(entry) = entry {
+                members.extend(
+                    entry
+                        .member_dns
+                        .iter()
+                        .filter_map(|dn| self.by_dn.get(dn))
+                        .cloned(),
+                );
+                members.extend(
+                    entry
+                        .member_uids
+                        .iter()
+                        .filter_map(|uid| self.by_uid.get(uid))
+                        .cloned(),
+                );
+            }
+            let is_truncated = entry.is_some_and(|entry| entry.is_truncated);
+            let step: Step<'_> = &|snapshot| match is_truncated {
+                true => Err(invalid(format!("a group has at most {MAX_MEMBERS} members"))),
+                false => plan_members(snapshot, id, &members),
+            };
+            let label = snapshot.name_of(id).unwrap_or_default();
+            if self.apply(label, step).await?.is_none() {
+                // Too large, or part of a cycle. Those who have left it must lose it all the same.
+                let mut kept: BTreeSet<_> = GroupSpec::of(&snapshot, id).members.into_iter().collect();
+                kept.retain(|member| members.contains(member));
+                self.apply(label, &|snapshot| plan_members(snapshot, id, &kept))
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Brings one user and its direct memberships up to date.
+    async fn one_user(
+        &mut self,
+        entry: &LdapUser,
+        groups: &[LdapGroup],
+    ) -> Result<Option<PrincipalId>, ApiError> {
+        let name = self.name();
+        let applied = self
+            .apply(&entry.dn, &|snapshot| plan_user(snapshot, name, entry))
+            .await?;
+        let Some(user) = applied.and_then(|user| user.id()) else {
+            tracing::warn!(directory = name, skipped = ?self.report.skipped, "a directory's user cannot be created");
+            return Ok(None);
+        };
+        let groups = self.group_names(groups).await?;
+        let snapshot = self.aegis.authorizer().snapshot();
+        let own: Vec<_> = group_ids(&snapshot)
+            .filter(|id| belongs_to(&snapshot, *id, name))
+            .collect();
+        for id in own {
+            let wanted = BTreeMap::from([(id, groups.contains_key(&id))]);
+            let step: Step<'_> = &|snapshot| {
+                Ok((
+                    Subject::Group(id),
+                    Commit::default().set_memberships(snapshot, user, &wanted)?,
+                ))
+            };
+            self.apply(&entry.dn, step).await?;
+        }
+        Ok(Some(user))
+    }
+}
+
+impl Aegis {
+    /// Commits a step unless it changes nothing, provided that the directory's record is still at the revision.
+    async fn apply_step(
+        &self,
+        directory: &str,
+        by: &Acting,
+        (key, revision): (String, i64),
+        step: Step<'_>,
+    ) -> Result<(Subject, bool), ApiError> {
+        // Thousands of unchanged entries must not hold up the thread.
+        tokio::task::coop::consume_budget().await;
+        let (subject, commit) = step(&self.authorizer().snapshot())?;
+        if commit.is_empty() {
+            return Ok((subject, false));
+        }
+        let changed = self.mutate_as(by, |snapshot| {
+            let (subject, commit) = step(snapshot)?;
+            Ok(Plan {
+                target: subject.to_string(),
+                value: subject,
+                commit: commit.guard(&key, revision),
+                action: "directory.sync",
+                detail: directory.to_owned(),
+            })
+        });
+        Ok((changed.await?.value, true))
+    }
+
+    /// Synchronizes everything and stores the result.
+    pub(super) async fn synchronize(
+        &self,
+        directory: &StoredDirectory,
+    ) -> Result<DirectorySyncRecord, ApiError> {
+        let (mut run, started_ms, record) = (Run::new(self, directory), now_ms(), &directory.record);
+        let outcome = async {
+            let (users, groups) = Connection::open(&record.server).await?.read_all(record).await?;
+            (run.report.users, run.report.groups) = (users.len(), groups.len());
+            self.catch_up().await?;
+            run.users(&users).await?;
+            run.groups(&groups).await
+        }
+        .await;
+        let report = DirectorySyncRecord {
+            v: VERSION,
+            claimed_ms: started_ms,
+            time_ms: started_ms,
+            error: outcome.as_ref().err().map(|error| error.message.clone()),
+            ..run.report
+        };
+        let commit = Commit::default().guard(format!("{DIRECTORIES}{}", record.name), directory.revision);
+        self.store()
+            .commit(commit.put(format!("{DIRECTORY_SYNCS}{}", record.name), &report))
+            .await?;
+        outcome.map(|()| report)
+    }
+
+    /// Synchronizes the directories whose interval has passed. Every replica calls this, and one claims each.
+    ///
+    /// # Errors
+    /// When the store is unavailable.
+    pub async fn sync_due_directories(&self) -> Result<(), StoreError> {
+        for directory in self.stored_directories().await? {
+            let (name, now) = (&directory.record.name, now_ms());
+            let (last, revision) = self.last_sync(name).await?;
+            // The difference, so that a claim by a clock that was ahead does not stop synchronization.
+            if now.abs_diff(last.claimed_ms) < directory.record.sync_interval_s * 1000 {
+                continue;
+            }
+            let (key, claim) = (
+                format!("{DIRECTORY_SYNCS}{name}"),
+                DirectorySyncRecord {
+                    v: VERSION,
+                    claimed_ms: now,
+                    ..last
+                },
+            );
+            match self
+                .store()
+                .commit(Commit::default().guard(&key, revision).put(&key, &claim))
+                .await
+            {
+                Err(StoreError::Conflict) => continue,
+                claimed => claimed?,
+            };
+            if let Err(error) = self.synchronize(&directory).await {
+                tracing::warn!(directory = %name, error = %chain(&error), "cannot synchronize the directory");
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks a password at the directory of a known user, or at all of them for an unknown name. Returns the user, who is
+    /// created or updated.
+    pub(in crate::app) async fn verify_at_directory(
+        &self,
+        directories: &[StoredDirectory],
+        known: Option<PrincipalId>,
+        typed: &str,
+        password: &str,
+    ) -> Result<Option<PrincipalId>, ApiError> {
+        let (snapshot, mut failure) = (self.authorizer().snapshot(), None);
+        let name = known.and_then(|id| snapshot.name_of(id)).unwrap_or(typed);
+        if name.trim().is_empty() || name.len() > iam_authn::names::MAX_LENGTH {
+            return Ok(None);
+        }
+        for directory in directories {
+            let record = &directory.record;
+            if known.is_some_and(|id| !belongs_to(&snapshot, id, record.name.as_str())) {
+                continue;
+            }
+            let verified = async {
+                let mut connection = Connection::open(&record.server).await?;
+                let Some(entry) = connection.find_user(record, name).await? else {
+                    return Ok(None);
+                };
+                // Before the bind: the user may not be allowed to read groups.
+                let groups = connection.groups_of(record, &entry).await?;
+                Ok::<_, ApiError>(
+                    connection
+                        .bind(&entry.dn, password)
+                        .await?
+                        .then_some((entry, groups)),
+                )
+            };
+            match verified.await {
+                Ok(Some((entry, groups))) => {
+                    let user = Run::new(self, directory).one_user(&entry, &groups).await?;
+                    // The name may have passed to another entry.
+                    return Ok(user.filter(|user| known.is_none_or(|known| known == *user)));
+                }
+                Ok(None) => {}
+                Err(error) => {
+                    tracing::warn!(directory = %record.name, error = error.message, "cannot check a password at the directory");
+                    failure = Some(
+                        ApiError::new(ErrorKind::Unavailable, "the user directory is unavailable")
+                            .hint("try again later"),
+                    );
+                }
+            }
+        }
+        failure.map_or(Ok(None), Err)
+    }
+
+    /// Disables the users of a deleted directory and makes them and its groups local. Returns how many there were.
+    pub(super) async fn detach_all(&self, directory: &str, by: &Acting) -> Result<usize, ApiError> {
+        self.catch_up().await?;
+        let snapshot = self.authorizer().snapshot();
+        let all = user_ids(&snapshot).chain(group_ids(&snapshot));
+        let own: Vec<_> = all.filter(|id| belongs_to(&snapshot, *id, directory)).collect();
+        for &id in &own {
+            let step: Step<'_> = &|snapshot| {
+                let mut spec = UserSpec::of(snapshot, id);
+                spec.profile.directory = None;
+                if snapshot.world().principal(id).is_none() {
+                    return Ok((
+                        Subject::Group(id),
+                        Commit::default().put_profile(snapshot, id, spec.profile)?,
+                    ));
+                }
+                follow_status(&mut spec, true);
+                Ok((
+                    Subject::User(id),
+                    Commit::default().put_user(snapshot, id, &spec)?.0,
+                ))
+            };
+            self.apply_step(directory, by, (format!("{DIRECTORIES}{directory}"), 0), step)
+                .await?;
+        }
+        Ok(own.len())
+    }
+}

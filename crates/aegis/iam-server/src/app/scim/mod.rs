@@ -1,0 +1,331 @@
+//! A SCIM 2.0 service provider (RFC 7644) over the cluster's users and groups. Every change passes the same permission and
+//! privilege-escalation checks as in the REST API.
+
+mod filter;
+mod patch;
+mod resources;
+mod schema;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::PrincipalId;
+use iam_authz::ResourceRef;
+use iam_client::{OpContext, Snapshot};
+use serde_json::{Map, Value, json};
+
+use self::filter::{Filter, Path, items};
+use self::schema::{MAX_RESULTS, canonicalize};
+use super::Aegis;
+use super::paths::no_such;
+use super::provision::{GroupSpec, UserSpec};
+use super::users::{Edit, Target, user_by_id, user_ids};
+
+/// The `scimType` of a 400 (RFC 7644 section 3.12). It travels as the error's source.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the RFC defines them")]
+pub enum ScimType {
+    #[error("invalidFilter")]
+    InvalidFilter,
+    #[error("invalidPath")]
+    InvalidPath,
+    #[error("invalidSyntax")]
+    InvalidSyntax,
+    #[error("invalidValue")]
+    InvalidValue,
+    #[error("mutability")]
+    Mutability,
+    #[error("noTarget")]
+    NoTarget,
+}
+
+impl ScimType {
+    fn error(self, message: impl Into<String>) -> ApiError {
+        ApiError::new(ErrorKind::InvalidArgument, message).source(self)
+    }
+}
+
+/// A resource type.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// `/Users`.
+    User,
+    /// `/Groups`.
+    Group,
+}
+
+impl Kind {
+    const fn noun(self) -> &'static str {
+        match self {
+            Self::User => "user",
+            Self::Group => "group",
+        }
+    }
+
+    fn parse_id(self, id: &str) -> Result<PrincipalId, ApiError> {
+        id.parse().map_err(|_| no_such(self.noun(), id))
+    }
+
+    fn render(self, snapshot: &Snapshot, base: &str, id: PrincipalId) -> Value {
+        match self {
+            Self::User => resources::user(snapshot, base, id),
+            Self::Group => resources::group(snapshot, base, id),
+        }
+    }
+
+    fn check_read(self, context: &OpContext) -> Result<(), ApiError> {
+        let action = if self == Self::User {
+            "iam.user.list"
+        } else {
+            "iam.group.list"
+        };
+        context.check(action, &ResourceRef::Root)?;
+        Ok(())
+    }
+}
+
+/// A change of a resource.
+#[derive(Clone, Copy, Debug)]
+pub enum Write<'a> {
+    /// POST.
+    Create,
+    /// PUT of the resource with this ID.
+    Replace(&'a str),
+    /// PATCH of the resource with this ID.
+    Patch(&'a str),
+}
+
+/// Parses a request body.
+///
+/// # Errors
+/// 400 unless it is a JSON object.
+pub fn parse_body(bytes: &[u8]) -> Result<Value, ApiError> {
+    let body = serde_json::from_slice(bytes).ok().filter(Value::is_object);
+    body.map(canonicalize)
+        .ok_or_else(|| ScimType::InvalidSyntax.error("the request body is not a JSON object"))
+}
+
+/// A query string in the form of a search request.
+#[must_use]
+pub fn parse_query(query: &str) -> Value {
+    let pairs = url::form_urlencoded::parse(query.as_bytes());
+    canonicalize(
+        pairs
+            .map(|(name, value)| (name.into_owned(), Value::from(value)))
+            .collect(),
+    )
+}
+
+fn list_response(total: usize, start: usize, resources: &[Value]) -> Value {
+    json!({"schemas": ["urn:ietf:params:scim:api:messages:2.0:ListResponse"], "totalResults": total, "startIndex": start,
+        "itemsPerPage": resources.len(), "Resources": resources})
+}
+
+/// A negative number counts as 0 (RFC 7644 section 3.4.2.4).
+fn number(query: &Value, name: &str) -> Result<Option<usize>, ApiError> {
+    let value = &query[name];
+    match value.as_i64().or_else(|| value.as_str()?.parse().ok()) {
+        None if !value.is_null() => Err(ScimType::InvalidValue.error(format!("`{name}` must be an integer"))),
+        found => Ok(found.map(|number| usize::try_from(number).unwrap_or(0))),
+    }
+}
+
+/// `attributes` or `excludedAttributes` (RFC 7644 section 3.9).
+struct Projection {
+    paths: Vec<Path>,
+    excludes: bool,
+}
+
+impl Projection {
+    fn new(query: &Value) -> Result<Self, ApiError> {
+        let paths = |name: &str| {
+            let names = items(&query[name])
+                .iter()
+                .filter_map(Value::as_str)
+                .flat_map(|list| list.split(','));
+            names
+                .filter(|name| !name.trim().is_empty())
+                .map(Path::parse)
+                .collect::<Result<Vec<_>, _>>()
+        };
+        let included = paths("attributes")?;
+        let excludes = included.is_empty();
+        Ok(Self {
+            paths: if excludes {
+                paths("excludedAttributes")?
+            } else {
+                included
+            },
+            excludes,
+        })
+    }
+
+    fn apply(&self, mut resource: Value) -> Value {
+        let keep = |name: &String, value: &mut Value| {
+            let subs: Vec<_> = self
+                .paths
+                .iter()
+                .filter(|path| path.attribute == *name)
+                .map(|path| path.sub.as_ref())
+                .collect();
+            if matches!(name.as_str(), "id" | "schemas") {
+                return true;
+            }
+            if subs.is_empty() || subs.contains(&None) {
+                return subs.is_empty() == self.excludes;
+            }
+            let narrow = |fields: &mut Map<String, Value>| {
+                fields.retain(|sub, _| subs.contains(&Some(sub)) != self.excludes)
+            };
+            match value {
+                Value::Array(list) => list.iter_mut().filter_map(Value::as_object_mut).for_each(narrow),
+                other => other.as_object_mut().into_iter().for_each(narrow),
+            }
+            true
+        };
+        if let Some(fields) = resource.as_object_mut() {
+            fields.retain(keep);
+        }
+        resource
+    }
+}
+
+impl Aegis {
+    /// The URL under which the SCIM endpoints are.
+    #[must_use]
+    pub fn scim_base(&self) -> String {
+        format!("{}/scim/v2", self.issuer())
+    }
+
+    /// A discovery document, or one item of it.
+    #[must_use]
+    pub fn scim_discovery(&self, endpoint: &str, id: Option<&str>) -> Option<Value> {
+        let base = self.scim_base();
+        let all = match (endpoint, id) {
+            ("ServiceProviderConfig", None) => return Some(schema::service_provider_config(&base)),
+            ("ResourceTypes", _) => schema::resource_types(&base),
+            ("Schemas", _) => schema::schemas(&base),
+            _ => return None,
+        };
+        match id {
+            Some(id) => all.into_iter().find(|one| one["id"] == id),
+            None => Some(list_response(all.len(), 1, &all)),
+        }
+    }
+
+    /// Lists the resources that match a search request, oldest first.
+    ///
+    /// # Errors
+    /// 400, 403.
+    pub async fn scim_search(
+        &self,
+        context: &OpContext,
+        kinds: &[Kind],
+        query: &Value,
+    ) -> Result<Value, ApiError> {
+        kinds.iter().try_for_each(|kind| kind.check_read(context))?;
+        let filter = match &query["filter"] {
+            Value::Null => None,
+            filter => Some(Filter::parse(filter.as_str().unwrap_or_default())?),
+        };
+        let (start, count) = (
+            number(query, "startIndex")?.unwrap_or(1).max(1),
+            number(query, "count")?.unwrap_or(MAX_RESULTS),
+        );
+        let projection = Projection::new(query)?;
+        // A client reads what it has just written, perhaps through another replica.
+        self.catch_up().await?;
+        let (snapshot, base, mut found) = (self.authorizer().snapshot(), self.scim_base(), Vec::new());
+        for &kind in kinds {
+            match kind {
+                Kind::User => found.extend(user_ids(&snapshot).map(|id| (id, kind))),
+                Kind::Group => found.extend(snapshot.world().groups().map(|(id, _)| (id, kind))),
+            }
+        }
+        found.sort_by_key(|(id, _)| *id);
+        // Clients look up every user by name before they create it; that need not render all the others.
+        if let Some(("userName", Value::String(name))) = filter.as_ref().and_then(Filter::equality) {
+            let user = super::signin::find_user(&snapshot, name).map(|(id, _)| id);
+            found.retain(|(id, _)| Some(*id) == user);
+        }
+        if let Some(filter) = &filter {
+            found.retain(|(id, kind)| filter.matches(&kind.render(&snapshot, &base, *id)));
+        }
+        let page = found.iter().skip(start - 1).take(count.min(MAX_RESULTS));
+        let page: Vec<_> = page
+            .map(|(id, kind)| projection.apply(kind.render(&snapshot, &base, *id)))
+            .collect();
+        Ok(list_response(found.len(), start, &page))
+    }
+
+    /// Gets a resource.
+    ///
+    /// # Errors
+    /// 403, 404.
+    pub async fn scim_get(
+        &self,
+        context: &OpContext,
+        kind: Kind,
+        id: &str,
+        query: &Value,
+    ) -> Result<Value, ApiError> {
+        kind.check_read(context)?;
+        self.catch_up().await?;
+        let (snapshot, parsed) = (self.authorizer().snapshot(), kind.parse_id(id)?);
+        let exists = match kind {
+            Kind::User => user_by_id(&snapshot, parsed).is_ok(),
+            Kind::Group => snapshot.world().group(parsed).is_some(),
+        };
+        let resource = exists.then(|| kind.render(&snapshot, &self.scim_base(), parsed));
+        Ok(Projection::new(query)?.apply(resource.ok_or_else(|| no_such(kind.noun(), id))?))
+    }
+
+    /// Creates, replaces or patches a resource and returns it.
+    ///
+    /// # Errors
+    /// As the REST API's changes of users and groups.
+    pub async fn scim_write(
+        &self,
+        context: &OpContext,
+        kind: Kind,
+        write: Write<'_>,
+        body: &Value,
+        query: &Value,
+    ) -> Result<Value, ApiError> {
+        kind.check_read(context)?;
+        let (base, projection) = (self.scim_base(), Projection::new(query)?);
+        let (target, missing) = match write {
+            Write::Create => (Target::fresh(), ScimType::InvalidValue),
+            Write::Replace(id) => (Target::Id(kind.parse_id(id)?), ScimType::InvalidValue),
+            Write::Patch(id) => (Target::Id(kind.parse_id(id)?), ScimType::Mutability),
+        };
+        // A patch applies to the resource as it is in the transaction, so concurrent ones do not undo each other.
+        let wanted = |snapshot: &Snapshot, id| match write {
+            Write::Patch(_) => {
+                let mut resource = kind.render(snapshot, &base, id);
+                patch::apply(&mut resource, body).map(|()| resource)
+            }
+            Write::Create | Write::Replace(_) => Ok(body.clone()),
+        };
+        let user: Edit<'_, UserSpec> =
+            &|snapshot, id, spec| resources::read_user(&wanted(snapshot, id)?, missing, spec);
+        let group: Edit<'_, GroupSpec> =
+            &|snapshot, id, spec| resources::read_group(snapshot, &wanted(snapshot, id)?, missing, spec);
+        let written = match kind {
+            Kind::User => self.write_user(context, target, None, user).await?,
+            Kind::Group => self.write_group(context, target, group).await?,
+        };
+        let (id, snapshot) = written.value;
+        Ok(projection.apply(kind.render(&snapshot, &base, id)))
+    }
+
+    /// Deletes a resource.
+    ///
+    /// # Errors
+    /// As the REST API's deletion of users and groups.
+    pub async fn scim_delete(&self, context: &OpContext, kind: Kind, id: &str) -> Result<(), ApiError> {
+        let target = Target::Id(kind.parse_id(id)?);
+        match kind {
+            Kind::User => self.remove_user(context, target).await.map(drop),
+            Kind::Group => self.remove_group(context, target).await.map(drop),
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! Users and groups as SCIM resources, and back. Attributes that Aegis does not store are ignored, because provisioning
+//! clients send them by default. So is `password`, for which Okta sends a placeholder.
+
+use hearth_service::error::ApiError;
+use hearth_types::PrincipalId;
+use iam_authz::Subject;
+use iam_client::Snapshot;
+use serde_json::{Value, json};
+
+use super::ScimType;
+use super::filter::items;
+use super::schema::{GROUP, USER};
+use crate::app::provision::{GroupSpec, UserSpec, clean_email, clean_text};
+use crate::app::users::{groups_of, user_by_id};
+
+const MAX_EMAILS: usize = 10;
+
+/// Drops nulls and what is empty without them: SCIM leaves unassigned attributes out.
+fn compact(value: Value) -> Value {
+    let is_assigned = |value: &Value| !value.is_null() && *value != json!([]) && *value != json!({});
+    match value {
+        Value::Object(fields) => fields
+            .into_iter()
+            .map(|(name, value)| (name, compact(value)))
+            .filter(|(_, value)| is_assigned(value))
+            .collect(),
+        other => other,
+    }
+}
+
+fn reference(snapshot: &Snapshot, base: &str, kind: &str, id: PrincipalId) -> Value {
+    json!({"value": id, "$ref": format!("{base}/{kind}s/{id}"), "display": snapshot.name_of(id)})
+}
+
+fn meta(base: &str, kind: &str, id: PrincipalId) -> Value {
+    json!({"resourceType": kind, "location": format!("{base}/{kind}s/{id}")})
+}
+
+/// The address that Aegis uses: the primary one, else the one for work, else the first.
+fn main_address(emails: &[Value]) -> Option<&str> {
+    let preferred = emails
+        .iter()
+        .find(|email| email["primary"] == true)
+        .or_else(|| emails.iter().find(|email| email["type"] == "work"));
+    preferred.or(emails.first())?["value"].as_str()
+}
+
+fn default_emails(address: Option<&str>) -> Vec<Value> {
+    Vec::from_iter(address.map(|address| json!({"value": address, "type": "work", "primary": true})))
+}
+
+pub(super) fn user(snapshot: &Snapshot, base: &str, id: PrincipalId) -> Value {
+    let UserSpec {
+        name,
+        disabled,
+        profile,
+        ..
+    } = UserSpec::of(snapshot, id);
+    // The provisioned list holds until the address is changed in another way.
+    let is_current = main_address(&profile.scim_emails) == profile.email.as_deref();
+    let emails = if is_current {
+        profile.scim_emails
+    } else {
+        default_emails(profile.email.as_deref())
+    };
+    let groups: Vec<_> = groups_of(snapshot, id)
+        .into_iter()
+        .map(|group| reference(snapshot, base, "Group", group))
+        .collect();
+    compact(json!({
+        "schemas": [USER], "id": id, "externalId": profile.external_id, "meta": meta(base, "User", id),
+        "userName": name, "displayName": profile.display_name, "active": !disabled, "emails": emails, "groups": groups,
+        "name": {"givenName": profile.given_name, "familyName": profile.family_name},
+    }))
+}
+
+pub(super) fn group(snapshot: &Snapshot, base: &str, id: PrincipalId) -> Value {
+    let spec = GroupSpec::of(snapshot, id);
+    let members = spec.members.iter().filter_map(|member| {
+        let (kind, id) = match member {
+            Subject::User(id) => ("User", *id),
+            Subject::Group(id) => ("Group", *id),
+            Subject::ServiceAccount(_) | Subject::Workload(_) => return None,
+        };
+        let mut member = reference(snapshot, base, kind, id);
+        member["type"] = kind.into();
+        Some(member)
+    });
+    compact(json!({
+        "schemas": [GROUP], "id": id, "externalId": spec.profile.external_id, "meta": meta(base, "Group", id),
+        "displayName": spec.name, "members": Vec::from_iter(members),
+    }))
+}
+
+fn text(parent: &Value, name: &str) -> Result<Option<String>, ApiError> {
+    match &parent[name] {
+        Value::Null if parent.is_object() || parent.is_null() => Ok(None),
+        Value::String(text) => Ok(Some(text.clone())),
+        _ => Err(ScimType::InvalidValue.error(format!("`{name}` must be a string attribute"))),
+    }
+}
+
+fn required(resource: &Value, name: &str, missing: ScimType) -> Result<String, ApiError> {
+    text(resource, name)?.ok_or_else(|| missing.error(format!("`{name}` is required")))
+}
+
+/// Entra ID sends booleans as `"True"` and `"False"`.
+fn boolean(parent: &Value, name: &str) -> Result<Option<bool>, ApiError> {
+    let value = &parent[name];
+    match value
+        .as_bool()
+        .or_else(|| value.as_str()?.to_lowercase().parse().ok())
+    {
+        None if !value.is_null() => {
+            Err(ScimType::InvalidValue.error(format!("`{name}` must be true or false")))
+        }
+        found => Ok(found),
+    }
+}
+
+/// Replaces what SCIM knows of a user. `missing` is the error for a required attribute that is absent.
+pub(super) fn read_user(resource: &Value, missing: ScimType, spec: &mut UserSpec) -> Result<(), ApiError> {
+    spec.name = required(resource, "userName", missing)?;
+    spec.profile.display_name = text(resource, "displayName")?;
+    spec.profile.given_name = text(&resource["name"], "givenName")?;
+    spec.profile.family_name = text(&resource["name"], "familyName")?;
+    spec.profile.external_id = text(resource, "externalId")?;
+    // Leaving it out must not enable anybody.
+    spec.disabled = boolean(resource, "active")?.map_or(spec.disabled, |active| !active);
+    let mut emails = Vec::new();
+    for email in items(&resource["emails"]) {
+        if let Some(address) = clean_email(text(email, "value")?.as_deref())? {
+            let kind = clean_text("type", text(email, "type")?.as_deref())?;
+            emails.push(compact(
+                json!({"value": address, "type": kind, "primary": boolean(email, "primary")?}),
+            ));
+        }
+    }
+    if emails.len() > MAX_EMAILS {
+        return Err(ScimType::InvalidValue.error(format!("a user has at most {MAX_EMAILS} email addresses")));
+    }
+    let address = main_address(&emails);
+    spec.set_email(address.map(str::to_owned));
+    spec.profile.scim_emails = if emails == default_emails(address) {
+        Vec::new()
+    } else {
+        emails
+    };
+    Ok(())
+}
+
+/// Replaces what SCIM knows of a group. Service accounts stay members.
+pub(super) fn read_group(
+    snapshot: &Snapshot,
+    resource: &Value,
+    missing: ScimType,
+    spec: &mut GroupSpec,
+) -> Result<(), ApiError> {
+    spec.name = required(resource, "displayName", missing)?;
+    spec.profile.external_id = text(resource, "externalId")?;
+    spec.members
+        .retain(|member| matches!(member, Subject::ServiceAccount(_)));
+    for member in items(&resource["members"]) {
+        let value = required(member, "value", ScimType::InvalidValue)?;
+        spec.members.push(match value.parse() {
+            Ok(id) if user_by_id(snapshot, id).is_ok() => Subject::User(id),
+            Ok(id) if snapshot.world().group(id).is_some() => Subject::Group(id),
+            _ => return Err(ScimType::InvalidValue.error(format!("no user or group has the ID `{value:.60}`"))),
+        });
+    }
+    Ok(())
+}

@@ -1,0 +1,149 @@
+//! What this server supports of SCIM's core schema, as its discovery endpoints describe it (RFC 7643 sections 5 to 7).
+
+use serde_json::{Value, json};
+
+pub(super) const USER: &str = "urn:ietf:params:scim:schemas:core:2.0:User";
+pub(super) const GROUP: &str = "urn:ietf:params:scim:schemas:core:2.0:Group";
+/// Most resources in one response.
+pub(super) const MAX_RESULTS: usize = 1000;
+
+/// The names that are not all lower case.
+const MIXED_CASE: [&str; 9] = [
+    "userName",
+    "displayName",
+    "givenName",
+    "familyName",
+    "externalId",
+    "resourceType",
+    "Operations",
+    "startIndex",
+    "excludedAttributes",
+];
+
+/// Attribute names are case-insensitive (RFC 7643 section 2.1).
+pub(super) fn canonical(name: &str) -> String {
+    let known = MIXED_CASE
+        .into_iter()
+        .find(|known| known.eq_ignore_ascii_case(name));
+    known.map_or_else(|| name.to_ascii_lowercase(), str::to_owned)
+}
+
+/// Gives every key its canonical spelling.
+pub(super) fn canonicalize(value: Value) -> Value {
+    match value {
+        Value::Object(fields) => fields
+            .into_iter()
+            .map(|(name, value)| (canonical(&name), canonicalize(value)))
+            .collect(),
+        Value::Array(items) => items.into_iter().map(canonicalize).collect(),
+        other => other,
+    }
+}
+
+/// An optional, writable, single-valued attribute, unless `characteristics` say otherwise.
+fn attribute(name: &str, kind: &str, characteristics: Value) -> Value {
+    let mut attribute = json!({"name": name, "type": kind, "multiValued": false, "required": false, "caseExact": false,
+        "mutability": "readWrite", "returned": "default", "uniqueness": "none"});
+    for (key, value) in characteristics.as_object().into_iter().flatten() {
+        attribute[key] = value.clone();
+    }
+    attribute
+}
+
+fn text(name: &str) -> Value {
+    attribute(name, "string", Value::Null)
+}
+
+fn references(name: &str, types: &[&str], mutability: &str, parts: &str) -> Value {
+    let mut sub_attributes = vec![
+        attribute("value", "string", json!({"mutability": parts})),
+        attribute(
+            "$ref",
+            "reference",
+            json!({"mutability": parts, "referenceTypes": types}),
+        ),
+        attribute("display", "string", json!({"mutability": "readOnly"})),
+    ];
+    if types.len() > 1 {
+        sub_attributes.push(attribute(
+            "type",
+            "string",
+            json!({"mutability": parts, "canonicalValues": types}),
+        ));
+    }
+    attribute(
+        name,
+        "complex",
+        json!({"multiValued": true, "mutability": mutability, "subAttributes": sub_attributes}),
+    )
+}
+
+fn document(base: &str, kind: &str, path: &str, mut fields: Value) -> Value {
+    fields["schemas"] = json!([format!("urn:ietf:params:scim:schemas:core:2.0:{kind}")]);
+    fields["meta"] = json!({"resourceType": kind, "location": format!("{base}/{path}")});
+    fields
+}
+
+pub(super) fn schemas(base: &str) -> Vec<Value> {
+    let unique = json!({"required": true, "uniqueness": "server"});
+    let email = [
+        text("value"),
+        attribute(
+            "type",
+            "string",
+            json!({"canonicalValues": ["work", "home", "other"]}),
+        ),
+        attribute("primary", "boolean", Value::Null),
+    ];
+    let user = vec![
+        attribute("userName", "string", unique.clone()),
+        attribute(
+            "name",
+            "complex",
+            json!({"subAttributes": [text("givenName"), text("familyName")]}),
+        ),
+        text("displayName"),
+        attribute(
+            "emails",
+            "complex",
+            json!({"multiValued": true, "subAttributes": email}),
+        ),
+        attribute("active", "boolean", Value::Null),
+        references("groups", &["Group"], "readOnly", "readOnly"),
+    ];
+    let group = vec![
+        attribute("displayName", "string", unique),
+        references("members", &["User", "Group"], "readWrite", "immutable"),
+    ];
+    let schema = |(id, name, attributes)| {
+        document(
+            base,
+            "Schema",
+            &format!("Schemas/{id}"),
+            json!({"id": id, "name": name, "attributes": attributes}),
+        )
+    };
+    [(USER, "User", user), (GROUP, "Group", group)].map(schema).into()
+}
+
+pub(super) fn resource_types(base: &str) -> Vec<Value> {
+    let resource_type = |(name, schema)| {
+        let fields = json!({"id": name, "name": name, "endpoint": format!("/{name}s"), "schema": schema});
+        document(base, "ResourceType", &format!("ResourceTypes/{name}"), fields)
+    };
+    [("User", USER), ("Group", GROUP)].map(resource_type).into()
+}
+
+pub(super) fn service_provider_config(base: &str) -> Value {
+    let unsupported = json!({"supported": false});
+    let fields = json!({
+        "patch": {"supported": true},
+        "filter": {"supported": true, "maxResults": MAX_RESULTS},
+        "bulk": {"supported": false, "maxOperations": 0, "maxPayloadSize": 0},
+        "changePassword": unsupported,
+        "sort": unsupported,
+        "etag": unsupported,
+        "authenticationSchemes": [{"type": "oauthbearertoken", "name": "API key", "description": "A service account's API key as a bearer token"}],
+    });
+    document(base, "ServiceProviderConfig", "ServiceProviderConfig", fields)
+}

@@ -1,0 +1,43 @@
+//! Records failed sign-ins with the account that they were meant for.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Instant;
+
+use hearth_service::tasks::chain;
+use hearth_types::PrincipalId;
+
+use super::{Acting, Aegis, Caller};
+use crate::store::Commit;
+
+/// The records of all addresses share one budget, so that strangers cannot fill the audit log.
+const ALL_ADDRESSES: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+
+impl Aegis {
+    /// Logs a failure, and adds it to the audit log while the budget lasts. An unknown name gets a record too, so that it takes
+    /// as long, but is not stored: it is often a password in the wrong field.
+    pub(super) async fn record_failed_sign_in(
+        &self,
+        user: Option<PrincipalId>,
+        reason: &str,
+        caller: &Caller,
+    ) {
+        let name = user.map(|user| self.username(user));
+        tracing::info!(address = %caller.origin.address, user = name, reason, "a sign-in failed");
+        let (budget, now) = (&self.inner.failure_records, Instant::now());
+        if !budget.wait_address(ALL_ADDRESSES, now).is_zero() {
+            return;
+        }
+        budget.count(ALL_ADDRESSES, now);
+        let target = user.map_or_else(|| "user/unknown".to_owned(), |user| format!("user/{user}"));
+        let detail = name.map_or_else(|| reason.to_owned(), |name| format!("{name}: {reason}"));
+        let record = Commit::default().audit(
+            &Acting::anonymous(caller),
+            "user.sign-in-failed",
+            &target,
+            &detail,
+        );
+        if let Err(error) = self.commit(record).await {
+            tracing::warn!(error = %chain(&error), "cannot record a failed sign-in");
+        }
+    }
+}

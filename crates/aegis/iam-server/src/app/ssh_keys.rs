@@ -1,0 +1,227 @@
+//! Users' SSH public keys, which `hearth vm create` installs by default.
+
+use chainfire_client::Retry;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::PrincipalId;
+use iam_authz::{ResourceRef, Subject};
+use iam_client::OpContext;
+use iam_client::wire::people::SshKey;
+use ssh_key::public::KeyData;
+use ssh_key::{Algorithm, HashAlg, PublicKey};
+
+use super::account::own_user;
+use super::changes::{refuse_acting_as, refuse_ordinary_token};
+use super::paths::no_such;
+use super::provision::clean_text;
+use super::signin::find_user;
+use super::{Acting, Aegis, invalid, now_ms};
+use crate::store::records::VERSION;
+use crate::store::user_records::{SshKeyRecord, SshKeysRecord, ssh_keys_key};
+use crate::store::{Commit, StoreError};
+
+const MAX_KEYS: usize = 10;
+const MAX_TRIES: u32 = 8;
+const RSA_BITS: std::ops::RangeInclusive<u32> = 2048..=16384;
+
+/// Errors never quote the text: it may be a private key.
+fn parse(text: &str) -> Result<SshKeyRecord, ApiError> {
+    let text = text.trim_start_matches('\u{feff}').trim();
+    if text.contains("PRIVATE KEY") || text.starts_with("PuTTY-User-Key-File") {
+        return Err(
+            invalid("this is a private key, which must stay secret").hint("use the content of the .pub file")
+        );
+    }
+    let unreadable = || {
+        invalid("this is not one SSH public key")
+            .hint("a key is one line, such as `ssh-ed25519 AAAA... comment`")
+    };
+    let words: Vec<&str> = text.split_whitespace().collect();
+    let [kind, encoded, comment @ ..] = &words[..] else {
+        return Err(unreadable());
+    };
+    let key = PublicKey::from_openssh(&format!("{kind} {encoded}")).map_err(|_| unreadable())?;
+    if text.contains(['\n', '\r']) || comment.iter().any(|word| word.starts_with("AAAA")) {
+        return Err(unreadable());
+    }
+    let is_weak = matches!(key.key_data(), KeyData::Rsa(rsa) if !RSA_BITS.contains(&rsa.key_size()));
+    if is_weak || matches!(key.algorithm(), Algorithm::Dsa | Algorithm::Other(_)) {
+        return Err(
+            invalid("the key must be Ed25519, ECDSA, or RSA with at least 2048 bits")
+                .hint("create one with `ssh-keygen -t ed25519`"),
+        );
+    }
+    clean_text("key's comment", Some(&comment.join(" ")))?;
+    Ok(SshKeyRecord {
+        line: words.join(" "),
+        fingerprint: key.fingerprint(HashAlg::Sha256).to_string(),
+        created_ms: now_ms(),
+    })
+}
+
+/// A fingerprint as a path segment. An ID is its own ID.
+fn id_of(fingerprint: &str) -> String {
+    fingerprint
+        .trim_start_matches("SHA256:")
+        .replace('+', "-")
+        .replace('/', "_")
+}
+
+fn view(record: &SshKeyRecord) -> SshKey {
+    let mut view = SshKey::default();
+    (view.id, view.fingerprint) = (id_of(&record.fingerprint), record.fingerprint.clone());
+    record
+        .line
+        .splitn(3, ' ')
+        .nth(2)
+        .unwrap_or_default()
+        .clone_into(&mut view.comment);
+    (view.public_key, view.created_ms) = (record.line.clone(), record.created_ms);
+    view
+}
+
+impl Aegis {
+    /// The user whose keys a request is about: the named one if the caller has the permission, else the caller.
+    fn key_owner(
+        &self,
+        context: &OpContext,
+        user: Option<&str>,
+        action: &'static str,
+    ) -> Result<PrincipalId, ApiError> {
+        let Some(name) = user else {
+            return own_user(context);
+        };
+        context.check(action, &ResourceRef::Root)?;
+        let found = find_user(&self.authorizer().snapshot(), name).map(|(id, _)| id);
+        found.ok_or_else(|| no_such("user", name))
+    }
+
+    /// Lists a user's SSH keys, or the caller's. A caller who is no user has none.
+    ///
+    /// # Errors
+    /// 403, 404.
+    pub async fn ssh_keys(&self, context: &OpContext, user: Option<&str>) -> Result<Vec<SshKey>, ApiError> {
+        match (user, context.actor().subject()) {
+            (None, Subject::User(id)) => self.ssh_keys_of(*id).await,
+            (None, _) => Ok(Vec::new()),
+            _ => {
+                self.ssh_keys_of(self.key_owner(context, user, "iam.user.get")?)
+                    .await
+            }
+        }
+    }
+
+    /// Adds an SSH key. It opens the user's future VMs, so it counts as a credential.
+    ///
+    /// # Errors
+    /// 400; 401 with an ordinary token; 403 for a user who holds what the caller does not; 429 for more than ten keys.
+    pub async fn add_ssh_key(
+        &self,
+        context: &OpContext,
+        user: Option<&str>,
+        text: &str,
+    ) -> Result<SshKey, ApiError> {
+        let owner = self.key_owner(context, user, "iam.user.update")?;
+        match user {
+            Some(_) => refuse_acting_as(context, &self.authorizer().snapshot(), &Subject::User(owner))?,
+            None => refuse_ordinary_token(context)?,
+        }
+        self.add_ssh_key_of(owner, text, &Acting::of(context)).await
+    }
+
+    /// Deletes an SSH key, by ID or fingerprint. VMs that have it keep it.
+    ///
+    /// # Errors
+    /// 403, 404.
+    pub async fn delete_ssh_key(
+        &self,
+        context: &OpContext,
+        user: Option<&str>,
+        id: &str,
+    ) -> Result<(), ApiError> {
+        let owner = self.key_owner(context, user, "iam.user.update")?;
+        self.delete_ssh_key_of(owner, id, &Acting::of(context)).await
+    }
+
+    async fn ssh_keys_record(&self, user: PrincipalId) -> Result<(SshKeysRecord, i64), StoreError> {
+        match self.store().get(&ssh_keys_key(user)).await? {
+            Some(stored) => Ok((stored.read()?, stored.mod_revision)),
+            None => Ok((SshKeysRecord::default(), 0)),
+        }
+    }
+
+    pub(super) async fn ssh_keys_of(&self, user: PrincipalId) -> Result<Vec<SshKey>, ApiError> {
+        Ok(self
+            .ssh_keys_record(user)
+            .await?
+            .0
+            .keys
+            .iter()
+            .map(view)
+            .collect())
+    }
+
+    /// Adding a key that is there already replaces its comment.
+    pub(super) async fn add_ssh_key_of(
+        &self,
+        user: PrincipalId,
+        text: &str,
+        by: &Acting,
+    ) -> Result<SshKey, ApiError> {
+        self.limit_own_changes(user, by)?;
+        self.edit_ssh_keys(user, by, "ssh-key.add", &|keys| {
+            let new = parse(text)?;
+            keys.retain(|key| key.fingerprint != new.fingerprint);
+            if keys.len() >= MAX_KEYS {
+                let message = format!("the limit of {MAX_KEYS} SSH keys is reached");
+                return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete one first"));
+            }
+            let added = view(&new);
+            keys.push(new);
+            Ok(added)
+        })
+        .await
+    }
+
+    pub(super) async fn delete_ssh_key_of(
+        &self,
+        user: PrincipalId,
+        id: &str,
+        by: &Acting,
+    ) -> Result<(), ApiError> {
+        let deleted = self
+            .edit_ssh_keys(user, by, "ssh-key.delete", &|keys| {
+                let at = keys.iter().position(|key| id_of(&key.fingerprint) == id_of(id));
+                Ok(view(&keys.remove(at.ok_or_else(|| no_such("SSH key", id))?)))
+            })
+            .await;
+        deleted.map(drop)
+    }
+
+    async fn edit_ssh_keys(
+        &self,
+        user: PrincipalId,
+        by: &Acting,
+        action: &str,
+        edit: KeysEdit<'_>,
+    ) -> Result<SshKey, ApiError> {
+        let (key, mut retry) = (ssh_keys_key(user), Retry::with_limit(MAX_TRIES));
+        while retry.attempt().await.is_ok() {
+            let (mut record, revision) = self.ssh_keys_record(user).await?;
+            let changed = edit(&mut record.keys)?;
+            record.v = VERSION;
+            let commit = Commit::default().guard(&key, revision).put(&key, &record);
+            match self
+                .commit(commit.audit(by, action, &format!("user/{user}"), &changed.fingerprint))
+                .await
+            {
+                Ok(_) => return Ok(changed),
+                Err(StoreError::Conflict) => {}
+                Err(other) => return Err(other.into()),
+            }
+        }
+        Err(StoreError::Conflict.into())
+    }
+}
+
+/// Changes the list and returns the key that was added or removed.
+type KeysEdit<'a> = &'a (dyn Fn(&mut Vec<SshKeyRecord>) -> Result<SshKey, ApiError> + Sync);

@@ -1,0 +1,68 @@
+//! From the bytes of a file, as spreadsheets save it, to text with Unix line ends.
+
+use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE, WINDOWS_1252};
+use hearth_service::error::ApiError;
+
+use crate::app::invalid;
+
+const SAVE_AS: &str = "save it as \"CSV UTF-8\"";
+
+/// Western European text has few accented letters in a row; other code pages, read as Windows-1252, give long runs or symbols.
+fn is_western(text: &str) -> bool {
+    let is_usual = |c: char| c.is_alphabetic() || "\u{a0}‘’“”–—…€°§£´".contains(c);
+    let mut runs = text.split(|c: char| c.is_ascii());
+    runs.all(|run| run.chars().count() <= 3 && run.chars().all(is_usual))
+}
+
+pub(super) fn decode(
+    bytes: &[u8],
+    label: Option<&str>,
+    warnings: &mut Vec<String>,
+) -> Result<String, ApiError> {
+    if [&b"PK\x03\x04"[..], b"\xd0\xcf\x11\xe0", b"\x1f\x8b", b"%PDF"]
+        .iter()
+        .any(|magic| bytes.starts_with(magic))
+    {
+        return Err(invalid("the file is a workbook, an archive or a PDF, not CSV").hint(SAVE_AS));
+    }
+    let named = label.map(|label| {
+        let unknown = || {
+            invalid(format!(
+                "unknown encoding `{:.40}`",
+                label.escape_debug().to_string()
+            ))
+            .hint("use a name such as windows-1250 or shift_jis")
+        };
+        Encoding::for_label(label.as_bytes()).ok_or_else(unknown)
+    });
+    let encoding = match (named.transpose()?, Encoding::for_bom(bytes), bytes) {
+        (_, Some((encoding, _)), _) | (Some(encoding), ..) => encoding,
+        (.., [1..=0x7f, 0, 1..=0x7f, 0, ..]) => UTF_16LE,
+        (.., [0, 1..=0x7f, 0, 1..=0x7f, ..]) => UTF_16BE,
+        _ if str::from_utf8(bytes).is_ok() => UTF_8,
+        _ => WINDOWS_1252,
+    };
+    let (text, _, is_malformed) = encoding.decode(bytes);
+    let is_guess = label.is_none() && encoding == WINDOWS_1252;
+    // Some lines in UTF-8 mean a file that was put together from two.
+    let is_mixed = || {
+        bytes
+            .split(|byte| *byte == b'\n')
+            .any(|line| !line.is_ascii() && str::from_utf8(line).is_ok())
+    };
+    if is_malformed || text.contains('\0') || is_guess && (!is_western(&text) || is_mixed()) {
+        return Err(
+            invalid("the file's encoding is not recognised").hint(format!("{SAVE_AS}, or name the encoding"))
+        );
+    }
+    if is_guess {
+        warnings.push(
+            "the file is not UTF-8 and was read as Windows-1252; if names look wrong, name the encoding"
+                .to_owned(),
+        );
+    }
+    Ok(text
+        .replace("\r\n", "\n")
+        .replace('\r', "\n")
+        .replace(['\u{feff}', '\u{1a}'], ""))
+}

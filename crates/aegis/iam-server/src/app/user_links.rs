@@ -1,0 +1,500 @@
+//! Single-use links: invitations, password resets and the verification of a new email address.
+//!
+//! Opening a link changes nothing, because mail scanners open them; its form does. A password link signs nobody in and leaves
+//! the second factor alone. Requests for a forgotten password are queued, so that neither the response nor its timing depends
+//! on the account.
+
+use std::time::Instant;
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::tasks::chain;
+use hearth_types::PrincipalId;
+use iam_authn::{Secret, SecretKind};
+use iam_authz::{ResourceRef, Subject};
+use iam_client::wire::people::{NewPasswordLink, PasswordLink};
+use iam_client::{OpContext, Snapshot};
+use tokio::sync::{Mutex, mpsc};
+
+use super::changes::refuse_acting_as;
+use super::mutate::Plan;
+use super::paths::{find_by_email, no_such};
+use super::provision::UserSpec;
+use super::signin::{find_user, refuse_when_limited};
+use super::users::{refuse_directory_entry, user_by_id};
+use super::{Acting, Aegis, Caller, invalid, now_ms, random};
+use crate::store::records::{VERSION, password_key};
+use crate::store::user_records::{USER_LINKS, UserLinkRecord};
+use crate::store::{Commit, Stored};
+
+const HOUR_S: u64 = 3600;
+const INVITATION_LIFETIME_S: u64 = 7 * 24 * HOUR_S;
+pub(super) const RESET_LIFETIME_S: u64 = 24 * HOUR_S;
+const MAX_LIFETIME_S: u64 = 30 * 24 * HOUR_S;
+/// An account gets at most one self-service message of each kind in this time.
+const RESEND_AFTER_MS: u64 = 120_000;
+/// Requests for a forgotten password that may wait; more are dropped.
+const QUEUE_LENGTH: usize = 256;
+
+/// A user has one link for each purpose, so a stranger's request does not void an invitation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// An invitation or reset that an administrator created.
+    Administrator,
+    Forgotten,
+    Email,
+}
+
+impl Purpose {
+    fn handle(self, user: PrincipalId) -> String {
+        let suffix = match self {
+            Self::Administrator => 'a',
+            Self::Forgotten => 'f',
+            Self::Email => 'e',
+        };
+        format!("{user}-{suffix}")
+    }
+
+    const fn path(self) -> &'static str {
+        match self {
+            Self::Administrator | Self::Forgotten => "/account/password",
+            Self::Email => "/account/email",
+        }
+    }
+}
+
+/// A link that is not stored yet.
+pub(super) struct NewLink {
+    token: Secret,
+    purpose: Purpose,
+    record: UserLinkRecord,
+}
+
+impl NewLink {
+    pub(super) fn new(
+        user: PrincipalId,
+        epoch: u64,
+        purpose: Purpose,
+        email: Option<&str>,
+        lifetime_s: u64,
+    ) -> Result<Self, ApiError> {
+        let (token, now) = (
+            Secret::new(SecretKind::UserLink, &purpose.handle(user), &random()?),
+            now_ms(),
+        );
+        let record = UserLinkRecord {
+            v: VERSION,
+            token: token.hash(),
+            epoch,
+            email: email.map(str::to_owned),
+            created_ms: now,
+            end_ms: now + lifetime_s * 1000,
+        };
+        Ok(Self {
+            token,
+            purpose,
+            record,
+        })
+    }
+
+    fn url(&self, base: &str) -> String {
+        format!("{base}{}?token={}", self.purpose.path(), self.token.reveal())
+    }
+
+    pub(super) fn view(&self, base: &str) -> PasswordLink {
+        let mut view = PasswordLink::default();
+        view.url = self.record.email.is_none().then(|| self.url(base));
+        view.sent_to.clone_from(&self.record.email);
+        view.expires_s = self.record.end_ms / 1000;
+        view
+    }
+
+    pub(super) fn store(&self, commit: Commit) -> Commit {
+        commit.put(format!("{USER_LINKS}{}", self.token.handle()), &self.record)
+    }
+}
+
+/// A link whose token was checked.
+struct OpenLink {
+    user: PrincipalId,
+    purpose: Purpose,
+    record: UserLinkRecord,
+    stored: Stored,
+}
+
+impl OpenLink {
+    /// The user, unless the link was voided by a change of the account.
+    fn holder(&self, snapshot: &Snapshot) -> Result<UserSpec, ApiError> {
+        let user = user_by_id(snapshot, self.user).map_err(|_| invalid_link())?;
+        let spec = UserSpec::of(snapshot, self.user);
+        let went_elsewhere = self.purpose != Purpose::Email
+            && self.record.email.is_some()
+            && self.record.email != spec.profile.email;
+        let is_void = user.disabled
+            || user.epoch != self.record.epoch
+            || went_elsewhere
+            || spec.profile.directory.is_some();
+        if is_void { Err(invalid_link()) } else { Ok(spec) }
+    }
+
+    fn consume(&self) -> Commit {
+        Commit::default()
+            .guard(&self.stored.key, self.stored.mod_revision)
+            .delete(&self.stored.key)
+    }
+}
+
+/// One error for a link that is forged, used, expired or void.
+fn invalid_link() -> ApiError {
+    ApiError::new(
+        ErrorKind::NotFound,
+        "this link is invalid, has expired or was already used",
+    )
+    .hint("ask for a new one")
+}
+
+/// Requests for a forgotten password: what was typed, and by whom.
+#[derive(Debug)]
+pub(super) struct ResetQueue {
+    sender: mpsc::Sender<(String, Caller)>,
+    receiver: Mutex<mpsc::Receiver<(String, Caller)>>,
+}
+
+impl Default for ResetQueue {
+    fn default() -> Self {
+        let (sender, receiver) = mpsc::channel(QUEUE_LENGTH);
+        Self {
+            sender,
+            receiver: Mutex::new(receiver),
+        }
+    }
+}
+
+impl Commit {
+    pub(super) fn without_user_links(mut self, user: PrincipalId) -> Self {
+        self.delete_prefixes.push(format!("{USER_LINKS}{user}-"));
+        self
+    }
+}
+
+fn verified_email(snapshot: &Snapshot, user: PrincipalId) -> Option<&str> {
+    snapshot
+        .profile(user)
+        .filter(|profile| profile.email_verified)?
+        .email
+        .as_deref()
+}
+
+impl Aegis {
+    pub(super) async fn has_password(&self, user: PrincipalId) -> Result<bool, ApiError> {
+        Ok(self.store().get(&password_key(user)).await?.is_some())
+    }
+
+    /// Creates an invitation or password reset link, which replaces the previous one.
+    ///
+    /// # Errors
+    /// 403 for a user who holds what the caller does not; 412 if the user is disabled or from a directory, or if the message
+    /// cannot be sent.
+    pub async fn create_password_link(
+        &self,
+        context: &OpContext,
+        name: &str,
+        new: &NewPasswordLink,
+    ) -> Result<PasswordLink, ApiError> {
+        context.check("iam.user.update", &ResourceRef::Root)?;
+        self.catch_up().await?;
+        let snapshot = self.authorizer().snapshot();
+        let (id, user) = find_user(&snapshot, name).ok_or_else(|| no_such("user", name))?;
+        refuse_acting_as(context, &snapshot, &Subject::User(id))?;
+        refuse_directory_entry(&snapshot, id)?;
+        let unusable = |why: &str| ApiError::new(ErrorKind::FailedPrecondition, format!("`{name}` {why}"));
+        if user.disabled {
+            return Err(unusable("is disabled").hint("enable the user first"));
+        }
+        let is_invitation = !self.has_password(id).await?;
+        let lifetime_s = new.expires_in_s.unwrap_or(if is_invitation {
+            INVITATION_LIFETIME_S
+        } else {
+            RESET_LIFETIME_S
+        });
+        if !(1..=MAX_LIFETIME_S).contains(&lifetime_s) {
+            return Err(invalid("a link's lifetime must be between 1 second and 30 days"));
+        }
+        let email = verified_email(&snapshot, id).filter(|_| new.send_email);
+        if new.send_email && email.is_none() {
+            return Err(unusable("has no verified email address")
+                .hint("set one with `hearth iam user update NAME --email ADDRESS`"));
+        }
+        let link = NewLink::new(id, user.epoch, Purpose::Administrator, email, lifetime_s)?;
+        let (action, subject, reason) = if is_invitation {
+            (
+                "user.invite",
+                "Set up your account",
+                "An account was created for you.",
+            )
+        } else {
+            (
+                "user.reset-link",
+                "Reset your password",
+                "An administrator asks you to choose a new password.",
+            )
+        };
+        self.issue_link(
+            &link,
+            id,
+            Commit::default(),
+            (&Acting::of(context), action),
+            (subject, reason),
+        )
+        .await?;
+        Ok(link.view(self.issuer()))
+    }
+
+    /// Stores a link, and sends it if it has an address.
+    async fn issue_link(
+        &self,
+        link: &NewLink,
+        user: PrincipalId,
+        commit: Commit,
+        (by, action): (&Acting, &str),
+        (subject, reason): (&str, &str),
+    ) -> Result<(), ApiError> {
+        let recipient = match &link.record.email {
+            Some(to) => Some((to, self.mailer().await?)),
+            None => None,
+        };
+        let name = self.username(user);
+        let detail = recipient
+            .as_ref()
+            .map_or_else(|| name.clone(), |(to, _)| format!("{name}, sent to {to}"));
+        self.commit(
+            link.store(commit)
+                .audit(by, action, &format!("user/{user}"), &detail),
+        )
+        .await?;
+        let Some((to, mailer)) = recipient else {
+            return Ok(());
+        };
+        let hours = (link.record.end_ms - link.record.created_ms).div_ceil(HOUR_S * 1000);
+        let lifetime = match hours {
+            1 => "an hour".to_owned(),
+            2..48 => format!("{hours} hours"),
+            _ => format!("{} days", hours / 24),
+        };
+        // The configured URL: the request's Host header must not choose where the token goes.
+        let url = link.url(&self.settings().public_url);
+        let body = format!(
+            "{reason}\n\nUsername: {name}\n\nOpen this link to continue:\n\n{url}\n\n\
+             It works once and expires within {lifetime}. If you did not expect this message, ignore it.\n"
+        );
+        mailer.send(to, subject, body).await
+    }
+
+    /// A commit that holds only if no link for this purpose was sent just now; `None` if one was.
+    async fn unless_just_sent(
+        &self,
+        user: PrincipalId,
+        purpose: Purpose,
+    ) -> Result<Option<Commit>, ApiError> {
+        let key = format!("{USER_LINKS}{}", purpose.handle(user));
+        let Some(stored) = self.store().get(&key).await? else {
+            return Ok(Some(Commit::default().guard(key, 0)));
+        };
+        let is_due = now_ms() >= stored.read::<UserLinkRecord>()?.created_ms + RESEND_AFTER_MS;
+        Ok(is_due.then(|| Commit::default().guard(key, stored.mod_revision)))
+    }
+
+    /// Queues a request for a forgotten password. The result does not depend on `name`.
+    ///
+    /// # Errors
+    /// 429 after too many requests from one address.
+    pub fn request_password_reset(&self, name: &str, caller: &Caller) -> Result<(), ApiError> {
+        let (address, now) = (caller.origin.address, Instant::now());
+        refuse_when_limited(self.inner.begun.wait_address(address, now))?;
+        self.inner.begun.count(address, now);
+        let name = name.chars().take(iam_authn::names::MAX_LENGTH).collect();
+        if self
+            .inner
+            .reset_queue
+            .sender
+            .try_send((name, caller.clone()))
+            .is_err()
+        {
+            tracing::warn!("too many password reset requests are waiting; one was dropped");
+        }
+        Ok(())
+    }
+
+    /// Waits for the next request for a forgotten password and handles it.
+    pub async fn process_password_reset(&self) {
+        let next = self.inner.reset_queue.receiver.lock().await.recv().await;
+        if let Some((name, caller)) = next
+            && let Err(error) = self.send_password_reset(&name, &caller).await
+        {
+            tracing::warn!(error = %chain(&error), "cannot send a password reset link");
+        }
+    }
+
+    async fn send_password_reset(&self, name: &str, caller: &Caller) -> Result<(), ApiError> {
+        let snapshot = self.authorizer().snapshot();
+        let found = find_user(&snapshot, name).or_else(|| find_by_email(&snapshot, name));
+        let Some((id, user)) = found.filter(|(_, user)| !user.disabled) else {
+            return Ok(());
+        };
+        // A user of another provider would get a way in that outlives the account there.
+        let (Some(email), true) = (verified_email(&snapshot, id), self.has_password(id).await?) else {
+            return Ok(());
+        };
+        let Some(commit) = self.unless_just_sent(id, Purpose::Forgotten).await? else {
+            return Ok(());
+        };
+        let link = NewLink::new(id, user.epoch, Purpose::Forgotten, Some(email), HOUR_S)?;
+        let message = (
+            "Reset your password",
+            "A password reset was requested for your account.",
+        );
+        self.issue_link(
+            &link,
+            id,
+            commit,
+            (&Acting::anonymous(caller), "user.reset-link"),
+            message,
+        )
+        .await
+    }
+
+    /// Sends a link to a new address of the user, which takes effect when the link is used.
+    pub(super) async fn request_email_change(
+        &self,
+        user: PrincipalId,
+        email: &str,
+        by: &Acting,
+    ) -> Result<(), ApiError> {
+        let epoch = user_by_id(&self.authorizer().snapshot(), user)?.epoch;
+        let commit = self
+            .unless_just_sent(user, Purpose::Email)
+            .await?
+            .ok_or_else(|| {
+                ApiError::new(ErrorKind::ResourceExhausted, "a confirmation link was just sent")
+                    .hint("wait two minutes")
+            })?;
+        let link = NewLink::new(user, epoch, Purpose::Email, Some(email), RESET_LIFETIME_S)?;
+        let message = (
+            "Confirm your email address",
+            "This address was entered for an account.",
+        );
+        self.issue_link(&link, user, commit, (by, "user.email-link"), message)
+            .await
+    }
+
+    async fn open_link(&self, token: &str, purposes: &[Purpose]) -> Result<OpenLink, ApiError> {
+        let token = Secret::parse(SecretKind::UserLink, token.trim()).map_err(|_| invalid_link())?;
+        let user = token
+            .handle()
+            .rsplit_once('-')
+            .and_then(|(user, _)| user.parse().ok());
+        let user: PrincipalId = user.ok_or_else(invalid_link)?;
+        let purpose = purposes
+            .iter()
+            .find(|purpose| purpose.handle(user) == token.handle());
+        let purpose = *purpose.ok_or_else(invalid_link)?;
+        let stored = self
+            .store()
+            .get(&format!("{USER_LINKS}{}", token.handle()))
+            .await?;
+        let stored = stored.ok_or_else(invalid_link)?;
+        let record: UserLinkRecord = stored.read()?;
+        if !record.token.matches(&token.hash()) || now_ms() >= record.end_ms {
+            return Err(invalid_link());
+        }
+        // Another replica may have created the user a moment ago.
+        self.catch_up().await?;
+        Ok(OpenLink {
+            user,
+            purpose,
+            record,
+            stored,
+        })
+    }
+
+    /// The name of the user whose password the link sets.
+    ///
+    /// # Errors
+    /// 404 for a link that does not work, whatever the reason.
+    pub async fn password_link_user(&self, token: &str) -> Result<String, ApiError> {
+        let link = self
+            .open_link(token, &[Purpose::Administrator, Purpose::Forgotten])
+            .await?;
+        Ok(link.holder(&self.authorizer().snapshot())?.name)
+    }
+
+    /// Sets a password with a link. This ends the user's sessions and voids all other links.
+    ///
+    /// # Errors
+    /// 404 for a link that does not work; 400 for a weak password, which leaves the link valid.
+    pub async fn use_password_link(
+        &self,
+        token: &str,
+        password: &str,
+        caller: &Caller,
+    ) -> Result<(), ApiError> {
+        let link = self
+            .open_link(token, &[Purpose::Administrator, Purpose::Forgotten])
+            .await?;
+        let name = link.holder(&self.authorizer().snapshot())?.name;
+        let hash = self.hash_new_password(password, &name).await?;
+        self.apply_link(&link, "user.reset-password", caller, &|spec| {
+            (spec.revoke_tokens, spec.profile.directory_id) = (true, None);
+            link.consume().put_password(link.user, &hash)
+        })
+        .await
+    }
+
+    /// The user and the address that an email verification link is for.
+    ///
+    /// # Errors
+    /// 404 for a link that does not work.
+    pub async fn email_link_target(&self, token: &str) -> Result<(String, String), ApiError> {
+        let link = self.open_link(token, &[Purpose::Email]).await?;
+        let name = link.holder(&self.authorizer().snapshot())?.name;
+        Ok((name, link.record.email.unwrap_or_default()))
+    }
+
+    /// Makes the link's address the user's.
+    ///
+    /// # Errors
+    /// 404 for a link that does not work, 409 if another user has the address.
+    pub async fn use_email_link(&self, token: &str, caller: &Caller) -> Result<(), ApiError> {
+        let link = self.open_link(token, &[Purpose::Email]).await?;
+        self.apply_link(&link, "user.verify-email", caller, &|spec| {
+            (spec.profile.email, spec.profile.email_verified) = (link.record.email.clone(), true);
+            link.consume()
+        })
+        .await
+    }
+
+    async fn apply_link(
+        &self,
+        link: &OpenLink,
+        action: &'static str,
+        caller: &Caller,
+        edit: &(dyn Fn(&mut UserSpec) -> Commit + Sync),
+    ) -> Result<(), ApiError> {
+        let subject = Subject::User(link.user);
+        let by = Acting {
+            credential: "link".to_owned(),
+            ..Acting::principal(&subject, &self.username(link.user), caller)
+        };
+        let applied = self.mutate_as(&by, |snapshot| {
+            let mut spec = link.holder(snapshot)?;
+            let commit = edit(&mut spec);
+            Ok(Plan {
+                value: (),
+                commit: commit.put_user(snapshot, link.user, &spec)?.0,
+                action,
+                target: subject.to_string(),
+                detail: spec.name,
+            })
+        });
+        applied.await.map(drop)
+    }
+}

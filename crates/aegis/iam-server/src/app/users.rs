@@ -1,0 +1,460 @@
+//! Administration of users: create, show, update, delete, and the recovery of an administrator.
+
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::{BindingId, PrincipalId};
+use iam_authn::WorkloadKind;
+use iam_authz::{Binding, Change, Node, Principal, PrincipalKind, ResourceRef, Role, Subject};
+use iam_client::records::profile_key;
+use iam_client::wire::people::{PasswordLink, User, UserCreate, UserUpdate};
+use iam_client::{OpContext, Snapshot};
+use uuid::Uuid;
+
+use super::changes::{refuse_acting_as, refuse_gain, refuse_ordinary_token};
+use super::directory::without_bindings;
+use super::mutate::Plan;
+use super::paths::no_such;
+use super::provision::{GroupSpec, UserSpec};
+use super::signin::find_user;
+use super::user_links::{NewLink, Purpose, RESET_LIFETIME_S};
+use super::{Aegis, Revised};
+use crate::store::Commit;
+use crate::store::openid_records::consents_key;
+use crate::store::records::{factor_key, password_key};
+use crate::store::trust_records::{LINKS, LinkRecord};
+use crate::store::user_records::ssh_keys_key;
+
+/// Most groups that a deleted user leaves in the same transaction, which has a limited size. In the others its ID stays
+/// until their next change, and is not shown.
+const MAX_GROUPS_LEFT: usize = 8;
+
+/// The user or group that a change is about.
+#[derive(Clone, Copy)]
+pub(super) enum Target<'a> {
+    /// One that the change creates, with this ID.
+    New(PrincipalId),
+    Named(&'a str),
+    Id(PrincipalId),
+}
+
+impl Target<'_> {
+    pub(super) fn fresh() -> Self {
+        Self::New(PrincipalId::from_uuid(Uuid::now_v7()))
+    }
+
+    fn user(self, snapshot: &Snapshot) -> Result<PrincipalId, ApiError> {
+        match self {
+            Self::New(id) => Ok(id),
+            Self::Named(name) => find_user(snapshot, name)
+                .map(|(id, _)| id)
+                .ok_or_else(|| no_such("user", name)),
+            Self::Id(id) => user_by_id(snapshot, id).map(|_| id),
+        }
+    }
+}
+
+/// Changes the wanted state. It is called again after a concurrent change.
+pub(super) type Edit<'a, T> = &'a (dyn Fn(&Snapshot, PrincipalId, &mut T) -> Result<(), ApiError> + Sync);
+
+/// The ID of what was changed, and the snapshot after the change.
+pub(super) type Written = Revised<(PrincipalId, Snapshot)>;
+
+pub(super) fn user_by_id(snapshot: &Snapshot, id: PrincipalId) -> Result<&Principal, ApiError> {
+    let user = snapshot
+        .world()
+        .principal(id)
+        .filter(|one| one.kind == PrincipalKind::User);
+    user.ok_or_else(|| no_such("user", &id.to_string()))
+}
+
+pub(super) fn user_ids(snapshot: &Snapshot) -> impl Iterator<Item = PrincipalId> {
+    let all = snapshot.world().principals();
+    all.filter(|(_, one)| one.kind == PrincipalKind::User)
+        .map(|(id, _)| id)
+}
+
+/// The groups that a user is in, directly or through others.
+pub(super) fn groups_of(snapshot: &Snapshot, user: PrincipalId) -> Vec<PrincipalId> {
+    let subjects = snapshot
+        .world()
+        .subjects_of(&Subject::User(user))
+        .unwrap_or_default();
+    subjects.iter().skip(1).filter_map(Subject::id).collect()
+}
+
+pub(super) fn user_view(snapshot: &Snapshot, id: PrincipalId) -> Result<User, ApiError> {
+    let mut view = User::new(id, user_by_id(snapshot, id)?.name.clone());
+    let UserSpec {
+        name,
+        disabled,
+        profile,
+        ..
+    } = UserSpec::of(snapshot, id);
+    (view.username, view.disabled) = (name, disabled);
+    view.display_name = profile.display_name;
+    view.given_name = profile.given_name;
+    view.family_name = profile.family_name;
+    (view.email, view.email_verified) = (profile.email, profile.email_verified);
+    (view.require_mfa, view.directory) = (profile.require_mfa, profile.directory);
+    let groups = groups_of(snapshot, id)
+        .into_iter()
+        .filter_map(|group| snapshot.name_of(group));
+    view.groups = groups.map(str::to_owned).collect();
+    view.groups.sort();
+    Ok(view)
+}
+
+fn written_view(written: Written) -> Result<Revised<User>, ApiError> {
+    let (id, snapshot) = &written.value;
+    Ok(Revised {
+        value: user_view(snapshot, *id)?,
+        revision: written.revision,
+    })
+}
+
+/// Refuses to change here what the next synchronization would overwrite.
+pub(super) fn refuse_directory_entry(snapshot: &Snapshot, id: PrincipalId) -> Result<(), ApiError> {
+    let Some(directory) = snapshot
+        .profile(id)
+        .and_then(|profile| profile.directory.as_ref())
+    else {
+        return Ok(());
+    };
+    let name = snapshot.name_of(id).unwrap_or_default();
+    let message = format!("`{name}` is managed by the LDAP directory `{directory}`");
+    Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("make the change there"))
+}
+
+/// Sets a field if the request has a value for it.
+pub(super) fn assign(field: &mut Option<String>, value: Option<&String>) {
+    if value.is_some() {
+        *field = value.cloned();
+    }
+}
+
+/// Checks that the caller may bring a user into this state, and plans the writes.
+pub(super) fn plan_user(
+    context: &OpContext,
+    snapshot: &Snapshot,
+    id: PrincipalId,
+    mut spec: UserSpec,
+    password_hash: Option<&str>,
+) -> Result<Plan<()>, ApiError> {
+    let (old, subject) = (UserSpec::of(snapshot, id), Subject::User(id));
+    let is_new = snapshot.world().principal(id).is_none();
+    let action = if is_new {
+        "iam.user.create"
+    } else {
+        "iam.user.update"
+    };
+    context.check(action, &ResourceRef::Root)?;
+    let (was, is) = (&old.profile, &spec.profile);
+    // Applications recognise a user by name or address, and the address receives reset links.
+    let changes_identity = password_hash.is_some()
+        || old.name != spec.name
+        || (&was.email, was.email_verified) != (&is.email, is.email_verified && is.email.is_some());
+    let changes_names = (&was.display_name, &was.given_name, &was.family_name)
+        != (&is.display_name, &is.given_name, &is.family_name);
+    if changes_identity || changes_names {
+        refuse_directory_entry(snapshot, id)?;
+    }
+    if is_new {
+        refuse_ordinary_token(context)?;
+    } else if changes_identity || was.require_mfa && !is.require_mfa {
+        refuse_acting_as(context, snapshot, &subject)?;
+    }
+    if spec.disabled && context.actor().subject() == &subject {
+        // Whoever disables keeps the means to enable, so one administrator always remains.
+        return Err(
+            ApiError::new(ErrorKind::FailedPrecondition, "you cannot disable yourself")
+                .hint("ask another administrator"),
+        );
+    }
+    let sets_status = spec.revoke_tokens || old.disabled != spec.disabled;
+    spec.profile.disabled_by_directory &= !sets_status;
+    let mut commit = Commit::default();
+    if let Some(hash) = password_hash {
+        (spec.revoke_tokens, spec.profile.directory_id) = (true, None);
+        commit = commit.put_password(id, hash);
+    }
+    let (commit, user) = commit.put_user(snapshot, id, &spec)?;
+    // Enabling a user gives back what is bound to it.
+    refuse_gain(context, snapshot, &Change::PutPrincipal(id, user))?;
+    let detail = match (is_new, sets_status, password_hash) {
+        (false, _, Some(_)) => format!("password of {}", spec.name),
+        (false, true, None) => format!("disabled: {}", spec.disabled),
+        _ => spec.name,
+    };
+    Ok(Plan {
+        value: (),
+        commit,
+        action,
+        target: subject.to_string(),
+        detail,
+    })
+}
+
+impl Plan<()> {
+    pub(super) fn written(self, snapshot: &Snapshot, id: PrincipalId) -> Plan<(PrincipalId, Snapshot)> {
+        Plan {
+            value: (id, self.commit.applied_to(snapshot)),
+            commit: self.commit,
+            action: self.action,
+            target: self.target,
+            detail: self.detail,
+        }
+    }
+}
+
+impl Commit {
+    /// Deletes everything that signs a user in, except federated identities.
+    fn without_credentials(self, snapshot: &Snapshot, user: PrincipalId) -> Self {
+        self.delete(password_key(user))
+            .delete(factor_key(user))
+            .without_passkeys(user)
+            .without_keys(snapshot, user, |_| true)
+    }
+}
+
+impl Aegis {
+    /// Lists all users.
+    ///
+    /// # Errors
+    /// 403.
+    pub fn users(&self, context: &OpContext) -> Result<Vec<User>, ApiError> {
+        context.check("iam.user.list", &ResourceRef::Root)?;
+        let snapshot = self.authorizer().snapshot();
+        user_ids(&snapshot).map(|id| user_view(&snapshot, id)).collect()
+    }
+
+    /// Gets a user.
+    ///
+    /// # Errors
+    /// 403, 404.
+    pub fn user(&self, context: &OpContext, name: &str) -> Result<User, ApiError> {
+        context.check("iam.user.get", &ResourceRef::Root)?;
+        let snapshot = self.authorizer().snapshot();
+        user_view(&snapshot, Target::Named(name).user(&snapshot)?)
+    }
+
+    /// Creates or updates a user on behalf of the caller.
+    pub(super) async fn write_user(
+        &self,
+        context: &OpContext,
+        target: Target<'_>,
+        password_hash: Option<&str>,
+        edit: Edit<'_, UserSpec>,
+    ) -> Result<Written, ApiError> {
+        if !matches!(target, Target::New(_)) {
+            // Before the lookup, whose error tells whether the user exists.
+            context.check("iam.user.update", &ResourceRef::Root)?;
+        }
+        self.mutate(context, |snapshot| {
+            let id = target.user(snapshot)?;
+            let mut spec = UserSpec::of(snapshot, id);
+            edit(snapshot, id, &mut spec)?;
+            Ok(plan_user(context, snapshot, id, spec, password_hash)?.written(snapshot, id))
+        })
+        .await
+    }
+
+    /// Creates a user.
+    ///
+    /// # Errors
+    /// As every change; 400 for a bad name or a weak password, 401 with an ordinary token, 409 for a name in use.
+    pub async fn create_user(
+        &self,
+        context: &OpContext,
+        new: &UserCreate,
+    ) -> Result<Revised<User>, ApiError> {
+        // Before the costly hash; the change checks again at its own revision.
+        context.check("iam.user.create", &ResourceRef::Root)?;
+        refuse_ordinary_token(context)?;
+        let hash = match &new.password {
+            Some(password) => Some(self.hash_new_password(password, &new.name).await?),
+            None => None,
+        };
+        let edit: Edit<'_, UserSpec> = &|_, _, spec| {
+            spec.name.clone_from(&new.name);
+            spec.profile.display_name.clone_from(&new.display_name);
+            spec.profile.given_name.clone_from(&new.given_name);
+            spec.profile.family_name.clone_from(&new.family_name);
+            spec.profile.require_mfa = new.require_mfa.unwrap_or(false);
+            spec.set_email(new.email.clone());
+            Ok(())
+        };
+        written_view(
+            self.write_user(context, Target::fresh(), hash.as_deref(), edit)
+                .await?,
+        )
+    }
+
+    /// Updates a user. Disabling, enabling and a new password revoke all of its tokens.
+    ///
+    /// # Errors
+    /// As every change; 403 for the name, address or password of a user who holds what the caller does not.
+    pub async fn change_user(
+        &self,
+        context: &OpContext,
+        name: &str,
+        update: &UserUpdate,
+    ) -> Result<Revised<User>, ApiError> {
+        context.check("iam.user.update", &ResourceRef::Root)?;
+        let hash = match &update.password {
+            Some(password) => Some(self.hash_new_password(password, name).await?),
+            None => None,
+        };
+        let edit: Edit<'_, UserSpec> = &|_, _, spec| {
+            if let Some(disabled) = update.disabled {
+                (spec.disabled, spec.revoke_tokens) = (disabled, true);
+            }
+            if let Some(username) = &update.username {
+                spec.name.clone_from(username);
+            }
+            assign(&mut spec.profile.display_name, update.display_name.as_ref());
+            assign(&mut spec.profile.given_name, update.given_name.as_ref());
+            assign(&mut spec.profile.family_name, update.family_name.as_ref());
+            if update.email.is_some() {
+                (spec.profile.email, spec.profile.email_verified) = (update.email.clone(), true);
+            }
+            spec.profile.email_verified = update.email_verified.unwrap_or(spec.profile.email_verified);
+            spec.profile.require_mfa = update.require_mfa.unwrap_or(spec.profile.require_mfa);
+            Ok(())
+        };
+        written_view(
+            self.write_user(context, Target::Named(name), hash.as_deref(), edit)
+                .await?,
+        )
+    }
+
+    /// Deletes a user with its credentials, memberships and role bindings. Its ID is never used again.
+    ///
+    /// # Errors
+    /// As every change; 412 for the caller's own account.
+    pub async fn delete_user(&self, context: &OpContext, name: &str) -> Result<Revised<()>, ApiError> {
+        self.remove_user(context, Target::Named(name)).await
+    }
+
+    pub(super) async fn remove_user(
+        &self,
+        context: &OpContext,
+        target: Target<'_>,
+    ) -> Result<Revised<()>, ApiError> {
+        context.check("iam.user.delete", &ResourceRef::Root)?;
+        let identities = self.store().list(LINKS).await?;
+        self.mutate(context, |snapshot| {
+            context.check("iam.user.delete", &ResourceRef::Root)?;
+            let id = target.user(snapshot)?;
+            let (subject, world) = (Subject::User(id), snapshot.world());
+            if context.actor().subject() == &subject {
+                return Err(
+                    ApiError::new(ErrorKind::FailedPrecondition, "you cannot delete yourself")
+                        .hint("ask another administrator"),
+                );
+            }
+            let mut commit = Commit::default()
+                .change(world, &Change::RemovePrincipal(id))
+                .without_credentials(snapshot, id)
+                .without_user_links(id)
+                .delete(ssh_keys_key(id))
+                .delete(consents_key(id));
+            if let Some(profile) = snapshot.profile(id) {
+                commit = commit.replace(profile_key(id), Some(profile), None);
+            }
+            for stored in &identities {
+                if stored.read::<LinkRecord>()?.principal == id {
+                    commit = commit.delete(&stored.key);
+                }
+            }
+            let groups = world
+                .groups()
+                .filter(|(_, group)| group.members.contains(&subject));
+            for (group, _) in groups.take(MAX_GROUPS_LEFT) {
+                let mut spec = GroupSpec::of(snapshot, group);
+                spec.members.retain(|member| *member != subject);
+                commit = commit.put_group(snapshot, group, &spec)?.0;
+            }
+            Ok(Plan {
+                value: (),
+                commit: without_bindings(commit, snapshot, &subject)?,
+                action: "iam.user.delete",
+                target: subject.to_string(),
+                detail: snapshot.name_of(id).unwrap_or_default().to_owned(),
+            })
+        })
+        .await
+    }
+
+    /// Makes `name` an enabled, local administrator of the root scope without credentials, creating the user if necessary,
+    /// and returns a link that sets the password.
+    ///
+    /// # Errors
+    /// 403 for everybody but the holder of the operator's certificate.
+    pub async fn recover_administrator(
+        &self,
+        context: &OpContext,
+        name: &str,
+    ) -> Result<Revised<PasswordLink>, ApiError> {
+        let is_operator = context
+            .actor()
+            .workload()
+            .is_some_and(|path| path.kind == WorkloadKind::Operator);
+        if !is_operator {
+            let message = "recovering an administrator requires the operator's certificate";
+            return Err(ApiError::new(ErrorKind::PermissionDenied, message)
+                .hint("run `hearth iam recover-admin` as root on the cluster's first node"));
+        }
+        let (fresh, binding) = (
+            PrincipalId::from_uuid(Uuid::now_v7()),
+            BindingId::from_uuid(Uuid::now_v7()),
+        );
+        self.mutate(context, |snapshot| {
+            let id = find_user(snapshot, name).map_or(fresh, |(id, _)| id);
+            let (subject, world) = (Subject::User(id), snapshot.world());
+            let mut spec = UserSpec::of(snapshot, id);
+            if id == fresh {
+                name.clone_into(&mut spec.name);
+            }
+            (spec.disabled, spec.revoke_tokens) = (false, true);
+            (spec.profile.directory, spec.profile.directory_id) = (None, None);
+            spec.profile.disabled_by_directory = false;
+            // Planned as if the user had no permission boundary, which drops it.
+            let mut unbounded = snapshot.clone();
+            if let Some(user) = world.principal(id) {
+                unbounded.world_mut().put_principal(
+                    id,
+                    Principal {
+                        boundary: None,
+                        ..user.clone()
+                    },
+                );
+            }
+            let (mut commit, user) = Commit::default()
+                .without_credentials(snapshot, id)
+                .put_user(&unbounded, id, &spec)?;
+            let admin = Binding {
+                id: binding,
+                subject: subject.clone(),
+                role: Role::Admin.into(),
+                node: Node::Root,
+                condition: None,
+            };
+            if !world.bindings().any(|one| {
+                *one == Binding {
+                    id: one.id,
+                    ..admin.clone()
+                }
+            }) {
+                commit = commit.change(world, &Change::PutBinding(admin));
+            }
+            let link = NewLink::new(id, user.epoch, Purpose::Administrator, None, RESET_LIFETIME_S)?;
+            Ok(Plan {
+                value: link.view(self.issuer()),
+                commit: link.store(commit),
+                action: "cluster.recover-admin",
+                target: subject.to_string(),
+                detail: spec.name,
+            })
+        })
+        .await
+    }
+}

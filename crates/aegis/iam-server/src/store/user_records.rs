@@ -1,0 +1,180 @@
+//! Sealed records about users and where they come from: links, SSH keys, the SMTP server, LDAP directories, the logo. Also
+//! what remains of deleted projects.
+
+use hearth_types::{FolderId, Name, OrganisationId, PrincipalId, ProjectId};
+use iam_authn::SecretHash;
+use iam_client::wire::settings::{DirectoryKind, SmtpSecurity};
+use serde::{Deserialize, Serialize};
+
+/// Invitation, password reset and email verification links, by user and purpose.
+pub const USER_LINKS: &str = "/aegis/v1/secret/user-links/";
+/// Users' SSH public keys.
+pub const SSH_KEYS: &str = "/aegis/v1/secret/ssh-keys/";
+/// The SMTP server.
+pub const SMTP_KEY: &str = "/aegis/v1/secret/smtp";
+/// The logo of the pages.
+pub const LOGO_KEY: &str = "/aegis/v1/secret/logo";
+/// LDAP directories, by name.
+pub const DIRECTORIES: &str = "/aegis/v1/secret/directories/";
+/// The last synchronization of each.
+pub const DIRECTORY_SYNCS: &str = "/aegis/v1/secret/directory-syncs/";
+/// Deleted projects, by name and ID.
+pub const DELETED_PROJECTS: &str = "/aegis/v1/secret/deleted-projects/";
+
+/// The key of a user's SSH keys.
+#[must_use]
+pub fn ssh_keys_key(user: PrincipalId) -> String {
+    format!("{SSH_KEYS}{user}")
+}
+
+/// A single-use link. A user has at most one for each purpose, so expired ones need no sweep.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct UserLinkRecord {
+    /// The format version.
+    pub v: u32,
+    /// The hash of its token.
+    pub token: SecretHash,
+    /// The user's epoch: a new password or disabling the user voids the link.
+    pub epoch: u64,
+    /// The address that it was sent to.
+    pub email: Option<String>,
+    /// Milliseconds since 1970.
+    pub created_ms: u64,
+    /// When it expires.
+    pub end_ms: u64,
+}
+
+/// A user's SSH keys.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct SshKeysRecord {
+    /// The format version.
+    pub v: u32,
+    /// The keys, oldest first.
+    pub keys: Vec<SshKeyRecord>,
+}
+
+/// An SSH public key.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SshKeyRecord {
+    /// Type, key and comment.
+    pub line: String,
+    /// `SHA256:` and the digest.
+    pub fingerprint: String,
+    /// Milliseconds since 1970.
+    pub created_ms: u64,
+}
+
+/// [`LOGO_KEY`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct LogoRecord {
+    /// The format version.
+    pub v: u32,
+    /// The media type.
+    pub content_type: String,
+    /// The image in base64.
+    pub image: String,
+}
+
+/// A password that Aegis presents to another server. The store seals it with its record.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct ServicePassword(pub String);
+
+impl std::fmt::Debug for ServicePassword {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ServicePassword(..)")
+    }
+}
+
+/// [`SMTP_KEY`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SmtpRecord {
+    /// The format version.
+    pub v: u32,
+    /// The host name or IP address.
+    pub host: String,
+    /// The port.
+    pub port: u16,
+    /// The encryption.
+    pub security: SmtpSecurity,
+    /// The sender.
+    pub from: String,
+    /// The username and password.
+    pub login: Option<(String, ServicePassword)>,
+    /// CA certificates, PEM.
+    pub ca: Option<String>,
+}
+
+/// An LDAP directory, with its defaults filled in.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct DirectoryRecord {
+    /// The format version.
+    pub v: u32,
+    /// Its name.
+    pub name: Name,
+    /// How to reach it.
+    pub server: LdapServerRecord,
+    /// Its schema.
+    pub kind: DirectoryKind,
+    /// Where users are searched.
+    pub base_dn: String,
+    /// Which entries are users.
+    pub user_filter: String,
+    /// The attribute with the username.
+    pub username_attribute: String,
+    /// Where groups are searched.
+    pub group_base_dn: String,
+    /// Which entries are groups.
+    pub group_filter: String,
+    /// Seconds between synchronizations.
+    pub sync_interval_s: u64,
+}
+
+/// How to reach an LDAP server.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct LdapServerRecord {
+    /// The URL.
+    pub url: String,
+    /// Do not use StartTLS.
+    pub allow_plaintext: bool,
+    /// CA certificates, PEM.
+    pub ca: Option<String>,
+    /// The DN and password of the account that searches.
+    pub login: Option<(String, ServicePassword)>,
+}
+
+/// The last synchronization of a directory.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct DirectorySyncRecord {
+    /// The format version.
+    pub v: u32,
+    /// When a server last began one. Writing this is how one replica claims the next.
+    pub claimed_ms: u64,
+    /// When the last finished one began; 0 before the first.
+    pub time_ms: u64,
+    /// Users in the directory.
+    pub users: usize,
+    /// Groups in the directory.
+    pub groups: usize,
+    /// Transactions.
+    pub changes: usize,
+    /// Entries that were left out, with the reasons.
+    pub skipped: Vec<String>,
+    /// Why it failed.
+    pub error: Option<String>,
+}
+
+/// A deleted project. Other services know a project by its ID, so restoring that brings back what was left in it.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct DeletedProjectRecord {
+    /// The format version.
+    pub v: u32,
+    /// Its ID.
+    pub id: ProjectId,
+    /// Its organisation.
+    pub organisation: OrganisationId,
+    /// Its folder.
+    pub folder: Option<FolderId>,
+    /// Milliseconds since 1970.
+    pub deleted_ms: u64,
+}

@@ -1,0 +1,38 @@
+//! The background tasks for users: password reset messages and directory synchronization.
+
+use std::time::Duration;
+
+use hearth_service::tasks::{Kind, Tasks, chain};
+
+use crate::app::Aegis;
+
+/// How often directories are checked for being due.
+const DIRECTORY_PERIOD: Duration = Duration::from_secs(30);
+
+pub(crate) fn spawn(aegis: &Aegis, tasks: &Tasks) {
+    let (app, stop) = (aegis.clone(), tasks.clone());
+    tasks.spawn("aegis-reset-mail", Kind::Background, async move {
+        loop {
+            tokio::select! {
+                () = app.process_password_reset() => {}
+                () = stop.stopping() => return Ok(()),
+            }
+        }
+    });
+    let (app, stop) = (aegis.clone(), tasks.clone());
+    tasks.spawn("aegis-directories", Kind::Background, async move {
+        loop {
+            let round = async {
+                tokio::time::sleep(DIRECTORY_PERIOD).await;
+                if let Err(error) = app.sync_due_directories().await {
+                    tracing::warn!(error = %chain(&error), "cannot synchronize directories; retrying later");
+                }
+            };
+            // A synchronization that is cut short is completed by the next.
+            tokio::select! {
+                () = round => {}
+                () = stop.stopping() => return Ok(()),
+            }
+        }
+    });
+}

@@ -1,0 +1,190 @@
+//! The account page, SSH keys and the organisation's name and logo.
+
+use serde_json::{Value, json};
+
+use super::{Api, NEW_PASSWORD, SSH_KEY, act, open_browser, sign_in};
+use crate::common::browser::{Browser, field};
+use crate::common::{As, PASSWORD, bootstrapped};
+
+#[tokio::test]
+async fn users_manage_their_own_account_and_no_other() {
+    let (server, root) = bootstrapped().await;
+    let kim = server.user(&root, "kim").await;
+    let (admin, own) = (Api(&server, &root), Api(&server, &kim));
+    let (mut browser, _) = open_browser(&server, "kim").await;
+    let saved = act(
+        &server,
+        &mut browser,
+        &[("act", "profile"), ("display_name", "\"><b>Kim")],
+    )
+    .await;
+    assert!(
+        saved.text.contains("value=\"&quot;&gt;&lt;b&gt;Kim\""),
+        "{}",
+        saved.text
+    );
+    assert_eq!(own.get("/v1/whoami/profile").await["display_name"], "\"><b>Kim");
+
+    let private = "-----BEGIN OPENSSH PRIVATE KEY-----\ncanary";
+    let with_options = format!("command=\"x\" {SSH_KEY}");
+    for (status, key, password) in [
+        (401, SSH_KEY, "wrong"),
+        (400, private, PASSWORD),
+        (400, &with_options, PASSWORD),
+        (200, SSH_KEY, PASSWORD),
+    ] {
+        let page = act(
+            &server,
+            &mut browser,
+            &[
+                ("act", "add-ssh-key"),
+                ("public_key", key),
+                ("password", password),
+            ],
+        )
+        .await;
+        assert!(
+            page.status == status && !page.text.contains("canary"),
+            "{}",
+            page.text
+        );
+    }
+    assert_eq!(
+        own.get("/v1/whoami/ssh-keys").await["items"][0]["public_key"],
+        SSH_KEY
+    );
+
+    for (api, status) in [(admin, 404), (own, 200)] {
+        let key = api
+            .expect(201, "POST /v1/keys", json!({"name": "ci"}))
+            .await
+            .str("/key/id");
+        let session = api.get("/v1/whoami/sessions").await["items"][0]["id"]
+            .as_str()
+            .unwrap()
+            .to_owned();
+        for (action, id) in [("revoke-api-key", key), ("end-session", session)] {
+            assert_eq!(
+                act(&server, &mut browser, &[("act", action), ("id", &id)])
+                    .await
+                    .status,
+                status,
+                "{action}"
+            );
+        }
+    }
+    assert_eq!(own.get("/v1/keys").await["items"], json!([]));
+    let id = own.get("/v1/whoami/ssh-keys").await["items"][0]["id"]
+        .as_str()
+        .unwrap()
+        .to_owned();
+    act(&server, &mut browser, &[("act", "delete-ssh-key"), ("id", &id)]).await;
+    assert_eq!(own.get("/v1/whoami/ssh-keys").await["items"], json!([]));
+
+    let (mut other, _) = open_browser(&server, "kim").await;
+    for (status, old, repeated) in [
+        (401, "wrong", NEW_PASSWORD),
+        (400, PASSWORD, "a typo"),
+        (200, PASSWORD, NEW_PASSWORD),
+    ] {
+        let fields = [
+            ("act", "password"),
+            ("password", old),
+            ("new_password", NEW_PASSWORD),
+            ("repeated", repeated),
+        ];
+        assert_eq!(act(&server, &mut browser, &fields).await.status, status);
+    }
+    assert!(field(&other.get(&server, "/account").await.text, "then").is_some());
+    assert_eq!(sign_in(&server, "kim", NEW_PASSWORD).await.status, 200);
+}
+
+#[tokio::test]
+async fn a_stolen_token_plants_no_ssh_key_or_address() {
+    let (server, root) = bootstrapped().await;
+    let ordinary = server.tokens("root").await.str("/access_token");
+    let key = Api(&server, &root)
+        .expect(201, "POST /v1/keys", json!({"name": "ci"}))
+        .await
+        .str("/secret");
+    for (status, token) in [(401, &ordinary), (403, &key)] {
+        let thief = Api(&server, token);
+        for path in ["whoami", "users/root"] {
+            thief
+                .expect(
+                    status,
+                    &format!("POST /v1/{path}/ssh-keys"),
+                    json!({"public_key": SSH_KEY}),
+                )
+                .await;
+        }
+        for path in ["whoami/profile", "users/root"] {
+            thief
+                .expect(
+                    status,
+                    &format!("PATCH /v1/{path}"),
+                    json!({"email": "thief@example.org"}),
+                )
+                .await;
+        }
+        thief
+            .expect(status, "POST /v1/users/root/password-link", json!({}))
+            .await;
+    }
+}
+
+#[tokio::test]
+async fn every_page_shows_the_organisation_as_text() {
+    let (server, root) = bootstrapped().await;
+    let api = Api(&server, &root);
+    api.expect(
+        200,
+        "PATCH /v1/sign-in-settings",
+        json!({"organisation_name": "R&D <Labs>"}),
+    )
+    .await;
+    let svg = "<svg xmlns=\"http://www.w3.org/2000/svg\"><script>alert(1)</script></svg>";
+    for (status, image) in [
+        (400, "<html>".to_owned()),
+        (400, svg.repeat(2000)),
+        (204, svg.to_owned()),
+    ] {
+        let answer = server
+            .send(
+                "PUT",
+                "/v1/sign-in-settings/logo",
+                &As::Token(root.clone()),
+                "application/octet-stream",
+                image,
+            )
+            .await;
+        assert_eq!(answer.status, status, "{}", answer.text);
+    }
+    for path in ["/account", "/device", "/account/password"] {
+        let page = Browser::default().get(&server, path).await.text;
+        assert!(
+            page.contains("R&amp;D &lt;Labs&gt;</title>") && page.contains("<img src=\"/logo?"),
+            "{page}"
+        );
+    }
+    let logo = Browser::default().get(&server, "/logo").await;
+    assert_eq!(
+        (logo.text.as_str(), logo.headers["content-type"].to_str().unwrap()),
+        (svg, "image/svg+xml")
+    );
+    assert!(
+        logo.headers["content-security-policy"]
+            .to_str()
+            .unwrap()
+            .ends_with("sandbox")
+    );
+    api.expect(204, "DELETE /v1/sign-in-settings/logo", Value::Null)
+        .await;
+    assert!(
+        !Browser::default()
+            .get(&server, "/account")
+            .await
+            .text
+            .contains("<img")
+    );
+}

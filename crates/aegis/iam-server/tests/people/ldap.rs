@@ -1,0 +1,267 @@
+//! Sign-in and synchronization against Debian's OpenLDAP server.
+
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+use tokio::io::AsyncWriteExt as _;
+use tokio::process::{Child, Command};
+
+use super::{Api, NEW_PASSWORD, localhost_certificate, sign_in};
+use crate::common::{PASSWORD, Server, bootstrapped};
+
+const BASE: &str = "dc=example,dc=org";
+const BIND_PASSWORD: &str = "canary-bind";
+const LDAP_PASSWORD: &str = "canary in the directory";
+
+struct Slapd {
+    process: Child,
+    _dir: tempfile::TempDir,
+    url: String,
+    tls_url: String,
+}
+
+fn person(uid: &str) -> String {
+    format!(
+        "dn: uid={uid},{BASE}\nobjectClass: inetOrgPerson\nuid: {uid}\ncn: {uid} Example\nsn: Example\nmail: {}@example.org\nuserPassword: {LDAP_PASSWORD}\n\n",
+        uid.replace('ö', "oe")
+    )
+}
+
+fn change(dn: &str, lines: &str) -> String {
+    format!("dn: {dn},{BASE}\nchangetype: {lines}\n\n")
+}
+
+impl Slapd {
+    async fn start(server: &Server) -> Option<Self> {
+        if !["/usr/sbin/slapd", "/usr/bin/ldapmodify"]
+            .iter()
+            .all(|path| std::path::Path::new(path).exists())
+        {
+            test_env::skip("OpenLDAP is not installed (apt install slapd ldap-utils)");
+            return None;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let (certificate, key) = localhost_certificate(server, dir.path());
+        let schemas = ["core", "cosine", "inetorgperson", "nis"]
+            .map(|name| format!("include /etc/ldap/schema/{name}.schema\n"));
+        // `bind_anon_dn`: a DN with an empty password binds successfully, as in Active Directory.
+        let config = format!(
+            "{}modulepath /usr/lib/ldap\nmoduleload back_mdb\nallow bind_anon_dn\nTLSCertificateFile {}\nTLSCertificateKeyFile {}\n\
+             database mdb\ndbnosync\nsuffix {BASE}\ndirectory {}\nrootdn cn=admin,{BASE}\nrootpw {BIND_PASSWORD}\n\
+             limits dn.exact=\"uid=ada,{BASE}\" size=2\naccess to * by users read by anonymous auth\n",
+            schemas.concat(),
+            certificate.display(),
+            key.display(),
+            dir.path().display(),
+        );
+        std::fs::write(dir.path().join("slapd.conf"), config).unwrap();
+        let ports = [(); 2].map(|()| test_env::keep_port().unwrap());
+        let (url, tls_url) = (
+            format!("ldap://127.0.0.1:{}", ports[0]),
+            format!("ldaps://127.0.0.1:{}", ports[1]),
+        );
+        let mut command = Command::new("/usr/sbin/slapd");
+        command
+            .args(["-d", "0", "-h", &format!("{url} {tls_url}"), "-f"])
+            .arg(dir.path().join("slapd.conf"));
+        let (process, started) = (command.kill_on_drop(true).spawn().unwrap(), Instant::now());
+        while tokio::net::TcpStream::connect(("127.0.0.1", ports[0]))
+            .await
+            .is_err()
+        {
+            assert!(
+                started.elapsed() < Duration::from_secs(60),
+                "slapd does not start"
+            );
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        let slapd = Self {
+            process,
+            _dir: dir,
+            url,
+            tls_url,
+        };
+        let people = ["ada", "jörg", "root"].map(person).concat();
+        slapd.modify(&format!(
+            "dn: {BASE}\nobjectClass: dcObject\nobjectClass: organization\no: Example\n\n{people}\
+             dn: cn=Site Admins,{BASE}\nobjectClass: groupOfNames\nmember: UID=Ada, {BASE}\n\n\
+             dn: cn=staff,{BASE}\nobjectClass: groupOfUniqueNames\nuniqueMember: cn=Site Admins,{BASE}\nuniqueMember: uid=root,{BASE}\n\n\
+             dn: cn=unix,{BASE}\nobjectClass: posixGroup\ngidNumber: 1\nmemberUid: ada\n\n"
+        )).await;
+        Some(slapd)
+    }
+
+    async fn modify(&self, ldif: &str) {
+        let mut command = Command::new("ldapmodify");
+        command.args([
+            "-a",
+            "-x",
+            "-H",
+            &self.url,
+            "-D",
+            &format!("cn=admin,{BASE}"),
+            "-w",
+            BIND_PASSWORD,
+        ]);
+        let mut child = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .spawn()
+            .unwrap();
+        child
+            .stdin
+            .take()
+            .unwrap()
+            .write_all(ldif.as_bytes())
+            .await
+            .unwrap();
+        assert!(child.wait().await.unwrap().success(), "{ldif}");
+    }
+
+    fn settings(&self, server: &Server) -> Value {
+        json!({"url": self.url, "ca": server.ca_cert, "bind_dn": format!("cn=admin,{BASE}"), "bind_password": BIND_PASSWORD})
+    }
+}
+
+async fn sync(api: Api<'_>) -> Value {
+    api.expect(200, "POST /v1/directories/corp/sync", Value::Null)
+        .await
+        .json()
+}
+
+#[tokio::test]
+async fn users_and_groups_follow_the_directory() {
+    let (server, root) = bootstrapped().await;
+    let api = Api(&server, &root);
+    let Some(mut slapd) = Slapd::start(&server).await else {
+        return;
+    };
+    let stored = api
+        .expect(200, "PUT /v1/directories/corp", slapd.settings(&server))
+        .await;
+    assert!(
+        stored.str("/settings/base_dn") == BASE && !stored.text.contains(BIND_PASSWORD),
+        "{}",
+        stored.text
+    );
+    assert_eq!(
+        sign_in(&server, "ADA@example.org", LDAP_PASSWORD).await.status,
+        200,
+        "before any synchronization"
+    );
+    assert_eq!(
+        api.get("/v1/users/ada").await["groups"],
+        json!(["Site Admins", "unix"])
+    );
+    server.aegis.sync_due_directories().await.unwrap();
+    let last = &api.get("/v1/directories/corp").await["last_sync"];
+    assert_eq!(
+        json!([last["users"], last["groups"], last["skipped"]]),
+        json!([3, 3, [format!("uid=root,{BASE}: user `root` already exists")]])
+    );
+    assert_eq!(sync(api).await["changes"], 0);
+    let ada = api.get("/v1/users/ada").await;
+    assert_eq!(
+        json!([ada["display_name"], ada["email_verified"], ada["groups"]]),
+        json!(["ada Example", true, ["Site Admins", "staff", "unix"]])
+    );
+    api.expect(412, "POST /v1/users/ada/password-link", json!({}))
+        .await;
+    api.expect(412, "PATCH /v1/users/ada", json!({"password": NEW_PASSWORD}))
+        .await;
+    api.expect(412, "PATCH /v1/groups/unix", json!({"add": ["user/root"]}))
+        .await;
+
+    let session = sign_in(&server, "JÖRG", LDAP_PASSWORD).await.str("/access_token");
+    let changes = [
+        change("uid=jörg", "delete"),
+        change("cn=unix", "delete"),
+        change("uid=ada", "modrdn\nnewrdn: uid=ada.king\ndeleteoldrdn: 1"),
+    ];
+    slapd.modify(&changes.concat()).await;
+    sync(api).await;
+    assert_eq!(server.get("/v1/whoami", &session).await.status, 401);
+    let renamed = api.get("/v1/users/ada.king").await;
+    assert_eq!((&renamed["id"], &renamed["groups"]), (&ada["id"], &json!([])));
+
+    api.expect(204, "DELETE /v1/directories/corp", Value::Null).await;
+    assert_eq!(api.get("/v1/users/ada.king").await["disabled"], true);
+    let mut settings = slapd.settings(&server);
+    settings["url"] = json!(slapd.tls_url);
+    api.expect(200, "PUT /v1/directories/corp", settings).await;
+    assert_eq!(
+        sign_in(&server, "ada.king@example.org", LDAP_PASSWORD)
+            .await
+            .status,
+        401
+    );
+    sync(api).await;
+    assert_eq!(sign_in(&server, "ada.king", LDAP_PASSWORD).await.status, 200);
+    api.expect(200, "PATCH /v1/users/ada.king", json!({"disabled": true}))
+        .await;
+    assert_eq!(
+        sign_in(&server, "ada.king", LDAP_PASSWORD).await.status,
+        401,
+        "the directory does not overrule an administrator"
+    );
+    api.expect(200, "PATCH /v1/users/ada.king", json!({"disabled": false}))
+        .await;
+
+    slapd.process.kill().await.unwrap();
+    api.expect(412, "POST /v1/directories/corp/sync", Value::Null)
+        .await;
+    assert_eq!(api.get("/v1/users/ada.king").await["disabled"], false);
+    assert_eq!(sign_in(&server, "ada.king", LDAP_PASSWORD).await.status, 503);
+    assert_eq!(sign_in(&server, "root", PASSWORD).await.status, 200);
+}
+
+#[tokio::test]
+async fn only_the_right_password_of_the_right_entry_signs_in() {
+    let (server, root) = bootstrapped().await;
+    let api = Api(&server, &root);
+    let Some(slapd) = Slapd::start(&server).await else {
+        return;
+    };
+    for (changes, reason) in [
+        (json!({"ca": null}), "certificate"),
+        (json!({"bind_password": "wrong"}), "refuses the bind DN"),
+        (json!({"user_filter": "objectClass=device"}), "no entry under"),
+        (
+            json!({"bind_dn": format!("uid=ada,{BASE}"), "bind_password": LDAP_PASSWORD}),
+            "size limit",
+        ),
+    ] {
+        let mut settings = slapd.settings(&server);
+        settings
+            .as_object_mut()
+            .unwrap()
+            .extend(changes.as_object().unwrap().clone());
+        let refused = api.expect(412, "PUT /v1/directories/corp", settings).await;
+        assert!(refused.text.contains(reason), "{}", refused.text);
+    }
+    api.expect(200, "PUT /v1/directories/corp", slapd.settings(&server))
+        .await;
+    for (name, password) in [
+        ("ada", ""),
+        ("ada", "wrong"),
+        ("ad*", LDAP_PASSWORD),
+        ("ada)(uid=*", LDAP_PASSWORD),
+        ("root", LDAP_PASSWORD),
+        ("root@example.org", LDAP_PASSWORD),
+    ] {
+        assert_eq!(
+            sign_in(&server, name, password).await.status,
+            401,
+            "{name} {password}"
+        );
+    }
+    assert_eq!(sign_in(&server, "ada", LDAP_PASSWORD).await.status, 200);
+    slapd.modify(&change("uid=ada", "delete")).await;
+    slapd.modify(&person("ada")).await;
+    assert_eq!(
+        sign_in(&server, "ada", LDAP_PASSWORD).await.status,
+        401,
+        "a new entry does not inherit the account"
+    );
+}

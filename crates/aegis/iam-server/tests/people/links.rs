@@ -1,0 +1,311 @@
+//! Invitation, reset and email verification links, with Debian's aiosmtpd as the SMTP server.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
+use tokio::process::{Child, ChildStdout, Command};
+
+use super::{Api, NEW_PASSWORD, act, localhost_certificate, open_browser, sign_in};
+use crate::common::browser::{Browser, parameter};
+use crate::common::{Answer, PASSWORD, Server, URL, bootstrapped, memory};
+
+const PYTHON: &str = "/usr/bin/python3";
+const SMTP_PASSWORD: &str = "canary-smtp";
+
+struct Mailbox {
+    _server: Child,
+    messages: Lines<BufReader<ChildStdout>>,
+    settings: Value,
+}
+
+impl Mailbox {
+    /// Starts an SMTP server and makes it the cluster's.
+    async fn start(api: Api<'_>) -> Option<Self> {
+        if !std::path::Path::new("/usr/lib/python3/dist-packages/aiosmtpd").exists() {
+            test_env::skip("aiosmtpd is not installed (apt install python3-aiosmtpd)");
+            return None;
+        }
+        let (dir, port) = (tempfile::tempdir().unwrap(), test_env::keep_port().unwrap());
+        let (certificate, key) = localhost_certificate(api.0, dir.path());
+        let mut command = Command::new(PYTHON);
+        command
+            .arg(concat!(
+                env!("CARGO_MANIFEST_DIR"),
+                "/tests/foreign/smtp_server.py"
+            ))
+            .arg(port.to_string())
+            .args([certificate, key])
+            .arg(SMTP_PASSWORD);
+        let mut server = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()
+            .unwrap();
+        let settings = json!({"host": "127.0.0.1", "port": port, "from": "id@example.org", "username": "aegis", "password": SMTP_PASSWORD, "ca": api.0.ca_cert});
+        let stored = api.expect(200, "PUT /v1/smtp", settings.clone()).await;
+        assert!(!format!("{}{}", stored.text, api.get("/v1/smtp").await).contains(SMTP_PASSWORD));
+        let mut mailbox = Self {
+            messages: BufReader::new(server.stdout.take().unwrap()).lines(),
+            _server: server,
+            settings,
+        };
+        mailbox.next().await;
+        Some(mailbox)
+    }
+
+    async fn next(&mut self) -> Value {
+        let line = tokio::time::timeout(Duration::from_secs(120), self.messages.next_line()).await;
+        serde_json::from_str(&line.unwrap().unwrap().unwrap()).unwrap()
+    }
+
+    /// The link in the next message, which must be for this address.
+    async fn link_for(&mut self, address: &str) -> String {
+        let message = self.next().await;
+        assert_eq!(message["to"], json!([address]), "{message}");
+        let mut words = message["body"].as_str().unwrap().split_whitespace();
+        words.find(|word| word.starts_with(URL)).unwrap().to_owned()
+    }
+}
+
+pub(super) async fn set_password(server: &Server, link: &str, password: &str) -> Answer {
+    let token = parameter(link, "token").unwrap();
+    let mut browser = Browser::default();
+    let answer = browser
+        .submit(
+            server,
+            "/account/password",
+            &[
+                ("token", &token),
+                ("new_password", password),
+                ("repeated", password),
+            ],
+        )
+        .await;
+    assert!(browser.cookie.is_none(), "a link signs nobody in");
+    answer
+}
+
+async fn open(server: &Server, link: &str) -> Answer {
+    Browser::default()
+        .get(server, link.strip_prefix(URL).unwrap())
+        .await
+}
+
+async fn new_link(api: Api<'_>, user: &str, request: Value) -> String {
+    api.expect(201, &format!("POST /v1/users/{user}/password-link"), request)
+        .await
+        .str("/url")
+}
+
+async fn forgot(server: &Server, name: &str) -> Answer {
+    let answer = Browser::default()
+        .submit(server, "/account/forgot", &[("username", name)])
+        .await;
+    server.aegis.process_password_reset().await;
+    answer
+}
+
+#[tokio::test]
+async fn a_link_works_once_and_ends_the_sessions() {
+    let (server, root) = bootstrapped().await;
+    let api = Api(&server, &root);
+    let session = server.user(&root, "kim").await;
+    let link = new_link(api, "kim", json!({})).await;
+    for _ in 0..2 {
+        assert!(open(&server, &link).await.text.contains("value=\"kim\""));
+    }
+    let secret = link.rsplit('.').next().unwrap();
+    let everything = memory(&server).list("/").await.unwrap();
+    assert!(
+        !everything
+            .iter()
+            .any(|stored| String::from_utf8_lossy(&stored.value).contains(secret))
+    );
+    assert_eq!(set_password(&server, &link, "qwertyuiop").await.status, 400);
+
+    let (one, other) = tokio::join!(
+        set_password(&server, &link, NEW_PASSWORD),
+        set_password(&server, &link, NEW_PASSWORD)
+    );
+    assert_eq!(
+        (
+            one.status.min(other.status).as_u16(),
+            one.status.max(other.status).as_u16()
+        ),
+        (200, 404)
+    );
+    assert_eq!(set_password(&server, &link, PASSWORD).await.status, 404);
+    assert_eq!(sign_in(&server, "kim", PASSWORD).await.status, 401);
+    assert_eq!(sign_in(&server, "kim", NEW_PASSWORD).await.status, 200);
+    assert_eq!(server.get("/v1/whoami", &session).await.status, 401);
+}
+
+#[tokio::test]
+async fn forged_expired_and_void_links_all_look_the_same() {
+    let (server, root) = bootstrapped().await;
+    let api = Api(&server, &root);
+    let mut ids = Vec::new();
+    for name in ["late", "replaced", "disabled", "changed", "deleted", "valid"] {
+        ids.push(
+            api.expect(201, "POST /v1/users", json!({"name": name}))
+                .await
+                .str("/id"),
+        );
+    }
+    let mut links = vec![new_link(api, "late", json!({"expires_in_s": 1})).await];
+    for name in ["replaced", "disabled", "changed", "deleted"] {
+        links.push(new_link(api, name, json!({})).await);
+    }
+    new_link(api, "replaced", json!({})).await;
+    api.expect(200, "PATCH /v1/users/disabled", json!({"disabled": true}))
+        .await;
+    api.expect(200, "PATCH /v1/users/changed", json!({"password": PASSWORD}))
+        .await;
+    api.expect(204, "DELETE /v1/users/deleted", Value::Null).await;
+    let valid = new_link(api, "valid", json!({})).await;
+    links.extend([
+        valid.replace(&ids[5], &ids[1]),
+        valid.replace("-a.", "-f."),
+        valid.replace("hearth-ul", "junk"),
+    ]);
+    tokio::time::sleep(Duration::from_millis(1100)).await;
+    let refusal = open(&server, &format!("{URL}/account/password")).await.text;
+    for link in &links {
+        for answer in [
+            open(&server, link).await,
+            set_password(&server, link, NEW_PASSWORD).await,
+        ] {
+            assert_eq!((answer.status.as_u16(), &answer.text), (404, &refusal), "{link}");
+        }
+    }
+    assert_eq!(
+        open(&server, &valid.replace("/password", "/email")).await.status,
+        404
+    );
+    assert_eq!(set_password(&server, &valid, NEW_PASSWORD).await.status, 200);
+}
+
+#[tokio::test]
+async fn a_forgotten_password_reveals_no_account_and_floods_no_mailbox() {
+    let (server, root) = bootstrapped().await;
+    let api = Api(&server, &root);
+    let Some(mut mailbox) = Mailbox::start(api).await else {
+        return;
+    };
+    for (name, password) in [
+        ("kim", Some(PASSWORD)),
+        ("off", Some(PASSWORD)),
+        ("federated", None),
+    ] {
+        api.expect(
+            201,
+            "POST /v1/users",
+            json!({"name": name, "password": password, "email": format!("{name}@example.org")}),
+        )
+        .await;
+    }
+    api.expect(200, "PATCH /v1/users/off", json!({"disabled": true}))
+        .await;
+    let unknown = forgot(&server, "nobody").await;
+    for name in [
+        "root",
+        "off",
+        "federated",
+        "nobody@example.org",
+        "KIM@example.org",
+        "kim",
+    ] {
+        let answer = forgot(&server.at("evil.test"), name).await;
+        assert_eq!(
+            (answer.status, &answer.headers, &answer.text),
+            (unknown.status, &unknown.headers, &unknown.text),
+            "{name}"
+        );
+    }
+    api.expect(204, "POST /v1/smtp/test", json!({"to": "last@example.org"}))
+        .await;
+    let link = mailbox.link_for("kim@example.org").await;
+    assert_eq!(
+        mailbox.next().await["to"][0],
+        "last@example.org",
+        "only one link was sent"
+    );
+    assert_eq!(set_password(&server, &link, NEW_PASSWORD).await.status, 200);
+    assert_eq!(sign_in(&server, "kim", NEW_PASSWORD).await.status, 200);
+
+    forgot(&server, "kim").await;
+    let link = mailbox.link_for("kim@example.org").await;
+    api.expect(200, "PATCH /v1/users/kim", json!({"email": "safe@example.org"}))
+        .await;
+    assert_eq!(open(&server, &link).await.status, 404, "the old mailbox is out");
+}
+
+#[tokio::test]
+async fn invitations_and_new_addresses_go_by_email() {
+    let (server, root) = bootstrapped().await;
+    let api = Api(&server, &root);
+    api.expect(
+        201,
+        "POST /v1/users",
+        json!({"name": "jörg", "email": "j@example.org"}),
+    )
+    .await;
+    let invite = "POST /v1/users/j%C3%B6rg/password-link";
+    api.expect(412, invite, json!({"send_email": true})).await;
+    let Some(mut mailbox) = Mailbox::start(api).await else {
+        return;
+    };
+    let sent = api.expect(201, invite, json!({"send_email": true})).await.json();
+    assert_eq!(
+        (&sent["url"], &sent["sent_to"]),
+        (&Value::Null, &json!("j@example.org"))
+    );
+    assert_eq!(
+        set_password(&server, &mailbox.link_for("j@example.org").await, PASSWORD)
+            .await
+            .status,
+        200
+    );
+
+    let (mut browser, _) = open_browser(&server, "Jörg").await;
+    let change = |password| {
+        [
+            ("act", "email"),
+            ("email", "new@example.org"),
+            ("password", password),
+        ]
+    };
+    assert_eq!(act(&server, &mut browser, &change("wrong")).await.status, 401);
+    assert_eq!(act(&server, &mut browser, &change(PASSWORD)).await.status, 200);
+    let link = mailbox.link_for("new@example.org").await;
+    assert_eq!(open(&server, &link).await.status, 200);
+    assert_eq!(set_password(&server, &link, NEW_PASSWORD).await.status, 404);
+    assert_eq!(api.get("/v1/users/j%C3%B6rg").await["email"], "j@example.org");
+    let token = parameter(&link, "token").unwrap();
+    for status in [200, 404] {
+        assert_eq!(
+            browser
+                .submit(&server, "/account/email", &[("token", &token)])
+                .await
+                .status,
+            status
+        );
+    }
+    assert_eq!(api.get("/v1/users/j%C3%B6rg").await["email"], "new@example.org");
+
+    for (name, value, reason) in [
+        ("password", json!("wrong"), "535"),
+        ("ca", Value::Null, "certificate"),
+    ] {
+        let mut settings = mailbox.settings.clone();
+        settings[name] = value;
+        api.expect(200, "PUT /v1/smtp", settings).await;
+        let failed = api
+            .expect(412, "POST /v1/smtp/test", json!({"to": "a@example.org"}))
+            .await;
+        assert!(failed.text.contains(reason), "{}", failed.text);
+    }
+}

@@ -1,0 +1,162 @@
+//! Required MFA, and setting up a second factor during the sign-in.
+
+use iam_authn::totp;
+use iam_server::store::Commit;
+use serde_json::json;
+
+use super::{Api, NEW_PASSWORD, act, open_browser, sign_in};
+use crate::common::browser::{Browser, field};
+use crate::common::{Answer, PASSWORD, Server, bootstrapped, memory};
+
+/// The current code of the only authenticator key.
+async fn code(server: &Server) -> String {
+    let stored = memory(server)
+        .list("/aegis/v1/secret/factors/")
+        .await
+        .unwrap()
+        .pop()
+        .unwrap();
+    let record: iam_server::store::records::FactorRecord = stored.read().unwrap();
+    totp::code(&record.key, hearth_service::clock::now_s() / 30)
+}
+
+async fn enrol(server: &Server, browser: &mut Browser, page: &Answer, code: &str) -> Answer {
+    let (token, key) = (
+        field(&page.text, "token").unwrap(),
+        field(&page.text, "key").unwrap(),
+    );
+    browser
+        .submit(
+            server,
+            "/second-factor/enrol",
+            &[
+                ("token", &token),
+                ("key", &key),
+                ("then", "/account"),
+                ("code", code),
+            ],
+        )
+        .await
+}
+
+async fn is_signed_in(server: &Server, browser: &Browser) -> bool {
+    browser
+        .clone()
+        .get(server, "/account")
+        .await
+        .text
+        .contains("You are signed in")
+}
+
+#[tokio::test]
+async fn the_password_alone_opens_nothing_once_mfa_is_required() {
+    let (server, root) = bootstrapped().await;
+    let api = Api(&server, &root);
+    api.expect(
+        201,
+        "POST /v1/users",
+        json!({"name": "kim", "password": PASSWORD}),
+    )
+    .await;
+    api.expect(200, "PUT /v1/groups/inner", json!({"members": ["user/kim"]}))
+        .await;
+    api.expect(200, "PUT /v1/groups/outer", json!({"members": ["group/inner"]}))
+        .await;
+    let (earlier, _) = open_browser(&server, "kim").await;
+    for path in ["/v1/users/kim", "/v1/groups/outer", "/v1/sign-in-settings"] {
+        assert!(is_signed_in(&server, &earlier).await);
+        api.expect(200, &format!("PATCH {path}"), json!({"require_mfa": true}))
+            .await;
+        assert_eq!(sign_in(&server, "kim", PASSWORD).await.status, 401, "{path}");
+        assert!(!is_signed_in(&server, &earlier).await);
+        api.expect(200, &format!("PATCH {path}"), json!({"require_mfa": false}))
+            .await;
+    }
+
+    api.expect(200, "PATCH /v1/groups/outer", json!({"require_mfa": true}))
+        .await;
+    let (mut browser, page) = open_browser(&server, "kim").await;
+    assert!(!is_signed_in(&server, &browser).await);
+    let again = enrol(&server, &mut browser, &page, "12345").await;
+    assert_eq!(
+        (again.status.as_u16(), field(&again.text, "key")),
+        (401, field(&page.text, "key")),
+        "a typo keeps the key"
+    );
+    let done = enrol(&server, &mut browser, &again, &code(&server).await).await;
+    assert!(
+        done.text.contains("recovery-codes.txt") && done.text.contains("href=\"/account\""),
+        "{}",
+        done.text
+    );
+    assert!(is_signed_in(&server, &browser).await);
+
+    let link = api
+        .expect(201, "POST /v1/users/kim/password-link", json!({}))
+        .await
+        .str("/url");
+    super::links::set_password(&server, &link, NEW_PASSWORD).await;
+    let refused = sign_in(&server, "kim", NEW_PASSWORD).await;
+    assert!(
+        refused.text.contains("--code"),
+        "a reset leaves the factor: {}",
+        refused.text
+    );
+}
+
+#[tokio::test]
+async fn a_stolen_password_does_not_enrol_beside_a_passkey() {
+    let (server, root) = bootstrapped().await;
+    let api = Api(&server, &root);
+    let new = json!({"name": "kim", "password": PASSWORD, "require_mfa": true});
+    let id = api.expect(201, "POST /v1/users", new).await.str("/id");
+    let (mut thief, page) = open_browser(&server, "kim").await;
+    let mut owner = Browser::default();
+    api.expect(200, "PATCH /v1/users/kim", json!({"require_mfa": false}))
+        .await;
+    let form = owner.get(&server, "/account").await;
+    owner.sign_in(&server, &form, "kim").await;
+    crate::passkeys::Device::register(&server, &mut owner, "laptop").await;
+    api.expect(200, "PATCH /v1/users/kim", json!({"require_mfa": true}))
+        .await;
+
+    enrol(&server, &mut thief, &page, &code(&server).await).await;
+    assert!(!is_signed_in(&server, &thief).await);
+    assert!(!server.aegis.has_factor(id.parse().unwrap()).await.unwrap());
+    let (_, asked) = open_browser(&server, "kim").await;
+    assert!(
+        asked.text.contains("Use a passkey") && field(&asked.text, "key").is_none(),
+        "{}",
+        asked.text
+    );
+}
+
+#[tokio::test]
+async fn a_user_without_a_password_sets_up_a_factor_after_a_recent_sign_in() {
+    let (server, _) = bootstrapped().await;
+    let ((mut browser, _), store) = (open_browser(&server, "root").await, memory(&server));
+    let password = store.list("/aegis/v1/secret/passwords/").await.unwrap().remove(0);
+    store
+        .commit(Commit::default().delete(password.key))
+        .await
+        .unwrap();
+    let page = act(&server, &mut browser, &[("act", "begin")]).await;
+    let key = field(&page.text, "key").unwrap();
+    for (sent, expected) in [(key.as_str(), Some(key.clone())), ("", None)] {
+        let again = act(
+            &server,
+            &mut browser,
+            &[("act", "confirm"), ("code", "12345"), ("key", sent)],
+        )
+        .await;
+        assert_eq!(field(&again.text, "key"), expected);
+    }
+    let session = store.list("/aegis/v1/secret/browsers/").await.unwrap().remove(0);
+    let mut record: serde_json::Value = session.read().unwrap();
+    record["proof"]["at_s"] = json!(hearth_service::clock::now_s() - 601);
+    store
+        .commit(Commit::default().put(session.key, &record))
+        .await
+        .unwrap();
+    assert_eq!(act(&server, &mut browser, &[("act", "begin")]).await.status, 401);
+}

@@ -1,0 +1,126 @@
+//! Users and where they come from: names, links, required MFA, the account page, CSV, LDAP and SCIM.
+
+mod account;
+mod import;
+mod ldap;
+mod links;
+mod mfa;
+mod scim;
+mod users;
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use hearth_service::pki::{Authority, LeafRequest};
+use serde_json::{Value, json};
+
+use crate::common::browser::{Browser, field};
+use crate::common::{Answer, As, DOMAIN, Server};
+
+const NEW_PASSWORD: &str = "canary staple of the week";
+const SSH_KEY: &str =
+    "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIGCSLepQd+6TnlADzy7nZI9VNQmvkSViPRrMFuj5UiRP ada@laptop";
+
+/// A server and a caller's token.
+#[derive(Clone, Copy)]
+struct Api<'a>(&'a Server, &'a str);
+
+impl Api<'_> {
+    /// Sends `request`, such as `GET /v1/users`, and checks the status.
+    async fn expect(self, status: u16, request: &str, body: Value) -> Answer {
+        let (method, path) = request.split_once(' ').unwrap();
+        let body = if body.is_null() {
+            String::new()
+        } else {
+            body.to_string()
+        };
+        let answer = self
+            .0
+            .send(
+                method,
+                path,
+                &As::Token(self.1.to_owned()),
+                "application/json",
+                body,
+            )
+            .await;
+        assert_eq!(answer.status, status, "{request}: {}", answer.text);
+        answer
+    }
+
+    async fn get(self, path: &str) -> Value {
+        self.expect(200, &format!("GET {path}"), Value::Null).await.json()
+    }
+
+    /// Creates a user who administers users, groups and providers but holds nothing else, and returns a token.
+    async fn help_desk(self) -> String {
+        let token = self.0.user(self.1, "desk").await;
+        let actions = [
+            "iam.user.create",
+            "iam.user.list",
+            "iam.user.get",
+            "iam.user.update",
+            "iam.group.create",
+            "iam.group.list",
+            "iam.group.update",
+            "iam.provider.set",
+        ];
+        self.expect(
+            201,
+            "POST /v1/roles",
+            json!({"name": "help-desk", "actions": actions}),
+        )
+        .await;
+        self.0.bind(self.1, "user/desk", "help-desk", "root").await;
+        token
+    }
+}
+
+async fn sign_in(server: &Server, username: &str, password: &str) -> Answer {
+    server
+        .post(
+            "/v1/sessions",
+            None,
+            &json!({"username": username, "password": password}),
+        )
+        .await
+}
+
+/// Enters the usual password in a new browser, and returns the browser with the page that follows.
+async fn open_browser(server: &Server, name: &str) -> (Browser, Answer) {
+    let mut browser = Browser::default();
+    let page = browser.get(server, "/account").await;
+    let next = browser.sign_in(server, &page, name).await;
+    (browser, next)
+}
+
+/// Submits a form of the account page.
+async fn act(server: &Server, browser: &mut Browser, fields: &[(&str, &str)]) -> Answer {
+    let token = field(&browser.get(server, "/account").await.text, "token").unwrap();
+    browser
+        .submit(
+            server,
+            "/account",
+            &[&[("token", token.as_str())], fields].concat(),
+        )
+        .await
+}
+
+/// Writes a certificate for `localhost` and its key, which the server's CA vouches for.
+fn localhost_certificate(server: &Server, dir: &Path) -> (PathBuf, PathBuf) {
+    let request = LeafRequest {
+        trust_domain: DOMAIN.to_owned(),
+        path: "service/other".to_owned(),
+        dns: vec!["localhost".to_owned()],
+        ips: vec![std::net::Ipv4Addr::LOCALHOST.into()],
+        lifetime: Duration::from_secs(3600),
+    };
+    let issued = Authority::load(&server.ca_cert, &server.ca_key)
+        .unwrap()
+        .issue(&request, SystemTime::now())
+        .unwrap();
+    let files = (dir.join("server.crt"), dir.join("server.key"));
+    std::fs::write(&files.0, issued.cert_pem).unwrap();
+    std::fs::write(&files.1, issued.key_pem).unwrap();
+    files
+}

@@ -1,0 +1,216 @@
+//! SCIM 2.0: the requests of provisioning clients, and the compliance checks of scim2-tester.
+
+use std::process::Stdio;
+
+use hearth_service::tasks::Tasks;
+use serde_json::{Value, json};
+use tokio::io::AsyncWriteExt as _;
+
+use super::{Api, sign_in};
+use crate::common::browser::encode;
+use crate::common::{PASSWORD, bootstrapped, tls};
+
+fn patch(operations: &[Value]) -> Value {
+    json!({"schemas": ["urn:ietf:params:scim:api:messages:2.0:PatchOp"], "Operations": operations})
+}
+
+/// The API key of a service account that administers the cluster.
+async fn provisioner(api: Api<'_>) -> String {
+    api.expect(
+        201,
+        "POST /v1/projects/default/service-accounts",
+        json!({"name": "scim"}),
+    )
+    .await;
+    api.0
+        .bind(api.1, "service-account/default/scim", "admin", "root")
+        .await;
+    api.expect(
+        201,
+        "POST /v1/keys",
+        json!({"name": "idp", "subject": "service-account/default/scim"}),
+    )
+    .await
+    .str("/secret")
+}
+
+#[tokio::test]
+async fn a_provisioning_client_manages_users_and_groups() {
+    let (server, root) = bootstrapped().await;
+    let key = provisioner(Api(&server, &root)).await;
+    let (admin, scim) = (Api(&server, &root), Api(&server, &key));
+    let enterprise = "urn:ietf:params:scim:schemas:extension:enterprise:2.0:User";
+    let new = json!({"userName": "Jane.Doe@example.org", "externalId": "00u1", "active": true, "password": PASSWORD, "title": "CTO",
+        "name": {"givenName": "Jane", "formatted": "Jane Doe"}, enterprise: {"department": "IT"}});
+    let made = scim.expect(201, "POST /scim/v2/Users", new.clone()).await;
+    let id = made.str("/id");
+    assert_eq!(made.headers["location"], made.str("/meta/location"));
+    assert_eq!(
+        scim.expect(409, "POST /scim/v2/Users", new)
+            .await
+            .str("/scimType"),
+        "uniqueness"
+    );
+    assert_eq!(
+        sign_in(&server, "jane.doe@example.org", PASSWORD).await.status,
+        401,
+        "a placeholder is no password"
+    );
+    for (filter, total) in [
+        ("userName eq \"jane.doe@EXAMPLE.org\"", 1),
+        ("externalId eq \"00u1\"", 1),
+        ("userName eq \"x\"", 0),
+        ("active eq true", 2),
+    ] {
+        assert_eq!(
+            scim.get(&format!("/scim/v2/Users?filter={}", encode(filter)))
+                .await["totalResults"],
+            total,
+            "{filter}"
+        );
+    }
+    assert_eq!(
+        scim.get("/scim/v2/Users?startIndex=2&count=1").await["Resources"][0]["id"],
+        id
+    );
+
+    let group = scim
+        .expect(201, "POST /scim/v2/Groups", json!({"displayName": "Site Admins"}))
+        .await
+        .str("/id");
+    let members = |op| patch(&[json!({"op": op, "path": "members", "value": [{"value": id}]})]);
+    scim.expect(200, &format!("PATCH /scim/v2/Groups/{group}"), members("Add"))
+        .await;
+    let changes = patch(&[
+        json!({"op": "Replace", "path": "emails[type eq \"work\"].value", "value": "jane@example.org"}),
+        json!({"op": "Add", "path": format!("{enterprise}:department"), "value": "R&D"}),
+        json!({"op": "Add", "path": "phoneNumbers[type eq \"work\"].value", "value": "1"}),
+        json!({"op": "Replace", "path": "active", "value": "False"}),
+    ]);
+    scim.expect(200, &format!("PATCH /scim/v2/Users/{id}"), changes)
+        .await;
+    let user = admin.get("/v1/users/jane.doe@example.org").await;
+    let seen = json!([
+        user["email"],
+        user["email_verified"],
+        user["disabled"],
+        user["groups"]
+    ]);
+    assert_eq!(seen, json!(["jane@example.org", true, true, ["Site Admins"]]));
+    let emptied = scim
+        .expect(200, &format!("PATCH /scim/v2/Groups/{group}"), members("Remove"))
+        .await;
+    assert_eq!(emptied.json()["members"], Value::Null);
+    scim.expect(404, &format!("DELETE /scim/v2/Users/{group}"), Value::Null)
+        .await;
+    scim.expect(204, &format!("DELETE /scim/v2/Users/{id}"), Value::Null)
+        .await;
+    assert_eq!(
+        scim.expect(404, &format!("GET /scim/v2/Users/{id}"), Value::Null)
+            .await
+            .str("/status"),
+        "404"
+    );
+}
+
+#[tokio::test]
+async fn scim_gives_no_more_than_the_rest_api() {
+    let (server, root) = bootstrapped().await;
+    let admin = Api(&server, &root);
+    let (desk, nobody) = (admin.help_desk().await, server.user(&root, "kim").await);
+    let group = admin
+        .expect(200, "PUT /v1/groups/admins", json!({"members": []}))
+        .await
+        .str("/id");
+    server.bind(&root, "group/admins", "admin", "root").await;
+    let (own, target) = (
+        server.get("/v1/whoami", &desk).await.str("/id"),
+        server.get("/v1/whoami", &root).await.str("/id"),
+    );
+    let join = patch(&[json!({"op": "add", "path": "members", "value": [{"value": own}]})]);
+    let redirect = json!({"userName": "root", "emails": [{"value": "desk@example.org"}]});
+    let (user, group) = (
+        format!("/scim/v2/Users/{target}"),
+        format!("/scim/v2/Groups/{group}"),
+    );
+    let writes = [
+        (format!("PATCH {group}"), join),
+        (format!("PUT {user}"), redirect),
+        (format!("DELETE {user}"), Value::Null),
+        (format!("DELETE {group}"), Value::Null),
+    ];
+    for (request, body) in &writes {
+        Api(&server, &desk).expect(403, request, body.clone()).await;
+    }
+    let others = [
+        "GET /scim/v2/Users",
+        "GET /scim/v2/Groups",
+        "POST /scim/v2/.search",
+        "POST /scim/v2/Users",
+        "POST /scim/v2/Groups",
+        &format!("GET {user}"),
+        &format!("GET {group}"),
+    ];
+    let others = others.map(|request| (request.to_owned(), json!({"userName": "x", "displayName": "x"})));
+    for (request, body) in writes.into_iter().chain(others) {
+        Api(&server, &nobody).expect(403, &request, body.clone()).await;
+        assert!(
+            Api(&server, "junk")
+                .expect(401, &request, body)
+                .await
+                .headers
+                .contains_key("www-authenticate")
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn scim2_tester_finds_one_known_deviation() {
+    if test_env::requires_full("scim2-tester") {
+        return;
+    }
+    let (dir, tasks) = (tempfile::tempdir().unwrap(), Tasks::new());
+    let (server, url) = tls::serve(dir.path(), "127.0.0.1", &tasks).await;
+    let root = server.first_administrator().await;
+    let key = provisioner(Api(&server, &root)).await;
+    let mut command = tokio::process::Command::new("scim-python");
+    command
+        .arg(concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../../tests/compat/scim/check.py"
+        ))
+        .arg(format!("{url}/scim/v2"))
+        .arg(dir.path().join("ca.crt"));
+    let Ok(mut tester) = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+    else {
+        return test_env::skip("scim2-tester is not installed (./test --full installs it)");
+    };
+    tester
+        .stdin
+        .take()
+        .unwrap()
+        .write_all(key.as_bytes())
+        .await
+        .unwrap();
+    let output = tester.wait_with_output().await.unwrap();
+    assert!(output.status.success());
+    let results: Vec<Value> = String::from_utf8(output.stdout)
+        .unwrap()
+        .lines()
+        .map(|line| line.parse().unwrap())
+        .collect();
+    let failed: Vec<_> = results
+        .iter()
+        .filter(|result| result["status"] != "SUCCESS")
+        .map(|result| &result["reason"])
+        .collect();
+    println!("{} checks", results.len());
+    // A user is always either enabled or disabled.
+    assert_eq!(failed, ["PATCH modify() did not remove attribute 'active'"]);
+    assert!(results.len() > 100);
+    tasks.stop("the test is over");
+}

@@ -1,0 +1,282 @@
+//! Names, deletion, single group members, failed sign-ins and the recovery of an administrator.
+
+use serde_json::{Value, json};
+
+use super::{Api, NEW_PASSWORD, SSH_KEY, sign_in};
+use crate::common::browser::encode;
+use crate::common::{As, PASSWORD, bootstrapped, memory};
+
+#[tokio::test]
+async fn real_names_work_in_any_case_and_unicode_form() {
+    let (server, root) = bootstrapped().await;
+    let api = Api(&server, &root);
+    for name in [
+        "Jane.Doe@example.org",
+        "jane.doe",
+        "jane-doe",
+        "j_doe",
+        "1042",
+        "田中",
+        "o'brien",
+    ] {
+        let made = api.expect(201, "POST /v1/users", json!({"name": name})).await;
+        assert_eq!(made.str("/username"), name);
+        let older: iam_client::wire::UserView = serde_json::from_str(&made.text).unwrap();
+        assert_eq!(
+            api.get(&format!("/v1/users/{}", older.name)).await["username"],
+            name
+        );
+        assert_eq!(
+            api.get(&format!("/v1/users/{}", encode(&name.to_uppercase())))
+                .await["username"],
+            name
+        );
+    }
+    let new = json!({"name": "jörg", "password": "grüne Wiese am Bach", "email": "jm@example.org"});
+    api.expect(201, "POST /v1/users", new).await;
+    for typed in ["JO\u{308}RG ", "JM@example.org"] {
+        assert_eq!(
+            sign_in(&server, typed, "gru\u{308}ne Wiese am Bach").await.status,
+            200,
+            "{typed}"
+        );
+    }
+    assert_eq!(
+        api.get("/v1/audit?limit=1").await["items"][0]["actor_name"],
+        "jörg"
+    );
+
+    api.expect(
+        200,
+        "PUT /v1/groups/Site%20Admins",
+        json!({"members": ["user/JÖRG"]}),
+    )
+    .await;
+    let change = json!({"add": ["user/1042", "user/j_doe"], "remove": ["user/jörg"]});
+    for _ in 0..2 {
+        let group = api
+            .expect(200, "PATCH /v1/groups/site%20admins", change.clone())
+            .await
+            .json();
+        assert_eq!(
+            (&group["display_name"], &group["members"]),
+            (&json!("Site Admins"), &json!(["user/1042", "user/j_doe"]))
+        );
+    }
+    server.bind(&root, "group/Site Admins", "viewer", "root").await;
+    let renamed = api
+        .expect(200, "PATCH /v1/users/1042", json!({"username": "Kim"}))
+        .await
+        .json();
+    assert_eq!(
+        (&renamed["name"], &renamed["groups"]),
+        (&json!("kim"), &json!(["Site Admins"]))
+    );
+    api.expect(404, "GET /v1/users/1042", Value::Null).await;
+}
+
+#[tokio::test]
+async fn look_alikes_and_forged_text_are_refused() {
+    let (server, root) = bootstrapped().await;
+    let api = Api(&server, &root);
+    api.expect(
+        201,
+        "POST /v1/users",
+        json!({"name": "ace", "email": "ace@example.org"}),
+    )
+    .await;
+    for (status, new) in [
+        (409, json!({"name": "\u{430}\u{441}\u{435}"})),
+        (409, json!({"name": "ROOT"})),
+        (409, json!({"name": "\u{ff52}oot"})),
+        (409, json!({"name": "bob", "email": "ACE@example.org"})),
+        (400, json!({"name": "r\u{43e}ot"})),
+        (400, json!({"name": "ro\u{200b}ot"})),
+        (400, json!({"name": "bob", "display_name": "x\n999 admin"})),
+        (
+            400,
+            json!({"name": "bob", "email": "a@example.org\r\nBcc: b@example.org"}),
+        ),
+        (400, json!({"name": "bob", "password": "password123"})),
+    ] {
+        api.expect(status, "POST /v1/users", new).await;
+    }
+}
+
+#[tokio::test]
+async fn a_deleted_user_leaves_nothing_to_a_successor() {
+    let (server, root) = bootstrapped().await;
+    let api = Api(&server, &root);
+    let kim = server.user(&root, "kim").await;
+    let id = api
+        .expect(200, "PATCH /v1/users/kim", json!({"email": "kim@example.org"}))
+        .await
+        .str("/id");
+    let key = Api(&server, &kim)
+        .expect(201, "POST /v1/keys", json!({"name": "ci"}))
+        .await
+        .str("/secret");
+    api.expect(201, "POST /v1/users/kim/ssh-keys", json!({"public_key": SSH_KEY}))
+        .await;
+    api.expect(201, "POST /v1/users/kim/password-link", json!({}))
+        .await;
+    api.expect(200, "PUT /v1/groups/ops", json!({"members": ["user/kim"]}))
+        .await;
+    server.bind(&root, "user/kim", "admin", "root").await;
+
+    api.expect(412, "DELETE /v1/users/root", Value::Null).await;
+    api.expect(204, "DELETE /v1/users/kim", Value::Null).await;
+    for token in [&kim, &key] {
+        assert_eq!(server.get("/v1/whoami", token).await.status, 401);
+    }
+    for stored in memory(&server).list("/aegis/v1/").await.unwrap() {
+        let expires = stored.key.contains("/trail/") || stored.key.contains("/sessions/");
+        let mentions = stored.key.contains(&id) || String::from_utf8_lossy(&stored.value).contains(&id);
+        assert!(expires || !mentions, "{}", stored.key);
+    }
+    let successor = api.expect(201, "POST /v1/users", json!({"name": "kim"})).await;
+    assert_ne!(successor.str("/id"), id);
+    assert_eq!(sign_in(&server, "kim", PASSWORD).await.status, 401);
+}
+
+#[tokio::test]
+async fn a_deleted_project_can_be_restored_with_its_id() {
+    let (server, root) = bootstrapped().await;
+    let api = Api(&server, &root);
+    api.expect(201, "POST /v1/organisations", json!({"name": "lab"}))
+        .await;
+    let id = api
+        .expect(
+            201,
+            "POST /v1/projects",
+            json!({"name": "web", "organisation": "lab"}),
+        )
+        .await
+        .str("/id");
+    let owner = server.user(&root, "kim").await;
+    server.bind(&root, "user/kim", "admin", "project/web").await;
+    Api(&server, &owner)
+        .expect(403, "DELETE /v1/projects/web", Value::Null)
+        .await;
+    api.expect(
+        201,
+        "POST /v1/projects/web/service-accounts",
+        json!({"name": "ci"}),
+    )
+    .await;
+    for (status, request) in [
+        (412, "DELETE /v1/projects/web"),
+        (412, "DELETE /v1/organisations/lab"),
+        (204, "DELETE /v1/projects/web/service-accounts/ci"),
+        (204, "DELETE /v1/projects/web"),
+        (404, "GET /v1/projects/web"),
+        (204, "DELETE /v1/organisations/lab"),
+        (412, "DELETE /v1/organisations/default"),
+    ] {
+        api.expect(status, request, Value::Null).await;
+    }
+    let restored = api
+        .expect(200, "POST /v1/projects/web/undelete", Value::Null)
+        .await;
+    assert_eq!(
+        (restored.str("/id"), restored.str("/organisation")),
+        (id, "default".to_owned())
+    );
+    Api(&server, &owner)
+        .expect(404, "GET /v1/projects/web", Value::Null)
+        .await;
+}
+
+#[tokio::test]
+async fn failed_sign_ins_name_the_account_but_not_what_was_typed() {
+    let (server, root) = bootstrapped().await;
+    let api = Api(&server, &root);
+    sign_in(&server, "ROOT", "wrong").await;
+    sign_in(&server, NEW_PASSWORD, "wrong").await;
+    let log = api.get("/v1/audit?action=user.sign-in-failed").await;
+    let id = api.get("/v1/whoami").await["id"].as_str().unwrap().to_owned();
+    assert_eq!(log["items"][1]["target"], format!("user/{id}"));
+    assert_eq!(log["items"][1]["detail"], "root: incorrect password");
+    assert_eq!(log["items"][0]["target"], "user/unknown");
+    assert!(!log.to_string().contains("canary"), "{log}");
+}
+
+#[tokio::test]
+async fn a_help_desk_cannot_take_over_an_administrator() {
+    let (server, root) = bootstrapped().await;
+    let token = Api(&server, &root).help_desk().await;
+    let desk = Api(&server, &token);
+    desk.expect(201, "POST /v1/users", json!({"name": "kim"})).await;
+    for (status, request, body) in [
+        (201, "POST /v1/users/%/password-link", json!({})),
+        (200, "PATCH /v1/users/%", json!({"email": "desk@example.org"})),
+        (200, "PATCH /v1/users/%", json!({"password": NEW_PASSWORD})),
+        (201, "POST /v1/users/%/ssh-keys", json!({"public_key": SSH_KEY})),
+        (200, "PATCH /v1/users/%", json!({"username": "former"})),
+    ] {
+        desk.expect(403, &request.replace('%', "root"), body.clone())
+            .await;
+        desk.expect(status, &request.replace('%', "kim"), body).await;
+    }
+}
+
+#[tokio::test]
+async fn only_an_administrator_chooses_where_links_and_passwords_go() {
+    let (server, root) = bootstrapped().await;
+    let token = Api(&server, &root).help_desk().await;
+    let (desk, port) = (Api(&server, &token), test_env::keep_port().unwrap());
+    desk.expect(
+        403,
+        "PUT /v1/smtp",
+        json!({"host": "127.0.0.1", "port": port, "from": "a@example.org"}),
+    )
+    .await;
+    desk.expect(
+        403,
+        "PUT /v1/directories/own",
+        json!({"url": format!("ldap://127.0.0.1:{port}")}),
+    )
+    .await;
+    desk.expect(403, "PATCH /v1/sign-in-settings", json!({"require_mfa": false}))
+        .await;
+}
+
+#[tokio::test]
+async fn only_the_operator_recovers_an_administrator() {
+    let (server, root) = bootstrapped().await;
+    let api = Api(&server, &root);
+    server.user(&root, "kim").await;
+    api.expect(200, "PATCH /v1/users/kim", json!({"disabled": true}))
+        .await;
+    let recover = async |who: As, name: &str| {
+        server
+            .send(
+                "POST",
+                &format!("/v1/users/{name}/recover"),
+                &who,
+                "",
+                String::new(),
+            )
+            .await
+    };
+    for who in [
+        As::Token(root.clone()),
+        As::Certificate("service/kindling"),
+        As::Certificate("node/one"),
+    ] {
+        assert_eq!(recover(who, "kim").await.status, 403);
+    }
+    for name in ["kim", "new.admin"] {
+        let link = recover(As::Certificate("operator/root"), name).await.str("/url");
+        assert_eq!(sign_in(&server, name, PASSWORD).await.status, 401);
+        assert_eq!(
+            super::links::set_password(&server, &link, PASSWORD).await.status,
+            200
+        );
+        let token = server.sign_in(name).await;
+        assert_eq!(
+            Api(&server, &token).get("/v1/whoami").await["bindings"][0]["role"],
+            "admin"
+        );
+    }
+}
