@@ -1,5 +1,6 @@
 //! The arguments of `hearth iam`.
 
+pub(crate) mod people;
 pub(crate) mod sso;
 
 use std::path::PathBuf;
@@ -12,7 +13,31 @@ use iam_client::trail::LogKey;
 pub(crate) enum Iam {
     /// Manage users
     #[command(subcommand)]
-    User(User),
+    User(people::User),
+    /// Manage your own profile and password
+    #[command(subcommand)]
+    Profile(people::Profile),
+    /// Manage the SSH keys that new VMs get
+    #[command(subcommand)]
+    SshKey(people::SshKey),
+    /// Manage LDAP directories and Active Directory
+    #[command(subcommand)]
+    Directory(people::Directory),
+    /// Manage the SMTP server for invitations and password resets
+    #[command(subcommand)]
+    Smtp(people::Smtp),
+    /// Manage the organisation's name and logo, and MFA for everybody
+    #[command(subcommand)]
+    Settings(people::Settings),
+    /// Regain access as an administrator. Run it on the cluster's first node
+    RecoverAdmin {
+        /// The user, who is created if necessary and loses all credentials
+        #[arg(default_value = "admin")]
+        name: String,
+        /// Read the new password from standard input instead of printing a link
+        #[arg(long)]
+        password_stdin: bool,
+    },
     /// Manage sessions
     #[command(subcommand)]
     Session(Session),
@@ -63,7 +88,7 @@ pub(crate) enum Iam {
     Folder(Folder),
     /// Manage groups of users and service accounts
     #[command(subcommand)]
-    Group(Group),
+    Group(people::Group),
     /// Manage deny policies, which override role bindings
     #[command(subcommand)]
     Deny(Deny),
@@ -289,6 +314,8 @@ pub(crate) enum Organisation {
     List,
     /// Create an organisation
     Create { name: Name },
+    /// Delete an empty organisation
+    Delete { name: Name },
 }
 
 #[derive(Subcommand)]
@@ -322,20 +349,6 @@ pub(crate) enum Folder {
         #[arg(long, default_value = "default")]
         organisation: Name,
     },
-}
-
-#[derive(Subcommand)]
-pub(crate) enum Group {
-    /// List the groups
-    List,
-    /// Create a group, or replace its members
-    Set {
-        name: Name,
-        /// user/NAME, service-account/PROJECT/NAME or group/NAME
-        members: Vec<String>,
-    },
-    /// Delete a group with its bindings
-    Delete { name: Name },
 }
 
 #[derive(Subcommand)]
@@ -381,24 +394,6 @@ pub(crate) enum Boundary {
 }
 
 #[derive(Subcommand)]
-pub(crate) enum User {
-    /// List the users
-    List,
-    /// Create a user. The password is generated and shown once, unless read from standard input
-    Create {
-        name: Name,
-        #[arg(long)]
-        password_stdin: bool,
-    },
-    /// Disable a user immediately
-    Disable { name: Name },
-    /// Enable a disabled user
-    Enable { name: Name },
-    /// Reset a user's second factor
-    ResetFactor { name: Name },
-}
-
-#[derive(Subcommand)]
 pub(crate) enum Project {
     /// List projects
     List,
@@ -411,6 +406,15 @@ pub(crate) enum Project {
         #[arg(long)]
         folder: Option<Name>,
     },
+    /// Delete an empty project with its role bindings
+    Delete {
+        name: Name,
+        /// Do not check for VMs, volumes, zones and databases; they become inaccessible until the project is restored
+        #[arg(long)]
+        force: bool,
+    },
+    /// Restore a deleted project, without its role bindings
+    Undelete { name: Name },
     /// Move a project to another folder or organisation
     Move {
         name: Name,
@@ -475,14 +479,14 @@ pub(crate) enum Session {
     List {
         /// List another user's sessions
         #[arg(long)]
-        user: Option<Name>,
+        user: Option<String>,
     },
     /// End a session
     End {
         id: String,
         /// End another user's session
         #[arg(long)]
-        user: Option<Name>,
+        user: Option<String>,
     },
 }
 

@@ -200,9 +200,12 @@ pub(crate) struct VmCreate {
     /// Root disk size (default: the image's size)
     #[arg(long, value_parser = size)]
     pub(crate) disk: Option<u64>,
-    /// File with public SSH keys, in authorized_keys or RFC 4716 format (repeatable)
+    /// File with public SSH keys, in authorized_keys or RFC 4716 format (repeatable; default: the keys of `hearth iam ssh-key list`)
     #[arg(long)]
     pub(crate) ssh_key: Vec<PathBuf>,
+    /// Do not install the SSH keys of your profile
+    #[arg(long, conflicts_with = "ssh_key")]
+    pub(crate) no_ssh_keys: bool,
     /// File with cloud-init user data, plain or compressed with gzip
     #[arg(long)]
     pub(crate) user_data: Option<PathBuf>,

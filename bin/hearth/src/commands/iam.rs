@@ -1,39 +1,30 @@
-//! Users, projects, service accounts, bindings, roles: thin over Aegis's client.
+//! Projects, service accounts, bindings, roles: thin over Aegis's client.
 
 mod applications;
 mod clients;
+mod groups;
+mod project_deletion;
+mod prompt;
 mod providers;
+mod settings;
+pub(super) mod users;
 
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use hearth_service::clock::now_ms;
-use hearth_types::Name;
+use iam_client::AegisClient;
 use iam_client::wire::{
     ApiKeyView, BindingView, KeyRotation, Limit, NewApiKey, NewBinding, NewProject, NewRole,
-    NewServiceAccount, NewUser, ProjectMove, ProjectView, PublicKeys, RoleChange, RoleView,
-    ServiceAccountView, SignInKind, SignInView, UserChange, UserView,
+    NewServiceAccount, ProjectMove, ProjectView, PublicKeys, RoleChange, RoleView, ServiceAccountView,
+    SignInKind, SignInView,
 };
-use rand::distr::{Alphanumeric, SampleString};
 
+use super::Env;
 use super::rights::{condition, condition_text, place};
 use super::session::aegis_for_credentials;
-use super::{Env, secret_from_stdin};
-use crate::cli::iam::{Binding, Iam, Key, Place, Project, Role, ServiceAccount, Session, User};
+use crate::cli::iam::{Binding, Iam, Key, Place, Project, Role, ServiceAccount, Session};
 use crate::output::{Row, note};
-
-const PASSWORD_LENGTH: usize = 20;
-
-impl Row for UserView {
-    const HEADER: &'static [&'static str] = &["name", "id", "disabled"];
-    fn cells(&self) -> Vec<String> {
-        vec![
-            self.name.to_string(),
-            self.id.to_string(),
-            self.disabled.to_string(),
-        ]
-    }
-}
 
 impl Row for ProjectView {
     const HEADER: &'static [&'static str] = &["name", "organisation", "folder", "id"];
@@ -128,7 +119,16 @@ impl Row for RoleView {
 
 pub(crate) async fn run(env: &Env, command: Iam) -> Result<()> {
     match command {
-        Iam::User(command) => user(env, command).await,
+        Iam::User(command) => users::run(env, command).await,
+        Iam::Profile(command) => users::profile(env, command).await,
+        Iam::SshKey(command) => users::ssh_key(env, command).await,
+        Iam::RecoverAdmin { name, password_stdin } => {
+            users::recover_administrator(env, &name, password_stdin).await
+        }
+        Iam::Group(command) => groups::run(env, command).await,
+        Iam::Directory(command) => settings::directory(env, command).await,
+        Iam::Smtp(command) => settings::smtp(env, command).await,
+        Iam::Settings(command) => settings::run(env, command).await,
         Iam::Project(command) => project(env, command).await,
         Iam::ServiceAccount(command) => service_account(env, command).await,
         Iam::Client(command) => clients::run(env, command).await,
@@ -155,46 +155,12 @@ pub(crate) async fn run(env: &Env, command: Iam) -> Result<()> {
     }
 }
 
-async fn user(env: &Env, command: User) -> Result<()> {
-    let aegis = env.context.aegis().await?;
-    match command {
-        User::List => env.out.list(&aegis.users().await?),
-        User::Create { name, password_stdin } => {
-            let made_up = Alphanumeric.sample_string(&mut rand::rng(), PASSWORD_LENGTH);
-            let password = if password_stdin {
-                secret_from_stdin()?
-            } else {
-                made_up.clone()
-            };
-            let aegis = aegis_for_credentials(env).await?;
-            let user = aegis.create_user(&NewUser { name, password }).await?;
-            if !password_stdin {
-                note(format!(
-                    "password of `{}` (shown only once): {made_up}",
-                    user.name
-                ));
-            }
-            env.out.list(&[user])
-        }
-        User::Disable { name } => change(env, &name, true).await,
-        User::Enable { name } => change(env, &name, false).await,
-        User::ResetFactor { name } => {
-            let aegis = aegis_for_credentials(env).await?;
-            aegis.reset_factor(name.as_ref()).await?;
-            note(format!("removed the second factor of `{name}`"));
-            Ok(())
-        }
+/// A client for one of a command's several requests, each of which needs an idempotency key of its own.
+fn step(env: &Env, aegis: &AegisClient, name: &str) -> AegisClient {
+    match &env.global.idempotency_key {
+        Some(key) => aegis.with_idempotency_key(&format!("{key}-{name}")),
+        None => aegis.clone(),
     }
-}
-
-async fn change(env: &Env, name: &Name, disabled: bool) -> Result<()> {
-    let user = env
-        .context
-        .aegis()
-        .await?
-        .change_user(name.as_ref(), &UserChange { disabled })
-        .await?;
-    env.out.list(&[user])
 }
 
 async fn project(env: &Env, command: Project) -> Result<()> {
@@ -213,6 +179,8 @@ async fn project(env: &Env, command: Project) -> Result<()> {
             };
             env.out.list(&[aegis.create_project(&new).await?])
         }
+        Project::Delete { name, force } => project_deletion::delete(env, &name, force).await,
+        Project::Undelete { name } => env.out.list(&[aegis.restore_project(name.as_ref()).await?]),
         Project::Move {
             name,
             organisation,
@@ -312,11 +280,9 @@ async fn key(env: &Env, command: Key) -> Result<()> {
 async fn session(env: &Env, command: Session) -> Result<()> {
     let aegis = env.context.aegis().await?;
     match command {
-        Session::List { user } => env
-            .out
-            .list(&aegis.sign_ins(user.as_ref().map(Name::as_str)).await?),
+        Session::List { user } => env.out.list(&aegis.sign_ins(user.as_deref()).await?),
         Session::End { id, user } => {
-            aegis.end_sign_in(user.as_ref().map(Name::as_str), &id).await?;
+            aegis.end_sign_in(user.as_deref(), &id).await?;
             note(format!("revoked the session {id}"));
             Ok(())
         }

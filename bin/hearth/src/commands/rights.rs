@@ -1,4 +1,4 @@
-//! Organisations, folders, groups, guard-rails, boundaries; questions about rights. Thin over Aegis's client.
+//! Organisations, folders, guard-rails, boundaries; questions about rights. Thin over Aegis's client.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -7,14 +7,13 @@ use anyhow::{Context as _, Result};
 use hearth_types::ErrorKind;
 use iam_client::wire::{
     Boundary as WireBoundary, CheckRequest, DenyView, Difference, FolderMove, FolderView, Found, Given,
-    GroupMembers, GroupView, Limit, NewDeny, NewFolder, NewOrganisation, OnWhich, OrganisationView, Simulate,
-    WhatCan, WhoCan,
+    Limit, NewDeny, NewFolder, NewOrganisation, OnWhich, OrganisationView, Simulate, WhatCan, WhoCan,
 };
 use iam_client::{Condition, Hours};
 use serde::Serialize;
 
 use super::Env;
-use crate::cli::iam::{Boundary, Deny, Folder, Group, Iam, Organisation, Place, When};
+use crate::cli::iam::{Boundary, Deny, Folder, Iam, Organisation, Place, When};
 use crate::failure::fail;
 use crate::output::{Row, note};
 
@@ -32,13 +31,6 @@ impl Row for FolderView {
     const HEADER: &'static [&'static str] = &["name", "parent", "path"];
     fn cells(&self) -> Vec<String> {
         vec![self.name.to_string(), self.parent.clone(), self.path.clone()]
-    }
-}
-
-impl Row for GroupView {
-    const HEADER: &'static [&'static str] = &["name", "members"];
-    fn cells(&self) -> Vec<String> {
-        vec![self.name.to_string(), self.members.join(" ")]
     }
 }
 
@@ -176,7 +168,6 @@ pub(crate) async fn run(env: &Env, command: Iam) -> Result<()> {
     match command {
         Iam::Organisation(command) => organisation(env, command).await,
         Iam::Folder(command) => folder(env, command).await,
-        Iam::Group(command) => group(env, command).await,
         Iam::Deny(command) => deny(env, command).await,
         Iam::Boundary(command) => boundary(env, command).await,
         Iam::Explain {
@@ -248,6 +239,13 @@ pub(crate) async fn run(env: &Env, command: Iam) -> Result<()> {
             env.out.one(&token, &people)
         }
         Iam::User(_)
+        | Iam::Profile(_)
+        | Iam::SshKey(_)
+        | Iam::Directory(_)
+        | Iam::Smtp(_)
+        | Iam::Settings(_)
+        | Iam::RecoverAdmin { .. }
+        | Iam::Group(_)
         | Iam::Project(_)
         | Iam::ServiceAccount(_)
         | Iam::Client(_)
@@ -298,6 +296,11 @@ async fn organisation(env: &Env, command: Organisation) -> Result<()> {
             let made = aegis.create_organisation(&NewOrganisation { name }).await?;
             env.out.list(&[made])
         }
+        Organisation::Delete { name } => {
+            aegis.delete_organisation(name.as_ref()).await?;
+            note(format!("deleted the organisation `{name}`"));
+            Ok(())
+        }
     }
 }
 
@@ -328,22 +331,6 @@ async fn folder(env: &Env, command: Folder) -> Result<()> {
         Folder::Delete { name, organisation } => {
             aegis.delete_folder(organisation.as_ref(), name.as_ref()).await?;
             note(format!("deleted the folder `{name}` of `{organisation}`"));
-            Ok(())
-        }
-    }
-}
-
-async fn group(env: &Env, command: Group) -> Result<()> {
-    let aegis = env.context.aegis().await?;
-    match command {
-        Group::List => env.out.list(&aegis.groups().await?),
-        Group::Set { name, members } => {
-            let group = aegis.put_group(name.as_ref(), &GroupMembers { members }).await?;
-            env.out.list(&[group])
-        }
-        Group::Delete { name } => {
-            aegis.delete_group(name.as_ref()).await?;
-            note(format!("deleted the group `{name}`"));
             Ok(())
         }
     }

@@ -252,6 +252,9 @@ async fn create(env: &Env, client: &PlasmaClient, project: &Name, args: CreateAr
     request.memory_bytes = args.memory.unwrap_or(request.memory_bytes);
     request.disk_bytes = args.disk.unwrap_or(0);
     request.ssh_keys = guest_data::ssh_keys(&args.ssh_key)?;
+    if args.ssh_key.is_empty() && !args.no_ssh_keys {
+        request.ssh_keys = super::iam::users::profile_ssh_keys(env).await;
+    }
     if let Some(file) = &args.user_data {
         request.user_data = guest_data::user_data(file)?;
     }

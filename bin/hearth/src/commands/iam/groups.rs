@@ -1,0 +1,111 @@
+//! `hearth iam group`.
+
+use anyhow::Result;
+use hearth_types::ErrorKind;
+use iam_client::wire::GroupMembers;
+use iam_client::wire::people::{self as wire, GroupUpdate};
+
+use super::prompt;
+use crate::cli::iam::people::Group;
+use crate::commands::Env;
+use crate::commands::session::aegis_for_credentials;
+use crate::failure::fail;
+use crate::output::{Row, note};
+
+/// An older server sends only the label.
+fn name(group: &wire::Group) -> String {
+    if group.display_name.is_empty() {
+        group.name.to_string()
+    } else {
+        group.display_name.clone()
+    }
+}
+
+impl Row for wire::Group {
+    const HEADER: &'static [&'static str] = &["name", "members"];
+    fn cells(&self) -> Vec<String> {
+        vec![name(self), self.members.join(" ")]
+    }
+}
+
+/// A bare name is a user's.
+fn subjects(members: Vec<String>) -> Vec<String> {
+    members
+        .into_iter()
+        .map(|member| {
+            if member.contains('/') {
+                member
+            } else {
+                format!("user/{member}")
+            }
+        })
+        .collect()
+}
+
+async fn set(env: &Env, name: &str, members: Vec<String>) -> Result<wire::Group> {
+    let aegis = env.context.aegis().await?;
+    if members.is_empty()
+        && let Ok(group) = aegis.get_group(name).await
+        && !group.members.is_empty()
+    {
+        note(format!(
+            "this removes all members of `{name}`: {}",
+            group.members.join(" ")
+        ));
+        if !prompt::confirm("Continue?")? {
+            return Err(fail(
+                ErrorKind::FailedPrecondition,
+                "the group was not changed",
+                "`hearth iam group show NAME` shows a group",
+            ));
+        }
+    }
+    Ok(aegis
+        .set_group(
+            name,
+            &GroupMembers {
+                members: subjects(members),
+            },
+        )
+        .await?)
+}
+
+pub(super) async fn run(env: &Env, command: Group) -> Result<()> {
+    let (mut aegis, mut update) = (env.context.aegis().await?, GroupUpdate::default());
+    let group = match command {
+        Group::List => return env.out.list(&aegis.list_groups().await?),
+        Group::Show { name: wanted } => {
+            let group = aegis.get_group(&wanted).await?;
+            let fields = [
+                ("name", name(&group)),
+                ("id", group.id.to_string()),
+                ("members", group.members.join(", ")),
+                ("directory", group.directory.clone().unwrap_or_default()),
+                ("requires mfa", group.require_mfa.to_string()),
+            ];
+            return env.out.one(&group, &fields);
+        }
+        Group::Set { name, members } => return env.out.list(&[set(env, &name, members).await?]),
+        Group::Delete { name } => {
+            aegis.delete_group(&name).await?;
+            note(format!("deleted the group `{name}`"));
+            return Ok(());
+        }
+        Group::Add(given) => {
+            update.add = subjects(given.members);
+            given.name
+        }
+        Group::Remove(given) => {
+            update.remove = subjects(given.members);
+            given.name
+        }
+        Group::Update { name, rename, mfa } => {
+            (update.display_name, update.require_mfa) = (rename, mfa.require_mfa);
+            if update.require_mfa == Some(false) {
+                aegis = aegis_for_credentials(env).await?;
+            }
+            name
+        }
+    };
+    env.out.list(&[aegis.update_group(&group, &update).await?])
+}

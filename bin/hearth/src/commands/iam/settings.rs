@@ -1,0 +1,221 @@
+//! `hearth iam settings`, `smtp` and `directory`.
+
+use std::path::PathBuf;
+
+use anyhow::Result;
+use hearth_service::clock::now_ms;
+use iam_client::wire::settings::{
+    self as wire, DirectorySettings, DirectorySync, SignInSettingsUpdate, SmtpSettings, TestEmail,
+};
+use plasmavmc_core::decode_text;
+use serde::Serialize;
+
+use super::{prompt, span, step};
+use crate::cli::iam::people::{Directory, DirectoryKind, DirectorySet, Settings, Smtp, SmtpSecurity};
+use crate::commands::session::aegis_for_credentials;
+use crate::commands::{Env, guest_data};
+use crate::output::{Row, note};
+
+fn read_ca(file: Option<PathBuf>) -> Result<Option<String>> {
+    const WHAT: &str = "CA file";
+    let read = |file: PathBuf| {
+        decode_text(&guest_data::read(WHAT, &file)?).map_err(|error| guest_data::refused(WHAT, &file, error))
+    };
+    file.map(read).transpose()
+}
+
+/// An optional value as JSON spells it, without quotation marks.
+fn word(value: &impl Serialize) -> String {
+    match serde_json::to_value(value).unwrap_or_default() {
+        serde_json::Value::Null => String::new(),
+        serde_json::Value::String(text) => text,
+        other => other.to_string(),
+    }
+}
+
+pub(super) async fn run(env: &Env, command: Settings) -> Result<()> {
+    if let Settings::Update {
+        organisation_name,
+        logo,
+        no_logo,
+        mfa,
+    } = command
+    {
+        let logo = logo.map(|file| guest_data::read("logo", &file)).transpose()?;
+        let aegis = aegis_for_credentials(env).await?;
+        match logo {
+            Some(image) => step(env, &aegis, "logo").set_logo(image).await?,
+            None if no_logo => step(env, &aegis, "logo").delete_logo().await?,
+            None => {}
+        }
+        let mut update = SignInSettingsUpdate::default();
+        (update.organisation_name, update.require_mfa) = (organisation_name, mfa.require_mfa);
+        if update != SignInSettingsUpdate::default() {
+            aegis.update_sign_in_settings(&update).await?;
+        }
+        if update.require_mfa == Some(true) {
+            note(
+                "sessions without a second factor end within 10 minutes, including yours; `hearth login` sets one up",
+            );
+        }
+    }
+    let settings = env.context.aegis().await?.sign_in_settings().await?;
+    let fields = [
+        ("organisation name", word(&settings.organisation_name)),
+        ("logo", settings.has_logo.to_string()),
+        ("requires mfa", settings.require_mfa.to_string()),
+    ];
+    env.out.one(&settings, &fields)
+}
+
+pub(super) async fn smtp(env: &Env, command: Smtp) -> Result<()> {
+    let settings = match command {
+        Smtp::Show => env.context.aegis().await?.smtp().await?,
+        Smtp::Set {
+            host,
+            from,
+            port,
+            security,
+            username,
+            ca,
+        } => {
+            let mut settings = SmtpSettings::default();
+            (settings.host, settings.from, settings.port, settings.ca) = (host, from, port, read_ca(ca)?);
+            settings.security = security.map(|security| match security {
+                SmtpSecurity::Starttls => wire::SmtpSecurity::Starttls,
+                SmtpSecurity::Tls => wire::SmtpSecurity::Tls,
+                SmtpSecurity::Plaintext => wire::SmtpSecurity::Plaintext,
+            });
+            settings.password = username
+                .as_ref()
+                .map(|_| prompt::password("SMTP password"))
+                .transpose()?;
+            settings.username = username;
+            aegis_for_credentials(env).await?.set_smtp(&settings).await?
+        }
+        Smtp::Test { to } => {
+            let mut request = TestEmail::default();
+            request.to = to;
+            env.context.aegis().await?.send_test_email(&request).await?;
+            note(format!("the SMTP server accepted a message to {}", request.to));
+            return Ok(());
+        }
+        Smtp::Delete => {
+            aegis_for_credentials(env).await?.delete_smtp().await?;
+            note("deleted the SMTP settings");
+            return Ok(());
+        }
+    };
+    let fields = [
+        ("host", settings.host.clone()),
+        ("port", word(&settings.port)),
+        ("security", word(&settings.security)),
+        ("from", settings.from.clone()),
+        ("username", word(&settings.username)),
+    ];
+    env.out.one(&settings, &fields)
+}
+
+fn summary(sync: &DirectorySync) -> String {
+    match &sync.error {
+        Some(error) => format!("failed: {error}"),
+        None => format!(
+            "{} users, {} groups, {} changes, {} skipped",
+            sync.users,
+            sync.groups,
+            sync.changes,
+            sync.skipped.len()
+        ),
+    }
+}
+
+fn last_sync(directory: &wire::Directory) -> String {
+    let describe = |sync: &DirectorySync| {
+        format!(
+            "{} ago: {}",
+            span(now_ms().saturating_sub(sync.time_ms)),
+            summary(sync)
+        )
+    };
+    directory
+        .last_sync
+        .as_ref()
+        .map_or_else(|| "never".to_owned(), describe)
+}
+
+impl Row for wire::Directory {
+    const HEADER: &'static [&'static str] = &["name", "url", "last sync"];
+    fn cells(&self) -> Vec<String> {
+        vec![self.name.clone(), self.settings.url.clone(), last_sync(self)]
+    }
+}
+
+fn show_directory(env: &Env, directory: &wire::Directory) -> Result<()> {
+    let settings = &directory.settings;
+    let mut fields = vec![
+        ("name", directory.name.clone()),
+        ("url", settings.url.clone()),
+        ("kind", word(&settings.kind)),
+        ("bind dn", word(&settings.bind_dn)),
+        ("base dn", word(&settings.base_dn)),
+        ("user filter", word(&settings.user_filter)),
+        ("username attribute", word(&settings.username_attribute)),
+        ("group base dn", word(&settings.group_base_dn)),
+        ("group filter", word(&settings.group_filter)),
+        (
+            "sync interval",
+            span(settings.sync_interval_s.unwrap_or_default() * 1000),
+        ),
+        ("last sync", last_sync(directory)),
+    ];
+    let skipped = directory.last_sync.iter().flat_map(|sync| &sync.skipped);
+    fields.extend(skipped.map(|entry| ("skipped", entry.clone())));
+    env.out.one(directory, &fields)
+}
+
+async fn set_directory(env: &Env, given: DirectorySet) -> Result<()> {
+    let mut settings = DirectorySettings::default();
+    (settings.url, settings.allow_plaintext, settings.ca) =
+        (given.url, given.allow_plaintext, read_ca(given.ca)?);
+    settings.bind_password = given
+        .bind_dn
+        .as_ref()
+        .map(|_| prompt::password("Bind password"))
+        .transpose()?;
+    (settings.bind_dn, settings.base_dn, settings.group_base_dn) =
+        (given.bind_dn, given.base_dn, given.group_base_dn);
+    (settings.user_filter, settings.group_filter) = (given.user_filter, given.group_filter);
+    (settings.username_attribute, settings.sync_interval_s) = (given.username_attribute, given.sync_interval);
+    settings.kind = given.kind.map(|kind| match kind {
+        DirectoryKind::Ldap => wire::DirectoryKind::Ldap,
+        DirectoryKind::ActiveDirectory => wire::DirectoryKind::ActiveDirectory,
+    });
+    let aegis = aegis_for_credentials(env).await?;
+    let mut directory = aegis.set_directory(given.name.as_str(), &settings).await?;
+    directory.last_sync = Some(
+        step(env, &aegis, "sync")
+            .sync_directory(given.name.as_str())
+            .await?,
+    );
+    show_directory(env, &directory)
+}
+
+pub(super) async fn directory(env: &Env, command: Directory) -> Result<()> {
+    let aegis = env.context.aegis().await?;
+    match command {
+        Directory::List => env.out.list(&aegis.directories().await?),
+        Directory::Show { name } => show_directory(env, &aegis.directory(name.as_str()).await?),
+        Directory::Set(given) => set_directory(env, *given).await,
+        Directory::Sync { name } => {
+            let sync = aegis.sync_directory(name.as_str()).await?;
+            let mut fields = vec![("result", summary(&sync))];
+            fields.extend(sync.skipped.iter().map(|entry| ("skipped", entry.clone())));
+            env.out.one(&sync, &fields)
+        }
+        Directory::Delete { name } => {
+            aegis.delete_directory(name.as_str()).await?;
+            note(format!("deleted the directory `{name}` and disabled its users"));
+            Ok(())
+        }
+    }
+}

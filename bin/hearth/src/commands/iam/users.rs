@@ -1,0 +1,448 @@
+//! `hearth iam user`, `profile`, `ssh-key` and `recover-admin`.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Result;
+use hearth_node::roles;
+use hearth_service::clock::now_ms;
+use hearth_service::tls::Identity;
+use hearth_types::ErrorKind;
+use iam_client::AegisClient;
+use iam_client::wire::PasswordChange;
+use iam_client::wire::people::{
+    self as wire, ImportOptions, ImportOutcome, ImportedUser, NewPasswordLink, NewSshKey, PasswordLink,
+    ProfileUpdate, UserCreate, UserUpdate,
+};
+use rand::distr::{Alphanumeric, SampleString as _};
+
+use super::{prompt, span, step};
+use crate::cli::iam::people::{Profile, ProfileFields, SshKey, User};
+use crate::cluster::layout::Layout;
+use crate::commands::session::aegis_for_credentials;
+use crate::commands::{Env, data_dir, guest_data, secret_from_stdin};
+use crate::failure::{fail, kind};
+use crate::output::{Row, note};
+
+const PASSWORD_LENGTH: usize = 20;
+/// A VM can be created while Aegis is down, so the wait for the profile's keys is short.
+const PROFILE_KEYS_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// An older server sends only the label.
+fn username(user: &wire::User) -> String {
+    if user.username.is_empty() {
+        user.name.to_string()
+    } else {
+        user.username.clone()
+    }
+}
+
+impl Row for wire::User {
+    const HEADER: &'static [&'static str] = &["name", "id", "disabled", "display name", "email"];
+    fn cells(&self) -> Vec<String> {
+        vec![
+            username(self),
+            self.id.to_string(),
+            self.disabled.to_string(),
+            self.display_name.clone().unwrap_or_default(),
+            self.email.clone().unwrap_or_default(),
+        ]
+    }
+}
+
+impl Row for ImportedUser {
+    const HEADER: &'static [&'static str] = &[
+        "line",
+        "name",
+        "result",
+        "display name",
+        "email",
+        "groups",
+        "invitation",
+    ];
+    fn cells(&self) -> Vec<String> {
+        let outcome = match self.outcome {
+            ImportOutcome::Created => "created",
+            ImportOutcome::Unchanged => "unchanged",
+            _ => "updated",
+        };
+        let sent = self.invitation_sent_to.as_ref().map(|_| "sent".to_owned());
+        vec![
+            self.line.to_string(),
+            self.username.clone(),
+            format!("{outcome}{}", if self.disabled { ", disabled" } else { "" }),
+            self.display_name.clone().unwrap_or_default(),
+            self.email.clone().unwrap_or_default(),
+            self.groups.join(", "),
+            self.invitation_url.clone().or(sent).unwrap_or_default(),
+        ]
+    }
+}
+
+impl Row for wire::SshKey {
+    const HEADER: &'static [&'static str] = &["fingerprint", "comment", "age"];
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.fingerprint.clone(),
+            self.comment.clone(),
+            span(now_ms().saturating_sub(self.created_ms)),
+        ]
+    }
+}
+
+fn show(env: &Env, user: &wire::User) -> Result<()> {
+    let text = |value: &Option<String>| value.clone().unwrap_or_default();
+    let unverified = if user.email.is_some() && !user.email_verified {
+        " (not verified)"
+    } else {
+        ""
+    };
+    let fields = [
+        ("name", username(user)),
+        ("id", user.id.to_string()),
+        ("display name", text(&user.display_name)),
+        ("given name", text(&user.given_name)),
+        ("family name", text(&user.family_name)),
+        ("email", text(&user.email) + unverified),
+        ("groups", user.groups.join(", ")),
+        ("directory", text(&user.directory)),
+        ("requires mfa", user.require_mfa.to_string()),
+        ("disabled", user.disabled.to_string()),
+    ];
+    env.out.one(user, &fields)
+}
+
+fn show_link(env: &Env, link: &PasswordLink) -> Result<()> {
+    let place = match (&link.url, &link.sent_to) {
+        (Some(url), _) => ("link", url.clone()),
+        (None, to) => ("sent to", to.clone().unwrap_or_default()),
+    };
+    // Rounded, so that 7 days are not shown as 6.
+    let left_ms = (link.expires_s * 1000 + 30_000).saturating_sub(now_ms());
+    env.out.one(link, &[place, ("expires in", span(left_ms))])
+}
+
+async fn update(env: &Env, name: &str, update: &UserUpdate) -> Result<()> {
+    let changes_credentials = update.username.is_some()
+        || update.email.is_some()
+        || update.password.is_some()
+        || update.require_mfa == Some(false);
+    let aegis = if changes_credentials {
+        aegis_for_credentials(env).await?
+    } else {
+        env.context.aegis().await?
+    };
+    env.out.list(&[aegis.update_user(name, update).await?])
+}
+
+async fn create(
+    env: &Env,
+    mut new: UserCreate,
+    generate: bool,
+    invitation: Option<NewPasswordLink>,
+) -> Result<()> {
+    let aegis = aegis_for_credentials(env).await?;
+    if invitation
+        .as_ref()
+        .is_some_and(|invitation| invitation.send_email)
+        && let Err(error) = aegis.smtp().await.map_err(anyhow::Error::from)
+        && kind(&error) == Some(ErrorKind::NotFound)
+    {
+        return Err(error);
+    }
+    let name = new.name.to_lowercase();
+    let mut candidates =
+        std::iter::repeat_with(|| Alphanumeric.sample_string(&mut rand::rng(), PASSWORD_LENGTH));
+    // The server refuses a password that contains the name, which a short name makes likely.
+    let generated = candidates
+        .find(|password| name.is_empty() || !password.to_lowercase().contains(&name))
+        .filter(|_| generate);
+    new.password = new.password.or_else(|| generated.clone());
+    let user = aegis.add_user(&new).await?;
+    if let Some(password) = generated {
+        note(format!(
+            "password of `{}` (shown only once): {password}",
+            username(&user)
+        ));
+    }
+    let Some(invitation) = invitation else {
+        return env.out.list(&[user]);
+    };
+    note(format!(
+        "created the user `{}`; `hearth iam user invite NAME` replaces the link",
+        username(&user)
+    ));
+    show_link(
+        env,
+        &step(env, &aegis, "link")
+            .create_password_link(user.name.as_str(), &invitation)
+            .await?,
+    )
+}
+
+async fn import(env: &Env, file: &Path, options: &ImportOptions) -> Result<()> {
+    let bytes = guest_data::read("CSV file", file)?;
+    let report = aegis_for_credentials(env)
+        .await?
+        .import_users(bytes, options)
+        .await?;
+    for warning in &report.warnings {
+        note(format!("warning: {warning}"));
+    }
+    if options.dry_run == Some(true) {
+        note("dry run: nothing was changed");
+    }
+    env.out.list(&report.users)
+}
+
+pub(super) async fn run(env: &Env, command: User) -> Result<()> {
+    let (mut change, mut link) = (UserUpdate::default(), NewPasswordLink::default());
+    match command {
+        User::List => env.out.list(&env.context.aegis().await?.list_users().await?),
+        User::Show { name } => show(env, &env.context.aegis().await?.get_user(&name).await?),
+        User::Create {
+            name,
+            password_stdin,
+            invite,
+            send_email,
+            no_password,
+            profile,
+            require_mfa,
+        } => {
+            let mut new = UserCreate::default();
+            (new.name, new.require_mfa) = (name, require_mfa.then_some(true));
+            ProfileFields {
+                display_name: new.display_name,
+                given_name: new.given_name,
+                family_name: new.family_name,
+                email: new.email,
+            } = profile;
+            new.password = password_stdin.then(secret_from_stdin).transpose()?;
+            link.send_email = send_email;
+            let invitation = (invite || send_email).then_some(link);
+            create(
+                env,
+                new,
+                !password_stdin && !no_password && invitation.is_none(),
+                invitation,
+            )
+            .await
+        }
+        User::Update {
+            name,
+            rename,
+            profile,
+            mfa,
+        } => {
+            ProfileFields {
+                display_name: change.display_name,
+                given_name: change.given_name,
+                family_name: change.family_name,
+                email: change.email,
+            } = profile;
+            (change.username, change.require_mfa) = (rename, mfa.require_mfa);
+            update(env, &name, &change).await
+        }
+        User::Disable { ref name } | User::Enable { ref name } => {
+            change.disabled = Some(matches!(command, User::Disable { .. }));
+            update(env, name, &change).await
+        }
+        User::Delete { name } => {
+            env.context.aegis().await?.delete_user(&name).await?;
+            note(format!("deleted the user `{name}`"));
+            Ok(())
+        }
+        User::ResetPassword {
+            name,
+            password_stdin: true,
+            ..
+        } => {
+            change.password = Some(secret_from_stdin()?);
+            update(env, &name, &change).await
+        }
+        User::ResetPassword {
+            name,
+            send_email,
+            expires_in,
+            ..
+        } => {
+            (link.send_email, link.expires_in_s) = (send_email, expires_in);
+            show_link(
+                env,
+                &aegis_for_credentials(env)
+                    .await?
+                    .create_password_link(&name, &link)
+                    .await?,
+            )
+        }
+        User::ResetFactor { name } => {
+            aegis_for_credentials(env).await?.reset_factor(&name).await?;
+            note(format!("removed the second factor of `{name}`"));
+            Ok(())
+        }
+        User::Import {
+            file,
+            dry_run,
+            invite,
+            send_email,
+            encoding,
+        } => {
+            let mut options = ImportOptions::default();
+            (options.dry_run, options.invite, options.send_email) =
+                (Some(dry_run), Some(invite), Some(send_email));
+            options.encoding = encoding;
+            import(env, &file, &options).await
+        }
+    }
+}
+
+fn password_change(from_stdin: bool) -> Result<PasswordChange> {
+    let refused = |message, hint| Err(fail(ErrorKind::InvalidArgument, message, hint));
+    if from_stdin {
+        return match secret_from_stdin()?.lines().collect::<Vec<_>>()[..] {
+            [old, new] => Ok(PasswordChange {
+                old_password: old.to_owned(),
+                new_password: new.to_owned(),
+            }),
+            _ => refused(
+                "standard input must have two lines",
+                "give the current password, then the new one",
+            ),
+        };
+    }
+    if !prompt::has_terminal() {
+        return refused(
+            "there is no terminal to ask for the passwords",
+            "add --password-stdin",
+        );
+    }
+    let change = PasswordChange {
+        old_password: prompt::password("Current password")?,
+        new_password: prompt::password("New password")?,
+    };
+    if prompt::password("New password again")? != change.new_password {
+        return refused("the two new passwords differ", "repeat the command");
+    }
+    Ok(change)
+}
+
+pub(super) async fn profile(env: &Env, command: Profile) -> Result<()> {
+    match command {
+        Profile::Show => show(env, &env.context.aegis().await?.profile().await?),
+        Profile::Update(fields) => {
+            let mut change = ProfileUpdate::default();
+            ProfileFields {
+                display_name: change.display_name,
+                given_name: change.given_name,
+                family_name: change.family_name,
+                email: change.email,
+            } = fields;
+            let aegis = if change.email.is_some() {
+                aegis_for_credentials(env).await?
+            } else {
+                env.context.aegis().await?
+            };
+            let user = aegis.update_profile(&change).await?;
+            if let Some(email) = &change.email {
+                note(format!(
+                    "open the link that was sent to {email} to confirm the address"
+                ));
+            }
+            show(env, &user)
+        }
+        Profile::ChangePassword { password_stdin } => {
+            let change = password_change(password_stdin)?;
+            env.context.aegis().await?.change_password(&change).await?;
+            note("changed the password and ended all sessions; sign in again with `hearth login`");
+            Ok(())
+        }
+    }
+}
+
+pub(super) async fn ssh_key(env: &Env, command: SshKey) -> Result<()> {
+    match command {
+        SshKey::List(owner) => env
+            .out
+            .list(&env.context.aegis().await?.ssh_keys(owner.user.as_deref()).await?),
+        SshKey::Add { file, owner } => {
+            let (lines, mut added) = (guest_data::ssh_keys(&[file])?, Vec::new());
+            let aegis = aegis_for_credentials(env).await?;
+            for (index, line) in lines.into_iter().enumerate() {
+                let mut new = NewSshKey::default();
+                new.public_key = line;
+                added.push(
+                    step(env, &aegis, &index.to_string())
+                        .add_ssh_key(owner.user.as_deref(), &new)
+                        .await?,
+                );
+            }
+            env.out.list(&added)
+        }
+        SshKey::Delete { fingerprint, owner } => {
+            env.context
+                .aegis()
+                .await?
+                .delete_ssh_key(owner.user.as_deref(), &fingerprint)
+                .await?;
+            note(format!("deleted the SSH key {fingerprint}"));
+            Ok(())
+        }
+    }
+}
+
+/// The SSH keys in the caller's profile, for a new VM.
+pub(crate) async fn profile_ssh_keys(env: &Env) -> Vec<String> {
+    let fetch = async { anyhow::Ok(env.context.aegis().await?.ssh_keys(None).await?) };
+    match tokio::time::timeout(PROFILE_KEYS_TIMEOUT, fetch).await {
+        Ok(Ok(keys)) => {
+            if !keys.is_empty() {
+                note(format!(
+                    "using the SSH keys of your profile ({}); --no-ssh-keys leaves them out",
+                    keys.len()
+                ));
+            }
+            keys.into_iter().map(|key| key.public_key).collect()
+        }
+        // An older server has no profiles, and the request for the VM reports an ended session.
+        Ok(Err(error))
+            if matches!(
+                kind(&error),
+                Some(ErrorKind::NotFound | ErrorKind::Unauthenticated)
+            ) =>
+        {
+            Vec::new()
+        }
+        _ => {
+            note("warning: cannot read the SSH keys of your profile; the VM gets none");
+            Vec::new()
+        }
+    }
+}
+
+/// Works without a session: the operator's certificate in the first node's data directory authorizes it.
+pub(super) async fn recover_administrator(env: &Env, name: &str, password_stdin: bool) -> Result<()> {
+    let layout = Layout::load(&data_dir(&env.global))?;
+    let files = layout.tls("root");
+    if !files.key.exists() {
+        let message = format!(
+            "the operator's key `{}` is missing or not accessible",
+            files.key.display()
+        );
+        return Err(fail(
+            ErrorKind::FailedPrecondition,
+            message,
+            "run this as the cluster's owner on the node where the cluster was created",
+        ));
+    }
+    let mut change = UserUpdate::default();
+    change.password = password_stdin.then(secret_from_stdin).transpose()?;
+    let aegis = AegisClient::with_identity(&layout.url(roles::AEGIS), &Identity::load(&files)?)?;
+    let link = aegis.recover_administrator(name).await?;
+    note(format!(
+        "`{name}` is an administrator; the old password, second factors, sessions and API keys are gone"
+    ));
+    if !password_stdin {
+        return show_link(env, &link);
+    }
+    env.out.list(&[aegis.update_user(name, &change).await?])
+}
