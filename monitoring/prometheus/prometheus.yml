@@ -9,6 +9,8 @@ scrape_configs:
     scrape_timeout: 29s
     honor_labels: true
     authorization: &authorization
+      # The service discovery of Prometheus 2.42 has no default type.
+      type: Bearer
       credentials_file: hearth.key
     tls_config: &tls
       ca_file: hearth-ca.crt

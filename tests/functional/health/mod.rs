@@ -76,7 +76,7 @@ fn image_file(platform: &Platform) -> Result<PathBuf> {
     let files = fs::read_dir(platform.data().join("plasmavmc/images"))?.flatten();
     files
         .map(|entry| entry.path())
-        .find(|path| path.is_file())
+        .find(|path| path.is_file() && !path.ends_with(".lock"))
         .context("no image file")
 }
 

@@ -8,7 +8,7 @@ use crate::checks::{
     CERTIFICATE_UNREADABLE, CONFIG_INVALID, DISK_FULL, DISK_LOW, FORWARD_DROP, HOST_NETWORK, INPUT_DROP,
     NETWORK_OVERLAP, PORT_IN_USE, PROCESS_DOWN, PROCESS_NOT_READY, SERVICES_STOPPED,
 };
-use crate::facts::{CertificateFacts, CertificateKind, DiskFacts, Machine, NodeFacts};
+use crate::facts::{CertificateFacts, CertificateKind, DiskFacts, Machine, NodeFacts, ProcessFacts};
 
 /// Below this, Chainfire refuses its clients' writes.
 const FULL_BYTES: u64 = 64 << 20;
@@ -181,10 +181,19 @@ pub(super) fn processes(
             };
             let fix = format!("remove the cause that {logs} shows, then run `hearth up` on the node");
             findings.push(PROCESS_DOWN.finding(node, cause, fix));
-        } else if !health.ready && !lost_quorum {
+        } else if !health.ready && !lost_quorum && !waits_for_backend(process, facts) {
             let why = health.detail.trim_start_matches("not ready: ");
             let fix = format!("wait if it has just started; otherwise see {logs}");
             findings.push(PROCESS_NOT_READY.finding(node, format!("{name} is not ready: {why}"), fix));
         }
     }
+}
+
+/// The API proxy is not ready while a service behind it is not, and names that service.
+fn waits_for_backend(process: &ProcessFacts, facts: &NodeFacts) -> bool {
+    let mut broken = facts
+        .processes
+        .iter()
+        .filter(|other| !other.health.ready && other.role != "api");
+    process.role == "api" && broken.any(|other| process.health.detail.contains(&other.role))
 }

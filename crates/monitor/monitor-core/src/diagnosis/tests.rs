@@ -210,6 +210,13 @@ const FAULTS: &[(&str, &str, Plant)] = &[
         "aegis is not running; its log ends with: error: no key",
         |c| {
             c.stop(1, 1).last_error = Some("error: no key".to_owned());
+            let mut proxy = ProcessFacts {
+                role: "api".to_owned(),
+                ..ProcessFacts::default()
+            };
+            (proxy.health.pid, proxy.health.detail) =
+                (Some(2), "not ready: aegis: cannot connect".to_owned());
+            c.node(1).processes.push(proxy);
         },
     ),
     ("process-not-ready@a", "aegis is not ready: starting", |c| {
