@@ -1,5 +1,7 @@
 //! `hearth up --only dns`, and `hearth config` on that running node.
 
+mod dns_import;
+
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
@@ -9,51 +11,58 @@ const ZONE: &str = "default.hearth.internal";
 
 #[test]
 fn a_dns_only_node_serves_a_zone_and_is_reconfigured_live() -> Result<()> {
-    Platform::scenario(&[Need::Program("dig", "bind9-dnsutils")], |platform| {
-        let summary = platform.up_command("--only dns --name ns1").ok()?;
-        summary.says(&["127.0.0.1:5300", "hearth dns zones"])?;
-        ensure!(!summary.stdout.contains("virtual machines"), "{summary}");
-        ensure!(services(platform)? == ["chainfire-1", "aegis", "flashdns"]);
-        let doctor = platform.hearth("doctor").run()?;
-        ensure!(
-            doctor.stdout.contains("ports") && !doctor.stdout.contains("kvm"),
-            "{doctor}"
-        );
-        let zone = platform.hearth(&format!("dns export {ZONE}")).ok()?.stdout;
-        let zone = format!("{zone}\nwww.{ZONE}. 60 IN A 192.0.2.7\n");
-        platform
-            .hearth(&format!("dns import {ZONE} -"))
-            .stdin(zone)
-            .ok()?;
-        resolves(5300)?;
-        refused_changes(platform).context("invalid changes")?;
+    Platform::scenario(
+        &[
+            Need::Program("dig", "bind9-dnsutils"),
+            Need::Program("named", "bind9"),
+        ],
+        |platform| {
+            let summary = platform.up_command("--only dns --name ns1").ok()?;
+            summary.says(&["127.0.0.1:5300", "hearth dns zones"])?;
+            ensure!(!summary.stdout.contains("virtual machines"), "{summary}");
+            ensure!(services(platform)? == ["chainfire-1", "aegis", "flashdns"]);
+            let doctor = platform.hearth("doctor").run()?;
+            ensure!(
+                doctor.stdout.contains("ports") && !doctor.stdout.contains("kvm"),
+                "{doctor}"
+            );
+            let zone = platform.hearth(&format!("dns export {ZONE}")).ok()?.stdout;
+            let zone = format!("{zone}\nwww.{ZONE}. 60 IN A 192.0.2.7\n");
+            platform
+                .hearth(&format!("dns import {ZONE} -"))
+                .stdin(zone)
+                .ok()?;
+            resolves(5300)?;
+            refused_changes(platform).context("invalid changes")?;
+            dns_import::a_zone_moves_in(platform).context("importing a zone")?;
 
-        let aegis = platform.pid("aegis")?;
-        own_zone(platform).context("a primary zone")?;
-        platform
-            .hearth("config set flashdns.listen_dns 127.0.0.1:5353 --restart")
-            .ok()?;
-        resolves(5353)?;
-        ensure!(platform.pid("aegis")? == aegis, "Aegis was restarted too");
-        platform
-            .hearth("config unset flashdns.listen_dns")
-            .ok()?
-            .says(&["must be restarted", "flashdns"])?;
+            let aegis = platform.pid("aegis")?;
+            own_zone(platform).context("a primary zone")?;
+            platform
+                .hearth("config set flashdns.listen_dns 127.0.0.1:5353 --restart")
+                .ok()?;
+            resolves(5353)?;
+            ensure!(platform.pid("aegis")? == aegis, "Aegis was restarted too");
+            platform
+                .hearth("config unset flashdns.listen_dns")
+                .ok()?
+                .says(&["must be restarted", "flashdns"])?;
 
-        platform
-            .hearth("config apply")
-            .ok()?
-            .says(&["restarting flashdns"])?;
-        resolves(5300)?;
+            platform
+                .hearth("config apply")
+                .ok()?
+                .says(&["restarting flashdns"])?;
+            resolves(5300)?;
 
-        platform.hearth("config set roles identity --restart").ok()?;
-        wait::until("FlashDNS stops", 30, || {
-            Ok(platform.pid("flashdns").err().map(drop))
-        })?;
-        ensure!(services(platform)? == ["chainfire-1", "aegis"]);
-        platform.hearth("config set roles dns --restart").ok()?;
-        resolves(5300)
-    })
+            platform.hearth("config set roles identity --restart").ok()?;
+            wait::until("FlashDNS stops", 30, || {
+                Ok(platform.pid("flashdns").err().map(drop))
+            })?;
+            ensure!(services(platform)? == ["chainfire-1", "aegis"]);
+            platform.hearth("config set roles dns --restart").ok()?;
+            resolves(5300)
+        },
+    )
 }
 
 /// The first steps of the guide to hosting zones.

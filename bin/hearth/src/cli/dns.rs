@@ -1,5 +1,6 @@
 //! Arguments of `hearth dns`.
 
+mod import;
 mod record;
 mod zone;
 
@@ -7,7 +8,7 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 
-pub(crate) use self::{record::*, zone::*};
+pub(crate) use self::{import::*, record::*, zone::*};
 
 #[derive(Subcommand)]
 pub(crate) enum Dns {
@@ -20,25 +21,11 @@ pub(crate) enum Dns {
     #[command(subcommand)]
     Record(DnsRecord),
     /// Export a zone file; records of running VMs are left out
-    Export {
-        /// Such as default.hearth.internal
-        zone: String,
-        /// Write to this file instead
-        #[arg(long)]
-        file: Option<PathBuf>,
-    },
+    Export(ExportArgs),
     /// Replace a zone's records with those of a zone file
     ///
     /// The whole file is validated first. If it has an error, nothing changes.
-    Import {
-        /// Such as default.hearth.internal
-        zone: String,
-        /// The zone file; - reads standard input
-        file: PathBuf,
-        /// Show what would change
-        #[arg(long)]
-        dry_run: bool,
-    },
+    Import(ImportArgs),
     /// Manage TSIG keys
     #[command(subcommand)]
     Key(DnsKey),

@@ -1,28 +1,21 @@
 //! Zones of the name server, zone files in and out, and signed zones.
 
+mod import;
 mod key;
 mod key_files;
 mod record;
 mod zone;
 
-use std::fs;
-use std::io::Read;
-use std::path::Path;
-
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use flashdns_client::dnssec::{Denial, DenialMode, ImportKeys};
-use flashdns_client::types::{KeyPhase, KeyRole, SignedZone, SigningKey, ZoneChange, ZoneImport};
-use hearth_types::ErrorKind;
+use flashdns_client::types::{KeyPhase, KeyRole, SignedZone, SigningKey, ZoneChange};
 
 use super::Env;
 use crate::cli::{DenialChoice, Dns as Command, DnsZone, RollRole};
-use crate::failure::fail;
 use crate::output::{Row, note, print};
 
 /// Records of one change that are shown in a table; `--output json` shows all.
 const MAX_SHOWN: usize = 4;
-/// Longest zone file that is sent; the server takes no longer one.
-const MAX_FILE_BYTES: u64 = 16 << 20;
 
 pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.context.flashdns().await?;
@@ -31,19 +24,8 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::Zone(command) => zone::run(env, &client, command).await,
         Command::Record(command) => record::run(env, &client, command).await,
         Command::Key(command) => key::run(env, &client, command).await,
-        Command::Export { zone, file } => {
-            let text = client.export_zone(&zone).await?;
-            match file {
-                Some(path) => {
-                    fs::write(&path, text).with_context(|| format!("cannot write `{}`", path.display()))
-                }
-                None => print(text.trim_end()),
-            }
-        }
-        Command::Import { zone, file, dry_run } => {
-            let text = read(&file)?;
-            show(env, &client.import_zone(&zone, text, dry_run).await?)
-        }
+        Command::Export(args) => import::export(env, args).await,
+        Command::Import(args) => import::import(env, args, false).await,
         Command::History { zone, limit, before } => {
             let history = client.history(&zone, limit, before.as_deref()).await?;
             env.out.list(&history.changes)
@@ -215,55 +197,4 @@ impl Row for SigningKey {
             self.dnskey.clone(),
         ]
     }
-}
-
-fn read(path: &Path) -> Result<String> {
-    let what = || format!("cannot read `{}`", path.display());
-    let mut bytes = Vec::new();
-    if path == Path::new("-") {
-        std::io::stdin()
-            .take(MAX_FILE_BYTES + 1)
-            .read_to_end(&mut bytes)
-            .with_context(what)?;
-    } else {
-        let file = fs::File::open(path).with_context(what)?;
-        file.take(MAX_FILE_BYTES + 1)
-            .read_to_end(&mut bytes)
-            .with_context(what)?;
-    }
-    if bytes.len() as u64 > MAX_FILE_BYTES {
-        return Err(fail(
-            ErrorKind::InvalidArgument,
-            format!("`{}` is larger than 16 MiB", path.display()),
-            "a zone holds at most 10000 names",
-        ));
-    }
-    String::from_utf8(bytes).map_err(|_| {
-        fail(
-            ErrorKind::InvalidArgument,
-            format!("`{}` is not UTF-8", path.display()),
-            "escape other bytes as `\\` and three digits",
-        )
-    })
-}
-
-fn show(env: &Env, done: &ZoneImport) -> Result<()> {
-    let people = [
-        ("added", done.added.to_string()),
-        ("changed", done.changed.to_string()),
-        ("removed", done.removed.to_string()),
-        ("unchanged", done.unchanged.to_string()),
-        (
-            "skipped",
-            format!("{} record sets that the server generates", done.passed_over),
-        ),
-        (
-            "transactions",
-            match (done.dry_run, done.transactions) {
-                (true, count) => format!("{count}, none applied"),
-                (false, count) => count.to_string(),
-            },
-        ),
-    ];
-    env.out.one(done, &people)
 }

@@ -14,6 +14,12 @@ pub(crate) enum DnsZone {
         /// Such as example.com, or example.com@PROJECT for a private zone
         name: String,
     },
+    /// Import a zone from a zone file or by zone transfer, and create it if needed
+    ///
+    /// The zone's records are replaced. Everything is validated first; on an error, nothing changes.
+    Import(super::ImportArgs),
+    /// Export a zone file; records of running VMs are left out
+    Export(super::ExportArgs),
     /// Create a primary zone in the project, or with --primaries a secondary zone
     Create {
         /// Such as example.com or 2.0.192.in-addr.arpa

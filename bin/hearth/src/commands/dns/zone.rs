@@ -163,6 +163,8 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsZone) -> Resu
     match command {
         DnsZone::List => env.out.list(&client.list_zone_details().await?),
         DnsZone::Show { name } => show(env, &client.get_zone(&name).await?),
+        DnsZone::Import(args) => super::import::import(env, args, true).await,
+        DnsZone::Export(args) => super::import::export(env, args).await,
         DnsZone::Create {
             name,
             nameservers,

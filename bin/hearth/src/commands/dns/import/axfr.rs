@@ -1,0 +1,97 @@
+//! Transfers a zone to the user's machine, which the old primary is more likely to allow than the cluster.
+
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use flashdns_core::{
+    Catalog, DnsName,
+    incoming::{self, Incoming, Query},
+    tsig::{Key, Replies, ReplyError, Signer},
+    zonefile::ZoneFile,
+};
+use hearth_service::clock::now_s;
+use hearth_types::ErrorKind;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+    time::timeout,
+};
+
+use crate::failure::fail;
+
+const DNS_PORT: u16 = 53;
+/// Longest wait for the connection, and for each message.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The zone as a zone file.
+pub(super) async fn transfer(zone: &str, server: &str, key: Option<Key>) -> Result<String> {
+    // A private zone is addressed as `NAME@PROJECT`.
+    let name = zone.split_once('@').map_or(zone, |(name, _)| name);
+    let apex: DnsName = name
+        .parse()
+        .map_err(|error| super::invalid(format!("invalid zone name `{zone}`: {error}"), ""))?;
+    receive(apex, server, key).await.map_err(|error| {
+        fail(
+            ErrorKind::FailedPrecondition,
+            format!("cannot transfer `{name}` from `{server}`: {error:#}"),
+            "the server must allow transfers from this machine's address, or with the key in --key-file",
+        )
+    })
+}
+
+async fn connect(server: &str) -> std::io::Result<TcpStream> {
+    if let Ok(address) = server.trim_matches(['[', ']']).parse::<Ipv6Addr>() {
+        TcpStream::connect((IpAddr::from(address), DNS_PORT)).await
+    } else if server.contains(':') {
+        TcpStream::connect(server).await
+    } else {
+        TcpStream::connect((server, DNS_PORT)).await
+    }
+}
+
+async fn read_message(stream: &mut TcpStream) -> std::io::Result<Vec<u8>> {
+    let mut message = vec![0; stream.read_u16().await?.into()];
+    stream.read_exact(&mut message).await?;
+    Ok(message)
+}
+
+async fn receive(apex: DnsName, server: &str, key: Option<Key>) -> Result<String> {
+    let mut stream = timeout(TIMEOUT, connect(server))
+        .await
+        .context("the connection timed out")??;
+    let id = rand::random();
+    let mut query = incoming::query(&apex, id, Query::Whole);
+    let mut replies = key.map(|key| {
+        let mut signer = Signer::request(Arc::new(key));
+        signer.sign(&mut query, now_s());
+        Replies::to(&signer)
+    });
+    stream
+        .write_all(&[&u16::try_from(query.len())?.to_be_bytes()[..], &query].concat())
+        .await?;
+    let (mut incoming, mut is_complete) = (Incoming::new(apex.clone(), id, Query::Whole), false);
+    while !is_complete {
+        let message = timeout(TIMEOUT, read_message(&mut stream))
+            .await
+            .context("the transfer timed out")?;
+        let message = message.context("the connection ended before the zone did")?;
+        let verified = replies
+            .as_mut()
+            .map_or(Ok(()), |replies| replies.check(&message, now_s()));
+        is_complete = match (verified, incoming.take(&message)) {
+            // A refusal is often unsigned, and its code says more than the missing signature.
+            (Ok(()) | Err(ReplyError::Unsigned), Err(error)) => bail!(error),
+            (Err(error), _) => bail!(error),
+            (Ok(()), Ok(is_last)) => is_last,
+        };
+    }
+    if replies.is_some_and(|replies| !replies.is_covered()) {
+        bail!(ReplyError::Unsigned);
+    }
+    let zone = incoming
+        .changes(&Catalog::new().snapshot(0))?
+        .context("the server sent no zone")?;
+    Ok(ZoneFile::new(apex, zone.soa, zone.names.iter().collect()).write())
+}

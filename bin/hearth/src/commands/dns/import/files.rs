@@ -1,0 +1,118 @@
+//! Reads a zone file and the files that it includes. The server never opens a path.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+use flashdns_client::import::MAX_IMPORT_BYTES;
+use flashdns_core::zonefile::{decode, included_files};
+
+use super::invalid;
+use crate::output::note;
+
+/// The main file's text, and that of each included file by the name that `$INCLUDE` gives it.
+pub(super) fn read(main: &Path, directory: Option<&Path>) -> Result<(String, BTreeMap<String, String>)> {
+    let mut budget = MAX_IMPORT_BYTES;
+    let text = read_text(main, &mut budget)?;
+    let (mut paths, mut includes) = (BTreeMap::<String, PathBuf>::new(), BTreeMap::new());
+    let mut pending = vec![(main.to_owned(), included_files(&text))];
+    while let Some((parent, directives)) = pending.pop() {
+        for (line, name) in directives {
+            let error = |what: &str| {
+                let message = format!(
+                    "`{}`, line {line}: the included file `{name}` {what}",
+                    parent.display()
+                );
+                invalid(
+                    message,
+                    "correct the path, or give its directory with --include-dir",
+                )
+            };
+            // BIND resolves paths against its working directory, and Knot against the including file's.
+            let bases = match directory {
+                Some(directory) => vec![directory],
+                None => [parent.parent(), main.parent(), Some(Path::new("."))]
+                    .into_iter()
+                    .flatten()
+                    .collect(),
+            };
+            let found = bases
+                .iter()
+                .filter_map(|base| base.join(&name).canonicalize().ok());
+            let mut found: BTreeSet<PathBuf> = found.filter(|path| path.is_file()).collect();
+            found.extend(paths.get(&name).cloned());
+            let path = found
+                .pop_first()
+                .ok_or_else(|| error("does not exist or is not a regular file"))?;
+            if let Some(other) = found.first() {
+                return Err(error(&format!(
+                    "could be `{}` or `{}`",
+                    path.display(),
+                    other.display()
+                )));
+            }
+            if paths.insert(name.clone(), path.clone()).is_none() {
+                note(format!("including `{}`", path.display()));
+                let text = read_text(&path, &mut budget)?;
+                pending.push((path, included_files(&text)));
+                includes.insert(name, text);
+            }
+        }
+    }
+    Ok((text, includes))
+}
+
+fn read_text(path: &Path, budget: &mut usize) -> Result<String> {
+    let what = || format!("cannot read `{}`", path.display());
+    let source: Box<dyn Read> = if path == Path::new("-") {
+        Box::new(std::io::stdin())
+    } else {
+        Box::new(std::fs::File::open(path).with_context(what)?)
+    };
+    let mut bytes = Vec::new();
+    source
+        .take(*budget as u64 + 1)
+        .read_to_end(&mut bytes)
+        .with_context(what)?;
+    *budget = budget.checked_sub(bytes.len()).ok_or_else(|| {
+        let message = format!(
+            "`{}` takes the import over {} MiB",
+            path.display(),
+            MAX_IMPORT_BYTES >> 20
+        );
+        invalid(message, "for a signed zone, import the unsigned file")
+    })?;
+    decode(&bytes).map_err(|error| invalid(format!("`{}`, {error}", path.display()), ""))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn includes_are_found_beside_the_including_file_or_the_main_one() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        let write = |name: &str, text: &str| std::fs::write(path(name), text).unwrap();
+        std::fs::create_dir(path("sub")).unwrap();
+        write("main", "; $INCLUDE comment\n$include \"sub/a\" lab\n");
+        write("sub/a", "\u{feff}$INCLUDE b\n$INCLUDE c\n$INCLUDE sub/a\n");
+        write("sub/b", "b");
+        let error = read(&path("main"), None).unwrap_err().to_string();
+        assert!(
+            error.contains("line 2: the included file `c` does not exist"),
+            "{error}"
+        );
+        write("c", "c");
+        let (_, includes) = read(&path("main"), None).unwrap();
+        assert_eq!(Vec::from_iter(includes.keys()), ["b", "c", "sub/a"]);
+        write("b", "another b");
+        let error = read(&path("main"), None).unwrap_err().to_string();
+        assert!(error.contains("`b` could be"), "{error}");
+        assert_eq!(
+            read(&path("main"), Some(directory.path())).unwrap().1["b"],
+            "another b"
+        );
+    }
+}

@@ -1,0 +1,69 @@
+//! TSIG key files, as `dig -k` and `kdig -k` read them.
+
+use std::io::Read;
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+use base64::{Engine, engine::general_purpose::STANDARD};
+use flashdns_core::{
+    tsig::{Algorithm, Key},
+    zonefile::decode,
+};
+
+const MAX_BYTES: u64 = 64 << 10;
+
+pub(super) fn read(path: &Path) -> Result<Key> {
+    let mut bytes = Vec::new();
+    std::fs::File::open(path)
+        .and_then(|file| file.take(MAX_BYTES).read_to_end(&mut bytes))
+        .with_context(|| format!("cannot read `{}`", path.display()))?;
+    // The error must not quote the file, which holds a secret.
+    decode(&bytes).ok().and_then(|text| parse(&text)).ok_or_else(|| {
+        super::invalid(
+            format!("`{}` does not hold exactly one TSIG key", path.display()),
+            "write `key NAME { algorithm hmac-sha256; secret \"BASE64\"; };` or `hmac-sha256:NAME:BASE64`",
+        )
+    })
+}
+
+fn parse(text: &str) -> Option<Key> {
+    let is_separator = |c: char| c.is_whitespace() || matches!(c, '{' | '}' | ';');
+    // Base64 may contain `//`, so a comment starts only at an unquoted word.
+    let words = text.lines().flat_map(|line| {
+        let words = line.split(is_separator).filter(|word| !word.is_empty());
+        words.take_while(|word| !word.starts_with('#') && !word.starts_with("//"))
+    });
+    let words: Vec<&str> = words.map(|word| word.trim_matches('"')).collect();
+    let (algorithm, name, secret) = match words[..] {
+        ["key", name, "algorithm", algorithm, "secret", secret]
+        | ["key", name, "secret", secret, "algorithm", algorithm] => (algorithm, name, secret),
+        [line] => match line.split(':').collect::<Vec<_>>()[..] {
+            [algorithm, name, secret] => (algorithm, name, secret),
+            _ => return None,
+        },
+        _ => return None,
+    };
+    let secret = STANDARD.decode(secret).ok()?;
+    Some(Key::new(
+        name.parse().ok()?,
+        Algorithm::named(algorithm)?,
+        &secret,
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_the_formats_of_bind_and_knot() {
+        let bind =
+            "# transfer\r\nkey \"xfr\" {\r\n\talgorithm HMAC-SHA256; // c\r\n\tsecret \"//8=\";\r\n};\r\n";
+        for text in [bind, "hmac-sha256:xfr.://8=\n"] {
+            assert_eq!(format!("{:?}", parse(text)), "Some(Key(xfr., hmac-sha256))");
+        }
+        for text in ["", &bind.repeat(2), "none:xfr://8=", "hmac-sha256:xfr:*"] {
+            assert!(parse(text).is_none(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! `hearth dns zone import` and `export`.
+
+mod axfr;
+mod files;
+mod key_file;
+
+use anyhow::{Context as _, Result};
+use flashdns_client::import::{ImportNote, ImportReport, ImportZone};
+use hearth_types::ErrorKind;
+
+use crate::cli::{ExportArgs, ImportArgs};
+use crate::commands::Env;
+use crate::failure::fail;
+use crate::output::{Format, escape, note, print};
+
+/// Line numbers of one note that are printed; `--output json` has more.
+const MAX_SHOWN_LINES: usize = 20;
+
+fn invalid(message: impl Into<String>, hint: &str) -> anyhow::Error {
+    fail(ErrorKind::InvalidArgument, message, hint)
+}
+
+pub(super) async fn export(env: &Env, args: ExportArgs) -> Result<()> {
+    let text = env.context.flashdns().await?.export_zone(&args.zone).await?;
+    match args.file {
+        Some(path) => {
+            std::fs::write(&path, text).with_context(|| format!("cannot write `{}`", path.display()))
+        }
+        None => print(text.trim_end()),
+    }
+}
+
+/// With `create`, a zone that does not exist is created in the current project.
+pub(super) async fn import(env: &Env, args: ImportArgs, create: bool) -> Result<()> {
+    let mut import = ImportZone::default();
+    if let Some(path) = &args.file {
+        (import.file, import.includes) = files::read(path, args.include_dir.as_deref())?;
+    } else if let Some(server) = &args.axfr {
+        let key = args.key_file.as_deref().map(key_file::read).transpose()?;
+        import.file = axfr::transfer(&args.zone, server, key).await?;
+    }
+    import.dry_run = args.dry_run;
+    import.create = create;
+    if create {
+        import.project = Some(env.context.project(env.global.project.as_ref())?);
+    }
+    let client = env.context.flashdns().await?;
+    let report = client.import_zone_with(&args.zone, &import).await?;
+    for (label, notes) in [("skipped", &report.skipped), ("warning", &report.warnings)] {
+        for each in notes {
+            note(format!(
+                "{label}: {}: {}",
+                location(each, args.axfr.is_none()),
+                each.reason
+            ));
+        }
+    }
+    if report.created {
+        let verb = if report.dry_run { "would create" } else { "created" };
+        note(format!("{verb} the zone `{}`", args.zone));
+    }
+    show(env, &report)
+}
+
+/// A transfer has no lines that the user could look up.
+fn location(note: &ImportNote, has_lines: bool) -> String {
+    if !has_lines {
+        return format!("{} transferred records", note.count);
+    }
+    let shown = Vec::from_iter(note.lines.iter().take(MAX_SHOWN_LINES).map(usize::to_string));
+    let file = note
+        .file
+        .as_ref()
+        .map(|file| format!("`{file}`, "))
+        .unwrap_or_default();
+    let noun = if note.count == 1 { "line" } else { "lines" };
+    match note.count.saturating_sub(shown.len()) {
+        0 => format!("{file}{noun} {}", shown.join(", ")),
+        more => format!("{file}{noun} {} and {more} more", shown.join(", ")),
+    }
+}
+
+fn show(env: &Env, report: &ImportReport) -> Result<()> {
+    if env.out.format == Format::Table && !report.diff.is_empty() {
+        print(&Vec::from_iter(report.diff.iter().map(|line| escape(line))).join("\n"))?;
+        if report.diff_omitted > 0 {
+            print(&format!("and {} more", report.diff_omitted))?;
+        }
+    }
+    let skipped: usize = report.skipped.iter().map(|note| note.count).sum();
+    let applied = if report.dry_run { ", none applied" } else { "" };
+    let people = [
+        ("added", report.added.to_string()),
+        ("changed", report.changed.to_string()),
+        ("removed", report.removed.to_string()),
+        ("unchanged", report.unchanged.to_string()),
+        ("skipped", skipped.to_string()),
+        ("transactions", format!("{}{applied}", report.transactions)),
+    ];
+    env.out.one(report, &people)
+}

@@ -1,0 +1,78 @@
+//! `hearth dns zone import`, from files and from BIND.
+
+use std::{fs, path::Path, process::Stdio};
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::{Cmd, Platform, wait};
+
+const KEY: &str = "key \"xfr\" { algorithm hmac-sha256; secret \"MDEyMzQ1Njc4OWFiY2RlZg==\"; };\n";
+const ZONE: &str = "$TTL 60\n@ SOA ns h 2026122501 7200 900 1209600 300\n@ NS ns\nns A 192.0.2.53\n\
+    glue.test. A 192.0.2.9\n$INCLUDE hosts lab\n";
+
+pub(super) fn a_zone_moves_in(platform: &Platform) -> Result<()> {
+    let directory = platform.data().with_file_name("bind");
+    fs::create_dir(&directory)?;
+    let config = format!(
+        "{KEY}options {{ listen-on port 5454 {{ 127.0.0.1; }}; listen-on-v6 {{ none; }}; recursion no; notify no; \
+         dnssec-validation no; pid-file none; session-keyfile none; }};\ncontrols {{ }};\n\
+         zone \"example.net\" {{ type primary; file \"zone\"; allow-transfer {{ key xfr; }}; }};\n"
+    );
+    // Enough records for a transfer of several messages.
+    let hosts = "$GENERATE 1-3000 h$ TXT host-$\n";
+    for (name, text) in [
+        ("zone", ZONE),
+        ("hosts", hosts),
+        ("key", KEY),
+        ("named.conf", &config),
+    ] {
+        fs::write(directory.join(name), text)?;
+    }
+    let import = |words: &str| {
+        platform
+            .hearth(&format!("dns zone import example.net {words}"))
+            .dir(&directory)
+    };
+    let diff = "+h7.lab.example.net. 60 IN TXT \"host-7\"";
+    import("zone --dry-run")
+        .ok()?
+        .says(&["would create", "line 5: the name is outside the zone", diff])?;
+    platform.hearth("dns zone export example.net").refused()?;
+    import("zone").ok()?.says(&["created the zone"])?;
+    platform
+        .hearth("dns zone export example.net")
+        .ok()?
+        .says(&[&diff[1..], "2026122501"])?;
+
+    let mut named = Cmd::new("/usr/sbin/named")
+        .words("-g -n 1 -c named.conf")
+        .dir(&directory)
+        .into_command();
+    let mut named = named
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .context("starting BIND")?;
+    let transferred = transfer(platform, &directory);
+    named.kill()?;
+    named.wait()?;
+    transferred
+}
+
+/// What BIND sends for the files equals what was imported from them.
+fn transfer(platform: &Platform, directory: &Path) -> Result<()> {
+    let command = "-o json dns zone import example.net --axfr 127.0.0.1:5454";
+    let signed = || {
+        platform
+            .hearth(command)
+            .words("--key-file key")
+            .dir(directory)
+            .ok()?
+            .json()
+    };
+    let report = wait::until("BIND transfers the zone", 60, || signed().map(Some))?;
+    ensure!(
+        report["unchanged"] == 3002 && report["transactions"] == 0,
+        "{report}"
+    );
+    platform.hearth(command).refused()?.says(&["REFUSED"]).map(drop)
+}
