@@ -112,7 +112,9 @@ impl NameData {
     pub(crate) fn normalize(&mut self) {
         self.sets.sort_by_key(RrSet::rtype);
         self.annotations.retain(|note| {
-            !(note.disabled.is_empty() && note.comments.is_empty() && note.spellings.is_empty())
+            let is_spelled =
+                !note.spellings.is_empty() && self.sets.iter().any(|set| set.rtype() == note.rtype);
+            is_spelled || !note.disabled.is_empty() || !note.comments.is_empty()
         });
         self.annotations.sort_by_key(|note| note.rtype);
     }

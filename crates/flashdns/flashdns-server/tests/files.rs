@@ -369,6 +369,11 @@ async fn an_import_creates_the_zone_and_reports_what_it_did() {
     for empty in ["", "; nothing\n", "www.example.org. 60 A 192.0.2.1\n"] {
         assert_eq!(import(&world.root, json!({"file": empty})).await.0, 400);
     }
+    world.imported("example.com", "@ 60 SOA ns h 1 2 3 4 5\n").await;
+    assert_eq!(
+        world.server.dig(&["example.com", "NS", "+short"]).text,
+        "ns.example.com.\n"
+    );
     every_sample_is_stored_as_it_is_read(&world).await;
     world.server.stop().await;
 }

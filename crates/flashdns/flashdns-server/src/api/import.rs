@@ -206,6 +206,16 @@ impl App {
         if !parsed.has_soa {
             self.complete_fragment(zone, &mut names).await?;
         }
+        // Hosters often leave their own NS records out of an export.
+        if let Some(servers) = zone
+            .primary()
+            .and_then(|primary| primary.get(zone.name()).set(Rtype::NS).cloned())
+        {
+            let apex = names.entry(zone.name().clone()).or_default();
+            if apex.set(Rtype::NS).is_none() {
+                apex.put(servers);
+            }
+        }
         let editor = Editor::new(ctx, "zone file imported");
         let replaced = self.replace_zone(&editor, zone, names, import.dry_run).await?;
         let shows_diff = import.dry_run && self.open_zone(ctx, LIST, &zone.id()).is_ok();
