@@ -31,7 +31,8 @@ fn rights_are_those_of_the_role_and_the_project() -> Result<()> {
         api_key(platform).context("an API key")?;
         trail(platform).context("the audit trail")?;
         // None of the refused requests left anything.
-        traces.are_all(platform, 5)
+        traces.are_all(platform, 5)?;
+        super::people::come_and_go(platform).context("a user's life")
     })
 }
 

@@ -13,7 +13,7 @@ pub const SSH_KEYS: &str = "/aegis/v1/secret/ssh-keys/";
 /// The SMTP server.
 pub const SMTP_KEY: &str = "/aegis/v1/secret/smtp";
 /// The logo of the pages.
-pub const LOGO_KEY: &str = "/aegis/v1/secret/logo";
+pub const LOGO_KEY: &str = "/aegis/v1/secret/page-logo";
 /// LDAP directories, by name.
 pub const DIRECTORIES: &str = "/aegis/v1/secret/directories/";
 /// The last synchronization of each.

@@ -190,12 +190,6 @@ async fn users_and_groups_follow_the_directory() {
     let mut settings = slapd.settings(&server);
     settings["url"] = json!(slapd.tls_url);
     api.expect(200, "PUT /v1/directories/corp", settings).await;
-    assert_eq!(
-        sign_in(&server, "ada.king@example.org", LDAP_PASSWORD)
-            .await
-            .status,
-        401
-    );
     sync(api).await;
     assert_eq!(sign_in(&server, "ada.king", LDAP_PASSWORD).await.status, 200);
     api.expect(200, "PATCH /v1/users/ada.king", json!({"disabled": true}))

@@ -1,0 +1,101 @@
+//! A user's life on the command line, from the import to the deletion, and the recovery of an administrator.
+
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::{Cmd, Platform, wait};
+
+const KEY: &str =
+    "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIGCSLepQd+6TnlADzy7nZI9VNQmvkSViPRrMFuj5UiRP jane@laptop";
+const FIRST: &str = "a quiet harbour at noon";
+const SECOND: &str = "seven ravens on a wire";
+
+fn login(platform: &Platform, name: &str, password: &str) -> Cmd {
+    let words = format!("login --username {name} --password-stdin --url https://127.0.0.1:8443 --ca");
+    platform
+        .hearth_as("jane", &words)
+        .arg(platform.data().join("pki/ca.crt"))
+        .stdin(password)
+}
+
+/// Opens an invitation link as a browser does, and submits the password.
+fn set_password(platform: &Platform, link: &str) -> Cmd {
+    let (page, token) = link.split_once("?token=").unwrap_or_default();
+    let origin = page.trim_end_matches("/account/password");
+    Cmd::new("curl")
+        .words("--silent --noproxy * --data @- --cacert")
+        .arg(platform.data().join("pki/ca.crt"))
+        .arg("--header")
+        .arg(format!("Origin: {origin}"))
+        .arg(page)
+        .stdin(format!("token={token}&new_password={FIRST}&repeated={FIRST}"))
+}
+
+pub(super) fn come_and_go(platform: &Platform) -> Result<()> {
+    let (csv, key) = (
+        platform.data().join("staff.csv"),
+        platform.data().join("jane.pub"),
+    );
+    fs::write(&csv, "Login;Full name;Groups\r\nJane.Doe;Jane Doe;Developers\r\n")?;
+    fs::write(&key, KEY)?;
+    let imported = platform
+        .hearth("-o json iam user import --invite")
+        .arg(&csv)
+        .ok()?
+        .json()?;
+    let link = imported[0]["invitation_url"].as_str().context("no link")?;
+    set_password(platform, link)
+        .ok()?
+        .says(&["your password is set"])?;
+    set_password(platform, link).ok()?.says(&["already used"])?;
+
+    platform.hearth("project create lab").ok()?;
+    platform
+        .hearth("iam binding create group/developers operator --on project/lab")
+        .ok()?;
+    login(platform, "JANE.DOE", FIRST)
+        .ok()?
+        .says(&["user/Jane.Doe"])?;
+    platform
+        .hearth_as("jane", "iam ssh-key add")
+        .arg(&key)
+        .ok()?
+        .says(&["SHA256:"])?;
+    wait::until_ok("PlasmaVMC knows the binding", 30, || {
+        platform.hearth_as("jane", "--project lab vm list").ok().map(drop)
+    })?;
+    let create = "--project lab vm create keyed --image tiny --cpus 1 --memory 128MiB";
+    platform
+        .hearth_as("jane", create)
+        .ok()?
+        .says(&["SSH keys of your profile (1)"])?;
+    platform
+        .hearth("project delete lab")
+        .refused()?
+        .says(&["still has VMs"])?;
+    platform.hearth("--project lab vm delete keyed --wait").ok()?;
+    platform.hearth("project delete lab").ok()?;
+
+    platform
+        .hearth_as("jane", "iam profile change-password --password-stdin")
+        .stdin(format!("{FIRST}\n{SECOND}\n"))
+        .ok()?;
+    login(platform, "jane.doe", FIRST).refused()?;
+    platform
+        .hearth("iam audit --action user.sign-in-failed")
+        .ok()?
+        .says(&["Jane.Doe"])?;
+    platform.hearth("iam user delete jane.doe").ok()?;
+    ensure!(platform.json("iam group show developers")?["members"] == serde_json::json!([]));
+
+    platform
+        .hearth_as("nobody", "iam recover-admin rescue --password-stdin")
+        .stdin(SECOND)
+        .ok()?;
+    login(platform, "rescue", SECOND).ok()?;
+    platform
+        .hearth_as("jane", "whoami")
+        .ok()?
+        .says(&["admin on root"])?;
+    Ok(())
+}
