@@ -263,7 +263,7 @@ mod tests {
     fn free_range() -> u16 {
         (30000..60000)
             .step_by(50)
-            .find(|b| (*b..b + 19).all(|p| holder_of(p).is_none()))
+            .find(|b| (*b..b + 23).all(|p| holder_of(p).is_none()))
             .unwrap()
     }
 

@@ -205,10 +205,12 @@ impl TikvService {
         let access = self.access(&request)?;
         let request = request.into_inner();
         check_cf(&request.cf)?;
+        // Taken before the read: a later second could leave a live value with 0, which means that it never expires.
+        let now = now_s();
         let found = raw::get(&self.store, &access, request.context.as_ref(), &request.key).await;
         answer!(found, RawGetKeyTtlResponse, |value| kv::RawGetKeyTtlResponse {
             not_found: value.is_none(),
-            ttl: value.map_or(0, |value| value.ttl_s(now_s())),
+            ttl: value.map_or(0, |value| value.ttl_s(now)),
             ..Default::default()
         })
     }

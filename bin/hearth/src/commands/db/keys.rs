@@ -181,14 +181,21 @@ impl Shown {
     }
 }
 
-/// Bytes for people: text, with `\xNN` for what is not UTF-8.
+/// Bytes for people: text, with `\xNN` for control characters and for what is not UTF-8.
 fn readable(bytes: &[u8], is_hex: bool) -> String {
     if is_hex {
         return hex::encode(bytes);
     }
     let mut text = String::new();
     for chunk in bytes.utf8_chunks() {
-        let _ = write!(text, "{}{}", chunk.valid(), chunk.invalid().escape_ascii());
+        for c in chunk.valid().chars() {
+            if c.is_ascii_control() && !matches!(c, '\n' | '\t') {
+                let _ = write!(text, "\\x{:02x}", u32::from(c));
+            } else {
+                text.push(c);
+            }
+        }
+        let _ = write!(text, "{}", chunk.invalid().escape_ascii());
     }
     text
 }
@@ -306,7 +313,7 @@ mod tests {
             r#"{"key":"k","value_hex":"ff"}"#
         );
         assert_eq!(json(b"k", None, true), r#"{"key_hex":"6b"}"#);
-        assert_eq!(readable(b"vol\xfd\xc3\xa9", false), "vol\\xfd\u{e9}");
+        assert_eq!(readable(b"vol\xfd\0\xc3\xa9", false), "vol\\xfd\\x00\u{e9}");
         assert_eq!(decode(b"00FF\n", true).unwrap(), [0, 255]);
         assert_eq!(decode(b" a\n", false).unwrap(), b" a\n");
         assert!(decode(b"0x00", true).is_err());
