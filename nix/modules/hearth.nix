@@ -115,7 +115,7 @@ in
     networking.firewall = {
       # Guests have routes of their own to and from their machine.
       checkReversePath = "loose";
-      # Clients, and machines that boot from the network or join. Newer APIs are served on 8440 and need no entry.
+      # Clients, Prometheus, and machines that boot or join. Newer APIs are served on 8440 and need no entry.
       allowedTCPPorts = lib.optionals cfg.openFirewall [
         5300
         8440
@@ -124,6 +124,7 @@ in
         8445
         8446
         8448
+        8450
       ];
       allowedUDPPorts = lib.optionals cfg.openFirewall [ 5300 ];
       # A drop in any table is final, so guests pass here, and the agent's tables limit what they reach.

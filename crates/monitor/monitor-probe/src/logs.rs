@@ -12,7 +12,7 @@ use monitor_core::logs::{LogEntry, LogPage, LogQuery, MAX_SINCE_MS, select};
 
 use crate::cluster::CONCURRENT_MACHINES;
 use crate::http::parse;
-use crate::{Member, Probe, ProbeError, paths};
+use crate::{Known, Member, Probe, ProbeError, paths};
 
 const SUPERVISOR: &str = "supervisor";
 /// How much of a file's end is read first; it grows by `GROWTH` until enough lines match.
@@ -163,7 +163,10 @@ pub(crate) fn last_error(layout: &Layout, name: &str) -> Option<String> {
 
 fn read_log(layout: &Layout, selection: &Selection<'_>) -> io::Result<Vec<LogEntry>> {
     let current = layout.log(selection.source.1);
-    if !current.exists() {
+    // A file from the time under the supervisor may be left over.
+    let stderr = Known::from_file(&layout.pid_file(selection.source.1))
+        .and_then(|known| std::fs::read_link(format!("/proc/{}/fd/2", known.pid)).ok());
+    if !current.exists() || stderr.is_some_and(|target| target.is_relative()) {
         return Ok(read_journal(layout, selection));
     }
     let rotated = (1..).map(|number| current.with_extension(format!("log.{number}")));
