@@ -18,11 +18,12 @@ hearth network create back --subnet 10.20.0.0/24
 hearth security-group create web --ingress tcp:80
 hearth group create spread --apart
 hearth config set plasmavmc.vcpu_percent 777
-printf 'mail 300 IN TXT "from before"\n' > "$HOME/zone"
+hearth dns export default.hearth.internal > "$HOME/zone"
+echo 'mail.default.hearth.internal. 300 IN TXT "from before"' >> "$HOME/zone"
 hearth dns import default.hearth.internal "$HOME/zone"
 hearth dns key create transfer.example
 ETCDCTL_API=3 etcdctl put /own/key from-before
-{ printf 'boot sector'; head -c 9000000 /dev/zero; printf 'after a hole'; head -c 433 /dev/zero; } | head -c 9437184 > "$HOME/own.raw"
+{ printf 'boot sector'; head -c 9000000 /dev/zero; printf 'after a hole'; } > "$HOME/own.raw"
 truncate -s 9M "$HOME/own.raw"
 hearth image import --name own --project blue "$HOME/own.raw"
 hearth volume create spare --size 9MiB --node node01 --wait
