@@ -10,6 +10,7 @@ use hearth_service::tasks::{Kind, Tasks};
 use hearth_service::tls::Identity;
 use iam_client::AegisClient;
 use iam_client::wire::{IssueRequest, RenewRequest};
+use kindling_client::renewal::reissue;
 
 /// How long to wait for Aegis before the process exits and is restarted.
 const AEGIS_TIMEOUT: Duration = Duration::from_secs(60);
@@ -30,7 +31,13 @@ async fn renew_lapsed(layout: &Layout, identity: &Identity) -> Result<()> {
             .endpoints(roles::KINDLING)
             .into_iter()
             .map(|endpoint| format!("https://{endpoint}"));
-        kindling_client::renewal::reissue(&Vec::from_iter(urls).join(","), identity).await?;
+        let urls = Vec::from_iter(urls).join(",");
+        reissue(&urls, identity).await?;
+        // The supervisor probes with this one, and starts its process only after the relay is ready.
+        let operator = Identity::load(&layout.tls(&layout.operator()))?;
+        if identity.files() == &layout.tls("relay") && pki::is_lapsed(layout, &operator) {
+            reissue(&urls, &operator).await?;
+        }
     }
     tracing::warn!("replaced a certificate that was not valid at this machine's time or address");
     Ok(())

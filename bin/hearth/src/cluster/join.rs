@@ -384,7 +384,9 @@ fn own<'a>(members: &'a [Member], url: &str) -> Option<&'a Member> {
 
 /// Has the store expect this machine's member, as a learner. Not again once it has been one: who was removed stays so.
 async fn add_learner(layout: &Layout) -> Result<()> {
-    if layout.state(&layout.operator()).join("member").exists() {
+    // `hearth chainfire recover` leaves a log without a `member` file.
+    let state = layout.state(&layout.operator());
+    if state.join("member").exists() || state.join("raft").exists() {
         return Ok(());
     }
     let (client, url) = (store(layout)?, peer_url(layout)?);
