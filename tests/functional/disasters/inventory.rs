@@ -25,7 +25,7 @@ hearth dns key create transfer.example
 ETCDCTL_API=3 etcdctl put /own/key from-before
 { printf 'boot sector'; head -c 9000000 /dev/zero; printf 'after a hole'; } > "$HOME/own.raw"
 truncate -s 9M "$HOME/own.raw"
-hearth image import --name own --project blue "$HOME/own.raw"
+hearth image import --name own --project blue --format raw "$HOME/own.raw"
 hearth volume create spare --size 9MiB --node node01 --wait
 hearth volume upload spare "$HOME/own.raw"
 hearth volume snapshot spare --as monday --wait
