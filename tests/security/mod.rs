@@ -1,5 +1,6 @@
 //! Permissions and isolation between tenants.
 
+mod applications;
 pub(crate) mod database_keys;
 mod databases;
 pub(crate) mod isolation;

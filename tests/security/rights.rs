@@ -32,6 +32,8 @@ fn rights_are_those_of_the_role_and_the_project() -> Result<()> {
         trail(platform).context("the audit trail")?;
         // None of the refused requests left anything.
         traces.are_all(platform, 5)?;
+        super::applications::client_settings(platform).context("an OAuth client")?;
+        super::applications::permissions(platform).context("an application's permissions")?;
         super::people::come_and_go(platform).context("a user's life")
     })
 }

@@ -129,6 +129,32 @@ async fn a_client_that_requires_mfa_gets_no_code_without_it() {
 }
 
 #[tokio::test]
+async fn a_user_without_a_second_factor_sets_one_up_for_a_client() {
+    let (server, root) = bootstrapped().await;
+    let vault = Program::new(&server, &root, "vault", false).await;
+    vault
+        .configure(&server, &root, json!({"require_mfa": true, "first_party": true}))
+        .await;
+    let mut browser = Browser::default();
+    let page = browser.get(&server, &vault.request(&[])).await;
+    let page = browser.sign_in(&server, &page, "root").await;
+    let [token, key, then] = ["token", "key", "then"].map(|name| field(&page.text, name).unwrap());
+    let stored = memory(&server).list("/aegis/v1/secret/factors/").await.unwrap();
+    let code = totp::code(&stored[0].read::<FactorRecord>().unwrap().key, now_s() / 30);
+    let fields = [
+        ("token", token.as_str()),
+        ("key", &key),
+        ("then", &then),
+        ("code", &code),
+    ];
+    let done = browser.submit(&server, "/second-factor/enrol", &fields).await;
+    assert_eq!(done.status, 200, "{}", done.text);
+    let to = onward(&browser.get(&server, &then).await).unwrap();
+    let tokens = vault.redeem(&server, &parameter(&to, "code").unwrap()).await;
+    assert_eq!(claims(&tokens.str("/id_token"))["acr"], "2");
+}
+
+#[tokio::test]
 async fn an_id_token_ends_its_session_without_a_cookie() {
     let (server, root) = bootstrapped().await;
     let wiki = Program::new(&server, &root, "wiki", false).await;

@@ -1,0 +1,42 @@
+//! OAuth clients and applications' permissions on the command line. Needs the user `olga`.
+
+use anyhow::{Result, ensure};
+use hearth_tests::Platform;
+use serde_json::json;
+
+pub(super) fn client_settings(platform: &Platform) -> Result<()> {
+    let run = |words: &str| platform.hearth(&format!("iam {words}"));
+    run("group set staff user/olga").ok()?;
+    run("client create wiki --redirect-uri http://wiki.lan/cb --allowed-group staff --require-mfa").ok()?;
+    run("client show wiki").ok()?.says(&["RS256", "staff"])?;
+    let updated =
+        platform.json("iam client update wiki --require-mfa=false --first-party --clear allowed-groups")?;
+    let settings = &updated["settings"];
+    ensure!(
+        settings["require_mfa"] == false
+            && settings["first_party"] == true
+            && settings["allowed_groups"] == json!([]),
+        "{updated}"
+    );
+    run("client update wiki")
+        .refused()?
+        .says(&["nothing to change"])?;
+    run("client delete wiki").ok()?;
+    Ok(())
+}
+
+pub(super) fn permissions(platform: &Platform) -> Result<()> {
+    let run = |words: &str| platform.hearth(&format!("iam {words}"));
+    run("application set wiki page.read page.edit --on project/default --resource page/home,status=draft")
+        .ok()?;
+    run("application show wiki")
+        .ok()?
+        .says(&["wiki.page.edit", "page/home,status=draft"])?;
+    run("role create wiki-reader wiki.page.read").ok()?;
+    run("binding create user/olga wiki-reader --on project/default").ok()?;
+    run("explain wiki.page.read --subject user/olga --on project/default")
+        .ok()?
+        .says(&["wiki-reader"])?;
+    run("application delete wiki").refused()?.says(&["wiki-reader"])?;
+    Ok(())
+}
