@@ -1,5 +1,7 @@
 //! Turns a secondary zone into a primary zone, in one transaction and without a gap in its answers.
 
+use std::time::Duration;
+
 use flashdns_client::{
     dnssec::ImportedKey,
     zones::{PromoteZone, Visibility, ZoneDetails},
@@ -27,6 +29,9 @@ use crate::{
     },
 };
 
+/// Longest wait for the last refresh before a promotion, and how often its status is checked.
+const CATCH_UP: Duration = Duration::from_secs(15);
+const POLL: Duration = Duration::from_millis(200);
 /// A digest of the whole zone (RFC 8976), which the next change would invalidate.
 const ZONEMD: Rtype = Rtype(63);
 /// Where BIND notes the progress of signing.
@@ -70,6 +75,7 @@ impl App {
         ctx.check(APPROVE, &ResourceRef::Root)?;
         let name = parse_zone(text)?;
         let since = self.promotable(&name).await?;
+        self.catch_up(&name).await;
         let snapshot = self.published.load_full();
         let current = snapshot.copy_serial(&name).ok_or_else(|| {
             refused(format!("`{name}` has not been transferred yet")).hint("`hearth dns zone show` says why")
@@ -117,6 +123,22 @@ impl App {
             options,
         };
         Ok(self.details(&self.create(ctx, new, Some(Promotion { since, dnssec })).await?))
+    }
+
+    /// Refreshes a secondary zone once more, unless its primaries are gone. A signing primary raises its serial by itself,
+    /// and other secondaries that have a newer serial would not follow the promoted zone.
+    async fn catch_up(&self, name: &DnsName) {
+        let Some(copy) = self.copies.load().get(name).cloned() else {
+            return;
+        };
+        let started_s = Some(hearth_service::clock::now_s());
+        let refreshed = async {
+            while copy.status().problem.is_none() && copy.status().refreshed_s <= started_s {
+                copy.wake.notify_one();
+                tokio::time::sleep(POLL).await;
+            }
+        };
+        let _ = tokio::time::timeout(CATCH_UP, refreshed).await;
     }
 
     /// The revision of a secondary zone's configuration.

@@ -62,7 +62,7 @@ impl Unbound {
             .spawn()
             .unwrap();
         let unbound = Self { address, child, log };
-        dig_until(address, &["outside.invalid"], |answer| answer.status == "REFUSED").await;
+        dig_until(address, &["outside.example"], |answer| answer.status == "REFUSED").await;
         unbound
     }
 
