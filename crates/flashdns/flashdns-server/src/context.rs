@@ -53,6 +53,8 @@ pub(crate) struct ServerContext {
     pub(crate) updates: mpsc::Sender<UpdateJob>,
     /// Limits concurrent outbound transfers.
     pub(crate) transfers: Semaphore,
+    /// The same for primary zones, whose owners choose the clients. Slow ones must not hold up the cluster's zones.
+    pub(crate) primary_transfers: Semaphore,
     /// The clock for DNSSEC signatures.
     pub(crate) clock: Clock,
     /// The dnstap sink, if configured.

@@ -222,6 +222,7 @@ impl Server {
             journal: state.journal(),
             transfer_networks,
             transfers: Semaphore::new(MAX_TRANSFERS),
+            primary_transfers: Semaphore::new(MAX_TRANSFERS),
             clock: Clock::default(),
         });
         Ok(Self {

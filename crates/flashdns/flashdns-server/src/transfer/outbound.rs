@@ -113,7 +113,13 @@ pub(crate) async fn serve(
         }
     };
     let asked = transfer::asked(query).unwrap_or(Err(FORMERR));
-    let slot = shared.transfers.acquire().await;
+    let is_primary = |asked: &Asked| shared.primaries.load().named(&asked.zone).next().is_some();
+    let slots = if asked.as_ref().is_ok_and(is_primary) {
+        &shared.primary_transfers
+    } else {
+        &shared.transfers
+    };
+    let slot = slots.acquire().await;
     let _slot = slot.map_err(io::Error::other)?;
     let Some((mut transfer, mut changes)) = begin(shared, query, asked, key.as_ref(), client, &mut message)
     else {
