@@ -12,6 +12,7 @@ const TABLE: &str = r#"
 get    /v1/authority                 200 200 200 200 {}
 post   /v1/join                      400 400 400 400 {}
 post   /v1/join/plan                 403 403 403 403 {"node":"ghost","secret":""}
+post   /v1/join/reissue              403 403 403 403 {"certificate":"","valid_at":0,"csr":""}
 get    /v1/membership                401 403 403 403 {}
 post   /v1/installer/hello           400 400 400 400 {}
 post   /v1/installer/reports         400 400 400 400 {}

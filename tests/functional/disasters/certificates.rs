@@ -92,8 +92,24 @@ fn a_majority_starts_after_40_days_and_2_years_and_a_wrong_clock_heals() -> Resu
         // The clock was wrong, and is corrected while everything runs.
         fs::write(&clock, "+0")?;
         works(second, &password, &clock, "corrected").context("after the clock was corrected")?;
+        reissue_needs_the_key_and_a_member(worker, second)?;
         runbook.finish()
     })
+}
+
+fn reissue_needs_the_key_and_a_member(worker: &Machine, control: &Machine) -> Result<()> {
+    let pki = worker.data().join("pki");
+    let reissue = |key: &str| {
+        let csr = worker.run("openssl").words("req -new -subj /CN=x -key").arg(pki.join(key)).ok()?.stdout;
+        let certificate = fs::read_to_string(pki.join("relay.crt"))?;
+        let body = serde_json::json!({"certificate": certificate, "valid_at": hearth_service::clock::now_s(), "csr": csr});
+        let curl = worker.run("curl").words("--silent --noproxy * --json @- --cacert").arg(pki.join("ca.crt"));
+        curl.arg(format!("https://{}:8445/v1/join/reissue", control.address)).stdin(body.to_string()).ok()
+    };
+    reissue("relay.key")?.says(&["BEGIN CERTIFICATE"])?;
+    reissue("agent-worker.key")?.says(&["another key"])?;
+    control.done("node remove worker")?;
+    reissue("relay.key")?.says(&["was removed"]).map(drop)
 }
 
 /// The removed machine has the CA key and signs itself valid certificates, which open nothing.

@@ -4,7 +4,8 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
-use hearth_tests::wait;
+use hearth_tests::{Platform, backup_target, wait};
+use test_env::S3Server;
 
 use super::inventory::Inventory;
 use super::runbook::Runbook;
@@ -237,4 +238,37 @@ fn interrupt(on: &Machine, restore: &str) -> Result<()> {
     child.kill()?;
     child.wait()?;
     started
+}
+
+#[test]
+fn a_backup_outlives_a_crash_of_its_server_and_restores_from_s3() -> Result<()> {
+    if test_env::requires_full("restoring a cluster from S3") {
+        return Ok(());
+    }
+    Platform::scenario(&[], |platform| {
+        let crash = platform.data().join("plasmavmc/fail-points/clusterbackup.copied");
+        fs::create_dir_all(platform.data().join("plasmavmc/fail-points"))?;
+        platform.up("--no-first-vm --nodes 1")?;
+        let Some(server) = backup_target::s3_or_directory(platform, "offsite")? else { return Ok(()) };
+        platform.hearth("db create shop").ok()?;
+        fs::write(&crash, "")?;
+        platform.hearth("cluster backup create").ok()?;
+        wait::until_ok("the restarted server completes the backup", 300, || {
+            let runs = platform.json("cluster backup status")?["runs"].take();
+            ensure!(runs[0]["state"] == "succeeded" && !crash.exists(), "{runs}");
+            Ok(())
+        })?;
+        platform.hearth("down").ok()?;
+        fs::remove_dir_all(platform.data())?;
+
+        let (sandbox, endpoint, key) = (platform.sandbox().path(), server.endpoint(), S3Server::ACCESS_KEY);
+        platform
+            .hearth(&format!("cluster restore --revoke-credentials --s3-endpoint {endpoint} --s3-bucket backups --s3-access-key {key}"))
+            .words("--s3-secret-key-file s3-secret --passphrase-file passphrase")
+            .dir(sandbox)
+            .limit_s(600)
+            .ok()?;
+        platform.hearth("db list").ok()?.says(&["shop"])?;
+        platform.hearth("cluster backup create --wait").ok().map(drop)
+    })
 }
