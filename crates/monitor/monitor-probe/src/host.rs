@@ -11,7 +11,11 @@ use hearth_service::tasks::chain;
 use hearth_service::tls::Identity;
 use monitor_core::facts::{CertificateFacts, CertificateKind, DiskFacts};
 use nix::sys::statvfs::statvfs;
-use x509_parser::pem::Pem;
+use x509_parser::pem::parse_x509_pem;
+
+const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+const END: &str = "-----END CERTIFICATE-----";
+const MAX_CERTIFICATE_BYTES: u64 = 1 << 20;
 
 pub(crate) fn address_is_missing(layout: &Layout) -> bool {
     let (Some(address), Ok(interfaces)) = (layout.spec.address, nix::ifaddrs::getifaddrs()) else {
@@ -62,26 +66,8 @@ pub(crate) fn certificates(layout: &Layout, processes: &[Process]) -> Vec<Certif
 }
 
 fn certificate(name: &str, kind: CertificateKind, path: &Path) -> CertificateFacts {
-    let validity = fs::read(path)
-        .map_err(|error| error.to_string())
-        .and_then(|bytes| {
-            let mut all = Pem::iter_from_buffer(&bytes)
-                .map_while(Result::ok)
-                .filter_map(|pem| {
-                    let validity = pem.parse_x509().ok()?.validity().clone();
-                    let seconds = |time: i64| u64::try_from(time).unwrap_or(0);
-                    Some((
-                        seconds(validity.not_before.timestamp()),
-                        seconds(validity.not_after.timestamp()),
-                    ))
-                });
-            // The CA file also has the CAs that are being retired; a chain begins with its leaf.
-            let chosen = match kind {
-                CertificateKind::Ca => all.max_by_key(|(_, not_after)| *not_after),
-                _ => all.next(),
-            };
-            chosen.ok_or_else(|| "it holds no PEM certificate".to_owned())
-        });
+    let validity = read_small(path)
+        .and_then(|text| validity(&text, kind).ok_or_else(|| "it holds no PEM certificate".to_owned()));
     let (not_before_s, not_after_s) = validity.clone().unwrap_or_default();
     CertificateFacts {
         name: name.to_owned(),
@@ -90,6 +76,40 @@ fn certificate(name: &str, kind: CertificateKind, path: &Path) -> CertificateFac
         not_after_s,
         error: validity.err().map(|why| format!("{}: {why}", path.display())),
     }
+}
+
+fn read_small(path: &Path) -> Result<String, String> {
+    let metadata = fs::metadata(path).map_err(|error| error.to_string())?;
+    if !metadata.is_file() || metadata.len() > MAX_CERTIFICATE_BYTES {
+        return Err("it is not a regular file of at most 1 MiB".to_owned());
+    }
+    let bytes = fs::read(path).map_err(|error| error.to_string())?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// From when until when a PEM file's certificate is valid. Like the API proxy, it accepts any layout and any order of a chain.
+fn validity(text: &str, kind: CertificateKind) -> Option<(u64, u64)> {
+    let all = text.split(BEGIN).skip(1).filter_map(|block| {
+        let base64: String = block.split_once(END)?.0.split_whitespace().collect();
+        let block = format!("{BEGIN}\n{base64}\n{END}\n");
+        let (_, pem) = parse_x509_pem(block.as_bytes()).ok()?;
+        let certificate = pem.parse_x509().ok()?;
+        let seconds = |time: i64| u64::try_from(time).unwrap_or(0);
+        let (from, until) = (
+            certificate.validity().not_before,
+            certificate.validity().not_after,
+        );
+        Some((
+            certificate.is_ca(),
+            (seconds(from.timestamp()), seconds(until.timestamp())),
+        ))
+    });
+    let chosen = match kind {
+        // The file also has the CAs that are being retired.
+        CertificateKind::Ca => all.max_by_key(|(_, (_, until))| *until),
+        _ => all.min_by_key(|(is_ca, _)| *is_ca),
+    };
+    chosen.map(|(_, validity)| validity)
 }
 
 /// The shared directory is left out: a network file system may hang.
@@ -110,4 +130,39 @@ pub(crate) fn disks(layout: &Layout, processes: &[Process]) -> Vec<DiskFacts> {
         })
     });
     disks.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::SystemTime;
+
+    use hearth_service::pki::{Authority, LEAF_LIFETIME, LeafRequest};
+
+    use super::*;
+
+    #[test]
+    fn the_leaf_is_found_however_its_chain_was_saved() {
+        let authority = Authority::create("hearth.test", SystemTime::now()).unwrap();
+        let request = LeafRequest {
+            trust_domain: "hearth.test".to_owned(),
+            path: "service/api".to_owned(),
+            dns: vec![],
+            ips: vec![],
+            lifetime: LEAF_LIFETIME,
+        };
+        let leaf = authority.issue(&request, SystemTime::now()).unwrap().cert_pem;
+        let expected = validity(&leaf, CertificateKind::Public).unwrap();
+        assert_ne!(
+            validity(authority.cert_pem(), CertificateKind::Ca),
+            Some(expected)
+        );
+        for text in [
+            format!("\u{feff}{}", leaf.replace('\n', "\r\n  ")),
+            leaf.replace('\n', "\r"),
+            format!("{}{leaf}", authority.cert_pem().trim_end()),
+        ] {
+            assert_eq!(validity(&text, CertificateKind::Public), Some(expected), "{text}");
+        }
+        assert_eq!(validity(&leaf[..100], CertificateKind::Public), None);
+    }
 }
