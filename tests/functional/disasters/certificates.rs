@@ -100,11 +100,21 @@ fn a_majority_starts_after_40_days_and_2_years_and_a_wrong_clock_heals() -> Resu
 fn reissue_needs_the_key_and_a_member(worker: &Machine, control: &Machine) -> Result<()> {
     let pki = worker.data().join("pki");
     let reissue = |key: &str| {
-        let csr = worker.run("openssl").words("req -new -subj /CN=x -key").arg(pki.join(key)).ok()?.stdout;
+        let csr = worker
+            .run("openssl")
+            .words("req -new -subj /CN=x -key")
+            .arg(pki.join(key))
+            .ok()?
+            .stdout;
         let certificate = fs::read_to_string(pki.join("relay.crt"))?;
         let body = serde_json::json!({"certificate": certificate, "valid_at": hearth_service::clock::now_s(), "csr": csr});
-        let curl = worker.run("curl").words("--silent --noproxy * --json @- --cacert").arg(pki.join("ca.crt"));
-        curl.arg(format!("https://{}:8445/v1/join/reissue", control.address)).stdin(body.to_string()).ok()
+        let curl = worker
+            .run("curl")
+            .words("--silent --noproxy * --json @- --cacert")
+            .arg(pki.join("ca.crt"));
+        curl.arg(format!("https://{}:8445/v1/join/reissue", control.address))
+            .stdin(body.to_string())
+            .ok()
     };
     reissue("relay.key")?.says(&["BEGIN CERTIFICATE"])?;
     reissue("agent-worker.key")?.says(&["another key"])?;

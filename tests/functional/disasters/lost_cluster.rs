@@ -249,7 +249,9 @@ fn a_backup_outlives_a_crash_of_its_server_and_restores_from_s3() -> Result<()> 
         let crash = platform.data().join("plasmavmc/fail-points/clusterbackup.copied");
         fs::create_dir_all(platform.data().join("plasmavmc/fail-points"))?;
         platform.up("--no-first-vm --nodes 1")?;
-        let Some(server) = backup_target::s3_or_directory(platform, "offsite")? else { return Ok(()) };
+        let Some(server) = backup_target::s3_or_directory(platform, "offsite")? else {
+            return Ok(());
+        };
         platform.hearth("db create shop").ok()?;
         fs::write(&crash, "")?;
         platform.hearth("cluster backup create").ok()?;

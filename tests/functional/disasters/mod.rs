@@ -15,7 +15,7 @@ use hearth_tests::{Need, store, wait};
 use super::machines::token;
 
 const NEEDS: [Need; 5] = [
-Need::Program("openssl", "openssl"),
+    Need::Program("openssl", "openssl"),
     store::NEED,
     Need::Program("dig", "bind9-dnsutils"),
     Need::Program("curl", "curl"),

@@ -101,7 +101,9 @@ pub(crate) async fn start(layout: &Layout, image: Option<&Path>, context: &Conte
     up::wait_ready(layout).await?;
     // The stores of other machines decide this, so the machine has joined either way.
     if let Err(error) = super::database::wait_ready(layout).await {
-        note(format!("warning: {error:#}; start the missing stores, or run `hearth db recover` if their disks are lost"));
+        note(format!(
+            "warning: {error:#}; start the missing stores, or run `hearth db recover` if their disks are lost"
+        ));
     }
     super::orphans::report(layout, context).await;
     summary(layout)
