@@ -157,7 +157,7 @@ mod tests {
     #[test]
     fn each_group_has_a_defence_that_is_still_there() {
         let defences = defences().unwrap();
-        assert!(defences.iter().map(|one| one.group).eq(1..=36));
+        assert!(defences.iter().map(|one| one.group).eq(1..=55));
         for defence in defences {
             defence.switched(&root().join(AEGIS)).unwrap();
         }
