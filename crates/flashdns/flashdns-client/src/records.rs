@@ -14,7 +14,7 @@ pub const DEFAULT_TTL_S: u32 = 300;
 const PAGE: u32 = 500;
 
 /// The origin of a record.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Source {
@@ -26,7 +26,7 @@ pub enum Source {
 }
 
 /// A DNS record.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Record {
     /// Fully qualified name, with the trailing dot.
@@ -42,16 +42,7 @@ pub struct Record {
     pub source: Source,
     /// The VM whose addresses this name follows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
     pub vm: Option<Name>,
-}
-
-/// The stored records of one name and type.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
-pub struct RecordSet {
-    /// The records, which share one TTL.
-    pub records: Vec<Record>,
 }
 
 /// What to do with a record set.

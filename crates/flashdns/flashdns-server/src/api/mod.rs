@@ -31,7 +31,6 @@ use axum::{
 use flashdns_client::{
     dnssec::DnssecStatus,
     keys::{CreateKey, KeyDetails},
-    records::{Record, RecordSet},
     types::{DsSeen, MadeKey, NewRoll, Undone},
     zones::{CreateZone, ZoneDetails},
 };
@@ -45,8 +44,8 @@ use utoipa_axum::{router::OpenApiRouter, routes};
 pub(crate) use app::App;
 pub(crate) use change::{CREATE, DELETE, Editor, LIST};
 use wire::{
-    ChangePage, DeleteQuery, HistoryQuery, KeyPage, KeyPath, NewRecord, RecordFilter, RecordList,
-    RecordSetPath, UnsignQuery, ZonePage, ZonePath,
+    ChangePage, DeleteQuery, HistoryQuery, KeyPage, KeyPath, NewRecord, Record, RecordFilter, RecordList,
+    RecordSet, RecordSetPath, UnsignQuery, ZonePage, ZonePath,
 };
 pub(crate) use zone_ref::ZoneRef;
 

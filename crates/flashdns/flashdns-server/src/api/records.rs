@@ -3,9 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use flashdns_client::records::{
-    ChangeResult, DEFAULT_TTL_S, Record, RecordAction, RecordChange, RecordSet, Source,
-};
+use flashdns_client::records::{ChangeResult, DEFAULT_TTL_S, RecordAction, RecordChange};
 use flashdns_core::{DnsName, RrSet, Rtype, rr::same_record, serial, text};
 use hearth_api::Pagination;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -16,7 +14,7 @@ use super::{
     app::{App, invalid},
     change::{CREATE, DELETE, Editor, LIST},
     maintenance::set_addresses,
-    wire::{NewRecord, RecordFilter, RecordList},
+    wire::{NewRecord, Record, RecordFilter, RecordList, RecordSet, Source},
     zone_ref::ZoneRef,
 };
 use crate::{
@@ -61,10 +59,14 @@ fn is_address(rtype: Rtype) -> bool {
 }
 
 fn record(name: &DnsName, rtype: Rtype, ttl_s: u32, data: String) -> Record {
-    let mut record = Record::default();
-    (record.name, record.rtype) = (name.to_string(), text::show_type(rtype));
-    (record.ttl_s, record.data) = (ttl_s, data);
-    record
+    Record {
+        name: name.to_string(),
+        rtype: text::show_type(rtype),
+        ttl_s,
+        data,
+        source: Source::Stored,
+        vm: None,
+    }
 }
 
 /// The records of a name, or those of one type.
@@ -251,9 +253,8 @@ impl App {
             name,
             is_vm: false,
         };
-        let mut set = RecordSet::default();
-        set.records = records(&listed, Some(rtype));
-        if set.records.is_empty() {
+        let records = records(&listed, Some(rtype));
+        if records.is_empty() {
             let message = format!(
                 "`{}` has no stored {} records",
                 listed.name,
@@ -261,7 +262,7 @@ impl App {
             );
             return Err(ApiError::new(ErrorKind::NotFound, message));
         }
-        Ok(set)
+        Ok(RecordSet { records })
     }
 
     pub(super) async fn create_record(

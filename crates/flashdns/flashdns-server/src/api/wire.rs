@@ -1,14 +1,46 @@
 //! Bodies and parameters of the REST API that are not in `flashdns-client`.
 
-use flashdns_client::{
-    keys::KeyDetails,
-    records::{DEFAULT_TTL_S, Record},
-    types::ZoneChange,
-    zones::ZoneDetails,
-};
+use flashdns_client::{keys::KeyDetails, records::DEFAULT_TTL_S, types::ZoneChange, zones::ZoneDetails};
 use hearth_types::PageToken;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
+
+/// The origin of a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Source {
+    /// Created through the API, a zone file or a dynamic update.
+    Stored,
+    /// Published for a running VM.
+    Vm,
+}
+
+/// A DNS record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub(super) struct Record {
+    /// Fully qualified name, with the trailing dot.
+    pub(super) name: String,
+    /// Type: `A`, `TXT`, `TYPE65280`.
+    #[serde(rename = "type")]
+    pub(super) rtype: String,
+    /// Time to live in seconds.
+    pub(super) ttl_s: u32,
+    /// Data in presentation format (RFC 1035, RFC 3597). Empty while the VM in `vm` has no address.
+    pub(super) data: String,
+    /// The origin of the record.
+    pub(super) source: Source,
+    /// The VM whose addresses this name follows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub(super) vm: Option<hearth_types::Name>,
+}
+
+/// The stored records of one name and type.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub(super) struct RecordSet {
+    /// The records, which share one TTL.
+    pub(super) records: Vec<Record>,
+}
 
 /// A page of records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
