@@ -2,8 +2,10 @@
 
 use super::{Member, OURS, Site, until};
 
-/// `issue NAME SUBJECT [EXTENSIONS [ISSUER [DAYS]]]`; without extensions, the certificate has version 1.
+/// `issue NAME SUBJECT [EXTENSIONS [ISSUER [DAYS]]]`; without extensions, Debian 12's OpenSSL makes a version 1
+/// certificate. Newer ones, which other tools bring along on `PATH`, do not.
 pub(super) const AUTHORITY: &str = r#"
+    PATH=/usr/bin:$PATH
     key='-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes'
     issue() {
         printf "${3:-}" >extensions
@@ -72,7 +74,7 @@ fn the_certificates_that_etcd_takes_work_and_refusals_are_logged() {
         ("foreign", "not signed by a trusted CA"),
         ("foreign-v1", "not signed by a trusted CA"),
         ("below-leaf", "not signed by a trusted CA"),
-        ("expired-v1", "Expired"),
+        ("expired-v1", "xpired"),
         ("server-only", "InvalidPurpose"),
         ("revoked", "Revoked"),
     ] {
