@@ -36,7 +36,7 @@ pub(super) fn permissions(platform: &Platform) -> Result<()> {
     run("binding create user/olga wiki-reader --on project/default").ok()?;
     run("explain wiki.page.read --subject user/olga --on project/default")
         .ok()?
-        .says(&["wiki-reader"])?;
+        .says(&["allowed", "binding/"])?;
     run("application delete wiki").refused()?.says(&["wiki-reader"])?;
     Ok(())
 }
