@@ -80,6 +80,7 @@ fn normalize(value: &mut Value) {
             if let Some(Value::Array(digests)) = fields.get_mut("ds") {
                 digests.retain(|ds| ds.as_str().unwrap().split(' ').nth(2) == Some("2"));
             }
+            fields.sort_keys();
             fields.values_mut().for_each(normalize);
         }
         Value::String(text) => {

@@ -1,5 +1,7 @@
 //! Listing, reading, creating and deleting zones, and the actions on a zone.
 
+use std::time::{Duration, Instant};
+
 use axum::{
     Json,
     body::Body,
@@ -34,6 +36,9 @@ use crate::{
 
 /// The TTL of the NS records that `nameservers` makes, as in PowerDNS.
 const DEFAULT_TTL_S: u32 = 3600;
+/// How long, and how often, to check that this server lists a new secondary zone.
+const LISTING_DEADLINE: Duration = Duration::from_secs(5);
+const LISTING_POLL: Duration = Duration::from_millis(10);
 
 /// The fields that lists have.
 fn summary(target: &Target) -> PowerDnsZone {
@@ -216,7 +221,7 @@ pub(super) async fn create(call: Call, body: Body) -> PdnsResult<(StatusCode, Js
     }
     let kind =
         settings::check(&request)?.ok_or_else(|| invalid("a zone needs a `kind`, such as `Native`"))?;
-    let id = if let Kind::Secondary { catalog } = kind {
+    let target = if let Kind::Secondary { catalog } = kind {
         call.require_unlimited_key()?;
         settings::check_secondary(&request)?;
         let key = settings::secondary_key(&request)?.filter(|key| !key.is_empty());
@@ -232,7 +237,13 @@ pub(super) async fn create(call: Call, body: Body) -> PdnsResult<(StatusCode, Js
             primaries: request.masters.unwrap_or_default(),
             catalog,
         };
-        app.create_secondary(&call.ctx, new).await?.id
+        let details = app.create_secondary(&call.ctx, new).await?;
+        // Tools read the zone next, and the transfer task lists it a moment after it is stored.
+        let deadline = Instant::now() + LISTING_DEADLINE;
+        while !app.copies.load().contains_key(&name) && Instant::now() < deadline {
+            tokio::time::sleep(LISTING_POLL).await;
+        }
+        Target { details, zone: None }
     } else {
         let mut options = ZoneOptions::default();
         request.soa_edit_api.get_or_insert_with(|| "DEFAULT".to_owned());
@@ -249,12 +260,9 @@ pub(super) async fn create(call: Call, body: Body) -> PdnsResult<(StatusCode, Js
             app.delete_zone(&call.ctx, &id).await?;
             return Err(error.into());
         }
-        id
+        call.open(LIST, &id)?
     };
-    Ok((
-        StatusCode::CREATED,
-        Json(describe(&call, &call.open(LIST, &id)?, query).await?),
-    ))
+    Ok((StatusCode::CREATED, Json(describe(&call, &target, query).await?)))
 }
 
 async fn first_records(
