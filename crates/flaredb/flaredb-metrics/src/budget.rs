@@ -91,8 +91,9 @@ mod tests {
         let block_bytes: usize = pairs.map(|pair| pair.key.len() + pair.value.len()).sum();
         let stored = block_bytes as u64 * (keep_s * 1000 / BLOCK_MS + 2);
         assert!((max_bytes / 2..=max_bytes).contains(&stored), "{stored}");
-        assert!(!budget.admit("late", ""));
+        let refused = "process=\"p\",n=\"1999\"";
+        assert!(!budget.admit("metric_199", refused));
         budget.start_block();
-        assert!(budget.admit("late", ""));
+        assert!(budget.admit("metric_199", refused));
     }
 }

@@ -132,7 +132,7 @@ fn volumes(facts: &ClusterFacts, compute: &ComputeFacts, findings: &mut Vec<Find
         let fix = if node.is_empty() && !mounted {
             "mount the shared directory, with its file `.hearth-shared`, at `shared` in the nodes' data directories"
         } else {
-            "check that the disk is mounted; otherwise restore it with `hearth backup restore`, or remove it with \
+            "check that the disk is mounted; otherwise restore it with `hearth vm restore`, or remove it with \
              `hearth volume delete`"
         };
         findings.push(VOLUME_MISSING.finding(
