@@ -247,10 +247,11 @@ async fn a_record_says_who_from_where_what_and_on_what_grounds() {
     let sign_in = newest("&actor=zoe&action=session.open").await;
     assert_eq!(sign_in["detail"], "by password");
     assert!(sign_in["address"].is_string());
-    // What is refused leaves no record.
-    let before = newest("").await["id"].clone();
+    // Of what is refused, only a sign-in leaves a record.
     let wrong = json!({"username": "root", "password": "wrong wrong wrong"});
     assert_eq!(server.post("/v1/sessions", None, &wrong).await.status, 401);
+    assert_eq!(newest("").await["action"], "user.sign-in-failed");
+    let before = newest("").await["id"].clone();
     let taken = json!({"name": "zoe", "password": PASSWORD});
     assert_eq!(server.post("/v1/users", Some(&root), &taken).await.status, 409);
     assert_eq!(newest("").await["id"], before);

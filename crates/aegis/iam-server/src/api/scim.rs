@@ -7,6 +7,7 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::any;
 use hearth_api::Path;
 use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::tasks::chain;
 use iam_client::OpContext;
 use serde_json::{Value, json};
 
@@ -34,7 +35,7 @@ fn error_body(status: StatusCode, scim_type: Option<String>, detail: &str) -> Va
     body
 }
 
-/// The common response, with its logging and headers, and SCIM's body (section 3.12).
+/// The common response's status and headers, and SCIM's body (section 3.12).
 fn failure(mut error: ApiError) -> Response {
     let named = error
         .source
@@ -53,6 +54,12 @@ fn failure(mut error: ApiError) -> Response {
     };
     let detail = error.to_string();
     let (mut parts, _) = error.into_response().into_parts();
+    // The listener would log this error and replace the body by the common one.
+    if let Some(error) = parts.extensions.remove::<ApiError>()
+        && parts.status.is_server_error()
+    {
+        tracing::warn!(error = %chain(&error), "a SCIM request failed");
+    }
     parts.headers.insert(header::CONTENT_TYPE, CONTENT_TYPE);
     parts.headers.remove(header::CONTENT_LENGTH);
     let body = error_body(parts.status, scim_type, &detail);
