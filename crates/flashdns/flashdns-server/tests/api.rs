@@ -49,6 +49,7 @@ const LIST: &str = "GET /v1/zones/{zone}/records";
 const CREATE: &str = "POST /v1/zones/{zone}/records";
 const EXPORT: &str = "GET /v1/zones/{zone}/file";
 const IMPORT: &str = "PUT /v1/zones/{zone}/file";
+const IMPORT_FILES: &str = "POST /v1/zones/{zone}/import";
 const KEYS: &str = "GET /v1/keys";
 const NEW_KEY: &str = "POST /v1/keys";
 const NO_KEY: &str = "DELETE /v1/keys/{name}";
@@ -118,6 +119,9 @@ const TABLE: &[(&str, &str, [u16; 9])] = &[
     (CHANGES, "own.example.",              [401, 401, 404, 403, 200, 200, 404, 403, 200]),
     (CHANGES, "hearth.internal.",          [401, 401, 403, 403, 403, 403, 403, 403, 200]),
     (IMPORT,  "own.example.",              [401, 401, 404, 403, 200, 200, 404, 403, 200]),
+    (IMPORT_FILES, "own.example.",         [401, 401, 404, 403, 200, 200, 404, 403, 200]),
+    (IMPORT_FILES, "hearth.internal.",     [401, 401, 403, 403, 403, 403, 403, 403, 200]),
+    (IMPORT_FILES, "new.example.",         [401, 401, 404, 404, 404, 200, 404, 404, 200]),
     (HISTORY, "own.example.",              [401, 401, 404, 200, 200, 200, 404, 200, 200]),
     (UPDATE,  "own.example.",              [401, 401, 404, 403, 403, 200, 404, 403, 200]),
     (UPDATE,  "hearth.internal.",          [401, 401, 403, 403, 403, 403, 403, 403, 400]),
@@ -135,7 +139,7 @@ fn every_endpoint_is_in_the_table() {
     let mut described = BTreeSet::new();
     let paths = api["paths"].as_object().unwrap();
     // The PowerDNS API takes other credentials; `powerdns` tests it.
-    for (path, methods) in paths.iter().filter(|(path, _)| !path.starts_with("/api/")) {
+    for (path, methods) in paths.iter().filter(|(path, _)| !path.starts_with("/api")) {
         for method in methods.as_object().unwrap().keys() {
             described.insert(format!("{} {path}", method.to_uppercase()));
         }
@@ -246,6 +250,9 @@ async fn every_caller_gets_what_the_table_says() {
                     ROLL => Some(json!({"role": "ksk"})),
                     DS => Some(json!({"tag": 1})),
                     UPDATE => Some(json!({"notify": []})),
+                    IMPORT_FILES => Some(
+                        json!({"file": "@ 60 SOA ns h 1 2 3 4 5", "create": true, "project": "p", "dry_run": true}),
+                    ),
                     PROMOTE => Some(json!({})),
                     CHANGES => Some(
                         json!({"changes": [{"action": "set", "name": name, "type": "A", "data": ["192.0.2.1"]}]}),
@@ -469,9 +476,9 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
     let paths = served["paths"].as_object().unwrap();
     let powerdns: Vec<_> = paths
         .iter()
-        .filter(|(path, _)| path.starts_with("/api/"))
+        .filter(|(path, _)| path.starts_with("/api"))
         .collect();
-    assert_eq!(powerdns.len(), 9);
+    assert_eq!(powerdns.len(), 21);
     for (path, methods) in powerdns {
         for method in methods.as_object().unwrap().keys() {
             let path = path
