@@ -10,6 +10,8 @@ use hearth_tests::Platform;
 /// The promise (SPECIFICATION.md): three members, three agents, all services, no guest; what the machine gives up for
 /// them. All processes are one program, and its pages are there once (`Pss` in Linux's terms).
 const RESIDENT_LIMIT_MIB: u64 = 300;
+/// Unoptimised code is several times as large, and every process has its own copy of the relocated part.
+const UNOPTIMISED_LIMIT_MIB: u64 = 400;
 const WATCHED: Duration = Duration::from_secs(20);
 
 #[test]
@@ -44,9 +46,10 @@ fn the_idle_platform_is_small() -> Result<()> {
             ticks as f64 / WATCHED.as_secs_f64(),
             WATCHED.as_secs()
         );
+        let limit = test_env::size(UNOPTIMISED_LIMIT_MIB, RESIDENT_LIMIT_MIB);
         ensure!(
-            resident >> 10 < RESIDENT_LIMIT_MIB,
-            "{} MiB are more than the promised {RESIDENT_LIMIT_MIB}",
+            resident >> 10 < limit,
+            "{} MiB are more than the promised {limit}",
             resident >> 10
         );
         Ok(())
