@@ -140,6 +140,9 @@ fn made(dir: &Path) -> Option<PathBuf> {
 
 #[tokio::test]
 async fn a_guest_goes_to_another_host_and_back_and_writes_all_the_time() {
+    if test_env::requires_full("migration without an agent") {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let Some(image) = made(dir.path()) else { return };
     let _sweep = sweep::Sweep(dir.path().to_owned());

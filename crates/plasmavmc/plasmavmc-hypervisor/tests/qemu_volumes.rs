@@ -92,6 +92,9 @@ impl Shell {
 
 #[tokio::test]
 async fn a_volume_comes_grows_goes_and_another_guest_reads_it() {
+    if test_env::requires_full("volumes without an agent") {
+        return;
+    }
     let image = match tiny::image() {
         Ok(image) => image,
         Err(reason) => return println!("SKIPPED: {reason}"),

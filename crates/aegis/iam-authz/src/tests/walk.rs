@@ -649,6 +649,9 @@ fn a_limited_administrator_gains_nothing() {
 /// The walk with the second gate left open for one kind of step: it finds what is gained through each.
 #[test]
 fn the_walk_finds_every_gate_that_is_left_open() {
+    if test_env::requires_full("the walk against planted defects") {
+        return;
+    }
     let name = || "x".parse().unwrap();
     let principal = || someone(PrincipalKind::User, 0);
     let project = || Project {
