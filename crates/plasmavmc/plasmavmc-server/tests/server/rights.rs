@@ -244,6 +244,16 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         update_backup_target 401         401         403         403         403         403         404-it
         check_backup_target 401         401         403         403         403         403         404-it
         collect_backup_garbage 401         401         403         403         403         403         404-it
+        cancel_cluster_backup 401         401         403         403         403         403         404-it
+        set_cluster_backup_schedule 401         401         403         403         403         403         412
+        delete_cluster_backup_schedule 401         401         403         403         403         403         404-it
+        get_cluster_backup_status 401         401         403         403         403         403         200
+        list_cluster_backups 401         401         403         403         403         403         200
+        create_cluster_backup 401         401         403         403         403         403         412
+        get_cluster_backup 401         401         403         403         403         403         404-it
+        delete_cluster_backup 401         401         403         403         403         403         404-it
+        verify_cluster_backup 401         401         403         403         403         403         404-it
+        get_cluster_restore 401         401         403         403         403         403         404-it
         list_images      401         401         200         200         200         200         200
         get_image        401         401         404-image   404-image   404-image   404-image   404-image
         import_image     401         401         403         403         403         403         200
