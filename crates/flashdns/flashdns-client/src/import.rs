@@ -55,6 +55,7 @@ pub struct ImportNote {
 /// The result of a zone file import.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
+#[schema(as = ZoneImport)]
 pub struct ImportReport {
     /// Number of names added.
     pub added: usize,
