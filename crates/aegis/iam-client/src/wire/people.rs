@@ -363,7 +363,6 @@ impl ImportedUser {
 /// The result of an import.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
-#[schema(as = ZoneImport)]
 pub struct ImportReport {
     /// The users of the file.
     pub users: Vec<ImportedUser>,
