@@ -141,8 +141,8 @@ impl Connection {
             stream.finish().await.success()?;
             Ok(Some(entries))
         };
-        let search: Pin<Box<dyn Future<Output = Result<Option<Vec<SearchEntry>>, LdapError>> + Send + '_>> =
-            Box::pin(search);
+        type Found = Result<Option<Vec<SearchEntry>>, LdapError>;
+        let search: Pin<Box<dyn Future<Output = Found> + Send + '_>> = Box::pin(search);
         let entries = self
             .run(&format!("search `{base}`"), SEARCH_TIMEOUT, search)
             .await?;
