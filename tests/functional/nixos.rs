@@ -221,7 +221,11 @@ fn hearthd_accepts_every_kind_of_inventory() -> Result<()> {
         );
         ensure!(node == "gpu" || roles(node)? == all, "{node}: {:?}", roles(node));
     }
-    ensure!(roles("gpu")? == ["guard", "agent", "relay"], "{:?}", roles("gpu"));
+    ensure!(
+        roles("gpu")? == ["guard", "agent", "relay", "node-monitor"],
+        "{:?}",
+        roles("gpu")
+    );
     let unknown = r#"(import ./lib/spec.nix { nodes.a.roles = [ "compte" ]; } "a").roles"#;
     instantiate("--eval --strict --expr")
         .arg(unknown)
