@@ -42,7 +42,11 @@ fn becomes_a_node(machines: &Machines, first: &Machine, metal: &Metal) -> Result
         "it was written to before anybody approved it"
     );
 
-    first.done(&format!("metal approve {mac} --as node07 --disk DISK7"))?;
+    // An unoptimised control plane under emulation needs a core of its own.
+    let roles = test_env::size("compute", "control-plane,compute");
+    first.done(&format!(
+        "metal approve {mac} --as node07 --disk DISK7 --roles {roles}"
+    ))?;
     metal.until_says("format begun")?;
     send(first.pid("kindling")?, Signal::SIGKILL);
     metal.until_says("finish done")?;
