@@ -148,7 +148,10 @@ async fn the_reconciler_repairs_what_disagrees() {
         (cluster.keys_of_vms().await == whole).then_some(())
     })
     .await;
-    assert_eq!(client.list_nodes().await.unwrap().items[0].vms, 1);
+    until("the dead VM's claim is released", async || {
+        (client.list_nodes().await.unwrap().items[0].vms == 1).then_some(())
+    })
+    .await;
     client
         .stop_vm(
             &project,
