@@ -433,9 +433,8 @@ async fn answer(router: Router, request: Request<Incoming>, remote: SocketAddr, 
     });
     let mut request = Request::from_parts(parts, body);
     let grpc = unknown_path::is_grpc(request.headers());
-    let given = request_id(&request);
-    let asked = given.is_some();
-    let id = given.unwrap_or_else(next_id);
+    let echo = request.headers().get(REQUEST_ID).cloned();
+    let id = request_id(&request).unwrap_or_else(next_id);
     let (remote, peer) = forwarded::client(request.headers(), remote, peer);
     note_origin(&mut request, &id, remote, peer);
     let span = if grpc {
@@ -448,11 +447,9 @@ async fn answer(router: Router, request: Request<Incoming>, remote: SocketAddr, 
     if let Some(error) = response.extensions_mut().remove::<ApiError>() {
         response = span.in_scope(|| finish_error(response, error, &id));
     }
-    // gRPC is on the path of every read and write of the store, where a header of its own for each answer costs: there
-    // the id stands in errors (a status among the headers) and where it was asked for.
-    if (!grpc || asked || response.headers().contains_key("grpc-status"))
-        && let Ok(value) = HeaderValue::from_str(&id)
-    {
+    // Every read and write of the store is a gRPC call, so there a generated id is sent only with errors.
+    let send_id = !grpc || response.headers().contains_key("grpc-status");
+    if let Some(value) = echo.or_else(|| send_id.then(|| HeaderValue::from_str(&id).ok())?) {
         response.headers_mut().insert(REQUEST_ID, value);
     }
     response
@@ -602,9 +599,9 @@ fn finish_error(response: Response, error: ApiError, id: &str) -> Response {
     Response::from_parts(parts, Body::from(body))
 }
 
-/// The client's id when it is a plain token of at most 64 bytes.
+/// The client's id, if it is safe for logs: a plain token of at most 64 bytes.
 fn request_id<B>(request: &Request<B>) -> Option<String> {
     let given = request.headers().get(REQUEST_ID)?.to_str().ok()?;
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b':');
     ((1..=64).contains(&given.len()) && given.bytes().all(plain)).then(|| given.to_owned())
 }

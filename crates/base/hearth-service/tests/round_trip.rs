@@ -159,6 +159,31 @@ async fn errors_carry_the_request_id() {
 }
 
 #[tokio::test]
+async fn any_request_id_is_echoed_but_only_a_plain_one_is_logged() {
+    let dir = tempfile::tempdir().unwrap();
+    let authority = Authority::create(DOMAIN, SystemTime::now()).unwrap();
+    let tasks = Tasks::new();
+    let address = start(write_identity(dir.path(), &authority, "service/one"), &tasks).await;
+    let channel = channel(&address.to_string(), None, &ChannelOptions::default()).unwrap();
+    for (id, logged) in [
+        ("gw.7:41", true),
+        ("Root=1; user=\"x\"", false),
+        (&"7".repeat(65), false),
+    ] {
+        let request = http::Request::get(format!("http://{address}/fail"))
+            .header("x-request-id", id)
+            .body(tonic::body::Body::empty())
+            .unwrap();
+        let (parts, body) = channel.clone().oneshot(request).await.unwrap().into_parts();
+        assert_eq!(parts.headers["x-request-id"], id);
+        let body: ErrorBody = serde_json::from_slice(&body.collect().await.unwrap().to_bytes()).unwrap();
+        assert_eq!(body.error.request_id.unwrap() == id, logged, "{id}");
+    }
+    tasks.stop("test over");
+    assert!(tasks.finished(Duration::from_secs(10)).await);
+}
+
+#[tokio::test]
 async fn a_taken_port_is_named() {
     let first = Listener::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let error = Listener::bind(first.local_addr()).await.unwrap_err().to_string();
