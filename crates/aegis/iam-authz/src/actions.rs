@@ -133,7 +133,10 @@ pub const ACTIONS: &[Action] = &[
         everyone: false,
     },
     rule("db.certificate.create"),
+    rule("db.database.create"),
+    rule("db.database.delete"),
     read("db.database.get"),
+    rule("db.database.update"),
     Action {
         name: "db.key.read",
         least_role: Role::Operator,
