@@ -33,7 +33,9 @@ fn data_moves_from_etcd_and_back() {
     let etcd = site.start(&format!("etcd {flags}"));
     with_client(FILL);
     let original = with_client(DUMP);
-    assert!(original.contains("has been compacted") && original.contains("[/leased]"));
+    for expected in ["has been compacted", "[/leased]", "permission denied"] {
+        assert!(original.contains(expected), "etcd did not show `{expected}`");
+    }
     with_client("$C --user root:secret snapshot save etcd.db");
     drop(etcd);
 
