@@ -12,7 +12,7 @@ use plasmavmc_client::types::Volume;
 use serde::Serialize;
 
 use super::Env;
-use super::image::Checksum;
+use super::image::checksum;
 use crate::cli::{VolumeDownload, VolumeUpload};
 use crate::failure::fail;
 use crate::output::{Progress, bytes};
@@ -31,12 +31,10 @@ pub(super) async fn upload(
 ) -> Result<Volume> {
     // A missing volume is reported before the file is read for its checksum.
     client.get_volume(project, name).await?;
-    if let Some(checksum) = &args.checksum {
+    if let Some(value) = &args.checksum {
         let file_name = args.file.file_name().unwrap_or_default().to_string_lossy();
-        Checksum::resolve(checksum, None, &file_name)
-            .await?
-            .verify(&args.file)
-            .await?;
+        let expected = checksum::resolve(value, None, &file_name).await?;
+        checksum::verify(&expected, &args.file).await?;
     }
     let (doing, progress) = (format!("uploading into `{name}`"), Mutex::new(Progress::new()));
     let sent = move |done, total| {

@@ -25,6 +25,7 @@ pub mod agent {
 }
 
 pub mod backups;
+pub mod checksum;
 mod console;
 pub mod contents;
 pub mod events;
@@ -32,6 +33,7 @@ pub mod guard;
 pub mod guest;
 pub mod hardware;
 pub mod host;
+pub mod image_catalog;
 pub mod images;
 pub mod maintenance;
 pub mod metrics;

@@ -212,8 +212,22 @@ impl ImageFiles {
         body: impl Stream<Item = Result<Bytes, E>>,
         expected_sha256: &str,
     ) -> Result<Incoming, ImageError> {
+        let incoming = self.receive_unverified(body).await?;
+        if incoming.sha256 != expected_sha256 {
+            return Err(ImageError::Checksum {
+                expected: expected_sha256.to_owned(),
+                actual: incoming.sha256.clone(),
+            });
+        }
+        Ok(incoming)
+    }
+
+    /// Like [`Self::receive`], for bytes whose SHA-256 is not known in advance.
+    pub(crate) async fn receive_unverified<E: std::fmt::Display>(
+        &self,
+        body: impl Stream<Item = Result<Bytes, E>>,
+    ) -> Result<Incoming, ImageError> {
         let (mut incoming, file) = self.begin()?;
-        expected_sha256.clone_into(&mut incoming.sha256);
         let mut file = File::from_std(file);
         let (mut hash, mut bytes) = (Sha256::new(), 0_u64);
         let mut body = std::pin::pin!(body);
@@ -227,13 +241,7 @@ impl ImageFiles {
             hash.update(&chunk);
             file.write_all(&chunk).await?;
         }
-        let actual = hex::encode(hash.finalize());
-        if actual != expected_sha256 {
-            return Err(ImageError::Checksum {
-                expected: expected_sha256.to_owned(),
-                actual,
-            });
-        }
+        incoming.sha256 = hex::encode(hash.finalize());
         file.flush().await?;
         incoming.size_bytes = bytes;
         Ok(incoming)

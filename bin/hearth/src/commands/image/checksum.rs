@@ -1,11 +1,11 @@
-//! Checksums in the forms that publishers print them.
+//! Checksum options: reading their values and verifying files.
 
-use std::fmt;
 use std::io::Read;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use hearth_types::ErrorKind;
+use plasmavmc_client::checksum::{Algorithm, Checksum, MAX_FILE_BYTES, decode, has_digest, select};
 use plasmavmc_client::digest_of;
 use sha2::{Sha256, Sha512};
 
@@ -13,69 +13,45 @@ use crate::commands::fetch::fetch_small;
 use crate::failure::fail;
 use crate::output::note;
 
-/// Largest checksum file.
-const MAX_FILE_BYTES: usize = 1 << 20;
 const FORMS: &str =
     "give a SHA-256 or SHA-512: the digest, a line of a checksum file, or that file's path or URL";
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Algorithm {
-    Sha256,
-    Sha512,
-}
-
-impl fmt::Display for Algorithm {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Sha256 => "SHA-256",
-            Self::Sha512 => "SHA-512",
-        })
-    }
-}
-
-/// A digest that a file must have.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Checksum {
-    pub(super) algorithm: Algorithm,
-    /// Lower-case hexadecimal digits.
-    pub(super) digest: String,
-}
-
-impl Checksum {
-    /// Reads the value of a checksum option, for the file called `file_name`.
-    pub(crate) async fn resolve(value: &str, wanted: Option<Algorithm>, file_name: &str) -> Result<Self> {
-        let value = value.trim();
-        let is_url = value.starts_with("https://") || value.starts_with("http://");
-        let bytes = if is_url {
-            if value.starts_with("http://") {
-                note("warning: the checksum comes over plain HTTP, so it detects damage but not tampering");
-            }
-            fetch_small(value, MAX_FILE_BYTES).await?
-        } else if !value.lines().any(|line| parse_line(line).is_some()) && Path::new(value).exists() {
-            read_small(Path::new(value))?
-        } else {
-            return select(value, wanted, file_name)
-                .map_err(|why| invalid(format!("the checksum `{}` {why}", value.escape_debug())));
-        };
-        select(&decode(&bytes), wanted, file_name)
-            .map_err(|why| invalid(format!("the checksum file `{value}` {why}")))
-    }
-
-    pub(crate) async fn verify(&self, file: &Path) -> Result<()> {
-        let digest = match self.algorithm {
-            Algorithm::Sha256 => digest_of::<Sha256>(file).await,
-            Algorithm::Sha512 => digest_of::<Sha512>(file).await,
-        };
-        let digest = digest.with_context(|| format!("cannot read `{}`", file.display()))?;
-        if digest == self.digest {
-            return Ok(());
+/// Reads the value of a checksum option, for the file called `file_name`.
+pub(crate) async fn resolve(value: &str, wanted: Option<Algorithm>, file_name: &str) -> Result<Checksum> {
+    let value = value.trim();
+    let is_url = value.starts_with("https://") || value.starts_with("http://");
+    let bytes = if is_url {
+        if value.starts_with("http://") {
+            note("warning: the checksum comes over plain HTTP, so it detects damage but not tampering");
         }
-        Err(fail(
-            ErrorKind::InvalidArgument,
-            format!("the file's {} is {digest}, not {}", self.algorithm, self.digest),
-            "it is a different file, or it was corrupted in transit; a checksum applies to the file as downloaded, before unpacking",
-        ))
+        fetch_small(value, MAX_FILE_BYTES).await?
+    } else if !has_digest(value) && Path::new(value).exists() {
+        read_small(Path::new(value))?
+    } else {
+        return select(value, wanted, file_name)
+            .map_err(|why| invalid(format!("the checksum `{}` {why}", value.escape_debug())));
+    };
+    select(&decode(&bytes), wanted, file_name)
+        .map_err(|why| invalid(format!("the checksum file `{value}` {why}")))
+}
+
+pub(crate) async fn verify(checksum: &Checksum, file: &Path) -> Result<()> {
+    let digest = match checksum.algorithm {
+        Algorithm::Sha256 => digest_of::<Sha256>(file).await,
+        Algorithm::Sha512 => digest_of::<Sha512>(file).await,
+    };
+    let digest = digest.with_context(|| format!("cannot read `{}`", file.display()))?;
+    if digest == checksum.digest {
+        return Ok(());
     }
+    Err(fail(
+        ErrorKind::InvalidArgument,
+        format!(
+            "the file's {} is {digest}, not {}",
+            checksum.algorithm, checksum.digest
+        ),
+        "it is a different file, or it was corrupted in transit; a checksum applies to the file as downloaded, before unpacking",
+    ))
 }
 
 fn invalid(message: String) -> anyhow::Error {
@@ -94,196 +70,4 @@ fn read_small(path: &Path) -> Result<Vec<u8>> {
         )));
     }
     Ok(bytes)
-}
-
-/// UTF-8, or UTF-16 with a byte order mark as PowerShell writes it.
-fn decode(bytes: &[u8]) -> String {
-    let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
-        String::from_utf16_lossy(&rest.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
-    };
-    match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        _ => String::from_utf8_lossy(bytes).into_owned(),
-    }
-}
-
-/// One line with a digest.
-struct Line<'a> {
-    /// The algorithm as the line names it, if it does.
-    label: Option<&'a str>,
-    digest: &'a str,
-    file: Option<&'a str>,
-}
-
-impl Line<'_> {
-    /// `Err` describes a digest that cannot be used.
-    fn checksum(&self) -> Result<Checksum, String> {
-        let label = self
-            .label
-            .map(|label| label.to_ascii_lowercase().replace(['-', '_', ' '], ""));
-        let algorithm = match (label.as_deref(), self.digest.len()) {
-            (None | Some("sha256" | "sha2256" | "sha256sum"), 64) => Algorithm::Sha256,
-            (None | Some("sha512" | "sha2512" | "sha512sum"), 128) => Algorithm::Sha512,
-            (None | Some("md5"), 32) => return Err("is an MD5, which is not safe to rely on".to_owned()),
-            (None | Some("sha1"), 40) => return Err("is a SHA-1, which is not safe to rely on".to_owned()),
-            (Some(label), digits) => return Err(format!("is marked `{label}` and has {digits} digits")),
-            (None, digits) => return Err(format!("has {digits} digits, not 64 (SHA-256) or 128 (SHA-512)")),
-        };
-        let digest = self.digest.to_ascii_lowercase();
-        Ok(Checksum { algorithm, digest })
-    }
-
-    fn is_for(&self, file_name: &str) -> bool {
-        self.file.and_then(|file| file.rsplit(['/', '\\']).next()) == Some(file_name)
-    }
-}
-
-/// `HEX`, `sha256:HEX`, `HEX  FILE`, `HEX *FILE`, `SHA256 (FILE) = HEX`, or `SHA256 HEX FILE`.
-fn parse_line(line: &str) -> Option<Line<'_>> {
-    // Shorter runs of digits are more likely words or sizes.
-    let is_digest = |text: &str| text.len() >= 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    // coreutils puts a backslash before a line whose file name has escapes.
-    let line = line
-        .trim_start_matches(['\u{feff}', '\\'])
-        .trim()
-        .trim_matches(['"', '\'']);
-    if line.starts_with('#') {
-        return None;
-    }
-    if let Some((head, digest)) = line.rsplit_once('=')
-        && let Some((label, file)) = head
-            .trim_end()
-            .strip_suffix(')')
-            .and_then(|head| head.split_once('('))
-        && is_digest(digest.trim())
-    {
-        return Some(Line {
-            label: Some(label.trim()),
-            digest: digest.trim(),
-            file: Some(file),
-        });
-    }
-    let is_separator = |c: char| matches!(c, ':' | '=') || c.is_whitespace();
-    let is_label = |word: &str| {
-        ["sha", "md5", "blake"]
-            .iter()
-            .any(|start| word.to_ascii_lowercase().starts_with(start))
-    };
-    let (label, rest) = match line.split_once(is_separator) {
-        Some((label, rest)) if is_label(label) => (Some(label), rest.trim_start_matches(is_separator)),
-        _ => (None, line),
-    };
-    let (digest, file) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
-    let file = Some(file.trim_start().trim_start_matches('*')).filter(|file| !file.is_empty());
-    is_digest(digest).then_some(Line { label, digest, file })
-}
-
-/// Picks the checksum of `file_name`. Other lines, such as those of a PGP signature, are skipped. `Err` completes a
-/// sentence about the text.
-fn select(text: &str, wanted: Option<Algorithm>, file_name: &str) -> Result<Checksum, String> {
-    let mut lines: Vec<_> = text.split(['\n', '\r']).filter_map(parse_line).collect();
-    // A text about one file applies whatever the file is called here: it may have been renamed.
-    if lines.iter().any(|line| line.file != lines[0].file) {
-        lines.retain(|line| line.is_for(file_name));
-        if lines.is_empty() {
-            return Err(format!("lists several files, but not `{file_name}`"));
-        }
-    }
-    let mut problem = "contains no digest".to_owned();
-    if text.trim_start().starts_with('<') {
-        "is a web page".clone_into(&mut problem);
-    }
-    let mut usable = Vec::new();
-    for line in lines {
-        match (line.checksum(), wanted) {
-            (Ok(found), Some(wanted)) if found.algorithm != wanted => {
-                problem = format!(
-                    "is a {}, not a {wanted}; --checksum takes either",
-                    found.algorithm
-                );
-            }
-            (Ok(found), _) => usable.push(found),
-            (Err(why), _) => problem = why,
-        }
-    }
-    let best = usable
-        .iter()
-        .max_by_key(|checksum| checksum.algorithm)
-        .ok_or(problem)?;
-    if usable
-        .iter()
-        .any(|other| other.algorithm == best.algorithm && other != best)
-    {
-        return Err(format!("gives different digests for `{file_name}`"));
-    }
-    Ok(best.clone())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const ABC: &str = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
-
-    #[test]
-    fn every_published_form_gives_the_digest() {
-        let (upper, other, md5) = (ABC.to_uppercase(), "1".repeat(64), "2".repeat(32));
-        for text in [
-            ABC.to_owned(),
-            format!(" {upper}\r\n"),
-            format!("sha256:{ABC}"),
-            format!("SHA-256: {upper}"),
-            format!("\"{ABC}\""),
-            format!("{ABC}  renamed since.img"),
-            format!("{ABC}  -"),
-            format!("SHA256 (a (1).img) = {ABC}"),
-            format!("SHA2-256(a.img)= {ABC}"),
-            format!("Algorithm Hash Path\r\n--------- ---- ----\r\nSHA256    {upper}   C:\\a.img\r\n"),
-            format!("\u{feff}{ABC} *a.img\r\n{other} *a.img.xz\r\n"),
-            format!("{other}  data.img\n{ABC}  ./images/a.img\n"),
-            format!("MD5 (a.img) = {md5}\nSHA256 (a.img) = {ABC}\n"),
-            format!(
-                "-----BEGIN PGP SIGNED MESSAGE-----\nHash: SHA256\n\n# a.img: 3 bytes\nSHA256 (a.img) = {ABC}\n\
-                 SHA256 (b.img) = {other}\n-----BEGIN PGP SIGNATURE-----\n\niQIzBAEBCAAdFiEE\n=AbCd\n-----END PGP SIGNATURE-----\n"
-            ),
-        ] {
-            let checksum = select(&text, None, "a.img").unwrap_or_else(|why| panic!("{text}: {why}"));
-            assert_eq!(
-                (checksum.algorithm, checksum.digest.as_str()),
-                (Algorithm::Sha256, ABC),
-                "{text}"
-            );
-        }
-        let both = format!("SHA256 (a.img) = {ABC}\nSHA512 (a.img) = {ABC}{ABC}");
-        assert_eq!(select(&both, None, "a.img").unwrap().algorithm, Algorithm::Sha512);
-        assert_eq!(
-            select(&both, Some(Algorithm::Sha256), "a.img").unwrap().digest,
-            ABC
-        );
-        assert_eq!(decode(b"\xff\xfea\0b\0"), "ab");
-    }
-
-    #[test]
-    fn what_cannot_be_used_is_explained() {
-        let other = "1".repeat(64);
-        for (text, expected) in [
-            (String::new(), "no digest"),
-            ("<html>Not Found</html>".to_owned(), "a web page"),
-            (ABC[..63].to_owned(), "63 digits"),
-            (ABC[..32].to_owned(), "an MD5"),
-            (ABC[..40].to_owned(), "a SHA-1"),
-            (ABC.repeat(2), "a SHA-512, not a SHA-256"),
-            (format!("sha512:{ABC}"), "marked `sha512` and has 64 digits"),
-            (format!("SHA3-256 (a.img) = {ABC}"), "marked `sha3256`"),
-            (
-                format!("{ABC}  b.img\n{other}  c.img"),
-                "several files, but not `a.img`",
-            ),
-            (format!("{ABC}  a.img\n{other}  a.img"), "different digests"),
-        ] {
-            let why = select(&text, Some(Algorithm::Sha256), "a.img").unwrap_err();
-            assert!(why.contains(expected), "{text}: {why}");
-        }
-    }
 }

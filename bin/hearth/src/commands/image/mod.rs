@@ -1,7 +1,6 @@
 //! Disk images.
 
-mod catalog;
-mod checksum;
+pub(super) mod checksum;
 mod source;
 
 use std::sync::Mutex;
@@ -9,15 +8,23 @@ use std::sync::Mutex;
 use anyhow::Result;
 use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::hardware::DataDisk;
+use plasmavmc_client::image_catalog::{self, CatalogImage};
 use plasmavmc_client::images::{ImageName, ProjectImage};
 use plasmavmc_client::{ClientError, PlasmaClient};
 
-pub(super) use self::checksum::Checksum;
 use super::Env;
 use crate::cli::vm_hardware::{self, word};
 use crate::cli::{Image as Command, ImageImportArgs};
 use crate::failure::fail;
 use crate::output::{Progress, Row, bytes, note};
+
+impl Row for CatalogImage {
+    const HEADER: &'static [&'static str] = &["name", "user", "url"];
+
+    fn cells(&self) -> Vec<String> {
+        vec![self.name.clone(), self.user.clone(), self.url.clone()]
+    }
+}
 
 impl Row for ProjectImage {
     const HEADER: &'static [&'static str] = &[
@@ -57,7 +64,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
         })
     };
     match command {
-        Command::Catalog => env.out.list(&catalog::images(None)),
+        Command::Catalog => env.out.list(&image_catalog::images(None)),
         Command::List => env.out.list(&connect().await?.list().await?),
         Command::Show { name, public } => show(env, &connect().await?.get(&name, public).await?),
         Command::Import(args) => show(env, &connect().await?.import(args).await?),

@@ -4,11 +4,12 @@ use std::path::Path;
 
 use anyhow::Result;
 use hearth_types::{ErrorKind, MAX_NAME_LENGTH};
+use plasmavmc_client::checksum::{Algorithm, url_file_name};
+use plasmavmc_client::image_catalog as catalog;
 use plasmavmc_client::images::{ImageImport, ImageName};
 use plasmavmc_client::types::ImageFormat;
 
-use super::catalog;
-use super::checksum::{Algorithm, Checksum};
+use super::checksum;
 use crate::cli::ImageImportArgs;
 use crate::commands::fetch::{Fetched, fetch};
 use crate::failure::fail;
@@ -51,13 +52,13 @@ pub(super) async fn obtain(args: ImageImportArgs) -> Result<(ImageImport, Option
     let mut checksums = Vec::new();
     for (value, algorithm) in given {
         if let Some(value) = value {
-            checksums.push(Checksum::resolve(value, algorithm, &file_name).await?);
+            checksums.push(checksum::resolve(value, algorithm, &file_name).await?);
         }
     }
     if let Some(image) = &known {
         note(format!("downloading {}", image.url));
         if checksums.is_empty() {
-            checksums.push(Checksum::resolve(&image.checksum_url, None, &file_name).await?);
+            checksums.push(checksum::resolve(&image.checksum_url, None, &file_name).await?);
         }
     }
     let fetched = match url {
@@ -68,8 +69,8 @@ pub(super) async fn obtain(args: ImageImportArgs) -> Result<(ImageImport, Option
         .as_ref()
         .map_or(args.source.as_ref(), Fetched::path)
         .to_owned();
-    for checksum in &checksums {
-        checksum.verify(&path).await?;
+    for expected in &checksums {
+        checksum::verify(expected, &path).await?;
     }
     let sha256 = checksums
         .into_iter()
@@ -90,7 +91,10 @@ pub(super) async fn obtain(args: ImageImportArgs) -> Result<(ImageImport, Option
 fn check_other_source(args: &ImageImportArgs, exists: bool) -> Result<()> {
     let source = &args.source;
     if !exists && !source.contains('/') && !Path::new(source).exists() {
-        let names: Vec<_> = catalog::images(None).iter().map(|image| image.name).collect();
+        let names: Vec<_> = catalog::images(None)
+            .into_iter()
+            .map(|image| image.name)
+            .collect();
         return Err(fail(
             ErrorKind::NotFound,
             format!("cannot read `{source}`: no such file, and no well-known image of that name"),
@@ -121,29 +125,6 @@ fn parse_format(format: &str) -> Result<ImageFormat> {
 
 fn last_segment(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or(path)
-}
-
-/// The last segment of a URL's path, percent-decoded.
-fn url_file_name(url: &str) -> String {
-    let mut rest = last_segment(url.split(['?', '#']).next().unwrap_or(url)).as_bytes();
-    let mut name = Vec::new();
-    while let Some((first, tail)) = rest.split_first() {
-        match tail
-            .get(..2)
-            .filter(|_| *first == b'%')
-            .and_then(|digits| hex::decode(digits).ok())
-        {
-            Some(byte) => {
-                name.extend(byte);
-                rest = &tail[2..];
-            }
-            None => {
-                name.push(*first);
-                rest = tail;
-            }
-        }
-    }
-    String::from_utf8_lossy(&name).into_owned()
 }
 
 fn default_name(file_name: &str) -> Result<ImageName> {

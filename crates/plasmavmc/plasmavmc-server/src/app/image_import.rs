@@ -5,11 +5,12 @@ use futures::StreamExt;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{ImageId, ProjectId};
 use iam_client::OpContext;
-use plasmavmc_client::images::{ImageImportQuery, ImageName, ProjectImage};
-use plasmavmc_client::types::Image;
+use plasmavmc_client::images::{ImageName, ProjectImage};
+use plasmavmc_client::types::{Image, ImageFormat};
 use plasmavmc_image::ImportError;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use utoipa::IntoParams;
 
 use super::image::{drop_bytes, project_image, project_scope};
 use super::once::{Once, RequestKey};
@@ -23,10 +24,22 @@ use crate::store::{Store, keys, unchanged};
 const MAX_DRAIN_BYTES: u64 = 64 << 20;
 const MAX_DRAIN: std::time::Duration = std::time::Duration::from_secs(5);
 
+/// The parameters of an upload. Unlike the Rust client, a browser may omit the digest.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct UploadQuery {
+    /// Expected format; by default it is detected from the content. `qcow2` rejects any other disk format; `raw` also
+    /// accepts unrecognized data.
+    #[param(inline)]
+    format: Option<ImageFormat>,
+    /// SHA-256 of the uploaded bytes, 64 hexadecimal digits; an upload that does not match is refused.
+    sha256: Option<String>,
+}
+
 /// A request to import its body under a name. The same bytes under the same name again are no error; other bytes are.
 pub(crate) struct Upload {
     name: String,
-    query: ImageImportQuery,
+    query: UploadQuery,
     key: RequestKey,
     body: BodyDataStream,
 }
@@ -91,7 +104,7 @@ pub(crate) async fn private(
 }
 
 impl Upload {
-    pub(crate) fn new(name: String, query: ImageImportQuery, key: RequestKey, body: Body) -> Self {
+    pub(crate) fn new(name: String, query: UploadQuery, key: RequestKey, body: Body) -> Self {
         let body = body.into_data_stream();
         Self {
             name,
@@ -113,7 +126,14 @@ impl Upload {
             .name
             .parse::<ImageName>()
             .map_err(|error| invalid(error.to_string()))?;
-        let sha256 = self.query.sha256.to_ascii_lowercase();
+        let files = app.images();
+        // The digest identifies the request, so without one the body is read before a retry can be recognized.
+        let (sha256, received) = if let Some(sha256) = &self.query.sha256 {
+            (sha256.to_ascii_lowercase(), None)
+        } else {
+            let received = files.receive_unverified(&mut self.body).await.map_err(refused)?;
+            (received.sha256.clone(), Some(received))
+        };
         if !is_sha256(&sha256) {
             return Err(invalid(format!("`{sha256}` is not a SHA-256 digest"))
                 .hint("pass 64 hexadecimal digits, as printed by `sha256sum FILE`"));
@@ -123,8 +143,10 @@ impl Upload {
         if let Some(earlier) = once.earlier().await? {
             return Ok(earlier);
         }
-        let files = app.images();
-        let received = files.receive(&mut self.body, &sha256).await.map_err(refused)?;
+        let received = match received {
+            Some(received) => received,
+            None => files.receive(&mut self.body, &sha256).await.map_err(refused)?,
+        };
         let inspected = files
             .inspect(received, self.query.format)
             .await

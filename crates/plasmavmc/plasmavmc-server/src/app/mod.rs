@@ -14,6 +14,7 @@ pub(crate) mod health;
 pub(crate) mod image;
 mod image_contents;
 pub(crate) mod image_create;
+pub(crate) mod image_download;
 pub(crate) mod image_import;
 pub(crate) mod maintenance;
 mod media;

@@ -6,14 +6,15 @@ use axum::http::StatusCode;
 use hearth_api::{Json, ListQuery, Pagination, Path, Query};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
-use plasmavmc_client::images::{ImageImportQuery, ProjectImage, ProjectImageList};
+use plasmavmc_client::image_catalog::{CatalogImage, CatalogImageList, ImageDownload};
+use plasmavmc_client::images::{ProjectImage, ProjectImageList};
 use plasmavmc_client::types::{Image, ImageList};
 
 use super::idempotency::KeyHeader;
 use super::response::{Page, page_of};
-use crate::app::image_import::{self, Upload};
+use crate::app::image_import::{self, Upload, UploadQuery};
 use crate::app::once::RequestKey;
-use crate::app::{App, image};
+use crate::app::{App, image, image_download};
 
 /// List public images
 ///
@@ -54,7 +55,7 @@ pub(super) async fn get(
 /// changes nothing.
 #[utoipa::path(
     put, path = "/v1/images/{name}", operation_id = "import_image", tag = "images",
-    params(("name" = String, Path, description = "Name of the image"), ImageImportQuery, KeyHeader),
+    params(("name" = String, Path, description = "Name of the image"), UploadQuery, KeyHeader),
     request_body(content_type = "application/octet-stream", description = "The image file"),
     responses((status = 200, body = Image))
 )]
@@ -62,7 +63,7 @@ pub(super) async fn import(
     ctx: OpContext,
     State(app): State<App>,
     Path(name): Path<String>,
-    Query(query): Query<ImageImportQuery>,
+    Query(query): Query<UploadQuery>,
     key: RequestKey,
     body: Body,
 ) -> Result<Json<Image>, ApiError> {
@@ -132,7 +133,7 @@ pub(super) async fn get_in_project(
 /// same file under the same name again changes nothing.
 #[utoipa::path(
     put, path = "/v1/projects/{project}/images/{name}", operation_id = "import_project_image", tag = "images",
-    params(("project" = String, Path, description = "Name of the project"), ("name" = String, Path, description = "Name of the image"), ImageImportQuery, KeyHeader),
+    params(("project" = String, Path, description = "Name of the project"), ("name" = String, Path, description = "Name of the image"), UploadQuery, KeyHeader),
     request_body(content_type = "application/octet-stream", description = "The image file"),
     responses((status = 200, body = ProjectImage))
 )]
@@ -140,7 +141,7 @@ pub(super) async fn import_in_project(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, name)): Path<(String, String)>,
-    Query(query): Query<ImageImportQuery>,
+    Query(query): Query<UploadQuery>,
     key: RequestKey,
     body: Body,
 ) -> Result<Json<ProjectImage>, ApiError> {
@@ -148,6 +149,44 @@ pub(super) async fn import_in_project(
     image_import::private(&app, &ctx, &project, upload)
         .await
         .map(Json)
+}
+
+/// List catalog images
+///
+/// Lists the well-known cloud images that can be imported by name.
+#[utoipa::path(
+    get, path = "/v1/image-catalog", operation_id = "list_catalog_images", tag = "images",
+    params(Pagination),
+    responses((status = 200, body = CatalogImageList))
+)]
+pub(super) async fn catalog(
+    ctx: OpContext,
+    State(app): State<App>,
+    ListQuery { page, .. }: ListQuery,
+) -> Result<Json<Page<CatalogImage>>, ApiError> {
+    let all = image_download::catalog(&app, &ctx)?;
+    Ok(page_of(&page, all.items, |image| image.name.clone()))
+}
+
+/// Import image from URL
+///
+/// The server downloads, verifies and converts the file before it responds. Any address other than a catalog image's
+/// publisher requires `vmc.image.import` on the cluster.
+#[utoipa::path(
+    post, path = "/v1/projects/{project}/image-downloads", operation_id = "download_project_image", tag = "images",
+    params(("project" = String, Path, description = "Name of the project"), KeyHeader),
+    request_body = ImageDownload,
+    responses((status = 201, body = ProjectImage))
+)]
+pub(super) async fn download(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path(project): Path<String>,
+    key: RequestKey,
+    Json(request): Json<ImageDownload>,
+) -> Result<(StatusCode, Json<ProjectImage>), ApiError> {
+    let image = Box::pin(image_download::download(&app, &ctx, &project, &request, &key)).await?;
+    Ok((StatusCode::CREATED, Json(image)))
 }
 
 /// Delete image

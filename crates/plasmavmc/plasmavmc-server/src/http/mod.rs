@@ -80,6 +80,8 @@ fn routes() -> OpenApiRouter<App> {
             images::import_in_project,
             images::delete_in_project
         ))
+        .routes(routes!(images::catalog))
+        .routes(routes!(images::download))
         .routes(routes!(images::publish))
         .routes(routes!(images::unpublish))
         .routes(routes!(nodes::list))

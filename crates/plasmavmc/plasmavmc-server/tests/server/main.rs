@@ -24,6 +24,7 @@ mod guest_data;
 mod hardware;
 mod harness;
 mod idempotency;
+mod image_downloads;
 mod images;
 mod lifecycle;
 mod migration;

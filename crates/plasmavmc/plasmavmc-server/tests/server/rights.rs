@@ -32,6 +32,7 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         "set_vm_security_groups" => ("", Some(r#"{"groups": []}"#)),
         "create_volume" => ("", Some(r#"{"name": "X", "size_bytes": 1048576}"#)),
         "create_project_image" => ("", Some(r#"{"name": "new", "vm": "ghost"}"#)),
+        "download_project_image" => ("", Some(r#"{"name": "new"}"#)),
         "upload_volume" => ("", Some("abc")),
         "attach_volume" => ("", Some(r#"{"vm": "ghost"}"#)),
         "resize_volume" => ("", Some(r#"{"size_bytes": 1048576}"#)),
@@ -85,6 +86,7 @@ fn request(operation: &str) -> (&'static str, Option<&'static str>) {
         | "open_vnc"
         | "back_up_vm"
         | "list_images"
+        | "list_catalog_images"
         | "get_image"
         | "delete_image"
         | "list_project_images"
@@ -254,6 +256,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         delete_cluster_backup 401         401         403         403         403         403         404-it
         verify_cluster_backup 401         401         403         403         403         403         404-it
         get_cluster_restore 401         401         403         403         403         403         404-it
+        list_catalog_images 401         401         200         200         200         200         200
         list_images      401         401         200         200         200         200         200
         get_image        401         401         404-image   404-image   404-image   404-image   404-image
         import_image     401         401         403         403         403         403         200
@@ -291,6 +294,7 @@ async fn every_operation_answers_every_kind_of_caller_as_drawn() {
         create_group     401         401         403         400         400         404-project 400
         get_group        401         401         404-group   404-group   404-group   404-project 404-group
         delete_group     401         401         403         404-group   404-group   404-project 404-group
+        download_project_image 401         401         403         400         400         404-project 400
         list_project_images 401         401         200         200         200         404-project 200
         create_project_image 401         401         403         404-vm      404-vm      404-project 404-vm
         get_project_image 401         401         404-image   404-image   404-image   404-project 404-image

@@ -1,25 +1,47 @@
 //! Well-known cloud images, and where their publishers keep the current build.
 
-use serde::Serialize;
-
-use crate::output::Row;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 /// Where to download an image and its checksum.
-#[derive(Debug, PartialEq, Eq, Serialize)]
-pub(super) struct CatalogImage {
-    pub(super) name: &'static str,
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct CatalogImage {
+    /// The well-known name.
+    pub name: String,
     /// The account that gets the SSH keys.
-    user: &'static str,
-    pub(super) url: String,
-    pub(super) checksum_url: String,
+    pub user: String,
+    /// URL of the current build.
+    pub url: String,
+    /// URL of the file with its checksum.
+    pub checksum_url: String,
 }
 
-impl Row for CatalogImage {
-    const HEADER: &'static [&'static str] = &["name", "user", "url"];
+/// The well-known images.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct CatalogImageList {
+    /// Ordered by name.
+    pub items: Vec<CatalogImage>,
+}
 
-    fn cells(&self) -> Vec<String> {
-        vec![self.name.to_owned(), self.user.to_owned(), self.url.clone()]
-    }
+/// An image for the server to download. Set either `url` or `catalog`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ImageDownload {
+    /// Name of the new image.
+    pub name: String,
+    /// URL of the file. Plain HTTP requires `checksum`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub url: Option<String>,
+    /// Name of a catalog image.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub catalog: Option<String>,
+    /// Replaces the scheme and host of a catalog image's publisher.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mirror: Option<String>,
+    /// SHA-256 or SHA-512 of the file: the digest, a line of a checksum file, or that file's URL. Default: the
+    /// publisher's for a catalog image, else none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checksum: Option<String>,
 }
 
 struct Entry {
@@ -83,12 +105,13 @@ const ENTRIES: [Entry; 6] = [
 ];
 
 /// Every image, at its publisher or at a mirror that replaces the publisher's scheme and host.
-pub(super) fn images(mirror: Option<&str>) -> Vec<CatalogImage> {
+#[must_use]
+pub fn images(mirror: Option<&str>) -> Vec<CatalogImage> {
     let locate = |entry: &Entry| {
         let origin = mirror.unwrap_or(entry.origin).trim_end_matches('/');
         CatalogImage {
-            name: entry.name,
-            user: entry.user,
+            name: entry.name.to_owned(),
+            user: entry.user.to_owned(),
             url: format!("{origin}/{}/{}", entry.directory, entry.file),
             checksum_url: format!("{origin}/{}/{}", entry.directory, entry.checksums),
         }
@@ -96,11 +119,13 @@ pub(super) fn images(mirror: Option<&str>) -> Vec<CatalogImage> {
     ENTRIES.iter().map(locate).collect()
 }
 
-pub(super) fn find(name: &str, mirror: Option<&str>) -> Option<CatalogImage> {
+/// The image of that name, in which case is ignored and a dot equals a hyphen.
+#[must_use]
+pub fn find(name: &str, mirror: Option<&str>) -> Option<CatalogImage> {
     let label = |name: &str| name.to_ascii_lowercase().replace('.', "-");
     images(mirror)
         .into_iter()
-        .find(|image| label(image.name) == label(name))
+        .find(|image| label(&image.name) == label(name))
 }
 
 #[cfg(test)]

@@ -1,0 +1,106 @@
+//! Images that the server downloads, and uploads without a digest.
+
+use axum::routing::get;
+use iam_client::{Node, Role};
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256, Sha512};
+
+use crate::harness::{Cluster, name};
+
+const DEBIAN: &str = "/images/cloud/trixie/latest";
+
+fn disk() -> Vec<u8> {
+    [vec![7; 510], vec![0x55, 0xaa]].concat()
+}
+
+/// Serves [`disk`] under the paths of Debian's publisher.
+async fn mirror() -> (String, impl Future<Output = ()>) {
+    let sums = format!(
+        "{}  other.qcow2\n{}  debian-13-generic-amd64.qcow2\n",
+        "1".repeat(128),
+        hex::encode(Sha512::digest(disk()))
+    );
+    let router = axum::Router::new()
+        .route(
+            &format!("{DEBIAN}/SHA512SUMS"),
+            get(move || std::future::ready(sums.clone())),
+        )
+        .route(
+            &format!("{DEBIAN}/debian-13-generic-amd64.qcow2"),
+            get(|| async { disk() }),
+        );
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    (url, async { axum::serve(listener, router).await.unwrap() })
+}
+
+async fn check_imports(mirror: &str) {
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.ready().await;
+    let default = cluster.world.authorizer().project(&name("default")).unwrap().id;
+    let admin = cluster.user("rita", Role::Admin, Node::Root);
+    let tenant = cluster.user("olga", Role::Admin, Node::Project(default));
+    let tls = plasmavmc_client::tls_from_ca(cluster.ca_pem().as_bytes()).unwrap();
+    let http = reqwest::Client::builder()
+        .tls_backend_preconfigured(rustls::ClientConfig::clone(&tls))
+        .build()
+        .unwrap();
+    let base = format!("https://{}/v1/projects/default", server.address);
+    let expect = async |token: &str, body: Value, status: u16, text: &str| {
+        let request = http.post(format!("{base}/image-downloads")).bearer_auth(token);
+        let response = request.json(&body).send().await.unwrap();
+        let got = (response.status().as_u16(), response.text().await.unwrap());
+        assert!(got.0 == status && got.1.contains(text), "{body}: {got:?}");
+    };
+    let url = format!("{mirror}{DEBIAN}/debian-13-generic-amd64.qcow2");
+    let sums = format!("{mirror}{DEBIAN}/SHA512SUMS");
+    let sha256 = hex::encode(Sha256::digest(disk()));
+
+    let by_url = json!({"name": "by-url", "url": url, "checksum": sha256});
+    let by_name = json!({"name": "debian-13", "catalog": "debian-13", "mirror": mirror});
+    for body in [by_url, by_name] {
+        expect(&tenant, body.clone(), 403, "vmc.image.import").await;
+        expect(&admin, body, 201, &sha256).await;
+    }
+    // A checksum file is an address too.
+    let own_sums = json!({"name": "x", "catalog": "rocky-9", "checksum": sums});
+    expect(&tenant, own_sums, 403, "vmc.image.import").await;
+    for (body, status, text) in [
+        (json!({"name": "x", "url": url}), 400, "securely"),
+        (
+            json!({"name": "x", "url": url, "checksum": "2".repeat(64)}),
+            400,
+            "SHA-256 is",
+        ),
+        (
+            json!({"name": "x", "url": url, "checksum": "2".repeat(128)}),
+            400,
+            "SHA-512 is",
+        ),
+        (
+            json!({"name": "x", "url": format!("{mirror}/none"), "checksum": sha256}),
+            412,
+            "404",
+        ),
+        (json!({"name": "x", "catalog": "none"}), 400, "catalog has no"),
+        (json!({"name": "x"}), 400, "either"),
+    ] {
+        expect(&admin, body, status, text).await;
+    }
+
+    let upload = http.put(format!("{base}/images/uploaded")).bearer_auth(&tenant);
+    let response = upload.body(disk()).send().await.unwrap();
+    assert_eq!(response.json::<Value>().await.unwrap()["sha256"], sha256);
+    let images = client.list_project_images(&project).await.unwrap().items;
+    let names: Vec<_> = images.iter().map(|image| image.name.as_str()).collect();
+    assert_eq!(names, ["by-url", "debian-13", "tiny", "uploaded"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn downloads_are_verified_and_only_administrators_choose_the_address() {
+    let (url, serve) = mirror().await;
+    tokio::select! {
+        () = serve => panic!("the mirror stopped"),
+        () = Box::pin(check_imports(&url)) => {}
+    }
+}
