@@ -13,7 +13,15 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     (
         "Compute",
         &[
-            "vm", "image", "volume", "backup", "group", "quota", "op", "events",
+            "vm",
+            "image",
+            "volume",
+            "backup",
+            "group",
+            "quota",
+            "op",
+            "events",
+            "inventory",
         ],
     ),
     ("Networking", &["network", "security-group", "dns"]),

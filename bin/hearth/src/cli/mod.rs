@@ -13,6 +13,7 @@ mod help;
 mod help_tests;
 pub(crate) mod iam;
 pub(crate) mod image;
+pub(crate) mod inventory;
 pub(crate) mod metal;
 pub(crate) mod monitoring;
 pub(crate) mod network;
@@ -150,6 +151,8 @@ pub(crate) enum Command {
         #[arg(long, value_name = "ID")]
         after: Option<String>,
     },
+    /// Print VMs as an Ansible dynamic inventory
+    Inventory(inventory::Inventory),
     /// Manage nodes
     #[command(subcommand)]
     Node(Node),

@@ -18,6 +18,7 @@ mod guest;
 mod guest_data;
 mod iam;
 mod image;
+mod inventory;
 mod logs;
 mod maintenance;
 mod man;
@@ -125,6 +126,7 @@ pub(crate) async fn run(cli: Cli) -> Result<()> {
         Command::Vm(command) => vm::run(&env, command).await,
         Command::Op(command) => op::run(&env, command).await,
         Command::Events { after } => events::run(&env, after).await,
+        Command::Inventory(args) => inventory::run(&env, args).await,
         Command::Node(command) => node::run(&env, command).await,
         Command::Metal(command) => metal::run(&env, &data, command).await,
         Command::Volume(command) => volume::run(&env, command).await,

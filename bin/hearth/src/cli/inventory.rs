@@ -1,0 +1,16 @@
+//! Arguments of `hearth inventory`.
+
+use clap::Args;
+
+#[derive(Args)]
+pub(crate) struct Inventory {
+    /// Print all groups and hosts (the default)
+    #[arg(long, conflicts_with = "host")]
+    pub(crate) list: bool,
+    /// Print the variables of one host
+    #[arg(long, value_name = "HOST")]
+    pub(crate) host: Option<String>,
+    /// Include the VMs of every project that you may list
+    #[arg(short = 'A', long)]
+    pub(crate) all_projects: bool,
+}

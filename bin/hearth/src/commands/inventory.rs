@@ -1,0 +1,172 @@
+//! `hearth inventory`: VMs in the JSON that Ansible expects of an inventory script.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::Result;
+use hearth_types::ErrorKind;
+use plasmavmc_client::types::{Vm, VmState};
+use serde_json::{Map, Value, json};
+
+use super::Env;
+use crate::cli::inventory::Inventory;
+use crate::failure::fail;
+use crate::output::{Format, Output, note};
+
+pub(super) async fn run(env: &Env, args: Inventory) -> Result<()> {
+    let mut vms = vms(env, args.all_projects).await?;
+    vms.retain(|vm| vm.state != VmState::Deleting);
+    let document = match args.host.filter(|_| !args.list) {
+        None => inventory(&vms),
+        Some(host) => {
+            let vm = vms.iter().find(|vm| vm.dns_name == host);
+            host_variables(vm.ok_or_else(|| {
+                fail(
+                    ErrorKind::NotFound,
+                    format!("the inventory has no host `{host}`"),
+                    "hosts are named VM.PROJECT.DOMAIN; `hearth inventory --list` shows them",
+                )
+            })?)
+        }
+    };
+    let format = match env.out.format {
+        Format::Table => Format::Json,
+        chosen => chosen,
+    };
+    Output { format }.one(&document, &[])
+}
+
+async fn vms(env: &Env, all_projects: bool) -> Result<Vec<Vm>> {
+    let client = env.plasmavmc().await?;
+    if !all_projects {
+        let project = env.context.project(env.global.project.as_ref())?;
+        return Ok(client.all_vms(&project, usize::MAX).await?);
+    }
+    let mut all = Vec::new();
+    for project in env.context.aegis().await?.projects().await? {
+        match client.all_vms(&project.name, usize::MAX).await {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    Some(ErrorKind::PermissionDenied | ErrorKind::NotFound)
+                ) =>
+            {
+                note(format!("skipping project `{}`: {error}", project.name));
+            }
+            listed => all.extend(listed?),
+        }
+    }
+    Ok(all)
+}
+
+fn inventory(vms: &[Vm]) -> Value {
+    let mut members: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
+    let mut variables = Map::new();
+    for vm in vms {
+        for group in groups(vm) {
+            members.entry(group).or_default().insert(&vm.dns_name);
+        }
+        variables.insert(vm.dns_name.clone(), host_variables(vm));
+    }
+    let mut document = Map::new();
+    // With `_meta`, Ansible does not call the script again for each host.
+    document.insert("_meta".to_owned(), json!({ "hostvars": variables }));
+    for (group, hosts) in members {
+        document.insert(group, json!({ "hosts": hosts }));
+    }
+    document.into()
+}
+
+fn groups(vm: &Vm) -> Vec<String> {
+    let mut groups = vec![
+        "hearth".to_owned(),
+        format!("project_{}", vm.project),
+        format!("state_{}", state(vm)),
+    ];
+    groups.extend(vm.node.iter().map(|node| format!("node_{node}")));
+    for (key, value) in vm.labels.iter() {
+        groups.push(format!("label_{key}"));
+        groups.extend((!value.is_empty()).then(|| format!("label_{key}_{value}")));
+    }
+    // Ansible's group names are Python identifiers.
+    let identifier = |group: &String| group.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+    groups.iter().map(identifier).collect()
+}
+
+const fn state(vm: &Vm) -> &'static str {
+    if vm.paused { "paused" } else { vm.state.as_str() }
+}
+
+fn host_variables(vm: &Vm) -> Value {
+    // Ansible's JSON decoder gives keys such as `__ansible_vault` a meaning of their own.
+    let labels = vm.labels.iter().filter(|(key, _)| !key.starts_with("__ansible"));
+    let labels: Map<_, _> = labels
+        .map(|(key, value)| (key.to_owned(), literal(value)))
+        .collect();
+    let host = vm
+        .address
+        .map_or_else(|| vm.dns_name.clone(), |address| address.to_string());
+    json!({
+        "ansible_host": host,
+        "hearth_id": vm.id,
+        "hearth_name": vm.name,
+        "hearth_project": vm.project,
+        "hearth_state": state(vm),
+        "hearth_node": vm.node,
+        "hearth_image": vm.image,
+        "hearth_network": vm.network,
+        "hearth_vcpus": vm.vcpus,
+        "hearth_memory_bytes": vm.memory_bytes,
+        "hearth_labels": labels,
+    })
+}
+
+/// Ansible evaluates variables as Jinja templates, which can run commands on the control node, unless they are marked unsafe.
+fn literal(text: &str) -> Value {
+    if text
+        .chars()
+        .all(|c| c.is_alphanumeric() || " -_./:@,=".contains(c))
+    {
+        text.into()
+    } else {
+        json!({ "__ansible_unsafe": text })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn vm(name: &str, project: &str, labels: &Value) -> Vm {
+        let id = "01900000-0000-7000-8000-000000000001";
+        serde_json::from_value(json!({
+            "id": id, "name": name, "project": project, "project_id": id, "image": "tiny", "image_id": id,
+            "vcpus": 1, "memory_bytes": 1, "disk_bytes": 1, "desired_power": "on", "state": "running",
+            "dns_name": format!("{name}.{project}.test"), "address": "10.77.0.2", "labels": labels,
+            "epoch": 1, "generation": 1, "observed_generation": 1, "created_at": "2030-01-01T00:00:00Z",
+        }))
+        .unwrap()
+    }
+
+    #[test]
+    fn hosts_are_grouped_by_project_and_label() {
+        let listed = inventory(&[
+            vm("web", "my-shop", &json!({"app.io/role": "front end"})),
+            vm("web", "blog", &json!({"app.io/role": ""})),
+        ]);
+        let (shop, blog) = ("web.my-shop.test", "web.blog.test");
+        assert_eq!(listed["project_my_shop"]["hosts"], json!([shop]));
+        assert_eq!(listed["label_app_io_role"]["hosts"], json!([blog, shop]));
+        assert_eq!(listed["label_app_io_role_front_end"]["hosts"], json!([shop]));
+        assert_eq!(listed["_meta"]["hostvars"][blog]["ansible_host"], "10.77.0.2");
+        assert_eq!(inventory(&[]), json!({"_meta": {"hostvars": {}}}));
+    }
+
+    #[test]
+    fn labels_are_never_templates() {
+        let labels = json!({"a": "{{ 6 * 7 }}", "b": "plain", "__ansible_vault": "x"});
+        assert_eq!(
+            host_variables(&vm("web", "shop", &labels))["hearth_labels"],
+            json!({"a": {"__ansible_unsafe": "{{ 6 * 7 }}"}, "b": "plain"})
+        );
+    }
+}
