@@ -21,6 +21,13 @@ const TABLE: [(&str, &str, [u16; 4]); 6] = [
     ("DELETE", "/v1/databases/{name}/keys/{key}", [401, 403, 204, 404]),
 ];
 
+/// Endpoints that need a permission on the root, each with a valid body.
+const MANAGEMENT: [(&str, &str, &str); 3] = [
+    ("POST", "/v1/databases", r#"{"name":"mine","project":"default"}"#),
+    ("PATCH", "/v1/databases/{name}", r#"{"project":"default"}"#),
+    ("DELETE", "/v1/databases/{name}", ""),
+];
+
 pub(crate) fn belong_to_their_project(platform: &Platform) -> Result<()> {
     let (mut ids, mut keys) = (Vec::new(), Vec::new());
     for (role, on) in [("viewer", "other"), ("operator", "other"), ("admin", "default")] {
@@ -65,6 +72,16 @@ fn table(platform: &Platform, keys: &[String]) -> Result<()> {
                 "{method} {path}: {status} instead of {expected}: {body}"
             );
         }
+    }
+    for (method, path, body) in MANAGEMENT {
+        untried.remove(&(method.to_owned(), path));
+        let url = format!("{GATEWAY}{}", path.replace("{name}", "shop"));
+        let more = ["-HContent-Type:application/json", "-d", body];
+        for key in keys {
+            let (status, body) = https_with(platform, method, &url, Some(key), &more)?;
+            ensure!(status == 403, "{method} {path}: {status} instead of 403: {body}");
+        }
+        ensure!(https_with(platform, method, &url, None, &more)?.0 == 401);
     }
     ensure!(untried.is_empty(), "not in the table: {untried:?}");
     Ok(())

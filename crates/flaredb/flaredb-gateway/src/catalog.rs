@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use flaredb_client::gateway::DatabaseDescription;
 use flaredb_client::wire::own::{Database, DatabaseState};
-use flaredb_client::{KeyspaceId, Raw};
+use flaredb_client::{KeyspaceId, Pd, Raw};
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{Attributes, Denied, OpContext, ResourceRef};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
@@ -91,6 +91,16 @@ impl Catalog {
             connections,
             known: Mutex::default(),
         }
+    }
+
+    pub(crate) fn pd(&self) -> &Pd {
+        self.connections.pd()
+    }
+
+    /// The placement drivers' ports for transactional and for raw API V1 clients.
+    pub(crate) async fn v1_ports(&self, ctx: &OpContext) -> Result<(u32, u32), ApiError> {
+        let entries = self.entries(ctx, MAX_AGE).await?;
+        Ok((entries.v1_txn_port, entries.v1_raw_port))
     }
 
     /// The list as it was at most `max_age` before the call.

@@ -15,15 +15,19 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::app::App;
-use crate::keys;
+use crate::{keys, manage};
 
 /// Idempotency records: the only prefix in Chainfire that the gateway may write.
 const REQUESTS: &str = "/flaredb/v1/requests/";
 
 fn api() -> Api<App> {
     let routes = OpenApiRouter::new()
-        .routes(routes!(list_databases))
-        .routes(routes!(get_database))
+        .routes(routes!(list_databases, manage::create_database))
+        .routes(routes!(
+            get_database,
+            manage::update_database,
+            manage::delete_database
+        ))
         .routes(routes!(keys::list_keys))
         .routes(routes!(keys::get_key, keys::put_key, keys::delete_key));
     Api::new("FlareDB", "Tenant databases and their keys.", routes)

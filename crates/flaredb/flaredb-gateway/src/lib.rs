@@ -14,6 +14,7 @@ mod catalog;
 mod config;
 mod http;
 mod keys;
+mod manage;
 mod metrics;
 mod start;
 

@@ -44,7 +44,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// Between two looks for databases whose keys are to go.
 const ERASE_PERIOD: Duration = Duration::from_secs(1);
 
-/// Serves the operator.
+/// Serves the operator and the gateway.
 #[derive(Clone)]
 pub(crate) struct DatabaseService {
     pub(crate) shared: Shared,
@@ -60,6 +60,19 @@ impl DatabaseService {
                 "only the operator can create, change or delete databases",
             )),
         }
+    }
+
+    /// The gateway acts for callers whom it has authorized. It cannot let other certificate identities in.
+    fn check_operator_or_gateway<T>(
+        &self,
+        request: &Request<T>,
+        identities: &[String],
+    ) -> Result<(), Status> {
+        let caller = request.extensions().get::<PeerIdentity>();
+        if identities.is_empty() && caller.is_some_and(|caller| caller.path == gateway::IDENTITY) {
+            return Ok(());
+        }
+        self.check_operator(request)
     }
 
     /// The database as it is once the stores go by its record, or when that takes too long.
@@ -89,7 +102,7 @@ pub(crate) fn deleted() -> Status {
 #[tonic::async_trait]
 impl Databases for DatabaseService {
     async fn create(&self, request: Request<CreateRequest>) -> Result<Response<Database>, Status> {
-        self.check_operator(&request)?;
+        self.check_operator_or_gateway(&request, &request.get_ref().identities)?;
         let (request, began) = (request.into_inner(), Instant::now());
         check(&request)?;
         // A new term knows the next number once the stores have reported.
@@ -107,7 +120,7 @@ impl Databases for DatabaseService {
     }
 
     async fn change(&self, request: Request<ChangeRequest>) -> Result<Response<Database>, Status> {
-        self.check_operator(&request)?;
+        self.check_operator_or_gateway(&request, &request.get_ref().identities)?;
         let request = request.into_inner();
         let id = self
             .shared
@@ -118,10 +131,7 @@ impl Databases for DatabaseService {
     }
 
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListReply>, Status> {
-        let caller = request.extensions().get::<PeerIdentity>();
-        if caller.is_none_or(|caller| caller.path != gateway::IDENTITY) {
-            self.check_operator(&request)?;
-        }
+        self.check_operator_or_gateway(&request, &[])?;
         let term = self.shared.term()?;
         let cluster = term.cluster();
         let databases = cluster
@@ -136,7 +146,7 @@ impl Databases for DatabaseService {
     }
 
     async fn delete(&self, request: Request<DeleteRequest>) -> Result<Response<Database>, Status> {
-        self.check_operator(&request)?;
+        self.check_operator_or_gateway(&request, &[])?;
         let name = request.into_inner().name;
         let id = self
             .shared

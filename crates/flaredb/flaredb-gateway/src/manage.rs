@@ -1,0 +1,164 @@
+//! Creating, updating and deleting databases.
+//!
+//! Projects have no quota of databases, so these permissions are checked on the root, whichever project owns the database.
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use flaredb_client::gateway::DatabaseDescription;
+use flaredb_client::wire::own::{ChangeRequest, CreateRequest, Project};
+use flaredb_client::{Error, Pd};
+use hearth_api::{Json, Path};
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_types::Name;
+use iam_client::{Denied, OpContext, ResourceRef};
+use serde::Deserialize;
+use utoipa::ToSchema;
+
+use crate::app::App;
+
+/// Parameters for creating a database.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct DatabaseCreate {
+    /// Name, unique in the cluster: a DNS label of 1 to 63 characters.
+    name: String,
+    /// The project whose roles control access. Default: only cluster-wide roles apply.
+    project: Option<String>,
+    /// Size quota in bytes. Default or 0: no limit.
+    quota_bytes: Option<u64>,
+    /// Quota in requests per second. Default or 0: no limit.
+    quota_rps: Option<u64>,
+    /// Seconds for which overwritten versions stay readable, at most 365 days. Default or 0: the cluster's setting.
+    gc_life_time_s: Option<u64>,
+}
+
+/// Changes to a database. What is omitted stays as it is.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct DatabaseUpdate {
+    /// The project whose roles control access. Moving a database revokes its client certificates.
+    project: Option<String>,
+    /// Size quota in bytes. 0 removes the limit.
+    quota_bytes: Option<u64>,
+    /// Quota in requests per second. 0 removes the limit.
+    quota_rps: Option<u64>,
+    /// Seconds for which overwritten versions stay readable, at most 365 days. 0 restores the cluster's setting.
+    gc_life_time_s: Option<u64>,
+}
+
+/// The placement driver, for a caller who has `action` on the root.
+fn authorize<'a>(app: &'a App, ctx: &OpContext, action: &'static str) -> Result<&'a Pd, ApiError> {
+    match ctx.check(action, &ResourceRef::Root) {
+        Ok(_) => Ok(app.catalog.pd()),
+        Err(stale @ Denied::Stale) => Err(stale.into()),
+        Err(_) => {
+            let message = format!("you lack the permission `{action}` on the root");
+            Err(ApiError::new(ErrorKind::PermissionDenied, message)
+                .hint("ask an administrator of the cluster"))
+        }
+    }
+}
+
+fn parse_name(text: &str) -> Result<Name, ApiError> {
+    text.parse::<Name>()
+        .map_err(|error| ApiError::new(ErrorKind::InvalidArgument, error.to_string()))
+}
+
+fn find_project(app: &App, name: Option<&str>) -> Result<Option<Project>, ApiError> {
+    let Some(name) = name else { return Ok(None) };
+    let project = app.authorizer.project(&parse_name(name)?).ok_or_else(|| {
+        ApiError::new(ErrorKind::NotFound, format!("there is no project `{name}`"))
+            .hint("`hearth project list` shows the projects")
+    })?;
+    Ok(Some(Project {
+        id: project.id.to_string(),
+        name: project.name.to_string(),
+    }))
+}
+
+/// The client reports every refusal of the placement driver as [`Error::Invalid`], with its message.
+fn api_error(error: Error) -> ApiError {
+    match error {
+        Error::Invalid(why) if why.ends_with("already exists") => {
+            ApiError::new(ErrorKind::AlreadyExists, why).hint("choose another name")
+        }
+        Error::Invalid(why) => ApiError::new(ErrorKind::InvalidArgument, why),
+        Error::Unknown(_) => ApiError::new(
+            ErrorKind::DeadlineExceeded,
+            "the placement driver did not respond in time; the outcome is unknown",
+        )
+        .hint("check with `hearth db list` before retrying"),
+        other => other.into(),
+    }
+}
+
+/// Create database
+///
+/// Responds when the database can be used, or after a minute with the state `making`. Requires `db.database.create` on the root.
+#[utoipa::path(post, path = "/v1/databases", tag = "databases", request_body = DatabaseCreate,
+    responses((status = 201, body = DatabaseDescription)))]
+pub(crate) async fn create_database(
+    ctx: OpContext,
+    State(app): State<App>,
+    Json(body): Json<DatabaseCreate>,
+) -> Result<(StatusCode, Json<DatabaseDescription>), ApiError> {
+    let pd = authorize(&app, &ctx, "db.database.create")?;
+    let request = CreateRequest {
+        name: parse_name(&body.name)?.into(),
+        identities: Vec::new(),
+        quota_bytes: body.quota_bytes.unwrap_or(0),
+        quota_rps: body.quota_rps.unwrap_or(0),
+        project: find_project(&app, body.project.as_deref())?,
+        gc_life_time_s: body.gc_life_time_s.unwrap_or(0),
+    };
+    // First, so that nothing can fail once the database exists.
+    let ports = app.catalog.v1_ports(&ctx).await?;
+    let created = pd.create_database(&request).await.map_err(api_error)?;
+    let description = DatabaseDescription::new(created, app.public_pd.to_vec(), ports.0, ports.1);
+    Ok((StatusCode::CREATED, Json(description)))
+}
+
+/// Update database
+///
+/// Changes its quotas, its GC life time or its project. Requires `db.database.update` on the root.
+#[utoipa::path(patch, path = "/v1/databases/{name}", tag = "databases", request_body = DatabaseUpdate,
+    params(("name" = String, Path, description = "Name of the database.")),
+    responses((status = 200, body = DatabaseDescription)))]
+pub(crate) async fn update_database(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path(name): Path<String>,
+    Json(body): Json<DatabaseUpdate>,
+) -> Result<Json<DatabaseDescription>, ApiError> {
+    let pd = authorize(&app, &ctx, "db.database.update")?;
+    app.catalog.describe(&ctx, &name, &app.public_pd).await?;
+    let request = ChangeRequest {
+        name,
+        quota_bytes: body.quota_bytes,
+        quota_rps: body.quota_rps,
+        project: find_project(&app, body.project.as_deref())?,
+        gc_life_time_s: body.gc_life_time_s,
+        ..ChangeRequest::default()
+    };
+    let ports = app.catalog.v1_ports(&ctx).await?;
+    let changed = pd.change_database(&request).await.map_err(api_error)?;
+    let description = DatabaseDescription::new(changed, app.public_pd.to_vec(), ports.0, ports.1);
+    Ok(Json(description))
+}
+
+/// Delete database
+///
+/// Clients lose access at once, and all keys are removed in the background. Requires `db.database.delete` on the root.
+#[utoipa::path(delete, path = "/v1/databases/{name}", tag = "databases",
+    params(("name" = String, Path, description = "Name of the database.")),
+    responses((status = 204, description = "Deleted")))]
+pub(crate) async fn delete_database(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path(name): Path<String>,
+) -> Result<StatusCode, ApiError> {
+    let pd = authorize(&app, &ctx, "db.database.delete")?;
+    app.catalog.describe(&ctx, &name, &app.public_pd).await?;
+    pd.delete_database(&name).await.map_err(api_error)?;
+    Ok(StatusCode::NO_CONTENT)
+}
