@@ -30,6 +30,28 @@ fn running(machines: &Machines, name: &str) -> usize {
     machines.processes().into_iter().filter(has_mark).count()
 }
 
+/// The console talks to one node, which forwards to the others. Here node02 is upgraded and node03 is not.
+fn check_forwarding(first: &Machine) -> Result<()> {
+    let key = first.done("-o json iam key create releases")?.json()?;
+    let key = key["secret"].as_str().context("no API key")?;
+    for (node, is_installed) in [("node02", false), ("node03", true)] {
+        let releases = first
+            .run("curl")
+            .words("-sS --fail-with-body --noproxy * --cacert")
+            .arg(first.data().join("pki/ca.crt"))
+            .arg("-H")
+            .arg(format!("Authorization: Bearer {key}"))
+            .arg(format!("https://127.0.0.1:8440/v1/machines/{node}/releases"))
+            .ok()?
+            .json()?;
+        ensure!(
+            (releases["running"] == "installed") == is_installed,
+            "{node}: {releases}"
+        );
+    }
+    Ok(())
+}
+
 pub(crate) fn check(machines: &Machines, first: &Machine, second: &Machine) -> Result<()> {
     let guest = || {
         machines
@@ -70,6 +92,7 @@ pub(crate) fn check(machines: &Machines, first: &Machine, second: &Machine) -> R
         running(machines, "fussy")
     );
     println!("{}", first.done("cluster releases")?.stdout);
+    check_forwarding(first)?;
 
     first
         .hearth("cluster rollback")

@@ -46,6 +46,15 @@ impl KindlingClient {
         Self::with(url, rustls::ClientConfig::clone(&identity.client_config()), None)
     }
 
+    /// A service's client that acts as the holder of `token`.
+    ///
+    /// # Errors
+    /// [`RestError`] if the URL or the token is unusable.
+    pub fn on_behalf_of(url: &str, identity: &Identity, token: &str) -> Result<Self, RestError> {
+        let tls = rustls::ClientConfig::clone(&identity.client_config());
+        Self::with(url, tls, Some(token))
+    }
+
     pub(crate) fn with(url: &str, tls: rustls::ClientConfig, token: Option<&str>) -> Result<Self, RestError> {
         let rest = RestClient::new(KINDLING, url, tls, token, CALL_TIMEOUT)?;
         Ok(Self {

@@ -1,12 +1,13 @@
-//! The REST API of upgrades: of this node, and of compute-only nodes through their relays.
+//! The REST API of upgrades: of this node, and forwarded to any other.
 
 use std::net::SocketAddr;
 
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::StatusCode;
+use axum::http::header::AUTHORIZATION;
+use axum::http::{HeaderMap, StatusCode};
 use hearth_api::{Json, Path};
-use hearth_node::roles::RELAY;
+use hearth_node::roles::{KINDLING, RELAY};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::rest::RestError;
 use hearth_types::Name;
@@ -87,45 +88,47 @@ async fn put_release(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Get upgrade status of compute-only node
+/// Get upgrade status of machine
 ///
-/// Returns the releases of a node that runs no Kindling.
+/// Returns the releases of any node that has joined.
 #[utoipa::path(get, path = "/v1/machines/{node}/releases", tag = "releases", params(NodePath),
     responses((status = 200, body = Releases), (status = 503, description = "The node is unreachable, or an upgrade is in progress")))]
 async fn show_node_releases(
     ctx: OpContext,
     State(app): State<App>,
     Path(path): Path<NodePath>,
+    headers: HeaderMap,
 ) -> Result<Json<Releases>, ApiError> {
     ctx.check("vmc.node.list", &ResourceRef::Root)?;
-    let releases = relay_of(&app, &path.node).await?.releases().await;
+    let releases = client_for(&app, &path.node, &headers).await?.releases().await;
     releases.map(Json).map_err(|error| forwarded(&path.node, error))
 }
 
-/// Upgrade compute-only node
+/// Upgrade machine
 ///
 /// Restarts the node's processes with another release. The node rolls back unless all become ready.
 #[utoipa::path(post, path = "/v1/machines/{node}/releases", tag = "releases", params(NodePath), request_body = Trial,
-    responses((status = 202), (status = 412, description = "The node lacks that release, has no supervisor, or is not compute-only")))]
+    responses((status = 202), (status = 412, description = "The node lacks that release, has no supervisor, or has not joined")))]
 async fn try_node_release(
     ctx: OpContext,
     State(app): State<App>,
     Path(NodePath { node }): Path<NodePath>,
+    headers: HeaderMap,
     Json(trial): Json<Trial>,
 ) -> Result<StatusCode, ApiError> {
     ctx.check("vmc.node.update", &ResourceRef::Root)?;
-    let relay = relay_of(&app, &node).await?;
+    let client = client_for(&app, &node, &headers).await?;
     tracing::info!(%node, release = %trial.release, by = ctx.actor().name(), "upgrade requested");
-    relay
+    client
         .try_release(&trial)
         .await
         .map_err(|error| forwarded(&node, error))?;
     Ok(StatusCode::ACCEPTED)
 }
 
-/// Upload release to compute-only node
+/// Upload release to machine
 ///
-/// Stores a build of `hearthd` on a node that runs no Kindling.
+/// Stores a build of `hearthd` on any node that has joined.
 #[utoipa::path(put, path = "/v1/machines/{node}/releases/{release}", tag = "releases", params(NodePath, ReleasePath),
     request_body(content = inline(Program), content_type = "application/octet-stream"),
     responses((status = 204), (status = 400, description = "The checksum does not match")))]
@@ -134,11 +137,12 @@ async fn put_node_release(
     State(app): State<App>,
     Path(NodePath { node }): Path<NodePath>,
     Path(ReleasePath { release }): Path<ReleasePath>,
+    headers: HeaderMap,
     body: Body,
 ) -> Result<StatusCode, ApiError> {
     ctx.check("vmc.node.update", &ResourceRef::Root)?;
     let program = reqwest::Body::wrap_stream(body.into_data_stream());
-    let sent = relay_of(&app, &node)
+    let sent = client_for(&app, &node, &headers)
         .await?
         .stream_release(&release, program)
         .await;
@@ -146,28 +150,37 @@ async fn put_node_release(
         .map_err(|error| forwarded(&node, error))
 }
 
-async fn relay_of(app: &App, node: &Name) -> Result<KindlingClient, ApiError> {
+/// A control-plane node authorizes the caller again, by token. A compute-only node's relay never sees the token.
+async fn client_for(app: &App, node: &Name, headers: &HeaderMap) -> Result<KindlingClient, ApiError> {
     let record = app
         .store
         .machine(node)
         .await?
         .ok_or_else(|| unknown_node(node))?
         .value;
+    let unmet = |message: String| ApiError::new(ErrorKind::FailedPrecondition, message);
     let address = record
         .address()
-        .filter(|_| !record.roles.has_control_plane())
-        .ok_or_else(|| {
-            ApiError::new(
-                ErrorKind::FailedPrecondition,
-                format!("`{node}` is not a compute-only node that has joined"),
-            )
-            .hint("for a control-plane node, use /v1/releases on that node")
-        })?;
-    let url = format!("https://{}", SocketAddr::new(address, RELAY.standard));
-    KindlingClient::with_identity(&url, &app.identity).map_err(|error| forwarded(node, error))
+        .ok_or_else(|| unmet(format!("`{node}` has not joined")))?;
+    let url = |port| format!("https://{}", SocketAddr::new(address, port));
+    let client = if record.roles.has_control_plane() {
+        let (_, token) = headers
+            .get(AUTHORIZATION)
+            .and_then(|header| header.to_str().ok()?.split_once(' '))
+            .ok_or_else(|| {
+                unmet(format!(
+                    "a request for control-plane node `{node}` needs a token to be forwarded"
+                ))
+                .hint("with a client certificate, use /v1/releases on that node")
+            })?;
+        KindlingClient::on_behalf_of(&url(KINDLING.standard), &app.identity, token)
+    } else {
+        KindlingClient::with_identity(&url(RELAY.standard), &app.identity)
+    };
+    client.map_err(|error| forwarded(node, error))
 }
 
-/// A relay's own refusals are passed on. Any other failure says nothing about the caller's request or credentials.
+/// The node's own refusals are passed on. Any other failure says nothing about the caller's request or credentials.
 fn forwarded(node: &Name, error: RestError) -> ApiError {
     match error {
         RestError::Refused(detail)
@@ -179,11 +192,8 @@ fn forwarded(node: &Name, error: RestError) -> ApiError {
             let refusal = ApiError::new(detail.kind, detail.message);
             detail.hint.into_iter().fold(refusal, ApiError::hint)
         }
-        error => ApiError::new(
-            ErrorKind::Unavailable,
-            format!("cannot reach the relay of node `{node}`"),
-        )
-        .hint("run `hearth status` on that node")
-        .source(error),
+        error => ApiError::new(ErrorKind::Unavailable, format!("cannot reach node `{node}`"))
+            .hint("run `hearth status` on that node")
+            .source(error),
     }
 }
