@@ -29,6 +29,9 @@ pub(crate) struct ClusterOptions {
     /// Address range of guests, which must not overlap this machine's networks (default: 10.77.0.0/16)
     #[arg(long, value_name = "CIDR")]
     pub(crate) guest_network: Option<ipnet::Ipv4Net>,
+    /// IPv6 /64 of guests in the shared network, such as `fd77:1:2:3::/64` (default: IPv4 only)
+    #[arg(long, value_name = "CIDR")]
+    pub(crate) guest_network6: Option<ipnet::Ipv6Net>,
     /// Use consecutive ports from this one instead of the standard ports
     #[arg(long)]
     pub(crate) base_port: Option<u16>,

@@ -71,6 +71,7 @@ fn new_spec(options: &ClusterOptions) -> Result<NodeSpec> {
     spec.domain = options.domain.clone().unwrap_or(spec.domain);
     spec.base_port = options.base_port;
     spec.networks.routed = options.guest_network.unwrap_or(spec.networks.routed);
+    spec.networks.routed6 = options.guest_network6;
     spec.address = options.address;
     spec.public.name.clone_from(&options.public_name);
     if !options.only.is_empty() {
@@ -118,6 +119,12 @@ fn check_options(layout: &Layout, options: &ClusterOptions) -> Result<()> {
             Some("networks.routed"),
             text(options.guest_network),
             text(Some(spec.networks.routed)),
+        ),
+        (
+            "--guest-network6",
+            Some("networks.routed6"),
+            text(options.guest_network6),
+            text(spec.networks.routed6),
         ),
         ("--only", Some("roles"), list(&options.only), list(&spec.roles)),
         (

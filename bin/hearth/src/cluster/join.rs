@@ -289,6 +289,8 @@ fn inherit(spec: &mut NodeSpec, answer: JoinAnswer, settings: Option<ClusterSett
         let invalid = "Kindling sent an invalid guest network";
         spec.issuer = Some(settings.issuer);
         spec.networks.routed = settings.routed_network.parse().context(invalid)?;
+        let routed6 = settings.routed_network6.map(|network| network.parse());
+        spec.networks.routed6 = routed6.transpose().context(invalid)?;
         spec.networks.user = settings.user_network.parse().context(invalid)?;
         spec.public.name = settings.public_name;
         spec.public.url = settings.public_url;

@@ -262,7 +262,7 @@ pub static ROLES: &[Role] = &[
             read: &[POLICY],
         },
         settings: plasmavmc,
-        newer_keys: &["seal_key_file"],
+        newer_keys: &["seal_key_file", "routed_network6"],
         ..SERVICE
     },
     Role {
@@ -516,11 +516,13 @@ fn flashdns(layout: &Layout, process: &Process) -> Value {
             .flatten()
     };
     let networks = [spec.networks.routed, spec.networks.user];
+    let reverse = networks.into_iter().flat_map(zones).map(|zone| zone.to_string());
+    let reverse6 = spec.networks.routed6.map(|network| network.to_string());
     json!({
         "listen_dns": process.listen(1).into_iter().chain(outside).collect::<Vec<_>>(),
         "listen_api": process.listen(0),
         "domain": spec.domain,
-        "reverse_networks": networks.into_iter().flat_map(zones).map(|zone| zone.to_string()).collect::<Vec<_>>(),
+        "reverse_networks": reverse.chain(reverse6).collect::<Vec<_>>(),
         "aegis_url": layout.issuer(),
         "seal_key_file": layout.pki("dns-seal.key"),
         // Guests send all queries through their node's agent, which asks on loopback.
@@ -533,6 +535,7 @@ fn plasmavmc(layout: &Layout, process: &Process) -> Value {
         "listen": process.listen(0),
         "domain": layout.spec.domain,
         "routed_network": layout.spec.networks.routed.to_string(),
+        "routed_network6": layout.spec.networks.routed6.map(|network| network.to_string()),
         "user_network": layout.spec.networks.user.to_string(),
         "aegis_url": layout.issuer(),
         // Every control-plane machine has this file, also in upgraded clusters. PlasmaVMC derives its own key from it.

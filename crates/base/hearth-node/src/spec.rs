@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
 use hearth_types::Name;
-use ipnet::{IpNet, Ipv4Net};
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
 use toml::Table;
 use url::Url;
@@ -82,6 +82,9 @@ pub struct Networks {
     /// Guests on the routed network, /8 to /24.
     #[serde(with = "cidr")]
     pub routed: Ipv4Net,
+    /// IPv6 /64 of the routed network, unique local or global. Without it, new guests there have only IPv4.
+    #[serde(with = "cidr6", skip_serializing_if = "Option::is_none")]
+    pub routed6: Option<Ipv6Net>,
     /// Loopback addresses of guests with user-mode networking, /16 to /24 within 127.0.0.0/8.
     #[serde(with = "cidr")]
     pub user: Ipv4Net,
@@ -103,10 +106,34 @@ mod cidr {
     }
 }
 
+mod cidr6 {
+    use ipnet::Ipv6Net;
+    use serde::de::Error;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    #[expect(clippy::ref_option, reason = "the form that serde calls")]
+    pub(super) fn serialize<S: Serializer>(
+        network: &Option<Ipv6Net>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        network.map(|network| network.to_string()).serialize(serializer)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<Ipv6Net>, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        text.parse()
+            .map(Some)
+            .map_err(|_| Error::custom(format!("`{text}` is not an IPv6 network such as fd77:1:2:3::/64")))
+    }
+}
+
 impl Default for Networks {
     fn default() -> Self {
         Self {
             routed: Ipv4Net::new_assert(Ipv4Addr::new(10, 77, 0, 0), 16),
+            routed6: None,
             user: Ipv4Net::new_assert(Ipv4Addr::new(127, 77, 0, 0), 16),
         }
     }
@@ -367,6 +394,22 @@ impl Networks {
             "networks.user",
             "use a range within 127.0.0.0/8 that does not contain 127.0.0.1",
         )?;
+        if let Some(network) = self.routed6 {
+            require(
+                network.prefix_len() == 64
+                    && network == network.trunc()
+                    && matches!(network.addr().octets()[0], 0x20..=0x3f | 0xfd),
+                "networks.routed6",
+                format!(
+                    "{network} is not a unique local or global /64 without host bits, such as fd77:1:2:3::/64"
+                ),
+            )?;
+            require(
+                address.is_none_or(|address| !IpNet::V6(network).contains(&address)),
+                "networks.routed6",
+                format!("{network} contains this node's own address; use a separate range"),
+            )?;
+        }
         let first = self.routed.addr();
         require(
             !first.is_loopback() && !first.is_link_local() && (1..224).contains(&first.octets()[0]),

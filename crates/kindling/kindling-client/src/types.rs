@@ -109,6 +109,9 @@ pub struct ClusterSettings {
     pub issuer: String,
     /// Address range of guests on the routed network, in CIDR notation.
     pub routed_network: String,
+    /// IPv6 subnet of guests on the routed network, if it is dual-stack.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub routed_network6: Option<String>,
     /// Address range of guests with user-mode networking, in CIDR notation.
     pub user_network: String,
     /// The cluster's public DNS name.

@@ -54,6 +54,7 @@ fn cluster_settings(node_dir: &Path) -> Result<ClusterSettings, ApiError> {
     Ok(ClusterSettings {
         issuer: layout.internal_issuer(),
         routed_network: layout.spec.networks.routed.to_string(),
+        routed_network6: layout.spec.networks.routed6.map(|network| network.to_string()),
         user_network: layout.spec.networks.user.to_string(),
         public_name: layout.spec.public.name,
         public_url: layout.spec.public.url,

@@ -1,11 +1,14 @@
 //! Security groups: what may begin a conversation with a VM, and what a VM may begin.
 
 use std::fmt;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
 use hearth_types::Name;
+use ipnet::Ipv6Net;
 use serde::{Deserialize, Serialize};
+
+use crate::protocol;
 
 /// The group of VMs that were put into no other one.
 pub const DEFAULT_GROUP: &str = "default";
@@ -33,12 +36,16 @@ pub enum Direction {
 pub enum Traffic {
     /// Every protocol.
     Any,
-    /// ICMP.
+    /// ICMP over IPv4.
     Icmp,
     /// TCP to ports from the first to the last.
     Tcp(u16, u16),
     /// UDP to ports from the first to the last.
     Udp(u16, u16),
+    /// SCTP to ports from the first to the last.
+    Sctp(u16, u16),
+    /// Any other IP protocol, by its number.
+    Protocol(u8),
 }
 
 /// The other side.
@@ -53,6 +60,8 @@ pub enum Peer {
     Network(Ipv4Addr, u8),
     /// The members of a security group of the same project.
     Group(Name),
+    /// An IPv6 network in CIDR form; a single address is one of /128.
+    Network6(Ipv6Addr, u8),
 }
 
 /// One thing that is allowed. What no rule allows is not.
@@ -73,11 +82,13 @@ pub enum InvalidRule {
     #[error("invalid direction `{0}`; use `ingress` or `egress`")]
     Direction(String),
     /// Not a kind of traffic.
-    #[error("invalid traffic `{0}`; use `tcp:22`, `udp:8000-8100`, `tcp`, `udp`, `icmp` or `any`")]
+    #[error(
+        "invalid traffic `{0}`; use `tcp:22`, `udp:8000-8100`, `tcp`, `udp`, `icmp`, `icmpv6`, `any`, or an IP protocol such as `gre` or `proto:47`"
+    )]
     Traffic(String),
     /// Not another side.
     #[error(
-        "invalid peer `{0}`; use a network such as `192.0.2.0/24`, a security group, `outside` or `anyone`"
+        "invalid peer `{0}`; use a network such as `192.0.2.0/24` or `2001:db8::/32`, a security group, `outside` or `anyone`"
     )]
     Peer(String),
 }
@@ -105,12 +116,77 @@ impl FromStr for Direction {
     }
 }
 
+impl SecurityRule {
+    /// Whether builds from before IPv6 and arbitrary protocols can read the rule.
+    #[must_use]
+    pub const fn is_basic(&self) -> bool {
+        !matches!(self.traffic, Traffic::Sctp(..) | Traffic::Protocol(_))
+            && !matches!(self.peer, Peer::Network6(..))
+    }
+
+    /// Whether the protocol and the peer are of different address families, so that no packet matches.
+    #[must_use]
+    pub const fn mixes_families(&self) -> bool {
+        matches!(
+            (self.traffic, &self.peer),
+            (Traffic::Icmp, Peer::Network6(..)) | (Traffic::Protocol(protocol::ICMPV6), Peer::Network(..))
+        )
+    }
+}
+
 impl Traffic {
+    /// The IP protocol number; `None` for every protocol.
+    #[must_use]
+    pub const fn protocol(self) -> Option<u8> {
+        match self {
+            Self::Any => None,
+            Self::Icmp => Some(protocol::ICMP),
+            Self::Tcp(..) => Some(protocol::TCP),
+            Self::Udp(..) => Some(protocol::UDP),
+            Self::Sctp(..) => Some(protocol::SCTP),
+            Self::Protocol(number) => Some(number),
+        }
+    }
+
+    /// The first and last destination port, for protocols that have ports.
+    #[must_use]
+    pub const fn ports(self) -> Option<(u16, u16)> {
+        match self {
+            Self::Tcp(first, last) | Self::Udp(first, last) | Self::Sctp(first, last) => Some((first, last)),
+            Self::Any | Self::Icmp | Self::Protocol(_) => None,
+        }
+    }
+
+    /// All traffic of one protocol.
+    const fn of_protocol(number: u8) -> Self {
+        match number {
+            protocol::ICMP => Self::Icmp,
+            protocol::TCP => Self::Tcp(1, u16::MAX),
+            protocol::UDP => Self::Udp(1, u16::MAX),
+            protocol::SCTP => Self::Sctp(1, u16::MAX),
+            other => Self::Protocol(other),
+        }
+    }
+
     /// Reads a comma-separated list, such as `tcp:80,443`, `80,443/tcp` or `tcp:53,udp:53`.
     ///
     /// # Errors
     /// When an item is not traffic, or a port has no protocol.
     pub fn parse_list(text: &str) -> Result<Vec<Self>, InvalidRule> {
+        // In a list, a bare number is a port unless no item has ports.
+        let protocols = text
+            .split(',')
+            .map(|item| protocol::by_name(item.trim()).or_else(|| protocol::by_bare_number(item)));
+        if let Some(protocols) = protocols.collect::<Option<Vec<u8>>>()
+            && (protocols.len() == 1
+                || !protocols
+                    .iter()
+                    .any(|number| Self::of_protocol(*number).ports().is_some()))
+        {
+            let mut list: Vec<Self> = protocols.into_iter().map(Self::of_protocol).collect();
+            list.sort_unstable();
+            return Ok(list);
+        }
         let mut items: Vec<_> = text.split(',').map(split_traffic).collect();
         // A bare port takes the protocol before it in `tcp:80,443`, and the one after it in `80,443/tcp`.
         if !text.trim_start().starts_with(char::is_alphabetic) {
@@ -127,24 +203,24 @@ impl Traffic {
         Ok(list)
     }
 
-    fn from_parts(protocol: &str, ports: Option<&str>) -> Option<Self> {
-        let (first, last) = match ports {
-            None => (1, u16::MAX),
-            Some(ports) => {
-                let (first, last) = ports.split_once(['-', ':']).unwrap_or((ports, ports));
-                // Port 0 is not usable, but ranges are often written from it.
-                (
-                    first.trim().parse::<u16>().ok()?.max(1),
-                    last.trim().parse().ok()?,
-                )
-            }
+    fn from_parts(name: &str, ports: Option<&str>) -> Option<Self> {
+        let ports = match (name.to_ascii_lowercase().as_str(), ports) {
+            ("any" | "all", None) => return Some(Self::Any),
+            ("proto", Some(number)) => return protocol::by_number(number).map(Self::of_protocol),
+            (_, None) => return protocol::by_name(name).map(Self::of_protocol),
+            (_, Some(ports)) => ports,
         };
-        match (protocol.to_ascii_lowercase().as_str(), ports) {
+        let (first, last) = ports.split_once(['-', ':']).unwrap_or((ports, ports));
+        // Port 0 is not usable, but ranges are often written from it.
+        let (first, last) = (
+            first.trim().parse::<u16>().ok()?.max(1),
+            last.trim().parse().ok()?,
+        );
+        match protocol::by_name(name)? {
             _ if first > last => None,
-            ("tcp", _) => Some(Self::Tcp(first, last)),
-            ("udp", _) => Some(Self::Udp(first, last)),
-            ("icmp", None) => Some(Self::Icmp),
-            ("any" | "all", None) => Some(Self::Any),
+            protocol::TCP => Some(Self::Tcp(first, last)),
+            protocol::UDP => Some(Self::Udp(first, last)),
+            protocol::SCTP => Some(Self::Sctp(first, last)),
             _ => None,
         }
     }
@@ -170,9 +246,9 @@ impl FromStr for Traffic {
     type Err = InvalidRule;
 
     fn from_str(text: &str) -> Result<Self, InvalidRule> {
-        let (protocol, ports) = split_traffic(text);
-        protocol
-            .and_then(|protocol| Self::from_parts(protocol, ports))
+        let (name, ports) = split_traffic(text);
+        name.and_then(|name| Self::from_parts(name, ports))
+            .or_else(|| protocol::by_bare_number(text).map(Self::of_protocol))
             .ok_or_else(|| InvalidRule::Traffic(text.to_owned()))
     }
 }
@@ -184,6 +260,13 @@ impl fmt::Display for Traffic {
             Self::Icmp => return f.write_str("icmp"),
             Self::Tcp(first, last) => ("tcp", first, last),
             Self::Udp(first, last) => ("udp", first, last),
+            Self::Sctp(first, last) => ("sctp", first, last),
+            Self::Protocol(number) => {
+                return match protocol::name_of(number) {
+                    Some(name) => f.write_str(name),
+                    None => write!(f, "proto:{number}"),
+                };
+            }
         };
         match (first, last) {
             (1, u16::MAX) => f.write_str(protocol),
@@ -206,6 +289,18 @@ impl FromStr for Peer {
         if let Ok(address) = text.parse() {
             return Ok(Self::Network(address, 32));
         }
+        if let Ok(address) = text.parse() {
+            return Ok(Self::Network6(address, 128));
+        }
+        if text.contains(':') {
+            let network = text
+                .parse::<Ipv6Net>()
+                .ok()
+                .filter(|network| *network == network.trunc());
+            return network
+                .map(|network| Self::Network6(network.addr(), network.prefix_len()))
+                .ok_or_else(wrong);
+        }
         if !text.contains('/') {
             return text.parse().map(Self::Group).map_err(|_| wrong());
         }
@@ -220,6 +315,7 @@ impl fmt::Display for Peer {
             Self::Anyone => f.write_str(ANYONE),
             Self::Outside => f.write_str(OUTSIDE),
             Self::Network(address, prefix) => write!(f, "{address}/{prefix}"),
+            Self::Network6(address, prefix) => write!(f, "{address}/{prefix}"),
             Self::Group(name) => name.fmt(f),
         }
     }
@@ -263,7 +359,19 @@ mod tests {
 
     #[test]
     fn what_people_write_is_read_and_shown_alike() {
-        for text in ["any", "icmp", "tcp", "udp", "tcp:22", "udp:8000-8100"] {
+        for text in [
+            "any",
+            "icmp",
+            "tcp",
+            "udp",
+            "tcp:22",
+            "udp:8000-8100",
+            "icmpv6",
+            "gre",
+            "sctp",
+            "sctp:3868",
+            "proto:253",
+        ] {
             assert_eq!(text.parse::<Traffic>().unwrap().to_string(), text);
         }
         for text in [
@@ -273,6 +381,8 @@ mod tests {
             "0.0.0.0/0",
             "10.0.0.1/32",
             "web",
+            "2001:db8::/32",
+            "::/0",
         ] {
             assert_eq!(text.parse::<Peer>().unwrap().to_string(), text);
         }
@@ -290,6 +400,15 @@ mod tests {
             ("tcp:0-65535", "tcp"),
             ("udp:0-1023", "udp:1-1023"),
             ("ALL", "any"),
+            ("47", "gre"),
+            ("253", "proto:253"),
+            ("proto:22", "proto:22"),
+            ("6", "tcp"),
+            ("proto:1", "icmp"),
+            ("IPv6-ICMP", "icmpv6"),
+            ("esp,47,112", "gre esp vrrp"),
+            ("udp:500,4500,esp", "udp:500 udp:4500 esp"),
+            ("tcp:22,47", "tcp:22 tcp:47"),
             ("tcp:80,443", "tcp:80 tcp:443"),
             ("tcp:80, 8000-8100", "tcp:80 tcp:8000-8100"),
             ("80,443/tcp,53,123/udp", "tcp:80 tcp:443 udp:53 udp:123"),
@@ -307,7 +426,13 @@ mod tests {
     fn what_is_no_rule_is_refused() {
         for bad in [
             "",
-            "sctp",
+            "quic",
+            "gre:1",
+            "256",
+            "0",
+            "proto",
+            "proto:44",
+            "tcp,47",
             "tcp:",
             "tcp:0",
             "tcp:70000",
@@ -332,7 +457,8 @@ mod tests {
             "10.0.0/8",
             "Web",
             "a b",
-            "::1/128",
+            "2001:db8::1/32",
+            "::/129",
         ] {
             assert!(bad.parse::<Peer>().is_err(), "{bad}");
         }

@@ -20,11 +20,13 @@ mod lifecycle;
 mod migration;
 mod operation;
 pub mod platform;
+mod protocol;
 mod quota;
 mod request;
 mod resize;
 mod schedule;
 mod ssh_keys;
+mod subnet6;
 mod text;
 mod user_data;
 mod volume;
@@ -49,6 +51,7 @@ pub use schedule::{
     Verdict, Weigher, Weight, WhyNot,
 };
 pub use ssh_keys::{AuthorizedKey, KeyProblem, SshKeyError, parse_ssh_keys};
+pub use subnet6::{Subnet6, Subnet6Error};
 pub use text::{EncodingError, decode_text};
 pub use user_data::{UserData, UserDataError, for_guest as user_data_for_guest};
 pub use volume::{

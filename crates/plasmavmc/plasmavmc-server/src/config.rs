@@ -33,6 +33,9 @@ pub struct PlasmaConfig {
     pub domain: String,
     /// Pool of guests' addresses on nodes with routed networks.
     pub routed_network: Network,
+    /// IPv6 /64 of the shared routed network. Without it, new VMs in that network have only IPv4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub routed_network6: Option<plasmavmc_core::Subnet6>,
     /// Pool of loopback addresses on nodes with user-mode networks.
     pub user_network: Network,
     /// Aegis's public URL, the issuer of tokens.
