@@ -304,22 +304,26 @@ impl FirewallBook {
     }
 
     fn rule(&self, group: &GroupId, rule: &SecurityRule) -> agent::FirewallRule {
-        let (protocol, ports) = match rule.traffic {
-            Traffic::Any => ("", (0, 0)),
-            Traffic::Icmp => ("icmp", (0, 0)),
-            Traffic::Tcp(1, u16::MAX) => ("tcp", (0, 0)),
-            Traffic::Udp(1, u16::MAX) => ("udp", (0, 0)),
-            Traffic::Tcp(first, last) => ("tcp", (first, last)),
-            Traffic::Udp(first, last) => ("udp", (first, last)),
+        // Older agents know three protocols by name. They skip rules with numbers or IPv6 peers, which then allow nothing.
+        let protocol = match rule.traffic {
+            Traffic::Icmp => "icmp".to_owned(),
+            Traffic::Tcp(..) => "tcp".to_owned(),
+            Traffic::Udp(..) => "udp".to_owned(),
+            other => other
+                .protocol()
+                .map(|number| number.to_string())
+                .unwrap_or_default(),
         };
+        let ports = rule.traffic.ports().filter(|ports| *ports != (1, u16::MAX));
+        let ports = ports.unwrap_or_default();
         agent::FirewallRule {
-            protocol: protocol.to_owned(),
+            protocol,
             first_port: ports.0.into(),
             last_port: ports.1.into(),
             network: match &rule.peer {
                 Peer::Anyone | Peer::Group(_) => String::new(),
                 Peer::Outside => self.routed.to_string(),
-                Peer::Network(address, prefix) => format!("{address}/{prefix}"),
+                Peer::Network(..) | Peer::Network6(..) => rule.peer.to_string(),
             },
             outside: rule.peer == Peer::Outside,
             group: peer_of(group, rule).unwrap_or_default(),

@@ -109,6 +109,10 @@ fn read(rules: &[Wire]) -> Result<BTreeSet<SecurityRule>, ApiError> {
             }
         })?;
     }
+    if let Some(rule) = all.iter().find(|rule| rule.mixes_families()) {
+        let message = format!("`{}` never matches packets of {}", rule.traffic, rule.peer);
+        return Err(invalid(message).hint("use `icmp` with IPv4 networks and `icmpv6` with IPv6 networks"));
+    }
     Ok(all)
 }
 
