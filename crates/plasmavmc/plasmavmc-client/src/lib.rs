@@ -39,6 +39,8 @@ pub mod maintenance;
 pub mod metrics;
 pub mod names;
 mod network_types;
+pub mod networks;
+pub mod nics;
 mod orphan_types;
 pub mod relay;
 mod rest;

@@ -12,6 +12,7 @@ use utoipa::ToSchema;
 
 use crate::agent::VmSpec;
 use crate::hardware::{BootDevice, Cdrom, DataDisk, DiskBus, Firmware, GuestOs, NicModel};
+use crate::nics::{Nic, NicCreate};
 use crate::types::{Explanation, PageQuery, Vm, VmCreate};
 use crate::{ClientError, PlasmaClient};
 
@@ -144,6 +145,9 @@ pub struct VmConfig {
     /// Volumes to create with it. `None`: those of its image.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data_disks: Option<Vec<DataDisk>>,
+    /// Further NICs. An entry with index 0 configures the primary NIC.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub nics: Vec<NicCreate>,
     /// The request omits `vcpus`, so that the image or the operating system decides.
     #[serde(skip)]
     pub default_vcpus: bool,
@@ -159,6 +163,7 @@ impl From<VmCreate> for VmConfig {
             settings: VmSettings::default(),
             cdroms: Vec::new(),
             data_disks: None,
+            nics: Vec::new(),
             default_vcpus: false,
             default_memory: false,
         }
@@ -189,7 +194,9 @@ impl TryFrom<Map<String, Value>> for VmConfig {
         let settings = fields.remove("settings").map(serde_json::from_value);
         let cdroms = fields.remove("cdroms").map(serde_json::from_value);
         let data_disks = fields.remove("data_disks").map(serde_json::from_value);
+        let nics = fields.remove("nics").map(serde_json::from_value);
         Ok(Self {
+            nics: nics.transpose()?.unwrap_or_default(),
             settings: settings.transpose()?.unwrap_or_default(),
             cdroms: cdroms.transpose()?.unwrap_or_default(),
             data_disks: data_disks.transpose()?,
@@ -228,6 +235,9 @@ pub struct VmDetails {
     /// The CD-ROM drives that hold an image.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub cdroms: Vec<Cdrom>,
+    /// Its NICs, ordered by index. NIC 0 is the one that `network`, `address` and `security_groups` describe.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nics: Vec<Nic>,
     /// Its machine type, and the QEMU that it runs in.
     #[serde(default, skip_serializing_if = "is_default")]
     pub platform: crate::host::VmPlatform,
@@ -239,6 +249,7 @@ impl From<Vm> for VmDetails {
             vm,
             settings: VmSettings::default(),
             pending: Vec::new(),
+            nics: Vec::new(),
             platform: crate::host::VmPlatform::default(),
             cdroms: Vec::new(),
         }

@@ -18,6 +18,7 @@ pub mod fence;
 mod firewall;
 mod lifecycle;
 mod migration;
+pub mod nic;
 mod operation;
 pub mod platform;
 mod protocol;

@@ -60,7 +60,7 @@ fn id(project: ProjectId, name: &str) -> GroupId {
 }
 
 /// The groups of a VM or of its address.
-fn ids(project: ProjectId, groups: &BTreeSet<Name>) -> Vec<GroupId> {
+pub(crate) fn ids(project: ProjectId, groups: &BTreeSet<Name>) -> Vec<GroupId> {
     if groups.is_empty() {
         return vec![id(project, DEFAULT_GROUP)];
     }

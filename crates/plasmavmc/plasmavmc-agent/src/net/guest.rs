@@ -1,13 +1,14 @@
 //! A guest's validated network settings and metadata.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 
-use plasmavmc_client::agent::VmSpec;
+use plasmavmc_client::agent::{Nic, VmSpec};
 use plasmavmc_hypervisor::{MachineId, NicSpec};
 
 use super::error::NetError;
 use super::layout;
+use super::port::{PortOptions, port_id};
 
 /// Maximum size of user data (EC2 allows 16 KiB; cloud-init reads more).
 const MAX_USER_DATA: usize = 64 << 10;
@@ -21,7 +22,7 @@ pub(crate) enum Syntax {
     Json,
 }
 
-/// The network settings and metadata of a guest.
+/// One port of a guest: the settings of a NIC, and the metadata that is served through it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Guest {
     /// The name of its network port on this host.
@@ -49,16 +50,26 @@ pub(crate) struct Guest {
     pub(crate) network: u16,
     /// Its tap has several queues. Only QEMU's q35 guests can use them.
     pub(crate) multiqueue: bool,
+    pub(crate) ipv6: Option<Ipv6Addr>,
+    pub(crate) options: PortOptions,
 }
 
 impl Guest {
-    /// Builds it from a specification, validating everything that came over the network.
+    /// The port of NIC 0.
     pub(crate) fn from_spec(id: &MachineId, spec: &VmSpec) -> Result<Self, NetError> {
-        let invalid = |what: &str, value: &str| NetError::Invalid(format!("{what} `{value}`"));
         let nic = spec
             .nic
             .as_ref()
             .ok_or_else(|| NetError::Invalid("it has no network interface".to_owned()))?;
+        Self::from_nic(id, spec, nic)
+    }
+
+    /// The port of one NIC of the VM `id`. Validates everything that came over the network.
+    pub(crate) fn from_nic(id: &MachineId, spec: &VmSpec, nic: &Nic) -> Result<Self, NetError> {
+        let invalid = |what: &str, value: &str| NetError::Invalid(format!("{what} `{value}`"));
+        let options = PortOptions::from_nic(nic)?;
+        let ipv6 = Some(&nic.ipv6_address).filter(|text| !text.is_empty());
+        let ipv6 = ipv6.map(|text| text.parse().map_err(|_| invalid("IPv6 address", text)));
         let address = nic
             .address
             .parse()
@@ -90,9 +101,11 @@ impl Guest {
             )));
         }
         Ok(Self {
-            id: id.clone(),
+            id: port_id(id, options.index),
             instance: id.clone(),
-            multiqueue: spec.vcpus > 1 && matches!(spec.hypervisor.as_str(), "" | "kvm"),
+            multiqueue: options.index == 0
+                && spec.vcpus > 1
+                && matches!(spec.hypervisor.as_str(), "" | "kvm"),
             revision: spec.guest_data_revision,
             standby: false,
             gateway_mac: None,
@@ -111,6 +124,8 @@ impl Guest {
             gateway,
             search_domain: nic.search_domain.clone(),
             network: u16::try_from(nic.network).map_err(|_| invalid("network", &nic.network.to_string()))?,
+            ipv6: ipv6.transpose()?,
+            options,
         })
     }
 
@@ -151,7 +166,6 @@ pub(crate) struct Attachment {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use plasmavmc_client::agent::Nic;
 
     pub(crate) fn guest(id: &str) -> Guest {
         Guest {
@@ -172,6 +186,8 @@ pub(crate) mod tests {
             gateway: Ipv4Addr::new(10, 77, 0, 1),
             search_domain: "default.hearth.internal".to_owned(),
             network: 0,
+            ipv6: None,
+            options: PortOptions::default(),
         }
     }
 

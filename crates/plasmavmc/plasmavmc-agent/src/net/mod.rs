@@ -17,6 +17,7 @@ mod lan;
 mod layout;
 mod metadata;
 mod own;
+mod port;
 mod resolvers;
 mod restore;
 mod routed;

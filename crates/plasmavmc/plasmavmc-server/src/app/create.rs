@@ -471,6 +471,7 @@ pub(super) fn new_record(
         groups: valid.groups.clone(),
         network: None,
         security_groups: BTreeSet::new(),
+        nics: Default::default(),
         ha: request.ha,
         restart: request.restart.unwrap_or_default(),
         rescue: None,

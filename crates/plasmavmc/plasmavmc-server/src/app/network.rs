@@ -117,6 +117,7 @@ pub(crate) async fn create(
             number,
             subnet,
             created_at_ms: now_ms(),
+            options: Default::default(),
         };
         let answer = wire::network(&name, &record, Vec::new());
         networks.value.networks.insert(name.clone(), record);
@@ -226,11 +227,7 @@ pub(crate) async fn asked(
         .iter()
         .find(|(name, _)| name.as_str() == asked);
     let (name, record) = found.ok_or_else(|| missing(asked, &scope.project.name))?;
-    let network = VmNetwork {
-        name: name.clone(),
-        number: record.number,
-        subnet: record.subnet,
-    };
+    let network = record.of_vm(name);
     let guard = Along {
         guards: vec![unchanged(&keys::networks(scope.project.id), networks.revision)],
         writes: Vec::new(),

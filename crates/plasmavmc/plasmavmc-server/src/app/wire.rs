@@ -1,11 +1,12 @@
 //! Records as the REST interface shows them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use hearth_service::clock;
 use hearth_types::{ImageId, Name, VmId};
 use plasmavmc_client::hardware::Cdrom;
+use plasmavmc_client::nics::{AllowedAddress, Nic};
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::types::{
     Group, GroupMember, GroupRule, Image, MonthUsage, Network, Node, NodeState, Operation,
@@ -18,6 +19,7 @@ use plasmavmc_core::{
 
 use crate::store::node::NodeSnapshot;
 use crate::store::operation::OperationRecord;
+use crate::store::port::Port;
 use crate::store::records::{
     GroupRecord, ImageRecord, ImageUse, NetworkRecord, ObservedRecord, SecurityGroupRecord, VmRecord,
     VolumeRecord,
@@ -46,6 +48,8 @@ pub(crate) fn vm(view: &VmView, domain: &str) -> VmDetails {
     details.cdroms = cdroms
         .map(|(drive, image)| Cdrom::new(*drive, image.display_name()))
         .collect();
+    let record = &view.record.value;
+    details.nics = record.ports().iter().map(|port| nic(record, port)).collect();
     details.platform = super::platform::of_vm(view);
     details.pending = super::pending::changes(view);
     if let Some(running) = view.running().filter(|running| !running.error.is_empty()) {
@@ -58,6 +62,23 @@ pub(crate) fn vm(view: &VmView, domain: &str) -> VmDetails {
         details.vm.state_reason.get_or_insert_with(reason);
     }
     details
+}
+
+pub(crate) fn nic(vm: &VmRecord, port: &Port) -> Nic {
+    let mut nic = Nic::default();
+    nic.index = port.index;
+    nic.network = port.network.as_ref().map(|network| network.name.to_string());
+    nic.mac = port.mac().to_string();
+    nic.address = Some(port.address).filter(|address| !address.is_unspecified());
+    nic.ipv6_address = port.options.ipv6;
+    nic.security_groups = security_groups(vm, &port.security_groups);
+    nic.allowed_addresses = (port.options.allowed.iter())
+        .map(|allowed| AllowedAddress::new(allowed.range.to_string(), allowed.mac.map(String::from)))
+        .collect();
+    nic.mtu = port.options.mtu;
+    nic.ingress_bits_per_second = port.options.ingress_bits_per_second;
+    nic.egress_bits_per_second = port.options.egress_bits_per_second;
+    nic
 }
 
 fn basic_vm(view: &VmView, domain: &str) -> Vm {
@@ -84,7 +105,7 @@ fn basic_vm(view: &VmView, domain: &str) -> Vm {
         labels: record.labels.clone(),
         groups: record.groups.iter().map(ToString::to_string).collect(),
         network: record.network.as_ref().map(|network| network.name.to_string()),
-        security_groups: security_groups(record),
+        security_groups: security_groups(record, &record.security_groups),
         ha: record.ha,
         restart: record.restart,
         hypervisor: record.hypervisor.as_str().to_owned(),
@@ -123,13 +144,13 @@ fn basic_vm(view: &VmView, domain: &str) -> Vm {
 }
 
 /// Those that a VM is in. On a user network there are none that count.
-fn security_groups(record: &VmRecord) -> Vec<String> {
+fn security_groups(record: &VmRecord, groups: &BTreeSet<Name>) -> Vec<String> {
     if record.placed.network_mode == NetworkMode::User {
         Vec::new()
-    } else if record.security_groups.is_empty() {
+    } else if groups.is_empty() {
         vec![DEFAULT_GROUP.to_owned()]
     } else {
-        record.security_groups.iter().map(ToString::to_string).collect()
+        groups.iter().map(ToString::to_string).collect()
     }
 }
 

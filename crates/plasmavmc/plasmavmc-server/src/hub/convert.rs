@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 
 use hearth_types::{LabelError, Labels, Name, VmId};
-use plasmavmc_client::agent::{self, Assignment, ImageRef, MigrateIn, MigrateOut, Nic, NodeStatus, VmSpec};
+use plasmavmc_client::agent::{self, Assignment, ImageRef, MigrateIn, MigrateOut, NodeStatus, VmSpec};
 use plasmavmc_client::types::RestartPolicy;
 use plasmavmc_core::{
-    Cell, Desired, InvalidRequest, KeeperOutcome, KeeperReport, Listed, NetworkMode, PassageReport, Phase,
-    Reading, Resources,
+    Cell, Desired, InvalidRequest, KeeperOutcome, KeeperReport, Listed, PassageReport, Phase, Reading,
+    Resources,
 };
 
+use super::ports;
 use crate::app::vm::now_ms;
 use crate::config::PlasmaConfig;
 use crate::firewall::groups_of;
@@ -196,6 +197,7 @@ pub(crate) fn in_parts(assignments: Vec<Assignment>, max_bytes: usize) -> Vec<Ve
     /// What everything but keys and user data takes at most: names are 63 bytes long.
     const SMALL_FIELDS: usize = 4096;
     const SNAPSHOT: usize = 512;
+    const NIC: usize = 2048;
     let (mut parts, mut bytes): (Vec<Vec<Assignment>>, usize) = (Vec::new(), usize::MAX);
     for assignment in assignments {
         let variable = assignment.spec.as_ref().map_or(0, |spec| {
@@ -206,6 +208,11 @@ pub(crate) fn in_parts(assignments: Vec<Assignment>, max_bytes: usize) -> Vec<Ve
                 .snapshots
                 .as_ref()
                 .map_or(0, |plan| plan.snapshots.len() * SNAPSHOT);
+        let nics = assignment
+            .spec
+            .as_ref()
+            .map_or(0, |spec| spec.secondary_nics.len());
+        let variable = variable + nics * NIC;
         bytes = bytes.saturating_add(variable + SMALL_FIELDS);
         match parts.last_mut() {
             Some(part) if bytes <= max_bytes => part.push(assignment),
@@ -259,7 +266,10 @@ fn spec(vm: &VmRecord, config: &PlasmaConfig) -> VmSpec {
         memory_bytes: vm.resources.memory_bytes,
         image: vm.image.as_ref().map(image),
         disk_bytes: vm.resources.disk_bytes,
-        nic: Some(nic(vm, config)),
+        nic: Some(ports::nic(vm, &vm.primary_port(), config)),
+        secondary_nics: (vm.nics.secondary.iter())
+            .map(|port| ports::nic(vm, port, config))
+            .collect(),
         ssh_keys: vm.ssh_keys.clone(),
         user_data: vm.user_data.clone(),
         boot_volume: vm.boot_volume().map(volume_of_vm),
@@ -354,30 +364,5 @@ pub(crate) fn volumes_seen(seen: &agent::Observed) -> VolumesSeen {
     VolumesSeen {
         known: seen.volumes_known && seen.volumes.len() <= MAX_VOLUMES_SEEN,
         listed: listed.collect(),
-    }
-}
-
-/// The network card. On routed networks the gateway is also the resolver (the agent relays to FlashDNS); inside
-/// QEMU's user-mode network the guest's own addresses are the hypervisor's affair.
-fn nic(vm: &VmRecord, config: &PlasmaConfig) -> Nic {
-    let address = vm.placed.address;
-    let [a, b, c, d] = address.octets();
-    let routed = vm.placed.network_mode == NetworkMode::Routed;
-    let own = vm.network.as_ref().map(|network| network.subnet);
-    let network = own.unwrap_or(if routed {
-        config.routed_network
-    } else {
-        config.user_network
-    });
-    let gateway = network.gateway().to_string();
-    Nic {
-        // 52 has the bit of locally administered addresses; the rest is the IPv4 address, which is unique.
-        mac: format!("52:54:{a:02x}:{b:02x}:{c:02x}:{d:02x}"),
-        address: address.to_string(),
-        prefix_length: network.prefix_length().into(),
-        resolvers: if routed { vec![gateway.clone()] } else { Vec::new() },
-        gateway: if routed { gateway } else { String::new() },
-        search_domain: format!("{}.{}", vm.project, config.domain),
-        network: vm.network_number().unwrap_or(0).into(),
     }
 }

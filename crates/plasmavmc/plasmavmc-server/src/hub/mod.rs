@@ -10,6 +10,7 @@ mod guest;
 mod holdings;
 mod identity;
 mod platform;
+mod ports;
 mod service;
 mod session;
 mod snapshots;

@@ -297,8 +297,11 @@ impl Session {
             self.groups.remove(vm);
         }
         for vm in upserts {
-            let groups = vm.spec.as_ref().map(|spec| spec.security_groups.clone());
-            self.groups.insert(vm.vm_id.clone(), groups.unwrap_or_default());
+            let groups = vm.spec.iter().flat_map(|spec| {
+                let secondary = spec.secondary_nics.iter().flat_map(|nic| &nic.security_groups);
+                spec.security_groups.iter().chain(secondary)
+            });
+            self.groups.insert(vm.vm_id.clone(), groups.cloned().collect());
         }
     }
 

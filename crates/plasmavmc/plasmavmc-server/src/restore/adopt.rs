@@ -293,11 +293,7 @@ impl<'a> Plan<'a> {
                     "delete that network, or adopt it into another project",
                 ));
             }
-            vm.network = Some(VmNetwork {
-                name: name.clone(),
-                number: network.number,
-                subnet: held.subnet,
-            });
+            vm.network = Some(network.of_vm(name));
         } else {
             let taken = self.store.network_numbers().await?.contains(&held.number);
             let number = if taken || conflict || self.shares_network_with_strangers(vm).await? {
@@ -311,6 +307,7 @@ impl<'a> Plan<'a> {
                 number,
                 subnet: held.subnet,
                 created_at_ms: now_ms(),
+                options: held.options.clone(),
             };
             if known.insert(held.name.clone(), record).is_some() {
                 let message = format!(

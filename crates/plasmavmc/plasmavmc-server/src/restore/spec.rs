@@ -104,6 +104,7 @@ pub(super) fn vm_record(held: &Assignment, node: &Name) -> Option<VmRecord> {
             _ => Some(network(nic, address)?),
         },
         security_groups: named.collect::<Option<_>>()?,
+        nics: Default::default(),
         ha: spec.movable,
         restart: match spec.restart() {
             Restart::OnFailure => RestartPolicy::OnFailure,
@@ -184,5 +185,6 @@ fn network(nic: &Nic, address: Ipv4Addr) -> Option<VmNetwork> {
         name: format!("network-{}", nic.network).parse().ok()?,
         number: nic.network.try_into().ok()?,
         subnet: format!("{base}/{}", nic.prefix_length).parse().ok()?,
+        options: Default::default(),
     })
 }

@@ -15,6 +15,7 @@ pub(crate) mod network;
 pub(crate) mod node;
 pub(crate) mod observe;
 pub(crate) mod operation;
+pub(crate) mod port;
 pub(crate) mod power;
 pub(crate) mod quota;
 pub(crate) mod records;

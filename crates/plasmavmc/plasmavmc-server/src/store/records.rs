@@ -18,13 +18,16 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::operation::OperationRef;
+use super::port::Nics;
 use super::snapshot::Snapshots;
 use super::update::{RunningRecord, UpdateState};
 
 /// The version of a record that every build reads.
 pub(crate) const VERSION: u32 = 1;
-/// The version of a record that an older build would misread, and the newest that this build reads.
-pub(crate) const NEWEST_VERSION: u32 = 2;
+/// The version of a record that the first release would misread.
+pub(crate) const VERSION_2: u32 = 2;
+/// The version of a record that needs a build with several NICs per VM, and the newest that this build reads.
+pub(crate) const NEWEST_VERSION: u32 = 3;
 
 const fn base_version() -> u32 {
     VERSION
@@ -130,6 +133,9 @@ pub(crate) struct VmRecord {
     /// Security groups that it is in; none: the project's default group. Its address's claim has the same.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) security_groups: BTreeSet<Name>,
+    /// The options of NIC 0, and the other NICs; see [`Self::ports`].
+    #[serde(default, skip_serializing_if = "Nics::is_default")]
+    pub(crate) nics: Nics,
     /// Restarted on another node, its disk made anew, when its node is lost.
     #[serde(default, skip_serializing_if = "is_false")]
     pub(crate) ha: bool,
@@ -289,7 +295,7 @@ impl VolumeRecord {
 impl Record for VolumeRecord {
     fn version(&self) -> u32 {
         if self.volume.class == StorageClass::Rbd {
-            return NEWEST_VERSION;
+            return VERSION_2;
         }
         self.version
     }
@@ -549,18 +555,40 @@ impl Record for GroupRecord {
     }
 }
 
-/// The network of a VM, which never changes.
+/// The private network of a NIC.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VmNetwork {
     pub(crate) name: Name,
     /// Its number in the cluster.
     pub(crate) number: u16,
     pub(crate) subnet: Network,
+    /// A copy of the network's.
+    #[serde(default, skip_serializing_if = "NetworkOptions::is_default")]
+    pub(crate) options: NetworkOptions,
+}
+
+/// What a private network has besides its subnet.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct NetworkOptions {
+    /// `None`: each node decides.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) mtu: Option<u16>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) secondary_ranges: Vec<Network>,
+}
+
+impl NetworkOptions {
+    pub(crate) fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// The networks of a project, by name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NetworksRecord {
+    /// Always [`VERSION`]; the networks' options decide what is written.
+    #[serde(skip_deserializing, default = "base_version")]
     pub(crate) version: u32,
     pub(crate) networks: BTreeMap<Name, NetworkRecord>,
 }
@@ -572,11 +600,29 @@ pub(crate) struct NetworkRecord {
     pub(crate) number: u16,
     pub(crate) subnet: Network,
     pub(crate) created_at_ms: i64,
+    #[serde(default, skip_serializing_if = "NetworkOptions::is_default")]
+    pub(crate) options: NetworkOptions,
+}
+
+impl NetworkRecord {
+    /// The network as a VM's record has it.
+    pub(crate) fn of_vm(&self, name: &Name) -> VmNetwork {
+        VmNetwork {
+            name: name.clone(),
+            number: self.number,
+            subnet: self.subnet,
+            options: self.options.clone(),
+        }
+    }
 }
 
 impl Record for NetworksRecord {
     fn version(&self) -> u32 {
-        self.version
+        if self.networks.values().all(|network| network.options.is_default()) {
+            VERSION
+        } else {
+            NEWEST_VERSION
+        }
     }
 }
 
@@ -653,7 +699,7 @@ impl Record for ImageRecord {
         if self.defaults.data_disks.is_empty() {
             self.version
         } else {
-            NEWEST_VERSION
+            VERSION_2
         }
     }
 }

@@ -7,7 +7,7 @@ use hearth_types::{Name, ProjectId, VmId};
 use plasmavmc_core::{Account, Phase, Reading, Resources, Taken};
 use serde::{Deserialize, Serialize};
 
-use super::records::{NEWEST_VERSION, ObservedRecord, Record, VERSION, VmRecord};
+use super::records::{ObservedRecord, Record, VERSION, VERSION_2, VmRecord};
 use super::requests::Along;
 use super::{Store, StoreError, Stored, encode, keys, unchanged};
 
@@ -32,7 +32,7 @@ impl Record for UsageRecord {
         if self.earlier.is_empty() {
             self.version
         } else {
-            NEWEST_VERSION
+            VERSION_2
         }
     }
 }

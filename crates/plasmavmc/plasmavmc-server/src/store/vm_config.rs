@@ -6,7 +6,7 @@ use plasmavmc_client::settings::{VmConfig, VmSettings};
 use plasmavmc_client::types::VmCreate;
 use plasmavmc_core::Desired;
 
-use super::records::{ImageUse, NEWEST_VERSION, VERSION, VmRecord};
+use super::records::{ImageUse, NEWEST_VERSION, VERSION, VERSION_2, VmRecord};
 
 /// The features that a node's agent must report to run a VM with these settings.
 pub(crate) fn required_features(settings: &VmSettings) -> BTreeSet<String> {
@@ -38,6 +38,10 @@ impl VmRecord {
 
     /// The version that the record is written with: the newest only if an older server would drop or misread a part of it.
     pub(crate) fn required_version(&self) -> u32 {
+        let network = self.network.as_ref();
+        if !self.nics.is_default() || network.is_some_and(|network| !network.options.is_default()) {
+            return NEWEST_VERSION;
+        }
         let newer = [
             !self.updates.is_default(),
             self.migration.as_ref().is_some_and(|moving| moving.offline),
@@ -49,11 +53,7 @@ impl VmRecord {
                 .iter()
                 .any(|volume| volume.class == plasmavmc_core::StorageClass::Rbd),
         ];
-        if newer.contains(&true) {
-            NEWEST_VERSION
-        } else {
-            VERSION
-        }
+        if newer.contains(&true) { VERSION_2 } else { VERSION }
     }
 
     /// The request that creates a VM like this one. A root volume of its own becomes a new one; other volumes are not part

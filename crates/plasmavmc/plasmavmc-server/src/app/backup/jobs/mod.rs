@@ -31,7 +31,7 @@ use crate::store::backups::{
     BackupTask, JobRecord, Purpose, RestoreTask, Stage, TargetRecord, Task, job_key, target_key,
 };
 use crate::store::operation::{OperationRecord, StepRecord, beginning};
-use crate::store::records::{NEWEST_VERSION, VERSION, VmRecord};
+use crate::store::records::{VERSION, VERSION_2, VmRecord};
 use crate::store::requests::Along;
 use crate::store::{encode, unchanged};
 
@@ -77,7 +77,7 @@ pub(super) fn queue(job: &JobRecord, who: &str, vm_name: &Name) -> Result<Along,
     };
     let operation = OperationRecord {
         // Older servers do not know these kinds.
-        version: NEWEST_VERSION,
+        version: VERSION_2,
         id: job.id,
         kind,
         shown_as: None,

@@ -1,0 +1,76 @@
+//! The per-NIC settings of a port, and the names of a VM's ports.
+
+use ipnet::Ipv4Net;
+use plasmavmc_client::agent::Nic;
+use plasmavmc_core::nic::{AddressRange, MAX_NICS, MTU_RANGE};
+use plasmavmc_hypervisor::MachineId;
+
+use super::error::NetError;
+use super::guest::parse_mac;
+
+/// The validated settings of a NIC besides its network and addresses.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct PortOptions {
+    /// The NIC's number. Only NIC 0 gets a default route.
+    pub(crate) index: u8,
+    /// Tells apart NICs that had the same index.
+    pub(crate) serial: u64,
+    /// Further source addresses: virtual IPs (/32) and routed ranges.
+    pub(crate) allowed: Vec<Ipv4Net>,
+    /// Further source MAC addresses.
+    pub(crate) allowed_macs: Vec<[u8; 6]>,
+    /// Ranges that belong to its private network just as the subnet does.
+    pub(crate) secondary_ranges: Vec<Ipv4Net>,
+    /// Its own MTU, or else that of its network.
+    pub(crate) mtu: Option<u16>,
+    /// Limit of the traffic to the guest; 0 for none.
+    pub(crate) ingress_bits_per_second: u64,
+    /// Limit of the traffic from the guest; 0 for none.
+    pub(crate) egress_bits_per_second: u64,
+}
+
+impl PortOptions {
+    pub(super) fn from_nic(nic: &Nic) -> Result<Self, NetError> {
+        let invalid = |what: &str, value: &str| NetError::Invalid(format!("{what} `{value}`"));
+        let range = |text: &String| {
+            let parsed = text.parse().map(AddressRange::net);
+            parsed.map_err(|_| invalid("address range", text))
+        };
+        let macs = nic.allowed_addresses.iter().map(|allowed| &allowed.mac);
+        let macs = macs
+            .filter(|mac| !mac.is_empty())
+            .map(|mac| parse_mac(mac).ok_or_else(|| invalid("MAC address", mac)));
+        let mut allowed_macs: Vec<[u8; 6]> = macs.collect::<Result<_, _>>()?;
+        allowed_macs.sort_unstable();
+        allowed_macs.dedup();
+        let mtu = [nic.mtu, nic.network_mtu].into_iter().find(|mtu| *mtu > 0);
+        let mtu = mtu.map(|mtu| {
+            let valid = u16::try_from(mtu).ok().filter(|mtu| MTU_RANGE.contains(mtu));
+            valid.ok_or_else(|| invalid("MTU", &mtu.to_string()))
+        });
+        let index = u8::try_from(nic.index).ok().filter(|index| *index < MAX_NICS);
+        let allowed = nic.allowed_addresses.iter().map(|allowed| range(&allowed.range));
+        Ok(Self {
+            index: index.ok_or_else(|| invalid("NIC index", &nic.index.to_string()))?,
+            serial: nic.serial,
+            allowed: allowed.collect::<Result<_, _>>()?,
+            allowed_macs,
+            secondary_ranges: nic.secondary_ranges.iter().map(range).collect::<Result<_, _>>()?,
+            mtu: mtu.transpose()?,
+            ingress_bits_per_second: nic.ingress_bits_per_second,
+            egress_bits_per_second: nic.egress_bits_per_second,
+        })
+    }
+}
+
+/// The name of the port of NIC `index`, given that of NIC 0.
+#[expect(
+    clippy::expect_used,
+    reason = "at most 60 characters of a valid id, a hyphen, a letter and a digit are a valid id"
+)]
+pub(crate) fn port_id(primary: &MachineId, index: u8) -> MachineId {
+    if index == 0 {
+        return primary.clone();
+    }
+    MachineId::try_from(format!("{:.60}-n{}", primary.as_str(), index % 10)).expect("a valid id")
+}

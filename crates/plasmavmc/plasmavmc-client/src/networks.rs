@@ -1,0 +1,140 @@
+//! The fields of a private network that [`NetworkCreate`] and [`Network`] cannot hold, because those structs may not gain any.
+
+use std::ops::Deref;
+
+use hearth_types::Name;
+use reqwest::Method;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::types::{Network, NetworkCreate};
+use crate::{ClientError, PlasmaClient};
+
+/// Parameters for creating a private network.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct NetworkConfig {
+    /// Name, unique in its project.
+    pub name: String,
+    /// IPv4 subnet from /16 to /29. It may overlap the networks of other projects.
+    #[schema(example = "10.0.0.0/24")]
+    pub subnet: String,
+    /// The MTU that DHCP announces. Default: 1500, or less if the link between the nodes needs it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(minimum = 1280, maximum = 9000)]
+    pub mtu: Option<u16>,
+    /// Further IPv4 ranges, from /8 to /30, that NICs take allowed addresses from: pod ranges, or networks behind a router.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(max_items = 8)]
+    pub secondary_ranges: Vec<String>,
+}
+
+impl From<NetworkCreate> for NetworkConfig {
+    fn from(network: NetworkCreate) -> Self {
+        Self {
+            name: network.name,
+            subnet: network.subnet,
+            ..Self::default()
+        }
+    }
+}
+
+/// Changes to a private network. What is omitted stays as it is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct NetworkUpdate {
+    /// The MTU that DHCP announces; 0 restores the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(maximum = 9000)]
+    pub mtu: Option<u16>,
+    /// Replaces its secondary ranges.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_items = 8)]
+    pub secondary_ranges: Option<Vec<String>>,
+}
+
+/// A private network with all the fields that the API returns.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct NetworkDetails {
+    /// The basic fields.
+    #[serde(flatten)]
+    pub network: Network,
+    /// The MTU that DHCP announces; omitted for the default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mtu: Option<u16>,
+    /// Further IPv4 ranges that NICs take allowed addresses from.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub secondary_ranges: Vec<String>,
+}
+
+impl From<Network> for NetworkDetails {
+    fn from(network: Network) -> Self {
+        Self {
+            network,
+            mtu: None,
+            secondary_ranges: Vec::new(),
+        }
+    }
+}
+
+impl Deref for NetworkDetails {
+    type Target = Network;
+
+    fn deref(&self) -> &Network {
+        &self.network
+    }
+}
+
+impl PlasmaClient {
+    /// [`Self::create_network`] with all options.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn create_network_from(
+        &self,
+        project: &Name,
+        config: &NetworkConfig,
+    ) -> Result<NetworkDetails, ClientError> {
+        let path = format!("/v1/projects/{project}/networks");
+        self.change(
+            "creating a network",
+            self.rest.request(Method::POST, &path).json(config),
+        )
+        .await
+    }
+
+    /// [`Self::get_network`] with all fields.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn get_network_details(
+        &self,
+        project: &Name,
+        network: &Name,
+    ) -> Result<NetworkDetails, ClientError> {
+        let path = format!("/v1/projects/{project}/networks/{network}");
+        self.call("reading a network", self.rest.request(Method::GET, &path))
+            .await
+    }
+
+    /// Changes a network, also for its running VMs.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn update_network(
+        &self,
+        project: &Name,
+        network: &Name,
+        update: &NetworkUpdate,
+    ) -> Result<NetworkDetails, ClientError> {
+        let path = format!("/v1/projects/{project}/networks/{network}");
+        self.change(
+            "changing a network",
+            self.rest.request(Method::PATCH, &path).json(update),
+        )
+        .await
+    }
+}
