@@ -15,6 +15,7 @@ mod health;
 mod host;
 mod images;
 mod install;
+mod lan;
 pub(crate) mod life_cycle;
 pub(crate) mod machines;
 pub(crate) mod main_job;

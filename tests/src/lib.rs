@@ -19,6 +19,7 @@ mod cmd;
 pub mod exec;
 pub mod guest;
 mod image;
+pub mod lan;
 pub mod leaks;
 pub mod machines;
 pub mod metal;

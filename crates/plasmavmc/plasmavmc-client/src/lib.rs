@@ -25,6 +25,7 @@ pub mod agent {
 }
 
 pub mod backups;
+pub mod bridges;
 pub mod checksum;
 mod console;
 pub mod contents;
@@ -42,6 +43,7 @@ mod network_types;
 pub mod networks;
 pub mod nics;
 mod orphan_types;
+pub mod overlay;
 pub mod relay;
 mod rest;
 mod rest_networks;

@@ -1,0 +1,174 @@
+//! Bridged networks, which put VMs on a LAN of the hosts: wire types and client calls.
+
+use std::collections::BTreeMap;
+
+use hearth_types::Name;
+use reqwest::Method;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::rest::{ClientError, PlasmaClient};
+
+/// The settings of a bridged network. Exactly one of `bridge` and `uplink` is required.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct BridgedNetworkConfig {
+    /// An existing Linux bridge of the nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(example = "vmbr0")]
+    pub bridge: Option<String>,
+    /// An interface that each node puts into a new bridge, to which it moves the interface's addresses and routes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uplink: Option<String>,
+    /// The name of the bridge or uplink on nodes where it differs, by node.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub node_interfaces: BTreeMap<String, String>,
+    /// VLAN ID. Default: untagged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(minimum = 1, maximum = 4094)]
+    pub vlan: Option<u16>,
+    /// Addresses that Hearth assigns. Default: the LAN's DHCP server assigns them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub addresses: Option<BridgedAddresses>,
+    /// Offer the network to every project.
+    #[serde(default)]
+    pub all_projects: bool,
+    /// The projects that may use the network.
+    #[serde(default)]
+    pub projects: Vec<String>,
+}
+
+/// The addresses that Hearth assigns on a bridged network.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct BridgedAddresses {
+    /// The LAN's IPv4 subnet.
+    #[schema(example = "192.0.2.0/24")]
+    pub subnet: String,
+    /// First and last address for VMs. Nothing else on the LAN may use them.
+    #[schema(example = "192.0.2.100-192.0.2.199")]
+    pub range: String,
+    /// The LAN's router. Default: guests get no default route.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gateway: Option<String>,
+    /// DNS servers for the guests, at most 3.
+    #[serde(default)]
+    pub dns_servers: Vec<String>,
+}
+
+/// Parameters for creating a bridged network.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct BridgedNetworkCreate {
+    /// Name, unique in the cluster.
+    pub name: String,
+    /// Its settings.
+    pub config: BridgedNetworkConfig,
+}
+
+/// A network that puts VMs on a LAN of the hosts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct BridgedNetwork {
+    /// Name, which VMs give as their `network`.
+    pub name: String,
+    /// Its settings. A project sees only `vlan` and `addresses`.
+    pub config: BridgedNetworkConfig,
+    /// Its state on each node that runs VMs. Empty for a project.
+    #[serde(default)]
+    pub nodes: Vec<BridgedNetworkNode>,
+    /// Its VMs as `PROJECT/VM`; omitted in lists.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub vms: Vec<String>,
+    /// Creation time (RFC 3339).
+    pub created_at: String,
+}
+
+/// The state of a bridged network on one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct BridgedNetworkNode {
+    /// Name of the node.
+    pub node: String,
+    /// `pending`, `ready` or `unavailable`. VMs are placed only where it is `ready`.
+    pub state: String,
+    /// Why it is unavailable.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+}
+
+/// A list of bridged networks.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct BridgedNetworkList {
+    /// The networks, ordered by name.
+    pub items: Vec<BridgedNetwork>,
+}
+
+impl PlasmaClient {
+    /// Creates a bridged network. The nodes set it up afterwards.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn create_bridged_network(
+        &self,
+        network: &BridgedNetworkCreate,
+    ) -> Result<BridgedNetwork, ClientError> {
+        let request = self.rest.request(Method::POST, "/v1/bridged-networks");
+        self.change("creating a bridged network", request.json(network))
+            .await
+    }
+
+    /// All bridged networks of the cluster, or those that are offered to a project.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn list_bridged_networks(
+        &self,
+        project: Option<&Name>,
+    ) -> Result<BridgedNetworkList, ClientError> {
+        let scope = project.map_or_else(String::new, |project| format!("/projects/{project}"));
+        let request = self
+            .rest
+            .request(Method::GET, &format!("/v1{scope}/bridged-networks"));
+        self.call("listing bridged networks", request).await
+    }
+
+    /// One bridged network with its VMs.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn get_bridged_network(&self, name: &Name) -> Result<BridgedNetwork, ClientError> {
+        let request = self
+            .rest
+            .request(Method::GET, &format!("/v1/bridged-networks/{name}"));
+        self.call("reading a bridged network", request).await
+    }
+
+    /// Replaces the settings of a bridged network, and has nodes where its setup failed try again.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn update_bridged_network(
+        &self,
+        name: &Name,
+        config: &BridgedNetworkConfig,
+    ) -> Result<BridgedNetwork, ClientError> {
+        let request = self
+            .rest
+            .request(Method::PUT, &format!("/v1/bridged-networks/{name}"));
+        self.change("updating a bridged network", request.json(config))
+            .await
+    }
+
+    /// Deletes a bridged network that has no VMs.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub async fn delete_bridged_network(&self, name: &Name) -> Result<(), ClientError> {
+        self.remove(&format!("/v1/bridged-networks/{name}")).await
+    }
+}

@@ -1,0 +1,35 @@
+//! VMs that the LAN can reach: real guests on three machines, next to a DHCP server.
+//!
+//! The steps share one cluster. `HEARTH_TEST_STEPS=bridged,overlay` runs only those.
+
+use anyhow::{Context, Result, ensure};
+use hearth_tests::lan::Lan;
+
+type Step = fn(&Lan<'_>) -> Result<()>;
+
+/// Each step deletes what it creates. One that cuts a machine's power goes last.
+const STEPS: &[(&str, Step)] = &[];
+
+/// More words for `hearth up`.
+const UP: &str = "";
+
+#[test]
+fn vms_are_reachable_from_the_lan() -> Result<()> {
+    if test_env::requires_full("three machines on a LAN, with real guests") {
+        return Ok(());
+    }
+    let selection = std::env::var("HEARTH_TEST_STEPS").unwrap_or_default();
+    let selected: Vec<&str> = selection.split_terminator(',').collect();
+    for name in &selected {
+        ensure!(STEPS.iter().any(|(step, _)| step == name), "no step `{name}`");
+    }
+    Lan::scenario(UP, |lan| {
+        for (name, step) in STEPS {
+            if selected.is_empty() || selected.contains(name) {
+                println!("step `{name}`");
+                step(lan).with_context(|| format!("step `{name}`"))?;
+            }
+        }
+        Ok(())
+    })
+}

@@ -1,0 +1,175 @@
+//! A cluster of three machines on a LAN that has its own DHCP server.
+//!
+//! The test's own network namespace is a host of that LAN: a plain [`Cmd`] or `TcpStream` is a LAN client. The LAN has no route
+//! to the guests' ranges.
+
+use std::fs;
+use std::net::Ipv4Addr;
+use std::process::Stdio;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+
+use crate::guest::Console;
+use crate::machines::{Machine, Machines};
+use crate::{Cmd, Need, wait};
+
+/// The LAN's router and DHCP server, and the test's own address. Machine `N` has `10.90.0.N/24` on `eth0`.
+pub const ROUTER: Ipv4Addr = Ipv4Addr::new(10, 90, 0, 254);
+/// The first and last address that the DHCP server leases. The rest of the subnet is free for pools.
+pub const DHCP_RANGE: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 90, 0, 50), Ipv4Addr::new(10, 90, 0, 99)];
+
+/// The cluster. `node01` is the control plane; `node02` and `node03` are compute-only, so either may be lost.
+#[derive(Debug)]
+pub struct Lan<'a> {
+    /// The machines, counted from 1.
+    pub machines: &'a Machines,
+    /// The first machine, on which `hearth` is signed in.
+    pub control: &'a Machine,
+}
+
+impl Lan<'_> {
+    /// Starts the LAN and the cluster, with more words for `hearth up`, and runs `scenario`.
+    ///
+    /// # Errors
+    /// The scenario's own, or when the cluster does not start.
+    pub fn scenario(up: &str, scenario: impl FnOnce(&Lan<'_>) -> Result<()>) -> Result<()> {
+        let needs = [
+            Need::Program("dnsmasq", "dnsmasq-base"),
+            Need::Program("ping", "iputils-ping"),
+            Need::Program("dig", "bind9-dnsutils"),
+        ];
+        Machines::scenario(3, &needs, |machines| {
+            let lan = Lan {
+                machines,
+                control: machines.get(1)?,
+            };
+            let address = format!("address add {ROUTER}/24 dev lan");
+            Cmd::new("ip").words(&address).ok()?;
+            let [first, last] = DHCP_RANGE;
+            let mut dnsmasq = Cmd::new("dnsmasq")
+                .words(
+                    "--no-daemon --conf-file=/dev/null --port=0 --interface=lan --bind-interfaces --no-ping",
+                )
+                .arg(format!("--dhcp-range={first},{last},1h"))
+                .arg(format!("--dhcp-leasefile={}/leases", machines.path().display()))
+                .into_command()
+                .stdin(Stdio::null())
+                .stderr(fs::File::create(machines.path().join("dnsmasq.log"))?)
+                .spawn()
+                .context("cannot start dnsmasq")?;
+            let outcome = lan.start(up).and_then(|()| scenario(&lan));
+            dnsmasq.kill()?;
+            dnsmasq.wait()?;
+            outcome
+        })
+    }
+
+    fn start(&self, up: &str) -> Result<()> {
+        let first = &self.control.address;
+        for number in 1..=3 {
+            let machine = self.machines.get(number)?;
+            let route = format!("route add default via {ROUTER}");
+            machine.run("ip").words(&route).ok()?;
+            if number == 1 {
+                let up = format!("up --no-first-vm --address {first} {up}");
+                machine.hearth(&up).ok()?;
+            } else {
+                let token = format!("node token create --name node0{number} --roles compute");
+                let token = self.control.done(&token)?.stdout;
+                machine.hearth(&format!("join {first} --token {token}")).ok()?;
+            }
+            wait::until_ok("the node is listed", 120, || {
+                let label = format!("node label node0{number} machine={number}");
+                self.control.hearth(&label).ok().map(drop)
+            })?;
+        }
+        Ok(())
+    }
+
+    /// `hearth -o json` with these words.
+    ///
+    /// # Errors
+    /// When it fails.
+    pub fn json(&self, words: &str) -> Result<Value> {
+        self.control.done(&format!("-o json {words}"))?.json()
+    }
+
+    /// Creates a tiny VM on a machine, with more words for `hearth vm create`, and waits until it runs. It may be migrated.
+    ///
+    /// # Errors
+    /// When it fails.
+    pub fn create_vm(&self, name: &str, machine: usize, words: &str) -> Result<()> {
+        // A node selector would also hold the VM there, so the other nodes are cordoned instead.
+        let others = (1..=3).filter(|other| *other != machine);
+        for other in others.clone() {
+            self.control.done(&format!("node cordon node0{other}"))?;
+        }
+        let create = format!("vm create {name} --image tiny --memory 96MiB --wait {words}");
+        let created = self.control.done(&create);
+        for other in others {
+            self.control.done(&format!("node uncordon node0{other}"))?;
+        }
+        created.map(drop)
+    }
+
+    /// A shell in a tiny VM. `hostname` is what its login prompt shows: its name, or `tiny` if it got none.
+    ///
+    /// # Errors
+    /// When there is no prompt.
+    pub fn console(&self, vm: &str, hostname: &str) -> Result<Console> {
+        let mut console = Console::open(self.control.hearth(&format!("vm console {vm}")))?;
+        console.log_in(hostname)?;
+        Ok(console)
+    }
+
+    /// Deletes VMs and waits until they are gone.
+    ///
+    /// # Errors
+    /// When it fails.
+    pub fn delete_vms(&self, names: &[&str]) -> Result<()> {
+        for name in names {
+            self.control.done(&format!("vm delete {name} --yes --wait"))?;
+        }
+        Ok(())
+    }
+
+    /// The address that the DHCP server has leased to a MAC address.
+    ///
+    /// # Errors
+    /// When there is no such lease.
+    pub fn lease(&self, mac: &str) -> Result<Ipv4Addr> {
+        let leases = fs::read_to_string(self.machines.path().join("leases"))?;
+        let line = leases.lines().find(|line| line.contains(mac));
+        let address = line.and_then(|line| line.split(' ').nth(2));
+        Ok(address.with_context(|| format!("no lease for {mac}"))?.parse()?)
+    }
+
+    /// The devices, IPv4 addresses, routes, routing rules and nftables tables of every machine.
+    ///
+    /// # Errors
+    /// When they cannot be listed.
+    pub fn host_networks(&self) -> Result<String> {
+        let script =
+            "ip -br link | cut -d' ' -f1 | sort; ip -4 -br address | sort; ip -4 route show table all | sort
+                      ip rule; nft list tables | sort";
+        let mut all = String::new();
+        for number in 1..=3 {
+            let listed = self.machines.get(number)?.run("sh").arg("-ec").arg(script).ok()?;
+            all.push_str(&format!("machine {number}:\n{}", listed.stdout));
+        }
+        Ok(all)
+    }
+
+    /// Waits until [`Self::host_networks`] is `before` again.
+    ///
+    /// # Errors
+    /// At the limit, with both.
+    pub fn nothing_is_left(&self, before: &str) -> Result<()> {
+        wait::until_ok("the hosts' networks are as before", 60, || {
+            let now = self.host_networks()?;
+            ensure!(now == before, "before:\n{before}\nnow:\n{now}");
+            Ok(())
+        })
+    }
+}
