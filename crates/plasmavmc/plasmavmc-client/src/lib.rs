@@ -29,6 +29,7 @@ pub mod bridges;
 pub mod checksum;
 mod console;
 pub mod contents;
+pub mod edge;
 pub mod events;
 pub mod guard;
 pub mod guest;

@@ -1,0 +1,194 @@
+//! Floating IPs, their port forwards, and the quota of external addresses.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// TCP or UDP.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum TransportProtocol {
+    /// TCP.
+    #[default]
+    Tcp,
+    /// UDP.
+    Udp,
+}
+
+impl fmt::Display for TransportProtocol {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Tcp => "tcp",
+            Self::Udp => "udp",
+        })
+    }
+}
+
+/// Parameters for allocating a floating IP.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct FloatingIpCreate {
+    /// Name, unique in its project.
+    #[schema(pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
+    pub name: String,
+    /// The pool to allocate from. Default: the pool of `address`, the default pool, or the project's only pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
+    /// The address to allocate. Default: the lowest free one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address: Option<String>,
+    /// Free text.
+    #[serde(default)]
+    #[schema(max_length = 256)]
+    pub description: String,
+    /// A VM to attach it to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vm: Option<String>,
+    /// Index of the VM's NIC.
+    #[serde(default)]
+    #[schema(maximum = 255)]
+    pub nic: u8,
+}
+
+/// Changes to a floating IP. Omitted fields are unchanged.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct FloatingIpUpdate {
+    /// Free text.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_length = 256)]
+    pub description: Option<String>,
+}
+
+/// Parameters for attaching a floating IP.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct FloatingIpAttach {
+    /// Name of the VM.
+    pub vm: String,
+    /// Index of the VM's NIC.
+    #[serde(default)]
+    #[schema(maximum = 255)]
+    pub nic: u8,
+}
+
+/// An external address of a project. It is attached to one VM, or has port forwards.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct FloatingIp {
+    /// Name, unique in its project.
+    pub name: String,
+    /// The address.
+    pub address: String,
+    /// The pool that it is from.
+    pub pool: String,
+    /// The DNS name that resolves to it.
+    pub dns_name: String,
+    /// Free text.
+    pub description: String,
+    /// The VM that it is attached to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vm: Option<String>,
+    /// Index of that VM's NIC.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nic: Option<u8>,
+    /// Its port forwards.
+    pub forwards: Vec<PortForward>,
+    /// The node that has reported that it announces the address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
+    /// Why a node cannot serve it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
+    /// Creation time (RFC 3339).
+    pub created_at: String,
+}
+
+/// A list of floating IPs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct FloatingIpList {
+    /// The floating IPs, ordered by name.
+    pub items: Vec<FloatingIp>,
+}
+
+/// Parameters for creating a port forward.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct PortForwardCreate {
+    /// The protocol.
+    pub protocol: TransportProtocol,
+    /// The port of the floating IP, or the first of a range.
+    #[schema(minimum = 1, maximum = 65535)]
+    pub port: u16,
+    /// The last port of a range. A range is forwarded to the same ports of the VM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(minimum = 1, maximum = 65535)]
+    pub last_port: Option<u16>,
+    /// Name of the VM.
+    pub vm: String,
+    /// Index of the VM's NIC.
+    #[serde(default)]
+    #[schema(maximum = 255)]
+    pub nic: u8,
+    /// The port of the VM. Default: `port`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(minimum = 1, maximum = 65535)]
+    pub target_port: Option<u16>,
+}
+
+/// A port, or a range of ports, of a floating IP that leads to a VM.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct PortForward {
+    /// The protocol.
+    pub protocol: TransportProtocol,
+    /// The first port.
+    pub port: u16,
+    /// The last port.
+    pub last_port: u16,
+    /// Name of the VM.
+    pub vm: String,
+    /// Index of the VM's NIC.
+    pub nic: u8,
+    /// The VM's port that `port` leads to.
+    pub target_port: u16,
+}
+
+/// A list of port forwards.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct PortForwardList {
+    /// The port forwards, ordered by protocol and port.
+    pub items: Vec<PortForward>,
+}
+
+/// Limits on a project's external addresses. An omitted limit means no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct NetworkQuotaLimits {
+    /// Number of floating IPs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub floating_ips: Option<u32>,
+    /// Number of load balancers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub load_balancers: Option<u32>,
+}
+
+/// A project's limits on external addresses, and its usage.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct NetworkQuota {
+    /// The limits.
+    pub limits: NetworkQuotaLimits,
+    /// Number of floating IPs.
+    pub floating_ips_used: u32,
+    /// Number of load balancers.
+    pub load_balancers_used: u32,
+}

@@ -1,0 +1,19 @@
+//! External addresses: IP pools, floating IPs, port forwards and load balancers.
+
+mod floating_ip;
+mod load_balancer;
+mod pool;
+mod rest;
+
+pub use floating_ip::{
+    FloatingIp, FloatingIpAttach, FloatingIpCreate, FloatingIpList, FloatingIpUpdate, NetworkQuota,
+    NetworkQuotaLimits, PortForward, PortForwardCreate, PortForwardList, TransportProtocol,
+};
+pub use load_balancer::{
+    BackendHealth, HealthCheckProtocol, LoadBalancer, LoadBalancerBackend, LoadBalancerCreate,
+    LoadBalancerHealthCheck, LoadBalancerList, LoadBalancerListener, LoadBalancerUpdate,
+};
+pub use pool::{IpPool, IpPoolAllocation, IpPoolCreate, IpPoolList, IpPoolUpdate};
+
+/// The feature of agents that serve external addresses.
+pub const FEATURE: &str = "edge";

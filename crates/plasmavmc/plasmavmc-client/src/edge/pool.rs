@@ -1,0 +1,101 @@
+//! IP pools.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// Parameters for creating an IP pool.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct IpPoolCreate {
+    /// Name, unique in the cluster.
+    #[schema(pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$")]
+    pub name: String,
+    /// Address ranges of one IP version: `FIRST-LAST`, a CIDR block or one address.
+    #[schema(min_items = 1, max_items = 64, example = json!(["192.0.2.100-192.0.2.150"]))]
+    pub ranges: Vec<String>,
+    /// Projects that may allocate from it.
+    #[serde(default)]
+    pub projects: Vec<String>,
+    /// Every project may allocate from it.
+    #[serde(default)]
+    pub all_projects: bool,
+    /// Use it when a request names no pool. It replaces the previous default pool.
+    #[serde(default)]
+    pub default: bool,
+    /// The nodes' interface on which its addresses are announced. Default: the one that routes them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interface: Option<String>,
+}
+
+/// Changes to an IP pool. Omitted fields are unchanged.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct IpPoolUpdate {
+    /// All ranges. They must contain every allocated address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ranges: Option<Vec<String>>,
+    /// All projects that may allocate from it. A removed project keeps its addresses.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub projects: Option<Vec<String>>,
+    /// Every project may allocate from it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub all_projects: Option<bool>,
+    /// Use it when a request names no pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub default: Option<bool>,
+    /// The interface on which its addresses are announced; empty for the one that routes them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interface: Option<String>,
+}
+
+/// External addresses that projects allocate floating IPs and load balancers from.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct IpPool {
+    /// Name, unique in the cluster.
+    pub name: String,
+    /// Address ranges, as `FIRST-LAST` or one address.
+    pub ranges: Vec<String>,
+    /// Projects that may allocate from it. Empty in a project's list of pools.
+    pub projects: Vec<String>,
+    /// Every project may allocate from it.
+    pub all_projects: bool,
+    /// It is used when a request names no pool.
+    pub default: bool,
+    /// The nodes' interface on which its addresses are announced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interface: Option<String>,
+    /// Number of addresses, capped at 2^32 - 1.
+    pub size: u32,
+    /// Number of allocated addresses.
+    pub allocated: u32,
+    /// The allocated addresses; omitted in lists.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub allocations: Vec<IpPoolAllocation>,
+    /// Creation time (RFC 3339).
+    pub created_at: String,
+}
+
+/// An allocated address of a pool.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct IpPoolAllocation {
+    /// The address.
+    pub address: String,
+    /// The project that holds it.
+    pub project: String,
+    /// `floating_ip` or `load_balancer`.
+    pub kind: String,
+    /// Name of the floating IP or load balancer.
+    pub name: String,
+}
+
+/// A list of IP pools.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct IpPoolList {
+    /// The pools, ordered by name.
+    pub items: Vec<IpPool>,
+}
