@@ -129,7 +129,7 @@ impl Lan<'_> {
     /// When it fails.
     pub fn delete_vms(&self, names: &[&str]) -> Result<()> {
         for name in names {
-            self.control.done(&format!("vm delete {name} --yes --wait"))?;
+            self.control.done(&format!("vm delete {name} --wait"))?;
         }
         Ok(())
     }
