@@ -1,0 +1,37 @@
+/** A failed request, in the API's common error format. */
+export class ApiError extends Error {
+  constructor(
+    readonly status: number,
+    readonly kind: string,
+    message: string,
+    readonly hint?: string,
+    readonly requestId?: string,
+  ) {
+    super(message);
+  }
+
+  /** The permission that the caller lacks, if the server named one. */
+  get permission(): string | undefined {
+    return this.kind === 'permission_denied' ? /`([a-z]+(?:\.[\w-]+)+)`/.exec(this.message)?.[1] : undefined;
+  }
+
+  /** Creating credentials requires a sign-in within the last 15 minutes. */
+  get needsRecentSignIn(): boolean {
+    return this.hint?.includes('hearth-credentials') ?? false;
+  }
+}
+
+export function parseError(status: number, body: string): ApiError {
+  try {
+    const { error } = JSON.parse(body) as { error: Record<string, string | undefined> };
+    if (error.kind && error.message) return new ApiError(status, error.kind, error.message, error.hint, error.request_id);
+  } catch {
+    // A reverse proxy's error page is not JSON.
+  }
+  return new ApiError(status, status >= 500 ? 'unavailable' : 'unknown', `the server responded with status ${status}`);
+}
+
+export const unreachable = () =>
+  new ApiError(0, 'unavailable', 'cannot reach the cluster', 'check your connection, or open another control-plane node');
+
+export const isKind = (error: unknown, kind: string) => error instanceof ApiError && error.kind === kind;

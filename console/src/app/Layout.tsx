@@ -1,0 +1,66 @@
+import { useQuery } from '@tanstack/react-query';
+import { Link, Outlet, useLocation } from '@tanstack/react-router';
+import { MenuIcon, Search } from 'lucide-react';
+import { lazy, Suspense, useEffect, useState } from 'react';
+import { isKind } from '../api/errors';
+import { whoamiQuery } from '../api/queries';
+import { Button, ErrorState, Loading } from '../kit';
+import { DialogHost } from '../kit/Dialog';
+import { Toasts } from '../kit/Toasts';
+import { ProjectSwitcher } from './ProjectSwitcher';
+import { Sidebar } from './Sidebar';
+import { UserMenu } from './UserMenu';
+
+const Palette = lazy(() => import('./Palette'));
+
+export function Layout() {
+  const whoami = useQuery(whoamiQuery);
+  const path = useLocation({ select: (location) => location.pathname });
+  // The phone's menu closes when the page changes.
+  const [menuPath, setMenuPath] = useState<string>();
+  const [paletteOpen, setPaletteOpen] = useState(false);
+  const menuOpen = menuPath === path;
+
+  useEffect(() => {
+    const onKey = (event: KeyboardEvent) => {
+      if (event.key !== 'k' || !(event.ctrlKey || event.metaKey) || event.defaultPrevented) return;
+      event.preventDefault();
+      setPaletteOpen((open) => !open);
+    };
+    addEventListener('keydown', onKey);
+    return () => removeEventListener('keydown', onKey);
+  }, []);
+
+  if (!whoami.data) {
+    const failed = whoami.error && !isKind(whoami.error, 'unauthenticated');
+    return <main className="splash">{failed ? <ErrorState error={whoami.error} retry={whoami.refetch} /> : <Loading />}</main>;
+  }
+  return (
+    <div className="app" data-menu-open={menuOpen}>
+      <header className="topbar">
+        <a className="skip-link" href="#main">
+          Skip to content
+        </a>
+        <Button className="menu-toggle" variant="ghost" icon={MenuIcon} aria-label="Menu" aria-expanded={menuOpen} onClick={() => setMenuPath(menuOpen ? undefined : path)} />
+        <Link to="/" className="brand" aria-label="Hearth">
+          <img src={`${import.meta.env.BASE_URL}icon.svg`} alt="" width={24} height={24} />
+          <span>Hearth</span>
+        </Link>
+        <ProjectSwitcher />
+        <button type="button" className="palette-trigger" aria-label="Search" onClick={() => setPaletteOpen(true)}>
+          <Search size={15} aria-hidden />
+          <span>Search</span>
+          <kbd aria-hidden>{navigator.userAgent.includes('Mac') ? '⌘' : 'Ctrl'} K</kbd>
+        </button>
+        <UserMenu subject={whoami.data.subject} />
+      </header>
+      <Sidebar onNavigate={() => setMenuPath(undefined)} />
+      <main id="main" tabIndex={-1}>
+        <Outlet />
+      </main>
+      <Suspense>{paletteOpen && <Palette onClose={() => setPaletteOpen(false)} />}</Suspense>
+      <DialogHost key={path} />
+      <Toasts />
+    </div>
+  );
+}
