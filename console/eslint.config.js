@@ -15,7 +15,8 @@ export default typescript.config(
       'no-restricted-syntax': [
         'error',
         {
-          selector: 'JSXAttribute[name.name="dangerouslySetInnerHTML"], MemberExpression[property.name=/^(inner|outer)HTML$/]',
+          selector:
+            'JSXAttribute[name.name="dangerouslySetInnerHTML"], MemberExpression[property.name=/^(inner|outer)HTML$/]',
           message: "Users' text must stay text: build elements instead of HTML.",
         },
       ],
@@ -25,7 +26,17 @@ export default typescript.config(
     files: ['**/*.{js,mjs}'],
     // Tests also contain functions that run in the page.
     languageOptions: {
-      globals: globals('process', 'console', 'Buffer', 'URL', 'fetch', 'setTimeout', 'performance', 'window', 'document'),
+      globals: globals(
+        'process',
+        'console',
+        'Buffer',
+        'URL',
+        'fetch',
+        'setTimeout',
+        'performance',
+        'window',
+        'document',
+      ),
     },
   },
 );

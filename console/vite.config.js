@@ -3,7 +3,7 @@ import { defineConfig } from 'vite';
 export default defineConfig({
   base: '/console/',
   build: {
-    target: 'es2022',
+    target: ['chrome123', 'firefox120', 'safari17.5'],
     // The content security policy allows neither inline scripts nor `data:` fonts.
     assetsInlineLimit: 0,
     modulePreload: { polyfill: false },

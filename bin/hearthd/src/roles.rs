@@ -5,6 +5,9 @@ use anyhow::{Result, bail};
 use crate::data_format::{AEGIS, AGENT, CHAINFIRE, FLAREDB, FLASHDNS, GUARD, KINDLING, PLASMAVMC, STATELESS};
 use crate::launch::Job;
 
+/// The files of the web console, as `build.rs` lists them.
+static CONSOLE: &[hearth_proxy::Asset] = include!(concat!(env!("OUT_DIR"), "/console.rs"));
+
 /// Runs `job` with its role's data format and entry point. The configuration reference reads these arms.
 pub(crate) fn dispatch(job: Job<'_>) -> Result<()> {
     match job.role.name {
@@ -20,7 +23,9 @@ pub(crate) fn dispatch(job: Job<'_>) -> Result<()> {
         "guard" => job.run(GUARD, plasmavmc_guard::run),
         "agent" => job.run(AGENT, plasmavmc_agent::run),
         "relay" => job.run(STATELESS, kindling_server::relay::run),
-        "api" => job.run(STATELESS, hearth_proxy::run),
+        "api" => job.run(STATELESS, |config, tasks| {
+            hearth_proxy::run_with_console(config, tasks, CONSOLE)
+        }),
         "monitor" => job.run(STATELESS, monitor_server::run),
         "node-monitor" => job.run(STATELESS, monitor_server::node::run),
         other => bail!("this build has no server for the role `{other}`"),

@@ -82,7 +82,8 @@ export function upload(url: string, body: Blob, options: UploadOptions = {}): Pr
     const headers = { 'Content-Type': 'application/octet-stream', ...options.headers };
     for (const [name, value] of Object.entries(headers)) xhr.setRequestHeader(name, value);
     xhr.upload.onprogress = (event) => options.onProgress?.(event.total ? event.loaded / event.total : 0);
-    xhr.onload = () => (xhr.status < 300 ? resolve(xhr.responseText) : reject(parseError(xhr.status, xhr.responseText)));
+    xhr.onload = () =>
+      xhr.status < 300 ? resolve(xhr.responseText) : reject(parseError(xhr.status, xhr.responseText));
     xhr.onerror = () => reject(unreachable());
     xhr.onabort = () => reject(new Error('the upload was cancelled'));
     options.signal?.addEventListener('abort', () => xhr.abort());

@@ -24,7 +24,8 @@ export class ApiError extends Error {
 export function parseError(status: number, body: string): ApiError {
   try {
     const { error } = JSON.parse(body) as { error: Record<string, string | undefined> };
-    if (error.kind && error.message) return new ApiError(status, error.kind, error.message, error.hint, error.request_id);
+    if (error.kind && error.message)
+      return new ApiError(status, error.kind, error.message, error.hint, error.request_id);
   } catch {
     // A reverse proxy's error page is not JSON.
   }
@@ -32,6 +33,11 @@ export function parseError(status: number, body: string): ApiError {
 }
 
 export const unreachable = () =>
-  new ApiError(0, 'unavailable', 'cannot reach the cluster', 'check your connection, or open another control-plane node');
+  new ApiError(
+    0,
+    'unavailable',
+    'cannot reach the cluster',
+    'check your connection, or open another control-plane node',
+  );
 
 export const isKind = (error: unknown, kind: string) => error instanceof ApiError && error.kind === kind;

@@ -33,7 +33,11 @@ export function Layout() {
 
   if (!whoami.data) {
     const failed = whoami.error && !isKind(whoami.error, 'unauthenticated');
-    return <main className="splash">{failed ? <ErrorState error={whoami.error} retry={whoami.refetch} /> : <Loading />}</main>;
+    return (
+      <main className="splash">
+        {failed ? <ErrorState error={whoami.error} retry={whoami.refetch} /> : <Loading />}
+      </main>
+    );
   }
   return (
     <div className="app" data-menu-open={menuOpen}>
@@ -41,7 +45,14 @@ export function Layout() {
         <a className="skip-link" href="#main">
           Skip to content
         </a>
-        <Button className="menu-toggle" variant="ghost" icon={MenuIcon} aria-label="Menu" aria-expanded={menuOpen} onClick={() => setMenuPath(menuOpen ? undefined : path)} />
+        <Button
+          className="menu-toggle"
+          variant="ghost"
+          icon={MenuIcon}
+          aria-label="Menu"
+          aria-expanded={menuOpen}
+          onClick={() => setMenuPath(menuOpen ? undefined : path)}
+        />
         <Link to="/" className="brand" aria-label="Hearth">
           <img src={`${import.meta.env.BASE_URL}icon.svg`} alt="" width={24} height={24} />
           <span>Hearth</span>

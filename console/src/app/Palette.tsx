@@ -46,7 +46,14 @@ export default function Palette({ onClose }: { onClose: () => void }) {
                   items.length > 0 && (
                     <Command.Group key={heading} heading={heading}>
                       {items.map(({ label, icon: Icon, run }) => (
-                        <Command.Item key={label} value={`${heading} ${label}`} onSelect={() => { onClose(); run(); }}>
+                        <Command.Item
+                          key={label}
+                          value={`${heading} ${label}`}
+                          onSelect={() => {
+                            onClose();
+                            run();
+                          }}
+                        >
                           <Icon size={16} aria-hidden />
                           {label}
                         </Command.Item>

@@ -12,7 +12,15 @@ export function Sidebar({ onNavigate }: { onNavigate: () => void }) {
           {entries
             .filter((entry) => entry.section === section)
             .map(({ to, label, icon: Icon }) => (
-              <Link key={to} to={to} activeOptions={{ exact: !to.includes('/', 1) && entries.some((other) => other.to !== to && other.to.startsWith(to)), includeSearch: false }} onClick={onNavigate}>
+              <Link
+                key={to}
+                to={to}
+                activeOptions={{
+                  exact: !to.includes('/', 1) && entries.some((other) => other.to !== to && other.to.startsWith(to)),
+                  includeSearch: false,
+                }}
+                onClick={onNavigate}
+              >
                 <Icon size={16} aria-hidden />
                 {label}
               </Link>

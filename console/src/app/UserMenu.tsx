@@ -17,7 +17,12 @@ export function UserMenu({ subject }: { subject: string }) {
         { label: 'Light theme', icon: Sun, separated: true, run: () => applyTheme('light') },
         { label: 'Dark theme', icon: Moon, run: () => applyTheme('dark') },
         { label: 'System theme', icon: Monitor, run: () => applyTheme('system') },
-        { label: 'Third-party licenses', icon: Scale, separated: true, run: () => open(`${import.meta.env.BASE_URL}licenses.txt`) },
+        {
+          label: 'Third-party licenses',
+          icon: Scale,
+          separated: true,
+          run: () => open(`${import.meta.env.BASE_URL}licenses.txt`),
+        },
         { label: 'Sign out', icon: LogOut, run: signOut },
       ]}
     >

@@ -23,14 +23,19 @@ export const router = createRouter({
   // Query parameters are plain strings, not JSON.
   parseSearch: (text) => Object.fromEntries(new URLSearchParams(text)),
   stringifySearch: (search) => {
-    const text = new URLSearchParams(Object.entries(search as Record<string, string>).filter(([, value]) => value)).toString();
+    const text = new URLSearchParams(
+      Object.entries(search as Record<string, string>).filter(([, value]) => value),
+    ).toString();
     return text && `?${text}`;
   },
   defaultPendingComponent: () => <Loading />,
   defaultErrorComponent: ({ error }) => <ErrorState error={error} retry={() => location.reload()} />,
   defaultNotFoundComponent: () => (
     <Page title="Page not found">
-      <EmptyState title="There is no page at this address" action={<LinkButton to="/">Go to the overview</LinkButton>} />
+      <EmptyState
+        title="There is no page at this address"
+        action={<LinkButton to="/">Go to the overview</LinkButton>}
+      />
     </Page>
   ),
 });

@@ -32,14 +32,29 @@ function PlainButton({ variant, small, icon, busy, className, children, ...rest 
 function GuardedButton({ permission, scope, ...rest }: ButtonProps) {
   if (useCan(scope)(permission)) return <PlainButton {...rest} />;
   const explain = () => toast.error('Permission denied', missingPermission(permission));
-  return <PlainButton {...rest} type="button" variant="secondary" icon={Lock} aria-disabled title={`Requires ${permission}`} onClick={explain} />;
+  return (
+    <PlainButton
+      {...rest}
+      type="button"
+      variant="secondary"
+      icon={Lock}
+      aria-disabled
+      title={`Requires ${permission}`}
+      onClick={explain}
+    />
+  );
 }
 
 export function Button({ permission, scope, ...rest }: ButtonProps) {
   return permission ? <GuardedButton permission={permission} scope={scope} {...rest} /> : <PlainButton {...rest} />;
 }
 
-export function LinkButton({ to, search, children, ...look }: Look & { to: string; search?: Record<string, string>; children: ReactNode }) {
+export function LinkButton({
+  to,
+  search,
+  children,
+  ...look
+}: Look & { to: string; search?: Record<string, string>; children: ReactNode }) {
   if (!useCan(look.scope)(look.permission)) return <Button {...look}>{children}</Button>;
   return (
     <Link to={to} search={search} className={classes(look, children)}>

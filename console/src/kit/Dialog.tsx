@@ -27,7 +27,8 @@ export function useRestoreFocus() {
   });
   return (event: Event) => {
     event.preventDefault();
-    if (!document.querySelector('[role=dialog]')) (opener?.isConnected ? opener : document.getElementById('main'))?.focus({ preventScroll: true });
+    if (!document.querySelector('[role=dialog]'))
+      (opener?.isConnected ? opener : document.getElementById('main'))?.focus({ preventScroll: true });
   };
 }
 

@@ -11,7 +11,9 @@ export interface EquivalentProps {
 /** The CLI command and the Terraform block that do what a form does. */
 export function Equivalent({ cli, terraform }: EquivalentProps) {
   const [chosen, setChosen] = useState('CLI');
-  const forms = Object.entries({ CLI: cli, Terraform: terraform }).filter((form): form is [string, string] => !!form[1]);
+  const forms = Object.entries({ CLI: cli, Terraform: terraform }).filter(
+    (form): form is [string, string] => !!form[1],
+  );
   const shown = forms.find(([name]) => name === chosen) ?? forms[0];
   if (!shown) return null;
   return (

@@ -51,7 +51,17 @@ export interface FormDialogProps extends DialogProps, EquivalentProps {
   explainError?: (error: unknown) => ReactNode;
 }
 
-export function FormDialog({ submitLabel, onSubmit, danger, disabled, explainError, cli, terraform, children, ...dialog }: FormDialogProps) {
+export function FormDialog({
+  submitLabel,
+  onSubmit,
+  danger,
+  disabled,
+  explainError,
+  cli,
+  terraform,
+  children,
+  ...dialog
+}: FormDialogProps) {
   const { busy, error, submit } = useSubmit(onSubmit, dialog.onClose);
   return (
     <Dialog {...dialog}>

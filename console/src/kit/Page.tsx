@@ -52,7 +52,13 @@ export function Tabs({ tabs }: { tabs: ({ id: string; label: string; content: Re
     <>
       <nav className="tabs" aria-label="Sections">
         {all.map((tab) => (
-          <Link key={tab.id} to="." search={{ tab: tab.id }} resetScroll={false} aria-current={tab === current ? 'page' : undefined}>
+          <Link
+            key={tab.id}
+            to="."
+            search={{ tab: tab.id }}
+            resetScroll={false}
+            aria-current={tab === current ? 'page' : undefined}
+          >
             {tab.label}
           </Link>
         ))}
@@ -72,7 +78,13 @@ interface SectionProps {
 }
 
 /** A heading above content that has its own frame, such as a table. */
-export function Section({ title, description, actions, children, className = '' }: SectionProps & { className?: string }) {
+export function Section({
+  title,
+  description,
+  actions,
+  children,
+  className = '',
+}: SectionProps & { className?: string }) {
   return (
     <section className={`section ${className}`}>
       {(title || actions) && (

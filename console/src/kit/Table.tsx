@@ -61,7 +61,13 @@ function LoadedTable<T>({ rows, searchable = true, toolbar, empty, ...props }: T
   const index = useMemo(() => {
     const by = columns.find(({ header }) => header === sort?.header)?.value;
     const sorted = by && sort ? rows.toSorted((a, b) => compare(by(a), by(b)) * sort.direction) : rows;
-    return sorted.map((row) => ({ row, text: columns.map(({ value }) => value?.(row) ?? '').join('\n').toLowerCase() }));
+    return sorted.map((row) => ({
+      row,
+      text: columns
+        .map(({ value }) => value?.(row) ?? '')
+        .join('\n')
+        .toLowerCase(),
+    }));
   }, [rows, columns, sort]);
   const shown = useMemo(() => {
     const words = deferredSearch.toLowerCase().split(/\s+/);
@@ -75,7 +81,9 @@ function LoadedTable<T>({ rows, searchable = true, toolbar, empty, ...props }: T
   const selected = shown.filter((row) => selection.has(rowKey(row)));
 
   const choices = ({ header, value }: Column<T>) =>
-    [...new Set([filters[header] ?? '', ...rows.map((row) => String(value?.(row) ?? ''))])].filter(Boolean).sort(collator.compare);
+    [...new Set([filters[header] ?? '', ...rows.map((row) => String(value?.(row) ?? ''))])]
+      .filter(Boolean)
+      .sort(collator.compare);
   const reset = () => {
     setSearch('');
     setFilters({});
@@ -89,12 +97,23 @@ function LoadedTable<T>({ rows, searchable = true, toolbar, empty, ...props }: T
             <>
               <div className="search">
                 <Search size={15} aria-hidden />
-                <input type="search" aria-label={`Search ${label}`} placeholder={`Search ${label}`} value={search} onChange={(event) => setSearch(event.target.value)} />
+                <input
+                  type="search"
+                  aria-label={`Search ${label}`}
+                  placeholder={`Search ${label}`}
+                  value={search}
+                  onChange={(event) => setSearch(event.target.value)}
+                />
               </div>
               {columns
                 .filter(({ filter }) => filter)
                 .map((column) => (
-                  <select key={column.header} aria-label={`Filter by ${column.header.toLowerCase()}`} value={filters[column.header] ?? ''} onChange={(event) => setFilters({ ...filters, [column.header]: event.target.value })}>
+                  <select
+                    key={column.header}
+                    aria-label={`Filter by ${column.header.toLowerCase()}`}
+                    value={filters[column.header] ?? ''}
+                    onChange={(event) => setFilters({ ...filters, [column.header]: event.target.value })}
+                  >
                     <option value="">{column.header}: all</option>
                     {choices(column).map((choice) => (
                       <option key={choice}>{choice}</option>
@@ -116,15 +135,26 @@ function LoadedTable<T>({ rows, searchable = true, toolbar, empty, ...props }: T
         {rows.length === 0 ? (
           <EmptyState {...empty} />
         ) : shown.length === 0 ? (
-          <EmptyState icon={SearchX} title={`No ${label} match`} action={<Button onClick={reset}>Clear search and filters</Button>} />
+          <EmptyState
+            icon={SearchX}
+            title={`No ${label} match`}
+            action={<Button onClick={reset}>Clear search and filters</Button>}
+          />
         ) : (
-          <Grid {...props} rows={shown} {...{ sort, setSort, selection, setSelection }} allSelected={selected.length === shown.length} />
+          <Grid
+            {...props}
+            rows={shown}
+            {...{ sort, setSort, selection, setSelection }}
+            allSelected={selected.length === shown.length}
+          />
         )}
       </div>
       {bulkActions && selected.length > 0 && (
         <div className="bulk-bar" role="group" aria-label="Bulk actions">
           <strong>{selected.length.toLocaleString('en')} selected</strong>
-          {bulkActions(selected, () => setSelection(new Set())).map((action) => action && <ActionButton key={action.label} action={action} small />)}
+          {bulkActions(selected, () => setSelection(new Set())).map(
+            (action) => action && <ActionButton key={action.label} action={action} small />,
+          )}
           <Button small variant="ghost" onClick={() => setSelection(new Set())}>
             Clear
           </Button>
@@ -150,7 +180,19 @@ interface GridProps<T> extends Pick<TableProps<T>, 'label' | 'columns' | 'rowKey
 
 const cellClass = <T,>({ secondary, align }: Column<T>) => `${secondary ? 'secondary' : ''} ${align ?? ''}`;
 
-function Grid<T>({ label, rows, columns, rowKey, rowActions, bulkActions, sort, setSort, selection, setSelection, allSelected }: GridProps<T>) {
+function Grid<T>({
+  label,
+  rows,
+  columns,
+  rowKey,
+  rowActions,
+  bulkActions,
+  sort,
+  setSort,
+  selection,
+  setSelection,
+  allSelected,
+}: GridProps<T>) {
   const { body, first, end, before, after, isVirtual } = useVisibleRows(rows.length);
   const toggle = (key: string) => {
     const next = new Set(selection);
@@ -163,7 +205,12 @@ function Grid<T>({ label, rows, columns, rowKey, rowActions, bulkActions, sort, 
         <tr aria-rowindex={1}>
           {bulkActions && (
             <th className="control">
-              <input type="checkbox" aria-label="Select all" checked={allSelected} onChange={() => setSelection(new Set(allSelected ? [] : rows.map(rowKey)))} />
+              <input
+                type="checkbox"
+                aria-label="Select all"
+                checked={allSelected}
+                onChange={() => setSelection(new Set(allSelected ? [] : rows.map(rowKey)))}
+              />
             </th>
           )}
           {columns.map((column) => {
@@ -171,7 +218,12 @@ function Grid<T>({ label, rows, columns, rowKey, rowActions, bulkActions, sort, 
             const direction = sort?.header === header ? sort.direction : undefined;
             const Arrow = direction === 1 ? ArrowUp : ArrowDown;
             return (
-              <th key={header} className={cellClass(column)} style={{ width }} aria-sort={direction && (direction === 1 ? 'ascending' : 'descending')}>
+              <th
+                key={header}
+                className={cellClass(column)}
+                style={{ width }}
+                aria-sort={direction && (direction === 1 ? 'ascending' : 'descending')}
+              >
                 {value ? (
                   <button type="button" onClick={() => setSort({ header, direction: direction === 1 ? -1 : 1 })}>
                     {header}
@@ -198,7 +250,12 @@ function Grid<T>({ label, rows, columns, rowKey, rowActions, bulkActions, sort, 
             <tr key={key} aria-rowindex={first + offset + 2} data-selected={selection.has(key)}>
               {bulkActions && (
                 <td className="control">
-                  <input type="checkbox" aria-label={`Select ${key}`} checked={selection.has(key)} onChange={() => toggle(key)} />
+                  <input
+                    type="checkbox"
+                    aria-label={`Select ${key}`}
+                    checked={selection.has(key)}
+                    onChange={() => toggle(key)}
+                  />
                 </td>
               )}
               {columns.map((column) => {

@@ -32,7 +32,15 @@ async function perform({ label, run }: Action) {
   }
 }
 
-export function ActionButton({ action, variant, small }: { action: Action; variant?: 'primary' | 'ghost'; small?: boolean }) {
+export function ActionButton({
+  action,
+  variant,
+  small,
+}: {
+  action: Action;
+  variant?: 'primary' | 'ghost';
+  small?: boolean;
+}) {
   const [busy, setBusy] = useState(false);
   const { label, icon, danger, permission, scope, disabled } = action;
   const onClick = () => {
@@ -41,7 +49,13 @@ export function ActionButton({ action, variant, small }: { action: Action; varia
     void perform(action).finally(() => setBusy(false));
   };
   return (
-    <Button {...{ icon, permission, scope, busy, small, onClick }} variant={variant} className={danger ? 'danger-text' : ''} disabled={!!disabled} title={disabled || undefined}>
+    <Button
+      {...{ icon, permission, scope, busy, small, onClick }}
+      variant={variant}
+      className={danger ? 'danger-text' : ''}
+      disabled={!!disabled}
+      title={disabled || undefined}
+    >
       {label}
     </Button>
   );
@@ -51,9 +65,14 @@ function Item({ action }: { action: Action }) {
   const allowed = useCan(action.scope)(action.permission);
   const Icon = allowed ? action.icon : Lock;
   const note = allowed ? action.disabled : `Requires ${action.permission}`;
-  const select = () => (allowed ? void perform(action) : toast.error('Permission denied', missingPermission(action.permission)));
+  const select = () =>
+    allowed ? void perform(action) : toast.error('Permission denied', missingPermission(action.permission));
   return (
-    <Radix.Item className={`menu-item ${note ? 'muted' : action.danger ? 'danger-text' : ''}`} disabled={allowed && !!action.disabled} onSelect={select}>
+    <Radix.Item
+      className={`menu-item ${note ? 'muted' : action.danger ? 'danger-text' : ''}`}
+      disabled={allowed && !!action.disabled}
+      onSelect={select}
+    >
       {Icon && <Icon size={15} aria-hidden />}
       <span>
         {action.label}

@@ -7,7 +7,17 @@ import { toast } from './toast';
 export type Tone = 'neutral' | 'success' | 'warning' | 'danger' | 'info';
 
 /** `dot` marks a status; `busy` makes it pulse. */
-export function Badge({ tone = 'neutral', dot, busy, children }: { tone?: Tone; dot?: boolean; busy?: boolean; children: ReactNode }) {
+export function Badge({
+  tone = 'neutral',
+  dot,
+  busy,
+  children,
+}: {
+  tone?: Tone;
+  dot?: boolean;
+  busy?: boolean;
+  children: ReactNode;
+}) {
   return (
     <span className={`badge ${tone}`}>
       {(dot || busy) && <span className={busy ? 'dot pulse' : 'dot'} />}
@@ -91,7 +101,9 @@ export function CopyButton({ text, label = 'Copy' }: { text: string; label?: str
       },
       (error: unknown) => toast.error('Copy failed', error),
     );
-  return <Button variant="ghost" small icon={copied ? Check : Copy} aria-label={copied ? 'Copied' : label} onClick={copy} />;
+  return (
+    <Button variant="ghost" small icon={copied ? Check : Copy} aria-label={copied ? 'Copied' : label} onClick={copy} />
+  );
 }
 
 /** A short value with a copy button. */

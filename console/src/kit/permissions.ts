@@ -21,4 +21,5 @@ export function useCan(scope?: string): (permission?: string) => boolean {
   return (permission) => !permission || !data || !!conditional || data.includes(permission);
 }
 
-export const missingPermission = (permission = '') => `You need the permission \`${permission}\`. Ask an administrator for a role that has it.`;
+export const missingPermission = (permission = '') =>
+  `You need the permission \`${permission}\`. Ask an administrator for a role that has it.`;

@@ -34,6 +34,6 @@ export function useGo(): (to: string) => void {
   const navigate = useNavigate();
   return (target) => {
     const [to, query] = target.split('?');
-    void navigate({ to, search: Object.fromEntries(new URLSearchParams(query)) });
+    void navigate({ to, search: () => Object.fromEntries(new URLSearchParams(query)) });
   };
 }

@@ -25,7 +25,11 @@ export function ErrorText({ error }: { error: unknown }) {
       </p>
     );
   }
-  const message = api?.permission ? `You need the permission \`${api.permission}\`` : error instanceof Error ? error.message : String(error);
+  const message = api?.permission
+    ? `You need the permission \`${api.permission}\``
+    : error instanceof Error
+      ? error.message
+      : String(error);
   return (
     <>
       <p>
@@ -38,7 +42,17 @@ export function ErrorText({ error }: { error: unknown }) {
 
 const NOTICE_ICONS = { info: Info, success: CircleCheck, warning: TriangleAlert, danger: CircleAlert };
 
-export function Notice({ tone = 'info', title, action, children }: { tone?: keyof typeof NOTICE_ICONS; title?: ReactNode; action?: ReactNode; children?: ReactNode }) {
+export function Notice({
+  tone = 'info',
+  title,
+  action,
+  children,
+}: {
+  tone?: keyof typeof NOTICE_ICONS;
+  title?: ReactNode;
+  action?: ReactNode;
+  children?: ReactNode;
+}) {
   const Icon = NOTICE_ICONS[tone];
   return (
     <div className={`notice ${tone}`}>
@@ -90,11 +104,17 @@ export function EmptyState({ icon: Icon = Inbox, title, description, action }: E
 
 export function ErrorState({ error, retry }: { error: unknown; retry?: () => unknown }) {
   const description = <ErrorText error={error} />;
-  if (isKind(error, 'permission_denied')) return <EmptyState icon={Lock} title="Permission denied" description={description} />;
+  if (isKind(error, 'permission_denied'))
+    return <EmptyState icon={Lock} title="Permission denied" description={description} />;
   if (isKind(error, 'not_found')) return <EmptyState icon={SearchX} title="Not found" description={description} />;
   return (
     <div role="alert">
-      <EmptyState icon={CircleAlert} title="Could not load this" description={description} action={retry && <Button onClick={() => retry()}>Retry</Button>} />
+      <EmptyState
+        icon={CircleAlert}
+        title="Could not load this"
+        description={description}
+        action={retry && <Button onClick={() => retry()}>Retry</Button>}
+      />
     </div>
   );
 }

@@ -13,7 +13,13 @@ export function useVisibleRows(count: number) {
   const [element, body] = useState<HTMLElement | null>(null);
   const isVirtual = count > MAX_PLAIN_ROWS;
   const scrollMargin = isVirtual && element ? Math.round(element.getBoundingClientRect().top + scrollY) : 0;
-  const items = useWindowVirtualizer({ count, estimateSize, overscan: 10, scrollMargin, enabled: isVirtual }).getVirtualItems();
+  const items = useWindowVirtualizer({
+    count,
+    estimateSize,
+    overscan: 10,
+    scrollMargin,
+    enabled: isVirtual,
+  }).getVirtualItems();
   const first = items[0]?.index ?? 0;
   const end = isVirtual ? first + items.length : count;
   return { body, first, end, before: first * ROW_HEIGHT, after: (count - end) * ROW_HEIGHT, isVirtual };

@@ -3,7 +3,8 @@
 type Word = string | number | false | null | undefined | readonly Word[];
 
 /** Quotes one word for a POSIX shell. */
-export const shellQuote = (word: string) => (/^[\w@%+:,./-][\w@%+=:,./-]*$/.test(word) ? word : `'${word.replaceAll("'", `'\\''`)}'`);
+export const shellQuote = (word: string) =>
+  /^[\w@%+:,./-][\w@%+=:,./-]*$/.test(word) ? word : `'${word.replaceAll("'", `'\\''`)}'`;
 
 function flatten(word: Word): string[] {
   if (word === false || word == null || word === '') return [];
@@ -44,11 +45,17 @@ function hclValue(value: HclValue, indent: string): string {
   if (typeof value === 'string') return hclQuote(value);
   if (Array.isArray(value)) return `[${value.map((item) => hclValue(item, indent)).join(', ')}]`;
   if (value == null || typeof value !== 'object') return String(value ?? null);
-  return hclBody(Object.entries(value).filter(([, item]) => item != null), indent);
+  return hclBody(
+    Object.entries(value).filter(([, item]) => item != null),
+    indent,
+  );
 }
 
 /** A resource block. Empty and missing attributes are left out. */
 export function terraform(type: string, name: string, attributes: Record<string, HclValue>): string {
   const label = name.replace(/[^\w-]/g, '_').replace(/^(?=[\d-])/, '_') || 'this';
-  return `resource "${type}" "${label}" ${hclBody(Object.entries(attributes).filter(([, value]) => !isEmpty(value)), '')}`;
+  return `resource "${type}" "${label}" ${hclBody(
+    Object.entries(attributes).filter(([, value]) => !isEmpty(value)),
+    '',
+  )}`;
 }

@@ -19,7 +19,8 @@ export const plural = (count: number, noun: string, many = `${noun}s`) =>
   `${count.toLocaleString('en')} ${count === 1 ? noun : many}`;
 
 /** The API's messages are lower-case fragments. */
-export const sentence = (text: string) => text.charAt(0).toUpperCase() + text.slice(1) + (/[.?!]$/.test(text) ? '' : '.');
+export const sentence = (text: string) =>
+  text.charAt(0).toUpperCase() + text.slice(1) + (/[.?!]$/.test(text) ? '' : '.');
 
 const relative = new Intl.RelativeTimeFormat('en');
 const STEPS = [

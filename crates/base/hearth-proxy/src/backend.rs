@@ -97,6 +97,11 @@ impl Backend {
     pub(crate) async fn fetch(&self, path: &'static str) -> Result<(StatusCode, Bytes), BackendError> {
         let mut request = Request::new(Body::empty());
         *request.uri_mut() = http::Uri::from_static(path);
+        self.call(request).await
+    }
+
+    /// Any request of the proxy's own.
+    pub(crate) async fn call(&self, mut request: Request<Body>) -> Result<(StatusCode, Bytes), BackendError> {
         let host = http::HeaderValue::from_static("localhost");
         request.headers_mut().insert(header::HOST, host);
         let fetch = async {

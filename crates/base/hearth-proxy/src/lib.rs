@@ -1,12 +1,13 @@
 //! The API proxy (`hearthd api`): all REST APIs and the sign-in pages on one HTTPS port, forwarded to the services of
-//! the same node.
+//! the same node. It also serves the web console's files.
 //!
-//! What it does not know: any service's endpoints (it reads their OpenAPI documents), users, tokens or permissions.
+//! What it does not know: any service's endpoints (it reads their OpenAPI documents), users or permissions.
 //!
-//! Entry points: [`Config`], [`run`].
+//! Entry points: [`Config`], [`run`], [`run_with_console`].
 //!
 //! Invariants:
 //! - a forwarded request has only the caller's own credentials: services treat `service/api` as anonymous;
+//! - a session cookie authenticates only requests from the cluster's own origin, and its token never reaches the browser;
 //! - the client address that a service sees is the connection's, or one reported by a trusted proxy;
 //! - gRPC and the services' metrics are never forwarded;
 //! - bodies are streamed, and a request that reached a service is never sent again;
@@ -18,11 +19,14 @@ mod certificate;
 mod client_address;
 mod cluster;
 mod config;
+mod console;
 mod forward;
 mod merge;
 mod routes;
 mod server;
+mod session;
 mod tls;
 
 pub use config::{Api, BackendConfig, Config, TrustedProxy};
-pub use server::{ServerError, run};
+pub use console::Asset;
+pub use server::{ServerError, run, run_with_console};

@@ -1,6 +1,6 @@
 //! Startup, the proxy's own endpoints, and the dispatch of all other requests.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use axum::extract::{ConnectInfo, Request, State};
@@ -23,9 +23,11 @@ use crate::certificate::CertificateFiles;
 use crate::client_address::{self, FORWARDED_FOR};
 use crate::cluster::{Cluster, Status};
 use crate::config::{Api, Config};
+use crate::console::{self, Asset};
 use crate::forward::{Forwarder, unavailable};
 use crate::merge::merge;
 use crate::routes::SERVICE_PREFIX;
+use crate::session::{self, AEGIS, Session};
 use crate::tls::{PublicCertificate, server_config};
 
 /// Why the proxy cannot start.
@@ -53,6 +55,7 @@ struct Proxy {
     identity: Identity,
     public: Option<Arc<PublicCertificate>>,
     backends: Vec<Backend>,
+    console: &'static [Asset],
     catalog: Catalog,
     cluster: Cluster,
     forwarder: Forwarder,
@@ -68,6 +71,14 @@ type Shared = State<Arc<Proxy>>;
 /// [`ServerError`] when it cannot start. An unusable public certificate only makes it unready, so that clients can still
 /// reach the node by its address.
 pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
+    run_with_console(config, tasks, &[])
+}
+
+/// Like [`run`], and serves these files as the web console.
+///
+/// # Errors
+/// As [`run`].
+pub fn run_with_console(config: Config, tasks: Tasks, console: &'static [Asset]) -> RoleFuture<ServerError> {
     Box::pin(async move {
         let (identity, api) = (Identity::load(&config.tls)?, config.api);
         if identity.own().path != PROXY_IDENTITY {
@@ -89,6 +100,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
             health: Health::new(&config.service.name),
             requests: Family::default(),
             identity: identity.clone(),
+            console,
             public,
             api,
         });
@@ -209,6 +221,14 @@ async fn dispatch(
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
     request: Request,
 ) -> Result<Response, ApiError> {
+    if let Some(file) = console::serve(
+        proxy.console,
+        request.method(),
+        request.uri().path(),
+        request.headers(),
+    ) {
+        return Ok(file);
+    }
     let content_type = request.headers().get(header::CONTENT_TYPE);
     let is_grpc = content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
     let target = request
@@ -237,7 +257,7 @@ async fn dispatch(
         "/openapi.json" => return proxy.service_document(index, &backend.name).await,
         _ => {}
     }
-    let response = proxy.forwarder.forward(backend, target, client, request).await;
+    let response = proxy.forward(backend, target, client, request).await;
     let response = response.unwrap_or_else(IntoResponse::into_response);
     let labels = [
         ("service", backend.name.clone()),
@@ -251,6 +271,26 @@ async fn dispatch(
 }
 
 impl Proxy {
+    async fn forward(
+        &self,
+        backend: &Backend,
+        target: Uri,
+        client: IpAddr,
+        mut request: Request,
+    ) -> Result<Response, ApiError> {
+        let aegis = self.backends.iter().find(|backend| backend.name == AEGIS);
+        let session = Session::of(&request, target.path(), self.api.public_url.as_deref())?;
+        let (Some(aegis), Some(session)) = (aegis, session) else {
+            return self.forwarder.forward(backend, target, client, request).await;
+        };
+        session
+            .authenticate(aegis, &backend.name, client, request.headers_mut())
+            .await?;
+        let mut response = self.forwarder.forward(backend, target, client, request).await?;
+        session::protect(&mut response);
+        Ok(response)
+    }
+
     async fn status(&self) -> Status {
         let mut status = self.cluster.status(&self.backends).await;
         status

@@ -12,6 +12,7 @@ mod authorities;
 mod authzen;
 mod branding;
 mod clients;
+mod console;
 mod cors;
 mod device_page;
 mod document;
@@ -241,6 +242,7 @@ pub fn openapi() -> String {
 /// The router, with `health` beside the API.
 pub fn router(aegis: Aegis, requests: RequestStore, health: Router) -> Router {
     let with_state = scim::router()
+        .merge(console::router())
         .route("/", get(branding::start_page))
         .route("/logo", get(branding::logo));
     let branding = axum::middleware::map_response_with_state(aegis.clone(), branding::apply);

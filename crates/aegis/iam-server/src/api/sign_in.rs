@@ -17,22 +17,27 @@ use crate::app::openid::{Browser, SignedIn, Step};
 /// A program's request, as the query of the authorization endpoint.
 /// The page for devices, with the code if there is one.
 /// The person's own page.
+/// A page of the web console, by its path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Then {
     Authorize(String),
     Device(Option<String>),
     Account,
+    Console(String),
 }
 
 const AUTHORIZE: &str = "/oauth2/authorize?";
 const DEVICE: &str = "/device";
 const ACCOUNT: &str = "/account";
+pub(super) const CONSOLE: &str = "/console/";
+const MAX_CONSOLE_PATH: usize = 1024;
 
 impl Then {
     pub(super) fn to_path(&self) -> String {
         match self {
             Self::Authorize(query) => format!("{AUTHORIZE}{query}"),
             Self::Account => ACCOUNT.to_owned(),
+            Self::Console(path) => path.clone(),
             Self::Device(None) => DEVICE.to_owned(),
             Self::Device(Some(code)) => format!("{DEVICE}?user_code={code}"),
         }
@@ -44,6 +49,10 @@ impl Then {
         }
         if text == ACCOUNT {
             return Some(Self::Account);
+        }
+        if text.starts_with(CONSOLE) {
+            let is_plain = text.len() <= MAX_CONSOLE_PATH && text.bytes().all(|byte| byte.is_ascii_graphic());
+            return Some(Self::Console(if is_plain { text } else { CONSOLE }.to_owned()));
         }
         let rest = text.strip_prefix(DEVICE)?;
         Some(Self::Device(rest.strip_prefix("?user_code=").and_then(normalise)))
@@ -73,6 +82,7 @@ pub(super) fn form(
             format!("<p>to continue to <strong>{}</strong></p>\n", escape(program))
         }
         (Then::Account, _) => "<p>to manage your account</p>\n".to_owned(),
+        (Then::Console(_), _) => "<p>to continue to the console</p>\n".to_owned(),
         _ => "<p>to approve a device</p>\n".to_owned(),
     };
     // After a wrong password the name stands there already.
@@ -145,7 +155,7 @@ pub(super) async fn sign_in(
         {
             let program = match &then {
                 Then::Authorize(query) => openid::program(query),
-                Then::Device(_) | Then::Account => None,
+                Then::Device(_) | Then::Account | Then::Console(_) => None,
             };
             let status = http_status(error.kind);
             form(
@@ -181,7 +191,7 @@ pub(super) async fn go_on(aegis: &Aegis, then: &Then, browser: &Browser, caller:
         Then::Authorize(query) => {
             openid::proceed(aegis, query, Some(browser), Step::SignedIn, caller, true).await
         }
-        Then::Device(_) | Then::Account => redirect(&then.to_path()),
+        Then::Device(_) | Then::Account | Then::Console(_) => redirect(&then.to_path()),
     };
     set_cookie(response, &browser.cookie())
 }
@@ -345,9 +355,11 @@ mod tests {
             "/device",
             "/device?user_code=BCDF-GHJK",
             "/account",
+            "/console/projects/default/vms?tab=x",
         ] {
             assert_eq!(Then::parse(path).unwrap().to_path(), path);
         }
+        assert_eq!(Then::parse("/console/\r\nx").unwrap().to_path(), CONSOLE);
         assert_eq!(Then::parse("/device//evil.test").unwrap().to_path(), "/device");
         assert_eq!(
             Then::parse("/device?user_code=\r\nx").unwrap().to_path(),

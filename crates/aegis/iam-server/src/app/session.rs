@@ -18,6 +18,7 @@ use iam_client::wire::{Limit, TokenResponse};
 use iam_client::{CREDENTIALS_AUDIENCE, DEFAULT_AUDIENCE, MAX_STALE_READ, OpContext, Snapshot};
 use uuid::Uuid;
 
+use super::openid::Browser;
 use super::paths::{no_such, parse_place};
 use super::{Acting, Aegis, Caller, ms, now_ms, random};
 use crate::store::records::{AccountSecretRecord, SessionRecord, VERSION, account_secrets, session_key};
@@ -186,6 +187,33 @@ impl Aegis {
             auth_at: None,
         };
         self.access_token(holder, client_id, DEFAULT_AUDIENCE, at)
+    }
+
+    /// An access token for one request of the web console. After a recent sign-in, one that is `for_aegis` can create
+    /// credentials.
+    ///
+    /// # Errors
+    /// When the signing key is not usable.
+    pub fn console_token(&self, browser: &Browser, for_aegis: bool) -> Result<String, ApiError> {
+        let holder = Holder {
+            principal: browser.principal,
+            epoch: browser.epoch,
+            mfa_at: browser.mfa_at(),
+            auth_at: Some(browser.auth_at()),
+        };
+        let now = now_ms();
+        let is_recent = now / 1000 < browser.auth_at() + CREDENTIALS_FOR_S;
+        let audience = if for_aegis && is_recent {
+            CREDENTIALS_AUDIENCE
+        } else {
+            DEFAULT_AUDIENCE
+        };
+        self.access_token(
+            holder,
+            "console",
+            audience,
+            SystemTime::UNIX_EPOCH + Duration::from_millis(now),
+        )
     }
 
     fn access_token(

@@ -1,0 +1,72 @@
+//! The web console's session: its sign-in page, its sign-out, and the tokens that the API proxy adds to its requests.
+
+use axum::Router;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::{get, post};
+use hearth_api::Query;
+use hearth_service::error::{ApiError, ErrorKind};
+use serde::Deserialize;
+
+use super::extract::Caller;
+use super::oauth::no_store;
+use super::pages::{PageForm, cookie, set_cookie};
+use super::sign_in::{self, CONSOLE, Then};
+use crate::app::Aegis;
+
+/// The value of the session cookie. The cookie itself is not accepted: a script could send that, but cannot read it.
+const SESSION_HEADER: &str = "hearth-session";
+
+pub(super) fn router() -> Router<Aegis> {
+    Router::new()
+        .route("/session/sign-in", get(sign_in_page))
+        .route("/session/sign-out", post(sign_out))
+        .route("/session/token", post(token))
+}
+
+#[derive(Deserialize)]
+struct SignInQuery {
+    #[serde(default)]
+    then: String,
+}
+
+/// Also shown to a browser that is signed in, which needs a recent sign-in to create credentials.
+async fn sign_in_page(aegis: Aegis, Query(query): Query<SignInQuery>) -> Response {
+    let then = Then::parse(&query.then).unwrap_or_else(|| Then::Console(CONSOLE.to_owned()));
+    sign_in::form(&aegis, StatusCode::OK, &then, None, "", "")
+}
+
+async fn sign_out(
+    aegis: Aegis,
+    caller: Caller,
+    headers: HeaderMap,
+    _: PageForm<Vec<(String, String)>>,
+) -> Result<Response, ApiError> {
+    if let Some(browser) = aegis.browser(cookie(&headers).unwrap_or_default()).await? {
+        aegis.sign_out_browser(&browser, &caller).await?;
+    }
+    Ok(set_cookie(StatusCode::NO_CONTENT.into_response(), ""))
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct TokenQuery {
+    /// Whether the token will be sent to Aegis only.
+    #[serde(default)]
+    for_aegis: bool,
+}
+
+/// Responds with an access token as plain text.
+async fn token(
+    aegis: Aegis,
+    headers: HeaderMap,
+    Query(query): Query<TokenQuery>,
+) -> Result<Response, ApiError> {
+    let session = headers.get(SESSION_HEADER).and_then(|value| value.to_str().ok());
+    let browser = aegis.browser(session.unwrap_or_default()).await?;
+    let browser =
+        browser.ok_or_else(|| ApiError::new(ErrorKind::Unauthenticated, "the session has ended"))?;
+    Ok(no_store(
+        aegis.console_token(&browser, query.for_aegis)?.into_response(),
+    ))
+}

@@ -1,0 +1,150 @@
+//! The web console's files.
+
+use axum::response::{IntoResponse as _, Redirect, Response};
+use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+
+/// Every page of the console is below this path.
+const PREFIX: &str = "/console/";
+/// Files in this directory have a hash of their content in their name.
+const HASHED: &str = "assets/";
+const INDEX: &str = "index.html";
+/// noVNC draws the guest's cursor and compressed rectangles from `data:` URLs.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
+                      connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'";
+
+/// A file of the web console.
+#[derive(Clone, Copy, Debug)]
+pub struct Asset {
+    /// Its path in the console's build directory.
+    pub path: &'static str,
+    /// Its content.
+    pub plain: &'static [u8],
+    /// Its content, compressed with gzip.
+    pub gzip: &'static [u8],
+}
+
+/// The response, if the request is for the console.
+pub(crate) fn serve(assets: &[Asset], method: &Method, path: &str, headers: &HeaderMap) -> Option<Response> {
+    if assets.is_empty() || !matches!(*method, Method::GET | Method::HEAD) {
+        return None;
+    }
+    if path == "/console" || (path == "/" && accepts(headers, &header::ACCEPT, "text/html")) {
+        return Some(Redirect::to(PREFIX).into_response());
+    }
+    let path = path.strip_prefix(PREFIX)?;
+    let find = |path: &str| assets.iter().find(|asset| asset.path == path);
+    let is_hashed = path.starts_with(HASHED);
+    // Any other path is a page, which the console's own router renders.
+    let Some(asset) = find(path).or_else(|| find(INDEX).filter(|_| !is_hashed)) else {
+        return Some(StatusCode::NOT_FOUND.into_response());
+    };
+    let caching = if is_hashed {
+        "public, max-age=31536000, immutable"
+    } else {
+        "no-cache"
+    };
+    let fields = [
+        (header::CONTENT_TYPE, content_type(asset.path)),
+        (header::CACHE_CONTROL, caching),
+        (header::VARY, "accept-encoding"),
+        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        // With `no-referrer`, browsers would send `Origin: null`.
+        (header::REFERRER_POLICY, "same-origin"),
+    ];
+    if !accepts(headers, &header::ACCEPT_ENCODING, "gzip") {
+        return Some((fields, asset.plain).into_response());
+    }
+    let encoding = [(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"))];
+    Some((fields, encoding, asset.gzip).into_response())
+}
+
+/// Whether a header lists `wanted` with a weight above zero (RFC 9110 section 12.4.2).
+fn accepts(headers: &HeaderMap, name: &header::HeaderName, wanted: &str) -> bool {
+    let values = headers
+        .get_all(name)
+        .iter()
+        .filter_map(|value| value.to_str().ok());
+    values.flat_map(|value| value.split(',')).any(|item| {
+        let (value, weight) = item.split_once(';').unwrap_or((item, ""));
+        let weight = weight.trim().strip_prefix("q=");
+        value.trim() == wanted && weight.is_none_or(|weight| !weight.trim_matches(['0', '.']).is_empty())
+    })
+}
+
+fn content_type(path: &str) -> &'static str {
+    match path.rsplit('.').next() {
+        Some("html") => "text/html; charset=utf-8",
+        Some("js") => "text/javascript; charset=utf-8",
+        Some("css") => "text/css; charset=utf-8",
+        Some("svg") => "image/svg+xml",
+        Some("txt") => "text/plain; charset=utf-8",
+        _ => "application/octet-stream",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const fn asset(path: &'static str) -> Asset {
+        Asset {
+            path,
+            plain: b"plain",
+            gzip: b"gzip",
+        }
+    }
+
+    fn get(path: &str, fields: &[(header::HeaderName, &'static str)]) -> Option<Response> {
+        let headers = fields
+            .iter()
+            .map(|(name, value)| (name.clone(), HeaderValue::from_static(value)))
+            .collect();
+        serve(
+            &[asset(INDEX), asset("assets/a-1.js")],
+            &Method::GET,
+            path,
+            &headers,
+        )
+    }
+
+    #[test]
+    fn pages_get_the_index_and_missing_scripts_do_not() {
+        let page = get("/console/projects/default/dns/example.com", &[]).unwrap();
+        assert_eq!(page.headers()[header::CONTENT_TYPE], "text/html; charset=utf-8");
+        assert_eq!(page.headers()[header::CACHE_CONTROL], "no-cache");
+        let script = get("/console/assets/a-1.js", &[]).unwrap();
+        assert!(
+            script.headers()[header::CACHE_CONTROL]
+                .to_str()
+                .unwrap()
+                .ends_with("immutable")
+        );
+        assert_eq!(get("/console/assets/a-0.js", &[]).unwrap().status(), 404);
+        assert!(get("/consoles", &[]).is_none());
+    }
+
+    #[test]
+    fn only_browsers_are_sent_from_the_root_to_the_console() {
+        let browser = get("/", &[(header::ACCEPT, "text/html,*/*;q=0.8")]).unwrap();
+        assert_eq!(browser.headers()[header::LOCATION], PREFIX);
+        assert!(get("/", &[(header::ACCEPT, "*/*")]).is_none());
+    }
+
+    #[test]
+    fn compression_follows_the_request() {
+        for (accepted, expected) in [
+            ("br, gzip", true),
+            ("gzip;q=0.5", true),
+            ("gzip; q=0.0", false),
+            ("br", false),
+        ] {
+            let response = get(PREFIX, &[(header::ACCEPT_ENCODING, accepted)]).unwrap();
+            assert_eq!(
+                response.headers().contains_key(header::CONTENT_ENCODING),
+                expected,
+                "{accepted}"
+            );
+        }
+    }
+}

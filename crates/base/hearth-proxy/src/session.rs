@@ -1,0 +1,231 @@
+//! Browser sessions on the REST API: Aegis's session cookie is exchanged for an access token on every request.
+//!
+//! Nothing is cached, so a session works on every node, survives restarts, and ends at once when it is revoked.
+
+use std::net::IpAddr;
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::response::Response;
+use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::server::CLIENT_ADDRESS;
+use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
+
+use crate::backend::Backend;
+use crate::forward::unavailable;
+
+/// The service that owns sessions.
+pub(crate) const AEGIS: &str = "aegis";
+const COOKIE: &str = "__Host-hearth=";
+const SESSION_HEADER: &str = "hearth-session";
+const API_PREFIX: &str = "/v1/";
+/// Returns an access token, which would then be readable by scripts.
+const TOKENS_PATH: &str = "/v1/whoami/tokens";
+
+/// The session cookie of a request that has no other credentials.
+pub(crate) struct Session(HeaderValue);
+
+impl Session {
+    /// The session of a request for `path` of a service.
+    ///
+    /// # Errors
+    /// 403 if another origin made the browser send it.
+    pub(crate) fn of(
+        request: &Request,
+        path: &str,
+        public_url: Option<&str>,
+    ) -> Result<Option<Self>, ApiError> {
+        let headers = request.headers();
+        let applies = path.starts_with(API_PREFIX) && !headers.contains_key(header::AUTHORIZATION);
+        let Some(cookie) = cookie(headers).filter(|_| applies) else {
+            return Ok(None);
+        };
+        let denied = |message: &str| {
+            let error = ApiError::new(ErrorKind::PermissionDenied, message);
+            Err(error.hint("use an access token or an API key"))
+        };
+        if !is_same_origin(request, public_url) {
+            return denied("a browser session is accepted only in requests from the cluster's own pages");
+        }
+        if path == TOKENS_PATH {
+            return denied("a browser session cannot be exchanged for an access token");
+        }
+        Ok(Some(Self(cookie)))
+    }
+
+    /// Replaces the request's cookies by an access token for `service`.
+    ///
+    /// # Errors
+    /// 401 if the session has ended; 503 if Aegis cannot tell.
+    pub(crate) async fn authenticate(
+        self,
+        aegis: &Backend,
+        service: &str,
+        client: IpAddr,
+        headers: &mut HeaderMap,
+    ) -> Result<(), ApiError> {
+        let mut exchange = Request::new(Body::empty());
+        *exchange.method_mut() = Method::POST;
+        *exchange.uri_mut() = Uri::from_static(if service == AEGIS {
+            "/session/token?for_aegis=true"
+        } else {
+            "/session/token"
+        });
+        exchange.headers_mut().insert(SESSION_HEADER, self.0);
+        if let Ok(address) = HeaderValue::try_from(client.to_string()) {
+            exchange.headers_mut().insert(CLIENT_ADDRESS, address);
+        }
+        let response = aegis.call(exchange).await;
+        let token = match response.map_err(|error| unavailable(AEGIS).source(error))? {
+            (StatusCode::OK, token) => token,
+            (StatusCode::UNAUTHORIZED, _) => {
+                return Err(
+                    ApiError::new(ErrorKind::Unauthenticated, "your session has ended").hint("sign in again"),
+                );
+            }
+            (status, _) => {
+                let message = format!("Aegis cannot check your session ({status})");
+                return Err(ApiError::new(ErrorKind::Unavailable, message).hint("retry, or use another node"));
+            }
+        };
+        let mut bearer = HeaderValue::try_from([b"Bearer ".as_slice(), &token].concat())
+            .map_err(|error| ApiError::internal("reading a session's token", error))?;
+        bearer.set_sensitive(true);
+        headers.insert(header::AUTHORIZATION, bearer);
+        headers.remove(header::COOKIE);
+        Ok(())
+    }
+}
+
+/// Keeps a response out of caches, and keeps users' data in it from running as a page of this origin.
+pub(crate) fn protect(response: &mut Response) {
+    for (name, value) in [
+        (header::CACHE_CONTROL, "no-store"),
+        (
+            header::CONTENT_SECURITY_POLICY,
+            "default-src 'none'; form-action 'none'; frame-ancestors 'none'",
+        ),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    ] {
+        response
+            .headers_mut()
+            .insert(name, HeaderValue::from_static(value));
+    }
+}
+
+/// The session cookie, if there is exactly one.
+fn cookie(headers: &HeaderMap) -> Option<HeaderValue> {
+    let values = headers
+        .get_all(header::COOKIE)
+        .iter()
+        .filter_map(|value| value.to_str().ok());
+    let mut found = values
+        .flat_map(|value| value.split(';'))
+        .filter_map(|pair| pair.trim().strip_prefix(COOKIE));
+    match (found.next(), found.next()) {
+        (Some(value), None) => HeaderValue::from_str(value).ok(),
+        _ => None,
+    }
+}
+
+/// `SameSite` is not enough: other ports of this host and sibling names, where guests may serve pages, are the same
+/// site. Browsers send `Origin` with every change and every WebSocket, and `Sec-Fetch-Site` with reads too.
+fn is_same_origin(request: &Request, public_url: Option<&str>) -> bool {
+    let headers = request.headers();
+    let Some(origin) = headers.get(header::ORIGIN) else {
+        let is_read =
+            matches!(*request.method(), Method::GET | Method::HEAD) && !headers.contains_key(header::UPGRADE);
+        let site = headers.get("sec-fetch-site");
+        return is_read && site.is_none_or(|site| site == "same-origin" || site == "none");
+    };
+    let host = request.uri().authority().map(http::uri::Authority::as_str);
+    let host = host.or_else(|| headers.get(header::HOST)?.to_str().ok());
+    let public = public_url.and_then(|url| url.trim_end_matches('/').strip_prefix("https://"));
+    let origin = origin
+        .to_str()
+        .ok()
+        .and_then(|origin| origin.strip_prefix("https://"));
+    let mut own = host.into_iter().chain(public);
+    origin.is_some_and(|origin| own.any(|own| own.trim_end_matches(":443").eq_ignore_ascii_case(origin)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OWN: (&str, &str) = ("origin", "https://cloud.test:8440");
+
+    /// Whether the session is used; `None` if the request is refused.
+    fn outcome(method: &str, path: &str, fields: &[(&str, &str)]) -> Option<bool> {
+        let mut request = http::Request::builder().method(method).uri(path);
+        let always = [
+            ("host", "cloud.test:8440"),
+            ("cookie", "a=1; __Host-hearth=secret"),
+        ];
+        for (name, value) in always.iter().chain(fields) {
+            request = request.header(*name, *value);
+        }
+        let session = Session::of(
+            &request.body(Body::empty()).unwrap(),
+            path,
+            Some("https://public.test/"),
+        );
+        session.ok().map(|session| session.is_some())
+    }
+
+    #[test]
+    fn changes_and_websockets_need_our_own_origin() {
+        let websocket = ("upgrade", "websocket");
+        assert_eq!(outcome("POST", "/v1/x", &[OWN]), Some(true));
+        assert_eq!(
+            outcome("POST", "/v1/x", &[("origin", "https://public.test")]),
+            Some(true)
+        );
+        assert_eq!(outcome("GET", "/v1/x", &[OWN, websocket]), Some(true));
+        assert_eq!(outcome("DELETE", "/v1/x", &[]), None);
+        assert_eq!(outcome("GET", "/v1/x", &[websocket]), None);
+        for other in [
+            "null",
+            "https://cloud.test",
+            "http://cloud.test:8440",
+            "https://vm.cloud.test:8440",
+        ] {
+            assert_eq!(outcome("POST", "/v1/x", &[("origin", other)]), None, "{other}");
+            assert_eq!(
+                outcome("GET", "/v1/x", &[("origin", other), websocket]),
+                None,
+                "{other}"
+            );
+        }
+    }
+
+    #[test]
+    fn reads_from_other_sites_are_refused() {
+        for (site, expected) in [
+            ("same-origin", Some(true)),
+            ("none", Some(true)),
+            ("same-site", None),
+            ("cross-site", None),
+        ] {
+            assert_eq!(
+                outcome("GET", "/v1/x", &[("sec-fetch-site", site)]),
+                expected,
+                "{site}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_session_is_only_for_api_requests_without_other_credentials() {
+        assert_eq!(
+            outcome("POST", "/v1/x", &[("authorization", "Bearer x")]),
+            Some(false)
+        );
+        assert_eq!(outcome("POST", "/oauth2/token", &[OWN]), Some(false));
+        assert_eq!(
+            outcome("GET", "/v1/x", &[("cookie", "__Host-hearth=second")]),
+            Some(false)
+        );
+        assert_eq!(outcome("POST", TOKENS_PATH, &[OWN]), None);
+    }
+}
