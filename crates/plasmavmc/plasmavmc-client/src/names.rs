@@ -39,6 +39,34 @@ fn is_shared(network: &u16) -> bool {
     *network == 0
 }
 
+/// The addresses of a running VM's secondary NIC. In that NIC's network, the VM's name stands for these.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct PublishedNic {
+    /// Number of its private network; 0 for the shared one.
+    pub network: u16,
+    /// Its addresses.
+    pub addresses: Vec<IpAddr>,
+}
+
+impl PublishedNic {
+    /// A NIC with these addresses.
+    #[must_use]
+    pub const fn new(network: u16, addresses: Vec<IpAddr>) -> Self {
+        Self { network, addresses }
+    }
+}
+
+/// The secondary NICs in a published value. Readers that do not know them serve only the primary NIC.
+#[must_use]
+pub fn secondary_nics(value: &[u8]) -> Vec<PublishedNic> {
+    #[derive(Deserialize)]
+    struct Fields {
+        nics: Vec<PublishedNic>,
+    }
+    serde_json::from_slice::<Fields>(value).map_or_else(|_| Vec::new(), |fields| fields.nics)
+}
+
 /// Why a key or value below [`PREFIX`] could not be read.
 #[derive(Debug, thiserror::Error)]
 pub enum NameError {
@@ -82,6 +110,19 @@ impl PublishedName {
     /// Never in practice: every field has a JSON form.
     pub fn value(&self) -> Result<Vec<u8>, serde_json::Error> {
         serde_json::to_vec(self)
+    }
+
+    /// [`Self::value`] with secondary NICs.
+    ///
+    /// # Errors
+    /// Never in practice: every field has a JSON form.
+    pub fn value_with(&self, nics: &[PublishedNic]) -> Result<Vec<u8>, serde_json::Error> {
+        if nics.is_empty() {
+            return self.value();
+        }
+        let mut value = serde_json::to_value(self)?;
+        value["nics"] = serde_json::to_value(nics)?;
+        serde_json::to_vec(&value)
     }
 }
 

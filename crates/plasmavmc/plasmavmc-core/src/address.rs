@@ -85,6 +85,13 @@ impl Network {
         address.to_bits() & !(self.size() - 1) == self.base
     }
 
+    /// Whether a guest may have the address: it is in the network, and not its first, its gateway's or its last.
+    #[must_use]
+    pub const fn is_guest_address(self, address: Ipv4Addr) -> bool {
+        let offset = address.to_bits() & (self.size() - 1);
+        self.contains(address) && offset >= 2 && offset < self.size() - 1
+    }
+
     /// True when an address lies in both.
     #[must_use]
     pub const fn overlaps(self, other: Self) -> bool {

@@ -10,12 +10,12 @@ use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::snapshots::VmClone;
 use plasmavmc_core::{OperationKind, Pick, StorageClass, Volume};
 
-use super::create::{choose_address, name_taken, new_record, raw_request, refused};
+use super::create::{name_taken, new_record, raw_request, refused};
 use super::explain::placement_of;
 use super::once::{Once, RequestKey};
 use super::vm::{find, invalid, now_ms};
 use super::volume::new_id;
-use super::{App, Scope, network, operation, security, snapshot, wire};
+use super::{App, Scope, nic, operation, snapshot, wire};
 use crate::store::operation::beginning;
 use crate::store::records::{Placed, VERSION, VmRecord, VmVolume, VolumeRecord};
 use crate::store::requests::Along;
@@ -106,8 +106,6 @@ async fn describe(
     clone.ssh_keys.clone_from(&config.ssh_keys);
     clone.user_data.clone_from(&config.user_data);
     clone.resources.disk_bytes = source.resources.disk_bytes;
-    clone.security_groups.clone_from(&source.security_groups);
-    clone.network.clone_from(&source.network);
     clone.wishes.clone_from(&source.wishes);
     clone.wishes.features.insert(SNAPSHOTS.to_owned());
     if let Some(holder) = scope.store.vm_by_name(source.project_id, &clone.name).await? {
@@ -191,7 +189,7 @@ async fn place(
 ) -> Result<Option<VmDetails>, ApiError> {
     let store = scope.store;
     store.check_all_reported().await?;
-    security::all_present(scope, &clone.security_groups).await?;
+    let nics = nic::copy::for_clone(app, scope, &source.value).await?;
     let basis = store.basis(clone.project_id, []).await?;
     let quota = &basis.quota.value;
     let used = volumes
@@ -212,6 +210,7 @@ async fn place(
         .hint("make room there, or move the source with `hearth vm migrate`")
     };
     let mut wanted = placement_of(&clone);
+    wanted.features.extend(nics.features());
     wanted.node = Some(clone.placed.node.to_string());
     app.nodes().refresh(store).await?;
     let (decision, node) = app
@@ -235,15 +234,7 @@ async fn place(
     {
         return Err(no_room("it does not have enough free disk space".to_owned()));
     }
-    let network = clone.network.as_ref();
-    let stays = network::asked(scope, network.map(|network| network.name.as_str())).await?;
-    let taken = store.taken_addresses(clone.network_number()).await?;
-    clone.placed.address = choose_address(
-        app,
-        network.map(|network| network.subnet),
-        clone.placed.network_mode,
-        &taken,
-    )?;
+    let nics = nics.give(app, scope, &mut clone).await?;
 
     let mut marked = source.value.clone();
     marked.snapshots.clones.push(clone.id);
@@ -269,7 +260,7 @@ async fn place(
         basis: &basis,
         used,
         request: once.at(),
-        along: &along.and(stays.map(|(_, stays)| stays).unwrap_or_default()),
+        along: &along.and(nics),
     };
     let Created::Done(revision) = store.create_vm(&creation).await? else {
         return Ok(None);

@@ -16,10 +16,11 @@ use plasmavmc_core::{
 
 use super::group::missing as missing_group;
 use super::media::Media;
+use super::nic::draft::{Draft, check_devices};
 use super::once::{Once, RequestKey, other_request, sha256_of};
 use super::root::Root;
 use super::vm::{DEFAULT_STOP_TIMEOUT_S, invalid, now_ms};
-use super::{App, Scope, network, operation, security, settings, wire};
+use super::{App, Scope, operation, settings, wire};
 use crate::store::Stored;
 use crate::store::node::NodeSnapshot;
 use crate::store::operation::beginning;
@@ -29,8 +30,6 @@ use crate::store::requests::Along;
 use crate::store::vm::{Created, Creation, VmView};
 use crate::store::vm_config::required_features;
 
-/// Addresses tried blindly before the list of those taken is read.
-const BLIND_ADDRESSES: u32 = 4;
 /// Most members of a group: its record is written with each of them.
 const MAX_MEMBERS: usize = 1000;
 
@@ -87,22 +86,19 @@ pub(crate) async fn place(
     let request = &super::platform::resolved(app, scope.store, request).await?;
     let root = Root::find(scope, request).await?;
     let valid = validated(app, request, &root)?;
-    let security_groups = security::names(&request.security_groups)?;
     scope.store.check_all_reported().await?;
     let placing = async {
         let turn = app.turns().take(scope.project.id).await;
         let _turn = turn.map_err(|error| ApiError::internal("placing a VM", error))?;
-        let mut placing = Placing {
+        let placing = Placing {
             app,
             scope,
             request,
             valid: &valid,
-            security_groups: &security_groups,
             once,
             extension,
             ctx,
             id: VmId::from_uuid(uuid::Uuid::now_v7()),
-            taken: BTreeSet::new(),
         };
         placing.run(root).await
     };
@@ -128,18 +124,15 @@ struct Placing<'a> {
     scope: &'a Scope<'a>,
     request: &'a VmConfig,
     valid: &'a VmRequest,
-    security_groups: &'a BTreeSet<Name>,
     once: &'a Once<'a>,
     extension: &'a Extension<'a>,
     ctx: &'a OpContext,
     id: VmId,
-    /// Addresses that are known to be taken.
-    taken: BTreeSet<Ipv4Addr>,
 }
 
 impl Placing<'_> {
     /// Decides and writes, again and again while others are faster.
-    async fn run(&mut self, mut root: Root) -> Result<VmDetails, ApiError> {
+    async fn run(&self, mut root: Root) -> Result<VmDetails, ApiError> {
         let (app, scope) = (self.app, self.scope);
         let mut retry = Retry::new();
         for attempt in 0_u32.. {
@@ -161,7 +154,7 @@ impl Placing<'_> {
                     "request less, delete unused resources or ask for a higher quota; see `hearth quota show`",
                 )
             })?;
-            security::all_present(scope, self.security_groups).await?;
+            let nics = Draft::of_vm(app, scope, self.request).await?;
             let wanted = root.placement(wishes(
                 scope,
                 self.request,
@@ -169,25 +162,16 @@ impl Placing<'_> {
                 root.image.as_ref(),
                 &basis,
             )?);
-            let wanted = security::placement(media.placement(wanted), self.security_groups);
-            let network = network::asked(scope, self.request.network.as_deref()).await?;
-            let (network, stays) = network.unzip();
-            let mut wanted = network::placement(wanted, network.as_ref());
+            let mut wanted = media.placement(wanted);
+            wanted.features.extend(nics.features());
             wanted.features.extend(self.extension.features.iter().cloned());
             wanted.resources.disk_bytes += self.extension.spare_disk_bytes;
             // Who has lost a race does not run for the same node again.
             let pick = if attempt == 0 { Pick::Near } else { Pick::Best };
             let (decision, node) = self.decide(&wanted, pick).await?;
-            if attempt == BLIND_ADDRESSES {
-                let number = network.as_ref().map(|network| network.number);
-                self.taken = scope.store.taken_addresses(number).await?;
-            }
-            let subnet = network.as_ref().map(|network| network.subnet);
-            let address = choose_address(app, subnet, decision.network_mode, &self.taken)?;
-            let mut vm = self.record(root.image.as_ref(), &node.name, decision.network_mode, address);
+            let mut vm = self.record(root.image.as_ref(), &node.name, decision.network_mode);
             vm.resources = resources;
-            vm.security_groups.clone_from(self.security_groups);
-            vm.network = network;
+            let nics = nics.give(app, scope, &mut vm).await?;
             let volume = root.give(&mut vm, disk_bytes)?;
             let added = self
                 .extension
@@ -202,6 +186,7 @@ impl Placing<'_> {
             let Some(media) = media.give(&mut vm, &mut alloc.alloc, decision.room.node)? else {
                 continue;
             };
+            check_devices(&vm, 0)?;
             let view = VmView::unseen(Stored {
                 value: vm,
                 revision: 0,
@@ -209,7 +194,7 @@ impl Placing<'_> {
             let answer = wire::vm(&view, &app.config().domain);
             let vm = &view.record.value;
             let along = self.once.along(&answer)?.and(beginning(&begun)?).and(volume);
-            let along = along.and(media).and(stays.unwrap_or_default());
+            let along = along.and(media).and(nics);
             let along = along.and(added.unwrap_or_default());
             let creation = Creation {
                 vm,
@@ -230,7 +215,7 @@ impl Placing<'_> {
                         },
                     );
                     app.metrics().vms_created.inc();
-                    tracing::info!(vm = %self.id, name = %vm.name, node = %node.name, %address, "VM placed");
+                    tracing::info!(vm = %self.id, name = %vm.name, node = %node.name, address = %vm.placed.address, "VM placed");
                     return Ok(answer);
                 }
                 Created::NameTaken(holder) => {
@@ -241,7 +226,7 @@ impl Placing<'_> {
                         return Ok(earlier);
                     }
                 }
-                Created::AddressTaken => drop(self.taken.insert(address)),
+                Created::AddressTaken => {}
                 Created::Changed {
                     node,
                     absent,
@@ -275,18 +260,12 @@ impl Placing<'_> {
         })
     }
 
-    fn record(
-        &self,
-        image: Option<&ImageUse>,
-        node: &Name,
-        network_mode: NetworkMode,
-        address: Ipv4Addr,
-    ) -> VmRecord {
+    fn record(&self, image: Option<&ImageUse>, node: &Name, network_mode: NetworkMode) -> VmRecord {
         let placed = Placed {
             node: node.clone(),
             epoch: 1,
             network_mode,
-            address,
+            address: Ipv4Addr::UNSPECIFIED,
         };
         new_record(self.scope, self.id, self.request, self.valid, image, placed)
     }

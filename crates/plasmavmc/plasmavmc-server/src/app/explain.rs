@@ -9,11 +9,12 @@ use plasmavmc_core::{NodeVerdict, OverQuota, Placement, StorageClass, Verdict};
 
 use super::create::{validated, wishes};
 use super::media::Media;
+use super::nic::draft::Draft;
 use super::root::Root;
 use super::vm::find;
-use super::{App, Scope, network, security};
-use crate::store::network::NETWORKS;
+use super::{App, Scope};
 use crate::store::node::{BOOT_VOLUMES, volume_feature};
+use crate::store::port::Port;
 use crate::store::records::VmRecord;
 use crate::store::update::VM_UPDATE;
 use crate::store::vm_config::{EMPTY_DISK, required_features};
@@ -31,13 +32,10 @@ pub(crate) async fn creation(
     let root = Root::find(&scope, request).await?;
     let valid = validated(app, request, &root)?;
     let basis = scope.store.basis(scope.project.id, &valid.groups).await?;
-    let security_groups = security::names(&request.security_groups)?;
-    security::all_present(&scope, &security_groups).await?;
+    let nics = Draft::of_vm(app, &scope, request).await?;
     let wanted = root.placement(wishes(&scope, request, &valid, root.image.as_ref(), &basis)?);
-    let wanted = Media::find(app, &scope, request, &valid).await?.placement(wanted);
-    let wanted = security::placement(wanted, &security_groups);
-    let network = network::asked(&scope, request.network.as_deref()).await?;
-    let wanted = network::placement(wanted, network.as_ref().map(|(network, _)| network));
+    let mut wanted = Media::find(app, &scope, request, &valid).await?.placement(wanted);
+    wanted.features.extend(nics.features());
     let quota = basis.quota.value;
     let over = quota.limits.admit(quota.used, valid.resources).err();
     explain(app, &scope, &wanted, over.as_ref(), None).await
@@ -82,8 +80,7 @@ pub(crate) fn placement_of(record: &VmRecord) -> Placement {
             .iter()
             .map(|volume| volume_feature(volume.class))
             .chain(record.boot_volume().map(|_| BOOT_VOLUMES.to_owned()))
-            .chain(security::feature(&record.security_groups))
-            .chain(record.network.as_ref().map(|_| NETWORKS.to_owned()))
+            .chain(record.ports().iter().flat_map(Port::features))
             .chain(
                 record
                     .rescue

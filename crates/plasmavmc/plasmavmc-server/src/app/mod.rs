@@ -21,6 +21,8 @@ mod media;
 pub(crate) mod metrics;
 pub(crate) mod migrate;
 pub(crate) mod network;
+pub(crate) mod network_update;
+pub(crate) mod nic;
 pub(crate) mod node;
 pub(crate) mod once;
 pub(crate) mod operation;

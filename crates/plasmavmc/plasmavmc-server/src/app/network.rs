@@ -4,14 +4,14 @@ use chainfire_client::Retry;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
-use plasmavmc_client::types::{Network as Wire, NetworkCreate, NetworkList};
-use plasmavmc_core::{Network, Placement};
+use plasmavmc_client::networks::{NetworkConfig, NetworkDetails as Wire};
+use plasmavmc_core::Network;
 
 use super::once::{Once, RequestKey};
 use super::vm::{invalid, now_ms};
-use super::{App, Scope, wire};
-use crate::store::network::{NETWORKS, Number};
-use crate::store::records::{NetworkRecord, VmNetwork};
+use super::{App, Scope, network_update, nic, wire};
+use crate::store::network::Number;
+use crate::store::records::{NetworkOptions, NetworkRecord, VmNetwork};
 use crate::store::requests::Along;
 use crate::store::{keys, unchanged};
 
@@ -20,7 +20,7 @@ const MAX_NETWORKS: usize = 16;
 /// Networks that nobody can use as their own: loopback, link-local, multicast and what is above it.
 const RESERVED: [&str; 4] = ["127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/8", "240.0.0.0/8"];
 
-fn missing(network: &str, project: &Name) -> ApiError {
+pub(super) fn missing(network: &str, project: &Name) -> ApiError {
     ApiError::new(
         ErrorKind::NotFound,
         format!("network `{network}` not found in project `{project}`"),
@@ -28,7 +28,7 @@ fn missing(network: &str, project: &Name) -> ApiError {
     .hint("list networks with `hearth network list`, or create one with `hearth network create`")
 }
 
-fn busy(project: &Name) -> ApiError {
+pub(super) fn busy(project: &Name) -> ApiError {
     let message = format!("too many concurrent changes to the networks of project `{project}`");
     ApiError::new(ErrorKind::Unavailable, message).hint("try again")
 }
@@ -42,6 +42,11 @@ fn subnet(app: &App, text: &str) -> Result<Network, ApiError> {
     if !(16..=29).contains(&subnet.prefix_length()) {
         return Err(wrong());
     }
+    check_unreserved(app, subnet)?;
+    Ok(subnet)
+}
+
+pub(super) fn check_unreserved(app: &App, subnet: Network) -> Result<(), ApiError> {
     let config = app.config();
     let taken = RESERVED.iter().filter_map(|text| text.parse().ok());
     let taken: Vec<Network> = taken
@@ -50,7 +55,7 @@ fn subnet(app: &App, text: &str) -> Result<Network, ApiError> {
     match taken.iter().find(|taken| taken.overlaps(subnet)) {
         Some(taken) => Err(invalid(format!("{subnet} overlaps the reserved range {taken}"))
             .hint("choose another subnet; it may overlap the networks of other projects")),
-        None => Ok(subnet),
+        None => Ok(()),
     }
 }
 
@@ -58,7 +63,7 @@ pub(crate) async fn create(
     app: &App,
     ctx: &OpContext,
     project: &str,
-    request: &NetworkCreate,
+    request: &NetworkConfig,
     key: &RequestKey,
 ) -> Result<Wire, ApiError> {
     let scope = app.in_project(ctx, "vmc.network.create", project)?;
@@ -67,6 +72,10 @@ pub(crate) async fn create(
         .parse()
         .map_err(|error: hearth_types::NameError| invalid(error.to_string()))?;
     let subnet = subnet(app, &request.subnet)?;
+    let options = NetworkOptions {
+        mtu: nic::draft::mtu(request.mtu.unwrap_or(0))?,
+        secondary_ranges: network_update::secondary_ranges(app, subnet, &request.secondary_ranges)?,
+    };
     let once = Once::new(
         scope.store,
         Some(scope.project.id),
@@ -83,7 +92,7 @@ pub(crate) async fn create(
         let known = &networks.value.networks;
         if let Some(known) = known.get(&name) {
             // One that is there already as it is asked for is as good as a new one.
-            if known.subnet == subnet {
+            if known.subnet == subnet && known.options == options {
                 let answer = wire::network(&name, known, Vec::new());
                 let guard = unchanged(&keys::networks(scope.project.id), networks.revision);
                 if once.keep(&answer, vec![guard]).await? {
@@ -91,7 +100,15 @@ pub(crate) async fn create(
                 }
                 continue;
             }
-            let message = format!("network `{name}` already exists with subnet {}", known.subnet);
+            let other = if known.subnet == subnet {
+                " and other options"
+            } else {
+                ""
+            };
+            let message = format!(
+                "network `{name}` already exists with subnet {}{other}",
+                known.subnet
+            );
             return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another name"));
         }
         if let Some((other, known)) = known.iter().find(|(_, known)| known.subnet.overlaps(subnet)) {
@@ -117,7 +134,7 @@ pub(crate) async fn create(
             number,
             subnet,
             created_at_ms: now_ms(),
-            options: Default::default(),
+            options: options.clone(),
         };
         let answer = wire::network(&name, &record, Vec::new());
         networks.value.networks.insert(name.clone(), record);
@@ -133,15 +150,13 @@ pub(crate) async fn create(
     Err(busy(&scope.project.name))
 }
 
-pub(crate) async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<NetworkList, ApiError> {
+pub(crate) async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<Wire>, ApiError> {
     let scope = app.in_project(ctx, "vmc.network.list", project)?;
     let networks = scope.store.networks(scope.project.id).await?.value.networks;
     let items = networks
         .iter()
         .map(|(name, network)| wire::network(name, network, Vec::new()));
-    Ok(NetworkList {
-        items: items.collect(),
-    })
+    Ok(items.collect())
 }
 
 pub(crate) async fn get(app: &App, ctx: &OpContext, project: &str, network: &str) -> Result<Wire, ApiError> {
@@ -150,9 +165,7 @@ pub(crate) async fn get(app: &App, ctx: &OpContext, project: &str, network: &str
     let found = networks.iter().find(|(name, _)| name.as_str() == network);
     let (name, found) = found.ok_or_else(|| missing(network, &scope.project.name))?;
     let (_, vms) = scope.store.vms_of(scope.project.id).await?;
-    let inside = vms
-        .iter()
-        .filter(|vm| vm.network.as_ref().is_some_and(|own| own.number == found.number));
+    let inside = vms.iter().filter(|vm| vm.is_in_network(found.number));
     Ok(wire::network(
         name,
         found,
@@ -186,15 +199,12 @@ pub(crate) async fn delete(
         let name: Name = network.parse().map_err(|_| missing())?;
         let record = networks.value.networks.remove(&name).ok_or_else(missing)?;
         let (quota_revision, vms) = scope.store.vms_of(scope.project.id).await?;
-        let inside = vms
-            .iter()
-            .filter(|vm| vm.network.as_ref().is_some_and(|own| own.number == record.number))
-            .count();
+        let inside = vms.iter().filter(|vm| vm.is_in_network(record.number)).count();
         if inside > 0 {
             let message = format!("network `{network}` still has {inside} VMs");
             return Err(
                 ApiError::new(ErrorKind::FailedPrecondition, message).hint(format!(
-                    "delete them first; `hearth network show {network}` lists them"
+                    "delete them or their NICs first; `hearth network show {network}` lists them"
                 )),
             );
         }
@@ -233,10 +243,4 @@ pub(crate) async fn asked(
         writes: Vec::new(),
     };
     Ok(Some((network, guard)))
-}
-
-/// What a node must be able to do for a VM in a network.
-pub(crate) fn placement(mut wanted: Placement, network: Option<&VmNetwork>) -> Placement {
-    wanted.features.extend(network.map(|_| NETWORKS.to_owned()));
-    wanted
 }

@@ -13,7 +13,7 @@ use plasmavmc_client::types::{
 };
 use plasmavmc_core::{
     DEFAULT_GROUP, Desired, Direction, InvalidRule, MAX_RULES, MAX_SECURITY_GROUPS, NetworkMode, Peer,
-    Placement, SecurityRule, Traffic, free_egress, is_reserved,
+    SecurityRule, Traffic, free_egress, is_reserved,
 };
 
 use super::once::{Once, RequestKey};
@@ -52,18 +52,6 @@ pub(crate) async fn all_present(scope: &Scope<'_>, groups: &BTreeSet<Name>) -> R
         }
     }
     Ok(())
-}
-
-/// What a node must be able to do for a VM that was put into groups. The default group alone asks for nothing: on a node
-/// without them guests see nobody but the node.
-pub(crate) fn feature(groups: &BTreeSet<Name>) -> Option<String> {
-    (!groups.is_empty()).then(|| SECURITY_GROUPS.to_owned())
-}
-
-/// The same, asked of the scheduler.
-pub(crate) fn placement(mut wanted: Placement, groups: &BTreeSet<Name>) -> Placement {
-    wanted.features.extend(feature(groups));
-    wanted
 }
 
 fn missing(group: &str, project: &Name) -> ApiError {
@@ -233,8 +221,10 @@ pub(crate) async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Se
 
 /// Whether a VM is in a group.
 fn is_in(vm: &VmRecord, group: &Name) -> bool {
-    let default = vm.security_groups.is_empty() && group.as_str() == DEFAULT_GROUP;
-    default || vm.security_groups.contains(group)
+    vm.ports().iter().any(|port| {
+        let default = port.security_groups.is_empty() && group.as_str() == DEFAULT_GROUP;
+        default || port.security_groups.contains(group)
+    })
 }
 
 fn members(vms: &[VmRecord], group: &Name) -> Vec<String> {

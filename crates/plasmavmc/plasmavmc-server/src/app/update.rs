@@ -265,7 +265,7 @@ fn concerns_node(before: &VmRecord, after: &VmRecord) -> bool {
             vm.restart,
         )
     };
-    for_node(before) != for_node(after) || before.cdroms != after.cdroms
+    for_node(before) != for_node(after) || before.cdroms != after.cdroms || before.ports() != after.ports()
 }
 
 /// Refuses what the VM's node would ignore or fail at.

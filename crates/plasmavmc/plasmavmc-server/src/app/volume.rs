@@ -441,6 +441,7 @@ pub(super) async fn takes_volumes(
     if vm.volumes.len() >= plasmavmc_core::MAX_VOLUMES_OF_VM {
         return Err(refused(&VolumeRefused::TooMany));
     }
+    super::nic::draft::check_devices(vm, 1)?;
     if vm.hypervisor != plasmavmc_core::Hypervisor::KVM {
         let text = format!(
             "VM `{}` runs on {}, which does not support volumes",

@@ -6,6 +6,7 @@ use std::time::Duration;
 use hearth_service::clock;
 use hearth_types::{ImageId, Name, VmId};
 use plasmavmc_client::hardware::Cdrom;
+use plasmavmc_client::networks::NetworkDetails;
 use plasmavmc_client::nics::{AllowedAddress, Nic};
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::types::{
@@ -302,14 +303,22 @@ pub(crate) fn group(group: &GroupRecord, members: Vec<GroupMember>) -> Group {
     }
 }
 
-pub(crate) fn network(name: &Name, network: &NetworkRecord, vms: Vec<String>) -> Network {
-    Network {
+pub(crate) fn network(name: &Name, network: &NetworkRecord, vms: Vec<String>) -> NetworkDetails {
+    let mut details = NetworkDetails::from(Network {
         name: name.clone(),
         subnet: network.subnet.to_string(),
         gateway: network.subnet.gateway().to_string(),
         vms,
         created_at: rfc3339(network.created_at_ms),
-    }
+    });
+    details.mtu = network.options.mtu;
+    details.secondary_ranges = network
+        .options
+        .secondary_ranges
+        .iter()
+        .map(ToString::to_string)
+        .collect();
+    details
 }
 
 pub(crate) fn security_group(group: &SecurityGroupRecord, vms: Vec<String>) -> SecurityGroup {

@@ -3,7 +3,9 @@
 
 use hearth_api::NAME_PATTERN;
 use plasmavmc_client::hardware::{MAX_CDROM_DRIVES, MAX_DATA_DISKS};
+use plasmavmc_client::networks::{NetworkConfig, NetworkDetails};
 use plasmavmc_client::settings::VmDetails;
+use plasmavmc_core::nic::MAX_NICS;
 use plasmavmc_core::{Limits, MAX_RULES, MAX_SECURITY_GROUPS, MAX_VOLUME_BYTES, MIN_VOLUME_BYTES};
 use serde_json::{Value, json};
 use utoipa::{PartialSchema, ToSchema};
@@ -17,6 +19,7 @@ const MIB: u64 = 1 << 20;
 pub(super) fn complete(document: &mut Value) {
     let schemas = &mut document["components"]["schemas"];
     add_vm_details(schemas);
+    add_network_details(schemas);
     for (schema, field, keywords) in constraints() {
         merge(&mut schemas[schema]["properties"][field], keywords);
     }
@@ -52,6 +55,13 @@ fn add_vm_details(schemas: &mut Value) {
     merge(&mut schemas["Vm"]["properties"], own);
 }
 
+/// The fields of [`NetworkConfig`] belong to the schema `NetworkCreate`, and those of [`NetworkDetails`] to `Network`.
+fn add_network_details(schemas: &mut Value) {
+    schemas["NetworkCreate"]["properties"] = json!(NetworkConfig::schema())["properties"].take();
+    let own = json!(NetworkDetails::schema())["allOf"][1]["properties"].take();
+    merge(&mut schemas["Network"]["properties"], own);
+}
+
 fn constraints() -> Vec<(&'static str, &'static str, Value)> {
     let limits = Limits::default();
     let name = || json!({"pattern": NAME_PATTERN, "minLength": 1, "maxLength": 63});
@@ -71,6 +81,10 @@ fn constraints() -> Vec<(&'static str, &'static str, Value)> {
         "type": "array", "items": {"$ref": "#/components/schemas/DataDisk"}, "maxItems": MAX_DATA_DISKS,
         "description": "Volumes to create with the VM, named `VM-disk2` and so on. Default: those of the image.",
     });
+    let nics = json!({
+        "type": "array", "items": {"$ref": "#/components/schemas/NicCreate"}, "maxItems": MAX_NICS,
+        "description": "Further NICs. An entry with index 0 configures the primary NIC.",
+    });
     vec![
         ("VmCreate", "name", name()),
         ("VmCreate", "vcpus", range(1, limits.max_vcpus.into())),
@@ -86,6 +100,7 @@ fn constraints() -> Vec<(&'static str, &'static str, Value)> {
         ("VmCreate", "security_groups", at_most(MAX_SECURITY_GROUPS)),
         ("VmCreate", USER_DATA_BASE64, user_data),
         ("VmCreate", "cdroms", cdroms),
+        ("VmCreate", "nics", nics),
         ("VmCreate", "data_disks", data_disks),
         ("VmUpdate", "name", name()),
         ("VmUpdate", "vcpus", range(1, limits.max_vcpus.into())),

@@ -13,6 +13,7 @@ mod idempotency;
 mod images;
 mod metrics;
 mod networks;
+mod nics;
 mod nodes;
 mod operations;
 mod orphans;
@@ -102,7 +103,9 @@ fn routes() -> OpenApiRouter<App> {
         .routes(routes!(projects::create_group, projects::list_groups))
         .routes(routes!(projects::get_group, projects::delete_group))
         .routes(routes!(networks::create, networks::list))
-        .routes(routes!(networks::get, networks::delete))
+        .routes(routes!(networks::get, networks::update, networks::delete))
+        .routes(routes!(nics::list, nics::add))
+        .routes(routes!(nics::get, nics::update, nics::remove))
         .routes(routes!(security::create, security::list))
         .routes(routes!(security::get, security::delete))
         .routes(routes!(security::change_rules))

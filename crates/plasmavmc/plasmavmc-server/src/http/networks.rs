@@ -5,12 +5,13 @@ use axum::http::StatusCode;
 use hearth_api::{Json, ListQuery, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
+use plasmavmc_client::networks::{NetworkConfig, NetworkDetails, NetworkUpdate};
 use plasmavmc_client::types::{Network, NetworkCreate, NetworkList};
 
 use super::idempotency::KeyHeader;
 use super::response::{Page, page_of};
 use crate::app::once::RequestKey;
-use crate::app::{App, network};
+use crate::app::{App, network, network_update};
 
 /// Create private network
 ///
@@ -26,8 +27,8 @@ pub(super) async fn create(
     State(app): State<App>,
     Path(project): Path<String>,
     key: RequestKey,
-    Json(request): Json<NetworkCreate>,
-) -> Result<Json<Network>, ApiError> {
+    Json(request): Json<NetworkConfig>,
+) -> Result<Json<NetworkDetails>, ApiError> {
     network::create(&app, &ctx, &project, &request, &key)
         .await
         .map(Json)
@@ -46,9 +47,9 @@ pub(super) async fn list(
     State(app): State<App>,
     Path(project): Path<String>,
     ListQuery { page, .. }: ListQuery,
-) -> Result<Json<Page<Network>>, ApiError> {
+) -> Result<Json<Page<NetworkDetails>>, ApiError> {
     let all = network::list(&app, &ctx, &project).await?;
-    Ok(page_of(&page, all.items, |network| network.name.to_string()))
+    Ok(page_of(&page, all, |network| network.name.to_string()))
 }
 
 /// Get private network
@@ -63,8 +64,29 @@ pub(super) async fn get(
     ctx: OpContext,
     State(app): State<App>,
     Path((project, network)): Path<(String, String)>,
-) -> Result<Json<Network>, ApiError> {
+) -> Result<Json<NetworkDetails>, ApiError> {
     network::get(&app, &ctx, &project, &network).await.map(Json)
+}
+
+/// Update private network
+///
+/// Also applies to its running VMs, which learn a new MTU with their next DHCP lease.
+#[utoipa::path(
+    patch, path = "/v1/projects/{project}/networks/{network}", operation_id = "update_network", tag = "networks",
+    params(("project" = String, Path, description = "Name of the project"), ("network" = String, Path, description = "Name of the network"), KeyHeader),
+    request_body = NetworkUpdate,
+    responses((status = 200, body = Network))
+)]
+pub(super) async fn update(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path((project, network)): Path<(String, String)>,
+    key: RequestKey,
+    Json(request): Json<NetworkUpdate>,
+) -> Result<Json<NetworkDetails>, ApiError> {
+    network_update::update(&app, &ctx, (&project, &network), &request, &key)
+        .await
+        .map(Json)
 }
 
 /// Delete private network

@@ -33,6 +33,7 @@ impl FromRequest<App> for VmCreateBody {
             .filter(|value| !value.is_null() && value != "");
         let settings = fields.remove("settings");
         let (cdroms, data_disks) = (fields.remove("cdroms"), fields.remove("data_disks"));
+        let nics = fields.remove("nics");
         let omitted = ["vcpus", "memory_bytes"].map(|field| !fields.contains_key(field));
         let mut create = VmConfig::from(parse::<VmCreate>("request body", &Value::Object(fields))?);
         [create.default_vcpus, create.default_memory] = omitted;
@@ -41,6 +42,9 @@ impl FromRequest<App> for VmCreateBody {
         }
         if let Some(data_disks) = data_disks {
             create.data_disks = Some(parse("`data_disks`", &data_disks)?);
+        }
+        if let Some(nics) = nics {
+            create.nics = parse("`nics`", &nics)?;
         }
         if let Some(settings) = settings {
             create.settings = parse::<VmSettings>("`settings`", &settings)?;

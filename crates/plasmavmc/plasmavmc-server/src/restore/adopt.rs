@@ -179,6 +179,11 @@ impl<'a> Plan<'a> {
         self.join_network(&mut vm, orphan.value.conflict).await?;
         self.join_security_groups(&vm).await?;
         self.claim_address(&mut vm, config).await?;
+        let ports = self
+            .store
+            .adopt_ports(&orphan.value.vm, &mut vm, &mut self.notes)
+            .await?;
+        self.add(ports);
         for held in std::mem::take(&mut vm.volumes) {
             let attached = self.attach(&vm, &held).await?;
             vm.volumes.extend(attached);
@@ -349,7 +354,9 @@ impl<'a> Plan<'a> {
         let mut others = orphans.iter().map(|orphan| &orphan.value.vm);
         Ok(others.any(|other| {
             other.id != vm.id
-                && other.network_number() == vm.network_number()
+                && vm
+                    .network_number()
+                    .is_some_and(|number| other.is_in_network(number))
                 && other.project_id != vm.project_id
         }))
     }

@@ -117,7 +117,8 @@ impl Store {
         taken.extend(
             orphans
                 .iter()
-                .filter_map(|orphan| orphan.value.vm.network_number()),
+                .flat_map(|orphan| orphan.value.vm.ports())
+                .filter_map(|port| port.network_number()),
         );
         Ok((first..=u16::MAX)
             .chain(1..first)

@@ -14,6 +14,7 @@ pub(crate) mod adopt;
 pub(crate) mod barrier;
 mod catch_up;
 pub(crate) mod orphan;
+mod ports;
 pub(crate) mod report;
 pub(crate) mod spec;
 

@@ -12,6 +12,8 @@ use uuid::Uuid;
 use super::spec::created_at_ms;
 use crate::app::wire::rfc3339;
 use crate::store::node::no_claims;
+use crate::store::port::Port;
+use crate::store::port_claims::Claims;
 use crate::store::records::{AllocRecord, ClaimRecord, NumberRecord, Record, VERSION, VmRecord};
 use crate::store::requests::Along;
 use crate::store::security::address_claim;
@@ -53,7 +55,11 @@ pub(crate) struct OrphanVolume {
 
 impl Record for OrphanVm {
     fn version(&self) -> u32 {
-        self.version
+        if self.vm.nics.is_default() {
+            self.version
+        } else {
+            self.vm.required_version()
+        }
     }
 }
 
@@ -161,7 +167,7 @@ impl Store {
         let mut change = self
             .claiming(&vm.placed.node, |alloc| alloc.restore(vm.id, vm.resources))
             .await?;
-        if let Some(number) = vm.network_number() {
+        for number in vm.ports().iter().filter_map(Port::network_number) {
             let key = keys::network_number(number);
             let owner = self.get::<NumberRecord>(&key).await?;
             conflict |= owner
@@ -170,6 +176,13 @@ impl Store {
             change
                 .guards
                 .push(unchanged(&key, owner.map_or(0, |owner| owner.revision)));
+        }
+        match self
+            .claim_changes(vm.id, &Claims::new(), &vm.further_claims())
+            .await?
+        {
+            Ok(claims) if !conflict => change = change.and(claims),
+            _ => conflict = true,
         }
         let orphan = OrphanVm {
             version: VERSION,

@@ -1,14 +1,14 @@
 //! Rebuilds the record of a VM from the assignment in its node's journal: the inverse of `hub::convert::assignment`.
 
-use std::net::Ipv4Addr;
-
 use hearth_types::{Labels, Name, ProjectId};
-use plasmavmc_client::agent::{Assignment, ImageRef, Nic, Power, Restart, Volume};
+use plasmavmc_client::agent::{Assignment, ImageRef, Power, Restart, Volume};
 use plasmavmc_client::types::{ImageFormat, RestartPolicy};
-use plasmavmc_core::{DEFAULT_GROUP, Desired, Hypervisor, NetworkMode, Resources};
+use plasmavmc_core::{Desired, Hypervisor, NetworkMode, Resources};
 use uuid::Uuid;
 
-use crate::store::records::{ImageUse, Placed, VERSION, VmNetwork, VmRecord, VmVolume, Wishes};
+use super::ports;
+use crate::store::port::Nics;
+use crate::store::records::{ImageUse, Placed, VERSION, VmRecord, VmVolume, Wishes};
 use crate::store::snapshot::Snapshots;
 use crate::store::update::UpdateState;
 
@@ -37,18 +37,14 @@ pub(super) fn vm_record(held: &Assignment, node: &Name) -> Option<VmRecord> {
     let spec = held.spec.as_ref()?;
     let nic = spec.nic.as_ref()?;
     let id: hearth_types::VmId = held.vm_id.parse().ok()?;
-    let address = nic.address.parse().ok()?;
+    let primary = ports::port(nic, &spec.security_groups)?;
+    let secondary = (spec.secondary_nics.iter()).map(|nic| ports::port(nic, &nic.security_groups));
     // Groups are named `PROJECT_ID/NAME`, which is the only place where a node has the project's id.
-    let groups = || {
-        spec.security_groups
-            .iter()
-            .filter_map(|group| group.split_once('/'))
-    };
-    let project_id = groups().find_map(|(project, _)| project.parse().ok());
-    let only_default = groups().all(|(_, name)| name == DEFAULT_GROUP);
-    let named = groups()
-        .filter(|_| !only_default)
-        .map(|(_, name)| name.parse().ok());
+    let mut groups = spec
+        .security_groups
+        .iter()
+        .filter_map(|group| group.split_once('/'));
+    let project_id = groups.find_map(|(project, _)| project.parse().ok());
     let boot = spec.boot_volume.iter().map(|held| volume(held, true));
     let others = spec.volumes.iter().map(|held| volume(held, false));
     Some(VmRecord {
@@ -92,19 +88,20 @@ pub(super) fn vm_record(held: &Assignment, node: &Name) -> Option<VmRecord> {
             } else {
                 NetworkMode::Routed
             },
-            address,
+            address: primary.address,
         },
         created_at_ms: created_at_ms(id.as_uuid()),
         idempotency_key: None,
         operation: None,
         wishes: Wishes::default(),
         groups: Default::default(),
-        network: match nic.network {
-            0 => None,
-            _ => Some(network(nic, address)?),
+        network: primary.network,
+        security_groups: primary.security_groups,
+        nics: Nics {
+            primary: primary.options,
+            secondary: secondary.collect::<Option<_>>()?,
+            retired: Vec::new(),
         },
-        security_groups: named.collect::<Option<_>>()?,
-        nics: Default::default(),
         ha: spec.movable,
         restart: match spec.restart() {
             Restart::OnFailure => RestartPolicy::OnFailure,
@@ -175,16 +172,5 @@ fn volume(held: &Volume, boot: bool) -> Option<VmVolume> {
         leaving: false,
         boot,
         own: false,
-    })
-}
-
-fn network(nic: &Nic, address: Ipv4Addr) -> Option<VmNetwork> {
-    let mask = u32::MAX.checked_shl(32_u32.checked_sub(nic.prefix_length)?)?;
-    let base = Ipv4Addr::from_bits(address.to_bits() & mask);
-    Some(VmNetwork {
-        name: format!("network-{}", nic.network).parse().ok()?,
-        number: nic.network.try_into().ok()?,
-        subnet: format!("{base}/{}", nic.prefix_length).parse().ok()?,
-        options: Default::default(),
     })
 }

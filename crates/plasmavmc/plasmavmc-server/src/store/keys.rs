@@ -3,6 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use hearth_types::{ImageId, Name, ProjectId, VmId, VolumeId};
+use plasmavmc_core::nic::MacAddress;
 use uuid::Uuid;
 
 pub(crate) const VMS: &str = "/plasmavmc/v1/vms/";
@@ -12,6 +13,8 @@ pub(crate) const NODES: &str = "/plasmavmc/v1/nodes/";
 pub(crate) const MAINTENANCE: &str = "/plasmavmc/v1/maintenance/";
 pub(crate) const SESSIONS: &str = "/plasmavmc/v1/sessions/";
 pub(crate) const ADDRESSES: &str = "/plasmavmc/v1/addresses/";
+/// Chosen MAC addresses, by network number.
+pub(crate) const MACS: &str = "/plasmavmc/v1/macs/";
 pub(crate) const VM_NAMES: &str = "/plasmavmc/v1/vmnames/";
 pub(crate) const IDEMPOTENCY: &str = "/plasmavmc/v1/idempotency/";
 pub(crate) const REQUESTS: &str = "/plasmavmc/v1/requests/";
@@ -108,6 +111,10 @@ pub(crate) fn addresses_of(network: Option<u16>) -> String {
 
 pub(crate) fn address(network: Option<u16>, address: Ipv4Addr) -> String {
     format!("{}{address}", addresses_of(network))
+}
+
+pub(crate) fn mac(network: Option<u16>, mac: MacAddress) -> String {
+    format!("{MACS}{}/{mac}", network.unwrap_or(0))
 }
 
 pub(crate) fn vm_name(project: ProjectId, name: &Name) -> String {

@@ -16,6 +16,7 @@ pub(crate) mod node;
 pub(crate) mod observe;
 pub(crate) mod operation;
 pub(crate) mod port;
+pub(crate) mod port_claims;
 pub(crate) mod power;
 pub(crate) mod quota;
 pub(crate) mod records;

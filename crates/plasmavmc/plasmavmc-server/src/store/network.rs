@@ -40,6 +40,20 @@ impl Store {
         Ok(taken.kvs.iter().filter_map(|kv| keys::last(&kv.key)).collect())
     }
 
+    /// Writes a project's networks, if they are as they were read and `guard` holds; false when not.
+    pub(crate) async fn update_networks(
+        &self,
+        project: ProjectId,
+        networks: &Stored<NetworksRecord>,
+        guard: Compare,
+    ) -> Result<bool, StoreError> {
+        let key = keys::networks(project);
+        let txn = Txn::new()
+            .when([unchanged(&key, networks.revision), guard])
+            .then([encode(&key, &networks.value)?]);
+        Ok(self.txn("changing a network", txn).await?.succeeded)
+    }
+
     /// Writes a project's networks, if they are as they were read and the number is free; false when not.
     pub(crate) async fn write_networks(
         &self,

@@ -51,7 +51,10 @@ impl Store {
                 Ok(effects) => effects,
                 Err(refused) => return Ok(Observed::Refused(refused)),
             };
-            if self.settle_update(&record, seen).await? || self.pin_machine_type(&record, seen).await? {
+            if self.settle_update(&record, seen).await?
+                || self.settle_ports(&record, seen).await?
+                || self.pin_machine_type(&record, seen).await?
+            {
                 continue;
             }
             let done = if effects.release {
@@ -109,10 +112,9 @@ impl Store {
         if no_news && volumes.writes.is_empty() {
             return Ok(true);
         }
-        let name = record.published_name();
         let name_op = match publication {
-            Publication::Put => super::update::publish(&name)?,
-            Publication::Delete => Op::delete(name.key()),
+            Publication::Put => super::update::publish(record)?,
+            Publication::Delete => Op::delete(record.published_name().key()),
         };
         let operation = self.advancing(record, seen, seen.accepted_at_ms).await?;
         let usage = self

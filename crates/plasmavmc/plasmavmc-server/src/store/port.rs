@@ -4,13 +4,16 @@
 //! [`VmRecord::ports`] and [`VmRecord::set_port`] hide that difference.
 
 use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use hearth_types::Name;
+use plasmavmc_client::nics::{self, NicCreate};
 use plasmavmc_core::nic::{AllowedAddress, MacAddress};
 use serde::{Deserialize, Serialize};
 
+use super::network::NETWORKS;
 use super::records::{VmNetwork, VmRecord};
+use super::security::SECURITY_GROUPS;
 
 /// One NIC of a VM and its attachment to a network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +40,9 @@ pub(crate) struct PortOptions {
     /// `None`: derived from the address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) mac: Option<MacAddress>,
+    /// The user chose the address, so a restore from a backup tries to keep it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) fixed_address: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) ipv6: Option<Ipv6Addr>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -79,6 +85,55 @@ impl Port {
     pub(crate) fn network_number(&self) -> Option<u16> {
         self.network.as_ref().map(|network| network.number)
     }
+
+    /// The addresses that its DNS records have.
+    pub(crate) fn addresses(&self) -> Vec<IpAddr> {
+        let ipv4 = Some(self.address).filter(|address| !address.is_unspecified());
+        let ipv4 = ipv4.map(IpAddr::V4).into_iter();
+        ipv4.chain(self.options.ipv6.map(IpAddr::V6)).collect()
+    }
+
+    /// Its allowed single addresses.
+    pub(crate) fn virtual_ips(&self) -> impl Iterator<Item = Ipv4Addr> {
+        self.options
+            .allowed
+            .iter()
+            .filter_map(|allowed| allowed.range.single())
+    }
+
+    /// The request that creates a NIC like this one, less its network and security groups. `None` if that is a plain NIC 0.
+    pub(crate) fn options_request(&self) -> Option<NicCreate> {
+        let (options, mut request) = (&self.options, NicCreate::default());
+        request.address = options.fixed_address.then_some(self.address);
+        request.mac = options.mac.map(String::from);
+        request.allowed_addresses = (options.allowed.iter())
+            .map(|allowed| {
+                nics::AllowedAddress::new(allowed.range.to_string(), allowed.mac.map(String::from))
+            })
+            .collect();
+        request.mtu = options.mtu;
+        request.ingress_bits_per_second = options.ingress_bits_per_second;
+        request.egress_bits_per_second = options.egress_bits_per_second;
+        if self.index == 0 && request == NicCreate::default() {
+            return None;
+        }
+        request.index = Some(self.index);
+        Some(request)
+    }
+
+    /// The features that a node needs for it.
+    pub(crate) fn features(&self) -> BTreeSet<String> {
+        let network = self.network.as_ref().map(|network| &network.options);
+        let has_options =
+            network.is_some_and(|options| options.mtu.is_some() || !options.secondary_ranges.is_empty());
+        let needs = [
+            (!self.security_groups.is_empty(), SECURITY_GROUPS),
+            (self.network.is_some(), NETWORKS),
+            (has_options || self.options_request().is_some(), nics::FEATURE),
+        ];
+        let needed = needs.into_iter().filter(|(needed, _)| *needed);
+        needed.map(|(_, feature)| feature.to_owned()).collect()
+    }
 }
 
 impl VmRecord {
@@ -101,6 +156,24 @@ impl VmRecord {
 
     pub(crate) fn port(&self, index: u8) -> Option<Port> {
         self.ports().into_iter().find(|port| port.index == index)
+    }
+
+    /// Whether it has, or still claims, an address in a private network.
+    pub(crate) fn is_in_network(&self, number: u16) -> bool {
+        let mut others = self.nics.secondary.iter().chain(&self.nics.retired);
+        self.network_number() == Some(number) || others.any(|port| port.network_number() == Some(number))
+    }
+
+    /// The `nics` of the request that creates a VM like this one.
+    pub(crate) fn nic_requests(&self) -> Vec<NicCreate> {
+        let secondary = self.nics.secondary.iter().filter_map(|port| {
+            let mut request = port.options_request()?;
+            request.network = port.network.as_ref().map(|network| network.name.to_string());
+            request.security_groups = port.security_groups.iter().map(ToString::to_string).collect();
+            Some(request)
+        });
+        let primary = self.primary_port().options_request();
+        primary.into_iter().chain(secondary).collect()
     }
 
     /// Adds a port, or replaces the one with its index.

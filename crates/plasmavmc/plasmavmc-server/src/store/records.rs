@@ -430,11 +430,18 @@ pub(crate) struct ClaimRecord {
     /// Of an address: the security groups that its VM is in; none: the project's default group.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) security_groups: BTreeSet<Name>,
+    /// Of a virtual IP: the VMs that may use it, with their security groups. `vm` is the first of them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) holders: BTreeMap<VmId, BTreeSet<Name>>,
 }
 
 impl Record for ClaimRecord {
     fn version(&self) -> u32 {
-        self.version
+        if self.holders.is_empty() {
+            self.version
+        } else {
+            NEWEST_VERSION
+        }
     }
 }
 

@@ -29,15 +29,9 @@ pub(crate) fn untouched_default() -> Option<SecurityGroupRecord> {
     })
 }
 
-/// The claim of a VM's address.
+/// The claim of the address of a VM's NIC 0.
 pub(crate) fn address_claim(vm: &VmRecord) -> ClaimRecord {
-    ClaimRecord {
-        version: VERSION,
-        project_id: vm.project_id,
-        vm: vm.id,
-        request_sha256: None,
-        security_groups: vm.security_groups.clone(),
-    }
+    super::port_claims::address_claim(vm.project_id, vm.id, &vm.primary_port())
 }
 
 /// The guards that groups are there. The default group always is.
@@ -143,6 +137,8 @@ impl Store {
             .await?
             .unwrap_or_else(no_quota);
         let vm_key = keys::vm(project, after.id);
+        let (held, kept) = (before.value.port_claims(), after.port_claims());
+        let along = along.and(self.claim_updates(after.id, &held, &kept).await?);
         let txn = Txn::new()
             .when([
                 unchanged(&vm_key, before.revision),
@@ -152,10 +148,6 @@ impl Store {
             .when(along.guards)
             .then([
                 encode(&vm_key, after)?,
-                encode(
-                    &keys::address(after.network_number(), after.placed.address),
-                    &address_claim(after),
-                )?,
                 encode(
                     &keys::assign(&after.placed.node, after.id),
                     &power::assignment_of(after),

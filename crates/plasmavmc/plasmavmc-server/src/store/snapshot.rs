@@ -81,7 +81,11 @@ pub(crate) struct SnapshotRecord {
 
 impl Record for SnapshotRecord {
     fn version(&self) -> u32 {
-        self.version
+        if self.config.nics.is_empty() {
+            self.version
+        } else {
+            super::records::NEWEST_VERSION
+        }
     }
 }
 

@@ -77,6 +77,7 @@ impl Store {
             keys::VM_NAMES,
             keys::ADDRESSES,
             keys::NETWORK_ADDRESSES,
+            keys::MACS,
             keys::IDEMPOTENCY,
         ] {
             for kv in list(prefix).await? {

@@ -4,7 +4,7 @@
 //! Likewise, a VM that was made highly available is not restarted elsewhere until its node reports that the guard covers it.
 
 use chainfire_client::{Compare, Op, Txn};
-use plasmavmc_client::names::{DEFAULT_TTL_S, PublishedName};
+use plasmavmc_client::names::{DEFAULT_TTL_S, PublishedName, PublishedNic};
 use plasmavmc_client::settings::VmSettings;
 use plasmavmc_core::{Desired, Phase, Resources};
 use serde::{Deserialize, Serialize};
@@ -112,15 +112,20 @@ impl VmRecord {
             project: self.project.clone(),
             name: self.name.clone(),
             vm: self.id,
-            addresses: vec![self.placed.address.into()],
+            addresses: self.primary_port().addresses(),
             ttl_s: DEFAULT_TTL_S,
             network: self.network_number().unwrap_or(0),
         }
     }
 }
 
-pub(super) fn publish(name: &PublishedName) -> Result<Op, StoreError> {
-    let value = name.value().map_err(|error| StoreError::Damaged {
+/// Writes the VM's DNS records.
+pub(super) fn publish(vm: &VmRecord) -> Result<Op, StoreError> {
+    let name = vm.published_name();
+    let nics: Vec<PublishedNic> = (vm.nics.secondary.iter())
+        .map(|port| PublishedNic::new(port.network_number().unwrap_or(0), port.addresses()))
+        .collect();
+    let value = name.value_with(&nics).map_err(|error| StoreError::Damaged {
         key: name.key(),
         why: error.to_string(),
     })?;
@@ -238,6 +243,7 @@ pub(crate) fn renaming(before: &VmView, after: &VmRecord) -> Result<Along, Store
         vm: after.id,
         request_sha256: None,
         security_groups: Default::default(),
+        holders: Default::default(),
     };
     let mut writes = vec![
         Op::delete(keys::vm_name(old.project_id, &old.name)),
@@ -245,7 +251,7 @@ pub(crate) fn renaming(before: &VmView, after: &VmRecord) -> Result<Along, Store
         Op::delete(old.published_name().key()),
     ];
     if before.phase() == Phase::Running {
-        writes.push(publish(&after.published_name())?);
+        writes.push(publish(after)?);
     }
     let observed = before.observed.as_ref().map_or(0, |seen| seen.revision);
     Ok(Along {

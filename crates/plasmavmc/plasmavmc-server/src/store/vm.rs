@@ -266,7 +266,12 @@ impl Store {
         let operation = self.completing(record, now_ms).await?;
         let volumes = self.volumes_freed(record, now_ms).await?;
         let usage = self.metered_to_the_end(record, meter, now_ms).await?;
+        let ports = self
+            .claim_updates(record.id, &record.further_claims(), &BTreeMap::new())
+            .await?;
         let txn = Txn::new()
+            .when(ports.guards)
+            .then(ports.writes)
             .when(volumes.guards)
             .then(volumes.writes)
             .when(guards)
@@ -349,6 +354,7 @@ fn creation_txn(creation: &Creation<'_>) -> Result<Txn, StoreError> {
         vm: vm.id,
         request_sha256: None,
         security_groups: BTreeSet::new(),
+        holders: BTreeMap::new(),
     };
     let assign = power::assignment_of(vm);
     let vm_key = keys::vm(vm.project_id, vm.id);

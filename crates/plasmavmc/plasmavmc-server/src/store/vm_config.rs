@@ -94,6 +94,7 @@ impl VmRecord {
         }
         let mut config = VmConfig::from(vm);
         config.settings = self.settings.clone();
+        config.nics = self.nic_requests();
         config
     }
 }

@@ -130,6 +130,7 @@ fn claim_of(record: &VolumeRecord) -> ClaimRecord {
         project_id: record.project_id,
         vm: VmId::from_uuid(*record.id.as_uuid()),
         request_sha256: None,
+        holders: Default::default(),
         security_groups: Default::default(),
     }
 }

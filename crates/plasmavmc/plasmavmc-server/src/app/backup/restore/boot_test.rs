@@ -50,6 +50,7 @@ impl Request<'_> {
         // Nothing may take the copy for the original: no label selects it, and no group has it as a member.
         (config.labels, config.network) = (Labels::default(), None);
         (config.groups, config.security_groups) = (Vec::new(), Vec::new());
+        config.nics.clear();
         (config.ha, config.restart) = (false, Some(RestartPolicy::Never));
         let volumes = self.plan_volumes(&name, &[], local, &mut Vec::new()).await?;
         let plan = Plan {

@@ -137,6 +137,7 @@ impl Request<'_> {
                 root_bytes > self.root_bytes.next_multiple_of(1 << 20),
             ),
             ("network", now.network != then.network),
+            ("NICs", now.nics != then.nics),
             ("security groups", now.security_groups != then.security_groups),
             ("placement groups", now.groups != then.groups),
             ("labels", now.labels != then.labels),

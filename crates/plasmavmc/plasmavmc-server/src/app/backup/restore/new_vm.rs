@@ -34,6 +34,7 @@ impl Request<'_> {
         self.choose_network(&mut config, options).await?;
         self.choose_security_groups(&mut config, options, &mut warnings)
             .await?;
+        crate::app::nic::copy::fit_restored(self.app, self.scope, &mut config, &mut warnings).await?;
         self.keep_existing_placement_groups(&mut config, &mut warnings)
             .await?;
         let volumes = self.plan_volumes(name, &[], class, &mut warnings).await?;
