@@ -206,6 +206,7 @@ impl Session<'_> {
                         .into_iter()
                         .filter(|_| self.node.network.has_firewall()),
                 )
+                .chain(self.node.network.has_ipv6().then_some("ipv6"))
                 .chain(self.node.network.can_isolate().then_some("isolated_guests"))
                 .chain(plasmavmc_hypervisor::kvm::firmware::host_features())
                 .map(str::to_owned)

@@ -57,6 +57,7 @@ mod security_types;
 pub mod settings;
 pub mod snapshots;
 pub mod sparse;
+pub mod trace;
 pub mod types;
 pub mod update;
 mod usage_types;

@@ -29,6 +29,7 @@ mod schedule;
 mod ssh_keys;
 mod subnet6;
 mod text;
+pub mod trace;
 mod user_data;
 mod volume;
 

@@ -30,6 +30,7 @@ pub(super) struct Relay {
     project: Option<Name>,
     network: u16,
     gateway: Ipv4Addr,
+    address: Ipv4Addr,
 }
 
 impl Relay {
@@ -40,14 +41,15 @@ impl Relay {
             project: first.and_then(|label| label.parse().ok()),
             network: guest.network,
             gateway: guest.gateway,
+            address: guest.address,
         }
     }
 
     fn header(&self, from: SocketAddr, is_connection: bool) -> Vec<u8> {
         let guest = match from {
             SocketAddr::V4(from) => from,
-            // Its sockets hear IPv4 only.
-            SocketAddr::V6(from) => SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, from.port()),
+            // The resolver knows a guest by its IPv4 address.
+            SocketAddr::V6(from) => SocketAddrV4::new(self.address, from.port()),
         };
         let origin = Origin {
             project: self.project.clone(),

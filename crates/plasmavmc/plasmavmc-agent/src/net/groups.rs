@@ -4,11 +4,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
 use hearth_service::fs::write_atomic;
 use hearth_service::tasks::chain;
+use ipnet::{IpNet, Ipv4Net};
 use plasmavmc_client::agent::{Firewall, FirewallRule, SecurityGroup};
 use prost::Message;
 use sha2::{Digest, Sha256};
@@ -17,12 +18,15 @@ use super::error::NetError;
 use super::table::Part;
 
 const FILE: &str = "firewall";
+const ICMP: u8 = 1;
+const ICMPV6: u8 = 58;
 
 /// The groups that this node was told of.
 #[derive(Debug)]
 pub(super) struct Groups {
     folder: PathBuf,
     known: BTreeMap<String, SecurityGroup>,
+    shared: Vec<IpNet>,
     /// Parts of a change that is not whole yet.
     begun: Firewall,
 }
@@ -39,13 +43,14 @@ impl Groups {
         let mut groups = Self {
             folder: folder.to_owned(),
             known: BTreeMap::new(),
+            shared: Vec::new(),
             begun: Firewall::default(),
         };
         let told = std::fs::read(folder.join(FILE)).and_then(|bytes| {
             Firewall::decode(bytes.as_slice()).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))
         });
         match told {
-            Ok(told) => groups.known = by_id(told.groups),
+            Ok(told) => (groups.shared, groups.known) = (ranges(&told.shared_ranges), by_id(told.groups)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => tracing::warn!(
                 error = %chain(&error),
@@ -61,6 +66,9 @@ impl Groups {
         if part.full {
             // Whatever was begun before belongs to a stream that is gone.
             told = Firewall::default();
+        }
+        if !part.shared_ranges.is_empty() {
+            self.shared = ranges(&part.shared_ranges);
         }
         told.full |= part.full;
         told.groups.extend(part.groups);
@@ -79,6 +87,7 @@ impl Groups {
         let all = Firewall {
             groups: self.known.values().cloned().collect(),
             full: true,
+            shared_ranges: self.shared.iter().map(IpNet::to_string).collect(),
             ..Firewall::default()
         };
         write_atomic(&self.folder.join(FILE), &all.encode_to_vec(), 0o600).map_err(|source| NetError::Io {
@@ -92,28 +101,41 @@ impl Groups {
         let mut parts = BTreeMap::new();
         let mut peers = BTreeSet::new();
         for id in used.collect::<BTreeSet<_>>() {
-            let (mut ingress, mut egress) = (String::new(), String::new());
-            if let Some(group) = self.known.get(id) {
-                ingress = rules(id, &group.ingress, "saddr");
-                egress = rules(id, &group.egress, "daddr");
-                let named = group.ingress.iter().chain(&group.egress).map(|rule| &rule.group);
-                peers.extend(named.filter(|group| !group.is_empty()));
+            let (group, name) = (self.known.get(id), name_of(id));
+            let ingress = group.map_or(&[][..], |group| &group.ingress);
+            let egress = group.map_or(&[][..], |group| &group.egress);
+            for (side, peer, all) in [("ingress", "saddr", ingress), ("egress", "daddr", egress)] {
+                parts.insert(
+                    Part::Outside(format!("{name}_{side}")),
+                    rules(id, all, peer, true),
+                );
             }
-            parts.insert(Part::Ingress(name_of(id)), ingress);
-            parts.insert(Part::Egress(name_of(id)), egress);
+            parts.insert(Part::Ingress(name.clone()), rules(id, ingress, "saddr", false));
+            parts.insert(Part::Egress(name), rules(id, egress, "daddr", false));
+            let named = ingress.iter().chain(egress).map(|rule| &rule.group);
+            peers.extend(named.filter(|group| !group.is_empty()));
         }
         for id in peers {
-            let members = self.known.get(id).map(|group| &group.members);
-            let members: BTreeSet<Ipv4Addr> = members
-                .into_iter()
-                .flatten()
-                .filter_map(|a| a.parse().ok())
-                .collect();
-            let members: Vec<String> = members.iter().map(Ipv4Addr::to_string).collect();
-            parts.insert(Part::Members(name_of(id)), members.join(", "));
+            let members = self.known.get(id).into_iter().flat_map(|group| &group.members);
+            let members: BTreeSet<IpAddr> = members.filter_map(|address| address.parse().ok()).collect();
+            let elements = |ipv6: bool| {
+                let family = members.iter().filter(|address| address.is_ipv6() == ipv6);
+                Vec::from_iter(family.map(IpAddr::to_string)).join(", ")
+            };
+            parts.insert(Part::Members(name_of(id)), elements(false));
+            parts.insert(Part::Members6(name_of(id)), elements(true));
         }
         parts
     }
+
+    /// The ranges of the shared network, if the control plane has named them.
+    pub(super) fn shared_ranges(&self) -> &[IpNet] {
+        &self.shared
+    }
+}
+
+fn ranges(texts: &[String]) -> Vec<IpNet> {
+    texts.iter().filter_map(|text| text.parse().ok()).collect()
 }
 
 fn by_id(groups: Vec<SecurityGroup>) -> BTreeMap<String, SecurityGroup> {
@@ -123,10 +145,10 @@ fn by_id(groups: Vec<SecurityGroup>) -> BTreeMap<String, SecurityGroup> {
         .collect()
 }
 
-/// A rule that cannot be read lets nothing pass; the others count.
-fn rules(id: &str, rules: &[FirewallRule], side: &str) -> String {
+/// The text of the rules for `outside`, or of the others. A rule that cannot be read allows nothing.
+fn rules(id: &str, rules: &[FirewallRule], side: &str, outside: bool) -> String {
     let mut text = String::new();
-    for rule in rules {
+    for rule in rules.iter().filter(|rule| rule.outside == outside) {
         match rule_text(rule, side) {
             Some(lines) => text.push_str(&lines),
             None => tracing::warn!(
@@ -139,40 +161,64 @@ fn rules(id: &str, rules: &[FirewallRule], side: &str) -> String {
     text
 }
 
-/// Everything in there came over the network and is checked.
-fn rule_text(rule: &FirewallRule, side: &str) -> Option<String> {
-    let what = match (rule.protocol.as_str(), rule.first_port, rule.last_port) {
-        ("", 0, 0) => String::new(),
-        ("icmp", 0, 0) => "ip protocol icmp ".to_owned(),
-        (protocol @ ("tcp" | "udp"), 0, 0) => format!("meta l4proto {protocol} "),
-        (protocol @ ("tcp" | "udp"), port, last) if port == last && port <= u32::from(u16::MAX) => {
-            format!("{protocol} dport {port} ")
-        }
-        (protocol @ ("tcp" | "udp"), first, last) if first < last && last <= u32::from(u16::MAX) => {
-            format!("{protocol} dport {first}-{last} ")
-        }
+/// The match of a rule's protocol and ports, and the number of the protocol.
+fn traffic(rule: &FirewallRule) -> Option<(String, Option<u8>)> {
+    let ports = (
+        u16::try_from(rule.first_port).ok()?,
+        u16::try_from(rule.last_port).ok()?,
+    );
+    let protocol: u8 = match rule.protocol.as_str() {
+        "" => return (ports == (0, 0)).then(|| (String::new(), None)),
+        "icmp" => ICMP,
+        "tcp" => 6,
+        "udp" => 17,
+        number => number.parse().ok()?,
+    };
+    let ports = match (protocol, ports) {
+        (_, (0, 0)) => String::new(),
+        (6 | 17 | 132, (first, last)) if first == last => format!("th dport {first} "),
+        (6 | 17 | 132, (first, last)) if first < last => format!("th dport {first}-{last} "),
         _ => return None,
     };
+    Some((format!("meta l4proto {protocol} {ports}"), Some(protocol)))
+}
+
+/// Everything in there came over the network and is checked.
+fn rule_text(rule: &FirewallRule, side: &str) -> Option<String> {
+    let (what, protocol) = traffic(rule)?;
+    let (mut ipv4, mut ipv6) = (Vec::new(), Vec::new());
     if !rule.group.is_empty() {
-        return Some(format!(
-            "ip {side} @{}_members {what}accept\n",
-            name_of(&rule.group)
-        ));
+        let members = format!("{side} @{}_members", name_of(&rule.group));
+        ipv4.push(format!("ip {members}"));
+        ipv6.push(format!("ip6 {members}6"));
+    } else if rule.outside {
+        // The guest's own chain has ruled out its neighbors and the other guests of this node.
+        let shared: Ipv4Net = rule.network.parse().ok()?;
+        let gateway = Ipv4Addr::from_bits(shared.addr().to_bits().checked_add(1)?);
+        ipv4.extend([format!("ip {side} != {shared}"), format!("ip {side} {gateway}")]);
+        ipv6.push("meta nfproto ipv6".to_owned());
+    } else if !rule.network.is_empty() {
+        match rule.network.parse().ok()? {
+            IpNet::V4(network) => ipv4.push(format!("ip {side} {network}")),
+            IpNet::V6(network) => ipv6.push(format!("ip6 {side} {network}")),
+        }
+    } else if matches!(protocol, Some(ICMP | ICMPV6)) {
+        ipv4.push("meta nfproto ipv4".to_owned());
+        ipv6.push("meta nfproto ipv6".to_owned());
+    } else {
+        return Some(format!("{what}accept\n"));
     }
-    if rule.network.is_empty() {
-        return (!rule.outside).then(|| format!("{what}accept\n"));
-    }
-    let network: ipnet::Ipv4Net = rule.network.parse().ok()?;
-    let (address, prefix) = (network.addr(), network.prefix_len());
-    if !rule.outside {
-        return Some(format!("ip {side} {address}/{prefix} {what}accept\n"));
-    }
-    // Guests of projects' own networks are not in it either, and no outside.
-    let device = if side == "saddr" { "iifname" } else { "oifname" };
-    let gateway = Ipv4Addr::from_bits(address.to_bits().checked_add(1)?);
-    Some(format!(
-        "{device} != \"hv*\" ip {side} != {address}/{prefix} {what}accept\nip {side} {gateway} {what}accept\n"
-    ))
+    let peers = match protocol {
+        Some(ICMP) => ipv4,
+        Some(ICMPV6) => ipv6,
+        _ => [ipv4, ipv6].concat(),
+    };
+    Some(
+        peers
+            .iter()
+            .map(|peer| format!("{peer} {what}accept\n"))
+            .collect(),
+    )
 }
 
 #[cfg(test)]
@@ -197,11 +243,20 @@ mod tests {
             (rule("", (0, 0), "", false, ""), "accept\n"),
             (
                 rule("tcp", (22, 22), "192.0.2.0/24", false, ""),
-                "ip saddr 192.0.2.0/24 tcp dport 22 accept\n",
+                "ip saddr 192.0.2.0/24 meta l4proto 6 th dport 22 accept\n",
             ),
             (
                 rule("icmp", (0, 0), "10.77.0.0/16", true, ""),
-                "iifname != \"hv*\" ip saddr != 10.77.0.0/16 ip protocol icmp accept\nip saddr 10.77.0.1 ip protocol icmp accept\n",
+                "ip saddr != 10.77.0.0/16 meta l4proto 1 accept\nip saddr 10.77.0.1 meta l4proto 1 accept\n",
+            ),
+            (rule("47", (0, 0), "", false, ""), "meta l4proto 47 accept\n"),
+            (
+                rule("58", (0, 0), "", false, ""),
+                "meta nfproto ipv6 meta l4proto 58 accept\n",
+            ),
+            (
+                rule("132", (1, 9), "2001:db8::/32", false, ""),
+                "ip6 saddr 2001:db8::/32 meta l4proto 132 th dport 1-9 accept\n",
             ),
         ];
         for (rule, lines) in good {
@@ -209,6 +264,8 @@ mod tests {
         }
         let bad = [
             rule("sctp", (0, 0), "", false, ""),
+            rule("256", (0, 0), "", false, ""),
+            rule("47", (1, 1), "", false, ""),
             rule("icmp", (1, 2), "", false, ""),
             rule("tcp", (9, 8), "", false, ""),
             rule("tcp", (1, 65_536), "", false, ""),
@@ -227,7 +284,7 @@ mod tests {
         let group = |id: &str, peer: &str| SecurityGroup {
             id: id.to_owned(),
             ingress: vec![rule("", (0, 0), "", false, peer)],
-            members: vec!["10.77.0.9".to_owned(), "x".to_owned()],
+            members: vec!["10.77.0.9".to_owned(), "fd77::a4d:9".to_owned(), "x".to_owned()],
             ..Default::default()
         };
         let told = |groups, full| Firewall {
@@ -243,7 +300,8 @@ mod tests {
         assert_eq!(again.known, groups.known);
         let parts = again.parts(["a".to_owned()].iter());
         assert_eq!(parts.get(&Part::Members(name_of("b"))).unwrap(), "10.77.0.9");
-        assert_eq!(parts.len(), 3, "{parts:?}");
+        assert_eq!(parts.get(&Part::Members6(name_of("b"))).unwrap(), "fd77::a4d:9");
+        assert_eq!(parts.len(), 6, "{parts:?}");
         groups.take(told(vec![group("c", "c")], true)).unwrap();
         assert_eq!(groups.known.len(), 1);
         assert_eq!(

@@ -38,6 +38,9 @@ pub(super) struct Changes {
     /// The original values of other settings, by their path below `/proc/sys`.
     pub(super) settings: BTreeMap<String, String>,
     pub(super) route: Option<GuestRoute>,
+    /// The agent has turned IPv6 forwarding on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) ipv6_forwarding: bool,
 }
 
 impl Changes {
@@ -157,6 +160,18 @@ impl Host {
             });
         }
         write_sysctl(setting, value)
+    }
+
+    pub(super) fn node(&self) -> &str {
+        &self.changes.node
+    }
+
+    pub(super) const fn enabled_ipv6_forwarding(&self) -> bool {
+        self.changes.ipv6_forwarding
+    }
+
+    pub(super) fn record_ipv6_forwarding(&mut self) {
+        self.record(|changes| changes.ipv6_forwarding = true);
     }
 
     pub(super) fn record_route(&mut self, route: GuestRoute) {

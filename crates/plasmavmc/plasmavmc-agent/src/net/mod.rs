@@ -11,6 +11,7 @@ mod host_firewall;
 #[cfg(test)]
 mod host_tests;
 mod identity;
+mod ipv6;
 #[cfg(test)]
 mod isolation_tests;
 mod lan;
@@ -116,6 +117,7 @@ impl Network {
                 // One that runs already is left in peace.
                 if guest.network > 0 && !running {
                     own::check_addresses(guest.subnet())?;
+                    guest.ipv6.map_or(Ok(()), ipv6::check_addresses)?;
                 }
                 let mut attachment = routed.attach(guest, groups).await?;
                 if !running {
@@ -170,6 +172,11 @@ impl Network {
     /// Whether security groups are kept to here. In QEMU's user network guests see nobody but this machine.
     pub(crate) const fn has_firewall(&self) -> bool {
         matches!(self, Self::Routed(_))
+    }
+
+    /// Whether dual-stack guests can run here.
+    pub(crate) fn has_ipv6(&self) -> bool {
+        self.has_firewall() && ipv6::is_available()
     }
 
     /// Whether a guest can be cut off from other hosts: by a security group, or because none has outbound access.

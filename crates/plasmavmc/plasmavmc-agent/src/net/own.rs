@@ -69,6 +69,7 @@ fn priority(node: &str) -> u32 {
 pub(super) struct Rules {
     netlink: Handle,
     priority: u32,
+    family: IpVersion,
 }
 
 fn failed(error: &rtnetlink::Error) -> NetError {
@@ -77,15 +78,20 @@ fn failed(error: &rtnetlink::Error) -> NetError {
 
 impl Rules {
     pub(super) fn new(netlink: Handle, node: &str) -> Self {
+        Self::of_family(netlink, node, IpVersion::V4)
+    }
+
+    pub(super) fn of_family(netlink: Handle, node: &str, family: IpVersion) -> Self {
         Self {
             netlink,
+            family,
             priority: priority(node),
         }
     }
 
     /// Makes the rules those of these networks. Others stay when `keep` says that somebody may still need them.
     pub(super) async fn set(&self, networks: &BTreeSet<u16>, keep: bool) -> Result<(), NetError> {
-        let rules = self.netlink.rule().get(IpVersion::V4).execute();
+        let rules = self.netlink.rule().get(self.family.clone()).execute();
         let rules: Vec<RuleMessage> = rules.try_collect().await.map_err(|e| failed(&e))?;
         let mut missing: BTreeSet<u32> = networks.iter().map(|number| mark(*number)).collect();
         for rule in rules {
@@ -106,9 +112,13 @@ impl Rules {
             }
         }
         for mark in missing {
-            let rule = self.netlink.rule().add().v4().action(RuleAction::ToTable);
+            let rule = self.netlink.rule().add().action(RuleAction::ToTable);
             let rule = rule.priority(self.priority).fw_mark(mark).table_id(mark);
-            rule.execute().await.map_err(|e| failed(&e))?;
+            let added = match self.family {
+                IpVersion::V4 => rule.v4().execute().await,
+                IpVersion::V6 => rule.v6().execute().await,
+            };
+            added.map_err(|e| failed(&e))?;
         }
         Ok(())
     }
@@ -128,11 +138,11 @@ pub(super) fn speaks(network: u16, subnet: &str) -> String {
 }
 
 /// It speaks with nobody in other networks, and to the outside about nothing of its own.
-pub(super) fn sends(tap: &str, network: u16, subnet: &str) -> String {
+pub(super) fn sends(tap: &str, network: u16, ip: &str, subnet: &str) -> String {
     let tunnel = layout::tunnel_device(network);
     format!(
-        "oifname \"hv*\" ip daddr != {subnet} counter name {tap}_egress drop\n\
-         oifname != \"hv*\" oifname != \"{tunnel}\" ip daddr {subnet} counter name {tap}_egress drop\n"
+        "oifname \"hv*\" {ip} daddr != {subnet} counter name {tap}_egress drop\n\
+         oifname != \"hv*\" oifname != \"{tunnel}\" {ip} daddr {subnet} counter name {tap}_egress drop\n"
     )
 }
 

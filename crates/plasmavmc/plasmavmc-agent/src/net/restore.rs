@@ -36,6 +36,7 @@ pub(crate) async fn restore_host(data_dir: &Path) -> Result<(), NetError> {
 }
 
 async fn undo(netlink: &Handle, changes: &Changes) -> Result<(), NetError> {
+    super::ipv6::restore(netlink, changes).await?;
     // Forwarding goes off before the rule that limits it goes away.
     let forwarding = changes.forwarding.iter().filter(|_| !host::is_router());
     let forwarding = forwarding.map(|name| (host::forwarding_setting(name), "0".to_owned()));

@@ -28,6 +28,7 @@ use super::error::NetError;
 use super::groups::{self, Groups};
 use super::guest::{Attachment, Guest};
 use super::host::{Host, forwarding_setting};
+use super::ipv6::{self, Ipv6};
 use super::resolvers::Resolvers;
 use super::rules::GuestRules;
 use super::sysctl::write_sysctl;
@@ -71,6 +72,7 @@ struct State {
     groups: Groups,
     table: Table,
     host: Host,
+    ipv6: Ipv6,
     /// The tables could not be made what they should be.
     behind: bool,
 }
@@ -82,7 +84,12 @@ impl State {
         for attached in self.attached.values() {
             let names: Vec<String> = attached.groups.iter().map(|id| groups::name_of(id)).collect();
             let names = Some(names.as_slice()).filter(|names| !names.is_empty());
-            let text = table::guest_text(self.table.name(), &attached.rules, names);
+            let text = table::guest_text(
+                self.table.name(),
+                &attached.rules,
+                names,
+                self.groups.shared_ranges(),
+            );
             wanted.insert(Part::Guest(attached.rules.tap.clone()), text);
         }
         let guests = self.attached.values().map(|attached| &attached.guest);
@@ -114,10 +121,12 @@ impl State {
         let strangers = !self.table.strangers().is_empty();
         let networks = own.keys().copied().collect();
         written.and(self.routing.set(&networks, strangers).await)?;
-        match &mut self.tunnels {
-            Some(tunnels) => tunnels.set(own, strangers).await,
-            None => Ok(()),
+        if let Some(tunnels) = &mut self.tunnels {
+            tunnels.set(own, strangers).await?;
         }
+        self.ipv6
+            .settle(&mut self.host, self.tunnels.as_ref(), strangers)
+            .await
     }
 
     async fn regroup(&mut self, id: &MachineId, groups: &[String]) -> Result<(), NetError> {
@@ -132,6 +141,14 @@ impl State {
     async fn look(&mut self) -> Result<Drops, NetError> {
         if let Err(error) = self.host.check().await {
             tracing::warn!(error = %chain(&error), "cannot enable forwarding for guests; retrying");
+        }
+        let strangers = !self.table.strangers().is_empty();
+        if let Err(error) = self
+            .ipv6
+            .check(&mut self.host, self.tunnels.as_ref(), strangers)
+            .await
+        {
+            tracing::warn!(error = %chain(&error), "cannot set up IPv6 for guests; retrying");
         }
         if self.behind {
             self.settle().await?;
@@ -254,6 +271,7 @@ impl Routed {
             groups: Groups::open(data_dir),
             table,
             host: Host::open(node, data_dir)?,
+            ipv6: Ipv6::new(netlink.clone(), node),
             behind: false,
         };
         let routed = Self {
@@ -331,7 +349,10 @@ impl Routed {
             write_sysctl(&forwarding_setting(&trial), "1")?;
             let trial_rules = GuestRules {
                 tap: trial.clone(),
-                mac: "02:00:00:00:00:01".to_owned(),
+                macs: vec![[2, 0, 0, 0, 0, 1]],
+                allowed: Vec::new(),
+                secondary_ranges: Vec::new(),
+                ipv6: None,
                 address: Ipv4Addr::new(192, 0, 2, 2),
                 prefix: 24,
                 gateway: Ipv4Addr::new(192, 0, 2, 1),
@@ -342,7 +363,7 @@ impl Routed {
                 resolver_ports: [1].into(),
             };
             let mut table = Table::open(format!("hearth_try_{}", node.replace('-', "_"))).await?;
-            let text = table::guest_text(table.name(), &trial_rules, Some(&[]));
+            let text = table::guest_text(table.name(), &trial_rules, Some(&[]), &[]);
             table
                 .set(BTreeMap::from([(Part::Guest(trial.clone()), text)]))
                 .await?;
@@ -379,6 +400,8 @@ impl Routed {
         let made = async {
             state.host.forward_for_guests().await?;
             self.configure(&tap, guest).await?;
+            let State { ipv6, host, .. } = &mut *state;
+            ipv6.configure(host, &tap, guest).await?;
             let mut now = self.serve(
                 &tap,
                 guest,
@@ -391,6 +414,7 @@ impl Routed {
         };
         if let Err(error) = made.await {
             state.attached.remove(&guest.id);
+            state.ipv6.forget(&tap);
             return Err(error);
         }
         Ok(attachment)
@@ -413,11 +437,14 @@ impl Routed {
         let tap = tap_name(&guest.id);
         let index = self.index(&tap).await?.ok_or_else(|| missing(&tap))?;
         self.route_to(&tap, index, guest).await?;
-        if let Some(tunnels) = &self.state.lock().await.tunnels {
-            let device = match guest.network {
-                0 => tunnels.link().name.clone(),
-                own => layout::tunnel_device(own),
-            };
+        let mut state = self.state.lock().await;
+        if guest.ipv6.is_some() {
+            state.ipv6.route(&tap).await?;
+            state.settle().await?;
+        }
+        if let Some(tunnels) = &state.tunnels {
+            state.ipv6.announce(&tap, tunnels);
+            let device = tunnels.device(guest.network);
             // Who does not hear it sends to the machine where the guest was, which sends it on.
             if let Err(error) = announce::announce(&device, guest.address) {
                 tracing::warn!(%error, device, address = %guest.address, "cannot announce the guest's new location");
@@ -436,6 +463,7 @@ impl Routed {
         }
         self.delete_tap(&tap).await?;
         state.table.forget(&tap);
+        state.ipv6.forget(&tap);
         state.attached.remove(id);
         state.settle().await
     }
@@ -515,10 +543,6 @@ impl Routed {
         // answered by this machine, which routes to them.
         write_sysctl(&format!("net/ipv4/conf/{tap}/proxy_arp"), "1")?;
         write_sysctl(&forwarding_setting(tap), "1")?;
-        // Absent where the kernel has no IPv6; the rules drop it anyway.
-        if let Err(error) = write_sysctl(&format!("net/ipv6/conf/{tap}/disable_ipv6"), "1") {
-            tracing::debug!(%error, tap, "IPv6 stays on");
-        }
         let up = LinkUnspec::new_with_index(index).up().build();
         self.netlink
             .link()
@@ -576,9 +600,17 @@ impl Routed {
         let (udp, tcp, web) = open_dns().map_err(io("serve DNS and metadata"))?;
         let port =
             |address: io::Result<SocketAddr>| address.map(|a| a.port()).map_err(io("serve DNS and metadata"));
+        let relay = dns::Relay::new(self.resolvers.clone(), guest);
+        let services6 = guest
+            .ipv6
+            .map(|address| ipv6::services(tap, guest, address, mtu, relay.clone()));
+        let (rules6, serving6) = services6.transpose().map_err(io("serve IPv6"))?.unzip();
         let rules = GuestRules {
             tap: tap.to_owned(),
-            mac: guest.mac_text(),
+            macs: [&[guest.mac][..], &guest.options.allowed_macs].concat(),
+            allowed: guest.options.allowed.clone(),
+            secondary_ranges: guest.options.secondary_ranges.clone(),
+            ipv6: rules6,
             address: guest.address,
             prefix: guest.prefix,
             gateway: guest.gateway,
@@ -590,7 +622,9 @@ impl Routed {
         };
         let stop = CancellationToken::new();
         let router = metadata::router(guest.clone()).merge(identity::router(guest, self.hub.clone()));
-        let relay = dns::Relay::new(self.resolvers.clone(), guest);
+        if let Some(serving) = serving6 {
+            self.spawn("IPv6 services", &stop, serving);
+        }
         self.spawn("DHCP", &stop, dhcp::serve(dhcp_socket, guest.clone(), mtu));
         self.spawn("DNS relay (UDP)", &stop, dns::serve_udp(udp, relay.clone()));
         self.spawn("DNS relay (TCP)", &stop, dns::serve_tcp(tcp, relay));

@@ -5,14 +5,20 @@
 //! began are judged each time. So a rule that is taken back ends what it had allowed, and nothing else.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
+use ipnet::{IpNet, Ipv4Net};
+use plasmavmc_core::Direction;
+
+use super::ipv6::rules::{CALLS, RECEIVES, Rules6};
 use super::{layout, own};
 
 /// Why packets are dropped; each has a counter per guest.
-pub(super) const REASONS: [&str; 9] = [
+pub(super) const REASONS: [&str; 11] = [
     "mac",
     "arp",
+    "ndp",
+    "router_advert",
     "ipv6",
     "source",
     "metadata",
@@ -76,14 +82,21 @@ pub(super) const PLACES: [Place; 9] = [
     place("hears", "filter hook output priority 0", "oifname", "receives"),
 ];
 
-/// One guest.
+/// One port of a guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct GuestRules {
     pub(super) tap: String,
-    pub(super) mac: String,
+    /// Its MAC address, and any others that it may send from.
+    pub(super) macs: Vec<[u8; 6]>,
     pub(super) address: Ipv4Addr,
     pub(super) prefix: u8,
     pub(super) gateway: Ipv4Addr,
+    /// Further source addresses.
+    pub(super) allowed: Vec<Ipv4Net>,
+    /// Ranges that belong to its network like the subnet.
+    pub(super) secondary_ranges: Vec<Ipv4Net>,
+    /// `None`: all IPv6 is dropped.
+    pub(super) ipv6: Option<Rules6>,
     /// Number of the project's network; 0: the one that all projects share.
     pub(super) network: u16,
     /// Ports where this guest's services really listen.
@@ -94,84 +107,120 @@ pub(super) struct GuestRules {
     pub(super) resolver_ports: BTreeSet<u16>,
 }
 
+/// A guest's network in one address family.
+struct Family {
+    /// `ip` or `ip6`.
+    ip: &'static str,
+    /// The network's ranges, as an nftables value.
+    ranges: String,
+    gateway: IpAddr,
+    masquerade: bool,
+}
+
+/// An nftables value that matches any of `items`.
+fn any_of(items: impl Iterator<Item = String>) -> String {
+    let items = Vec::from_iter(items.collect::<BTreeSet<_>>());
+    match items.as_slice() {
+        [only] => only.clone(),
+        _ => format!("{{ {} }}", items.join(", ")),
+    }
+}
+
 impl GuestRules {
-    /// The guest's own chains, by place. `groups` are its security groups' names in the table; `None`: nobody has said
-    /// what may pass, so everything may.
-    pub(super) fn chains(&self, groups: Option<&[String]>) -> Vec<(&'static str, String)> {
+    fn macs(&self) -> String {
+        any_of(
+            self.macs
+                .iter()
+                .map(|mac| mac.map(|byte| format!("{byte:02x}")).join(":")),
+        )
+    }
+
+    /// The IPv4 addresses that it may send from.
+    fn sources(&self) -> impl Iterator<Item = String> {
+        let own = Ipv4Net::from(self.address);
+        self.allowed
+            .iter()
+            .copied()
+            .chain([own])
+            .map(|range| range.to_string())
+    }
+
+    /// The IPv4 ranges of its network.
+    fn ranges(&self) -> impl Iterator<Item = String> {
+        let subnet = format!("{}/{}", layout::network(self.address, self.prefix), self.prefix);
+        self.secondary_ranges
+            .iter()
+            .map(ToString::to_string)
+            .chain([subnet])
+    }
+
+    fn families(&self) -> Vec<Family> {
+        let ipv4 = Family {
+            ip: "ip",
+            ranges: any_of(self.ranges()),
+            gateway: self.gateway.into(),
+            masquerade: true,
+        };
+        let ipv6 = self.ipv6.as_ref().map(Rules6::subnet).map(|subnet| Family {
+            ip: "ip6",
+            ranges: subnet.to_string(),
+            gateway: subnet.gateway().into(),
+            masquerade: subnet.is_unique_local(),
+        });
+        std::iter::once(ipv4).chain(ipv6).collect()
+    }
+
+    /// The guest's own chains, by map. `groups` are its security groups' names in the table; with `None`, everything may pass.
+    /// `shared` are the ranges of the shared network.
+    pub(super) fn chains(&self, groups: Option<&[String]>, shared: &[IpNet]) -> Vec<(&'static str, String)> {
         let Self {
             tap,
-            mac,
-            address,
-            prefix,
             gateway,
-            network: own,
+            network,
             metadata_port,
             dns_udp_port,
             dns_tcp_port,
-            resolver_ports,
+            ..
         } = self;
-        let subnet = format!("{}/{prefix}", layout::network(*address, *prefix));
-        let mut marked = String::new();
-        let (mut marks, mut answers, mut apart) = (String::new(), String::new(), String::new());
-        if *own > 0 {
-            marked = own::speaks(*own, &subnet);
-            marks = format!("ct mark set {}\n", layout::mark(*own));
-            answers = format!("ct zone set {own}\n");
-            apart = own::sends(tap, *own, &subnet);
+        let families = self.families();
+        let (mut marks, mut answers) = (String::new(), String::new());
+        if *network > 0 {
+            marks = format!("ct mark set {}\n", layout::mark(*network));
+            answers = format!("ct zone set {network}\n");
         }
-        // Without the rules for the metadata address its packets would go on to the outside, where a cloud that this
-        // machine itself is a guest of may answer them.
-        let speaks = format!(
-            "ether saddr != {mac} counter name {tap}_mac drop\n\
-             meta nfproto ipv6 counter name {tap}_ipv6 drop\n\
-             {marked}\
-             ip saddr 0.0.0.0 ip daddr 255.255.255.255 udp dport 67 accept\n\
-             ip daddr 169.254.169.254 ip saddr != {address} counter name {tap}_metadata drop\n\
-             ip saddr != {address} counter name {tap}_source drop\n\
-             ip daddr 169.254.169.254 tcp dport 80 accept\n\
-             ip daddr 169.254.169.254 counter name {tap}_metadata drop\n\
-             udp sport 67 counter name {tap}_dhcp_server drop\n"
-        );
-        let asks = format!(
+        let mut asks = format!(
             "ip daddr 169.254.169.254 tcp dport 80 redirect to :{metadata_port}\n\
              ip daddr {gateway} udp dport 53 redirect to :{dns_udp_port}\n\
              ip daddr {gateway} tcp dport 53 redirect to :{dns_tcp_port}\n"
         );
-        let leaves = format!("ip daddr != {subnet} oifname != \"hv*\" masquerade\n");
+        let mut leaves = String::new();
+        for Family { ip, ranges, .. } in families.iter().filter(|family| family.masquerade) {
+            leaves.push_str(&format!("{ip} daddr != {ranges} oifname != \"hv*\" masquerade\n"));
+        }
+        let (mut calls6, mut receives6) = ("", "");
+        if let Some(ipv6) = &self.ipv6 {
+            asks.push_str(&ipv6.asks());
+            (calls6, receives6) = (CALLS, RECEIVES);
+        }
         let calls = format!(
             "ct state established,related accept\n\
              ct status dnat accept\n\
-             udp dport 67 accept\n\
-             icmp type echo-request accept\n\
-             counter name {tap}_host drop\n"
+             meta nfproto ipv4 udp dport 67 accept\n\
+             meta nfproto ipv4 icmp type echo-request accept\n\
+             {calls6}counter name {tap}_host drop\n"
         );
-        // What goes to other machines in tunnels comes out as a guest's there.
-        let forged = layout::TUNNEL_PORT;
-        apart.push_str(&format!(
-            "ip daddr != {subnet} udp dport {forged} counter name {tap}_egress drop\n"
-        ));
-        // The name server of another machine would take it for its node, who sees all names. (Port 53 is everybody's.)
-        for resolver_port in resolver_ports.iter().filter(|port| **port != 53) {
-            apart.push_str(&format!(
-                "ip daddr != {subnet} meta l4proto {{ tcp, udp }} th dport {resolver_port} counter name {tap}_egress drop\n"
-            ));
-        }
-        let (mut sends, mut receives) = (apart.clone(), String::new());
+        let (mut sends, mut receives) = (self.confinement(&families, shared), String::new());
         if let Some(groups) = groups {
-            let jumps =
-                |side: &str| -> String { groups.iter().map(|g| format!("jump {g}_{side}\n")).collect() };
-            sends = format!(
-                "{apart}ct direction reply accept\nct state related accept\n{}counter name {tap}_egress drop\n",
-                jumps("egress")
-            );
+            let replies = "ct direction reply accept\nct state related accept\n";
+            sends.push_str(replies);
+            sends.push_str(&self.filter(groups, &families, Direction::Egress));
             receives = format!(
-                "ct direction reply accept\nct state related accept\n\
-                 ip saddr {gateway} udp sport 67 udp dport 68 accept\n{}counter name {tap}_ingress drop\n",
-                jumps("ingress")
+                "{replies}ip saddr {gateway} udp sport 67 udp dport 68 accept\n{receives6}{}",
+                self.filter(groups, &families, Direction::Ingress)
             );
         }
         vec![
-            ("speaks", speaks),
+            ("speaks", self.speaks()),
             ("marks", marks),
             ("answers", answers),
             ("asks", asks),
@@ -182,19 +231,106 @@ impl GuestRules {
         ]
     }
 
-    /// What it may say in ARP: that its address has its MAC address. Sender 0.0.0.0 asks whether an address is free.
+    /// Anti-spoofing. IPv6 packets go on to [`Self::speaks6`].
+    fn speaks(&self) -> String {
+        let Self { tap, address, .. } = self;
+        let ipv6 = match self.ipv6 {
+            Some(_) => format!("goto {tap}_speaks6"),
+            None => format!("counter name {tap}_ipv6 drop"),
+        };
+        let marked = match self.network {
+            0 => String::new(),
+            own => own::speaks(own, &Vec::from_iter(self.ranges()).join(", ")),
+        };
+        // Without the rules for the metadata address its packets would go on to the outside, where a cloud that this
+        // machine itself is a guest of may answer them.
+        format!(
+            "ether saddr != {macs} counter name {tap}_mac drop\n\
+             meta nfproto ipv6 {ipv6}\n\
+             {marked}\
+             ip saddr 0.0.0.0 ip daddr 255.255.255.255 udp dport 67 accept\n\
+             ip daddr 169.254.169.254 ip saddr != {address} counter name {tap}_metadata drop\n\
+             ip saddr != {sources} counter name {tap}_source drop\n\
+             ip daddr 169.254.169.254 tcp dport 80 accept\n\
+             ip daddr 169.254.169.254 counter name {tap}_metadata drop\n\
+             udp sport 67 counter name {tap}_dhcp_server drop\n",
+            macs = self.macs(),
+            sources = any_of(self.sources()),
+        )
+    }
+
+    /// Anti-spoofing for IPv6; empty for an IPv4-only guest.
+    pub(super) fn speaks6(&self) -> String {
+        let ipv6 = self.ipv6.as_ref();
+        ipv6.map_or_else(String::new, |ipv6| {
+            ipv6.speaks(&self.tap, &self.macs, self.network)
+        })
+    }
+
+    /// What it cannot send, whatever its security groups allow.
+    fn confinement(&self, families: &[Family], shared: &[IpNet]) -> String {
+        let drop = format!("counter name {}_egress drop\n", self.tap);
+        let mut text = String::new();
+        for Family { ip, ranges, .. } in families {
+            if self.network > 0 {
+                text.push_str(&own::sends(&self.tap, self.network, ip, ranges));
+            }
+            // On another node, a forged tunnel packet would come out as any guest's.
+            text.push_str(&format!(
+                "{ip} daddr != {ranges} udp dport {} {drop}",
+                layout::TUNNEL_PORT
+            ));
+            // The name server of another node would take it for this node, which sees all names. (Port 53 is everybody's.)
+            for port in self.resolver_ports.iter().filter(|port| **port != 53) {
+                text.push_str(&format!(
+                    "{ip} daddr != {ranges} meta l4proto {{ tcp, udp }} th dport {port} {drop}"
+                ));
+            }
+        }
+        // After NAT, a guest of the shared network on another node would take the packet for one from outside.
+        for range in shared.iter().filter(|_| self.network > 0) {
+            let ip = if range.addr().is_ipv4() { "ip" } else { "ip6" };
+            text.push_str(&format!("{ip} daddr {range} ct status & dnat == 0 {drop}"));
+        }
+        text
+    }
+
+    /// Its security groups. Their rules for `outside` apply only if the peer is not a guest.
+    fn filter(&self, groups: &[String], families: &[Family], direction: Direction) -> String {
+        let (device, peer) = match direction {
+            Direction::Ingress => ("iifname", "saddr"),
+            Direction::Egress => ("oifname", "daddr"),
+        };
+        let side = direction.as_str();
+        let drop = format!("counter name {}_{side} drop\n", self.tap);
+        let jumps = |suffix: &str| -> String {
+            groups
+                .iter()
+                .map(|group| format!("jump {group}_{side}{suffix}\n"))
+                .collect()
+        };
+        let mut text = format!("{}{device} \"hv*\" {drop}", jumps(""));
+        for Family {
+            ip, ranges, gateway, ..
+        } in families
+        {
+            text.push_str(&format!("{ip} {peer} {ranges} {ip} {peer} != {gateway} {drop}"));
+        }
+        format!("{text}{}{drop}", jumps("_outside"))
+    }
+
+    /// What it may say in ARP: that its addresses have its MAC addresses. Sender 0.0.0.0 asks whether an address is free.
     pub(super) fn arp(&self) -> String {
-        let Self {
-            tap, mac, address, ..
-        } = self;
+        let (tap, macs) = (&self.tap, self.macs());
+        let senders = any_of(self.sources().chain(["0.0.0.0".to_owned()]));
         // This machine answers for the neighbours that it has a way to: the one of the guest's network.
         let marked = match self.network {
             0 => String::new(),
             own => format!("meta mark set {}\n", layout::mark(own)),
         };
         format!(
-            "arp saddr ether != {mac} counter name {tap}_arp drop\n\
-             arp saddr ip != {{ 0.0.0.0, {address} }} counter name {tap}_arp drop\n{marked}"
+            "arp saddr ether != {macs} counter name {tap}_arp drop\n\
+             arp saddr ip != {senders} counter name {tap}_arp drop\n{marked}"
         )
     }
 }

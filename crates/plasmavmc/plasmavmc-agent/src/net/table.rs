@@ -10,6 +10,7 @@ use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use hearth_service::tasks::chain;
+use ipnet::IpNet;
 use serde_json::Value;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
@@ -25,12 +26,16 @@ const LIMIT: Duration = Duration::from_secs(30);
 /// what comes earlier.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Part {
-    /// The addresses of a security group's members.
+    /// The IPv4 addresses of a security group's members.
     Members(String),
+    /// Their IPv6 addresses.
+    Members6(String),
     /// What may begin a conversation with a member of a security group.
     Ingress(String),
     /// What a member may begin.
     Egress(String),
+    /// The rules for the peer `outside`, by the name of the group's ingress or egress chain.
+    Outside(String),
     /// A guest, by its tap.
     Guest(String),
     /// The way to a network's guests on other machines, by its device.
@@ -68,14 +73,20 @@ pub(super) fn name_of(node: &str) -> String {
 }
 
 /// The text of a guest's part.
-pub(super) fn guest_text(table: &str, guest: &GuestRules, groups: Option<&[String]>) -> String {
+pub(super) fn guest_text(
+    table: &str,
+    guest: &GuestRules,
+    groups: Option<&[String]>,
+    shared: &[IpNet],
+) -> String {
     let tap = &guest.tap;
     let (mut inet, mut arp, mut last) = (String::new(), String::new(), String::new());
     for reason in REASONS {
         let counters = if reason == "arp" { &mut arp } else { &mut inet };
         counters.push_str(&format!("counter {tap}_{reason} {{ }}\n"));
     }
-    for (place, rules) in guest.chains(groups) {
+    inet.push_str(&format!("chain {tap}_speaks6 {{\n{}}}\n", guest.speaks6()));
+    for (place, rules) in guest.chains(groups, shared) {
         inet.push_str(&format!("chain {tap}_{place} {{\n{rules}}}\n"));
         last.push_str(&format!(
             "add element inet {table} {place} {{ \"{tap}\" : jump {tap}_{place} }}\n"
@@ -97,12 +108,18 @@ impl Part {
     /// The chains that are filled anew with it.
     fn chains(&self) -> Vec<(&'static str, String)> {
         match self {
-            Self::Members(_) => Vec::new(),
+            Self::Members(_) | Self::Members6(_) => Vec::new(),
+            Self::Outside(chain) => vec![("inet", format!("{chain}_outside"))],
             Self::Ingress(group) => vec![("inet", format!("{group}_ingress"))],
             Self::Egress(group) => vec![("inet", format!("{group}_egress"))],
             Self::Guest(tap) => {
                 let chains = maps().into_iter().map(|map| ("inet", format!("{tap}_{map}")));
-                chains.chain([("arp", format!("{tap}_speaks"))]).collect()
+                chains
+                    .chain([
+                        ("inet", format!("{tap}_speaks6")),
+                        ("arp", format!("{tap}_speaks")),
+                    ])
+                    .collect()
             }
             Self::Tunnel(device) => {
                 let chains = TUNNEL_MAPS.map(|(family, map)| (family, format!("{device}_{map}")));
@@ -112,7 +129,7 @@ impl Part {
         }
     }
 
-    fn write(&self, table: &str, text: &str) -> String {
+    pub(super) fn write(&self, table: &str, text: &str) -> String {
         let mut script = String::new();
         for (family, chain) in self.chains() {
             script.push_str(&format!(
@@ -120,14 +137,19 @@ impl Part {
             ));
         }
         match self {
-            Self::Members(group) => {
-                let set = format!("inet {table} {group}_members");
-                script.push_str(&format!("add set {set} {{ type ipv4_addr; }}\nflush set {set}\n"));
+            Self::Members(group) | Self::Members6(group) => {
+                let (suffix, kind) = if matches!(self, Self::Members(_)) {
+                    ("", "ipv4_addr")
+                } else {
+                    ("6", "ipv6_addr")
+                };
+                let set = format!("inet {table} {group}_members{suffix}");
+                script.push_str(&format!("add set {set} {{ type {kind}; }}\nflush set {set}\n"));
                 if !text.is_empty() {
                     script.push_str(&format!("add element {set} {{ {text} }}\n"));
                 }
             }
-            Self::Ingress(_) | Self::Egress(_) => {
+            Self::Ingress(_) | Self::Egress(_) | Self::Outside(_) => {
                 for (family, chain) in self.chains() {
                     script.push_str(&format!(
                         "table {family} {table} {{\nchain {chain} {{\n{text}}}\n}}\n"
@@ -146,7 +168,8 @@ impl Part {
         let mut script = String::new();
         match self {
             Self::Members(group) => return format!("delete set inet {table} {group}_members\n"),
-            Self::Ingress(_) | Self::Egress(_) => {}
+            Self::Members6(group) => return format!("delete set inet {table} {group}_members6\n"),
+            Self::Ingress(_) | Self::Egress(_) | Self::Outside(_) => {}
             Self::Guest(tap) => {
                 for map in maps() {
                     script.push_str(&format!("delete element inet {table} {map} {{ \"{tap}\" }}\n"));
@@ -164,13 +187,17 @@ impl Part {
                 return format!("delete element inet {table} links {{ \"{device}\" }}\n");
             }
         }
+        // Each is added first, because an older agent has made fewer chains and counters.
         for (family, chain) in self.chains() {
-            script.push_str(&format!("delete chain {family} {table} {chain}\n"));
+            script.push_str(&format!(
+                "add chain {family} {table} {chain}\ndelete chain {family} {table} {chain}\n"
+            ));
         }
         if let Self::Guest(tap) = self {
             for reason in REASONS {
                 let family = if reason == "arp" { "arp" } else { "inet" };
-                script.push_str(&format!("delete counter {family} {table} {tap}_{reason}\n"));
+                let counter = format!("counter {family} {table} {tap}_{reason}");
+                script.push_str(&format!("add {counter}\ndelete {counter}\n"));
             }
         }
         script
@@ -361,10 +388,11 @@ impl Table {
                 drops.entry(tap.to_owned()).or_default().insert(reason, packets);
             }
         }
+        // One counter of each table. The rules of an older agent lack some of the others.
         let whole = self.written.keys().all(|part| match part {
             Part::Guest(tap) => drops
                 .get(tap)
-                .is_some_and(|counters| counters.len() == REASONS.len()),
+                .is_some_and(|counters| counters.contains_key("mac") && counters.contains_key("arp")),
             _ => true,
         });
         Ok(whole.then_some(drops))
@@ -392,14 +420,17 @@ fn parts_in(listing: &[u8]) -> BTreeSet<Part> {
         match rest {
             "ingress" => Some(Part::Ingress(owner.to_owned())),
             "egress" => Some(Part::Egress(owner.to_owned())),
+            "ingress_outside" => Some(Part::Outside(format!("{owner}_ingress"))),
+            "egress_outside" => Some(Part::Outside(format!("{owner}_egress"))),
             "receives" if owner != "at" => Some(Part::Guest(owner.to_owned())),
             "answers" if owner.starts_with(layout::TUNNEL_PREFIX) => Some(Part::Tunnel(owner.to_owned())),
             _ => None,
         }
     });
-    let sets = objects(&listed, "set").filter_map(|set| {
-        let group = text(set, "name").strip_suffix("_members")?;
-        Some(Part::Members(group.to_owned()))
+    let sets = objects(&listed, "set").filter_map(|set| match text(set, "name").split_once('_')? {
+        (group, "members") => Some(Part::Members(group.to_owned())),
+        (group, "members6") => Some(Part::Members6(group.to_owned())),
+        _ => None,
     });
     chains.chain(sets).collect()
 }

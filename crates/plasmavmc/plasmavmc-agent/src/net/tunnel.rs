@@ -13,6 +13,7 @@ use rtnetlink::packet_route::route::RouteScope;
 use rtnetlink::{Handle, LinkUnspec, LinkVxlan, RouteMessageBuilder};
 
 use super::error::NetError;
+use super::ipv6::rules::TUNNEL_CALLS;
 use super::lan::Link;
 use super::layout::{Subnet, TUNNEL_PORT, TUNNEL_PREFIX, mark, tunnel_device};
 use super::sysctl::write_sysctl;
@@ -44,6 +45,14 @@ impl Tunnels {
 
     pub(super) fn link(&self) -> &Link {
         &self.link
+    }
+
+    /// The device through which a network reaches the other nodes.
+    pub(super) fn device(&self, network: u16) -> String {
+        match network {
+            0 => self.link.name.clone(),
+            own => tunnel_device(own),
+        }
     }
 
     /// Makes the tunnels those of these networks. Others stay when `keep` says that somebody may still need them.
@@ -106,9 +115,6 @@ impl Tunnels {
         write_sysctl(&format!("net/ipv4/neigh/{name}/proxy_delay"), "0")?;
         // Who sends is looked up in the network's table, where this machine may have the same address for another guest.
         write_sysctl(&format!("net/ipv4/conf/{name}/src_valid_mark"), "1")?;
-        if let Err(error) = write_sysctl(&format!("net/ipv6/conf/{name}/disable_ipv6"), "1") {
-            tracing::debug!(%error, name, "IPv6 stays on");
-        }
         let up = LinkUnspec::new_with_index(index).up().build();
         let up = self.netlink.link().set(up).execute().await;
         up.map_err(failed("bring up the tunnel of a network"))?;
@@ -143,6 +149,10 @@ impl Tunnels {
         };
         let added = self.netlink.link().add(tunnel.build()).execute().await;
         added.map_err(failed("create the tunnel of a network"))?;
+        // It is turned on again for a dual-stack network.
+        if let Err(error) = write_sysctl(&format!("net/ipv6/conf/{name}/disable_ipv6"), "1") {
+            tracing::debug!(%error, name, "IPv6 stays on");
+        }
         if_nametoindex(name).map_err(|error| NetError::Io {
             action: "find the tunnel of a network",
             source: error.into(),
@@ -157,7 +167,7 @@ pub(super) fn text(table: &str, device: &str, network: u16) -> String {
         "table inet {table} {{\n\
          chain {device}_speaks {{\nmeta mark set {mark}\nct zone set {network}\n}}\n\
          chain {device}_answers {{\nct zone set {network}\n}}\n\
-         chain {device}_calls {{\ndrop\n}}\n}}\n\
+         chain {device}_calls {{\n{TUNNEL_CALLS}drop\n}}\n}}\n\
          table arp {table} {{\nchain {device}_speaks {{\nmeta mark set {mark}\n}}\n}}\n\
          add element inet {table} speaks {{ \"{device}\" : jump {device}_speaks }}\n\
          add element inet {table} answers {{ \"{device}\" : jump {device}_answers }}\n\

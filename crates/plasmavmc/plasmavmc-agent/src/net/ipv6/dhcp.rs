@@ -1,0 +1,262 @@
+//! Stateful DHCPv6 (RFC 8415) for one guest on one tap: it hands out exactly the assigned address.
+//!
+//! Options are parsed here because `dhcproto`'s DHCPv6 decoder subtracts from lengths without checking them.
+
+use std::io;
+use std::net::{Ipv6Addr, SocketAddrV6};
+use std::time::Duration;
+
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::net::UdpSocket;
+
+use super::Settings;
+
+const SERVER_PORT: u16 = 547;
+const ALL_SERVERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 1, 2);
+/// As for IPv4.
+const LEASE_S: u32 = 24 * 3600;
+/// Largest request that is read.
+const MAX_BYTES: usize = 1500;
+
+const SOLICIT: u8 = 1;
+const ADVERTISE: u8 = 2;
+const REQUEST: u8 = 3;
+const CONFIRM: u8 = 4;
+const RENEW: u8 = 5;
+const REBIND: u8 = 6;
+const REPLY: u8 = 7;
+const RELEASE: u8 = 8;
+const DECLINE: u8 = 9;
+const INFORMATION_REQUEST: u8 = 11;
+
+const CLIENT_ID: u16 = 1;
+const SERVER_ID: u16 = 2;
+const IA_NA: u16 = 3;
+const IA_ADDRESS: u16 = 5;
+const PREFERENCE: u16 = 7;
+const STATUS: u16 = 13;
+const RAPID_COMMIT: u16 = 14;
+const DNS_SERVERS: u16 = 23;
+const DOMAIN_LIST: u16 = 24;
+const IA_PD: u16 = 25;
+
+const SUCCESS: u16 = 0;
+const NO_ADDRESSES: u16 = 2;
+const NOT_ON_LINK: u16 = 4;
+const NO_PREFIXES: u16 = 6;
+
+/// The tap's socket.
+pub(super) fn socket(tap: &str, index: u32) -> io::Result<UdpSocket> {
+    let socket = Socket::new(Domain::IPV6, Type::DGRAM, Some(Protocol::UDP))?;
+    socket.set_reuse_address(true)?;
+    socket.set_nonblocking(true)?;
+    socket.bind_device(Some(tap.as_bytes()))?;
+    socket.bind(&SocketAddrV6::new(ALL_SERVERS, SERVER_PORT, 0, index).into())?;
+    socket.join_multicast_v6(&ALL_SERVERS, index)?;
+    UdpSocket::from_std(socket.into())
+}
+
+/// Answers until dropped.
+pub(super) async fn serve(socket: UdpSocket, settings: Settings) -> io::Result<()> {
+    let mut buffer = [0; MAX_BYTES];
+    loop {
+        let served = async {
+            let (length, from) = socket.recv_from(&mut buffer).await?;
+            if let Some(reply) = reply(buffer.get(..length).unwrap_or_default(), &settings) {
+                socket.send_to(&reply, from).await?;
+            }
+            io::Result::Ok(())
+        };
+        if let Err(error) = served.await {
+            tracing::debug!(%error, tap = settings.tap, "DHCPv6");
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+}
+
+/// The codes and values of a sequence of options; `None` if one is truncated.
+fn parse(mut bytes: &[u8]) -> Option<Vec<(u16, &[u8])>> {
+    let mut options = Vec::new();
+    while !bytes.is_empty() {
+        let (&[a, b, c, d], rest) = bytes.split_first_chunk::<4>()?;
+        let (value, rest) = rest.split_at_checked(u16::from_be_bytes([c, d]).into())?;
+        options.push((u16::from_be_bytes([a, b]), value));
+        bytes = rest;
+    }
+    Some(options)
+}
+
+fn option(code: u16, value: &[u8]) -> Vec<u8> {
+    let length = u16::try_from(value.len()).unwrap_or(u16::MAX);
+    [&code.to_be_bytes()[..], &length.to_be_bytes(), value].concat()
+}
+
+fn status(code: u16) -> Vec<u8> {
+    option(STATUS, &code.to_be_bytes())
+}
+
+fn lease(address: Ipv6Addr, lifetime_s: u32) -> Vec<u8> {
+    let lifetime = lifetime_s.to_be_bytes();
+    option(
+        IA_ADDRESS,
+        &[&address.octets()[..], &lifetime, &lifetime].concat(),
+    )
+}
+
+/// An identity association: its id, and the addresses that the client lists in it.
+fn association(value: &[u8]) -> Option<([u8; 4], Vec<Ipv6Addr>)> {
+    let options = parse(value.get(12..)?)?;
+    let addresses = options.iter().filter(|(code, _)| *code == IA_ADDRESS);
+    let addresses = addresses.filter_map(|(_, value)| value.first_chunk::<16>().copied().map(Ipv6Addr::from));
+    Some((*value.first_chunk()?, addresses.collect()))
+}
+
+/// The response to a request, if it gets one.
+fn reply(request: &[u8], settings: &Settings) -> Option<Vec<u8>> {
+    let (&[kind, a, b, c], options) = request.split_first_chunk::<4>()?;
+    let options = parse(options)?;
+    let all = |wanted: u16| {
+        options
+            .iter()
+            .filter(move |(code, _)| *code == wanted)
+            .map(|(_, value)| *value)
+    };
+    // A DUID-UUID that is the same on every node, so that a lease is renewed after a migration.
+    let gateway = settings.subnet().gateway().octets();
+    let server_id = [&[0, 4][..], &gateway].concat();
+    let (client, server) = (all(CLIENT_ID).next(), all(SERVER_ID).next());
+    let for_us = server == Some(server_id.as_slice());
+    let valid = match kind {
+        SOLICIT | CONFIRM | REBIND => client.is_some() && server.is_none(),
+        REQUEST | RENEW | RELEASE | DECLINE => client.is_some() && for_us,
+        INFORMATION_REQUEST => server.is_none() || for_us,
+        _ => false,
+    };
+    if !valid {
+        return None;
+    }
+    let associations: Vec<_> = all(IA_NA).map(association).collect::<Option<_>>()?;
+    let rapid = kind == SOLICIT && all(RAPID_COMMIT).next().is_some();
+    let mut reply = vec![
+        if kind == SOLICIT && !rapid {
+            ADVERTISE
+        } else {
+            REPLY
+        },
+        a,
+        b,
+        c,
+    ];
+    reply.extend(client.map(|id| option(CLIENT_ID, id)).unwrap_or_default());
+    reply.extend(option(SERVER_ID, &server_id));
+    match kind {
+        RELEASE | DECLINE => reply.extend(status(SUCCESS)),
+        CONFIRM => {
+            let mut listed = associations
+                .iter()
+                .flat_map(|(_, addresses)| addresses)
+                .peekable();
+            listed.peek()?;
+            let own = listed.all(|address| *address == settings.address);
+            reply.extend(status(if own { SUCCESS } else { NOT_ON_LINK }));
+        }
+        INFORMATION_REQUEST => {}
+        _ => {
+            reply.extend(assignments(
+                &associations,
+                matches!(kind, RENEW | REBIND),
+                settings.address,
+            ));
+            for delegation in all(IA_PD) {
+                let refusal = [delegation.get(..4)?, &[0; 8], &status(NO_PREFIXES)].concat();
+                reply.extend(option(IA_PD, &refusal));
+            }
+        }
+    }
+    if rapid {
+        reply.extend(option(RAPID_COMMIT, &[]));
+    } else if kind == SOLICIT {
+        // The highest preference: the client need not wait for other servers.
+        reply.extend(option(PREFERENCE, &[255]));
+    }
+    reply.extend(option(DNS_SERVERS, &gateway));
+    if !settings.search_domain.is_empty() {
+        reply.extend(option(DOMAIN_LIST, &settings.search_domain));
+    }
+    Some(reply)
+}
+
+/// The first association gets the address, the others none. A renewal also ends the leases of other addresses.
+fn assignments(associations: &[([u8; 4], Vec<Ipv6Addr>)], is_renewal: bool, own: Ipv6Addr) -> Vec<u8> {
+    let mut options = Vec::new();
+    for (position, (id, listed)) in associations.iter().enumerate() {
+        let mut value = id.to_vec();
+        if position == 0 {
+            value.extend([LEASE_S / 2, LEASE_S / 5 * 4].map(u32::to_be_bytes).concat());
+            value.extend(lease(own, LEASE_S));
+            let stale = listed.iter().filter(|address| is_renewal && **address != own);
+            value.extend(stale.flat_map(|address| lease(*address, 0)));
+        } else {
+            value.extend([0; 8]);
+            value.extend(status(NO_ADDRESSES));
+        }
+        options.extend(option(IA_NA, &value));
+    }
+    options
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::net::ipv6::tests::settings;
+
+    const OTHER: Ipv6Addr = Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0, 0xbad);
+
+    fn request(kind: u8, server: Option<&[u8]>, listed: &[Ipv6Addr]) -> Vec<u8> {
+        let mut association = vec![7; 12];
+        association.extend(listed.iter().flat_map(|address| lease(*address, 1)));
+        let server = server.map(|id| option(SERVER_ID, id)).unwrap_or_default();
+        [
+            vec![kind, 1, 2, 3],
+            option(CLIENT_ID, b"client"),
+            server,
+            option(IA_NA, &association),
+        ]
+        .concat()
+    }
+
+    fn has(reply: &[u8], part: &[u8]) -> bool {
+        reply.windows(part.len()).any(|window| window == part)
+    }
+
+    #[test]
+    fn exactly_the_assigned_address_is_handed_out() {
+        let settings = settings();
+        let own = lease(settings.address, LEASE_S);
+        let offer = reply(&request(SOLICIT, None, &[OTHER]), &settings).unwrap();
+        assert_eq!(offer[..4], [ADVERTISE, 1, 2, 3]);
+        assert!(has(&offer, &own) && !has(&offer, &OTHER.octets()));
+        let options = parse(&offer[4..]).unwrap();
+        let server = options.iter().find(|(code, _)| *code == SERVER_ID).unwrap().1;
+        let renewed = reply(&request(RENEW, Some(server), &[OTHER]), &settings).unwrap();
+        assert!(renewed[0] == REPLY && has(&renewed, &own) && has(&renewed, &lease(OTHER, 0)));
+        let rapid = [request(SOLICIT, None, &[]), option(RAPID_COMMIT, &[])].concat();
+        assert_eq!(reply(&rapid, &settings).unwrap()[0], REPLY);
+        for (address, expected) in [(settings.address, SUCCESS), (OTHER, NOT_ON_LINK)] {
+            let confirmed = reply(&request(CONFIRM, None, &[address]), &settings).unwrap();
+            assert!(has(&confirmed, &status(expected)));
+        }
+    }
+
+    #[test]
+    fn other_servers_requests_and_truncated_ones_get_no_reply() {
+        let settings = settings();
+        assert_eq!(reply(&request(REQUEST, Some(b"other"), &[]), &settings), None);
+        assert_eq!(reply(&request(REQUEST, None, &[]), &settings), None);
+        assert_eq!(reply(&request(ADVERTISE, None, &[]), &settings), None);
+        let whole = request(SOLICIT, None, &[OTHER]);
+        let answered = (0..whole.len()).filter(|length| reply(&whole[..*length], &settings).is_some());
+        // Only the cut directly after the client id leaves a well-formed message.
+        assert_eq!(answered.collect::<Vec<_>>(), [14]);
+    }
+}

@@ -1,0 +1,146 @@
+//! Turns on IPv6 forwarding for guests, without making the host a router for anyone else.
+//!
+//! Linux forwards IPv6 only if `net.ipv6.conf.all.forwarding` is 1, and setting that also sets `forwarding` of every
+//! interface and of `default`. Those are put back to 0, and a rule limits forwarding to guests' traffic. Once the administrator
+//! or a program such as Docker enables forwarding, `default` is 1 again, and the rule is removed.
+
+use crate::net::error::NetError;
+use crate::net::host::{Host, interfaces};
+use crate::net::layout::is_ours;
+use crate::net::sysctl::{read_sysctl, write_sysctl};
+use crate::net::table;
+
+/// The path of an interface's IPv6 setting below `/proc/sys`.
+pub(super) fn setting(interface: &str, name: &str) -> String {
+    format!("net/ipv6/conf/{interface}/{name}")
+}
+
+fn is(interface: &str, name: &str, value: &str) -> bool {
+    read_sysctl(&setting(interface, name)).is_some_and(|current| current == value)
+}
+
+/// Whether the kernel has IPv6.
+pub(in crate::net) fn is_available() -> bool {
+    read_sysctl(&setting("all", "forwarding")).is_some()
+}
+
+/// Whether the host forwards IPv6 for its own purposes.
+fn is_router() -> bool {
+    is("default", "forwarding", "1")
+}
+
+/// The host's own interfaces that do not forward.
+fn host_interfaces() -> Vec<String> {
+    let all = interfaces().into_iter();
+    all.filter(|name| !is_ours(name) && is(name, "forwarding", "0"))
+        .collect()
+}
+
+/// Enables forwarding on one device, which the kernel needs to act as a router there.
+pub(super) fn enable_on(host: &mut Host, device: &str) -> Result<(), NetError> {
+    if is(device, "forwarding", "1") {
+        return Ok(());
+    }
+    keep_default_routes(host)?;
+    if is_ours(device) {
+        write_sysctl(&setting(device, "forwarding"), "1")
+    } else {
+        host.set(&setting(device, "forwarding"), "1")
+    }
+}
+
+/// Whenever forwarding is enabled anywhere, the kernel deletes the default routes that it has learned from router
+/// advertisements, except on interfaces whose `accept_ra` is 2.
+fn keep_default_routes(host: &mut Host) -> Result<(), NetError> {
+    let learning = host_interfaces()
+        .into_iter()
+        .filter(|name| is(name, "accept_ra", "1"));
+    for name in learning {
+        host.set(&setting(&name, "accept_ra"), "2")?;
+    }
+    Ok(())
+}
+
+fn removal(node: &str) -> String {
+    let table = table::name_of(node);
+    format!("add table ip6 {table}\ndelete table ip6 {table}\n")
+}
+
+/// The script that replaces the table `ip6 hearth_NODE`.
+fn rules(node: &str) -> String {
+    // A packet that leaves where it came in reaches nothing new, and br_netfilter shows bridged frames that way.
+    let names = interfaces().into_iter();
+    let same: Vec<String> = names
+        .filter(|name| !is_ours(name) && !name.contains(['"', '\\', '*']))
+        .map(|name| format!("iifname \"{name}\" oifname \"{name}\" accept\n"))
+        .collect();
+    format!(
+        "{}table ip6 {} {{\nchain guests_only {{\ntype filter hook forward priority 0; policy accept;\n\
+         iifname \"hv*\" accept\noifname \"hv*\" accept\niifname \"hx*\" accept\noifname \"hx*\" accept\n\
+         ct status dnat accept\n{}counter drop\n}}\n}}\n",
+        removal(node),
+        table::name_of(node),
+        same.concat()
+    )
+}
+
+/// IPv6 forwarding on the host.
+#[derive(Debug, Default)]
+pub(super) struct Forwarding {
+    /// The script that was applied last.
+    written: Option<String>,
+}
+
+impl Forwarding {
+    /// Enables forwarding if it is off, and keeps the rule that limits it current.
+    pub(super) async fn enable(&mut self, host: &mut Host) -> Result<(), NetError> {
+        // Listed first: another agent of this machine may enable forwarding at any moment.
+        let mut hosts = host_interfaces();
+        if !is("all", "forwarding", "0") {
+            return self.limit(host).await;
+        }
+        host.record_ipv6_forwarding();
+        self.write(rules(host.node())).await?;
+        keep_default_routes(host)?;
+        write_sysctl(&setting("all", "forwarding"), "1")?;
+        hosts.extend(["default", "lo"].map(str::to_owned));
+        let mut present = hosts.iter().filter(|name| is(name, "forwarding", "1"));
+        present.try_for_each(|name| write_sysctl(&setting(name, "forwarding"), "0"))
+    }
+
+    /// Follows changes of the host's interfaces and role, and restores the rule if it was flushed.
+    pub(super) async fn check(&mut self, host: &Host) -> Result<(), NetError> {
+        if host.enabled_ipv6_forwarding() && !is_router() {
+            let name = table::name_of(host.node());
+            let listed = table::run(&["list", "chain", "ip6", &name, "guests_only"], "").await?;
+            if !String::from_utf8_lossy(&listed.stdout).contains("drop") {
+                self.written = None;
+            }
+        }
+        self.limit(host).await
+    }
+
+    async fn limit(&mut self, host: &Host) -> Result<(), NetError> {
+        if !host.enabled_ipv6_forwarding() {
+            return Ok(());
+        }
+        let script = if is_router() { removal } else { rules };
+        self.write(script(host.node())).await
+    }
+
+    async fn write(&mut self, script: String) -> Result<(), NetError> {
+        if self.written.as_ref() != Some(&script) {
+            table::apply(&script).await?;
+            self.written = Some(script);
+        }
+        Ok(())
+    }
+}
+
+/// Undoes [`Forwarding::enable`], unless something else has come to need forwarding.
+pub(super) async fn disable(node: &str) -> Result<(), NetError> {
+    if !is_router() {
+        write_sysctl(&setting("all", "forwarding"), "0")?;
+    }
+    table::apply(&removal(node)).await
+}

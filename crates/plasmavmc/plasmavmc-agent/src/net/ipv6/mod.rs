@@ -1,0 +1,413 @@
+//! IPv6 for dual-stack guests. It mirrors IPv4: a host route to each tap, the gateway's address on every tap, and services
+//! that are bound to their tap.
+//!
+//! Nothing on the host changes until its first dual-stack guest arrives.
+
+mod dhcp;
+mod forwarding;
+mod ndp;
+mod peers;
+pub(super) mod rules;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{Ipv6Addr, SocketAddr};
+
+use nix::ifaddrs::getifaddrs;
+use nix::net::if_::if_nametoindex;
+use plasmavmc_core::Subnet6;
+use rtnetlink::packet_route::address::AddressHeaderFlags;
+use rtnetlink::{Handle, IpVersion, RouteMessageBuilder};
+use socket2::{Domain, Socket, Type};
+use tokio::net::{TcpListener, UdpSocket};
+
+use super::error::NetError;
+use super::guest::Guest;
+use super::host::{Changes, Host};
+use super::sysctl::write_sysctl;
+use super::tunnel::Tunnels;
+use super::{dns, layout, own};
+pub(super) use forwarding::is_available;
+use forwarding::{Forwarding, setting};
+use peers::Peers;
+use rules::Rules6;
+
+/// The link-local address of every tap, so that a guest keeps its router when it migrates.
+const ROUTER: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
+const MAIN_TABLE: u32 = 254;
+/// Waiting connections of a guest's DNS relay.
+const BACKLOG: i32 = 16;
+
+fn failed<E: std::error::Error>(action: &'static str) -> impl FnOnce(E) -> NetError {
+    move |error| NetError::Io {
+        action,
+        source: io::Error::other(error.to_string()),
+    }
+}
+
+fn index_of(device: &str) -> Result<u32, NetError> {
+    if_nametoindex(device).map_err(failed("find a device for IPv6"))
+}
+
+const fn table_of(network: u16) -> u32 {
+    match network {
+        0 => MAIN_TABLE,
+        own => layout::mark(own),
+    }
+}
+
+/// Fails if the host has an address in a private network's subnet, whose gateway would hide one of the host's neighbors.
+pub(super) fn check_addresses(address: Ipv6Addr) -> Result<(), NetError> {
+    let subnet = Subnet6::of(address);
+    let all = getifaddrs().map_err(failed("list this machine's addresses"))?;
+    for entry in all.filter(|entry| !layout::is_ours(&entry.interface_name)) {
+        let own = entry
+            .address
+            .and_then(|address| Some(address.as_sockaddr_in6()?.ip()));
+        if let Some(own) = own.filter(|own| subnet.contains(*own)) {
+            let name = entry.interface_name;
+            return Err(NetError::Invalid(format!(
+                "{subnet} contains {own} of this node's `{name}`; use other addresses"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// A dual-stack port.
+#[derive(Debug)]
+struct Port {
+    network: u16,
+    address: Ipv6Addr,
+    /// False while its guest is still migrating here.
+    routed: bool,
+}
+
+/// The node's IPv6 state.
+#[derive(Debug)]
+pub(super) struct Ipv6 {
+    netlink: Handle,
+    /// By tap.
+    ports: BTreeMap<String, Port>,
+    forwarding: Forwarding,
+    routing: own::Rules,
+    /// The private networks, the entries for other nodes, and whether an earlier agent's were kept, as last applied.
+    applied: Option<(BTreeSet<u16>, Peers, bool)>,
+}
+
+impl Ipv6 {
+    pub(super) fn new(netlink: Handle, node: &str) -> Self {
+        Self {
+            routing: own::Rules::of_family(netlink.clone(), node, IpVersion::V6),
+            netlink,
+            ports: BTreeMap::new(),
+            forwarding: Forwarding::default(),
+            applied: None,
+        }
+    }
+
+    /// Sets up a tap that is up. For an IPv4-only guest, it turns IPv6 off.
+    pub(super) async fn configure(
+        &mut self,
+        host: &mut Host,
+        tap: &str,
+        guest: &Guest,
+    ) -> Result<(), NetError> {
+        self.forget(tap);
+        let Some(address) = guest.ipv6 else {
+            // Absent where the kernel has no IPv6; the rules drop it anyway.
+            if let Err(error) = write_sysctl(&setting(tap, "disable_ipv6"), "1") {
+                tracing::debug!(%error, tap, "IPv6 stays on");
+            }
+            return Ok(());
+        };
+        if !is_available() {
+            return Err(NetError::Invalid(
+                "it has an IPv6 address, but this node's kernel has no IPv6".to_owned(),
+            ));
+        }
+        self.forwarding.enable(host).await?;
+        if guest.network > 0 {
+            // The kernel's own replies, such as "packet too big", must find the private network's routing table.
+            host.set("net/ipv6/fwmark_reflect", "1")?;
+        }
+        // Mode 1: no link-local address besides `ROUTER`.
+        enable_device(tap, "1")?;
+        forwarding::enable_on(host, tap)?;
+        let index = index_of(tap)?;
+        for (own, prefix) in [(ROUTER, 64), (Subnet6::of(address).gateway(), 128)] {
+            let mut request = self.netlink.address().add(index, own.into(), prefix).replace();
+            request.message_mut().header.flags = AddressHeaderFlags::Nodad;
+            request
+                .execute()
+                .await
+                .map_err(failed("assign the gateway's IPv6 address"))?;
+        }
+        let port = Port {
+            network: guest.network,
+            address,
+            routed: false,
+        };
+        self.ports.insert(tap.to_owned(), port);
+        if guest.standby {
+            Ok(())
+        } else {
+            self.route(tap).await
+        }
+    }
+
+    /// Routes a port's address to its tap.
+    pub(super) async fn route(&mut self, tap: &str) -> Result<(), NetError> {
+        let Some(port) = self.ports.get_mut(tap) else {
+            return Ok(());
+        };
+        let route = RouteMessageBuilder::<Ipv6Addr>::new()
+            .destination_prefix(port.address, 128)
+            .output_interface(index_of(tap)?)
+            .table_id(table_of(port.network))
+            .build();
+        let added = self.netlink.route().add(route).replace().execute().await;
+        added.map_err(failed("route IPv6 to a guest"))?;
+        port.routed = true;
+        Ok(())
+    }
+
+    /// Tells the other nodes that a port is here now.
+    pub(super) fn announce(&self, tap: &str, tunnels: &Tunnels) {
+        let Some(port) = self.ports.get(tap) else { return };
+        let device = tunnels.device(port.network);
+        let index = if_nametoindex(device.as_str()).map_err(io::Error::from);
+        // A node that misses it sends to the old node, which forwards.
+        if let Err(error) = index.and_then(|index| ndp::announce(&device, index, port.address)) {
+            tracing::warn!(%error, device, address = %port.address, "cannot announce the guest's new location");
+        }
+    }
+
+    pub(super) fn forget(&mut self, tap: &str) {
+        self.ports.remove(tap);
+    }
+
+    /// Makes the routing rules, and the routes to other nodes, those that the ports need. Others stay when `keep` says that a
+    /// guest may still need them.
+    pub(super) async fn settle(
+        &mut self,
+        host: &mut Host,
+        tunnels: Option<&Tunnels>,
+        keep: bool,
+    ) -> Result<(), NetError> {
+        if !is_available() {
+            return Ok(());
+        }
+        let mut networks: BTreeSet<u16> = self.ports.values().map(|port| port.network).collect();
+        let mut peers = Peers::default();
+        if let Some(tunnels) = tunnels {
+            for network in &networks {
+                let index = join(host, &tunnels.device(*network))?;
+                for port in self.ports.values().filter(|port| port.network == *network) {
+                    peers
+                        .routes
+                        .insert((Subnet6::of(port.address), index, table_of(*network)));
+                    peers.proxies.extend(port.routed.then_some((port.address, index)));
+                }
+            }
+        }
+        networks.remove(&0);
+        let wanted = (networks, peers, keep);
+        if self.applied.as_ref() == Some(&wanted) {
+            return Ok(());
+        }
+        self.applied = None;
+        let ruled = self.routing.set(&wanted.0, keep).await;
+        // A kernel without IPv6 policy routing still runs the shared network.
+        if !wanted.0.is_empty() {
+            ruled?;
+        }
+        if tunnels.is_some() {
+            wanted.1.apply(&self.netlink, keep).await?;
+        }
+        self.applied = Some(wanted);
+        Ok(())
+    }
+
+    /// Repairs what others have changed, such as the entries of a link that went down.
+    pub(super) async fn check(
+        &mut self,
+        host: &mut Host,
+        tunnels: Option<&Tunnels>,
+        keep: bool,
+    ) -> Result<(), NetError> {
+        self.forwarding.check(host).await?;
+        if self.ports.is_empty() {
+            return Ok(());
+        }
+        self.forwarding.enable(host).await?;
+        self.applied = None;
+        self.settle(host, tunnels, keep).await
+    }
+}
+
+/// Turns IPv6 on for one of the agent's devices. It never configures itself from what it receives.
+fn enable_device(device: &str, address_mode: &str) -> Result<(), NetError> {
+    let settings = [
+        ("accept_ra", "0"),
+        ("accept_dad", "0"),
+        ("accept_redirects", "0"),
+        ("addr_gen_mode", address_mode),
+        ("disable_ipv6", "0"),
+    ];
+    settings
+        .into_iter()
+        .try_for_each(|(name, value)| write_sysctl(&setting(device, name), value))
+}
+
+/// Prepares the device that joins the nodes for proxy NDP, and returns its index.
+fn join(host: &mut Host, device: &str) -> Result<u32, NetError> {
+    let settings = [
+        (setting(device, "proxy_ndp"), "1"),
+        (format!("net/ipv6/neigh/{device}/proxy_delay"), "0"),
+    ];
+    if layout::is_ours(device) {
+        enable_device(device, "0")?;
+        settings
+            .iter()
+            .try_for_each(|(path, value)| write_sysctl(path, value))?;
+    } else {
+        host.set(&setting(device, "disable_ipv6"), "0")?;
+        settings
+            .iter()
+            .try_for_each(|(path, value)| host.set(path, value))?;
+    }
+    // Without it, unicast reachability probes are forwarded to the guest instead of answered.
+    host.set(&setting("all", "proxy_ndp"), "1")?;
+    forwarding::enable_on(host, device)?;
+    index_of(device)
+}
+
+/// Undoes a stopped agent's IPv6 changes, except for the settings that its record lists.
+pub(super) async fn restore(netlink: &Handle, changes: &Changes) -> Result<(), NetError> {
+    if !is_available() {
+        return Ok(());
+    }
+    if changes.ipv6_forwarding {
+        forwarding::disable(&changes.node).await?;
+    }
+    if changes.route.is_some() {
+        Peers::default().apply(netlink, false).await?;
+    }
+    let routing = own::Rules::of_family(netlink.clone(), &changes.node, IpVersion::V6);
+    if let Err(error) = routing.set(&BTreeSet::new(), false).await {
+        tracing::debug!(%error, "the kernel has no IPv6 policy routing");
+    }
+    Ok(())
+}
+
+/// What a tap's services tell its guest.
+#[derive(Debug, Clone)]
+struct Settings {
+    tap: String,
+    index: u32,
+    /// Leads the services' replies to the routing table of the guest's network.
+    mark: u32,
+    address: Ipv6Addr,
+    mtu: u16,
+    is_default_router: bool,
+    /// In DNS wire format; empty for none.
+    search_domain: Vec<u8>,
+}
+
+impl Settings {
+    const fn subnet(&self) -> Subnet6 {
+        Subnet6::of(self.address)
+    }
+
+    /// A socket of the gateway's address that only hears the tap.
+    fn bind(&self, kind: Type) -> io::Result<Socket> {
+        let socket = Socket::new(Domain::IPV6, kind, None)?;
+        socket.set_nonblocking(true)?;
+        socket.set_mark(self.mark)?;
+        socket.bind_device(Some(self.tap.as_bytes()))?;
+        socket.bind(&SocketAddr::from((self.subnet().gateway(), 0)).into())?;
+        Ok(socket)
+    }
+}
+
+/// A domain name in DNS wire format; empty if it has an empty or overlong label.
+fn wire_name(name: &str) -> Vec<u8> {
+    let mut wire = Vec::new();
+    for label in name.split('.') {
+        let Ok(length @ 1..=63) = u8::try_from(label.len()) else {
+            return Vec::new();
+        };
+        wire.push(length);
+        wire.extend(label.bytes());
+    }
+    wire.push(0);
+    wire
+}
+
+/// Opens a guest's IPv6 services. Returns what the rules must know of them, and the future that serves them.
+pub(super) fn services(
+    tap: &str,
+    guest: &Guest,
+    address: Ipv6Addr,
+    mtu: u16,
+    relay: dns::Relay,
+) -> io::Result<(Rules6, impl Future<Output = io::Result<()>> + Send + use<>)> {
+    let settings = Settings {
+        tap: tap.to_owned(),
+        index: if_nametoindex(tap)?,
+        mark: if guest.network > 0 {
+            layout::mark(guest.network)
+        } else {
+            0
+        },
+        address,
+        mtu,
+        is_default_router: guest.options.index == 0,
+        search_domain: wire_name(&guest.search_domain),
+    };
+    let (icmp, leases) = (ndp::socket(&settings)?, dhcp::socket(tap, settings.index)?);
+    let udp = UdpSocket::from_std(settings.bind(Type::DGRAM)?.into())?;
+    let tcp = settings.bind(Type::STREAM)?;
+    tcp.listen(BACKLOG)?;
+    let tcp = TcpListener::from_std(tcp.into())?;
+    let rules = Rules6 {
+        address,
+        dns_udp_port: udp.local_addr()?.port(),
+        dns_tcp_port: tcp.local_addr()?.port(),
+    };
+    let serving = async move {
+        tokio::select! {
+            ended = ndp::serve(icmp, settings.clone()) => ended,
+            ended = dhcp::serve(leases, settings.clone()) => ended,
+            ended = dns::serve_udp(udp, relay.clone()) => ended,
+            ended = dns::serve_tcp(tcp, relay.clone()) => ended,
+        }
+    };
+    Ok((rules, serving))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    pub(super) fn settings() -> Settings {
+        Settings {
+            tap: "hv0".to_owned(),
+            index: 2,
+            mark: 0,
+            address: "fd77::a4d:9".parse().unwrap(),
+            mtu: 1450,
+            is_default_router: true,
+            search_domain: wire_name("default.hearth.internal"),
+        }
+    }
+
+    #[test]
+    fn search_domains_are_encoded_or_left_out() {
+        assert_eq!(wire_name("a.bc"), b"\x01a\x02bc\0");
+        for unusable in ["", "a..b", &"x".repeat(64)] {
+            assert!(wire_name(unusable).is_empty(), "{unusable}");
+        }
+    }
+}

@@ -1,0 +1,201 @@
+//! Neighbor discovery (RFC 4861) on one tap: router advertisements, and answers on behalf of the guest's neighbors.
+//!
+//! The kernel proxies only single addresses. So the firewall readdresses the guest's solicitations for its whole subnet to
+//! all nodes, and they are answered here with the tap's MAC address, as proxy ARP does for IPv4.
+
+use std::io;
+use std::net::{Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::time::Duration;
+
+use nix::ifaddrs::getifaddrs;
+use plasmavmc_core::Subnet6;
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::net::UdpSocket;
+use tokio::time::Instant;
+
+use super::Settings;
+
+const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
+const ALL_ROUTERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 2);
+const ROUTER_SOLICITATION: u8 = 133;
+const ROUTER_ADVERTISEMENT: u8 = 134;
+const NEIGHBOR_SOLICITATION: u8 = 135;
+const NEIGHBOR_ADVERTISEMENT: u8 = 136;
+const SOLICITED: u8 = 0x40;
+const OVERRIDE: u8 = 0x20;
+
+/// Time between unsolicited router advertisements.
+const INTERVAL: Duration = Duration::from_secs(200);
+/// Least time between two router advertisements.
+const MIN_INTERVAL: Duration = Duration::from_millis(500);
+/// The longest that RFC 8319 allows: guests keep their route while the agent is down.
+const LIFETIME_S: u16 = u16::MAX;
+/// How long the tap's MAC address is cached. udev may change it soon after the tap appears.
+const MAC_TTL: Duration = Duration::from_secs(5);
+
+fn raw_socket(device: &str) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6))?;
+    socket.bind_device(Some(device.as_bytes()))?;
+    // Receivers discard neighbor discovery with any other hop limit.
+    socket.set_multicast_hops_v6(255)?;
+    socket.set_unicast_hops_v6(255)?;
+    socket.set_multicast_loop_v6(false)?;
+    socket.set_nonblocking(true)?;
+    Ok(socket)
+}
+
+/// The tap's ICMPv6 socket. Tokio has no type for raw sockets, and they take the same calls as UDP.
+pub(super) fn socket(settings: &Settings) -> io::Result<UdpSocket> {
+    let socket = raw_socket(&settings.tap)?;
+    socket.set_mark(settings.mark)?;
+    socket.join_multicast_v6(&ALL_ROUTERS, settings.index)?;
+    UdpSocket::from_std(socket.into())
+}
+
+fn mac_of(device: &str) -> io::Result<[u8; 6]> {
+    let mut entries = getifaddrs()?.filter(|entry| entry.interface_name == device);
+    let mac = entries.find_map(|entry| entry.address?.as_link_addr()?.addr());
+    mac.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("`{device}` has no MAC address")))
+}
+
+/// Tells the hosts on a device that `address` is behind this node now (RFC 4861, section 7.2.6).
+pub(super) fn announce(device: &str, index: u32, address: Ipv6Addr) -> io::Result<()> {
+    let message = neighbor_advertisement(OVERRIDE, address, mac_of(device)?);
+    let everyone = SocketAddrV6::new(ALL_NODES, 0, 0, index);
+    raw_socket(device)?.send_to(&message, &everyone.into()).map(drop)
+}
+
+/// Advertises and answers until dropped.
+pub(super) async fn serve(socket: UdpSocket, settings: Settings) -> io::Result<()> {
+    let everyone = SocketAddr::V6(SocketAddrV6::new(ALL_NODES, 0, 0, settings.index));
+    let (mut due, mut earliest) = (Instant::now(), Instant::now());
+    let mut mac: Option<([u8; 6], Instant)> = None;
+    let mut buffer = [0; 128];
+    loop {
+        let received = tokio::select! {
+            () = tokio::time::sleep_until(due) => None,
+            received = socket.recv_from(&mut buffer) => Some(received),
+        };
+        let served = async {
+            let Some((length, from)) = received.transpose()? else {
+                (due, earliest) = (Instant::now() + INTERVAL, Instant::now() + MIN_INTERVAL);
+                return socket
+                    .send_to(&router_advertisement(&settings), everyone)
+                    .await
+                    .map(drop);
+            };
+            let message = buffer.get(..length).unwrap_or_default();
+            if message.first() == Some(&ROUTER_SOLICITATION) {
+                due = earliest;
+            } else if let Some(target) =
+                solicited_neighbor(message, &settings).filter(|_| !from.ip().is_unspecified())
+            {
+                let (own, _) = match mac.filter(|(_, read)| read.elapsed() < MAC_TTL) {
+                    Some(cached) => cached,
+                    None => *mac.insert((mac_of(&settings.tap)?, Instant::now())),
+                };
+                socket
+                    .send_to(&neighbor_advertisement(SOLICITED | OVERRIDE, target, own), from)
+                    .await?;
+            }
+            Ok(())
+        };
+        if let Err(error) = served.await {
+            tracing::debug!(%error, tap = settings.tap, "neighbor discovery");
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+}
+
+/// The neighbor that a message asks for. The kernel answers for the gateway.
+fn solicited_neighbor(message: &[u8], settings: &Settings) -> Option<Ipv6Addr> {
+    let target = Ipv6Addr::from(*message.get(8..)?.first_chunk::<16>()?);
+    let subnet = settings.subnet();
+    let is_neighbor = subnet.contains(target) && target != subnet.gateway() && target != settings.address;
+    (message.first() == Some(&NEIGHBOR_SOLICITATION) && is_neighbor).then_some(target)
+}
+
+/// The kernel fills in the checksums.
+fn neighbor_advertisement(flags: u8, target: Ipv6Addr, mac: [u8; 6]) -> Vec<u8> {
+    let header = [NEIGHBOR_ADVERTISEMENT, 0, 0, 0, flags, 0, 0, 0];
+    [&header[..], &target.octets(), &[2, 1], &mac].concat()
+}
+
+/// An option, padded to a multiple of 8 bytes.
+fn option(kind: u8, parts: &[&[u8]]) -> Vec<u8> {
+    let value = parts.concat();
+    let units = (value.len() + 2).div_ceil(8);
+    let mut option = vec![kind, u8::try_from(units).unwrap_or(u8::MAX)];
+    option.extend(value);
+    option.resize(units * 8, 0);
+    option
+}
+
+fn router_advertisement(settings: &Settings) -> Vec<u8> {
+    const MANAGED_AND_OTHER: u8 = 0xc0;
+    // Without the autonomous flag: the firewall would drop addresses that the guest made up.
+    const ON_LINK: u8 = 0x80;
+    let (subnet, lifetime) = (settings.subnet(), u32::from(LIFETIME_S).to_be_bytes());
+    let router_lifetime = if settings.is_default_router { LIFETIME_S } else { 0 };
+    let mut message = vec![ROUTER_ADVERTISEMENT, 0, 0, 0, 64, MANAGED_AND_OTHER];
+    message.extend(router_lifetime.to_be_bytes());
+    message.extend([0; 8]);
+    message.extend(option(
+        3,
+        &[
+            &[Subnet6::PREFIX_LENGTH, ON_LINK],
+            &[0xff; 8],
+            &[0; 4],
+            &subnet.network().octets(),
+        ],
+    ));
+    message.extend(option(5, &[&[0; 4], &settings.mtu.to_be_bytes()]));
+    // The resolver and the search domain (RFC 8106).
+    message.extend(option(25, &[&[0; 2], &lifetime, &subnet.gateway().octets()]));
+    if !settings.search_domain.is_empty() {
+        message.extend(option(31, &[&[0; 2], &lifetime, &settings.search_domain]));
+    }
+    message
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::net::ipv6::tests::settings;
+
+    #[test]
+    fn only_the_first_nic_gets_a_default_router() {
+        let lifetime = |is_default_router| {
+            let message = router_advertisement(&Settings {
+                is_default_router,
+                ..settings()
+            });
+            assert_eq!(message.len() % 8, 0);
+            [message[6], message[7]]
+        };
+        assert_eq!([lifetime(true), lifetime(false)], [[0xff; 2], [0; 2]]);
+    }
+
+    #[test]
+    fn only_neighbors_are_proxied() {
+        for (target, expected) in [
+            ("fd77::5", true),
+            ("fd77::1", false),
+            ("fd77::a4d:9", false),
+            ("fd78::5", false),
+        ] {
+            let target: Ipv6Addr = target.parse().unwrap();
+            let message = [
+                &[NEIGHBOR_SOLICITATION, 0, 0, 0, 0, 0, 0, 0][..],
+                &target.octets(),
+            ]
+            .concat();
+            assert_eq!(
+                solicited_neighbor(&message, &settings()).is_some(),
+                expected,
+                "{target}"
+            );
+            assert_eq!(solicited_neighbor(&message[..23], &settings()), None);
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! IPv6 between nodes: each subnet is routed to the device that joins the nodes, where every node answers neighbor
+//! solicitations for its own guests (proxy NDP).
+
+use std::collections::BTreeSet;
+use std::net::Ipv6Addr;
+
+use futures::TryStreamExt;
+use plasmavmc_core::Subnet6;
+use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage,
+};
+use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteProtocol};
+use rtnetlink::{Handle, RouteMessageBuilder};
+
+use super::failed;
+use crate::net::error::NetError;
+
+/// Marks the routes and proxy entries as the agent's, so that it finds those of an earlier agent.
+const OURS: RouteProtocol = RouteProtocol::Other(72);
+
+/// The routes and proxy entries of a node.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Peers {
+    /// Subnets, with the index of their device and their routing table.
+    pub(super) routes: BTreeSet<(Subnet6, u32, u32)>,
+    /// Addresses of the node's guests, with the index of the device.
+    pub(super) proxies: BTreeSet<(Ipv6Addr, u32)>,
+}
+
+fn route_key(route: &RouteMessage) -> (Subnet6, u32, u32) {
+    let (mut network, mut device, mut table) = (Ipv6Addr::UNSPECIFIED, 0, route.header.table.into());
+    for attribute in &route.attributes {
+        match attribute {
+            RouteAttribute::Destination(RouteAddress::Inet6(address)) => network = *address,
+            RouteAttribute::Oif(index) => device = *index,
+            RouteAttribute::Table(id) => table = *id,
+            _ => {}
+        }
+    }
+    (Subnet6::of(network), device, table)
+}
+
+fn proxy_key(proxy: &NeighbourMessage) -> Option<(Ipv6Addr, u32)> {
+    proxy.attributes.iter().find_map(|attribute| match attribute {
+        NeighbourAttribute::Destination(NeighbourAddress::Inet6(address)) => {
+            Some((*address, proxy.header.ifindex))
+        }
+        _ => None,
+    })
+}
+
+impl Peers {
+    /// Makes the kernel's entries these. Others stay when `keep` says that a guest may still need them.
+    pub(super) async fn apply(&self, netlink: &Handle, keep: bool) -> Result<(), NetError> {
+        self.apply_routes(netlink, keep)
+            .await
+            .map_err(failed("route IPv6 to other nodes"))?;
+        self.apply_proxies(netlink, keep)
+            .await
+            .map_err(failed("answer neighbor solicitations for guests"))
+    }
+
+    async fn apply_routes(&self, netlink: &Handle, keep: bool) -> Result<(), rtnetlink::Error> {
+        let all = netlink
+            .route()
+            .get(RouteMessageBuilder::<Ipv6Addr>::new().build())
+            .execute();
+        let all: Vec<RouteMessage> = all.try_collect().await?;
+        let mut missing = self.routes.clone();
+        let route = |(subnet, device, table): (Subnet6, u32, u32)| {
+            RouteMessageBuilder::<Ipv6Addr>::new()
+                .destination_prefix(subnet.network(), Subnet6::PREFIX_LENGTH)
+                .output_interface(device)
+                .table_id(table)
+                .protocol(OURS)
+                .build()
+        };
+        let is_ours = |route: &&RouteMessage| {
+            route.header.protocol == OURS && route.header.address_family == AddressFamily::Inet6
+        };
+        let present: Vec<_> = all.iter().filter(is_ours).map(route_key).collect();
+        for key in present {
+            if !missing.remove(&key) && !keep {
+                netlink.route().del(route(key)).execute().await?;
+            }
+        }
+        for key in missing {
+            netlink.route().add(route(key)).replace().execute().await?;
+        }
+        Ok(())
+    }
+
+    async fn apply_proxies(&self, netlink: &Handle, keep: bool) -> Result<(), rtnetlink::Error> {
+        let all = netlink
+            .neighbours()
+            .get()
+            .proxies()
+            .set_address_family(AddressFamily::Inet6);
+        let all: Vec<NeighbourMessage> = all.execute().try_collect().await?;
+        let mut missing = self.proxies.clone();
+        for proxy in all {
+            let is_ours = proxy.attributes.contains(&NeighbourAttribute::Protocol(OURS));
+            if is_ours && !proxy_key(&proxy).is_some_and(|key| missing.remove(&key)) && !keep {
+                netlink.neighbours().del(proxy).execute().await?;
+            }
+        }
+        for (address, device) in missing {
+            let mut request = netlink
+                .neighbours()
+                .add(device, address.into())
+                .flags(NeighbourFlags::Proxy);
+            request
+                .message_mut()
+                .attributes
+                .push(NeighbourAttribute::Protocol(OURS));
+            request.replace().execute().await?;
+        }
+        Ok(())
+    }
+}

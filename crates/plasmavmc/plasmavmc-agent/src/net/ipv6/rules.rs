@@ -1,0 +1,93 @@
+//! The IPv6 lines of a guest's firewall chains.
+
+use std::net::Ipv6Addr;
+
+use plasmavmc_core::Subnet6;
+use plasmavmc_core::trace::FOREIGN_METADATA;
+
+use super::ROUTER;
+use crate::net::layout;
+
+/// What the rules need to know of a dual-stack guest.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::net) struct Rules6 {
+    pub(in crate::net) address: Ipv6Addr,
+    /// Ports where its DNS relay really listens.
+    pub(super) dns_udp_port: u16,
+    pub(super) dns_tcp_port: u16,
+}
+
+/// What the host accepts from a guest besides replies and DNS. Multicast listener reports need no answer.
+pub(in crate::net) const CALLS: &str = "\
+    meta nfproto ipv6 icmpv6 type { echo-request, nd-router-solicit, nd-neighbor-solicit, nd-neighbor-advert } accept\n\
+    ip6 daddr ff02::1:2 udp dport 547 accept\n\
+    meta nfproto ipv6 icmpv6 type { 131, 132, 143 } drop\n";
+
+/// What a guest receives from its node whatever its security groups say. Forwarded packets have a lower hop limit, and no
+/// link-local source.
+pub(in crate::net) const RECEIVES: &str = "\
+    ip6 hoplimit 255 icmpv6 type 134-136 accept\n\
+    ip6 saddr fe80::1 udp sport 547 udp dport 546 accept\n\
+    ip6 daddr ff02::/16 icmpv6 type { 131, 132, 143 } drop\n";
+
+/// What the host accepts from a tunnel.
+pub(in crate::net) const TUNNEL_CALLS: &str =
+    "ip6 hoplimit 255 icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept\n";
+
+impl Rules6 {
+    pub(in crate::net) const fn subnet(&self) -> Subnet6 {
+        Subnet6::of(self.address)
+    }
+
+    /// Anti-spoofing, for every IPv6 packet of the guest. The kernel has reassembled fragments by then, and nftables finds the
+    /// protocol behind any extension headers.
+    pub(in crate::net) fn speaks(&self, tap: &str, macs: &[[u8; 6]], network: u16) -> String {
+        let (address, subnet) = (self.address, self.subnet());
+        let gateway = subnet.gateway();
+        let marked = match network {
+            0 => String::new(),
+            own => {
+                let near = format!("{{ {subnet}, fe80::/64, ff02::/16 }}");
+                format!(
+                    "meta mark set {}\nip6 daddr {near} ct zone set {own}\nip6 daddr != {near} ct original zone set {own}\n",
+                    layout::mark(own)
+                )
+            }
+        };
+        // nft 1.0.6 has no names for the target of neighbor discovery (bits 64 to 191) and its first option.
+        let (own, router, prefix) = (address.to_bits(), ROUTER.to_bits(), address.to_bits() >> 64);
+        let other_mac: Vec<String> = macs
+            .iter()
+            .map(|mac| format!("@th,208,48 != 0x{} ", hex::encode(mac)))
+            .collect();
+        let other_mac = other_mac.concat();
+        let [ec2, gce] = FOREIGN_METADATA;
+        format!(
+            "exthdr rt exists counter name {tap}_ipv6 drop\n\
+             exthdr frag exists counter name {tap}_ipv6 drop\n\
+             icmpv6 type {{ nd-router-advert, nd-redirect }} counter name {tap}_router_advert drop\n\
+             udp sport 547 counter name {tap}_dhcp_server drop\n\
+             ip6 daddr {{ {ec2}, {gce} }} counter name {tap}_metadata drop\n\
+             icmpv6 type 133-136 ip6 saddr != {{ ::, fe80::/64, {address} }} counter name {tap}_ndp drop\n\
+             icmpv6 type nd-neighbor-advert @th,64,128 != {own:#x} @th,64,64 != 0xfe80000000000000 counter name {tap}_ndp drop\n\
+             icmpv6 type nd-neighbor-advert @th,64,128 {router:#x} counter name {tap}_ndp drop\n\
+             icmpv6 type 135-136 @th,192,8 1-2 {other_mac}counter name {tap}_ndp drop\n\
+             ip6 saddr {ROUTER} counter name {tap}_source drop\n\
+             {marked}\
+             icmpv6 type nd-neighbor-solicit ip6 saddr != :: @th,64,64 {prefix:#x} @th,128,64 != 1 ip6 daddr set ff02::1 accept\n\
+             ip6 saddr {{ ::, fe80::/64 }} ip6 daddr {{ {ROUTER}, ff02::/16 }} accept\n\
+             ip6 saddr fe80::/64 ip6 daddr {gateway} icmpv6 type 135-136 accept\n\
+             ip6 saddr != {address} counter name {tap}_source drop\n"
+        )
+    }
+
+    /// Sends its DNS queries to its relay.
+    pub(in crate::net) fn asks(&self) -> String {
+        let gateway = self.subnet().gateway();
+        [("udp", self.dns_udp_port), ("tcp", self.dns_tcp_port)]
+            .map(|(protocol, port)| {
+                format!("ip6 daddr {gateway} {protocol} dport 53 dnat ip6 to [{gateway}]:{port}\n")
+            })
+            .concat()
+    }
+}

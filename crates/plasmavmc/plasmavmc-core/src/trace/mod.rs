@@ -1,0 +1,463 @@
+//! Predicts what happens to the first packet of a connection, and says which rule or route decides.
+//!
+//! It models the nftables rules of the agent, whose tests compare it with real packets. A [`Topology`] holds one project
+//! only, so a trace cannot reveal anything about another.
+
+#[cfg(test)]
+mod tests;
+mod topology;
+
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use hearth_types::Name;
+use ipnet::IpNet;
+
+use crate::protocol::{ICMP, ICMPV6, TCP, UDP};
+use crate::{Direction, Peer, SecurityRule, Subnet6, Traffic};
+pub use topology::{Port, Segment, Topology};
+
+/// The address of the metadata service.
+pub const METADATA: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
+/// The IPv6 metadata services of EC2 and GCE, where a node may itself be a guest.
+pub const FOREIGN_METADATA: [Ipv6Addr; 2] = [
+    Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254),
+    Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254),
+];
+
+/// The sender or the receiver of a packet.
+#[derive(Clone, Copy, Debug)]
+pub enum Endpoint<'a> {
+    /// A NIC of the project.
+    Port(&'a Port),
+    /// Any address.
+    Address(IpAddr),
+}
+
+/// The packet to trace.
+#[derive(Clone, Copy, Debug)]
+pub struct Packet<'a> {
+    /// Its sender.
+    pub from: Endpoint<'a>,
+    /// Its receiver.
+    pub to: Endpoint<'a>,
+    /// One protocol, with one port if the protocol has ports.
+    pub traffic: Traffic,
+    /// Use IPv6 between two NICs. An IPv6 address or `icmpv6` implies it.
+    pub ipv6: bool,
+}
+
+/// The result of a step or of a whole trace, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Verdict {
+    /// The packet passes.
+    Allowed,
+    /// It depends on something outside the project.
+    Unknown,
+    /// The packet is dropped.
+    Dropped,
+}
+
+/// Where on the packet's way a step is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stage {
+    /// The sender.
+    Source,
+    /// The way between sender and receiver.
+    Route,
+    /// The sender's security groups.
+    Egress,
+    /// The receiver's security groups.
+    Ingress,
+    /// The receiver.
+    Destination,
+}
+
+/// One decision about the packet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Step {
+    /// Where it is made.
+    pub stage: Stage,
+    /// What it is.
+    pub verdict: Verdict,
+    /// Why, for people.
+    pub detail: String,
+    /// The security group and its rule that allow the packet.
+    pub rule: Option<(Name, SecurityRule)>,
+}
+
+/// The decisions about a packet, in the order of its way.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Trace {
+    /// Its source address; `None` if the sender has none of the family.
+    pub source: Option<IpAddr>,
+    /// Its destination address, likewise.
+    pub destination: Option<IpAddr>,
+    /// The decisions.
+    pub steps: Vec<Step>,
+}
+
+/// A packet that cannot be traced.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TraceError {
+    /// Several protocols or ports.
+    #[error("`{0}` is not a single packet; name one protocol and port, such as `tcp:443`, `icmp` or `gre`")]
+    NotOnePacket(Traffic),
+    /// IPv4 and IPv6 in one packet.
+    #[error(
+        "the packet mixes IPv4 and IPv6; use addresses of one family, `icmp` with IPv4 and `icmpv6` with IPv6"
+    )]
+    MixedFamilies,
+    /// No NIC of the project is involved.
+    #[error("neither end is a VM of this project; name a VM or one of its addresses")]
+    NoVm,
+    /// Both ends are the same NIC.
+    #[error("both ends are `{0}`, so the packet never leaves the guest; name two different ends")]
+    SameEnd(String),
+}
+
+impl Verdict {
+    /// The text in interfaces.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Allowed => "allowed",
+            Self::Unknown => "unknown",
+            Self::Dropped => "dropped",
+        }
+    }
+}
+
+impl Stage {
+    /// The text in interfaces.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Source => "source",
+            Self::Route => "route",
+            Self::Egress => "egress",
+            Self::Ingress => "ingress",
+            Self::Destination => "destination",
+        }
+    }
+}
+
+impl fmt::Display for Segment {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Shared => f.write_str("the shared network"),
+            Self::Private(name) => write!(f, "private network `{name}`"),
+        }
+    }
+}
+
+impl Trace {
+    /// The worst verdict of its steps.
+    #[must_use]
+    pub fn verdict(&self) -> Verdict {
+        let worst = self.steps.iter().map(|step| step.verdict).max();
+        worst.unwrap_or(Verdict::Unknown)
+    }
+}
+
+fn step(stage: Stage, verdict: Verdict, detail: impl Into<String>) -> Step {
+    Step {
+        stage,
+        verdict,
+        detail: detail.into(),
+        rule: None,
+    }
+}
+
+/// An endpoint with its address, and its NIC if it is one of the project.
+#[derive(Clone, Copy)]
+struct End<'a> {
+    port: Option<&'a Port>,
+    address: IpAddr,
+}
+
+/// A packet whose ends are resolved.
+struct Flow<'a> {
+    topology: &'a Topology,
+    from: End<'a>,
+    to: End<'a>,
+    traffic: Traffic,
+    protocol: u8,
+    port: Option<u16>,
+}
+
+/// Whether the packet is IPv6.
+fn family(packet: &Packet<'_>, protocol: u8) -> Result<bool, TraceError> {
+    let of = |end| match end {
+        Endpoint::Address(address) => Some(address.is_ipv6()),
+        Endpoint::Port(_) => None,
+    };
+    let icmp = matches!(protocol, ICMP | ICMPV6).then_some(protocol == ICMPV6);
+    let stated = [of(packet.from), of(packet.to), icmp, packet.ipv6.then_some(true)];
+    match (stated.contains(&Some(false)), stated.contains(&Some(true))) {
+        (true, true) => Err(TraceError::MixedFamilies),
+        (_, ipv6) => Ok(ipv6),
+    }
+}
+
+/// Traces a packet.
+///
+/// # Errors
+/// [`TraceError`] if `packet` does not describe one packet from or to a NIC of the project.
+pub fn trace<'a>(topology: &'a Topology, packet: &Packet<'a>) -> Result<Trace, TraceError> {
+    let traffic = packet.traffic;
+    let single = traffic.ports().is_none_or(|(first, last)| first == last);
+    let protocol = traffic.protocol().filter(|_| single);
+    let protocol = protocol.ok_or(TraceError::NotOnePacket(traffic))?;
+    let ipv6 = family(packet, protocol)?;
+    let resolve = |end: Endpoint<'a>, other: Option<&Port>| match end {
+        Endpoint::Port(port) => (Some(port), port.address_of(ipv6)),
+        Endpoint::Address(address) => (topology.owner(address, other), Some(address)),
+    };
+    let (sender, source) = resolve(packet.from, resolve(packet.to, None).0);
+    let (receiver, destination) = resolve(packet.to, sender);
+    match (sender, receiver) {
+        (None, None) => return Err(TraceError::NoVm),
+        (Some(sender), Some(receiver)) if sender == receiver => {
+            return Err(TraceError::SameEnd(sender.name.clone()));
+        }
+        _ => {}
+    }
+    let state = |stage, port: Option<&Port>| {
+        let port = port?;
+        let problem = match port.address_of(ipv6) {
+            None => "has no IPv6 address",
+            Some(_) if !port.running => "is not running",
+            Some(_) => return None,
+        };
+        Some(step(
+            stage,
+            Verdict::Dropped,
+            format!("`{}` {problem}", port.name),
+        ))
+    };
+    let mut steps = Vec::from_iter(state(Stage::Source, sender));
+    if let (Some(source), Some(destination)) = (source, destination) {
+        let flow = Flow {
+            topology,
+            from: End {
+                port: sender,
+                address: source,
+            },
+            to: End {
+                port: receiver,
+                address: destination,
+            },
+            traffic,
+            protocol,
+            port: traffic.ports().map(|(port, _)| port),
+        };
+        steps.extend(flow.steps());
+    }
+    steps.extend(state(Stage::Destination, receiver));
+    Ok(Trace {
+        source,
+        destination,
+        steps,
+    })
+}
+
+impl Flow<'_> {
+    fn steps(&self) -> Vec<Step> {
+        if let Some(local) = self.from.port.and_then(|sender| self.at_node(sender)) {
+            return vec![local];
+        }
+        let route = self.route();
+        if route.verdict == Verdict::Dropped {
+            return vec![route];
+        }
+        let egress = self
+            .from
+            .port
+            .map(|port| self.filter(port, Direction::Egress, self.to));
+        let ingress = self
+            .to
+            .port
+            .map(|port| self.filter(port, Direction::Ingress, self.from));
+        [Some(route), egress, ingress].into_iter().flatten().collect()
+    }
+
+    /// The fate of a packet that ends at the sender's node, whatever its security groups say.
+    fn at_node(&self, sender: &Port) -> Option<Step> {
+        let to = self.to.address;
+        let is_metadata = to == METADATA || FOREIGN_METADATA.iter().any(|address| to == *address);
+        let (verdict, detail) = match (self.protocol, self.port) {
+            (TCP, Some(80)) if to == METADATA => {
+                (Verdict::Allowed, "the metadata service is always reachable")
+            }
+            _ if is_metadata => (
+                Verdict::Dropped,
+                "the metadata service answers only on 169.254.169.254, tcp:80",
+            ),
+            _ if !sender.is_gateway(to) => return None,
+            (TCP | UDP, Some(53)) => (Verdict::Allowed, "the gateway's DNS resolver is always reachable"),
+            (UDP, Some(67)) if to.is_ipv4() => {
+                (Verdict::Allowed, "the gateway's DHCP server is always reachable")
+            }
+            (ICMP | ICMPV6, _) => (Verdict::Allowed, "the gateway always answers pings"),
+            _ => (Verdict::Dropped, "the gateway serves only DHCP, DNS and pings"),
+        };
+        Some(step(Stage::Destination, verdict, detail))
+    }
+
+    fn route(&self) -> Step {
+        let (verdict, detail) = match (self.from.port, self.to.port) {
+            (Some(sender), _) if self.is_reserved(sender) => (
+                Verdict::Dropped,
+                format!(
+                    "{} is reserved for the cluster, and cannot leave the sender's subnet",
+                    self.traffic
+                ),
+            ),
+            (Some(sender), Some(receiver)) if sender.segment == receiver.segment => {
+                (Verdict::Allowed, format!("both are in {}", sender.segment))
+            }
+            (Some(sender), Some(receiver)) => (
+                Verdict::Dropped,
+                format!("no route from {} to {}", sender.segment, receiver.segment),
+            ),
+            (Some(sender), None) => self.outbound(sender),
+            (None, Some(receiver)) => self.inbound(receiver),
+            (None, None) => unreachable!("one end of a flow is a NIC"),
+        };
+        step(Stage::Route, verdict, detail)
+    }
+
+    fn is_reserved(&self, sender: &Port) -> bool {
+        let listed = |port| self.topology.reserved.contains(&(self.protocol, port));
+        !sender.is_neighbor(self.to.address) && self.port.is_some_and(listed)
+    }
+
+    fn outbound(&self, sender: &Port) -> (Verdict, String) {
+        let (to, segment) = (self.to.address, &sender.segment);
+        let shared = *segment == Segment::Shared;
+        if !is_routable(to) {
+            (
+                Verdict::Dropped,
+                format!("{to} is not a routable unicast address"),
+            )
+        } else if sender.is_neighbor(to) && shared {
+            (Verdict::Unknown, foreign(to))
+        } else if sender.is_neighbor(to) {
+            (
+                Verdict::Dropped,
+                format!("no VM in {segment} has the address {to}"),
+            )
+        } else if self.topology.is_shared(to) {
+            (
+                Verdict::Dropped,
+                format!("no route from {segment} to {}", Segment::Shared),
+            )
+        } else {
+            let is_global = sender.ipv6.is_some_and(|own| !Subnet6::of(own).is_unique_local());
+            let how = if to.is_ipv6() && is_global {
+                "without"
+            } else {
+                "with"
+            };
+            (
+                Verdict::Allowed,
+                format!("leaves through the sender's node, {how} NAT"),
+            )
+        }
+    }
+
+    fn inbound(&self, receiver: &Port) -> (Verdict, String) {
+        let (from, segment) = (self.from.address, &receiver.segment);
+        if !is_routable(from) {
+            (
+                Verdict::Dropped,
+                format!("{from} is not a routable unicast address"),
+            )
+        } else if *segment != Segment::Shared {
+            (Verdict::Dropped, format!("no route from {from} into {segment}"))
+        } else if receiver.is_gateway(from) {
+            (Verdict::Allowed, "sent by the receiver's node".to_owned())
+        } else if receiver.is_neighbor(from) {
+            (Verdict::Unknown, foreign(from))
+        } else {
+            (
+                Verdict::Allowed,
+                format!("enters {segment}, if {from} routes it to a node"),
+            )
+        }
+    }
+
+    /// The decision of the security groups of `port` about a connection with `peer`.
+    fn filter(&self, port: &Port, direction: Direction, peer: End<'_>) -> Step {
+        let (stage, side) = match direction {
+            Direction::Ingress => (Stage::Ingress, "from"),
+            Direction::Egress => (Stage::Egress, "to"),
+        };
+        for group in &port.groups {
+            let mut rules = self.topology.groups.get(group).into_iter().flatten();
+            let allows = |rule: &&SecurityRule| {
+                rule.direction == direction
+                    && self.matches(rule.traffic)
+                    && self.is_peer(&rule.peer, port, peer)
+            };
+            if let Some(rule) = rules.find(allows) {
+                let detail = format!(
+                    "security group `{group}` of `{}` allows {} {side} {}",
+                    port.name, rule.traffic, rule.peer
+                );
+                return Step {
+                    rule: Some((group.clone(), rule.clone())),
+                    ..step(stage, Verdict::Allowed, detail)
+                };
+            }
+        }
+        let groups: Vec<&str> = port.groups.iter().map(Name::as_str).collect();
+        let detail = format!(
+            "no rule in the security groups of `{}` ({}) allows {} {side} {}",
+            port.name,
+            groups.join(", "),
+            self.traffic,
+            peer.address
+        );
+        step(stage, Verdict::Dropped, detail)
+    }
+
+    fn matches(&self, traffic: Traffic) -> bool {
+        let in_range = |(first, last)| self.port.is_some_and(|port| (first..=last).contains(&port));
+        traffic
+            .protocol()
+            .is_none_or(|protocol| protocol == self.protocol)
+            && traffic.ports().is_none_or(in_range)
+    }
+
+    fn is_peer(&self, wanted: &Peer, port: &Port, peer: End<'_>) -> bool {
+        let within = |network: IpAddr, length| {
+            IpNet::new(network, length).is_ok_and(|network| network.contains(&peer.address))
+        };
+        match wanted {
+            Peer::Anyone => true,
+            Peer::Network(network, length) => within((*network).into(), *length),
+            Peer::Network6(network, length) => within((*network).into(), *length),
+            Peer::Group(group) => self.topology.is_member(group, peer.address),
+            Peer::Outside => {
+                port.is_gateway(peer.address) || (peer.port.is_none() && !port.is_neighbor(peer.address))
+            }
+        }
+    }
+}
+
+/// The same words whether or not another project has the address.
+fn foreign(address: IpAddr) -> String {
+    format!(
+        "no VM of this project has {address}; if a VM of another project has it, that VM's security groups also apply"
+    )
+}
+
+fn is_routable(address: IpAddr) -> bool {
+    let scoped = match address {
+        IpAddr::V4(address) => address.is_broadcast(),
+        IpAddr::V6(address) => address.is_unicast_link_local(),
+    };
+    !(scoped || address.is_loopback() || address.is_multicast() || address.is_unspecified())
+}

@@ -1,0 +1,116 @@
+//! What a trace may look at: one project's NICs and security groups, and the cluster's public settings.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use hearth_types::Name;
+use ipnet::IpNet;
+
+use crate::{Network, SecurityRule, Subnet6};
+
+/// The network that a NIC is attached to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Segment {
+    /// The routed network that all projects share.
+    Shared,
+    /// A private network of the project.
+    Private(Name),
+}
+
+/// One NIC of a VM.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Port {
+    /// What the trace calls it, such as `web` or `web/1`.
+    pub name: String,
+    /// Its network.
+    pub segment: Segment,
+    /// The IPv4 subnet of that network.
+    pub subnet: Network,
+    /// Further ranges of that network.
+    pub secondary_ranges: Vec<Network>,
+    /// Its IPv4 address.
+    pub address: Ipv4Addr,
+    /// Its IPv6 address, in a dual-stack network.
+    pub ipv6: Option<Ipv6Addr>,
+    /// Further addresses that it may use.
+    pub allowed: Vec<IpNet>,
+    /// Its security groups; at least one.
+    pub groups: Vec<Name>,
+    /// Whether its VM runs.
+    pub running: bool,
+}
+
+/// One project's view of the network.
+#[derive(Clone, Debug)]
+pub struct Topology {
+    /// The IPv4 subnet of the shared network.
+    pub shared: Network,
+    /// Its IPv6 subnet.
+    pub shared6: Option<Subnet6>,
+    /// The project's NICs.
+    pub ports: Vec<Port>,
+    /// The rules of the project's security groups.
+    pub groups: BTreeMap<Name, Vec<SecurityRule>>,
+    /// Protocols and ports of the cluster's own traffic, which guests cannot send beyond their subnet.
+    pub reserved: Vec<(u8, u16)>,
+}
+
+impl Port {
+    /// Its own address of one family.
+    #[must_use]
+    pub fn address_of(&self, ipv6: bool) -> Option<IpAddr> {
+        if ipv6 {
+            self.ipv6.map(IpAddr::V6)
+        } else {
+            Some(self.address.into())
+        }
+    }
+
+    pub(super) fn owns(&self, address: IpAddr) -> bool {
+        self.address_of(address.is_ipv6()) == Some(address)
+    }
+
+    pub(super) fn allows(&self, address: IpAddr) -> bool {
+        self.allowed.iter().any(|network| network.contains(&address))
+    }
+
+    pub(super) fn is_neighbor(&self, address: IpAddr) -> bool {
+        let mut ranges = self.secondary_ranges.iter().chain([&self.subnet]);
+        ranges.any(|range| in_subnet(*range, self.ipv6.map(Subnet6::of), address))
+    }
+
+    pub(super) fn is_gateway(&self, address: IpAddr) -> bool {
+        match address {
+            IpAddr::V4(address) => address == self.subnet.gateway(),
+            IpAddr::V6(address) => self.ipv6.is_some_and(|own| Subnet6::of(own).gateway() == address),
+        }
+    }
+}
+
+impl Topology {
+    pub(super) fn is_shared(&self, address: IpAddr) -> bool {
+        in_subnet(self.shared, self.shared6, address)
+    }
+
+    /// The project's NIC that has `address`, as seen from `other`.
+    pub(super) fn owner(&self, address: IpAddr, other: Option<&Port>) -> Option<&Port> {
+        let mut ports = self.ports.iter();
+        let nearby =
+            |port: &&Port| other.is_some_and(|other| other.segment == port.segment && other != *port);
+        let owner = ports.clone().find(|port| port.owns(address));
+        owner.or_else(|| ports.find(|port| nearby(port) && port.allows(address)))
+    }
+
+    /// Whether `address` is the own address of a member of `group`.
+    pub(super) fn is_member(&self, group: &Name, address: IpAddr) -> bool {
+        let mut ports = self.ports.iter();
+        ports.any(|port| port.groups.contains(group) && port.owns(address))
+    }
+}
+
+fn in_subnet(subnet: Network, subnet6: Option<Subnet6>, address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(address) => subnet.contains(address),
+        IpAddr::V6(address) => subnet6.is_some_and(|subnet| subnet.contains(address)),
+    }
+}
