@@ -303,6 +303,7 @@ impl Session<'_> {
             }
             hub_message::Kind::Action(action) => self.spawn_side(side, "action", |side| act(side, action)),
             hub_message::Kind::GuestCall(call) => crate::guest::serve(self.node, self.current, call),
+            hub_message::Kind::EdgePlan(_) => tracing::debug!("this agent does not serve external addresses"),
             hub_message::Kind::VolumeWork(work) => self.volumes.apply(work),
             hub_message::Kind::Firewall(told) => {
                 if let Err(error) = self.node.network.firewall(told).await {

@@ -150,7 +150,7 @@ pub fn parse_key(key: &[u8]) -> Result<(Name, Name), NameError> {
 }
 
 /// Version 1 leaves the field `version` out.
-fn check_version(value: &[u8]) -> serde_json::Result<()> {
+pub(crate) fn check_version(value: &[u8]) -> serde_json::Result<()> {
     #[derive(Deserialize)]
     struct Versioned {
         version: Option<u64>,

@@ -18,6 +18,7 @@ mod app;
 mod config;
 mod copies;
 mod drain;
+mod edge;
 mod firewall;
 mod http;
 mod hub;

@@ -291,6 +291,16 @@ impl NodeBook {
         }
     }
 
+    /// The nodes whose agent has a feature, and whether each is being drained.
+    pub(crate) fn with_feature(&self, feature: &str) -> BTreeMap<Name, bool> {
+        let inner = self.lock();
+        let all = inner.entries.iter();
+        let all = all.filter_map(|(name, entry)| Some((name, &entry.info.as_ref()?.value)));
+        all.filter(|(_, info)| info.features.contains(feature))
+            .map(|(name, info)| (name.clone(), info.draining))
+            .collect()
+    }
+
     /// The nodes that are to be empty.
     pub(crate) fn draining(&self) -> Vec<NodeSnapshot> {
         let inner = self.lock();

@@ -11,6 +11,7 @@ use hearth_service::tasks::{Tasks, chain};
 
 use crate::app::vm::now_ms;
 use crate::drain;
+use crate::edge::{EdgeCache, placement};
 use crate::metrics::Metrics;
 use crate::nodes::NodeBook;
 use crate::store::sweep::Swept;
@@ -27,7 +28,7 @@ const STUCK_MS: i64 = 60_000;
 
 /// Runs until the server stops.
 pub(crate) async fn run(
-    (store, nodes): (Store, NodeBook),
+    (store, nodes, edge): (Store, NodeBook, EdgeCache),
     server: String,
     metrics: Metrics,
     period: Duration,
@@ -37,7 +38,7 @@ pub(crate) async fn run(
     while !tasks.is_stopping() {
         let term = async {
             if let Err(error) = lead(
-                (&store, &nodes),
+                (&store, &nodes, &edge),
                 &server,
                 &metrics,
                 period,
@@ -59,7 +60,7 @@ pub(crate) async fn run(
 
 /// One term: campaign, then sweep until the lease is lost.
 async fn lead(
-    (store, nodes): (&Store, &NodeBook),
+    (store, nodes, edge): (&Store, &NodeBook, &EdgeCache),
     server: &str,
     metrics: &Metrics,
     period: Duration,
@@ -79,6 +80,7 @@ async fn lead(
         () = sweep_forever(store, &leadership, metrics, period, trimmer) => Ok(()),
         () = takeover::run(store, nodes, &leadership) => Ok(()),
         () = drain::run(store, nodes, &leadership) => Ok(()),
+        () = placement::run(store, edge, nodes, &leadership) => Ok(()),
         () = alive.lost() => Ok(()),
         lost = leadership.lost() => lost,
     }

@@ -161,7 +161,7 @@ pub async fn serve(parts: Parts, listener: Listener, tasks: Tasks) -> Result<(),
     health.register(|registry| hub.metrics().register(registry));
     let period = Duration::from_secs(config.sweep_s.max(1));
     let nodes = NodeBook::new(config.policy());
-    let store_and_nodes = (store.clone(), nodes.clone());
+    let store_and_nodes = (store.clone(), nodes.clone(), hub.edge().clone());
     let trimmer = Trimmer::new(&config);
     let sweeper = reconcile::run(
         store_and_nodes,
@@ -182,6 +182,11 @@ pub async fn serve(parts: Parts, listener: Listener, tasks: Tasks) -> Result<(),
     });
     let keeper = hub.firewall().clone().keep(store.clone(), tasks.clone());
     tasks.spawn("picture of security groups", Kind::Background, async move {
+        keeper.await;
+        Ok(())
+    });
+    let keeper = hub.edge().clone().keep(store.clone(), tasks.clone());
+    tasks.spawn("cache of external addresses", Kind::Background, async move {
         keeper.await;
         Ok(())
     });

@@ -3,6 +3,7 @@
 mod floating_ip;
 mod load_balancer;
 mod pool;
+mod published;
 mod rest;
 
 pub use floating_ip::{
@@ -14,6 +15,7 @@ pub use load_balancer::{
     LoadBalancerHealthCheck, LoadBalancerList, LoadBalancerListener, LoadBalancerUpdate,
 };
 pub use pool::{IpPool, IpPoolAllocation, IpPoolCreate, IpPoolList, IpPoolUpdate};
+pub use published::{AddressKind, AddressName, published_address, published_value};
 
 /// The feature of agents that serve external addresses.
 pub const FEATURE: &str = "edge";

@@ -5,6 +5,7 @@ pub(crate) mod backup;
 pub(crate) mod cdrom;
 pub(crate) mod clone;
 pub(crate) mod create;
+pub(crate) mod edge;
 pub(crate) mod event;
 pub(crate) mod explain;
 pub(crate) mod group;

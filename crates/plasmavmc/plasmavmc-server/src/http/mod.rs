@@ -7,6 +7,7 @@ mod cdroms;
 mod console;
 mod contents;
 mod document;
+mod edge;
 mod events;
 mod guest;
 mod idempotency;
@@ -112,6 +113,7 @@ fn routes() -> OpenApiRouter<App> {
         .routes(routes!(security::set_groups))
         .routes(routes!(projects::explain_creation))
         .routes(routes!(projects::explain_vm))
+        .merge(edge::routes())
         .merge(backups::routes())
         .merge(backup_targets::routes())
         .merge(backup_schedules::routes())

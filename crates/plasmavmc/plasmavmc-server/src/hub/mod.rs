@@ -41,6 +41,7 @@ use tonic::Status;
 
 use crate::config::PlasmaConfig;
 use crate::copies::Copies;
+use crate::edge::EdgeCache;
 use crate::firewall::FirewallBook;
 use crate::metrics::Metrics;
 use crate::store::Store;
@@ -74,6 +75,7 @@ struct Inner {
     reach: Reach,
     metrics: Metrics,
     firewall: FirewallBook,
+    edge: EdgeCache,
     tasks: Tasks,
     sessions: Mutex<HashMap<Name, Connected>>,
     consoles: Mutex<HashMap<String, console::Waiting>>,
@@ -132,6 +134,7 @@ impl Hub {
             config,
             server,
             reach,
+            edge: EdgeCache::new(),
             metrics: Metrics::default(),
             tasks,
             sessions: Mutex::default(),
@@ -168,6 +171,11 @@ impl Hub {
     /// The picture that sessions tell agents of; somebody has to keep it.
     pub(crate) fn firewall(&self) -> &FirewallBook {
         &self.0.firewall
+    }
+
+    /// The cache from which sessions send agents their external addresses.
+    pub(crate) fn edge(&self) -> &EdgeCache {
+        &self.0.edge
     }
 
     fn connected(&self, node: &Name) -> Result<Connected, ApiError> {

@@ -24,6 +24,7 @@ use plasmavmc_client::agent::{
     self, AgentMessage, Delta, FullSync, Hello, VolumeWork, VolumeWorkResult, Welcome, agent_message,
     hub_message,
 };
+use plasmavmc_client::edge;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
@@ -105,6 +106,8 @@ struct Session {
     groups: BTreeMap<String, Vec<GroupId>>,
     /// What it was told of security groups.
     told_groups: Told,
+    /// The plan of external addresses that was sent last.
+    edge_plan: Option<agent::EdgePlan>,
 }
 
 /// Runs a session to its end.
@@ -155,6 +158,7 @@ async fn talk(
             work_revision: 0,
             groups: BTreeMap::new(),
             told_groups: Told::new(),
+            edge_plan: None,
         };
         session.welcome(number, replaced).await?;
         Ok(session)
@@ -325,6 +329,18 @@ impl Session {
         Ok(())
     }
 
+    /// Sends the node's plan of external addresses if it has changed.
+    async fn send_edge_plan(&mut self) -> Result<(), Ended> {
+        let is_supported = self.hello.features.iter().any(|feature| feature == edge::FEATURE);
+        match self.hub.0.edge.plan(&self.node) {
+            Some(plan) if is_supported && self.edge_plan.as_ref() != Some(&plan) => {
+                self.edge_plan = Some(plan.clone());
+                self.tell(hub_message::Kind::EdgePlan(plan)).await
+            }
+            _ => Ok(()),
+        }
+    }
+
     async fn tell_work(
         &self,
         work: &[VolumeRecord],
@@ -401,6 +417,8 @@ impl Session {
         let mut firewall = self.hub.0.firewall.subscribe();
         // What has happened since the greeting counts, too.
         firewall.mark_changed();
+        let mut edge = self.hub.0.edge.subscribe();
+        edge.mark_changed();
         loop {
             tokio::select! {
                 message = inbound.message() => {
@@ -417,6 +435,7 @@ impl Session {
                     WatchUpdate::Progress { .. } => {}
                     WatchUpdate::Compacted { .. } => return Err(Ended::Compacted),
                 },
+                Ok(()) = edge.changed() => self.send_edge_plan().await?,
                 // It cannot end before the hub does.
                 Ok(()) = firewall.changed() => self.tell_groups(false).await?,
             }
@@ -446,6 +465,15 @@ impl Session {
             }
             Some(agent_message::Kind::Observed(seen)) => self.observed(&seen).await,
             Some(agent_message::Kind::VolumeResult(result)) => self.volume_worked(&result).await,
+            Some(agent_message::Kind::EdgeStatus(status)) => {
+                let record = crate::edge::status_record(&status);
+                Ok(self
+                    .hub
+                    .0
+                    .store
+                    .set_edge_status(&self.node, record.as_ref())
+                    .await?)
+            }
             Some(agent_message::Kind::Status(status)) => self.register(&status).await,
             Some(agent_message::Kind::ActionResult(result)) => {
                 if let Some(waiter) = lock(&self.hub.0.acts).remove(&result.action_id) {

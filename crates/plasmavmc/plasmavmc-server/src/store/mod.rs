@@ -5,6 +5,7 @@
 
 pub(crate) mod backups;
 pub(crate) mod changes;
+pub(crate) mod edge;
 pub(crate) mod hold;
 mod hubs;
 pub(crate) mod image;

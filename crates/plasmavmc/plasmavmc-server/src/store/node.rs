@@ -186,6 +186,7 @@ impl Store {
             ])
             .when(along.guards)
             .then([info, alloc, keys::hub(&node.name)].map(Op::delete))
+            .then([Op::delete(super::edge::status_key(&node.name))])
             .then(along.writes);
         Ok(self.txn("deleting a node", txn).await?.succeeded)
     }

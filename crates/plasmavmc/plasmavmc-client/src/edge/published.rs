@@ -1,0 +1,116 @@
+//! The DNS records of floating IPs and load balancers, as PlasmaVMC publishes them in Chainfire.
+//!
+//! The key is `/plasmavmc/v1/names/PROJECT/NAME.ip` or `NAME.lb`. It exists as long as the address is allocated.
+
+use std::net::IpAddr;
+
+use hearth_types::Name;
+use serde::{Deserialize, Serialize};
+
+use crate::names::PREFIX;
+
+const VERSION: u32 = 1;
+
+/// What holds an external address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum AddressKind {
+    /// A floating IP.
+    FloatingIp,
+    /// A load balancer.
+    LoadBalancer,
+}
+
+impl AddressKind {
+    /// The DNS label between the name and the project.
+    #[must_use]
+    pub const fn label(self) -> &'static str {
+        match self {
+            Self::FloatingIp => "ip",
+            Self::LoadBalancer => "lb",
+        }
+    }
+}
+
+/// The name of an external address.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct AddressName {
+    /// Its project.
+    pub project: Name,
+    /// What holds it.
+    pub kind: AddressKind,
+    /// Name of the floating IP or load balancer.
+    pub name: Name,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Value {
+    version: u32,
+    address: IpAddr,
+}
+
+impl AddressName {
+    /// The key under which it is published.
+    #[must_use]
+    pub fn key(&self) -> String {
+        format!("{PREFIX}{}/{}.{}", self.project, self.name, self.kind.label())
+    }
+
+    /// Reads a key; `None` if it is not that of an external address.
+    #[must_use]
+    pub fn from_key(key: &[u8]) -> Option<Self> {
+        let (project, rest) = std::str::from_utf8(key)
+            .ok()?
+            .strip_prefix(PREFIX)?
+            .split_once('/')?;
+        let (name, label) = rest.split_once('.')?;
+        let kinds = [AddressKind::FloatingIp, AddressKind::LoadBalancer];
+        Some(Self {
+            project: project.parse().ok()?,
+            kind: kinds.into_iter().find(|kind| kind.label() == label)?,
+            name: name.parse().ok()?,
+        })
+    }
+
+    /// Its DNS name in the cluster's `domain`.
+    #[must_use]
+    pub fn dns_name(&self, domain: &str) -> String {
+        format!("{}.{}.{}.{domain}", self.name, self.kind.label(), self.project)
+    }
+}
+
+/// The value that publishes `address`.
+#[must_use]
+pub fn published_value(address: IpAddr) -> Vec<u8> {
+    let value = Value {
+        version: VERSION,
+        address,
+    };
+    serde_json::to_vec(&value).unwrap_or_default()
+}
+
+/// The address that a value publishes.
+///
+/// # Errors
+/// When the value is malformed or has a newer format.
+pub fn published_address(value: &[u8]) -> serde_json::Result<IpAddr> {
+    crate::names::check_version(value)?;
+    Ok(serde_json::from_slice::<Value>(value)?.address)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_and_values_round_trip() {
+        let key = "/plasmavmc/v1/names/shop/web.lb";
+        let name = AddressName::from_key(key.as_bytes()).unwrap();
+        assert_eq!(name.key(), key);
+        assert_eq!(name.dns_name("hearth.internal"), "web.lb.shop.hearth.internal");
+        assert_eq!(AddressName::from_key(b"/plasmavmc/v1/names/shop/web"), None);
+        let address = "192.0.2.7".parse().unwrap();
+        assert_eq!(published_address(&published_value(address)).unwrap(), address);
+        let error = published_address(br#"{"version":2}"#).unwrap_err();
+        assert!(error.to_string().contains("format version 2"), "{error}");
+    }
+}

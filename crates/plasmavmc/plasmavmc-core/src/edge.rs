@@ -1,0 +1,275 @@
+//! The rules of external addresses: the ranges of IP pools, and when a backend is healthy.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::str::FromStr;
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+
+/// Addresses that cannot be external: unspecified, loopback, link-local, IPv4-mapped, multicast and broadcast.
+const RESERVED: [&str; 7] = [
+    "0.0.0.0-0.255.255.255",
+    "127.0.0.0-127.255.255.255",
+    "169.254.0.0-169.254.255.255",
+    "224.0.0.0-255.255.255.255",
+    "::-::ffff:ffff:ffff",
+    "fe80::-febf:ffff:ffff:ffff:ffff:ffff:ffff:ffff",
+    "ff00::-ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff",
+];
+
+/// Text that is not a range of addresses.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PoolRangeError {
+    /// Neither an address, a block nor two addresses of one IP version.
+    #[error("`{0:.100}` is not an address range")]
+    Syntax(String),
+    /// The first address is above the last.
+    #[error("the range `{0}` ends before it starts")]
+    Reversed(String),
+    /// A CIDR block with host bits.
+    #[error("`{0}` is not the first address of its block, which is {1}")]
+    HostBits(String, IpNet),
+}
+
+/// Consecutive addresses of one IP version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct PoolRange {
+    first: IpAddr,
+    last: IpAddr,
+}
+
+fn bits(address: IpAddr) -> u128 {
+    match address {
+        IpAddr::V4(address) => address.to_bits().into(),
+        IpAddr::V6(address) => address.to_bits(),
+    }
+}
+
+/// The address of the same version as `like` that has these bits.
+fn with_bits(like: IpAddr, bits: u128) -> IpAddr {
+    match (like, u32::try_from(bits)) {
+        (IpAddr::V4(_), Ok(bits)) => Ipv4Addr::from_bits(bits).into(),
+        _ => Ipv6Addr::from_bits(bits).into(),
+    }
+}
+
+impl PoolRange {
+    /// The host addresses of a block: without IPv4's network and broadcast addresses, and IPv6's subnet-router address.
+    fn of_block(block: IpNet) -> Self {
+        let (first, last) = (block.network(), block.broadcast());
+        let has_ends = u128::from(block.max_prefix_len() - block.prefix_len() >= 2);
+        Self {
+            first: with_bits(first, bits(first) + has_ends),
+            last: with_bits(last, bits(last) - has_ends * u128::from(last.is_ipv4())),
+        }
+    }
+
+    /// Whether its addresses are IPv4.
+    #[must_use]
+    pub const fn is_ipv4(self) -> bool {
+        self.first.is_ipv4()
+    }
+
+    /// Whether `address` is one of its addresses.
+    #[must_use]
+    pub fn contains(self, address: IpAddr) -> bool {
+        (self.first..=self.last).contains(&address)
+    }
+
+    /// Whether an address is in both.
+    #[must_use]
+    pub fn overlaps(self, other: Self) -> bool {
+        self.first <= other.last && other.first <= self.last
+    }
+
+    /// Whether it has an address that no host can use on a link.
+    #[must_use]
+    pub fn is_reserved(self) -> bool {
+        let mut reserved = RESERVED.iter().filter_map(|text| text.parse().ok());
+        reserved.any(|range| self.overlaps(range))
+    }
+
+    /// The number of its addresses, capped at `u32::MAX`.
+    #[must_use]
+    pub fn size(self) -> u32 {
+        u32::try_from(bits(self.last) - bits(self.first)).map_or(u32::MAX, |span| span.saturating_add(1))
+    }
+
+    /// Its lowest address that is not taken.
+    #[must_use]
+    pub fn first_free(self, taken: &BTreeSet<IpAddr>) -> Option<IpAddr> {
+        (bits(self.first)..=bits(self.last))
+            .map(|bits| with_bits(self.first, bits))
+            .find(|address| !taken.contains(address))
+    }
+}
+
+impl FromStr for PoolRange {
+    type Err = PoolRangeError;
+
+    fn from_str(text: &str) -> Result<Self, PoolRangeError> {
+        let syntax = || PoolRangeError::Syntax(text.to_owned());
+        if text.contains('/') {
+            let block: IpNet = text.parse().map_err(|_| syntax())?;
+            if block != block.trunc() {
+                return Err(PoolRangeError::HostBits(text.to_owned(), block.trunc()));
+            }
+            return Ok(Self::of_block(block));
+        }
+        let (first, last) = text.split_once('-').unwrap_or((text, text));
+        let address = |text: &str| text.trim().parse::<IpAddr>().map_err(|_| syntax());
+        let (first, last) = (address(first)?, address(last)?);
+        if first.is_ipv4() != last.is_ipv4() {
+            return Err(syntax());
+        }
+        if first > last {
+            return Err(PoolRangeError::Reversed(text.to_owned()));
+        }
+        Ok(Self { first, last })
+    }
+}
+
+impl fmt::Display for PoolRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.first == self.last {
+            return write!(f, "{}", self.first);
+        }
+        write!(f, "{}-{}", self.first, self.last)
+    }
+}
+
+impl TryFrom<String> for PoolRange {
+    type Error = PoolRangeError;
+
+    fn try_from(text: String) -> Result<Self, PoolRangeError> {
+        text.parse()
+    }
+}
+
+impl From<PoolRange> for String {
+    fn from(range: PoolRange) -> Self {
+        range.to_string()
+    }
+}
+
+/// Whether text can name an interface, in the kernel and in firewall rules.
+#[must_use]
+pub fn is_interface_name(text: &str) -> bool {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    (1..=15).contains(&text.len()) && text.bytes().all(is_plain)
+}
+
+/// Whether text can be the target of a health check's HTTP request.
+#[must_use]
+pub fn is_check_path(text: &str) -> bool {
+    text.starts_with('/') && text.len() <= 256 && text.bytes().all(|byte| byte.is_ascii_graphic())
+}
+
+/// The health of a backend, from the results of its checks. The first result decides at once.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HealthTracker {
+    healthy: Option<bool>,
+    /// Consecutive results that contradict `healthy`.
+    streak: u32,
+}
+
+impl HealthTracker {
+    /// Counts a result, and returns whether the backend is healthy now.
+    pub fn record(&mut self, passed: bool, healthy_threshold: u32, unhealthy_threshold: u32) -> bool {
+        let healthy = self.healthy.get_or_insert(passed);
+        self.streak = if passed == *healthy { 0 } else { self.streak + 1 };
+        let threshold = if passed {
+            healthy_threshold
+        } else {
+            unhealthy_threshold
+        };
+        if self.streak >= threshold {
+            (*healthy, self.streak) = (passed, 0);
+        }
+        *healthy
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use expect_test::expect;
+
+    use super::*;
+
+    fn range(text: &str) -> PoolRange {
+        text.parse().unwrap()
+    }
+
+    #[test]
+    fn ranges_are_parsed() {
+        let inputs = [
+            "192.0.2.7",
+            "192.0.2.10 - 192.0.2.20",
+            "192.0.2.0/29",
+            "192.0.2.4/31",
+            "2001:db8::/64",
+            "192.0.2.1/24",
+            "192.0.2.9-192.0.2.8",
+            "192.0.2.1-2001:db8::1",
+            "192.0.2.1-9",
+        ];
+        let lines = inputs.map(|text| match text.parse::<PoolRange>() {
+            Ok(range) => format!("{range}: {}\n", range.size()),
+            Err(error) => format!("{error}\n"),
+        });
+        expect![[r"
+            192.0.2.7: 1
+            192.0.2.10-192.0.2.20: 11
+            192.0.2.1-192.0.2.6: 6
+            192.0.2.4-192.0.2.5: 2
+            2001:db8::1-2001:db8::ffff:ffff:ffff:ffff: 4294967295
+            `192.0.2.1/24` is not the first address of its block, which is 192.0.2.0/24
+            the range `192.0.2.9-192.0.2.8` ends before it starts
+            `192.0.2.1-2001:db8::1` is not an address range
+            `192.0.2.1-9` is not an address range
+        "]]
+        .assert_eq(&lines.concat());
+    }
+
+    #[test]
+    fn reserved_addresses_are_recognized() {
+        for text in [
+            "127.0.0.1",
+            "0.0.0.0/0",
+            "223.0.0.1-224.0.0.1",
+            "::1",
+            "fe80::1",
+            "ff02::1",
+        ] {
+            assert!(range(text).is_reserved(), "{text}");
+        }
+        for text in ["192.0.2.0/24", "10.0.0.0/8", "2001:db8::/32", "fd00::/8"] {
+            assert!(!range(text).is_reserved(), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_lowest_free_address_is_allocated_until_none_is_left() {
+        let (range, mut taken) = (range("192.0.2.255-192.0.3.1"), BTreeSet::new());
+        for expected in ["192.0.2.255", "192.0.3.0", "192.0.3.1"] {
+            let address = range.first_free(&taken).unwrap();
+            assert_eq!(address.to_string(), expected);
+            taken.insert(address);
+        }
+        assert_eq!(range.first_free(&taken), None);
+    }
+
+    #[test]
+    fn health_changes_after_consecutive_results() {
+        let trace = |results: &str| -> String {
+            let mut tracker = HealthTracker::default();
+            let states = results.chars().map(|result| tracker.record(result == '+', 2, 3));
+            states.map(|healthy| if healthy { '+' } else { '-' }).collect()
+        };
+        assert_eq!(trace("+--+---+-++"), "++++++----+");
+        assert_eq!(trace("-++"), "--+");
+    }
+}
